@@ -13,6 +13,7 @@ from typing import Final
 from raftcoord.config import Address, Config
 from raftcoord.errors import ConfigError, LocalProtocolError
 from raftcoord.processes.ports import free_ports
+from raftcoord.storage.started import list_path
 from raftcoord.types import checked_name
 
 NAME: Final = "demo"
@@ -93,6 +94,7 @@ def write_new(path: Path, nodes: int, cluster: str = "", *, http: bool = False, 
     config = Config.parse(text, path)
     try:
         _write(path, text, force)
+        list_path(path).unlink(missing_ok=True)
     except FileExistsError:
         raise ConfigError(
             f"{path} exists and was not changed; use --force to replace it, or -c to write another file"

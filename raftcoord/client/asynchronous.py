@@ -7,6 +7,7 @@ import os
 import sys
 import weakref
 from collections.abc import AsyncIterator, Coroutine, Iterable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack
 from functools import cached_property
 from importlib import import_module
@@ -81,6 +82,17 @@ def _load_transactions() -> None:
             driver.session_class()
 
 
+def _cluster_id_of(config: Config, credentials: Path | None) -> str:
+    """Ask in another thread, because the caller may be running an event loop."""
+
+    async def ask() -> str:
+        async with AsyncClient.from_config(config, credentials=credentials) as client:
+            return await client.cluster_id()
+
+    with ThreadPoolExecutor(1) as thread:
+        return thread.submit(lambda: asyncio.run(ask())).result()
+
+
 def _with_urls(resources: Iterable[ResourceConfig], urls: Mapping[str, str]) -> list[ResourceConfig]:
     """``resources``, with the URLs that the program has passed for them or for others."""
     from raftcoord.databases.resource_config import ResourceConfig
@@ -149,7 +161,7 @@ class AsyncClient(AsyncAdmin):
         )
         super().__init__(LoopRequests(settings))
         self._side_channel = SideChannel(settings, self._requests.nodes)
-        self._locking = ClientLocks(self.ask, settings.env, settings.name)
+        self._locking = ClientLocks(self.ask, settings.env, settings.name, settings.use_locks)
         self.events = Observers(self._requests.time)
         """The observers that receive events from this client's transactions. They are called in the thread that runs
         the transaction.
@@ -362,17 +374,25 @@ class AsyncClient(AsyncAdmin):
         """
         portable.require_unix("the node that Client.local starts")
         from raftcoord.client.local_file import LocalFile, local_credentials
-        from raftcoord.processes.autostart import ensure_running
+        from raftcoord.processes.autostart import FILE, ensure_running, not_stored
+        from raftcoord.processes.sharing import Sharing
         from raftcoord.processes.supervisor import LocalSupervisor
         from raftcoord.steps.setup import create_missing_marks
 
+        is_new = not os.access(Path(directory, FILE), os.F_OK)
         config = ensure_running(directory, resources)
         assert config.path is not None
-        create_missing_marks(each for each in config.resources if each.name in resources)
+        own = _with_urls((), resources)
+        urls = not_stored(config, {each.name: each.url() for each in own})
+        create_missing_marks(own)
+        credentials = local_credentials(config)
+        sharing = Sharing(config, own or config.resources, lambda: _cluster_id_of(config, credentials))
+        sharing.look(is_new=is_new)
         client = cls.from_config(
             config,
             name=name,
-            credentials=local_credentials(config),
+            credentials=credentials,
+            resources=urls,
             home=home,
             worker=worker,
             undo_after=undo_after,
@@ -382,7 +402,7 @@ class AsyncClient(AsyncAdmin):
         assert client._settings.home is not None
         client._settings.home.is_eager = True
         client._settings.home.open_early()
-        client._settings.supervisor = supervisor = LocalSupervisor(config.path)
+        client._settings.supervisor = supervisor = LocalSupervisor(config.path, sharing, urls)
         weakref.finalize(client, supervisor.close)
         supervisor.start()
         return client

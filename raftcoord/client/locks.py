@@ -376,9 +376,11 @@ class ClientLocks:
     """The leases of one client.
 
     ``ask``: AsyncClient.ask. ``program``: the name of the client, shown to programs that wait.
+    ``on_use``: called before each request for a lock.
     """
 
-    def __init__(self, ask: Ask, env: Env, program: str) -> None:
+    def __init__(self, ask: Ask, env: Env, program: str, on_use: Callable[[], None]) -> None:
+        self._on_use = on_use
         self.ask = ask
         self.env = env
         self.now: Final = env.steady_s
@@ -391,6 +393,7 @@ class ClientLocks:
         low, high = limits.LOCK_TTL_MS_MIN / 1000, limits.LOCK_TTL_MS_MAX / 1000
         if type(ttl) not in (int, float) or not low <= ttl <= high:
             raise LocalProtocolError(f"ttl must be a number of seconds from {low:g} to {high:g}, got {ttl!r}")
+        self._on_use()
         ttl_ms = fields.milliseconds(ttl)
         return self._leases.get(ttl_ms) or self._leases.setdefault(ttl_ms, _Lease(self, ttl_ms))  # from any thread
 
@@ -408,6 +411,7 @@ class ClientLocks:
         """
         if names in ((), []):
             return None
+        self._on_use()
         return TransactionLocks(names, self.program, flow or self.flow(), self.new_number)
 
     def work_for(self, flow: LockOwner, names: Iterable[str]) -> None:

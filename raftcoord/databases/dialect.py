@@ -267,6 +267,14 @@ class Dialect(abc.ABC):
         """Delete ``marks`` ("FROM ... WHERE ..."), and return their number."""
         return (yield Statement(f"DELETE {marks}", outside=True)).touched
 
+    def names_query(self, cluster: str) -> str:
+        """The query for the names of ``cluster`` and any one other name. Each redeployed container leaves a name."""
+        own, select = f"{owners.FIRST}{checked_cluster_id(cluster)}", f"SELECT gid FROM {self.marks} WHERE"
+        return (
+            f"{select} gid >= '{own}.' AND gid < '{own}/' "
+            f"UNION ALL SELECT gid FROM ({select} {NAMING} ORDER BY gid LIMIT 1) AS other"
+        )
+
     def owners(self) -> SqlProgram[frozenset[Owner] | None]:
         """The names in the table, or None if there is no table."""
         found = yield from self._find(f"SELECT gid FROM {self.marks} WHERE {NAMING}")

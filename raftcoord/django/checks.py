@@ -9,6 +9,7 @@ from typing import Any, Final
 from django.core import checks
 from django.db import DatabaseError, connections
 
+from raftcoord._internal import portable
 from raftcoord.config import Config
 from raftcoord.databases import drivers
 from raftcoord.databases.postgresql.dialect import MAX_PREPARED
@@ -34,7 +35,7 @@ def check_settings(**_: Any) -> list[Any]:
         Home((), undo_after=options.undo_after, key_ttl=options.key_ttl)
         for aliases in decorator.DECORATED:
             options.branches(aliases)
-        found = [*_databases(options), *_cluster(options)]
+        found = [*_databases(options), *_cluster(options), *_directory(options)]
     except RaftcoordError as error:
         return [checks.Error(str(error), id="raftcoord.E001")]
     return found + [
@@ -69,6 +70,20 @@ def _cluster(options: conf.AppSettings) -> Iterator[Any]:
                 hint='Add it there, or map aliases to resources: RAFTCOORD["DATABASES"] = {"default": "orders"}.',
                 id="raftcoord.E003",
             )
+
+
+def _directory(options: conf.AppSettings) -> Iterator[Any]:
+    """It is a warning, because builds and migrations often run as another user or without the volume."""
+    if not options.is_local or runtime.is_testing() or not portable.IS_UNIX:
+        return
+    from raftcoord.processes.data_directory import why_unusable
+
+    if why := why_unusable(options.directory):
+        yield checks.Warning(
+            f"raftcoord cannot write to {options.directory}, so every transaction would fail: {why}",
+            hint='Set RAFTCOORD["DIRECTORY"] to a writable directory, or connect to a cluster with RAFTCOORD_URL.',
+            id="raftcoord.W005",
+        )
 
 
 def check_servers(databases: Sequence[str] | None = None, **_: Any) -> list[Any]:

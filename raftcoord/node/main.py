@@ -31,6 +31,7 @@ from raftcoord.node.preflight import check_machine
 from raftcoord.node.trust import Trust
 from raftcoord.processes import daemon
 from raftcoord.processes.readiness import ProgressReporter
+from raftcoord.storage import started
 from raftcoord.storage.journal import JOURNAL_DISK, JournalDisk
 from raftcoord.storage.node_db import NodeDb
 from raftcoord.storage.trace_store import TraceStore
@@ -175,6 +176,7 @@ def run(config: Config, name: str, on_ready: Callable[[str], None], overrides: O
     """
     node = config.node(name)
     check_machine(config, node)
+    started.check_data(config)
     daemon.exit_with_parent()
     os.umask(permissions.UMASK)
     logs.to_stderr(f"%(asctime)s {name} %(levelname)s %(name)s: %(message)s", node=name)
@@ -195,6 +197,7 @@ def run(config: Config, name: str, on_ready: Callable[[str], None], overrides: O
             bounds=overrides.bounds,
             disk=overrides.disk,
         )
+        started.record(config, [name])
         progress.reading.begin("the newest decisions into memory")
 
         def ready(line: str) -> None:

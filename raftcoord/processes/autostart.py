@@ -14,7 +14,7 @@ import fcntl
 import os
 import re
 import shlex
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
@@ -24,6 +24,7 @@ from raftcoord.config import Config
 from raftcoord.databases import drivers, registry
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.errors import ConfigError, LocalProtocolError
+from raftcoord.processes import data_directory, logins
 from raftcoord.processes.certificates import prepare_resolvers
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.processes.ports import free_ports
@@ -54,21 +55,46 @@ def ensure_running(directory: str | Path, resources: Mapping[str, str]) -> Confi
         raise LocalProtocolError('give the resources as a mapping of names to URLs: {"orders": "postgresql://..."}')
     if where.exists() and not where.is_dir():
         raise ConfigError(f"{where} is a file; give a directory for raftcoord's data")
+    if why := data_directory.why_unusable(where):
+        raise _unusable(where, why)
     try:
         permissions.make_directory(where)
         permissions.check_access(where)
         with locked_directory(where):
-            config = _write_config(where, resources)
+            _write_config(where, resources, logins.can_log_in)
+            path = where.resolve() / FILE
+            data_directory.locate_data(path)
+            config = Config.load(path)
             cluster = LocalCluster(config)
             cluster.start_all()
             prepare_resolvers(config)
             cluster.start_resolver()
     except OSError as error:
-        raise ConfigError(
-            f"the directory {where} cannot be used for raftcoord's data: {error.strerror}; give one that this "
-            "user can write to"
-        ) from None
+        raise _unusable(where, str(error.strerror)) from None
     return config
+
+
+def _unusable(directory: Path, why: str) -> ConfigError:
+    return ConfigError(
+        f"the directory {directory} cannot be used for raftcoord's data: {why}; give one that this user can write to "
+        '(in Django, as RAFTCOORD["DIRECTORY"])'
+    )
+
+
+def not_stored(config: Config, urls: Mapping[str, str]) -> dict[str, str]:
+    """Those of a program's ``urls`` that differ from cluster.yaml."""
+    known = {str(each.name): each for each in config.resources}
+    return {name: url for name, url in urls.items() if not _leads_to(known.get(name), url)}
+
+
+def offer_login(directory: Path, urls: Mapping[str, str]) -> Config:
+    """Give ``urls`` and this process's environment to a running resolver, if the databases accept them."""
+    with locked_directory(directory):
+        Config.load(directory)  # raises if the file was deleted, which must not create a new one
+        cluster = LocalCluster(_write_config(directory, urls, logins.can_log_in))
+        if cluster.resolver.pid is not None and not cluster.resolver.was_stopped:
+            cluster.start_resolver()
+        return cluster.config
 
 
 def start_another_node(config: Config, name: str) -> Config:
@@ -136,8 +162,10 @@ def _close_inherited() -> None:
 os.register_at_fork(after_in_child=_close_inherited)
 
 
-def _write_config(directory: Path, resources: Mapping[str, str]) -> Config:
-    """The cluster.yaml in ``directory``, after adding ``resources`` to it."""
+def _write_config(
+    directory: Path, resources: Mapping[str, str], works: Callable[[ResourceConfig], bool] = lambda _: True
+) -> Config:
+    """The cluster.yaml in ``directory``, after adding ``resources``. A URL replaces another only if it ``works``."""
     path = directory / FILE
     if not path.exists():
         name = re.sub("[^a-z0-9]+", "-", directory.name.lower()).strip("-")[:32].strip("-")
@@ -147,9 +175,11 @@ def _write_config(directory: Path, resources: Mapping[str, str]) -> Config:
     urls = {name: ResourceConfig.of_program(name, url).url() for name, url in resources.items()}
     for name, url in urls.items():
         _check_options(ResourceConfig(Branch(name), strict_yaml.escape(url), directory=directory))
-    changed = {name: strict_yaml.escape(url) for name, url in urls.items() if not _leads_to(known.get(name), url)}
+    changed = {name: strict_yaml.escape(url) for name, url in not_stored(config, urls).items()}
     for name in sorted(changed.keys() & known.keys()):
         _check_same_database(known[name], ResourceConfig(Branch(name), changed[name]), path)
+        if not works(ResourceConfig(Branch(name), changed[name], directory=directory)):
+            del changed[name]
     if changed:
         written = {name: each.written for name, each in known.items()} | changed
         lines = [f"  - {{name: {_quoted(name)}, url: {_quoted(url)}}}\n" for name, url in written.items()]

@@ -18,10 +18,11 @@ from raftcoord._internal import logs, permissions
 from raftcoord._internal.strict_yaml import variables
 from raftcoord.config import Address, Config, NodeConfig
 from raftcoord.errors import ConfigError
-from raftcoord.processes import commands, readiness
+from raftcoord.processes import commands, logins, readiness
 from raftcoord.processes.local_process import STOP_TIMEOUT_S, LocalProcess
 from raftcoord.processes.ports import free_ports
 from raftcoord.processes.readiness import OnReading, ignore_progress
+from raftcoord.storage.started import check_data, list_path
 from raftcoord.tls.keyring import VARIABLE
 from raftcoord.types import NodeName, checked_name
 
@@ -47,7 +48,7 @@ class LocalCluster:
             raise ConfigError("the nodes read cluster.yaml themselves: write the configuration to a file first")
         self.config = config
         self._throwaway = throwaway
-        self._file = config.path
+        self._file = config.path.parent.resolve() / config.path.name  # a link may be deleted with its release
         self._nodes: dict[str, LocalProcess] = {}
         self._participants: dict[str, LocalProcess] = {}
         self._credentials = _credentials(config, config.path.read_text(encoding="utf-8"))
@@ -56,6 +57,7 @@ class LocalCluster:
             self._nodes[node.name] = self._process(f"node {node.name}", command, node.name, self._credentials)
         self.resolver = self._process("resolver", commands.resolver(self._file), "resolver.1", ())
         """It gets the credentials of the databases through its environment, and not as arguments."""
+        self.resolver.notes["login"] = logins.environment_digest(config.resources)
 
     def start(self, name: str, *, wait_ready: bool = True, on_reading: OnReading = ignore_progress) -> None:
         """Start node ``name``. Raises ConfigError or RaftcoordError with the message of the node if it does not start.
@@ -79,6 +81,7 @@ class LocalCluster:
 
         If one fails, all nodes that this call started are stopped.
         """
+        check_data(self.config)
         if not any(node.data_dir.exists() for node in self.config.nodes):
             self.config.check_founding()
         started = [name for name, process in self._nodes.items() if process.pid is None]
@@ -175,6 +178,7 @@ class LocalCluster:
         ConfigError.
 
         A running resolver is replaced if cluster.yaml has changed since its start, or if it is of an older release.
+        It is also replaced if this process has other credentials in its environment, and can log in with them.
         """
         if not self.config.resources:
             return False
@@ -182,8 +186,11 @@ class LocalCluster:
             resource.url()  # raises here if an environment variable is not set, and not in the log of the resolver
         if self.resolver.pid is not None:
             has_read_file = self.resolver.pid_path.stat().st_mtime_ns > self._file.stat().st_mtime_ns
-            if has_read_file and not self.resolver.is_outdated and not self.resolver.was_stopped:
+            is_current = has_read_file and not self.resolver.is_outdated and not self.resolver.was_stopped
+            is_tested = self.has_other_login and all(map(logins.can_log_in, self.config.resources))
+            if is_current and not is_tested:
                 return False
+            self.resolver.notes["tested"] = is_tested
             commands.check_interpreter(self.resolver.what)  # the old resolver is better than none
             self.resolver.stop()
         try:
@@ -196,6 +203,11 @@ class LocalCluster:
                 return False  # a program with a local client has just restarted it
             raise
         return True
+
+    @property
+    def has_other_login(self) -> bool:
+        """Whether the resolver runs with other credentials in its environment than this process."""
+        return self.resolver.noted("login") not in (None, self.resolver.notes["login"])
 
     def stop_all(self) -> list[str]:
         """Stop the resolver, all participants and all nodes.
@@ -271,5 +283,6 @@ def write_local_config(directory: Path, nodes: int = 3, cluster: str = "demo") -
         members.append(NodeConfig(NodeName(f"n{number}"), peer, client, data_dir / f"n{number}"))
     config = Config(cluster, tuple(members))
     path = directory / "cluster.yaml"
+    permissions.replace_file(list_path(path), "")
     permissions.replace_file(path, config.to_yaml())
     return Config.load(path)

@@ -93,6 +93,8 @@ class LocalProcess:
         self.starting: StartupLog | None = None
         """Its output since the start, until ``wait_ready`` has returned."""
         self.pid_path = pid_path
+        self.notes: dict[str, object] = {}
+        """Values that the next start adds to the pid file."""
         self._without = frozenset(without)
         self._throwaway = throwaway
         self._child: subprocess.Popen[bytes] | None = None
@@ -136,6 +138,11 @@ class LocalProcess:
             recorded = None if file is None else _record(file).get("release")
         is_known = isinstance(recorded, list) and all(type(part) is int for part in recorded)
         return not is_known or list(recorded or ()) < _release()
+
+    def noted(self, name: str) -> object:
+        """One of the ``notes`` of the running process, or the "directory" in which it was started; else None."""
+        with self._reading() as file:
+            return None if file is None or self._alive(file)[0] is None else _record(file).get(name)
 
     def keep_stopped(self) -> None:
         """Record that programs must not restart it.
@@ -192,7 +199,8 @@ class LocalProcess:
                 )
                 try:
                     seen = look_at(self._child.pid)
-                    _write(file, {"pid": self._child.pid, "started": seen.started if seen else "", "release": release})
+                    own = {"pid": self._child.pid, "started": seen.started if seen else "", "release": release}
+                    _write(file, {**own, "directory": str(self.pid_path.parent.resolve()), **self.notes})
                 except OSError:
                     self._child.kill()  # without a pid file it could not be found again
                     raise
@@ -297,7 +305,7 @@ class LocalProcess:
 
     def _environment(self) -> dict[str, str]:
         inherited = {name: value for name, value in os.environ.items() if name not in self._without}
-        own = {logs.FILE_VARIABLE: str(self.log_path)}
+        own = {logs.FILE_VARIABLE: str(self.log_path.parent.resolve() / self.log_path.name)}
         if self._throwaway:
             own[daemon.PARENT_VARIABLE] = str(daemon.parent_pipe())
         return {**inherited, **commands.environment(), **own}

@@ -6,6 +6,9 @@ process running.
 
 A process stays down if a command has stopped it, which its pid file records. A process that runs is never touched, even
 if it does not respond: it may be reading its data, or an operator may have paused it.
+
+A second thread does the work that waits for databases. It gives the program's credentials to the resolver when they
+start to work, and looks for other local nodes.
 """
 
 from __future__ import annotations
@@ -16,6 +19,7 @@ import shlex
 import sys
 import threading
 import time
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -23,10 +27,13 @@ from typing import Final, NamedTuple
 from raftcoord._internal.backoff import backoff
 from raftcoord._internal.sanitize import sanitize
 from raftcoord.config import Config
+from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.errors import RaftcoordError
-from raftcoord.processes.autostart import locked_directory
+from raftcoord.processes.autostart import locked_directory, not_stored, offer_login
 from raftcoord.processes.local_cluster import LocalCluster
 from raftcoord.processes.local_process import LocalProcess
+from raftcoord.processes.logins import can_log_in
+from raftcoord.processes.sharing import Sharing
 
 log: Final = logging.getLogger("raftcoord.local")
 
@@ -38,6 +45,9 @@ PAUSE_S_MIN: Final = 1.0
 
 PAUSE_S_MAX: Final = 30.0
 """The pause doubles with each restart up to this limit (s). It is reset when the process has run for that long."""
+
+LOOK_EVERY_S: Final = 60.0
+"""The interval of the searches for other local nodes, and the longest pause between two tests of a login (s)."""
 
 
 class _Restart(NamedTuple):
@@ -53,10 +63,18 @@ class _Restart(NamedTuple):
 
 
 class LocalSupervisor:
-    """Watches the processes of the cluster.yaml ``path`` from ``start`` until ``close``."""
+    """Watches the processes of the cluster.yaml ``path`` from ``start`` until ``close``.
 
-    def __init__(self, path: Path) -> None:
+    ``urls``: those of the program that cluster.yaml does not have, because their login failed.
+    """
+
+    def __init__(self, path: Path, sharing: Sharing | None = None, urls: Mapping[str, str] | None = None) -> None:
         self._path = path
+        self._sharing = sharing
+        self._urls = dict(urls or {})
+        self._database_thread: threading.Thread | None = None
+        self._look_at = time.monotonic() + LOOK_EVERY_S
+        self._offer_at, self._offers = time.monotonic() + PAUSE_S_MIN, 0
         self._pid = 0
         self._closed = False
         self._wake = threading.Lock()  # released by ``close``; unlike an Event, a signal handler may release it
@@ -81,6 +99,12 @@ class LocalSupervisor:
         with suppress(RuntimeError):
             self._wake.release()
 
+    def use_locks(self) -> None:
+        """Note that the program uses a lock. It does not block."""
+        if self._sharing is not None and not self._sharing.needs_ledger:
+            self._sharing.use_locks()
+            self._look_at = 0.0
+
     def advice(self) -> str:
         """The next step for a user whose request has reached no node."""
         command = f"`raftcoord up -d -c {shlex.quote(str(self._path.parent))}`"
@@ -95,6 +119,35 @@ class LocalSupervisor:
     def _run(self) -> None:
         while not self._closed and not self._wake.acquire(timeout=CHECK_EVERY_S):
             self.check(time.monotonic())
+            with suppress(RaftcoordError, OSError, RuntimeError):  # no thread can start while the program exits
+                self._start_database_work(time.monotonic())
+
+    def _start_database_work(self, now: float) -> None:
+        if self._closed or (self._database_thread is not None and self._database_thread.is_alive()):
+            return
+        work: Callable[[], None]
+        if self._sharing is not None and self._sharing.needs_ledger and now >= self._look_at:
+            self._look_at, work = now + LOOK_EVERY_S, self._sharing.look
+        elif now >= self._offer_at and (self._urls or self._resolver_may_be_locked_out()):
+            self._offer_at, work = now + backoff(self._offers, PAUSE_S_MIN, LOOK_EVERY_S), self._offer_login
+            self._offers += 1
+        else:
+            return
+        self._database_thread = threading.Thread(target=work, name="raftcoord databases", daemon=True)
+        self._database_thread.start()
+
+    def _resolver_may_be_locked_out(self) -> bool:
+        """A tested login stays, or two programs with valid credentials would keep replacing the resolver."""
+        cluster = self._current()
+        return cluster.has_other_login and not cluster.resolver.noted("tested")
+
+    def _offer_login(self) -> None:
+        with suppress(RaftcoordError, OSError):
+            # Test first, so that a database that hangs does not keep the directory locked.
+            own = [ResourceConfig.of_program(*each) for each in self._urls.items()]
+            works = any(map(can_log_in, own)) if own else all(map(can_log_in, self._current().config.resources))
+            if works and not self._closed:
+                self._urls = not_stored(offer_login(self._path.parent, self._urls), self._urls)
 
     def check(self, now: float) -> None:
         """Restart the processes that have died, unless their pause lasts until after ``now`` (monotonic, s)."""

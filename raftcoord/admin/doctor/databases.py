@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 from raftcoord.admin.doctor import branches, disks, tables
 from raftcoord.admin.doctor.branches import PreparedFound
 from raftcoord.admin.doctor.findings import REACHABLE, Row, Severity
+from raftcoord.databases import local_ledgers
 from raftcoord.databases.drivers import connect
 from raftcoord.databases.programs import INIT, ConnectionLost, LoginRefused, PreparedHere, SqlError, Statement
 from raftcoord.databases.resource_config import ResourceConfig
@@ -100,10 +101,23 @@ def _look(
         session.run(checks.preparers()),
     )
     try:
+        rows += _local_ledgers(subject, session, now_ms())
         rows += tables.look(subject, session, path)
     except (SqlError, ConnectionLost) as error:
         rows.append(Row(subject, "tables", Severity.NOTE, f"raftcoord's tables could not be checked: {error}"))
     return found
+
+
+def _local_ledgers(subject: str, session: DriverSession, now_ms: int) -> list[Row]:
+    try:
+        count = len(local_ledgers.recent(session, now_ms))
+    except SqlError:  # the set-up check reports a missing table or privilege
+        return []
+    what = (
+        f"{count} separate local nodes used this database with locks or other databases in the last "
+        f"{local_ledgers.RECENT_MS // 60_000} minutes. {local_ledgers.RISK}"
+    )
+    return [Row(subject, "ledgers", Severity.WARNING, what, local_ledgers.FIX)] if count > 1 else []
 
 
 def _aged(session: DriverSession, now_ms: Callable[[], int]) -> list[tuple[PreparedHere, float]]:

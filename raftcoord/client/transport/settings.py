@@ -69,6 +69,9 @@ class Supervisor(Protocol):
     def close(self) -> None:
         """Stop watching them."""
 
+    def use_locks(self) -> None:
+        """Note that the program uses a lock."""
+
     def advice(self) -> str:
         """The next step if no node can be reached."""
 
@@ -109,6 +112,11 @@ class ClientSettings:
     def advice(self) -> str:
         """The next step if no node can be reached; "" if the general advice applies."""
         return "" if self.supervisor is None else self.supervisor.advice()
+
+    def use_locks(self) -> None:
+        """Note that the program uses a lock, which is unsafe on one of several local nodes."""
+        if self.supervisor is not None:
+            self.supervisor.use_locks()
 
     def stop_supervisor(self) -> None:
         """Stop restarting the processes of ``Client.local``, if this client does."""

@@ -24,7 +24,7 @@ from typing import Final
 
 from raftcoord.databases import gid as gids
 from raftcoord.databases import owners
-from raftcoord.databases.dialect import NAMING, Dialect
+from raftcoord.databases.dialect import Dialect
 from raftcoord.databases.gid import POSTGRESQL_BYTES_MAX, Gid
 from raftcoord.databases.owners import Marks, Owner
 from raftcoord.databases.programs import (
@@ -223,7 +223,7 @@ class PostgreSql(Dialect):
             _, has_marks = (yield Statement(f"SELECT {name}, {_SET_UP}", reads=True)).rows[0]
             if not has_marks:
                 return Marks.MISSING
-            named = yield Statement(f"SELECT gid FROM {self.marks} WHERE {NAMING}", reads=True)
+            named = yield Statement(self.names_query(gid.cluster), reads=True)
         except SqlError as error:
             raise _branch_error(error) from error.__cause__
         return owners.check(owners.read(named.rows), gid)

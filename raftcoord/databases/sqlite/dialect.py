@@ -27,7 +27,7 @@ from typing import Final, TypeVar
 from raftcoord import limits
 from raftcoord.databases import gid as gids
 from raftcoord.databases import owners
-from raftcoord.databases.dialect import NAMING, Dialect
+from raftcoord.databases.dialect import Dialect
 from raftcoord.databases.gid import Gid
 from raftcoord.databases.owners import Marks, Owner
 from raftcoord.databases.programs import (
@@ -99,7 +99,7 @@ class Sqlite(Dialect):
                     f"transaction {prepared.rows[0][0]} is prepared in this file, and a file can hold only one; wait "
                     "for its program to finish it, or run: raftcoord resolver run"
                 )
-            named = yield Statement(f"SELECT gid FROM {self.marks} WHERE {NAMING}", reads=True)
+            named = yield Statement(self.names_query(gid.cluster), reads=True)
             marks = owners.check(owners.read(named.rows), gid)
             yield from file.show_all_changes()
             yield from _stop_recording()  # rows that are left if a program committed a branch itself

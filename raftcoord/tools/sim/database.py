@@ -379,6 +379,7 @@ _COMMON: Final = table(
     (r"ROLLBACK TO SAVEPOINT raftcoord_seen$", SimServer._back_to_savepoint),
     (r"SELECT gid, .* FROM raftcoord[._]marks WHERE gid >= 'is\.' AND gid < 'is/'$", SimServer._whose_view),
     (r"SELECT gid FROM raftcoord[._]marks WHERE gid >= 'is\.' AND gid < 'is/'$", SimServer._whose),
+    (r"SELECT gid FROM raftcoord[._]marks WHERE gid >= 'is\.\w+\.' .* AS other$", SimServer._whose),
     (r"SELECT 1 FROM raftcoord[._]marks WHERE gid = '([^']+)'(?: LOCK IN SHARE MODE)?$", SimServer._mark_of),
     (r"SELECT gid FROM raftcoord[._]marks WHERE gid IN \((.*)\)$", SimServer._marks_of),
     (r"SELECT EXISTS .*?gid >= '([^']+)' AND gid < '([^']+)'.*\* 1000 < (\d+)\)$", SimServer._covers),

@@ -1,0 +1,62 @@
+"""Checks of the directory of ``Client.local``, which deployments move, link, copy and mount read-only."""
+
+from __future__ import annotations
+
+import logging
+import os
+from pathlib import Path
+from typing import Final
+
+from raftcoord._internal import generated_config, permissions
+from raftcoord._internal.generated_config import DATA, has_ledger
+from raftcoord.config import Config
+from raftcoord.processes.local_cluster import LocalCluster
+from raftcoord.storage import started
+
+log: Final = logging.getLogger("raftcoord.local")
+
+
+def why_unusable(directory: Path) -> str:
+    """Why this user cannot create or write ``directory``, or "". Nothing is created."""
+    nearest = next(each for each in (directory, *directory.absolute().parents) if os.path.lexists(each))
+    if nearest.is_symlink() and not os.access(nearest, os.F_OK):
+        return f"{nearest} is a link to {nearest.readlink()}, which is missing"
+    if not nearest.is_dir():
+        return f"{nearest} is a file"
+    return "" if os.access(nearest, os.W_OK | os.X_OK) else f"{nearest} is read-only or belongs to another user"
+
+
+def locate_data(path: Path) -> None:
+    """Correct ``data_dir`` in the generated cluster.yaml ``path``. Raises ConfigError if the data is missing."""
+    config, text = Config.load(path), path.read_text(encoding="utf-8")
+    if generated_config.data_dir(text) is None:
+        return
+    with_data = started.with_data(config)
+    if not with_data and not started.list_path(path).exists():  # written by 0.3, or copied without the other files
+        raise started.missing_data(config, path)
+    started.record(config, with_data)
+    beside, used = (path.parent / DATA).resolve(), _in_use(config).resolve()
+    if used == beside:
+        corrected = generated_config.with_data_dir(text, DATA)
+    elif has_ledger(beside):
+        # The copy falls behind, so it must not take over when the original is deleted.
+        corrected = generated_config.with_data_dir(text, str(used), "the folder next to this file is an unused copy")
+        log.warning(
+            "%s is a copy, and raftcoord keeps using the ledger in %s. Before you delete the original, run `raftcoord "
+            "down`, move it over the copy, and set 'data_dir: data' in %s",
+            *(beside, used, path),
+        )
+    else:
+        return
+    if corrected != text:
+        permissions.replace_file(path, corrected)
+
+
+def _in_use(config: Config) -> Path:
+    """The data directory of the running nodes. It differs from ``data_dir`` if their pid files were copied."""
+    cluster = LocalCluster(config)
+    for node in config.nodes:
+        directory = cluster.process(node.name).noted("directory")
+        if isinstance(directory, str) and has_ledger(Path(directory)) and not config.data_dir.samefile(directory):
+            return Path(directory)
+    return config.data_dir

@@ -1,0 +1,31 @@
+"""Tests a program's database credentials before they replace those of the shared resolver."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from collections.abc import Iterable
+
+from raftcoord._internal.strict_yaml import variables
+from raftcoord.databases import drivers
+from raftcoord.databases.programs import ConnectionLost, SqlError
+from raftcoord.databases.resource_config import ResourceConfig
+from raftcoord.errors import ConfigError
+
+
+def can_log_in(resource: ResourceConfig) -> bool:
+    """Whether this process can log in now. True if there is no login, or no driver with which to test it."""
+    try:
+        database = resource.database()
+        if database.place.has_login and database.synchronous_driver() is not None:
+            drivers.connect(resource.url()).close()
+    except (ConfigError, ConnectionLost, SqlError):
+        return False
+    return True
+
+
+def environment_digest(resources: Iterable[ResourceConfig]) -> str:
+    """A digest of the environment variables from which the URLs and the drivers take credentials."""
+    names = {"PGUSER", "PGPASSWORD", "PGPASSFILE", "PGSERVICE", "PGSERVICEFILE", "PGSSLCERT", "PGSSLKEY", "MYSQL_PWD"}
+    names.update(*(variables(each.written) for each in resources))
+    return hashlib.sha256(ascii([(name, os.environ.get(name)) for name in sorted(names)]).encode()).hexdigest()

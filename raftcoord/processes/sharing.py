@@ -1,0 +1,80 @@
+"""Registers a local node in its databases, and warns if it cannot share them safely with other local nodes.
+
+Transactions in one database without locks do not depend on the ledger, so any number of local nodes can run them.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from contextlib import closing, suppress
+from typing import Final
+
+from raftcoord._internal.env import wall_ms
+from raftcoord.config import Config
+from raftcoord.databases import drivers, local_ledgers
+from raftcoord.databases.owners import Owner, claim
+from raftcoord.databases.programs import ConnectionLost, SqlError
+from raftcoord.databases.resource_config import ResourceConfig
+from raftcoord.databases.session import DriverSession
+from raftcoord.errors import RaftcoordError
+
+log: Final = logging.getLogger("raftcoord.local")
+
+
+class Sharing:
+    """The ``resources`` of one program. ``cluster_id``: asks the node of ``config``, and may block."""
+
+    def __init__(self, config: Config, resources: Sequence[ResourceConfig], cluster_id: Callable[[], str]) -> None:
+        self._config = config
+        self._resources = resources
+        self._ask_id = cluster_id
+        self._cluster = ""
+        self._is_private = all(node.client.loopback for node in config.nodes)
+        self.needs_ledger = len(resources) > 1
+        """Whether the program has several databases or has used a lock."""
+        self._other: tuple[str, str, int] | None = None  # resource, cluster, and when it was found
+        self._has_warned = False
+
+    def look(self, *, is_new: bool = False) -> None:
+        """Register in each database, and look for other local nodes. ``is_new``: the ledger was just created.
+
+        The resolver registers too, but possibly after the first transaction. It also reports the databases that fail.
+        """
+        for resource in self._resources:
+            with suppress(RaftcoordError, ConnectionLost, SqlError), closing(drivers.connect(resource.url())) as opened:
+                self._look_in(opened, resource, is_new)
+
+    def use_locks(self) -> None:
+        """Note that the program uses a lock. It does not block."""
+        self.needs_ledger = True
+        self._warn_of_other()
+
+    def _look_in(self, session: DriverSession, resource: ResourceConfig, is_new: bool) -> None:
+        owners = session.run(session.dialect.owners())
+        if owners is None:
+            return
+        cluster = self._cluster = self._cluster or self._ask_id()
+        if (owner := Owner(cluster, resource.name)) not in owners:
+            claim(session, owner, resource.elsewhere(self._config.resources))
+        if not self._is_private:
+            return
+        if self.needs_ledger:
+            local_ledgers.renew(session, cluster, wall_ms())
+        if others := local_ledgers.recent(session, wall_ms()) - {cluster}:
+            self._other = (resource.name, min(others), wall_ms())
+            self._warn_of_other()
+        elif is_new and (former := {each.cluster for each in owners} - {cluster}):
+            self._warn(f"is new, but the database {resource.name!r} was used with another one (cluster {min(former)})")
+
+    def _warn_of_other(self) -> None:
+        if self._other is not None:
+            name, cluster, at_ms = self._other
+            if wall_ms() - at_ms < local_ledgers.RECENT_MS:
+                self._warn(f"shares the database {name!r} with another local node (cluster {cluster})")
+
+    def _warn(self, what: str) -> None:
+        if self.needs_ledger and not self._has_warned:
+            self._has_warned = True
+            where = self._config.data_dir
+            log.warning("the ledger in %s %s. %s. To fix it, %s", where, what, local_ledgers.RISK, local_ledgers.FIX)

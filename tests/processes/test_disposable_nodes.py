@@ -1,0 +1,155 @@
+"""Several local nodes in the same databases, and passwords that change under a running resolver."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import psycopg
+import pytest
+
+from raftcoord import Client
+from raftcoord._internal.env import wall_ms
+from raftcoord.admin.doctor import databases as doctor
+from raftcoord.config import Config
+from raftcoord.databases import drivers, local_ledgers, schema
+from raftcoord.databases.resource_config import ResourceConfig
+from raftcoord.processes import commands
+from raftcoord.processes.autostart import ensure_running
+from raftcoord.processes.local_cluster import LocalCluster, write_local_config
+from raftcoord.processes.sharing import Sharing
+from raftcoord.processes.supervisor import LocalSupervisor
+from raftcoord.tools.database_servers import DatabaseServer
+from tests.support.until import until
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow("it starts nodes and uses database servers")]
+
+ONE, TWO = "1" * 16, "2" * 16
+IDLE = ["sh", "-c", 'echo "password $PGPASSWORD"; echo raftcoord stand in ready; exec sleep 300']
+
+
+@pytest.fixture(autouse=True)
+def _idle_resolver(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """The resolver only logs its password, so it never registers the cluster before the program does."""
+    monkeypatch.setattr(commands, "resolver", lambda _: IDLE)
+    yield
+    for file in tmp_path.rglob("cluster.yaml"):
+        LocalCluster(Config.load(file)).stop_all()
+
+
+def sql(url: str, text: str) -> list[Any]:
+    with psycopg.connect(url, autocommit=True) as connection:
+        cursor = connection.execute(text)
+        return cursor.fetchall() if cursor.description else []
+
+
+def with_marks(url: str) -> str:
+    with closing(drivers.connect(url)) as session:
+        schema.create_marks(session)
+    return url
+
+
+def doctor_warns(url: str) -> bool:
+    return any("ledgers" in row for row in doctor.look(ResourceConfig.of_program("a", url), wall_ms).rows)
+
+
+def test_containers_share_one_database_and_warn_only_of_locks(
+    tmp_path: Path, postgresql: DatabaseServer, caplog: pytest.LogCaptureFixture
+) -> None:
+    url = with_marks(postgresql.make(f"d{secrets.token_hex(6)}"))
+    sql(
+        url,
+        "INSERT INTO raftcoord.marks SELECT 'is.' || left(md5(n::text), 16) || '.a' FROM generate_series(1, 5000) n",
+    )
+    sql(url, "CREATE TABLE orders (id int)")
+    with Client.local(tmp_path / "one", {"a": url}) as one, Client.local(tmp_path / "two", {"a": url}) as two:
+        for client in (one, two):
+            with psycopg.connect(url) as connection, client.transaction() as tx:
+                tx.enlist(connection, "a").execute("INSERT INTO orders VALUES (1)")
+        assert sql(url, "SELECT count(*) FROM orders") == [(2,)]
+        assert len(sql(url, postgresql.database.dialect.names_query(one.cluster_id()))) == 2
+        assert not doctor_warns(url)
+        assert "the ledger in" not in caplog.text
+        with one.lock("payout"), two.lock("payout"):
+            until(lambda: "with another local node" in caplog.text, "a program warns")
+        assert doctor_warns(url)
+
+
+@pytest.mark.parametrize("kind", ["postgresql", "mariadb", "sqlite"])
+def test_two_ledgers_over_several_databases_are_reported_until_one_expires(
+    tmp_path: Path, kind: str, request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixture
+) -> None:
+    for name in "ab":
+        (tmp_path / name).touch()
+    url = (
+        f"sqlite:///{tmp_path}/a"
+        if kind == "sqlite"
+        else request.getfixturevalue(kind).make(f"d{secrets.token_hex(6)}")
+    )
+    both = [ResourceConfig.of_program("a", with_marks(url)), ResourceConfig.of_program("b", f"sqlite:///{tmp_path}/b")]
+    config = write_local_config(tmp_path, 1)
+    Sharing(config, both, lambda: ONE).look(is_new=True)
+    assert not caplog.text
+    assert not doctor_warns(url)
+    second = Sharing(config, both, lambda: TWO)
+    second.look()
+    second.look()
+    assert caplog.text.count(f"another local node (cluster {ONE})") == 1
+    assert doctor_warns(url)
+    with closing(drivers.connect(url)) as session:
+        local_ledgers.renew(session, TWO, wall_ms() + 2 * local_ledgers.RECENT_MS)
+    assert not doctor_warns(url)
+    Sharing(config, both, lambda: TWO).look(is_new=True)
+    assert "is new, but the database 'a' was used with another one" in caplog.text
+
+
+@pytest.fixture
+def server(own_postgresql: DatabaseServer, monkeypatch: pytest.MonkeyPatch) -> Iterator[DatabaseServer]:
+    """Its user "rotated" needs the password "first"."""
+    monkeypatch.setattr(commands, "node", lambda *_: IDLE)
+    admin = own_postgresql.url()
+    file = Path(sql(admin, "SHOW hba_file")[0][0])
+    before = file.read_text()
+    file.write_text(f"host all rotated 127.0.0.1/32 password\n{before}")
+    loaded = sql(admin, "SELECT pg_conf_load_time()")
+    sql(admin, "CREATE ROLE rotated LOGIN PASSWORD 'first'; SELECT pg_reload_conf()")
+    until(lambda: sql(admin, "SELECT pg_conf_load_time()") != loaded, "the server asks for the password")
+    yield own_postgresql
+    file.write_text(before)
+    sql(admin, "DROP ROLE rotated; SELECT pg_reload_conf()")
+
+
+def test_a_password_is_stored_only_when_the_database_accepts_it(tmp_path: Path, server: DatabaseServer) -> None:
+    first, second = (f"postgresql://rotated:{each}@127.0.0.1:{server.port}/postgres" for each in ("first", "second"))
+    resolver = LocalCluster(ensure_running(tmp_path, {"a": first})).resolver
+    pid = resolver.pid
+    with Client.local(tmp_path, {"a": second}):
+        assert (Config.load(tmp_path).resource("a").url(), resolver.pid) == (first, pid)
+        sql(server.url(), "ALTER ROLE rotated PASSWORD 'second'")
+        until(lambda: resolver.pid not in (None, pid), "the resolver is replaced")
+    assert ensure_running(tmp_path, {"a": first}).resource("a").url() == second
+
+
+def test_the_resolver_gets_a_working_password_from_the_environment(
+    tmp_path: Path, server: DatabaseServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def password() -> str:
+        return (tmp_path / "data" / "resolver.1.log").read_text().rpartition("password ")[2].split()[0]
+
+    def start_with(given: str) -> str:
+        monkeypatch.setenv("PGPASSWORD", given)
+        ensure_running(tmp_path, {"a": f"postgresql://rotated@127.0.0.1:{server.port}/postgres"})
+        return password()
+
+    assert start_with("first") == "first"
+    sql(server.url(), "ALTER ROLE rotated PASSWORD 'second'")
+    assert [start_with("second"), start_with("first")] == ["second", "second"]
+    LocalCluster(Config.load(tmp_path)).resolver.kill()
+    assert start_with("first") == "first"
+    monkeypatch.setenv("PGPASSWORD", "second")
+    with closing(LocalSupervisor(tmp_path / "cluster.yaml")) as running_program:
+        running_program.start()
+        until(lambda: password() == "second", "a running program replaces the resolver")
