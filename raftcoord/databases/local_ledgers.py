@@ -23,7 +23,7 @@ _RENEW_MS: Final = 2 * 60_000
 _PREFIX: Final = "local."
 
 RISK: Final = (
-    "Locks on one node do not exclude the programs of another, and a transaction over several databases stays half "
+    "Locks on one node do not exclude the programs of another, and a prepared transaction stays locked or half "
     "committed if its node's directory is lost"
 )
 FIX: Final = (

@@ -1,6 +1,6 @@
 """Registers a local node in its databases, and warns if it cannot share them safely with other local nodes.
 
-Transactions in one database without locks do not depend on the ledger, so any number of local nodes can run them.
+Transactions that one database commits in one phase do not depend on the ledger, so any number of nodes can run them.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class Sharing:
         self._cluster = ""
         self._is_private = all(node.client.loopback for node in config.nodes)
         self.needs_ledger = len(resources) > 1
-        """Whether the program has several databases or has used a lock."""
+        """Whether the program has several databases or one that always prepares, or has used a lock."""
         self._other: tuple[str, str, int] | None = None  # resource, cluster, and when it was found
         self._has_warned = False
 
@@ -59,6 +59,8 @@ class Sharing:
             claim(session, owner, resource.elsewhere(self._config.resources))
         if not self._is_private:
             return
+        if not session.dialect.commits_alone:
+            self.needs_ledger = True
         if self.needs_ledger:
             local_ledgers.renew(session, cluster, wall_ms())
         if others := local_ledgers.recent(session, wall_ms()) - {cluster}:

@@ -114,7 +114,7 @@ def _local_ledgers(subject: str, session: DriverSession, now_ms: int) -> list[Ro
     except SqlError:  # the set-up check reports a missing table or privilege
         return []
     what = (
-        f"{count} separate local nodes used this database with locks or other databases in the last "
+        f"{count} separate local nodes used this database for locks or two-phase commits in the last "
         f"{local_ledgers.RECENT_MS // 60_000} minutes. {local_ledgers.RISK}"
     )
     return [Row(subject, "ledgers", Severity.WARNING, what, local_ledgers.FIX)] if count > 1 else []
