@@ -44,7 +44,8 @@ def retry(page: Page, changes: Changes) -> None:
     """End the backoff of failed rows."""
     is_idle = page.jobs.table.where(id=page.ids, state=UNFINISHED, owner="")
     has_backoff = f"{is_idle} AND (failures > 0 OR {has_state(JobState.RECHECK)})"
-    changes.count += page.jobs.update(has_backoff, f"due_ms = {_spread(page.store.now_ms())}")
+    due = f"due_ms = CASE WHEN failures > 0 THEN changed_ms ELSE {_spread(page.store.now_ms())} END"  # see Stage.FIRST
+    changes.count += page.jobs.update(has_backoff, due)
 
 
 def hold(page: Page, changes: Changes) -> None:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import atexit
+import concurrent.futures.thread  # noqa: F401 - its exit hook must be registered before ours, to run after it
 import logging
 import os
 import sys
 import threading
 from collections.abc import Callable, Coroutine, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -84,6 +85,8 @@ def start(threads: int) -> None:
             shared.worker.start()
             if conf.load().resolver:
                 start_resolver(shared)
+            with suppress(AttributeError, RuntimeError):  # asynchronous jobs need executors, which end before atexit
+                threading._register_atexit(shared.worker.close)  # type: ignore[attr-defined]
 
 
 def home_options(options: conf.AppSettings) -> dict[str, Any]:

@@ -33,6 +33,8 @@ _log: Final = logging.getLogger("raftcoord.steps")
 
 _AGAIN_S: Final = 0.2
 """The shortest pause before a row that has stayed due is chosen again (s)."""
+_DELAY_MS_MAX: Final = 60_000
+"""How late the pauses of a failing function may make a repeat. The cause may be in some of its jobs alone (ms)."""
 _RECORD_S: Final = 0.05
 """How long a busy worker collects finished tasks for one statement (s)."""
 
@@ -83,7 +85,9 @@ class Dispatcher(Tries):
         backlog.sweep(store.now_ms())
         for span in backlog.spans:
             lane = self._scheduler.lane(kind, span.name)
-            if not (count := self._scheduler.wanted(lane, are_repeats=span.stage is Stage.REPEAT)):
+            lane.is_suspect |= span.stage is Stage.EXPIRED
+            can_pause = span.stage is Stage.REPEAT and span.first_ms > store.now_ms() - _DELAY_MS_MAX
+            if not (count := self._scheduler.wanted(lane, can_pause=can_pause)):
                 continue
             if kind == "task" and span.stage is not Stage.EXPIRED:
                 has_more |= backlog.lease(span, count, partial(self._add_leased, lane))

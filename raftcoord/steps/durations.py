@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from statistics import median_low
 from typing import Final
 
 from raftcoord._internal.env import monotonic
@@ -22,6 +21,6 @@ class StepDurations:
         self._calls[step] = [*self._calls.get(step, ()), (monotonic(), seconds)][-_CALLS:]
 
     def usual_s(self, step: object) -> float:
-        """The median, or 0 without a recent call."""
+        """The shortest duration, because it may depend on the arguments. It is 0 without a recent call."""
         oldest = monotonic() - _KEPT_S
-        return median_low([seconds for at, seconds in self._calls.get(step, ()) if at > oldest] or [0.0])
+        return min([seconds for at, seconds in self._calls.get(step, ()) if at > oldest] or [0.0])

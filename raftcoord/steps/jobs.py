@@ -58,6 +58,7 @@ class Stage(enum.IntEnum):
     """Why a row is due."""
 
     FIRST = 0
+    """It has not failed, or an operator has removed its pause."""
     REPEAT = 1
     EXPIRED = 2
     """Its lease has expired."""
@@ -68,7 +69,8 @@ class Stage(enum.IntEnum):
 
 
 _STAGE: Final = (
-    f"CASE WHEN {HAS_LEASE} THEN {Stage.EXPIRED} WHEN failures > 0 THEN {Stage.REPEAT} ELSE {Stage.FIRST} END"
+    f"CASE WHEN {HAS_LEASE} THEN {Stage.EXPIRED} "
+    f"WHEN failures > 0 AND due_ms > changed_ms THEN {Stage.REPEAT} ELSE {Stage.FIRST} END"
 )
 _GROUPS: Final = (
     "SELECT name, source, stage, MIN(due_ms), MAX(due_ms), COUNT(*) FROM ({}) AS page GROUP BY name, source, stage"
@@ -269,6 +271,10 @@ class Jobs:
     def give_back(self, jobs: Collection[Job]) -> None:
         """End the leases of tasks that were not started. They return to the front of the queue."""
         self.update(self._still_leased(jobs), "due_ms = at_ms", _END_LEASE)
+
+    def end_held_lease(self, job: Job) -> None:
+        """Record the end of a try that has sent no undo, if an operator has held the row during it."""
+        self.update(self.table.where(id=job.id, owner=job.owner, state=JobState.HELD), _END_LEASE)
 
     def _still_leased(self, jobs: Collection[Job]) -> str:
         return f"{self.table.where(id=[job.id for job in jobs], owner={job.owner for job in jobs})} AND {_CAN_END}"

@@ -10,6 +10,7 @@ Tasks and undos each have ``threads`` places. One function can use all of them w
 
 from __future__ import annotations
 
+import math
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -35,9 +36,11 @@ _FAILURES: Final = 8
 """After so many failures in a row, a function counts as failing."""
 _PAUSE_MS_MIN: Final = 10
 _PAUSE_MS_MAX: Final = 1_000
-"""The longest pause of a failing function. It is short, because the cause may be in its oldest jobs alone (ms)."""
+"""The longest pause of a failing function (ms)."""
 _ALONE_S: Final = 5.0
 """How long a job that runs alone waits for the others to end, and then keeps new ones from starting (s)."""
+_SUSPECTS_S: Final = 25.0
+"""How long it delays the jobs of functions that may be killing workers too (s)."""
 
 
 @dataclass(eq=False)
@@ -55,6 +58,8 @@ class Lane:
     failures: int = 0
     """Since the last success."""
     repeat_at: float = 0.0
+    is_suspect: bool = False
+    """A process has ended during one of its jobs, and none has returned since."""
 
     @property
     def is_failing(self) -> bool:
@@ -67,8 +72,7 @@ class Lane:
 
     def record(self, *, has_failed: bool) -> None:
         self.failures = self.failures + 1 if has_failed else 0
-        if self.is_failing:
-            self.repeat_at = monotonic() + backoff(self.failures - _FAILURES, _PAUSE_MS_MIN, _PAUSE_MS_MAX) / 1000
+        self.is_suspect = False
 
 
 class Scheduler:
@@ -91,6 +95,8 @@ class Scheduler:
         """By thread."""
         self._idle = 0
         self._is_closed = False
+        self.stop_at = math.inf
+        """When the process exits. A job that would be cut off is not started."""
         self._quiet_until = self._alone_until = 0.0
 
     def start(self) -> None:
@@ -114,14 +120,17 @@ class Scheduler:
 
     # -- for the thread that fetches ----------------------------------------------------------------------------------
 
-    def wanted(self, lane: Lane, *, are_repeats: bool) -> int:
-        """How many jobs to fetch for ``lane`` now."""
+    def wanted(self, lane: Lane, *, can_pause: bool) -> int:
+        """How many jobs to fetch for ``lane`` now. ``can_pause``: the pauses of a failing function apply to them."""
         with self._lock:
             now, ahead = monotonic(), self._ahead(lane)
             room = self._room(lane, now, slow_s=0.0) - len(lane.queue)
-            if lane.is_failing and are_repeats:
-                return int(room > 0 and now >= lane.repeat_at)
-            return 0 if now < self._quiet_until or len(lane.queue) > ahead // 2 else max(0, room + ahead)
+            if lane.is_failing and can_pause:
+                if room <= 0 or now < lane.repeat_at:
+                    return 0
+                lane.repeat_at = now + backoff(lane.failures - _FAILURES, _PAUSE_MS_MIN, _PAUSE_MS_MAX) / 1000
+                return 1
+            return 0 if self._must_wait(lane, now) or len(lane.queue) > ahead // 2 else max(0, room + ahead)
 
     def add(self, lane: Lane, jobs: list[Job]) -> None:
         with self._lock:
@@ -163,10 +172,10 @@ class Scheduler:
         """Let the other jobs end, and delay new ones. Yields False if another job is running alone."""
         with self._lock:
             now = monotonic()
-            until = now + limits.JOB_RUNNING_MS_MAX / 1000
+            until = now + _SUSPECTS_S
             if is_allowed := now >= self._alone_until:
                 self._alone_until = self._quiet_until = until
-                self._has_ended.wait_for(lambda: len(self._lane_of) == 1, _ALONE_S)
+                self._has_ended.wait_for(lambda: not self._has_other_job(since=now - _ALONE_S), _ALONE_S)
                 self._quiet_until = monotonic() + _ALONE_S
         try:
             yield is_allowed
@@ -174,6 +183,10 @@ class Scheduler:
             with self._lock:
                 if is_allowed and self._alone_until == until:
                     self._alone_until = self._quiet_until = 0.0
+
+    def _has_other_job(self, since: float) -> bool:
+        own = threading.get_ident()
+        return any(lane.running[thread] > since for thread, lane in self._lane_of.items() if thread != own)
 
     # -- the threads --------------------------------------------------------------------------------------------------
 
@@ -231,7 +244,7 @@ class Scheduler:
 
     def _room(self, lane: Lane, now: float, slow_s: float) -> int:
         """How many more jobs of ``lane`` may run, if those of other functions are slow after ``slow_s``."""
-        if now < self._quiet_until:
+        if self._must_wait(lane, now):
             return 0
         room = self._threads - (own := len(lane.running))
         if others := [each.running for each in self._active if each.kind == lane.kind and each is not lane]:
@@ -239,6 +252,10 @@ class Scheduler:
             share = max(1, self._threads // (1 + len(others)))
             room = max(room - len(began), min(share - own, room - sum(at > now - slow_s for at in began)))
         return min(room, max(1, self._threads // 4) - own) if lane.is_failing else room
+
+    def _must_wait(self, lane: Lane, now: float) -> bool:
+        is_too_late = bool(lane.started_at) and now + 2 * lane.duration_s > self.stop_at
+        return is_too_late or now < (self._alone_until if lane.is_suspect else self._quiet_until)
 
     def _ahead(self, lane: Lane) -> int:
         return 0 if lane.failures else int(min(_AHEAD_MAX, _AHEAD_S * self._threads / max(lane.duration_s, 1e-6)))

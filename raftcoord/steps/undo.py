@@ -75,11 +75,14 @@ class Undoer:
         self._known = known or {}
         self._tries = tries or Tries()
         self._deferred: set[str] = set()
-        """The steps whose functions had no room."""
+        """The steps to look at again soon, for example because their functions had no room."""
+        self._seen: set[str] | None = None
+        """The steps from which a worker has derived the order."""
 
     def undo_due(self, request: RequestId, until_ms: int) -> None:
         """Undo the request's steps that are due by ``until_ms``."""
         jobs = self._steps.unfinished_of(request)
+        self._seen = {job.id for job in jobs}
         for job in self._in_order(jobs, lambda job: job.due_ms <= until_ms or job.owner == IN_LINE, until_ms):
             if job.id in self._deferred:
                 continue
@@ -149,10 +152,11 @@ class Undoer:
     def _wait(self, job: Job, blockers: list[Job]) -> None:
         """Postpone ``job``. It is listed for operators if it waits for a step that has a problem."""
         failing = next((each for each in blockers if each.last_error), None)
-        if failing is None and job.owner != IN_LINE and not any(each.was_tried for each in blockers):
+        is_queued = any(each.id in self._deferred for each in blockers)  # the thread that undoes those continues here
+        if failing is None and job.owner != IN_LINE and not is_queued and not any(each.was_tried for each in blockers):
             return  # a transaction may still commit them all
         now_ms, pause_ms = self._store.now_ms(), limits.JOB_RETRY_MS_MIN
-        if failing is not None and any(map(self._is_strict, (job, *blockers))):
+        if is_queued or (failing is not None and any(map(self._is_strict, (job, *blockers)))):
             pause_ms = min(max(pause_ms, (now_ms - job.at_ms) // 10), limits.JOB_LEASE_MS)
         reason = None if failing is None else f"waits for the undo of step {failing.name} ({failing.id})"
         self._steps.update(self._steps.unchanged(job), owner=IN_LINE, due_ms=now_ms + pause_ms, last_error=reason)
@@ -177,6 +181,9 @@ class Undoer:
             if owner is not None:
                 self._steps.finish([job.id], JobState.COMMITTED, has_state(JobState.OPEN), last_error=None)
             return
+        if job.state is JobState.OPEN and self._has_new_steps(job.request):
+            self._deferred.add(job.id)
+            return
         first: dict[str, Value] = {"state": JobState.UNDOING, "changed_ms": self._store.now_ms(), "last_error": None}
 
         def call(leased: Job) -> bool:
@@ -191,6 +198,10 @@ class Undoer:
 
         self._tries.run(self._steps, job, call, **({} if job.was_tried else first))
 
+    def _has_new_steps(self, request: RequestId) -> bool:
+        """A transaction can add steps while the worker waits for its claim."""
+        return self._seen is not None and any(job.id not in self._seen for job in self._steps.unfinished_of(request))
+
     def _call_undo(self, job: Job, step: Step[..., Any], *, was_tried: bool, is_forced: bool) -> None:
         """``is_forced``: an operator has allowed this try, whatever the age of the keys."""
         if step._undo is None:
@@ -203,6 +214,7 @@ class Undoer:
         if result is UNKNOWN and job.result is not None:
             result = step._load_result(job.result)
         if result is UNKNOWN and (result := self._find_result(job, step, is_forced=is_forced)) is UNKNOWN:
+            self._steps.end_held_lease(job)
             return
         first_ms, key = self._note_first_use(job, result, was_tried=was_tried), f"{job.id}-undo"
         if first_ms is not None and not is_forced and not may_repeat(step, self._store.now_ms() - first_ms):
@@ -211,7 +223,8 @@ class Undoer:
                 "then use `raftcoord job give-up` or `raftcoord job retry`"
             )
         if (current := self._steps.get(job.id)) is None or current.state not in UNFINISHED:
-            return  # an operator has given it up while the provider was asked
+            self._steps.end_held_lease(job)
+            return  # an operator has held it or given it up while the provider was asked
         try:
             with context.restoring(job.context):
                 user_code.call(step._undo, key, result)
@@ -267,6 +280,11 @@ class Undoer:
     def _check_only_call(self, job: Job) -> None:
         """A lookup that searches by an order's number also finds the effect of the customer's retry."""
         where = self._steps.table.where
+        if self._store.now_ms() - job.at_ms >= self._store.kept_ms:
+            raise _NeedsOperator(
+                "its lookup does not use the key, so it may have found the effect of a retry whose record has expired. "
+                "Check the provider's records, then use `raftcoord job give-up` or `raftcoord job retry`"
+            )
         standing = where(name=job.name, state=(JobState.OPEN, JobState.COMMITTED))
         for similar in (where(**job.request.columns()), f"id > '{job.id}' AND {where(digest=job.digest)}"):
             for other in self._steps.select(f"{similar} AND {standing} LIMIT 1", has_values=False):

@@ -105,6 +105,7 @@ class StepWorker:
         atexit.unregister(self.close)
         loops, self._loops, until = self._loops, [], monotonic() + seconds
         self._stop_at = until - min(_POLL_S, seconds / 10)  # the unstarted tasks must be given back in time
+        self._scheduler.stop_at = self._stop_at
         self._stopping.set()
         self._woken.set()
         for loop in loops:

@@ -65,6 +65,22 @@ def test_server_runs_a_task_without_a_request(shop: Example, command: str, has_c
             os.killpg(server.pid, signal.SIGKILL)
 
 
+def test_asynchronous_tasks_run_while_the_process_exits(shop: Example) -> None:
+    program = """
+import time, shop.wsgi
+from shop.views import atomic, task, tx
+
+@task
+async def late(key):
+    time.sleep(0.1)
+    print("<sent>")
+
+with atomic("default", timeout=60):
+    [tx.after_commit(late) for _ in range(20)]
+"""
+    assert shop.run("-c", program).count("<sent>") == 20
+
+
 def test_transaction_in_a_shell_starts_no_worker(shop: Example) -> None:
     program = SCHEDULE + "print([each.name for each in threading.enumerate()])"
     assert "raftcoord worker" not in shop.run("manage.py", "shell", "-c", program)

@@ -29,6 +29,10 @@ def test_lookup_that_ignores_the_key_does_not_refund_the_retry(shop: Shop, provi
     if retry:
         shop.client.run(lambda tx: tx.step(debit, retry[1], 950), key=retry[0], timeout=60)
     assert ([job.state for job in shop.run_worker()], provider.paid) == ((["held"], [950]) if retry else ([], []))
+    shop.store.steps.update("state = 'committed'", due_ms=0)
+    shop.store.delete_expired()
+    shop.store.steps.update("state = 'held'", state="undoing", at_ms=1)
+    assert len(shop.run_worker()) == len(provider.paid) == bool(retry), "the same after the retry's row has expired"
 
 
 @SQLITE

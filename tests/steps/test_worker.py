@@ -16,6 +16,7 @@ import pytest
 
 import raftcoord
 from raftcoord import limits
+from raftcoord.admin.job_changes import Changes, Page, hold, retry
 from raftcoord.config import Config
 from raftcoord.steps.store import Store
 from raftcoord.steps.worker import StepWorker
@@ -108,7 +109,10 @@ def test_tasks_that_were_leased_ahead_go_to_another_worker(shop: Shop, provider:
 
 
 @SQLITE
-def test_failing_function_pauses_its_repeats_but_not_its_new_jobs(shop: Shop, provider: Provider) -> None:
+@pytest.mark.parametrize("is_retried", [False, True])
+def test_failing_function_pauses_its_repeats_but_not_its_new_jobs(
+    shop: Shop, provider: Provider, is_retried: bool
+) -> None:
     calls: list[float] = []
 
     @raftcoord.task(name="fails-for-old-orders")
@@ -124,6 +128,11 @@ def test_failing_function_pauses_its_repeats_but_not_its_new_jobs(shop: Shop, pr
     schedule(shop, send, "new")
     until(lambda: provider.mails, "the new job")
     assert len(calls) < 300
+    if is_retried:
+        retry(Page(shop.store, shop.store.tasks, [job.id for job in shop.store.tasks.select("1 = 1")]), Changes())
+    else:
+        shop.store.tasks.update("state = 'waiting' AND owner = ''", "due_ms = due_ms - 60000")
+    until(lambda: len(calls) >= 300, "the repeats without pauses")
 
 
 @SQLITE
@@ -155,6 +164,50 @@ def test_failures_are_logged_with_a_traceback_and_as_errors_once_they_repeat(
         shop.run_worker()
     logged = [(each.levelno, each.exc_info[0]) for each in caplog.records if each.exc_info]
     assert logged == [(logging.WARNING, OSError), (logging.WARNING, OSError), (logging.ERROR, OSError)]
+
+
+@SQLITE
+def test_stopping_worker_starts_no_job_that_it_would_cut_off(shop: Shop, provider: Provider, gate: Gate) -> None:
+    provider.hooks["mail"] = lambda: gate.hang("")
+    schedule(shop, confirm, 1, 2)
+    worker = start_worker(shop, threads=1)
+    until(lambda: gate.waiting, "the first mail")
+    worker._scheduler.lane("task", confirm.name).duration_s = 100
+    threading.Thread(target=lambda: (worker._stopping.wait(), gate.set())).start()
+    worker.close(60)
+    assert sorted((job.state, job.owner) for job in shop.store.tasks.select("1 = 1")) == [("done", ""), ("waiting", "")]
+
+
+@SQLITE
+@pytest.mark.parametrize("found", [None, "charge-1"])
+def test_hold_during_a_lookup_ends_the_try(shop: Shop, found: str | None) -> None:
+    debit = raftcoord.step(name=f"held-in-lookup-{found}")(lambda key: throw(OSError))
+    debit.undo(lambda key, result: throw(AssertionError))
+    debit.lookup(lambda key: (hold(Page(shop.store, shop.store.steps, [key]), Changes()), found)[1])
+    with suppress(OSError):
+        shop.client.run(lambda tx: tx.step(debit), timeout=60)
+    assert [(job.state, job.has_lease, job.failures) for job in shop.steps()] == [("held", False, 0)]
+
+
+@SQLITE
+def test_step_that_begins_while_the_worker_waits_for_a_claim_is_undone_first(
+    shop: Shop, provider: Provider, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def attempt(*amounts: int) -> None:
+        with suppress(Crash):
+            shop.client.run(lambda tx: throw(Crash([tx.step(charge, "v", n) for n in amounts])), key="k", timeout=60)
+        shop.store.steps.update("number = 1", owner="in-line")
+
+    def claim_after_retry(store: Store, step_id: str) -> str | None:
+        patch.undo()
+        attempt(1, 2)
+        return store.claim_for_undo(step_id)
+
+    attempt(1)
+    with monkeypatch.context() as patch:
+        patch.setattr(Store, "claim_for_undo", claim_after_retry)
+        shop.run_worker()
+    assert provider.refunded == ["charge-2", "charge-1"]
 
 
 DYING = """

@@ -1,0 +1,43 @@
+"""The scheduler's pauses, with a virtual clock."""
+
+from __future__ import annotations
+
+import threading
+
+import pytest
+
+from raftcoord.steps.scheduler import Scheduler
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> list[float]:
+    now = [1_000.0]
+    monkeypatch.setattr("raftcoord.steps.scheduler.monotonic", lambda: now[0])
+    return now
+
+
+@pytest.fixture
+def scheduler() -> Scheduler:
+    return Scheduler(8, lambda *_: None, threading.Event())
+
+
+def test_new_failures_do_not_postpone_the_repeats(scheduler: Scheduler, clock: list[float]) -> None:
+    lane, repeats = scheduler.lane("task", "mail"), 0
+    lane.failures = 100
+    for _ in range(40):
+        clock[0] += 0.25
+        lane.record(has_failed=True)
+        repeats += scheduler.wanted(lane, can_pause=True)
+    assert repeats == 10
+
+
+def test_last_try_delays_other_suspects_longer_but_not_permanently(scheduler: Scheduler, clock: list[float]) -> None:
+    lanes = scheduler.lane("task", "mail"), scheduler.lane("task", "render")
+    lanes[1].is_suspect, seen = True, []
+    with scheduler.alone():
+        for seconds in (1, 10, 20):
+            clock[0] += seconds
+            seen.append([scheduler.wanted(lane, can_pause=False) for lane in lanes])
+        with scheduler.alone() as is_allowed:
+            assert is_allowed
+    assert seen == [[0, 0], [8, 0], [8, 8]]
