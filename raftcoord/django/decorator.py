@@ -60,7 +60,7 @@ class _Arguments:
         check_host: bool = True,
         rollback_statuses: Collection[int] | None = None,
         render_error: Callable[[Any, Failure], Any] | None = None,
-        attempts: int | None = None,
+        attempts: int = 1,
         timeout: float = 10.0,
         wait: str = fields.DECIDED,
     ) -> None:
@@ -107,8 +107,7 @@ class atomic(_Arguments):
             The work is committed once, and a repeat gets the stored result. In a view with a key, Refused and
             raftcoord's own errors become JSON responses.
         scope: A function of the arguments that returns the caller's id. For a view the default is ``request.user.pk``.
-        attempts: The maximum number of attempts. By default there is one, and a request with a key gets a second if
-            the timeout passes after a step.
+        attempts: The maximum number of attempts when failures are temporary.
         fingerprint: A function of a view's arguments. Retries are compared by its result instead of query and body.
         check_host: Whether a retry must have the same host name.
         rollback_statuses: The statuses that roll a view back. The default is 400 and above with a key, otherwise none.
@@ -160,9 +159,7 @@ class atomic(_Arguments):
         )
 
     def _can_be_savepoint(self) -> bool:
-        return (
-            len(conf.load().branches(self._aliases)) == 1 and self._options.key is None and self._attempts in (None, 1)
-        )
+        return len(conf.load().branches(self._aliases)) == 1 and self._options.key is None and self._attempts == 1
 
     def _inside_django(self) -> Any:
         """Django's own block, if this one is only a savepoint in a transaction that Django commits. Otherwise None."""
@@ -181,7 +178,7 @@ class atomic(_Arguments):
         return transaction.atomic(alias, self._savepoint)
 
     def _check_block(self) -> None:
-        if self._options.key is not None or self._attempts not in (None, 1) or self._needs_view:
+        if self._options.key is not None or self._attempts != 1 or self._needs_view:
             raise LocalProtocolError(
                 "a `with` block cannot be skipped or repeated, and has no response; for these options, use @atomic"
             )

@@ -49,7 +49,7 @@ def atomic(
     *,
     key: str | None = None,
     scope: Callable[..., Any] | EllipsisType | None = ...,
-    attempts: int | None = None,
+    attempts: int = 1,
     fingerprint: Callable[..., Any] | None = None,
     check_host: bool = True,
     rollback_statuses: Collection[int] | None = None,
@@ -65,8 +65,7 @@ def atomic(
         sessions: Creates the endpoint's session, unless a dependency has one with the same engines and client.
         key: The header with the idempotency key. A repeat gets the stored response.
         scope: A dependency that returns the user's id, so that each user has separate keys. With None, keys are shared.
-        attempts: The maximum number of attempts. By default there is one, and a request with a key gets a second if
-            the timeout passes after a step. There is only one if a dependency has uncommitted writes or locks.
+        attempts: The maximum number of attempts. It is 1 if a dependency has uncommitted writes or locks.
         fingerprint: A dependency whose result is compared instead of the query and the body.
         check_host: Whether a key that was used under another host name is refused.
         rollback_statuses: The statuses of returned responses that roll back. The default is 400 and higher.

@@ -45,7 +45,7 @@ class Call(Exchange):
         shared: SharedSession,
         others: OtherSessions,
         endpoint: Callable[[], Any],
-        attempts: int | None,
+        attempts: int,
     ) -> None:
         super().__init__(context.request, rules)
         self._route = route_of(context.request)

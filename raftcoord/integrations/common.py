@@ -67,7 +67,7 @@ def run_in_blocks(
     request: Request,
     block: Callable[[], AbstractContextManager[Transaction]],
     work: Callable[[], _T],
-    attempts: int | None,
+    attempts: int,
     wrapped: type[Exception],
 ) -> _T:
     """``Client.run`` for a framework, whose ``block`` begins a transaction for ``request`` and ends it.
@@ -75,8 +75,6 @@ def run_in_blocks(
     ``wrapped``: the framework's class for errors of drivers.
     """
     last: Transaction | None = None
-    if attempts is None and not request.has_key:  # only code with a key is written to be repeated
-        attempts = 1
 
     def once() -> _T:
         nonlocal last

@@ -27,7 +27,6 @@ from rest_framework.response import Response
 from shop.models import Item, Order
 
 from raftcoord import Aborted, ConfigError, KeyReused, LocalProtocolError, Refused, Unavailable
-from raftcoord.client.txn.step_calls import StepCalls
 from raftcoord.django import atomic, conf, runtime, task, tx
 from raftcoord.django.testing import cluster, stub
 from raftcoord.integrations.django_requests import AtomicRequests
@@ -350,22 +349,6 @@ def test_next_attempt_rereads_uploads_and_waits_for_a_lost_decision(raftcoord_dj
     raftcoord_django.fail_next("after-decision")
     view(RequestFactory().post("/", {"file": BytesIO(b"text")}))
     assert Order.objects.get().item == "text"
-
-
-@COMMITS
-def test_late_charge_gets_a_second_attempt_by_default(raftcoord_django: Any, monkeypatch: Any) -> None:
-    send, calls = StepCalls._send, []
-
-    def send_late(own: Any, *args: Any) -> Any:
-        calls.append(own)
-        own._coordinator._deadline -= own._coordinator.timeout
-        return send(own, *args)
-
-    monkeypatch.setattr(StepCalls, "_send", send_late)
-    assert atomic(key=lambda: "k")(lambda: order("visa"))() == Order.objects.get().id
-    assert len(calls) == 1
-    with pytest.raises(Aborted):
-        atomic(lambda: order("visa"))()
 
 
 @COMMITS

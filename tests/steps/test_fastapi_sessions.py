@@ -15,7 +15,6 @@ from raftcoord import LocalProtocolError, Refused, Unavailable
 from raftcoord.fastapi import AsyncSession, Session, atomic, attach
 from raftcoord.integrations.exchange import warn_once
 from tests.steps.engines import Account, async_sessions_of, engine_of, sessions_of, web_client
-from tests.steps.lateness import late_first_step
 from tests.steps.provider import Provider, charge, confirm
 from tests.steps.shop import Shop
 from tests.support.pages import program
@@ -75,25 +74,6 @@ async def test_change_of_the_user_is_stored_once_after_a_second_attempt(site: Si
 
     assert [await site.post(key) for key in "aab"] == [200] * 3
     assert (site.amount(), provider.paid, seen) == (200, [100, 100], [100, 200])
-
-
-@on_postgresql
-@pytest.mark.parametrize(("attempts", "writes", "status"), [(None, False, 200), (1, False, 503), (None, True, 503)])
-async def test_late_charge_gets_a_second_attempt_by_default(
-    site: Site, provider: Provider, attempts: int | None, writes: bool, status: int
-) -> None:
-    def count(user: Account = site.user) -> None:
-        if writes:
-            user.amount += 1
-
-    @site.app.post("/", dependencies=[Depends(count)])
-    @atomic(key=KEY, scope=None, attempts=attempts)
-    def buy(session: Session = site.session) -> None:
-        session.step(charge, "visa", 100)
-
-    with late_first_step():
-        assert await site.post("a") == status
-    assert (len(provider.calls), provider.paid) == (1, [100])
 
 
 @on_all

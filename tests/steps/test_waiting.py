@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 
 from raftcoord import Aborted, Attempt
 from raftcoord.steps import durations
-from tests.steps.lateness import leave
 from tests.steps.provider import Provider, charge
 from tests.steps.shop import EACH, SQLITE, Shop
+
+
+def leave(tx: Any, seconds: float) -> None:
+    """Use up the time of the transaction, as a wait for a row does."""
+    tx._coordinator._deadline -= tx._coordinator.left() - seconds
 
 
 @EACH
@@ -50,10 +56,15 @@ def test_step_that_would_end_too_late_is_not_called(
     assert shop.store.durations.usual_s(charge) > 0
     for _ in range(4):
         shop.store.durations.record(charge, 40)
+    buy(10)  # one recent call was quick
+    for _ in range(8):
+        shop.store.durations.record(charge, 40)
     with pytest.raises(Aborted, match="was not called") as raised:
         buy(10)
-    assert (raised.value.cause.retryable, len(provider.calls)) == (True, 1)
+    assert (raised.value.cause.retryable, len(provider.calls)) == (True, 2)
     buy(29)  # a slow provider does not stop buyers who have not waited
+    for _ in range(8):
+        shop.store.durations.record(charge, 40)
     monkeypatch.setattr(durations, "_KEPT_S", 0)
     buy(10)
-    assert provider.paid == [500] * 3
+    assert provider.paid == [500] * 4

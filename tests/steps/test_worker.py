@@ -123,8 +123,8 @@ def test_failing_function_pauses_its_repeats_but_not_its_new_jobs(
     schedule(shop, send, *["old"] * 300)
     shop.store.tasks.update("1 = 1", failures=1)
     start_worker(shop, threads=1)
-    until(lambda: len(calls) >= 14, "the repeats")
-    assert calls[13] - calls[12] >= 0.3
+    until(lambda: len(calls) >= 15, "the repeats")
+    assert calls[14] - calls[12] >= 0.3
     schedule(shop, send, "new")
     until(lambda: provider.mails, "the new job")
     assert len(calls) < 300

@@ -62,14 +62,11 @@ _T = TypeVar("_T")
 
 
 class RetryPolicy:
-    """Decides whether to repeat a function, and when. It allows at most ``count`` attempts.
+    """Decides whether to repeat a function, and when. It allows at most ``count`` attempts."""
 
-    None allows one attempt, and a second one if the first has passed its timeout after a step.
-    """
-
-    def __init__(self, count: int | None, rng: random.Random) -> None:
-        if count is not None and (type(count) is not int or count < 1):
-            raise LocalProtocolError(f"attempts is {count!r:.60}; give a whole number from 1 on")
+    def __init__(self, count: int, rng: random.Random) -> None:
+        if type(count) is not int or count < 1:
+            raise LocalProtocolError(f"attempts is {count!r:.60}; it must be an integer of at least 1")
         self._count = count
         self._failures = 0
         self._was_late = False
@@ -85,7 +82,7 @@ class RetryPolicy:
             self._was_late = True
         elif not is_retryable(error, has_key=has_key):
             return None
-        if self._failures >= (self._count or (2 if is_late else 1)):
+        if self._failures >= self._count:
             error.add_note(f"given up after {self._failures} attempts")
             return None
         jitter = 0.5 + self._rng.random() / 2  # so that many programs do not retry at the same moment

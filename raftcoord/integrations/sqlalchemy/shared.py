@@ -106,18 +106,16 @@ class SharedSession:
         if self._expires:
             self.session.expire_all()
 
-    def run(self, request: Request, work: Callable[[], _T], attempts: int | None) -> _T:
+    def run(self, request: Request, work: Callable[[], _T], attempts: int) -> _T:
         """Like ``Session.run``."""
         session, last = self.session, None
-        if self._has_work and attempts is None:
-            attempts = 1
-        elif self._has_work and attempts is not None and attempts > 1:
+        if self._has_work and attempts > 1:
             attempts = 1
             warn_once(
                 f"{self._name} gets only one attempt, because a second one would lose the writes, locks or settings of "
                 "its dependencies. Move those statements into the endpoint, or commit them in the dependency"
             )
-        loaded = [(each, _loaded_attributes(each)) for each in session] if attempts != 1 else []
+        loaded = [(each, _loaded_attributes(each)) for each in session] if attempts > 1 else []
 
         @contextmanager
         def attempt() -> Iterator[Transaction]:

@@ -268,7 +268,7 @@ def test_fewer_than_one_attempt_is_refused_before_anything_is_done(
     client_of: ClientOf, tmp_path: Path, attempts: object
 ) -> None:
     program = Program(tmp_path)
-    with pytest.raises(LocalProtocolError, match=f"attempts is {attempts!r}; give a whole number from 1 on"):
+    with pytest.raises(LocalProtocolError, match=f"attempts is {attempts!r}; it must be an integer of at least 1"):
         run(client_of, program, healthy, attempts=attempts)
     assert not program.txids
 
