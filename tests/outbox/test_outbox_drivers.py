@@ -207,7 +207,7 @@ connection.ensure_connection()
 try:
     put(connection.connection, "orders", "alice", "outside")
 except LocalProtocolError as error:
-    assert "begins none" in str(error)
+    assert "no open transaction" in str(error)
 try:
     with transaction.atomic():
         put(connection.connection, "orders", "alice", "no")
