@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import abc
 from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 from typing import Final, TypeVar
 
 from raftcoord import limits
@@ -39,6 +40,17 @@ NAMING: Final = f"gid >= '{owners.FIRST}' AND gid < '{owners.LAST}'"
 
 _T = TypeVar("_T")
 _SAVEPOINT: Final = "raftcoord_seen"
+
+
+@dataclass(slots=True)
+class LockLimit:
+    """How long the program's statements in a branch may wait for a lock."""
+
+    wait_ms: int
+    is_joined: bool
+    """The transaction may already have work or settings, so it must not be replaced."""
+    own: str
+    """The connection's own limit when it was last checked, as the server shows it. ``begin_limited`` updates it."""
 
 
 class Dialect(abc.ABC):
@@ -78,6 +90,13 @@ class Dialect(abc.ABC):
         ``checked``: this connection already had a branch of this resource. Raises CannotPrepare, with what to change;
         the connection is then as it was before.
         """
+
+    def begin_limited(self, gid: Gid, limit: LockLimit, *, checked: bool) -> SqlProgram[Marks]:
+        """``begin``, and limit the waits for locks until the branch ends. A shorter limit of the program stays.
+
+        Raises Outdated if the connection must be cleaned and checked again.
+        """
+        return self.begin(gid, checked=checked)
 
     def cause_of(self, error: SqlError) -> AbortCause:
         """The cause of an abort after this error. REFUSED means that the same transaction would fail again."""
@@ -147,6 +166,11 @@ class Dialect(abc.ABC):
     @abc.abstractmethod
     def list_prepared(self, cluster: str | None) -> SqlProgram[list[PreparedHere]]:
         """The prepared branches of ``cluster``, or of every cluster if None."""
+
+    def located(self, listed: Sequence[PreparedHere]) -> SqlProgram[list[PreparedHere]]:
+        """``listed`` with an exact ``here``, even if the server's list does not name the databases."""
+        yield from ()
+        return list(listed)
 
     @abc.abstractmethod
     def is_prepared(self, gid: Gid) -> SqlProgram[bool]:
@@ -218,6 +242,15 @@ class Dialect(abc.ABC):
         """Those of ``gids`` that have a marker, as text. None have one if there is no table."""
         found = yield from self._find(f"SELECT gid FROM {self.marks} WHERE gid IN ({_quoted(gids)})")
         return frozenset() if found is None else frozenset(text_of(gid) for (gid,) in found.rows)
+
+    def markers_of(self, cluster: str, txid: TxId | None = None) -> SqlProgram[list[Gid]]:
+        """The markers of a transaction, with any branch name. Without ``txid``: the newest markers of the cluster."""
+        head = _head(cluster) + ("" if txid is None else txid.hex())
+        found = yield from self._find(
+            f"SELECT gid FROM {self.marks} WHERE gid >= '{head}' AND gid < '{head}g' "
+            f"ORDER BY gid DESC LIMIT {limits.BRANCHES_MAX}"
+        )
+        return [gid for (text,) in (found.rows if found else ()) if (gid := gids.parse(text_of(text)))]
 
     def marked_in(self, cluster: str, branch: str, since: bytes, before: bytes, limit: int) -> SqlProgram[list[TxId]]:
         """The newest ``limit`` transactions with a marker of ``branch``, newest first, from txid ``since`` up to but

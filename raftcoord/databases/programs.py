@@ -178,7 +178,7 @@ class Unpreparable(CannotPrepare):
 
 
 class Outdated(CannotPrepare):
-    """The database no longer has what ``Dialect.fastest`` found. The plain dialect still works."""
+    """A fact that was stored for the connection, such as the result of ``Dialect.fastest``, is no longer true."""
 
 
 class NotSetUp(CannotPrepare):

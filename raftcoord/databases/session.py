@@ -37,6 +37,8 @@ class BaseSession(abc.ABC):
     """A prepared branch blocks all other writers of the database, not only those of the same rows."""
     joined = False
     """The program may have worked in the transaction before it was enlisted."""
+    preamble = ""
+    """SQL that is sent in front of a single statement if no transaction is open (Dialect.configure)."""
     lock_wait_s = 0.0
     """How long a branch waits to begin if another transaction has locked the whole database (s)."""
 
@@ -140,8 +142,6 @@ class DriverSession(BaseSession):
     """The host that raftcoord has connected to."""
     warnings: tuple[str, ...] = ()
     """One for each option of the URL that has no effect."""
-    preamble = ""
-    """SQL that is sent in front of a single statement if no transaction is open (Dialect.configure)."""
     is_read_only = False
     """The server has refused a write, as a former primary does."""
 

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import itertools
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
 from raftcoord import TxId
 from raftcoord.databases import drivers
-from raftcoord.databases.gid import Gid
+from raftcoord.databases.gid import Gid, make
 from raftcoord.databases.session import DriverSession
-from tests.databases.banks import Bank, MariaDbBank, PostgreSqlBank, SqliteBank
+from tests.databases.banks import OTHER_CLUSTER, Bank, MariaDbBank, PostgreSqlBank, SqliteBank
 
 KINDS = ("postgresql", "mariadb", "sqlite")
 
@@ -39,6 +41,16 @@ def leave(bank: Bank, gid: Gid, amount: int = -10) -> Gid:
     """Prepare a branch in a program that then dies."""
     bank.disconnect(prepare(bank, gid, amount))
     return gid
+
+
+@contextmanager
+def stranded(bank: Bank) -> Iterator[None]:
+    """A prepared branch of another cluster locks alice's account."""
+    gid = leave(bank, make(OTHER_CLUSTER, TxId.new(), "bank"))
+    try:
+        yield
+    finally:
+        bank.roll_back_by_hand(gid)
 
 
 _numbers = itertools.count(1)

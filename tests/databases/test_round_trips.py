@@ -17,7 +17,7 @@ from tests.databases.connections import add, finished
 ROUND_TRIPS = {
     "postgresql": {"psycopg": 3, "psycopg-async": 3, "asyncpg": 4, "pg8000": 4, "psycopg2": 5},
     "mariadb": {"pymysql": 3, "mysqlclient": 3, "mariadb": 5, "mysql-connector": 3, "aiomysql": 3, "asyncmy": 5},
-    "mysql": {"pymysql": 5, "mysqlclient": 5, "mysql-connector": 5, "aiomysql": 5, "asyncmy": 7},
+    "mysql": {"pymysql": 7, "mysqlclient": 7, "mysql-connector": 7, "aiomysql": 7, "asyncmy": 9},
 }
 
 

@@ -16,6 +16,7 @@ import pytest
 from raftcoord import Aborted, Client, InDoubt, LocalProtocolError, State, TxId, Unavailable
 from raftcoord.databases import drivers
 from raftcoord.databases.fences import make_table
+from tests.databases.prepared_branches import stranded
 from tests.integrations.site import BRANCHES, Site, atomic
 from tests.integrations.stop_points import STOPS
 from tests.integrations.world import Astray
@@ -43,6 +44,14 @@ def test_a_block_commits_both_databases_and_then_runs_the_hooks(client: Client, 
     assert told == ["ledger", (90, 110), "orders"]
     assert client.status(tx.txid).state is State.COMMITTED
     assert not site.prepared(client)
+
+
+def test_wait_for_a_stranded_row_ends(client: Client, site: Site) -> None:
+    from django.db import OperationalError
+
+    with stranded(site.ledger), pytest.raises(OperationalError, match="timeout"), atomic(client, timeout=1):
+        site.pay()
+    assert site.balances() == (100, 100)
 
 
 def test_an_exception_rolls_both_back_and_runs_no_hook(client: Client, site: Site) -> None:

@@ -116,7 +116,7 @@ ASK_EVERY: Final = 16
 class ConnectionFacts:
     """Facts about a connection that its next transactions use again. They are valid while the connection lives."""
 
-    __slots__ = ("always_ask", "dialect", "home", "is_checked", "jobs", "places", "writes")
+    __slots__ = ("always_ask", "dialect", "home", "is_checked", "jobs", "lock_limit", "places", "writes")
 
     def __init__(self) -> None:
         self.places: dict[tuple[str, str], str] = {}
@@ -133,6 +133,8 @@ class ConnectionFacts:
         """The Store to whose database it was found to lead."""
         self.jobs = 0
         """How many steps and tasks were scheduled on it."""
+        self.lock_limit = "0"
+        """See LockLimit.own."""
         self.is_checked = False
         """Its server was asked whether it can prepare at all."""
 

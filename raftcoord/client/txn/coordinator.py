@@ -35,6 +35,7 @@ from __future__ import annotations
 import contextlib
 import enum
 import logging
+import math
 from collections.abc import Callable, Coroutine, Iterable
 from typing import Any, Final, Protocol, TypeVar
 
@@ -62,6 +63,7 @@ from raftcoord.client.txn.operations import ENDED, Operations, Turn
 from raftcoord.client.txn.rollback_only import RollbackOnly
 from raftcoord.client.txn.savepoints import Savepoints
 from raftcoord.client.txn.services import ClientServices
+from raftcoord.databases.dialect import LockLimit
 from raftcoord.databases.gid import Gid
 from raftcoord.databases.owners import Marks
 from raftcoord.databases.programs import (
@@ -104,6 +106,9 @@ _ENDED_INSIDE: Final = "its transaction was ended inside the block; use tx.savep
 _POLL_S_MIN: Final = 0.002
 _POLL_S_MAX: Final = 0.05
 """Pause before a branch begins again in a database that another transaction uses (s)."""
+
+_LOCK_WAIT_S_MIN: Final = 1.0
+"""For a branch that begins near or after the timeout, as in an ORM session that only reads (s)."""
 
 REPORT_S: Final = 1.0
 """How long a transaction with locks waits for the nodes to record that it is complete (s)."""
@@ -450,14 +455,20 @@ class ClientCoordinator:
         gid = Gid(cluster, self._txid, session.branch)
         connection, leads_to = connection_facts(session), (cluster, session.branch)
         place = connection.places.get(leads_to)
-        marks = await self._begin(session, gid, checked=place is not None)
+        limit = self._lock_limit(session, connection.lock_limit)
+        try:
+            marks = await self._begin(session, gid, limit, checked=place is not None)
+        except Outdated:
+            await self._io.clean(session)
+            place, marks = None, await self._begin(session, gid, limit, checked=False)
+        connection.lock_limit = limit.own
         if marks is Marks.NAMED and place is None:
             connection.dialect = await self._io.run(session, session.dialect.fastest())
         if marks and place is None and session.database.joins and not session.joined:
             # The queries that verified the database have fixed the isolation level. The program may want to choose it,
             # so begin again.
             await self._io.clean(session)
-            await self._begin(session, gid, checked=True)
+            await self._begin(session, gid, limit, checked=True)
         if not marks:
             raise NotSetUp(
                 "this connection's database has no marker table: connect to the right database, or create the table "
@@ -469,7 +480,12 @@ class ClientCoordinator:
                 connection.places[leads_to] = place
         return Enlisted(session, gid, place, connection)
 
-    async def _begin(self, session: BaseSession, gid: Gid, *, checked: bool) -> Marks:
+    def _lock_limit(self, session: BaseSession, own: str) -> LockLimit:
+        """It never ends a wait before the timeout, so it only fails transactions that could not commit anyway."""
+        wait_s = max(self.left(), min(self.timeout, _LOCK_WAIT_S_MIN))
+        return LockLimit(math.ceil(wait_s * 1000), session.joined or bool(session.preamble), own)
+
+    async def _begin(self, session: BaseSession, gid: Gid, limit: LockLimit, *, checked: bool) -> Marks:
         """Begin the branch, and wait if another transaction uses the file.
 
         That is not left to SQLite: in an event loop, a statement that blocks would also stop the transaction that
@@ -481,7 +497,7 @@ class ClientCoordinator:
                 if not has_entered:
                     await self._io.enter(session)
                 has_entered = True
-                return await self._io.run(session, session.dialect.begin(gid, checked=checked))
+                return await self._io.run(session, session.dialect.begin_limited(gid, limit, checked=checked))
             except (Occupied, SqlError) as error:
                 if not isinstance(error, Occupied) and error.code not in session.database.transient:
                     raise
@@ -494,7 +510,9 @@ class ClientCoordinator:
     async def name_again(self, session: BaseSession) -> None:
         """Set the name of a branch again, in a database where a branch may begin inside a transaction."""
         (branch,) = [each for each in self._branches if each.session is session]
-        await self._io.run(session, session.dialect.begin(branch.gid, checked=True))
+        assert session.joined
+        limit = self._lock_limit(session, branch.facts.lock_limit)
+        await self._io.run(session, session.dialect.begin_limited(branch.gid, limit, checked=True))
 
     async def call(self, participant: str, payload: Payload, timeout: float | None) -> Payload:
         """See Transaction.call."""

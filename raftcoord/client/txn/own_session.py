@@ -41,7 +41,7 @@ class _ThreadedSession(AsyncDriverSession):
 
     def __init__(self, session: DriverSession) -> None:
         super().__init__(session.connection, session.branch)
-        self.database, self.dialect = session.database, session.dialect
+        self.database, self.dialect, self.preamble = session.database, session.dialect, session.preamble
         self._session = session
         self._lock = threading.Lock()  # a cancelled statement continues in its thread
 

@@ -29,7 +29,7 @@ from typing import Final, TypeVar
 
 from raftcoord.databases import gid as gids
 from raftcoord.databases import owners
-from raftcoord.databases.dialect import NAMING, Dialect
+from raftcoord.databases.dialect import NAMING, Dialect, LockLimit
 from raftcoord.databases.gid import Gid
 from raftcoord.databases.owners import Marks, Owner
 from raftcoord.databases.programs import (
@@ -103,6 +103,12 @@ _CREATE: Final = (
     "CREATE TABLE IF NOT EXISTS raftcoord_marks (gid VARCHAR(128) CHARACTER SET ascii COLLATE ascii_bin NOT NULL "
     "PRIMARY KEY, at TIMESTAMP(3) NOT NULL DEFAULT CURRENT_TIMESTAMP(3)) ENGINE=InnoDB"
 )
+_LOCK_WAIT: Final = "@@session.innodb_lock_wait_timeout"
+_RESTORE_LOCK_WAIT: Final = (
+    f"SET {_LOCK_WAIT} = CAST(IF({_LOCK_WAIT} = @raftcoord_limit, @raftcoord_own, {_LOCK_WAIT}) AS UNSIGNED), "
+    "@raftcoord_limit = NULL, @raftcoord_own = NULL"
+)
+"""Undoes ``_limiting``, unless the program has set another value since. It can be repeated."""
 
 
 class MariaDb(Dialect):
@@ -130,15 +136,30 @@ class MariaDb(Dialect):
     def cause_of(self, error: SqlError) -> AbortCause:
         return _CAUSES.get(error.code, AbortCause.OTHER)
 
-    def begin(self, gid: Gid, *, checked: bool) -> SqlProgram[Marks]:
+    def begin_limited(self, gid: Gid, limit: LockLimit, *, checked: bool) -> SqlProgram[Marks]:
+        """The limit is a setting of the session. ``prepare`` and ``rollback`` restore it."""
+        if checked:
+            yield from self._start(self._in_order(f"XA START {gid.xid}", _limiting(limit)))
+            return Marks.NAMED
+        marks = yield from self.begin(gid, checked=False)
+        yield Statement(_limiting(limit))
+        return marks
+
+    def _in_order(self, first: str, second: str) -> Statement:
+        return Statement(f"BEGIN {_COMPOUND} {first}; {second}; END")
+
+    def _start(self, statement: Statement) -> SqlProgram[None]:
         try:
-            yield Statement(f"XA START {gid.xid}")
+            yield statement
         except SqlError as error:
             if error.code in (XAER_OUTSIDE, XAER_RMFAIL):
                 raise CannotPrepare(
                     "the connection already has an open transaction; call commit() or rollback() before enlisting it"
                 ) from None
             raise CannotPrepare(str(error), self.cause_of(error)) from error.__cause__
+
+    def begin(self, gid: Gid, *, checked: bool) -> SqlProgram[Marks]:
+        yield from self._start(Statement(f"XA START {gid.xid}"))
         if checked or (yield from self._is_named(gid)):
             return Marks.NAMED
         try:
@@ -209,8 +230,8 @@ class MariaDb(Dialect):
 
     def _preparing(self, gid: Gid, insert: str) -> Statement:
         """A compound statement, which takes one round trip."""
-        xid = gid.xid
-        return Statement(f"BEGIN {_COMPOUND} DO GET_LOCK('{gid}', 0); {insert}; XA END {xid}; XA PREPARE {xid}; END")
+        ending = f"{_RESTORE_LOCK_WAIT}; XA END {gid.xid}; XA PREPARE {gid.xid}"
+        return Statement(f"BEGIN {_COMPOUND} DO GET_LOCK('{gid}', 0); {insert}; {ending}; END")
 
     def commit_prepared_here(self, gid: Gid) -> SqlProgram[BranchStatus]:
         """On the session that prepared the branch, success proves the commit."""
@@ -232,6 +253,7 @@ class MariaDb(Dialect):
             yield Statement(f"XA END {gid.xid}")
         sql = f"XA ROLLBACK {gid.xid}"
         yield Statement(_releasing(sql, gid) if touched else sql)
+        yield Statement(_RESTORE_LOCK_WAIT)
 
     def list_prepared(self, cluster: str | None) -> SqlProgram[list[PreparedHere]]:
         if cluster is not None:
@@ -239,6 +261,17 @@ class MariaDb(Dialect):
         found = yield Statement("XA RECOVER", reads=True, outside=True)
         read = [gids.parse_xa(*row[:4]) for row in found.rows]
         return [PreparedHere(gid, None, "", True) for gid in read if gid is not None and cluster in (None, gid.cluster)]
+
+    def located(self, listed: Sequence[PreparedHere]) -> SqlProgram[list[PreparedHere]]:
+        """A branch belongs to the database that has its uncommitted marker."""
+        if not listed:
+            return []
+        yield Statement("SET TRANSACTION ISOLATION LEVEL READ UNCOMMITTED", outside=True)
+        marked: frozenset[str] | None = None
+        with contextlib.suppress(SqlError):  # the user may not read the markers
+            marked = yield from self.marked([each.gid for each in listed])
+        yield Statement("ROLLBACK", outside=True)  # after a failed query, the level would apply to the next one
+        return [each._replace(here=marked is None or str(each.gid) in marked) for each in listed]
 
     def holders(self, gids: Sequence[Gid]) -> SqlProgram[Holders]:
         """The locks are read first, because a session that closes releases them before it leaves the process list."""
@@ -332,7 +365,10 @@ class MySql(MariaDb):
 
     def _preparing(self, gid: Gid, insert: str) -> Statement:
         locking = f"/*M! BEGIN {_COMPOUND} DO GET_LOCK('{gid}', 0); */ {insert} /*M! ; END */"
-        return Statement(f"XA PREPARE {gid.xid}", ahead=(locking, f"XA END {gid.xid}"))
+        return Statement(f"XA PREPARE {gid.xid}", ahead=(locking, _RESTORE_LOCK_WAIT, f"XA END {gid.xid}"))
+
+    def _in_order(self, first: str, second: str) -> Statement:
+        return Statement(second, ahead=(first,))
 
     def insert_after(self, first: str, into: str, values: str) -> tuple[str, ...]:
         """MySQL has compound statements only in stored programs."""
@@ -349,6 +385,11 @@ class MySql(MariaDb):
             raise
         yield restore
         return result
+
+
+def _limiting(limit: LockLimit) -> str:
+    shorter = f"CAST(LEAST({_LOCK_WAIT}, {math.ceil(limit.wait_ms / 1000)}) AS UNSIGNED)"
+    return f"SET @raftcoord_own = {_LOCK_WAIT}, @raftcoord_limit = {shorter}, {_LOCK_WAIT} = {shorter}"
 
 
 def _for_idle_timeouts(assignment: str) -> Statement:

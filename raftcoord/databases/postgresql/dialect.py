@@ -24,7 +24,7 @@ from typing import Final
 
 from raftcoord.databases import gid as gids
 from raftcoord.databases import owners
-from raftcoord.databases.dialect import Dialect
+from raftcoord.databases.dialect import Dialect, LockLimit
 from raftcoord.databases.gid import POSTGRESQL_BYTES_MAX, Gid
 from raftcoord.databases.owners import Marks, Owner
 from raftcoord.databases.programs import (
@@ -159,6 +159,24 @@ _IDLE_TIMEOUT: Final = "idle_in_transaction_session_timeout"
 _UNITS_MS: Final = {"": 1, "ms": 1, "s": 1000, "min": 60_000, "h": 3_600_000, "d": 86_400_000}
 _LATEST: Final = 0.8
 """The statement timeout before a COMMIT, as a part of the time for which the client waits."""
+_FAIL_IF_CHANGED: Final = (
+    "SELECT current_setting('raftcoord.lock_timeout_has_changed') WHERE current_setting('lock_timeout') <> '{}'"
+)
+"""Fails with 42704, because there is no such setting."""
+
+
+def _milliseconds(shown: str) -> int:
+    unit = shown.lstrip("0123456789")
+    return int(shown.removesuffix(unit)) * _UNITS_MS[unit]
+
+
+def _naming(gid: Gid, limit: LockLimit | None) -> str:
+    """Columns that put the gid into its setting, and lower lock_timeout."""
+    name = f"set_config('raftcoord.branch', '{gid}', true)"
+    if limit is None:
+        return name
+    is_longer = f"current_setting('lock_timeout')::interval NOT BETWEEN '1ms' AND '{limit.wait_ms}ms'"
+    return f"{name}, CASE WHEN {is_longer} THEN set_config('lock_timeout', '{limit.wait_ms}', true) END"
 
 
 def _in_branch(gid: str, applied: str = "true") -> str:
@@ -215,12 +233,46 @@ class PostgreSql(Dialect):
 
         SET LOCAL is not a query, so the program can still set the isolation level after it.
         """
+        if not checked:
+            return (yield from self._check(gid, None))
         try:
-            if checked:
-                yield Statement(f"SET LOCAL raftcoord.branch = '{gid}'")
-                return Marks.NAMED
-            name = f"set_config('raftcoord.branch', '{gid}', true)"
-            _, has_marks = (yield Statement(f"SELECT {name}, {_SET_UP}", reads=True)).rows[0]
+            yield Statement(f"SET LOCAL raftcoord.branch = '{gid}'")
+        except SqlError as error:
+            raise _branch_error(error) from error.__cause__
+        return Marks.NAMED
+
+    def begin_limited(self, gid: Gid, limit: LockLimit, *, checked: bool) -> SqlProgram[Marks]:
+        """Set lock_timeout for this transaction, in the same round trip as the gid.
+
+        Only a query can compare it with the program's own limit, and a query fixes the isolation level and the
+        snapshot. So in a new transaction, the query only verifies the limit that was read before. AND CHAIN then
+        replaces the empty transaction with another one that has the same characteristics.
+        """
+        if not checked:
+            return (yield from self._check(gid, limit))
+        if limit.is_joined:
+            sql = f"SELECT {_naming(gid, limit)}"
+        else:
+            wait_ms = min(limit.wait_ms, _milliseconds(limit.own) or limit.wait_ms)
+            sql = (
+                f"{_FAIL_IF_CHANGED.format(limit.own)}; END AND CHAIN; SET LOCAL lock_timeout = {wait_ms}; "
+                f"SET LOCAL raftcoord.branch = '{gid}'"
+            )
+        try:
+            yield Statement(sql)
+        except SqlError as error:
+            if error.code == UNDEFINED_OBJECT:
+                raise Outdated("the connection's lock_timeout has changed", AbortCause.OTHER) from None
+            raise _branch_error(error) from error.__cause__
+        return Marks.NAMED
+
+    def _check(self, gid: Gid, limit: LockLimit | None) -> SqlProgram[Marks]:
+        """Begin the first branch of a connection."""
+        try:
+            sql = f"SELECT current_setting('lock_timeout'), {_SET_UP}, {_naming(gid, limit)}"
+            own, has_marks, *_ = (yield Statement(sql, reads=True)).rows[0]
+            if limit is not None:
+                limit.own = text_of(own)
             if not has_marks:
                 return Marks.MISSING
             named = yield Statement(self.names_query(gid.cluster), reads=True)
@@ -249,8 +301,7 @@ class PostgreSql(Dialect):
     def limit_idle_time(self, limit_ms: int) -> SqlProgram[None]:
         """SHOW and SET are not queries, so the program can still set the isolation level after them."""
         shown = text_of((yield Statement(f"SHOW {_IDLE_TIMEOUT}", reads=True)).rows[0][0])
-        unit = shown.lstrip("0123456789")
-        if not 0 < int(shown.removesuffix(unit)) * _UNITS_MS[unit] <= limit_ms:
+        if not 0 < _milliseconds(shown) <= limit_ms:
             yield Statement(f"SET LOCAL {_IDLE_TIMEOUT} = {limit_ms}")
 
     def refuses_writes(self) -> SqlProgram[bool]:

@@ -22,7 +22,7 @@ class PostgreSqlServer(SimServer):
 
     def _pg_name(self, connection: SimConnection, gid: str) -> Result:
         self.begun(connection).gid = gid
-        return rows([(gid, True)])
+        return rows([("0", True, gid)])
 
     def _pg_mark(self, connection: SimConnection, gid: str) -> Result:
         self._pg_named(connection, gid).marked = gid
@@ -89,8 +89,8 @@ class PostgreSqlServer(SimServer):
 
 
 PostgreSqlServer.statements = table(
-    (r"SET LOCAL raftcoord\.branch = '([^']+)'$", PostgreSqlServer._set_local),
-    (r"SELECT set_config\('raftcoord\.branch', '([^']+)', true\)", PostgreSqlServer._pg_name),
+    (r"(?:SELECT .*; END AND CHAIN; .*; )?SET LOCAL raftcoord\.branch = '([^']+)'$", PostgreSqlServer._set_local),
+    (r"SELECT .*set_config\('raftcoord\.branch', '([^']+)', true\)", PostgreSqlServer._pg_name),
     (r"INSERT INTO raftcoord\.marks \(gid\) VALUES \(substr\('([^']+)'", PostgreSqlServer._pg_mark),
     (r"CALL raftcoord\.mark\('([^']+)'\)$", PostgreSqlServer._pg_mark),
     (r"SELECT 1 FROM pg_proc ", lambda server, connection: rows([(1,)])),
@@ -279,6 +279,8 @@ MariaDbServer.statements = table(
     (r"(/\*M! .*)$", MariaDbServer._uncommented),
     (r"DO GET_LOCK\('([^']+)', 0\)$", MariaDbServer._get_lock),
     (r"DO RELEASE_LOCK\('([^']+)'\)$", MariaDbServer._release_lock),
+    (r"SET .*@raftcoord_limit = ", lambda server, connection: done(0)),
+    (r"SET TRANSACTION ISOLATION LEVEL READ UNCOMMITTED$", lambda server, connection: done(0)),
     (r"DO 0$", lambda server, connection: done(0)),
     (r"SELECT (/\*M! IS_USED_LOCK.*)$", MariaDbServer._used_locks),
     (r"SELECT id, .* FROM information_schema\.processlist ", MariaDbServer._process_list),
