@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from raftcoord_cli.errors import BROKEN, IN_DOUBT, UNAVAILABLE, USAGE
+from raftcoord_cli.lost_ledger import finish_lost
 from raftcoord_cli.options import (
     Commands,
     Number,
@@ -114,12 +115,16 @@ def unlock_copy(name: str, yes: bool, config: Config, output: Output) -> None:
     """Roll back other clusters' branches in the copied database NAME.
 
     A copy, or a restored backup, contains the branches that were prepared when it was made. They keep their locks, and
-    this cluster has no record of their transactions.
+    this cluster has no record of their transactions. A branch is committed instead if another resource has a commit
+    marker of its transaction.
 
     Never run this command on the other cluster's live database, where it would undo parts of committed transactions.
+    If that cluster's ledger is lost, use `raftcoord resource finish-lost`.
     """
     from raftcoord.errors import Unavailable
     from raftcoord.resolver.listing import cluster_of, of_others, roll_back
+    from raftcoord.resolver.lost import committed_elsewhere, end
+    from raftcoord.types import Verdict
 
     resource = config.resource(name)
     cluster = cluster_of(config)
@@ -129,17 +134,37 @@ def unlock_copy(name: str, yes: bool, config: Config, output: Output) -> None:
             "nodes with: raftcoord up -d"
         )
     found = of_others(resource, cluster)
+    proven = committed_elsewhere(config.resources, found)
+    others = [each for each in found if each.gid not in proven]
+    for gid, names in proven.items():
+        click.echo(f"{gid} will be committed, because its transaction is committed in {names}", err=True)
+    if others:
+        click.echo(
+            f"No resource has a commit marker for {counted(len(others), 'branch', 'branches')}, but the other cluster "
+            "may have reported a commit. If this is the original database, use: raftcoord resource finish-lost",
+            err=True,
+        )
     if found:
         clusters = ", ".join(sorted({each.gid.cluster for each in found}))
-        what = f"{counted(len(found), 'branch', 'branches')} of cluster {clusters} in {resource.shown()}"
+        what = f"{counted(len(others), 'branch', 'branches')} of cluster {clusters} in {resource.shown()}"
+        what += f", and commit {len(proven)}" if proven else ""
         confirm(f"Roll back {what}? Continue only if this database is a copy that the other cluster does not use.", yes)
-    ended = roll_back(resource, found) if found else 0
+    if not yes and committed_elsewhere(config.resources, others):
+        raise Unavailable("another branch has just committed, so the other cluster is running. Nothing was changed")
+    for gid in proven:
+        if error := end(resource, gid, Verdict.COMMIT).error:
+            raise Unavailable(f"{gid} was not committed: {error}. Nothing was rolled back")
+    ended = roll_back(resource, others) if others else 0
     rows = [{"gid": str(each.gid), "cluster": each.gid.cluster} for each in found]
     text = f"{name}: rolled back {counted(ended, 'branch', 'branches')} of other clusters"
+    text += f", and committed {len(proven)}" if proven else ""
     output.result(
-        {"name": name, "found": rows, "rolled_back": ended},
+        {"name": name, "found": rows, "rolled_back": ended, "committed": len(proven)},
         text if found else f"{name}: no branch of another cluster is prepared; nothing was changed",
     )
+
+
+resource.add_command(finish_lost)
 
 
 def _shown(found: list[ListedResource]) -> Group:

@@ -358,7 +358,8 @@ def record(
     """Record an outcome that was lost with the nodes' disks.
 
     Use this only after `raftcoord recover` or `raftcoord restore`, and only for earlier transactions. First check the
-    other branches: if one is committed, the transaction was committed. Each --branch then applies the outcome.
+    other branches: if one is committed, the transaction was committed. Each --branch then applies the outcome. An
+    abort is refused if a resource has a commit marker of the transaction.
 
     Exit code 0: committed; 3: aborted.
     """
@@ -366,7 +367,21 @@ def record(
 
     verdict = Verdict.COMMIT if outcome == "committed" else Verdict.ABORT
     with connect(config, "txn") as client:
+        if verdict is Verdict.ABORT and config.resources:
+            _check_no_marker(config, client.cluster_id(), txid)
         return _answered(client.record_outcome(txid, verdict, branches, who, why), output)
+
+
+def _check_no_marker(config: Config, cluster: str, given: str) -> None:
+    """An operator may not have the database passwords, so an unreadable resource is only a warning."""
+    from raftcoord.resolver.lost import Survey, refuse_rollback
+    from raftcoord.types import TxId
+
+    txid = TxId.parse(given)
+    survey = Survey(config.resources, cluster, [txid])
+    refuse_rollback(survey, txid, "Record it as committed")
+    for name, error in survey.unreadable.items():
+        click.echo(f"warning: {name} was not checked, and may have committed its branch: {error}", err=True)
 
 
 def _json(row: Mapping[str, Any]) -> dict[str, Any]:

@@ -111,7 +111,7 @@ def listing(config: Config) -> list[ListedResource]:
         for resource in config.resources:
             where = resource.shown()
             try:
-                with _session(resource) as session:
+                with session_of(resource) as session:
                     prepared = session.run(session.dialect.list_prepared(None))
             except (ConfigError, Unavailable) as error:
                 found.append(ListedResource(resource.name, where, [], str(error)))
@@ -126,7 +126,7 @@ def make_marks(config: Config, resource: ResourceConfig, cluster: str) -> SetupR
     ``cluster``: the cluster's id, or "" if it is not known; then the resolver writes the name later. Raises Unavailable
     if the database cannot be reached, and ConfigError if it refuses or belongs to another resource.
     """
-    with _session(resource, "; run this with a url whose user may create tables there, once") as session:
+    with session_of(resource, "; run this with a url whose user may create tables there, once") as session:
         schema.create_marks(session)
         if cluster:
             claim(session, Owner(cluster, resource.name), resource.elsewhere(config.resources))
@@ -141,8 +141,9 @@ def of_others(resource: ResourceConfig, cluster: str) -> list[PreparedHere]:
     its transactions. That is judged by the time when the resource's name was written, so a missing name raises it too.
     """
     owner = Owner(cluster, resource.name)
-    with _session(resource) as session:
+    with session_of(resource) as session:
         prepared = session.run(session.dialect.list_prepared(None))
+        prepared = session.run(session.dialect.located(prepared))
         found = [each for each in prepared if each.here and each.gid.cluster != cluster]
         if found and owner not in (session.run(session.dialect.owners()) or ()):
             raise LocalProtocolError(
@@ -156,7 +157,7 @@ def of_others(resource: ResourceConfig, cluster: str) -> list[PreparedHere]:
                 raise LocalProtocolError(
                     f"resource {resource.name} ({resource.shown()}) is no copy: cluster {other} commits there too, and "
                     "ends its own branches. Nothing was changed; if some wait for long, look at that cluster: "
-                    "raftcoord doctor -c FILE"
+                    f"raftcoord doctor -c FILE. If its ledger is lost, run: raftcoord resource finish-lost {other}"
                 )
     return found
 
@@ -166,13 +167,13 @@ def roll_back(resource: ResourceConfig, branches: list[PreparedHere]) -> int:
 
     A branch that a session still holds stays prepared.
     """
-    with _session(resource) as session:
-        free = _not_held(session, [each.gid for each in branches])
+    with session_of(resource) as session:
+        free = not_held(session, [each.gid for each in branches])
         effects = [session.run(session.dialect.rollback_prepared(gid)) for gid in free]
     return sum(effect is not BranchStatus.PREPARED for effect in effects)
 
 
-def _not_held(session: DriverSession, gids: list[Gid]) -> list[Gid]:
+def not_held(session: DriverSession, gids: list[Gid]) -> list[Gid]:
     """Those of ``gids`` that this session may end, by the rules of holds.py."""
     holders = session.run(session.dialect.holders(gids))
     if holders is None:
@@ -198,7 +199,7 @@ def connected(resource: ResourceConfig) -> DriverSession:
 
 
 @contextmanager
-def _session(resource: ResourceConfig, fix: str = "") -> Iterator[DriverSession]:
+def session_of(resource: ResourceConfig, fix: str = "") -> Iterator[DriverSession]:
     """The same as a context manager. ``fix``: added to the error if the database refuses a statement."""
     session = connected(resource)
     try:

@@ -190,9 +190,8 @@ class Resource:
         trouble_ms = int((self._now() - self._trouble_since) * 1000) if trouble else 0
         left = self.config.scrub("; ".join(by_reason(latest.left)))
         trouble, left = (text[: limits.REASON_LENGTH_MAX] for text in (trouble, left))
-        return ReportRequest(
-            self.name, reporter, trouble, trouble_ms, len(latest.prepared), int(latest.oldest_s * 1000), left
-        )
+        prepared = len(latest.prepared) + latest.stranded
+        return ReportRequest(self.name, reporter, trouble, trouble_ms, prepared, int(latest.oldest_s * 1000), left)
 
     def close(self) -> None:
         """Close the connection. The next sweep opens another."""

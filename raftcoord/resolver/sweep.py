@@ -2,8 +2,8 @@
 the resource.
 
 A branch is committed or rolled back only by the ledger's answer about this branch, and it counts as finished only when
-the database shows that. Branches of other clusters are counted and never touched. A branch that fails does not
-stop the others.
+the database shows that. Branches of other clusters are never touched, but old ones are reported. A branch that fails
+does not stop the others.
 
 All state that must survive is in the ledger and the database. A resolver that is killed, or two that run at once, only
 repeat work.
@@ -65,6 +65,10 @@ _STUCK: Final = (
     "still prepared after an attempt to {0} it: the session that prepared it may still be open; close that session"
 )
 _HELD: Final = "decided, but connection {0} still holds it, and {1}; end it with: KILL CONNECTION {0}"
+_STRANDED: Final = (
+    "it belongs to another cluster and keeps its locks. Start that cluster's nodes and resolver. If its ledger is "
+    "lost, run: raftcoord resource finish-lost {0}"
+)
 _CLOSE: Final = (
     "whether it was committed or lost. Compare it with the other branches of the transaction, correct the data if "
     "necessary, and close the case with: raftcoord txn close {0} --all --as NAME --why TEXT"
@@ -120,6 +124,8 @@ class SweepReport:
     """Transactions with a branch of this resource that was listed as prepared."""
     foreign: int = 0
     """Prepared branches of other clusters."""
+    stranded: int = 0
+    """Those of them that are old and lock rows of this database. They are also in ``left``."""
     waiting: set[Gid] = field(default_factory=set)
     """Branches to look at again: too young, or the last attempt failed."""
     committed: int = 0
@@ -154,7 +160,7 @@ class SweepReport:
         self.damaged += later.damaged
         self.failures += later.failures
         self.prepared, self.foreign, self.waiting, self.left = later.prepared, later.foreign, later.waiting, later.left
-        self.next_s = later.next_s
+        self.next_s, self.stranded = later.next_s, later.stranded
 
     def to_json(self) -> dict[str, Any]:
         return {
@@ -245,6 +251,7 @@ class Sweep:
         self._observe_sessions([each.gid for each in mine])
         for each in mine:
             self._handle_prepared(each)
+        self._report_stranded([each for each in listed if each.here and each.gid.cluster != self._cluster])
         prepared = {each.gid for each in listed}
         for row in open_rows:
             if self._gid(row["txid"]) not in prepared:
@@ -317,6 +324,16 @@ class Sweep:
                 "url of that resource names this database",
             )
         return False
+
+    def _report_stranded(self, foreign: list[PreparedHere]) -> None:
+        now, report = self._now(), self._report
+        ages_s = {each.gid: self._tracker.seen(each.gid, now).age(now, each.age_s) for each in foreign}
+        old = [each for each in foreign if ages_s[each.gid] * 1000 >= limits.PREPARED_LATE_MS]
+        for each in self._session.run(self._dialect.located(old)) if old else ():
+            if each.here:
+                report.stranded += 1
+                report.oldest_s = max(report.oldest_s, ages_s[each.gid])
+                self._leave(each.gid, _STRANDED.format(each.gid.cluster))
 
     def _handle_prepared(self, each: PreparedHere) -> None:
         gid, now = each.gid, self._now()

@@ -33,6 +33,7 @@ from raftcoord.steps.tries import Tries
 UNKNOWN: Final = object()
 """Stands for the result of a call whose response was not received."""
 
+_BLOCKED: Final = "its transaction is still open or prepared; see raftcoord resource ls"
 _ORDER_TRIES: Final = 3
 """After so many failures, an undo no longer holds up earlier steps."""
 _NEVER_SETTLED: Final = 0
@@ -78,6 +79,8 @@ class Undoer:
         """The steps to look at again soon, for example because their functions had no room."""
         self._seen: set[str] | None = None
         """The steps from which a worker has derived the order."""
+        self._blocked: set[str] = set()
+        """The steps whose claims were locked."""
 
     def undo_due(self, request: RequestId, until_ms: int) -> None:
         """Undo the request's steps that are due by ``until_ms``."""
@@ -88,7 +91,9 @@ class Undoer:
                 continue
             if job.state is JobState.OPEN and self._step_of(job) is not None:  # a transaction may hold its claim
                 now_ms, unchanged = self._store.now_ms(), self._steps.unchanged(job)
-                self._steps.update(f"{unchanged} AND due_ms <= {now_ms}", due_ms=now_ms + limits.CLAIM_WAIT_MS)
+                # Without an error, a step that is postponed again and again would never be overdue.
+                error: dict[str, Value] = {"last_error": _BLOCKED} if job.id in self._blocked else {}
+                self._steps.update(f"{unchanged} AND due_ms <= {now_ms}", due_ms=now_ms + limits.CLAIM_WAIT_MS, **error)
 
     def undo_now(self, request: RequestId, ids: Collection[str], attempts: Collection[str]) -> None:
         """Give each of the steps ``ids`` its first try. A worker repeats the undos that fail.
@@ -151,7 +156,7 @@ class Undoer:
 
     def _wait(self, job: Job, blockers: list[Job]) -> None:
         """Postpone ``job``. It is listed for operators if it waits for a step that has a problem."""
-        failing = next((each for each in blockers if each.last_error), None)
+        failing = next((each for each in blockers if each.last_error and not self._may_commit(each)), None)
         is_queued = any(each.id in self._deferred for each in blockers)  # the thread that undoes those continues here
         if failing is None and job.owner != IN_LINE and not is_queued and not any(each.was_tried for each in blockers):
             return  # a transaction may still commit them all
@@ -160,6 +165,10 @@ class Undoer:
             pause_ms = min(max(pause_ms, (now_ms - job.at_ms) // 10), limits.JOB_LEASE_MS)
         reason = None if failing is None else f"waits for the undo of step {failing.name} ({failing.id})"
         self._steps.update(self._steps.unchanged(job), owner=IN_LINE, due_ms=now_ms + pause_ms, last_error=reason)
+
+    def _may_commit(self, job: Job) -> bool:
+        """Whether its undo waits only for the end of a transaction."""
+        return job.state is JobState.OPEN and job.owner != IN_LINE and self._step_of(job) is not None
 
     def _step_of(self, job: Job) -> Step[..., Any] | None:
         return self._known[job.id].step if job.id in self._known else STEPS.find(job.name, job.source)
@@ -178,7 +187,9 @@ class Undoer:
             self._deferred.add(job.id)
             return
         if job.state is JobState.OPEN and (owner := self._store.claim_for_undo(job.id)) != UNDO:
-            if owner is not None:
+            if owner is None:
+                self._blocked.add(job.id)
+            else:
                 self._steps.finish([job.id], JobState.COMMITTED, has_state(JobState.OPEN), last_error=None)
             return
         if job.state is JobState.OPEN and self._has_new_steps(job.request):

@@ -140,7 +140,7 @@ class ScriptedIO(BlockIO):
                 return self.answer(Step("run", session, protocol))
             case Step("run", session) if session.started:
                 raise AssertionError("another protocol runs on this connection")
-            case Step("run", _, "begin" | "can_prepare"):
+            case Step("run", _, "begin" | "begin_limited" | "can_prepare"):
                 return True
             case Step("run", _, "commit_prepared_here"):
                 return BranchStatus.COMMITTED

@@ -37,7 +37,7 @@ LEVELS = (
     ("resolver",),
     ("client", "node"),
     ("integrations", "node.http", "resolver.listing", "resolver.serve"),
-    ("fastapi", "node.main", "resolver.__main__", "worker"),
+    ("fastapi", "node.main", "resolver.__main__", "resolver.lost", "worker"),
     ("admin", "node.__main__", "testing"),
     ("django",),
     ("integrations.django", "integrations.django_requests", "testing.plugin", "tools"),

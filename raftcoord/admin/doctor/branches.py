@@ -1,6 +1,6 @@
 """Checks of branches: damaged ones, those that hold up a decision, and those that have been prepared for long.
 
-Branches of other clusters and of other programs are counted and left alone.
+Branches of other clusters and of other programs are counted. An old branch of another cluster is an error too.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple
 from raftcoord.admin.doctor.findings import CLUSTER, DAMAGE, Row, Severity
 from raftcoord.api.answers import DamagePage
 from raftcoord.api.times import span_text
+from raftcoord.databases.gid import Gid
 from raftcoord.databases.programs import PreparedHere
 from raftcoord.errors import RaftcoordError
 from raftcoord.types import State, TxId
@@ -40,13 +41,14 @@ class PreparedFound(NamedTuple):
     ``ours``: those of raftcoord, of any cluster, with their age (s). ``others``: of other programs.
 
     ``user``: the user of the resource if it can finish only its own branches, otherwise "". ``owners``: the user who
-    prepared each branch.
+    prepared each branch. ``elsewhere``: the branches in other databases of the server.
     """
 
     ours: list[tuple[PreparedHere, float]]
     others: list[str]
     user: str = ""
     owners: Mapping[str, str] = {}
+    elsewhere: Collection[Gid] = ()
 
 
 def questions(found: PreparedFound, cluster: str) -> list[TxId]:
@@ -152,11 +154,14 @@ def _of_another(subject: str, cluster: str, number: int, found: PreparedFound) -
         "not change them"
     )
     name = subject.removeprefix("resource ")
-    here = (
-        "no action is needed if that cluster also uses this database. If this database is a copy, release the locks "
-        "with: "
-    )
-    fix = f"{here}raftcoord resource unlock-copy {name}"
+    old = [each for each, age_s in found.ours if each.gid.cluster == cluster and age_s >= ORPHAN_S]
+    if any(each.here and each.gid not in found.elsewhere for each in old):
+        fix = (
+            f"start that cluster's nodes and resolver. If its ledger is lost: raftcoord resource finish-lost {cluster}"
+            f". If this database is a copy: raftcoord resource unlock-copy {name}"
+        )
+        return Row(subject, "other clusters", Severity.ERROR, f"{what}, and they keep their locks", fix)
+    fix = f"that cluster's resolver finishes them. If its ledger is lost: raftcoord resource finish-lost {cluster}"
     return Row(subject, "other clusters", Severity.NOTE, what, fix)
 
 

@@ -94,11 +94,14 @@ def _look(
         rows.append(Row(subject, "set-up", verdict, finding.what, fix))
     if not findings:
         rows.append(Row(subject, "set-up", Severity.OK, "settings, privileges and markers are correct"))
+    aged = _aged(session, now_ms)
+    located = session.run(session.dialect.located([each for each, _ in aged]))
     found = PreparedFound(
-        _aged(session, now_ms),
+        aged,
         session.run(checks.others()),
         session.run(checks.limited_user()),
         session.run(checks.preparers()),
+        {each.gid for each in located if not each.here},
     )
     try:
         rows += _local_ledgers(subject, session, now_ms())

@@ -237,7 +237,7 @@ def test_a_branch_without_a_resource_names_the_missing_one(
 
 
 @pytest.mark.parametrize("kind", ["bank", "maria"])
-def test_other_clusters_and_programs_are_only_counted(
+def test_other_clusters_are_an_error_when_old_and_other_programs_are_counted(
     kind: str, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(databases, "SECOND_LOOK_S", 0.1)
@@ -248,12 +248,11 @@ def test_other_clusters_and_programs_are_only_counted(
     rows = judged(bank.url)
     try:
         row = having(rows, f"2 prepared by cluster {OTHER}")
-        assert row.verdict is Severity.NOTE
+        assert troubles(rows) == ([row] if kind == "maria" else [])  # PostgreSQL shows that they were just prepared
         if kind == "maria":
             assert "the oldest 5 min" in row.what
         row = having(rows, "other programs", "1 prepared", "somebody")
         assert row.verdict is Severity.NOTE
-        assert not troubles(rows)
         unknown = having(judged(bank.url, cluster=""), f"2 prepared by cluster {OTHER}")
         assert unknown.verdict is Severity.NOTE
     finally:

@@ -1,0 +1,117 @@
+"""raftcoord resource finish-lost: shows the evidence for the branches of a lost ledger, and finishes them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Final
+
+import click
+
+from raftcoord_cli.errors import IN_DOUBT, UNAVAILABLE
+from raftcoord_cli.options import Output, confirm, counted, with_cluster, with_yes
+
+if TYPE_CHECKING:
+    from raftcoord.config import Config
+    from raftcoord.resolver.lost import Plan, Survey
+
+_TRACES: Final = {
+    "committed": "committed",
+    "prepared": "prepared",
+    "absent": "no branch and no marker (not used, rolled back, or its marker was deleted)",
+    "no_markers": "unknown (the markers do not go back that far)",
+    "unreadable": "cannot be read",
+}
+_NO_MARKER: Final = (
+    "Without a marker, the outcome is unknown. The client may have been told that the transaction committed, and a "
+    "participant or an unlisted database may have committed its part. Check those and the application's log. Commit "
+    "only if every database that the transaction wrote to is shown as prepared."
+)
+_NOT_READ: Final = "Participants, and databases that are not shown here, were not checked and are not changed."
+
+
+@click.command()
+@click.argument("cluster")
+@click.option("--commit", multiple=True, metavar="TXID", help="Commit a transaction without a marker. Repeatable.")
+@click.option(
+    "--roll-back", multiple=True, metavar="TXID", help="Roll back a transaction without a marker. Repeatable."
+)
+@click.option("--check", is_flag=True, help="Show the evidence, and change nothing.")
+@with_yes
+@with_cluster
+def finish_lost(
+    cluster: str,
+    commit: tuple[str, ...],
+    roll_back: tuple[str, ...],
+    check: bool,
+    yes: bool,
+    config: Config,
+    output: Output,
+) -> int:
+    """Finish the prepared branches of a cluster whose ledger is lost.
+
+    CLUSTER is the id that `raftcoord status` or `raftcoord resource ls` shows. The command reads all resources, shows
+    the evidence, and asks for confirmation. It commits each transaction that has a commit marker in any database. The
+    others stay prepared until you choose their outcome. It is safe to interrupt and repeat the command.
+
+    Exit code 0: no branch is left; 4: branches are still prepared; 5: a resource cannot be read.
+    """
+    from raftcoord.resolver import lost
+    from raftcoord.resolver.listing import named
+    from raftcoord.types import TxId, Verdict, checked_cluster_id
+
+    cluster, resources = checked_cluster_id(cluster), named(config)
+    chosen = {TxId.parse(txid): Verdict.COMMIT for txid in commit}
+    for txid in map(TxId.parse, roll_back):
+        if chosen.setdefault(txid, Verdict.ABORT) is Verdict.COMMIT:
+            raise click.UsageError(f"{txid} is passed to both --commit and --roll-back; choose one")
+    _check_lost(config, cluster, has_choices=bool(chosen))
+    survey = lost.Survey(resources, cluster, chosen)
+    plans = lost.plans(survey, chosen)
+    is_unknown = any(plan.evidence.prepared and not plan.evidence.markers for plan in plans)
+    warnings = [_NO_MARKER] * is_unknown + [_NOT_READ] * bool(plans)
+    for line in (*_evidence(survey, plans), *warnings):
+        click.echo(line, err=output.as_json)
+    verdicts, ended = [plan.verdict for plan in plans if plan.verdict is not None], []
+    if verdicts and not check:
+        commits = counted(verdicts.count(Verdict.COMMIT), "transaction", "transactions")
+        question = f"Commit {commits} and roll back {verdicts.count(Verdict.ABORT)}?"
+        confirm(f"{question} Continue only if cluster {cluster} will never run again.", yes)
+        ended = list(lost.carry_out(resources, cluster, plans, chosen))
+    done = [each.verdict for each in ended if not each.error]
+    failed = {str(each.gid): each.error for each in ended if each.error}
+    left = sum(len(plan.evidence.prepared) + len(plan.evidence.unlisted) for plan in plans) - len(done)
+    counts = {"committed": done.count(Verdict.COMMIT), "rolled_back": done.count(Verdict.ABORT), "left": left}
+    summary = ", ".join(f"{count} {name.replace('_', ' ')}" for name, count in counts.items())
+    found = {"transactions": [plan.to_json() for plan in plans], "unreadable": survey.unreadable, "warnings": warnings}
+    lines = [*(f"{gid}: {error}" for gid, error in failed.items()), f"branches of cluster {cluster}: {summary}"]
+    output.result({"cluster": cluster, **found, **counts, "failed": failed}, "\n".join(lines))
+    return UNAVAILABLE if survey.unreadable else IN_DOUBT if left else 0
+
+
+def _check_lost(config: Config, cluster: str, *, has_choices: bool) -> None:
+    from raftcoord.errors import LocalProtocolError, Unavailable
+    from raftcoord.resolver.listing import cluster_of
+
+    own = cluster_of(config)
+    if own == cluster:
+        raise LocalProtocolError(
+            f"{cluster} is this cluster, and its ledger is not lost. Nothing was changed. To finish its branches, "
+            "run: raftcoord resolver run --once"
+        )
+    if has_choices and not own:
+        raise Unavailable(
+            f"no node is reachable, and the nodes may still have the ledger of {cluster}. Nothing was changed. Start "
+            "them with: raftcoord up -d"
+        )
+
+
+def _evidence(survey: Survey, plans: list[Plan]) -> Iterator[str]:
+    from raftcoord._internal.env import wall_ms
+    from raftcoord.api.times import span_text
+
+    yield from (click.style(error, fg="red") for error in survey.unreadable.values())
+    for plan in plans:
+        yield f"transaction {plan.txid}, begun {span_text(max(0, wall_ms() - plan.txid.ms))} ago"
+        yield from (f"  {name}: {_TRACES[trace]}" for name, trace in sorted(plan.evidence.traces.items()))
+        yield from (f"  {gid.branch}: prepared in an unlisted database" for gid in sorted(plan.evidence.unlisted))
+        yield click.style(f"  -> {plan.action}: {plan.why}", bold=True)

@@ -1,0 +1,245 @@
+"""Finishes the prepared branches of a cluster whose ledger is lost, from the markers in the databases.
+
+A branch commits only after the ledger has recorded COMMIT. So one marker proves the outcome of the whole transaction,
+and it is safe to commit the other branches even if that ledger still exists.
+
+A missing marker proves nothing. The ledger may have recorded COMMIT before any branch applied it, or the marker may be
+in a database that is not listed. A commit is not safe either, because another branch may never have been prepared.
+Only an operator can choose the outcome of such a transaction.
+
+Nothing is stored here. An interrupted commit leaves a marker, from which the next run continues.
+"""
+
+from __future__ import annotations
+
+import enum
+import math
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final, NamedTuple
+
+from raftcoord._internal import env
+from raftcoord.databases.gid import Gid
+from raftcoord.databases.owners import refuse_replica
+from raftcoord.databases.programs import BranchStatus, PreparedHere
+from raftcoord.databases.resource_config import ResourceConfig
+from raftcoord.databases.session import DriverSession
+from raftcoord.errors import ConfigError, LocalProtocolError, Unavailable
+from raftcoord.resolver.listing import not_held, session_of
+from raftcoord.types import TxId, Verdict
+
+QUIET_S: Final = 60.0
+"""How long a cluster must not have used the databases before an operator can choose an outcome (s)."""
+
+
+class Trace(enum.StrEnum):
+    """What one database shows of a transaction."""
+
+    COMMITTED = "committed"
+    PREPARED = "prepared"
+    ABSENT = "absent"
+    """It did not take part, or was rolled back, or its marker was deleted."""
+    NO_MARKERS = "no_markers"
+    """The marker table is missing, or is younger than the transaction."""
+    UNREADABLE = "unreadable"
+
+
+@dataclass
+class Evidence:
+    """What the databases show of one transaction."""
+
+    traces: dict[str, Trace] = field(default_factory=dict)
+    """By resource."""
+    markers: set[Gid] = field(default_factory=set)
+    prepared: dict[Gid, ResourceConfig] = field(default_factory=dict)
+    unlisted: set[Gid] = field(default_factory=set)
+    """Branches that are prepared on the same servers, in databases that are not resources."""
+    is_held: bool = False
+    """The session that prepared one of the branches is still open."""
+
+    @property
+    def committed_in(self) -> str:
+        return ", ".join(sorted(gid.branch for gid in self.markers))
+
+
+class Survey:
+    """Reads the evidence for ``txids``, and for each transaction of ``cluster`` that has a prepared branch."""
+
+    def __init__(self, resources: Sequence[ResourceConfig], cluster: str, txids: Collection[TxId] = ()) -> None:
+        self.cluster = cluster
+        self.unreadable: dict[str, str] = {}
+        """The error of each resource that could not be read."""
+        self.quiet_s = math.inf
+        """The time since the cluster last used one of the databases."""
+        self.transactions = defaultdict(Evidence, {txid: Evidence() for txid in txids})
+        self._elsewhere: set[Gid] = set()
+        # The markers are read last, so a branch that commits in between is not missed.
+        for read in (self._read_prepared, self._read_markers):
+            for resource in resources:
+                try:
+                    if resource.name not in self.unreadable:
+                        with session_of(resource) as session:
+                            read(resource, session)
+                except (ConfigError, Unavailable) as error:
+                    self.unreadable[resource.name] = str(error)
+        for gid in self._elsewhere:
+            if (found := self.transactions.get(gid.txid)) and gid not in found.prepared:
+                found.unlisted.add(gid)
+        for found in self.transactions.values():
+            found.traces |= dict.fromkeys(self.unreadable, Trace.UNREADABLE)
+
+    def _read_prepared(self, resource: ResourceConfig, session: DriverSession) -> None:
+        dialect = session.dialect
+        refuse_replica(resource.name, session.run(dialect.may_be_behind()))
+        listed = session.run(dialect.located(session.run(dialect.list_prepared(self.cluster))))
+        holders = session.run(dialect.holders([each.gid for each in listed]))
+        for each in listed:
+            self._note_use(each.gid, each.age_s)
+            if not each.here:
+                self._elsewhere.add(each.gid)
+                continue
+            found = self.transactions[each.gid.txid]
+            found.traces[resource.name] = Trace.PREPARED
+            found.is_held |= holders is not None and each.gid in holders.locking
+            if each.gid not in found.prepared or each.gid.branch == resource.name:  # resources can share a database
+                found.prepared[each.gid] = resource
+
+    def _read_markers(self, resource: ResourceConfig, session: DriverSession) -> None:
+        dialect = session.dialect
+        for gid in session.run(dialect.markers_of(self.cluster)):
+            self._note_use(gid, None)
+        has_table = session.run(dialect.owners()) is not None
+        for txid, found in self.transactions.items():
+            if markers := session.run(dialect.markers_of(self.cluster, txid)):
+                found.markers.update(markers)
+                trace = Trace.COMMITTED
+            elif has_table and session.run(dialect.covers(Gid(self.cluster, txid, resource.name))):
+                trace = Trace.ABSENT
+            else:
+                trace = Trace.NO_MARKERS
+            found.traces.setdefault(resource.name, trace)
+
+    def _note_use(self, gid: Gid, age_s: float | None) -> None:
+        self.quiet_s = min(self.quiet_s, (env.wall_ms() - gid.txid.ms) / 1000 if age_s is None else age_s)
+
+
+class Plan(NamedTuple):
+    """The action for one transaction, and the reason. Without a ``verdict`` its branches stay as they are."""
+
+    txid: TxId
+    evidence: Evidence
+    verdict: Verdict | None
+    why: str
+
+    @property
+    def action(self) -> str:
+        return {Verdict.COMMIT: "commit", Verdict.ABORT: "roll back", None: "leave"}[self.verdict]
+
+    def to_json(self) -> dict[str, Any]:
+        found = self.evidence
+        return {
+            "txid": str(self.txid),
+            "databases": found.traces,
+            "markers": sorted(map(str, found.markers)),
+            "prepared": sorted(map(str, found.prepared)),
+            "unlisted": sorted(map(str, found.unlisted)),
+            "action": self.action.replace(" ", "_"),
+            "why": self.why,
+        }
+
+
+def plans(survey: Survey, chosen: Mapping[TxId, Verdict]) -> list[Plan]:
+    """The oldest first. Raises LocalProtocolError if the operator has ``chosen`` a rollback against a marker."""
+    for txid, verdict in chosen.items():
+        if verdict is Verdict.ABORT:
+            refuse_rollback(survey, txid, "Omit --roll-back to commit the other branches")
+    ordered = sorted(survey.transactions.items())
+    return [Plan(txid, found, *_judge(survey, found, chosen.get(txid))) for txid, found in ordered]
+
+
+def refuse_rollback(survey: Survey, txid: TxId, advice: str) -> None:
+    """Raise LocalProtocolError if a branch of the transaction has committed."""
+    if names := survey.transactions[txid].committed_in:
+        raise LocalProtocolError(
+            f"transaction {txid} is committed in {names}, so a rollback would split it. Nothing was changed. {advice}"
+        )
+
+
+def _judge(survey: Survey, found: Evidence, choice: Verdict | None) -> tuple[Verdict | None, str]:
+    if not found.prepared:
+        return None, "no prepared branch was found"
+    if found.is_held:
+        return None, "the program that prepared it is still connected; stop that program"
+    if found.markers:
+        return Verdict.COMMIT, f"the marker of {found.committed_in} proves that it was committed"
+    if survey.unreadable:
+        return None, f"its marker may be in {', '.join(survey.unreadable)}, which cannot be read"
+    if found.unlisted:
+        return None, "it also uses a database that is not listed; add that database to the resources"
+    if survey.quiet_s < QUIET_S:
+        wait_s = math.ceil(QUIET_S - survey.quiet_s)
+        return None, f"no marker was found, and the cluster may still be running; try again in {wait_s} s"
+    if choice is None:
+        return None, "no marker was found, so the outcome is unknown; choose it with --commit or --roll-back"
+    return choice, "no marker was found; the operator has chosen this outcome"
+
+
+class Ended(NamedTuple):
+    """The attempt to finish one branch. ``error`` is "" if it has the outcome ``verdict``."""
+
+    gid: Gid
+    verdict: Verdict
+    error: str
+
+
+def carry_out(
+    resources: Sequence[ResourceConfig], cluster: str, confirmed: Iterable[Plan], chosen: Mapping[TxId, Verdict]
+) -> Iterator[Ended]:
+    """Finish the branches. The evidence is read again, because the confirmation can take any time."""
+    wanted = {plan.txid: plan for plan in confirmed if plan.verdict is not None}
+    for plan in plans(Survey(resources, cluster, {*wanted, *chosen}), chosen) if wanted else ():
+        if (shown := wanted.get(plan.txid)) is None or shown.verdict is None:
+            continue
+        is_same = plan.verdict is shown.verdict
+        error = "" if is_same else f"the evidence has changed: {plan.why}"
+        for gid, resource in shown.evidence.prepared.items():
+            ended = Ended(gid, shown.verdict, error) if error else end(resource, gid, shown.verdict)
+            yield ended
+            if ended.error and not error and not plan.evidence.markers:  # the ledger may be alive after all
+                error = f"not tried, because branch {gid.branch} failed"
+
+
+def end(resource: ResourceConfig, gid: Gid, verdict: Verdict) -> Ended:
+    """Commit or roll back one prepared branch."""
+    commits = verdict is Verdict.COMMIT
+    try:
+        with session_of(resource) as session:
+            ending = session.dialect.commit_prepared if commits else session.dialect.rollback_prepared
+            effect = session.run(ending(gid)) if not_held(session, [gid]) else BranchStatus.PREPARED
+    except (ConfigError, Unavailable) as error:
+        return Ended(gid, verdict, str(error))
+    if effect is BranchStatus.PREPARED:
+        return Ended(gid, verdict, "the session that prepared it is still open; close that session")
+    if (effect is BranchStatus.COMMITTED) != commits:
+        other = "it is neither prepared nor marked as committed" if commits else "another process has committed it"
+        return Ended(gid, verdict, f"{other}; compare it with the other branches")
+    return Ended(gid, verdict, "")
+
+
+def committed_elsewhere(resources: Sequence[ResourceConfig], branches: Sequence[PreparedHere]) -> dict[Gid, str]:
+    """Those of ``branches`` that have committed siblings, with the names of the siblings.
+
+    Raises Unavailable if a resource cannot be read.
+    """
+    found: dict[Gid, str] = {}
+    for cluster in sorted({each.gid.cluster for each in branches}):
+        gids = [each.gid for each in branches if each.gid.cluster == cluster]
+        survey = Survey(resources, cluster, [gid.txid for gid in gids])
+        for error in survey.unreadable.values():
+            raise Unavailable(
+                f"{error}. That database may have committed a part of these transactions. Nothing was changed. Try "
+                "again when it can be read, or remove it from the resources"
+            )
+        found |= {gid: names for gid in gids if (names := survey.transactions[gid.txid].committed_in)}
+    return found

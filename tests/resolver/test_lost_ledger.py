@@ -1,0 +1,200 @@
+"""The prepared branches of a lost ledger: how they are reported, and the commands that finish them."""
+
+from __future__ import annotations
+
+import json
+import secrets
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftcoord import Client, TxId, limits
+from raftcoord.admin.doctor import branches, databases
+from raftcoord.admin.doctor.findings import Severity
+from raftcoord.api.problems import ProblemKind, ReceivedReport, problems_of
+from raftcoord.config import Config
+from raftcoord.databases import gid as gids
+from raftcoord.databases.gid import Gid
+from raftcoord.databases.owners import Owner
+from raftcoord.resolver import lost
+from tests.databases.banks import Bank, MariaDbBank
+from tests.databases.connections import ON_MYSQL
+from tests.databases.prepared_branches import leave, prepare
+from tests.resolver.sweeps import Look
+from tests.support.shell import Ended, raftcoord
+
+
+def on(*drivers: str) -> Any:
+    return pytest.mark.parametrize("driver", drivers, indirect=True)
+
+
+EACH_KIND = on("psycopg", "pymysql", f"pymysql{ON_MYSQL}", "sqlite3")
+
+
+class Order:
+    """A transaction of a lost cluster that subtracts 10 in two banks."""
+
+    def __init__(self, config: Config, file: Path, stock: Bank, orders: Bank) -> None:
+        self._config, self._file, self.stock, self.orders = config, file, stock, orders
+        self.cluster, self.txid = secrets.token_hex(8), TxId.new()
+        self.urls = {"orders": orders.url, "stock": stock.url}
+
+    def gid(self, name: str) -> Gid:
+        return gids.make(self.cluster, self.txid, name)
+
+    def prepare(self) -> None:
+        leave(self.orders, self.gid("orders"))
+        leave(self.stock, self.gid("stock"))
+
+    def commit_half(self) -> None:
+        self.prepare()
+        self.orders.commit_by_hand(self.gid("orders"))
+
+    def run(self, *words: str) -> Ended:
+        resources = json.dumps([{"name": name, "url": url} for name, url in self.urls.items()])
+        self._file.write_text(f"{self._config.to_yaml()}resources: {resources}\n")
+        return raftcoord(*words, "-c", str(self._file))
+
+    def finish(self, *options: str) -> Ended:
+        return self.run("resource", "finish-lost", self.cluster, *options)
+
+    def choose(self, option: str) -> Ended:
+        return self.finish(option, str(self.txid), "-y")
+
+    @property
+    def state(self) -> tuple[int, int, int]:
+        """The balances, and the number of prepared branches."""
+        return self.orders.balance(), self.stock.balance(), len(self.orders.prepared() + self.stock.prepared())
+
+
+@pytest.fixture
+def order(
+    config: Config, client: Client, driver: Any, bank: Bank, other: Bank, tmp_path: Path, monkeypatch: Any
+) -> Iterator[Order]:
+    monkeypatch.setattr(lost, "QUIET_S", -1)
+    yield Order(config, tmp_path / "cluster.yaml", bank, other)
+    for gid in bank.prepared_gids():
+        bank.roll_back_by_hand(gid)
+
+
+@EACH_KIND
+def test_old_branch_of_another_cluster_is_a_problem(order: Order, looking: Look, monkeypatch: Any, caplog: Any) -> None:
+    order.prepare()
+    resolver, command = looking(order.stock, "stock"), f"raftcoord resource finish-lost {order.cluster}"
+    for late_ms, count in ((600_000, 0), (0, 1)):
+        monkeypatch.setattr(limits, "PREPARED_LATE_MS", late_ms)
+        assert resolver.look().stranded == count
+    assert command in caplog.text
+    assert resolver.resource.tally.left_alone
+    report = resolver.resource.report("0" * 32)
+    assert report is not None
+    node = {"resources": ["stock"], "participants": [], "absent": [], "uptime_s": 1}
+    (problem,) = problems_of({"n1": {**node, "reports": [ReceivedReport(report, 0).write()]}})
+    assert problem.kind is ProblemKind.LEFT_PREPARED
+    assert problem.what.startswith("1 branch has been prepared in stock")
+    found = databases.look(resolver.resource.config, lambda: order.txid.ms).found
+    assert found is not None
+    monkeypatch.setattr(branches, "ORPHAN_S", -1)
+    rows = branches.judge_prepared("stock", frozenset({"stock"}), found, "0" * 16, {})
+    assert [command in row.fix for row in rows if row.verdict is Severity.ERROR] == [True]
+    assert order.state == (100, 100, 2)
+
+
+@EACH_KIND
+def test_marker_of_a_sibling_commits_the_branch_after_a_confirmation(order: Order) -> None:
+    order.commit_half()
+    unconfirmed = order.finish()
+    assert "orders: committed\n  stock: prepared\n  -> commit" in unconfirmed.stdout
+    assert "would split it" in order.choose("--roll-back").stderr
+    assert (unconfirmed.code, order.finish("--check", "-y").code, order.state) == (2, 4, (90, 100, 1))
+    for committed in (1, 0):
+        ended = order.finish("-y", "-o", "json")
+        assert (ended.code, json.loads(ended.stdout)["committed"], order.state) == (0, committed, (90, 90, 0))
+
+
+@on("psycopg", "pymysql")
+@pytest.mark.parametrize(("option", "balance"), [("--commit", 90), ("--roll-back", 100)])
+def test_without_a_marker_the_operator_chooses_and_can_interrupt(
+    order: Order, option: str, balance: int, monkeypatch: Any
+) -> None:
+    def end_one(*args: Any) -> None:
+        end(*args)
+        raise KeyboardInterrupt
+
+    order.prepare()
+    ended, end = order.finish("-y"), lost.end
+    assert "The client may have been told" in ended.stdout
+    assert (ended.code, order.state) == (4, (100, 100, 2))
+    with monkeypatch.context() as patch:
+        patch.setattr(lost, "end", end_one)
+        order.choose(option)
+    assert order.state == (balance, 100, 1)
+    for _ in range(2):
+        assert (order.choose(option).code, order.state) == (0, (balance, balance, 0))
+
+
+@on("sqlite3")
+def test_choice_is_refused_while_the_ledger_may_be_alive(order: Order, monkeypatch: Any) -> None:
+    order.prepare()
+    for name, value, text in (
+        ("lost.QUIET_S", 600, "may still be running"),
+        ("listing.cluster_of", lambda _: "", "no node is reachable"),
+        ("listing.cluster_of", lambda _: order.cluster, "is this cluster"),
+    ):
+        with monkeypatch.context() as patch:
+            patch.setattr(f"raftcoord.resolver.{name}", value)
+            ended = order.choose("--roll-back")
+        assert (text in ended.stdout + ended.stderr, order.state) == (True, (100, 100, 2))
+    commit = order.orders.commit_by_hand
+    monkeypatch.setattr("raftcoord_cli.lost_ledger.confirm", lambda *_: commit(order.gid("orders")))
+    assert (order.choose("--roll-back").code, order.state) == (2, (90, 100, 1))
+
+
+@on("sqlite3")
+def test_deleted_marker_or_unreadable_database_causes_no_rollback(order: Order, client: Client) -> None:
+    order.commit_half()
+    order.orders.sql("DELETE FROM raftcoord_marks")
+    assert "orders: unknown" in order.finish("-y").stdout
+    order.urls["orders"] += ".missing"
+    order.stock.other.run(order.stock.dialect.add_owner(Owner(client.cluster_id(), "stock")))
+    assert order.choose("--roll-back").code == order.run("resource", "unlock-copy", "stock", "-y").code == 5
+    assert order.state == (90, 100, 1)
+
+
+@on("psycopg", "pymysql")
+def test_branch_in_an_unlisted_database_of_the_server_is_left(order: Order, bank: Any) -> None:
+    order.prepare()
+    with closing(type(bank)(bank.server)) as neighbour:
+        order.urls["stock"] = neighbour.url
+        assert "stock: prepared in an unlisted database" in order.choose("--roll-back").stdout
+        assert "nothing was changed" in order.run("resource", "unlock-copy", "stock", "-y").stdout
+    assert order.state == (100, 100, 2)
+
+
+@on("pymysql")
+def test_branch_of_a_connected_program_is_left(order: Order, bank: MariaDbBank) -> None:
+    leave(order.orders, order.gid("orders"))
+    session = prepare(bank, order.gid("stock"))
+    ended = order.choose("--roll-back")
+    bank.disconnect(session)
+    assert ("still connected" in ended.stdout, order.state) == (True, (100, 100, 2))
+
+
+@EACH_KIND
+def test_unlock_copy_commits_a_branch_whose_sibling_committed(order: Order, client: Client) -> None:
+    order.commit_half()
+    order.stock.other.run(order.stock.dialect.add_owner(Owner(client.cluster_id(), "stock")))
+    ended = order.run("resource", "unlock-copy", "stock", "-y")
+    assert "its transaction is committed in orders" in ended.stderr
+    assert (ended.code, order.state) == (0, (90, 90, 0))
+
+
+@on("sqlite3")
+def test_abort_is_not_recorded_against_a_marker(order: Order, client: Client) -> None:
+    order.cluster = client.cluster_id()
+    order.commit_half()
+    ended = order.run("txn", "record", str(order.txid), "aborted", "--as", "ann", "--why", "a guess")
+    assert (ended.code, "is committed in orders" in ended.stderr) == (2, True)
