@@ -21,7 +21,10 @@ def discover(url: str) -> Config:
         whys = "; ".join(
             f"{node}: {'it is not a member yet' if isinstance(each, dict) else each}" for node, each in answers.items()
         )
-        raise Unavailable(f"no member of the cluster answers at {url} ({whys}); start these nodes, or correct {URL}")
+        for_tls = "" if credentials else ". If the cluster uses TLS, set RAFTCOORD_CREDENTIALS"
+        raise Unavailable(
+            f"no member of the cluster answers at {url} ({whys}); start these nodes, or correct {URL}{for_tls}"
+        )
     nodes = tuple(
         NodeConfig(row["name"], Address.parse(row["peer"]), Address.parse(row["client"]), Path(os.devnull, row["name"]))
         for row in status["members"]
