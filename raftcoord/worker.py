@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import logging
 import traceback
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, closing
@@ -11,6 +12,7 @@ from typing import Any, Final, NamedTuple
 
 from raftcoord._internal import logs
 from raftcoord._internal.user_code import check_signature
+from raftcoord.client.synchronous import Client
 from raftcoord.config import Config
 from raftcoord.errors import ConfigError, Unavailable
 from raftcoord.outbox.serve import relaying
@@ -21,6 +23,8 @@ from raftcoord.resolver.serve import resolving
 from raftcoord.steps.functions import STEPS, TASKS
 from raftcoord.steps.home import Home
 from raftcoord.steps.worker import StepWorker
+
+_log: Final = logging.getLogger("raftcoord.steps")
 
 _PARTICIPANT_STOP_S: Final = 30.0
 
@@ -95,6 +99,7 @@ def serve(
             store = daemon.wait_for("the home database", home.open, _outage)
             if store is None:
                 return
+            _connect_ledger(home, config, stack)
             stack.enter_context(closing(StepWorker(home, threads=threads))).start()
             resource = store.resource.name
             stack.enter_context(
@@ -102,6 +107,16 @@ def serve(
             )
         on_ready(running)
         stop.wait()
+
+
+def _connect_ledger(home: Home, config: Config, stack: ExitStack) -> None:
+    """A worker also runs without credentials for the cluster."""
+    try:
+        client = stack.enter_context(Client.from_config(config, name="worker"))
+    except ConfigError as error:
+        _log.warning("steps are not checked against the ledger before their undo: %s", error)
+    else:
+        home.ledger.ask = lambda txid, seconds: client.status(txid, timeout=seconds).state
 
 
 def _outage(error: Exception) -> str:

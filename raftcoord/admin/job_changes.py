@@ -9,11 +9,21 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from raftcoord.steps.jobs import BY_OPERATOR, HAS_LEASE, IN_LINE, PAUSED, PAUSED_RECHECK, Job, Jobs, error_text
+from raftcoord.steps.jobs import (
+    BY_OPERATOR,
+    HAS_LEASE,
+    HELD_OWNER,
+    IN_LINE,
+    PAUSED_OPEN,
+    PAUSED_RECHECK,
+    UNTRIED,
+    Job,
+    Jobs,
+    error_text,
+)
+from raftcoord.steps.origin import RELEASED
 from raftcoord.steps.store import Store
 from raftcoord.steps.tables import UNDO, UNFINISHED, JobState, has_state
-
-_UNTRIED: Final = f"owner IN (txid, '{IN_LINE}')"
 
 CAN_COMMIT: Final = "does not need an undo yet, because its transaction or a retry can still commit it"
 _MAY_BE_COMMITTED: Final = "may have been committed; check its request, and use `raftcoord job retry ID` or give it up"
@@ -50,11 +60,10 @@ def retry(page: Page, changes: Changes) -> None:
 
 def hold(page: Page, changes: Changes) -> None:
     """Keep workers from leasing the rows."""
-    ids = [job.id for job in page.read() if job.state in UNFINISHED and _cannot_commit(page, job, changes)]
+    ids = [job.id for job in page.read() if job.state in UNFINISHED and _can_hold(page, job, changes)]
     changes.count += page.jobs.update(
         page.jobs.table.where(id=ids, state=UNFINISHED),
-        f"owner = CASE WHEN {HAS_LEASE} OR {_UNTRIED} THEN owner "
-        f"WHEN state = '{JobState.RECHECK}' THEN '{PAUSED_RECHECK}' ELSE '{PAUSED}' END",
+        f"owner = CASE WHEN {HAS_LEASE} THEN owner ELSE {HELD_OWNER} END",
         "last_error = COALESCE(last_error, 'an operator has held it')",
         state=JobState.HELD,
     )
@@ -71,14 +80,19 @@ def release(page: Page, changes: Changes, *, is_forced: bool = False) -> None:
     for job in (each for each in page.read() if each.state is JobState.HELD):
         if is_step and not (job.owner or job.failures or is_forced):  # see steps/journal.py
             changes.skipped[job.id] = _MAY_BE_COMMITTED
-        elif _cannot_commit(page, job, changes):
+        elif job.was_held_open or _cannot_commit(page, job, changes):
             ids.append(job.id)
     held, now_ms = jobs.table.where(id=ids, state=JobState.HELD), page.store.now_ms()
     state, due = JobState.UNDOING if is_step else JobState.WAITING, f"due_ms = {_spread(now_ms)}"
     error = "last_error = CASE WHEN failures > 0 THEN last_error END"
+    jobs.update(held, *jobs.table.new_seal, origin=RELEASED)
     changes.count += (
-        jobs.update(f"{held} AND ({HAS_LEASE} OR {_UNTRIED}) AND due_ms > {now_ms}", error, state=state)
-        + jobs.update(f"{held} AND {_UNTRIED}", error, due, state=state)
+        # A worker checks an open step against the ledger, and then claims it.
+        jobs.update(
+            f"{held} AND owner = '{PAUSED_OPEN}'", error, due, "owner = txid", state=JobState.OPEN, changed_ms=0
+        )
+        + jobs.update(f"{held} AND ({HAS_LEASE} OR {UNTRIED}) AND due_ms > {now_ms}", error, state=state)
+        + jobs.update(f"{held} AND {UNTRIED}", error, due, state=state)
         + jobs.update(f"{held} AND owner = '{PAUSED_RECHECK}'", error, due, state=JobState.RECHECK, owner="")
         + jobs.update(held, error, due, state=state, owner=BY_OPERATOR if is_forced and is_step else "")
     )
@@ -108,13 +122,26 @@ def give_up(page: Page, changes: Changes, *, who: str, why: str) -> None:
             changes.running.append(job.id)
 
 
+def _has_grace(store: Store, job: Job) -> bool:
+    return job.state is JobState.OPEN and job.due_ms > store.now_ms() and job.owner != IN_LINE
+
+
+def _can_hold(page: Page, job: Job, changes: Changes) -> bool:
+    """It commits no claim, because that would exempt the step from the check against the ledger."""
+    store = page.store
+    if job.state is JobState.OPEN and (
+        _has_grace(store, job) or not (store.is_unclaimed(job.id) or store.claim_owner(job.id) == UNDO)
+    ):
+        changes.skipped[job.id] = CAN_COMMIT
+    return job.id not in changes.skipped
+
+
 def _cannot_commit(page: Page, job: Job, changes: Changes) -> bool:
     """Commit the claim of a step that may lack one. If that is not possible, the step is noted as skipped."""
     store, is_open = page.store, job.state is JobState.OPEN
     if page.jobs is store.tasks or not (is_open or (job.state is JobState.HELD and not job.failures)):
         return True
-    has_grace = is_open and job.due_ms > store.now_ms() and job.owner != IN_LINE
-    if has_grace or store.claim_for_undo(job.id) != UNDO:
+    if _has_grace(store, job) or store.claim_for_undo(job.id) != UNDO:
         changes.skipped[job.id] = CAN_COMMIT
     return job.id not in changes.skipped
 

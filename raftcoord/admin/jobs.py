@@ -17,7 +17,7 @@ from raftcoord.admin.job_changes import Changes, Page
 from raftcoord.admin.stored_values import as_json
 from raftcoord.config import Config
 from raftcoord.errors import ConfigError, LocalProtocolError
-from raftcoord.steps import overdue
+from raftcoord.steps import overdue, restores
 from raftcoord.steps.history import KEPT_MS, JobRow, RequestHistory, histories, row_of
 from raftcoord.steps.home import homes_among
 from raftcoord.steps.jobs import Job, Jobs
@@ -166,6 +166,9 @@ def homes_of(config: Config) -> Iterator[Homes]:
         raise next(iter(errors.values()))
     with ExitStack() as stack:
         stores = [stack.enter_context(closing(Store(each, prefix, KEPT_MS))) for each, prefix in found.items()]
+        for store in stores:
+            with store.reporting():  # after a restore, an operator can decide before the first worker starts
+                restores.hold_dumped(store)
         yield Homes(stores, {each.name: str(error) for each, error in errors.items()})
 
 

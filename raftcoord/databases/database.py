@@ -228,6 +228,20 @@ class StepSql(NamedTuple):
     """Follows an ``insert_new`` with a wait, and has the effect of ``Dialect.limit_idle_time`` if that inserts."""
     both: str = ""
     """Joins two statements that each write at most one row. In its row count, the first counts 1 and the second 2."""
+    own_name: str = ""
+    """A query for the name of the session's database."""
+    other_database: str = ""
+    """Returns a row if the server has a database named ``{}``, and that is not the session's."""
+
+
+class Seal(NamedTuple):
+    """SQL for a column ``seal``, whose value is changed by a dump and its restore. See raftcoord/steps/origin.py."""
+
+    type: str
+    value: str
+    is_broken: str
+    inserted: int | None = None
+    """The value for an INSERT, if a dump also changes the column's default."""
 
 
 class SchemaSql(NamedTuple):
@@ -243,6 +257,8 @@ class SchemaSql(NamedTuple):
     """A query for the session's user, as it is written in GRANT."""
     text: str = "TEXT"
     """The type of a text that may contain any character."""
+    seal: Seal = Seal("TEXT", "(CAST(x'61610000' AS TEXT))", "seal = CAST(x'6161' AS TEXT)")
+    """SQLite dumps a text only up to its first NUL."""
 
 
 @dataclass(frozen=True)

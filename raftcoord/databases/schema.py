@@ -33,7 +33,9 @@ class Column(NamedTuple):
     type: str
 
     def definition(self, database: Database) -> str:
-        return f"{self.name} {database.statements.schema.text if self.type == 'TEXT' else self.type}"
+        sql = database.statements.schema
+        types = {"TEXT": sql.text, "SEAL": f"{sql.seal.type} DEFAULT {sql.seal.value}"}
+        return f"{self.name} {types.get(self.type, self.type)}"
 
 
 MIGRATIONS: Final = (
@@ -45,6 +47,10 @@ MIGRATIONS: Final = (
     Column(2, "rc_tasks", "branches", "TEXT"),
     Column(2, "rc_tasks", "context", "TEXT"),
     Column(2, "rc_keys", "operation", "TEXT"),
+    Column(2, "rc_steps", "origin", "TEXT"),
+    Column(2, "rc_steps", "seal", "SEAL"),
+    Column(2, "rc_tasks", "origin", "TEXT"),
+    Column(2, "rc_tasks", "seal", "SEAL"),
 )
 """In the order in which they are added. Only append to it."""
 VERSION: Final = MIGRATIONS[-1].version

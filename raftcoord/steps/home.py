@@ -20,6 +20,7 @@ from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.errors import ConfigError, LocalProtocolError, RaftcoordError, Unavailable, did_you_mean
 from raftcoord.steps import journal, setup, tables
 from raftcoord.steps.functions import STEPS, TASKS
+from raftcoord.steps.ledger import Ledger
 from raftcoord.steps.store import Store
 
 _log: Final = logging.getLogger("raftcoord.steps")
@@ -50,6 +51,7 @@ class Home:
         self._name = name
         self.undo_after_ms = _milliseconds("undo_after", undo_after)
         self._kept_ms = _milliseconds("key_ttl", key_ttl)
+        self.ledger = Ledger(is_awaited=len(resources) > 1)
         self.opened: Store | None = None
         """The result of ``open``, once it has succeeded."""
         self._locks: dict[int, threading.Lock] = {}
@@ -84,7 +86,7 @@ class Home:
                     with setup.connected(resource) as session:
                         if self._name is not None and setup.find_tables(session) is None:
                             self._warn_of_other_homes()
-                        store = Store(resource, setup.create_tables(session, resource), self._kept_ms)
+                        store = Store(resource, setup.create_tables(session, resource), self._kept_ms, self.ledger)
                     self._migrate(store)
                     self.opened = store
         return self.opened

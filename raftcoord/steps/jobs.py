@@ -5,7 +5,8 @@ lease. A lease only avoids needless repeats. Undos and tasks have stable keys, s
 has expired counts as a failed try. The next owner then ends with one "!" for each such try in a row.
 
 A row that an operator has held keeps its lease, or the owner that shows that it was never tried. Otherwise its owner is
-PAUSED or PAUSED_RECHECK. A row that raftcoord has held has no owner.
+PAUSED or PAUSED_RECHECK. The same applies to a row that came with a copy, except for its lease. A step that was open
+has the owner PAUSED_OPEN until it has a claim. A row that raftcoord has held after a try has no owner.
 
 Every statement can be repeated, because the pool does that after a lost connection.
 """
@@ -13,6 +14,7 @@ Every statement can be repeated, because the pool does that after a lost connect
 from __future__ import annotations
 
 import enum
+import logging
 import random
 import secrets
 from collections.abc import Callable, Collection
@@ -20,8 +22,10 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from raftcoord import limits
 from raftcoord._internal.backoff import backoff
-from raftcoord._internal.sanitize import sanitize
+from raftcoord._internal.env import monotonic
+from raftcoord._internal.sanitize import RateLimitedLogger, sanitize
 from raftcoord.databases.programs import SqlProgram
+from raftcoord.steps.origin import DUMPED, RELEASED, Origin
 from raftcoord.steps.pool import SessionPool
 from raftcoord.steps.tables import FINISHED, UNFINISHED, JobState, RequestId, Table, Value, has_state
 
@@ -32,8 +36,11 @@ _COMMON: Final = (
     "source"
 )
 _WITHOUT_VALUES: Final = _COMMON.replace("arguments", "NULL")
-_TASK_COLUMNS: Final = f"{_COMMON}, context, branches"
-_STEP_COLUMNS: Final = f"{_COMMON}, context, NULL, number, digest, result, settled_ms, follows, undo_ms"
+_IS_DUMPED: Final = "is_dumped"
+_TASK_COLUMNS: Final = f"{_COMMON}, origin, {_IS_DUMPED}, context, branches"
+_STEP_COLUMNS: Final = (
+    f"{_COMMON}, origin, {_IS_DUMPED}, context, NULL, number, digest, result, settled_ms, follows, undo_ms"
+)
 
 IN_LINE: Final = "in-line"
 """The owner of a step whose undo has its first try as soon as the later steps allow it."""
@@ -41,6 +48,13 @@ BY_OPERATOR: Final = "operator"
 """The owner of a held step that an operator has released for one try."""
 PAUSED: Final = "paused"
 PAUSED_RECHECK: Final = "paused-recheck"
+PAUSED_OPEN: Final = "paused-open"
+UNTRIED: Final = f"owner IN (txid, '{IN_LINE}')"
+HELD_OWNER: Final = (
+    f"CASE WHEN state = '{JobState.OPEN}' THEN '{PAUSED_OPEN}' WHEN {UNTRIED} THEN owner "
+    f"WHEN state = '{JobState.RECHECK}' THEN '{PAUSED_RECHECK}' ELSE '{PAUSED}' END"
+)
+"""The owner from which a release restores the row's state."""
 
 Function = tuple[str, str | None]
 """The name and source of a job."""
@@ -107,9 +121,12 @@ class Job(NamedTuple):
     failures: int
     last_error: str | None
     changed_ms: int = 0
-    """When it last failed or was finished, or when the first try of its undo began."""
+    """When it last failed or was finished, or when the first try of its undo or its wait for the ledger began."""
     source: str | None = None
     """Identifies its function among those with the same name."""
+    origin: str | None = None
+    is_dumped: int = 0
+    """See origin.py for both."""
     context: str | None = None
     """The values of ``job_context``."""
     branches: str | None = None
@@ -155,6 +172,11 @@ class Job(NamedTuple):
         return self.state is JobState.HELD and self.owner not in ("", PAUSED_RECHECK)
 
     @property
+    def was_held_open(self) -> bool:
+        """Whether it is held, and no claim has shown the outcome of its transaction."""
+        return self.state is JobState.HELD and self.owner == PAUSED_OPEN
+
+    @property
     def has_lease(self) -> bool:
         """Whether the end of a try is not recorded. It may be running even if the lease has expired."""
         return len(self.owner) in _LEASE_LENGTHS
@@ -169,7 +191,7 @@ class Job(NamedTuple):
     def row(self, *, is_step: bool) -> dict[str, Value]:
         """The columns for an INSERT."""
         names = (_STEP_COLUMNS if is_step else _TASK_COLUMNS).split(", ")
-        return {name: getattr(self, name) for name in names if name != "NULL"}
+        return {name: getattr(self, name) for name in names if name not in ("NULL", _IS_DUMPED)}
 
 
 class Jobs:
@@ -179,7 +201,7 @@ class Jobs:
     """
 
     def __init__(
-        self, pool: SessionPool, table: Table, kept_ms: int, now_ms: Callable[[], int], *, is_step: bool
+        self, pool: SessionPool, table: Table, kept_ms: int, now_ms: Callable[[], int], origin: Origin, *, is_step: bool
     ) -> None:
         self._pool = pool
         self.table = table
@@ -187,6 +209,10 @@ class Jobs:
         self._now_ms = now_ms
         self._is_step = is_step
         self._unfinished = has_state(*UNFINISHED)
+        self._origin = origin
+        self._log = RateLimitedLogger(logging.getLogger("raftcoord.steps"), monotonic)
+        self.may_have_copies = True
+        """Some copied rows may not be held yet."""
         self.noun = "undo of step" if is_step else "task"
 
     def _run(self, protocol: Callable[..., SqlProgram[_T]], *args: Any, **kwargs: Any) -> _T:
@@ -195,6 +221,7 @@ class Jobs:
     def select(self, condition: str, *, has_values: bool = True) -> list[Job]:
         """``has_values``: False omits the arguments and the fields that only steps have."""
         columns = _STEP_COLUMNS if self._is_step else _TASK_COLUMNS
+        columns = columns.replace(_IS_DUMPED, f"CASE WHEN {self.table.is_dumped} THEN 1 ELSE 0 END")
         return _jobs(self._run(self.table.select, columns if has_values else _WITHOUT_VALUES, condition))
 
     def columns(self, columns: str, condition: str) -> list[Any]:
@@ -217,6 +244,26 @@ class Jobs:
     def unchanged(self, job: Job) -> str:
         """The condition that the row was not leased, taken over or finished since it was read."""
         return f"{self.table.where(id=job.id, owner=job.owner)} AND {self._unfinished}"
+
+    def why_copied(self, job: Job) -> str:
+        """The reason to hold a row that came with a dump or copy, or "". It must have been read with its values."""
+        return DUMPED if job.is_dumped else self._origin.why_foreign(job.origin)
+
+    def admit(self, job: Job) -> bool:
+        """Hold the row and return False if it came with a dump or copy."""
+        if reason := self.why_copied(job):
+            self.hold(self.table.where(id=job.id, origin=job.origin), reason)
+            self.may_have_copies = True
+        elif job.origin == RELEASED and job.state is not JobState.OPEN:  # the release must not apply to the next copy
+            self.update(self.table.where(id=job.id), origin=self._origin.text)
+        return not reason
+
+    def hold(self, condition: str, reason: str) -> None:
+        """Leave unfinished rows to an operator, and log that. ``condition`` must name their ids."""
+        changes: dict[str, Value] = {"state": JobState.HELD, "last_error": error_text(reason)}
+        if self.update(f"{condition} AND {self._unfinished}", f"owner = {HELD_OWNER}", **changes):
+            kind = "step" if self._is_step else "task"
+            self._log.error("at least one %s is held (see `raftcoord job ls`), because %s", kind, reason)
 
     def of_function(self, name: str, *sources: str | None) -> str:
         """The condition that a row has this name and one of these sources."""

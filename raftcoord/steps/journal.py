@@ -83,7 +83,8 @@ def _merge(database: Database, home: Path, former: Path, path: Path) -> None:
                 return
             execute(target, "BEGIN IMMEDIATE")
             for name in (tables.STEPS, tables.ATTEMPTS):
-                table, columns = Table(database, name), schema.columns_of(source, "", name)
+                table = Table(database, name)
+                columns = [each for each in schema.columns_of(source, "", name) if each != "seal"]
                 for row in source.run(table.select(", ".join(columns), "1 = 1")) if columns else ():
                     target.run(table.insert_new(dict(zip(columns, row, strict=True))))
             _check_open_steps(target, session)

@@ -19,7 +19,9 @@ from raftcoord.errors import ConfigError, Unavailable
 from raftcoord.steps import journal, tables
 from raftcoord.steps.clock import DatabaseClock
 from raftcoord.steps.durations import StepDurations
-from raftcoord.steps.jobs import Jobs, delete_due, error_text
+from raftcoord.steps.jobs import IN_LINE, PAUSED_OPEN, Jobs, delete_due, error_text
+from raftcoord.steps.ledger import Ledger
+from raftcoord.steps.origin import Origin
 from raftcoord.steps.pool import SessionPool
 from raftcoord.steps.tables import UNDO, JobState, RequestId, Table, Value, has_state, is_locked
 from raftcoord.steps.wakeups import Wakeups
@@ -57,7 +59,8 @@ class Store:
     The methods block, and raise SqlError or ConnectionLost. ``reporting`` converts these for the application.
     """
 
-    def __init__(self, resource: ResourceConfig, prefix: str, kept_ms: int) -> None:
+    def __init__(self, resource: ResourceConfig, prefix: str, kept_ms: int, ledger: Ledger | None = None) -> None:
+        self.ledger = ledger or Ledger()
         self.resource = resource
         self.database = database = resource.database()
         self.prefix = prefix
@@ -82,6 +85,7 @@ class Store:
         try:
             with self.reporting():
                 self.refresh()
+                self.origin = Origin(self._home, file)
                 names = dict.fromkeys(tables.NAMES, prefix)
                 self._grant = "; ".join(self._home.run(lambda session: schema.grants(session, names)))
         except BaseException:
@@ -92,8 +96,8 @@ class Store:
         self._keys = self._table(tables.KEYS)
         self._claims = self._table(tables.CLAIMS)
         self._attempts = self._table(tables.ATTEMPTS)
-        self.steps = Jobs(self._journal, self._table(tables.STEPS), kept_ms, self.now_ms, is_step=True)
-        self.tasks = Jobs(self._home, self._table(tables.TASKS), kept_ms, self.now_ms, is_step=False)
+        self.steps = Jobs(self._journal, self._table(tables.STEPS), kept_ms, self.now_ms, self.origin, is_step=True)
+        self.tasks = Jobs(self._home, self._table(tables.TASKS), kept_ms, self.now_ms, self.origin, is_step=False)
 
     def refresh(self) -> None:
         """Read the database's clock, and look for a switchover and for a migration or restore of the tables."""
@@ -157,6 +161,7 @@ class Store:
             in_branch=in_branch,
             missing=self._missing.get(name, ()),
             grant=self._grant,
+            origin=self.origin.text if name in (tables.STEPS, tables.TASKS) else "",
         )
 
     @contextmanager
@@ -232,21 +237,29 @@ class Store:
 
     def wait_for_key(self, row: StoredKey, wait_ms: int) -> bool:
         """Wait until no transaction has an uncommitted row for the same request. False: one still has."""
+        return self._could_insert(self._keys, row._asdict(), wait_ms) is not None
 
-        def insert_and_roll_back() -> SqlProgram[bool]:
+    def is_unclaimed(self, step_id: str) -> bool:
+        """Whether the step has no claim, not even in a running or prepared transaction."""
+        return bool(self._could_insert(self._claims, {"id": step_id, "owner": UNDO}, None))
+
+    def _could_insert(self, table: Table, row: dict[str, Value], wait_ms: int | None) -> bool | None:
+        """None if a transaction is in the way."""
+
+        def insert_and_roll_back() -> SqlProgram[bool | None]:
             is_begun = False
             try:
                 yield Statement(self.database.statements.own.begin)
                 is_begun = True
-                yield from self._keys.insert_new(row._asdict(), wait_ms)
+                is_new = yield from table.insert_new(row, wait_ms)
             except SqlError as error:
                 if is_begun:
                     yield Statement("ROLLBACK")
                 if not is_locked(self.database, error):
                     raise
-                return False
+                return None
             yield Statement("ROLLBACK")
-            return True
+            return is_new
 
         return self._in_home(insert_and_roll_back)
 
@@ -272,6 +285,10 @@ class Store:
             if not is_locked(self.database, error):
                 raise
             return None
+        return self.claim_owner(step_id)
+
+    def claim_owner(self, step_id: str) -> str | None:
+        """The owner of the step's committed claim, if it has one."""
         owners = self._in_home(self._claims.select, "owner", self._claims.where(id=step_id))
         return str(owners[0][0]) if owners else None
 
@@ -298,7 +315,11 @@ class Store:
         if committed:
             self.steps.finish(committed, JobState.COMMITTED, has_state(JobState.OPEN, JobState.HELD), last_error=None)
         if undone := [str(step_id) for step_id, owner in claims if owner == UNDO]:
-            self.steps.update(where(id=undone, state=JobState.OPEN), state=JobState.UNDOING)
+            self.steps.update(
+                where(id=undone, state=(JobState.OPEN, JobState.HELD)),
+                f"owner = CASE WHEN owner = '{PAUSED_OPEN}' THEN '{IN_LINE}' ELSE owner END",
+                f"state = CASE WHEN state = '{JobState.OPEN}' THEN '{JobState.UNDOING}' ELSE state END",
+            )
         if settled := [*committed, *undone]:
             self._in_home(self._claims.delete, self._claims.where(id=settled))
         return bool(settled)

@@ -157,11 +157,18 @@ class Table:
     """Builds statements for one table. ``in_branch``: they run on a connection of the program.
 
     ``missing``: the columns that a migration has not added yet. They are not written, and are read as NULL.
-    ``grant``: the SQL to show if a right is missing.
+    ``grant``: the SQL to show if a right is missing. ``origin``: of the jobs that ``insert_new`` writes.
     """
 
     def __init__(
-        self, database: Database, name: str, *, in_branch: bool = False, missing: Collection[str] = (), grant: str = ""
+        self,
+        database: Database,
+        name: str,
+        *,
+        in_branch: bool = False,
+        missing: Collection[str] = (),
+        grant: str = "",
+        origin: str = "",
     ) -> None:
         self._database = database
         self._in_branch = in_branch
@@ -169,7 +176,21 @@ class Table:
         self._grant = grant
         self._join = database.statements.steps.by_primary_key if name in _BRANCH_KEYS and not in_branch else ""
         self._has_parameters = database.statements.steps.has_parameters and "%" not in name
+        self._seal = database.statements.schema.seal
+        self._stamp: dict[str, Value] = {"origin": origin} if origin else {}
+        if origin and self._seal.inserted is not None:
+            self._stamp["seal"] = self._seal.inserted
         self.name = name
+
+    @property
+    def is_dumped(self) -> str:
+        """The condition that a job was restored from a dump."""
+        return self._seal.is_broken if self.has("seal") else "1 = 0"
+
+    @property
+    def new_seal(self) -> list[str]:
+        """The assignments after which ``is_dumped`` is false."""
+        return [f"seal = {self._seal.value}"] if self.has("seal") else []
 
     def _run(self, sql: str, bound: Iterable[Value] = (), *, reads: bool = False) -> SqlProgram[Result]:
         try:
@@ -224,7 +245,7 @@ class Table:
         ``wait_ms``: limits that wait, which then ends with an SqlError; None: the connection's limit applies.
         ``idle_ms``: see ``StepSql.idle_limit``.
         """
-        steps, row, bound = self._database.statements.steps, self._present(row), list[Value]()
+        steps, row, bound = self._database.statements.steps, self._present({**row, **self._stamp}), list[Value]()
         sql = steps.insert_new(f"{self.name} ({', '.join(row)})", self._bind(bound, *row.values()), wait_ms)
         if idle_ms:
             sql += steps.idle_limit.format(self._bind(bound, f"{idle_ms}ms"), self._bind(bound, f"{idle_ms}ms"))

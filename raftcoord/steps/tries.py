@@ -70,6 +70,8 @@ class Tries:
 
     def call_task(self, jobs: Jobs, job: Job) -> JobState:
         """Call the function of a leased task, and return its new state. The caller must record DONE."""
+        if not jobs.admit(job):
+            return JobState.HELD
         try:
             if (task := TASKS.find(job.name, job.source)) is None:
                 raise RaftcoordError(TASKS.why_not(job.name, job.source, None, None))

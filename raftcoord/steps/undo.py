@@ -23,7 +23,7 @@ from typing import Any, Final
 from raftcoord import limits
 from raftcoord._internal import user_code
 from raftcoord.errors import LocalProtocolError, Refused
-from raftcoord.steps import context, values
+from raftcoord.steps import context, restores, values
 from raftcoord.steps.functions import STEPS, Step, is_strict
 from raftcoord.steps.jobs import BY_OPERATOR, IN_LINE, PAUSED_RECHECK, Job, error_text
 from raftcoord.steps.store import Store
@@ -185,6 +185,8 @@ class Undoer:
     def _undo(self, job: Job, step: Step[..., Any]) -> None:
         if not self._tries.admits(job):
             self._deferred.add(job.id)
+            return
+        if not restores.may_continue(self._store, job, is_own=job.id in self._known):
             return
         if job.state is JobState.OPEN and (owner := self._store.claim_for_undo(job.id)) != UNDO:
             if owner is None:

@@ -27,6 +27,7 @@ from raftcoord.steps.functions import STEPS, TASKS
 from raftcoord.steps.home import Home
 from raftcoord.steps.jobs import Job, error_text
 from raftcoord.steps.pending import unrunnable
+from raftcoord.steps.restores import hold_copied
 from raftcoord.steps.scheduler import Kind, Scheduler
 from raftcoord.steps.siblings import Siblings
 from raftcoord.steps.store import Store
@@ -211,6 +212,7 @@ class StepWorker:
             if self._dispatcher is not None:
                 for chore in (self._check_functions, self._report_unserved, self._home.upgrade):
                     self._try(chore)
+                self._try(hold_copied, self._home.open())
                 has_more = self._try(self._home.open().settle_claims) | self._try(self._prune)
         self._try(self._check_functions)
         while (store := self._home.opened) and self._try(store.settle_claims) and monotonic() < self._stop_at:

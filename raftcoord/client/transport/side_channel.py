@@ -24,9 +24,10 @@ from raftcoord.client.transport.cluster_requests import Request
 from raftcoord.client.transport.link import Link
 from raftcoord.client.transport.nodes import Nodes
 from raftcoord.client.transport.requests import RequestExecutor
+from raftcoord.client.transport.runtime import run_now
 from raftcoord.client.transport.settings import ClientSettings
 from raftcoord.errors import RaftcoordError
-from raftcoord.types import TxId
+from raftcoord.types import State, TxId
 
 _EVERY_S: Final = limits.HEARTBEAT_EVERY_MS / 1000
 _ANSWER_S: Final = limits.HEARTBEAT_VALID_MS / 1000
@@ -43,7 +44,7 @@ class _Period(NamedTuple):
 
 
 class SideChannel:
-    """The background requests of one client. Any thread may call its methods, and none of them blocks.
+    """The background requests of one client. Any thread may call its methods, and only ``state`` blocks.
 
     ``loop_nodes``: the connections of the event loop. Only a simulation uses them, because it has no threads.
     """
@@ -100,6 +101,10 @@ class SideChannel:
 
         self._requests.add(run)
         self._nodes.runtime.call_later(0, run)
+
+    def state(self, txid: str, seconds: float) -> State:
+        """The state of a transaction, for the threads that undo steps."""
+        return run_now(self._executor.status(txid, seconds)).state
 
     async def _beat(self) -> None:
         # The periods are checked again after the release, because ``start_heartbeats`` may have found the lock held.

@@ -254,7 +254,8 @@ class HomeBranch:
         request, coordinator = self.request, self._coordinator
         if any(not (claim.is_received or claim.is_taken_back) for claim in self.claims.values()):
             raise coordinator.aborted("a step was still running in another thread at the end of the block")
-        if not request.has_key and all(row.is_taken_back and not row.is_written for row in self._rows):
+        # A step that was taken back needs its claim too, or its commit would seem to be lost: see steps/restores.py.
+        if not (request.has_key or self.claims) and all(row.is_taken_back and not row.is_written for row in self._rows):
             return
         store = await self.join()
         branch = self.branch

@@ -29,9 +29,10 @@ from raftcoord.client.txn.home_branch import Claim, HomeBranch
 from raftcoord.client.txn.operations import ENDED
 from raftcoord.databases.programs import ConnectionLost, SqlError
 from raftcoord.errors import AbortCause, LocalProtocolError, Unavailable
-from raftcoord.steps import context, values
+from raftcoord.steps import context, restores, values
 from raftcoord.steps.functions import STEPS, Step, is_strict, step_arguments
 from raftcoord.steps.jobs import IN_LINE, Job, error_text
+from raftcoord.steps.origin import RELEASED
 from raftcoord.steps.store import Store
 from raftcoord.steps.tables import UNFINISHED, JobState
 from raftcoord.steps.undo import KnownStep, Undoer, may_repeat, settled_ms, store_result
@@ -112,7 +113,12 @@ class StepCalls:
         await self._coordinator.limit_idle_time()
         may_have_steps = not self._has_read and (request.has_key or request.open_steps)
         if may_have_steps and await self._home.outside(store.has_steps, request.id):
-            found: list[Job] = await self._home.outside(store.steps.unfinished_of, request.id)
+            found, in_doubt = await self._home.outside(restores.earlier_steps, store, request.id, set(request.known))
+            if in_doubt is not None:
+                raise Unavailable(
+                    f"an earlier call of step {in_doubt.name} ({in_doubt.id}) can be neither reused nor undone yet. "
+                    "Nothing was called; try again, or see the reason in `raftcoord job ls`"
+                )
             self._last_number = max((each.number for each in found), default=0)
             self._earlier = {each.id: each for each in found if each.state in UNFINISHED or each.is_paused}
             request.open_steps.update(self._earlier)
@@ -152,6 +158,8 @@ class StepCalls:
     def _is_same(self, intent: Job, call: _Call) -> bool:
         if intent.state is not JobState.OPEN or intent.arguments is None:
             return False
+        if intent.origin == RELEASED:  # the original of a copy may have undone it
+            return False
         if context.required_values(intent.context) != context.required_values(call.context):
             return False
         is_same_function = (intent.name, intent.source) == (call.step.name, call.step._source)
@@ -174,7 +182,7 @@ class StepCalls:
         """Restart the grace period of the request's steps. Returns the intent, unless it cannot be used any more."""
         where, due_ms = store.steps.table.where, self._due_ms(store)
         is_open = where(**self._request.id.columns(), state=JobState.OPEN)
-        store.steps.update(is_open, "owner = txid", due_ms=due_ms, last_error=None)
+        store.steps.update(is_open, "owner = txid", due_ms=due_ms, last_error=None, changed_ms=0)
         last_ms = settled_ms(step, due_ms)
         store.steps.update(f"{is_open} AND {where(id=found.id)}", owner=self._txid, txid=self._txid, settled_ms=last_ms)
         intent = store.steps.get(found.id)

@@ -13,6 +13,7 @@ from raftcoord.databases.database import (
     OutboxSql,
     ParticipantSql,
     SchemaSql,
+    Seal,
     ServerKind,
     Statements,
     StepSql,
@@ -80,6 +81,9 @@ DATABASE: Final = Database(
             # With the keys in the WHERE clause, the server scans a small table despite the hint.
             by_primary_key="({keys}) AS chosen STRAIGHT_JOIN {table} FORCE INDEX (PRIMARY) ON {same}",
             for_update=" FOR UPDATE",
+            own_name="SELECT DATABASE()",
+            other_database="SELECT 1 FROM information_schema.schemata WHERE HEX(schema_name) = HEX({}) "
+            "AND HEX(schema_name) <> HEX(DATABASE())",
             due_index=" FORCE INDEX (state)",
             # MariaDB 10.5 cannot skip locked rows, so the condition is repeated.
             update_unlocked="UPDATE ({chosen} /*!80001 FOR UPDATE SKIP LOCKED */ /*M!100600 FOR UPDATE SKIP LOCKED */) "
@@ -93,6 +97,8 @@ DATABASE: Final = Database(
             user="SELECT CONCAT(QUOTE(LEFT(name, CHAR_LENGTH(name) - CHAR_LENGTH(host) - 1)), '@', QUOTE(host)) FROM "
             "(SELECT CURRENT_USER() AS name, SUBSTRING_INDEX(CURRENT_USER(), '@', -1) AS host) AS account",
             text="TEXT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin",
+            # The text of a FLOAT has six digits. Only MariaDB adds a column with an expression as default instantly.
+            seal=Seal("FLOAT", "/*M! (0 + */ 1000001 /*M! ) */", "seal <> 1000001", inserted=1000001),
         ),
         outbox=OutboxSql(
             text=lambda text: f"CONVERT(X'{text.encode().hex()}' USING utf8mb4)",

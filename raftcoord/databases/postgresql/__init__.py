@@ -12,6 +12,7 @@ from raftcoord.databases.database import (
     OutboxSql,
     ParticipantSql,
     SchemaSql,
+    Seal,
     ServerKind,
     Statements,
     StepSql,
@@ -124,6 +125,8 @@ DATABASE: Final = Database(
             notify="NOTIFY raftcoord_tasks",
             listen="LISTEN raftcoord_tasks",
             has_parameters=True,
+            own_name="SELECT current_database()::text",
+            other_database="SELECT 1 FROM pg_database WHERE datname = {} AND datname <> current_database()",
             idle_limit=", CASE WHEN current_setting('idle_in_transaction_session_timeout')::interval NOT BETWEEN '1ms' "
             "AND {0}::interval THEN set_config('idle_in_transaction_session_timeout', {1}, true) END",
             both="WITH a AS ({} RETURNING 1), b AS ({} RETURNING 1) TABLE a UNION ALL TABLE b UNION ALL TABLE b",
@@ -135,6 +138,8 @@ DATABASE: Final = Database(
             begin=("BEGIN", "SET LOCAL lock_timeout = {ms}"),
             add_column="ALTER TABLE {table} ADD COLUMN IF NOT EXISTS {column}",
             user="SELECT quote_ident(current_user)",
+            # The text of a NaN has no sign.
+            seal=Seal("float8", "(- 'NaN'::float8)", "float8send(seal) <> float8send(- 'NaN'::float8)"),
         ),
         outbox=OutboxSql(
             text=_escaped,

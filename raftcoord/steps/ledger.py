@@ -1,0 +1,39 @@
+"""Asks the ledger about the transactions of open steps."""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable
+from typing import Final
+
+from raftcoord._internal.env import monotonic
+from raftcoord._internal.sanitize import RateLimitedLogger
+from raftcoord.errors import RaftcoordError
+from raftcoord.types import State
+
+_ANSWER_S: Final = 1.0
+_PAUSE_S: Final = 5.0
+"""No request is sent for this time after one has failed. Otherwise each undo would wait for the same timeout (s)."""
+
+
+class Ledger:
+    """``is_awaited``: an undo waits for a response. Transactions in one database can commit without the ledger."""
+
+    def __init__(self, *, is_awaited: bool = False) -> None:
+        self.is_awaited = is_awaited
+        self.ask: Callable[[str, float], State] = lambda txid, seconds: State.UNDECIDED
+        """Returns the state of a txid. The client replaces it."""
+        self._ask_at = -math.inf
+        self._log = RateLimitedLogger(logging.getLogger("raftcoord.steps"), monotonic)
+
+    def state(self, txid: str) -> State | None:
+        """None if the cluster does not respond. It blocks."""
+        if monotonic() < self._ask_at:
+            return None
+        try:
+            return self.ask(txid, _ANSWER_S)
+        except RaftcoordError as error:
+            self._ask_at = monotonic() + _PAUSE_S
+            self._log.warning("steps cannot be checked against the ledger before their undo: %s", str(error))
+            return None

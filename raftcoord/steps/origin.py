@@ -1,0 +1,76 @@
+"""Detects the jobs that came with a dump or a copy. The original database may have committed or finished them since.
+
+A server's identity cannot show that: a failover may change it, and a restore into the same tables does not. So each
+row carries its own evidence, which is written and read with the row:
+
+    seal      a value that storage and replication keep, but whose text in a dump is inexact (``SchemaSql.seal``)
+    origin    the writer's RAFTCOORD_COPY, and the name of its database or file
+
+The seal is the column's default, so the rows of release 0.3.0 have it too. They have no origin. Another name shows a
+copy only while the original exists next to it, because a database can be renamed or moved.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+from urllib.parse import quote, unquote
+
+from raftcoord.databases.programs import text_of
+from raftcoord.databases.session import DriverSession, execute
+from raftcoord.steps.pool import SessionPool
+
+VARIABLE: Final = "RAFTCOORD_COPY"
+RELEASED: Final = "released"
+"""The origin of a job that an operator has released. A command does not have the environment of the workers."""
+
+_ADVICE: Final = "If the original database takes care of it, use `raftcoord job give-up`, else `raftcoord job release`"
+DUMPED: Final = f"it was restored from a dump. {_ADVICE}"
+_COPIED: Final = f"it was copied from another database. {_ADVICE}"
+_SWITCHED: Final = f"it was not stored with this value of {VARIABLE}. {_ADVICE}"
+
+
+class Origin:
+    """The origin of this process's jobs in the database of ``pool``. Raises SqlError or ConnectionLost."""
+
+    def __init__(self, pool: SessionPool, file: Path | None) -> None:
+        self._pool = pool
+        self._file = file
+        self._label = quote(os.fsencode(os.environ.get(VARIABLE, "")))
+        self._place = pool.run(_name) if file is None else _place_of(file)
+        self.text = f"{self._label}@{self._place}"
+
+    def why_foreign(self, origin: str | None) -> str:
+        """The reason to hold a job with this origin, or ""."""
+        if origin in (self.text, RELEASED):
+            return ""
+        label, _, place = (origin or "").partition("@")
+        if label != self._label:
+            return _SWITCHED
+        return _COPIED if place and self._is_another(place) else ""
+
+    def _is_another(self, place: str) -> bool:
+        if self._file is None:
+            return self._pool.run(lambda session: _is_another_database(session, place))
+        path = Path(unquote(place.partition(":")[2], errors="surrogateescape"))
+        with suppress(OSError):
+            return _place_of(path) == place and not path.samefile(self._file)
+        return False
+
+
+def _place_of(file: Path) -> str:
+    """With the inode, because a new file can appear at the path of one that was moved."""
+    with suppress(OSError):
+        return f"{file.stat().st_ino}:{quote(bytes(file.resolve()))}"
+    return ""
+
+
+def _name(session: DriverSession) -> str:
+    return text_of(execute(session, session.database.statements.steps.own_name, reads=True).rows[0][0])
+
+
+def _is_another_database(session: DriverSession, name: str) -> bool:
+    sql = session.database.statements
+    return bool(execute(session, sql.steps.other_database.format(sql.literal(name)), reads=True).rows)

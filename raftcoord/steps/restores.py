@@ -1,0 +1,93 @@
+"""Holds the jobs that a restore or a copy of the home database has put in doubt.
+
+A missing claim proves an abort only in a database that has lost nothing. A transaction that commits leaves a claim for
+each of its steps, even for one that it has taken back. So if the ledger records the commit, and an open step has no
+claim, the database has lost that commit. The functions raise SqlError or ConnectionLost.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftcoord import limits
+from raftcoord.steps.jobs import Job, Jobs
+from raftcoord.steps.origin import DUMPED
+from raftcoord.steps.store import Store
+from raftcoord.steps.tables import UNFINISHED, JobState, RequestId
+from raftcoord.types import State
+
+_LOST: Final = (
+    "the ledger records its transaction as committed, but this database lacks the commit. Enter the lost changes or "
+    "undo the call by hand, and use `raftcoord job give-up`"
+)
+_WAITS: Final = "waits for the cluster, to check that its transaction was not committed"
+
+
+def may_continue(store: Store, step: Job, *, is_own: bool, has_key: bool = False) -> bool:
+    """Whether an unfinished step may be undone or taken over. Otherwise it is held, or must be checked again later.
+
+    ``is_own``: the caller has run it. ``has_key``: the caller holds the request's key, so no branch holds the claim.
+    """
+    if step.state is JobState.OPEN and store.steps.why_copied(step) and store.committed_steps([step.id]):
+        return False  # clean-up finishes it
+    if not store.steps.admit(step):
+        return False
+    if is_own or step.state is not JobState.OPEN:
+        return True
+    state = store.ledger.state(step.txid)
+    is_in_doubt = state is State.COMMITTED or (state is None and store.ledger.is_awaited)
+    if not is_in_doubt or store.claim_owner(step.id) is not None:
+        return True
+    # Clean-up changes the state before it deletes a claim.
+    unchanged = store.steps.table.where(id=step.id, state=JobState.OPEN, txid=step.txid)
+    if state is State.COMMITTED:
+        if has_key or store.is_unclaimed(step.id):
+            store.steps.hold(unchanged, _LOST)
+        return False
+    if not step.changed_ms:  # the time is stored, because a worker's process may not live that long
+        store.steps.update(unchanged, changed_ms=store.now_ms(), last_error=_WAITS)
+        return False
+    return store.now_ms() >= step.changed_ms + limits.UNDO_LEDGER_WAIT_MS
+
+
+def earlier_steps(store: Store, request: RequestId, own: set[str]) -> tuple[list[Job], Job | None]:
+    """The pending steps of a request for its retry, and one that is in doubt, if there is any."""
+    found = store.steps.unfinished_of(request)
+    stopped = {
+        each.id
+        for each in found
+        if each.state in UNFINISHED and not may_continue(store, each, is_own=each.id in own, has_key=True)
+    }
+    if stopped:
+        stopped -= store.committed_steps(stopped)
+        found = store.steps.unfinished_of(request)
+    in_doubt = (each for each in found if each.was_held_open or (each.id in stopped and each.state is JobState.OPEN))
+    return found, next(in_doubt, None)
+
+
+def hold_copied(store: Store) -> None:
+    """Hold copied jobs before they are due, so that an operator sees all of them.
+
+    It reads the whole backlog, but only at the first call, and after a due job has turned out to be a copy.
+    """
+    for jobs in (store.steps, store.tasks):
+        if jobs.may_have_copies:
+            _hold_all(store, jobs, jobs.table.is_dumped, DUMPED)
+            for _, origin in jobs.columns("DISTINCT 1, origin", jobs.table.where(state=UNFINISHED)):
+                if reason := store.origin.why_foreign(origin):
+                    _hold_all(store, jobs, jobs.table.where(origin=origin), reason)
+            jobs.may_have_copies = False
+
+
+def hold_dumped(store: Store) -> None:
+    """The part of ``hold_copied`` that does not depend on the environment of the workers."""
+    for jobs in (store.steps, store.tasks):
+        _hold_all(store, jobs, jobs.table.is_dumped, DUMPED)
+
+
+def _hold_all(store: Store, jobs: Jobs, condition: str, reason: str) -> None:
+    ids = [each for (each,) in jobs.columns("id", f"{jobs.table.where(state=UNFINISHED)} AND {condition}")]
+    for first in range(0, len(ids), limits.JOB_PAGE_ROWS):
+        page = set(ids[first : first + limits.JOB_PAGE_ROWS])
+        page -= store.committed_steps(page if jobs is store.steps else ())
+        jobs.hold(f"{jobs.table.where(id=page)} AND {condition}", reason)

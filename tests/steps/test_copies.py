@@ -1,0 +1,253 @@
+"""Jobs in a home database that was dumped, copied, moved, or restored to an earlier time."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+from contextlib import closing, suppress
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from raftcoord import Attempt, Client, State, Unavailable, limits
+from raftcoord.admin import job_changes
+from raftcoord.admin.jobs import Homes, Selection, change
+from raftcoord.databases import drivers
+from raftcoord.databases.postgresql import server
+from raftcoord.databases.session import execute
+from raftcoord.processes.ports import free_ports
+from raftcoord.steps import restores, setup, tables
+from raftcoord.steps.worker import StepWorker
+from raftcoord.tools.database_servers import DatabaseServer
+from tests.databases.banks import new_database
+from tests.steps.provider import Provider, charge, confirm
+from tests.steps.shop import EACH, SQLITE, Crash, Shop, buy
+from tests.steps.test_migrations import POSTGRESQL, make_old_tables
+from tests.support.until import until
+
+HELD = [(charge.name, "held"), (confirm.name, "held")]
+
+
+def leave_jobs(shop: Shop) -> None:
+    """A committed step with its task, and an open step."""
+    buy(shop, key="committed")
+    buy(shop, Crash, key="open")
+
+
+def restore_rows(shop: Shop) -> None:
+    """Dump the jobs, and restore them into the same tables."""
+    for name in (tables.STEPS, tables.TASKS):
+        table = shop.store.prefix + name
+        with closing(shop.store._pool_of(name).take()[0]) as session:
+            if shop.orders.kind == "postgresql":
+                dump = pg_dump(shop, "--data-only", "--table", table)
+            elif shop.orders.kind == "sqlite":
+                dump = [sql for sql in session.connection.iterdump() if sql.startswith(f'INSERT INTO "{name}"')]
+            else:  # as mysqldump does, which is not installed with the server
+                with closing(shop.orders.connect()) as connection, connection.cursor() as cursor:
+                    cursor.execute(f"SELECT * FROM {table}")
+                    dump = [cursor.mogrify(f"INSERT INTO {table} VALUES %s", [row]) for row in cursor.fetchall()]
+            execute(session, "BEGIN", f"DELETE FROM {table}", *dump, "COMMIT")
+
+
+def pg_dump(shop: Shop, *options: str) -> list[str]:
+    text = subprocess.check_output([server.find() / "pg_dump", "--inserts", *options, shop.orders.url], text=True)
+    return ["\n".join(line for line in text.splitlines() if not line.startswith(("\\", "--", "SET ", "SELECT ")))]
+
+
+def operate(shop: Shop, action: object = job_changes.release) -> int:
+    return change(Homes([shop.store], {}).select(Selection()), action).count
+
+
+def effects(shop: Shop, provider: Provider) -> tuple[int, int]:
+    """Run the jobs, and count all refunds and mails."""
+    shop.run_worker()
+    return len(provider.refunds), len(provider.mails)
+
+
+@EACH
+def test_restored_jobs_wait_for_their_release_while_new_jobs_run(
+    shop: Shop, provider: Provider, caplog: pytest.LogCaptureFixture
+) -> None:
+    leave_jobs(shop)
+    restore_rows(shop)
+    assert (effects(shop, provider), shop.problems()) == ((0, 0), HELD)
+    assert "restored from a dump" in caplog.text
+    buy(shop, key="new")
+    buy(shop, Crash, key="new and open")
+    assert effects(shop, provider) == (1, 1)
+    assert (operate(shop), effects(shop, provider), shop.problems()) == (2, (2, 2), [])
+
+
+@EACH
+def test_retry_neither_reuses_nor_undoes_a_restored_step(shop: Shop, provider: Provider) -> None:
+    buy(shop, Crash, key="open")
+    restore_rows(shop)
+    for amount in (500, 7):
+        with pytest.raises(Unavailable, match="neither reused nor undone"):
+            shop.client.run(
+                lambda tx, cents=amount: tx.step(charge, "secret-card", cents), key="open", scope="alice", attempts=1
+            )
+    assert (effects(shop, provider), provider.paid) == ((0, 0), [500])
+    operate(shop)
+    buy(shop, key="open")
+    assert (effects(shop, provider), provider.paid) == ((1, 1), [500])
+
+
+@POSTGRESQL
+def test_worker_holds_the_jobs_of_a_full_restore_before_they_are_due(shop: Shop, provider: Provider) -> None:
+    leave_jobs(shop)
+    execute(shop.orders.other, *pg_dump(shop, "--clean"))
+    with closing(StepWorker(shop.client._settings.home)) as worker:
+        worker.start()
+        until(lambda: shop.problems() == HELD)
+        buy(shop, key="new")
+        until(lambda: provider.mails)
+    assert operate(shop, partial(job_changes.give_up, who="ann", why="a copy")) == 2
+    assert (effects(shop, provider), shop.problems()) == ((0, 1), [])
+
+
+@EACH
+def test_rows_of_version_1_are_held_after_a_dump_but_not_after_a_rewrite(
+    shop: Shop, provider: Provider, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    leave_jobs(shop)
+    make_old_tables(shop)
+    shop.store.refresh()
+    restores.hold_copied(shop.store)
+    monkeypatch.setattr(limits, "HOME_REFRESH_MS", 600_000)
+    migrated = shop.new_client()
+    until(lambda: migrated._settings.home.upgrade() or not migrated._settings.home.open().missing_columns)
+    buy(shop, key="without the new columns")
+    shop.client = migrated
+    rewrites = {"postgresql": "VACUUM FULL raftcoord.rc_tasks", "mariadb": "OPTIMIZE TABLE rc_tasks"}
+    shop.orders.sql(rewrites.get(shop.orders.kind, "VACUUM"))
+    restores.hold_copied(shop.store)
+    assert not shop.store.tasks.select("state = 'held'") + shop.store.steps.select("state = 'held'")
+    restore_rows(shop)
+    assert (effects(shop, provider), shop.problems()) == ((0, 0), [*HELD, HELD[1]])
+
+
+@SQLITE
+@pytest.mark.parametrize("is_moved", [False, True])
+def test_copied_file_holds_its_jobs_and_moved_file_runs_them(
+    shop: Shop, provider: Provider, tmp_path: Path, is_moved: bool
+) -> None:
+    leave_jobs(shop)
+    shop.client.close()
+    (folder := tmp_path / "elsewhere").mkdir()
+    for path in list(tmp_path.glob("bank.db*")):
+        shutil.copy(path, folder)
+        if is_moved:  # as to another file system
+            path.unlink()
+    shop.client = shop.new_client(resources={"orders": f"sqlite:///{folder}/bank.db"})
+    assert (effects(shop, provider), shop.problems()) == (((1, 1), []) if is_moved else ((0, 0), HELD))
+
+
+@POSTGRESQL
+def test_database_from_a_template_holds_its_jobs_and_renamed_one_runs_them(
+    shop: Shop, provider: Provider, postgresql: DatabaseServer
+) -> None:
+    original, copy, renamed = new_database(), new_database(), new_database()
+    with closing(drivers.connect(postgresql.url())) as admin:
+        execute(admin, f"CREATE DATABASE {original}")
+        with shop.new_client(resources={"orders": postgresql.url(original)}) as client, suppress(Crash):
+            setup.create_missing_marks(client._settings.home.resources)
+            client.run(charge_and_crash)
+        for name, sql, refunds in (
+            (copy, f"CREATE DATABASE {copy} TEMPLATE {original}", 0),
+            (renamed, f"ALTER DATABASE {original} RENAME TO {renamed}", 1),
+        ):
+            execute(admin, sql)
+            shop.client = shop.new_client(resources={"orders": postgresql.url(name)})
+            assert effects(shop, provider) == (refunds, 0)
+
+
+def charge_and_crash(tx: Attempt) -> None:
+    tx.step(charge, "visa", 5)
+    raise Crash
+
+
+@SQLITE
+def test_variable_holds_the_jobs_of_a_physical_copy(
+    shop: Shop, provider: Provider, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    leave_jobs(shop)
+    operator = shop.client
+    monkeypatch.setenv("RAFTCOORD_COPY", "staging @ home")
+    shop.client = shop.new_client()
+    buy(shop, key="new")
+    assert (effects(shop, provider), shop.problems()) == ((0, 1), HELD)
+    shop.client = operator
+    operate(shop)
+    shop.client = shop.new_client()
+    assert effects(shop, provider) == (1, 2)
+
+
+def lose_commit(shop: Shop) -> None:
+    """Commit in two databases, and return the home to the moment of the charge, as a physical restore does."""
+
+    def work(tx: Attempt) -> None:
+        shop.spend(tx)
+        shop.spend(tx, "stock")
+        tx.step(charge, "visa", 5)
+
+    shop.client.run(work, key="lost")
+    for name in (tables.CLAIMS, tables.KEYS):
+        shop.orders.sql(f"DELETE FROM {shop.store.prefix}{name}")
+
+
+@EACH
+def test_step_that_the_ledger_records_as_committed_is_never_undone(shop: Shop, provider: Provider) -> None:
+    lose_commit(shop)
+    shop.store.steps.update("1 = 1", due_ms=1)
+    assert (operate(shop, job_changes.hold), operate(shop)) == (1, 1)
+    (held,) = shop.run_worker()
+    assert "ledger records" in held.last_error
+    assert Homes([shop.store], {}).retry([held.id]) == 1
+    with pytest.raises(Unavailable, match="neither reused nor undone"):
+        shop.client.run(lambda tx: tx.step(charge, "visa", 6), key="lost", attempts=1)
+    assert (effects(shop, provider), provider.paid, shop.problems()) == ((0, 0), [5], HELD[:1])
+
+
+@EACH
+@pytest.mark.parametrize("is_enlisted_first", [False, True])
+def test_worker_undoes_a_step_that_a_committed_transaction_took_back(
+    shop: Shop, provider: Provider, monkeypatch: pytest.MonkeyPatch, is_enlisted_first: bool
+) -> None:
+    def work(tx: Attempt) -> None:
+        shop.spend(tx, "stock")
+        if is_enlisted_first:
+            shop.spend(tx)
+        with suppress(Crash), tx.savepoint():
+            charge_and_crash(tx)
+        if not is_enlisted_first:
+            shop.spend(tx)
+
+    monkeypatch.setattr("raftcoord.client.txn.request.Request.undo", lambda *_: None)  # the program dies at that point
+    shop.client.run(work)
+    assert (provider.paid, shop.client.status(shop.steps()[0].txid).state) == ([5], State.COMMITTED)
+    shop.pass_time(3600)
+    assert provider.paid == []
+
+
+@SQLITE
+def test_undo_waits_a_limited_time_for_the_ledger(shop: Shop, provider: Provider) -> None:
+    buy(shop, Crash)
+    shop.client = shop.enter_context(Client.from_addresses([f"127.0.0.1:{free_ports(1)[0]}"], resources=shop.resources))
+    assert (effects(shop, provider), effects(shop, provider), shop.problems()) == (
+        (0, 0),
+        (0, 0),
+        [(charge.name, "open")],
+    )
+    shop.pass_time(limits.UNDO_LEDGER_WAIT_MS / 1000)
+    assert effects(shop, provider) == (1, 0)
+
+
+@SQLITE
+def test_step_is_undone_if_the_ledger_has_no_record_of_its_age(shop: Shop, provider: Provider) -> None:
+    buy(shop, Crash)
+    old = "0100" + shop.steps()[0].txid[4:]
+    shop.store.steps.update("1 = 1", txid=old, owner=old)
+    assert effects(shop, provider) == (1, 0)
