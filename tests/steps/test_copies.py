@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 import subprocess
+import sys
 from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
@@ -23,8 +24,12 @@ from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.banks import new_database
 from tests.steps.provider import Provider, charge, confirm
 from tests.steps.shop import EACH, SQLITE, Crash, Shop, buy
+from tests.steps.test_commands import Cli, cli
 from tests.steps.test_migrations import POSTGRESQL, make_old_tables
+from tests.support.paths import program_environment
 from tests.support.until import until
+
+__all__ = ["cli"]
 
 HELD = [(charge.name, "held"), (confirm.name, "held")]
 
@@ -251,3 +256,26 @@ def test_step_is_undone_if_the_ledger_has_no_record_of_its_age(shop: Shop, provi
     old = "0100" + shop.steps()[0].txid[4:]
     shop.store.steps.update("1 = 1", txid=old, owner=old)
     assert effects(shop, provider) == (1, 0)
+
+
+@SQLITE
+def test_restored_jobs_can_be_given_up_before_a_worker_starts(shop: Shop, provider: Provider, cli: Cli) -> None:
+    leave_jobs(shop)
+    restore_rows(shop)
+    assert cli("job", "ls").count("restored from a dump") == 2
+    assert cli("job", "give-up", "--state", "held", "--why", "a copy", "-y") == "2 jobs were given up\n"
+    assert effects(shop, provider) == (0, 0)
+
+
+@SQLITE
+@pytest.mark.usefixtures("cli", "provider")
+def test_worker_command_asks_the_ledger(shop: Shop, tmp_path: Path) -> None:
+    lose_commit(shop)
+    shop.store.steps.update("1 = 1", due_ms=1)
+    command = [sys.executable, "-c", "from raftcoord_cli.entry import main; main()", "worker", "tests.steps.provider"]
+    with subprocess.Popen([*command, "-c", tmp_path / "cluster.yaml"], env=program_environment()) as worker:
+        try:
+            until(lambda: shop.steps()[0].state != "open" or worker.poll() is not None)
+        finally:
+            worker.kill()
+    assert "ledger records" in shop.steps()[0].last_error
