@@ -28,6 +28,8 @@ from urllib.parse import urlsplit
 import psycopg
 import pytest
 
+from raftcoord.config import Config
+from raftcoord.processes.local_cluster import LocalCluster
 from raftcoord.tools.database_servers import DatabaseServer, children_of
 from tests.networks.machines import Machines, skip_without_machines
 from tests.support.paths import ROOT
@@ -65,7 +67,7 @@ class Hosts:
             "PGPORT": str(urlsplit(self.server.url()).port),
             "PGUSER": "postgres",
             "PROVIDER_URL": f"http://{self.machines.addresses['provider']}:8100",
-            "GUNICORN_CMD_ARGS": f"--bind unix:{self.web(host)} --threads 4 --log-level warning",
+            "GUNICORN_CMD_ARGS": f"--bind unix:{self.web(host)} -p {self.web(host)}.pid --threads 4 --log-level warning",
         }
         line = re.sub(r"host\d", lambda found: self.machines.addresses[found[0]], line)
         command = ["bash", "-ec", f"{SCP}; {line}"]
@@ -160,9 +162,18 @@ def hosts(tmp_path: Path) -> Iterator[Hosts]:
         yield made
 
 
+def is_healthy(server: Path) -> bool:
+    with socket.socket(socket.AF_UNIX) as connection:
+        connection.settimeout(30)
+        connection.connect(str(server))
+        connection.sendall(b"GET / HTTP/1.0\r\nHost: localhost\r\n\r\n")
+        return bool(connection.recv(4096))
+
+
 def follow_page(hosts: Hosts, buyers: Buyers) -> None:
     commands = commands_of_page()
     assert len(commands) <= 7
+    is_busy = os.getloadavg()[0] > 2 * (os.cpu_count() or 1)
     token, inviter = "", None
     for host, line in commands:
         print(f"{host}$ {line}")
@@ -172,23 +183,28 @@ def follow_page(hosts: Hosts, buyers: Buyers) -> None:
             token = inviter.stdout.readline().split()[-1]
         elif "gunicorn" in line:
             hosts.start(host, line)
-            until(hosts.web(host).exists, "the web server listens")
+            until(lambda: is_healthy(hosts.web("host2")), "the web server responds")
             buyers.servers.append(hosts.web(host))
         else:
             print(hosts.run(host, line.replace("TOKEN", token)), end="")
             assert inviter is not None
             assert inviter.wait(60) == 0
         buyers.wait_for(20)
+        real_s, undisturbed_s = buyers.longest_pause_s()
+        print(f"-- {len(buyers.orders)} orders, longest pause {real_s:.2f} s")
+        assert (undisturbed_s if is_busy else real_s) <= PAUSE_S_MAX
 
 
-def freeze_with_branches(hosts: Hosts, pid: int) -> set[str]:
-    """Stop the process if it has prepared branches, and return them."""
-    os.kill(pid, signal.SIGSTOP)
+def freeze_with_branches(hosts: Hosts, pids: list[int]) -> set[str]:
+    """Stop all processes that can finish a branch, if some are prepared. Returns these branches."""
+    for pid in pids:
+        os.kill(pid, signal.SIGSTOP)
     if hosts.prepared():
         time.sleep(0.1)  # the server finishes the statements that it has received
         if left := hosts.prepared():
             return left
-    os.kill(pid, signal.SIGCONT)
+    for pid in pids:
+        os.kill(pid, signal.SIGCONT)
     return set()
 
 
@@ -196,21 +212,23 @@ def test_the_shop_grows_to_three_hosts_and_survives_the_first(hosts: Hosts) -> N
     web = hosts.start("host1", "exec gunicorn shop.wsgi")
     with closing(Buyers(hosts.web("host1"))) as buyers:
         buyers.wait_for(30)
+        buyers.longest_pause_s()
         follow_page(hosts, buyers)
-        real_s, undisturbed_s = buyers.longest_pause_s()
-        print(f"moved: {len(buyers.orders)} orders, longest pause {real_s:.2f} s")
-        assert undisturbed_s <= PAUSE_S_MAX
         assert "postgres" not in (hosts.home("host2") / "raftcoord-node/cluster.yaml").read_text()
         assert not (hosts.home("host2") / "raftcoord-data").exists()
 
         buyers.servers = [hosts.web("host1")]
         buyers.wait_for(10)
-        [worker] = children_of(web.pid)
-        left = until(lambda: freeze_with_branches(hosts, worker), "the program has prepared branches")
+        resolver = LocalCluster(Config.load(hosts.home("host1") / "raftcoord-data")).resolver.pid
+        assert resolver is not None
+        [survivor] = children_of(int(hosts.web("host2").with_suffix(".pid").read_text()))
+        pids = [*children_of(web.pid), resolver, survivor]
+        left = until(lambda: freeze_with_branches(hosts, pids), "the program has prepared branches")
         hosts.machines.destroy("host1")
         shutil.rmtree(hosts.home("host1"))
         began, buyers.servers = time.monotonic(), [hosts.web("host2")]
         assert left & hosts.prepared()
+        os.kill(survivor, signal.SIGCONT)
         until(lambda: not left & hosts.prepared(), "the branches are finished")
         print(f"host1 destroyed: {len(left)} prepared branches finished after {time.monotonic() - began:.2f} s")
         buyers.wait_for(100)
