@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
 from raftcoord.config import Config
+from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.integrations.sqlalchemy.atomic import Atomic
+from raftcoord_cli.main import main
 from tests.databases.banks import Bank, SqliteBank
 from tests.databases.conftest import bank, config, driver, my, other, pg, pytest_pyfunc_call
 from tests.databases.connections import Made
 from tests.steps import provider as providers
-from tests.steps.shop import Shop
+from tests.steps.shop import Cli, Shop
 
 __all__ = ["bank", "config", "driver", "my", "other", "pg", "pytest_pyfunc_call"]
 
@@ -33,3 +38,16 @@ def provider(monkeypatch: pytest.MonkeyPatch) -> providers.Provider:
 def shop(config: Config, driver: Made, bank: Bank, other: SqliteBank) -> Iterator[Shop]:
     with Shop(config, driver, bank, other) as made:
         yield made
+
+
+@pytest.fixture
+def cli(shop: Shop, config: Config, tmp_path: Path) -> Cli:
+    resources = tuple(ResourceConfig.of_program(*each) for each in shop.resources.items())
+    (tmp_path / "cluster.yaml").write_text(replace(config, resources=resources).to_yaml())
+
+    def run(*arguments: str, code: int = 0) -> str:
+        result = CliRunner().invoke(main, [*arguments, "-c", str(tmp_path / "cluster.yaml")])
+        assert result.exit_code == code, result.output
+        return result.output
+
+    return run

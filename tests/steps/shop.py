@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from typing import Any
 
@@ -17,6 +18,8 @@ from raftcoord.steps.worker import StepWorker
 from tests.databases.banks import Bank
 from tests.databases.connections import Made, sync_drivers
 from tests.steps.provider import charge, confirm
+
+Cli = Callable[..., str]
 
 SPEND = "UPDATE accounts SET amount = amount - 1 WHERE name = 'alice'"
 

@@ -6,40 +6,19 @@ import json
 import sqlite3
 import subprocess
 import sys
-from collections.abc import Callable
 from contextlib import closing
-from dataclasses import replace
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from typing import Any
 
 import pytest
-from click.testing import CliRunner
 
 from raftcoord import Refused, testing
 from raftcoord._internal.env import wall_ms
-from raftcoord.config import Config
-from raftcoord.databases.resource_config import ResourceConfig
-from raftcoord_cli.main import main
 from tests.steps.provider import Provider, confirm, fail_once
-from tests.steps.shop import EACH, SQLITE, Crash, Shop, buy
+from tests.steps.shop import EACH, SQLITE, Cli, Crash, Shop, buy
 from tests.support.paths import program_environment
 from tests.support.until import until
-
-Cli = Callable[..., str]
-
-
-@pytest.fixture
-def cli(shop: Shop, config: Config, tmp_path: Path) -> Cli:
-    resources = tuple(ResourceConfig.of_program(*each) for each in shop.resources.items())
-    (tmp_path / "cluster.yaml").write_text(replace(config, resources=resources).to_yaml())
-
-    def run(*arguments: str, code: int = 0) -> str:
-        result = CliRunner().invoke(main, [*arguments, "-c", str(tmp_path / "cluster.yaml")])
-        assert result.exit_code == code, result.output
-        return result.output
-
-    return run
 
 
 @EACH

@@ -23,13 +23,10 @@ from raftcoord.steps.worker import StepWorker
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.banks import new_database
 from tests.steps.provider import Provider, charge, confirm
-from tests.steps.shop import EACH, SQLITE, Crash, Shop, buy
-from tests.steps.test_commands import Cli, cli
+from tests.steps.shop import EACH, SQLITE, Cli, Crash, Shop, buy
 from tests.steps.test_migrations import POSTGRESQL, make_old_tables
 from tests.support.paths import program_environment
 from tests.support.until import until
-
-__all__ = ["cli"]
 
 HELD = [(charge.name, "held"), (confirm.name, "held")]
 

@@ -18,10 +18,7 @@ from raftcoord.steps.tries import Tries
 from raftcoord.steps.undo import store_result
 from raftcoord_cli import job as job_commands
 from tests.steps.provider import Provider, charge, fail_once
-from tests.steps.shop import EACH, SQLITE, Crash, Shop, buy
-from tests.steps.test_commands import Cli, cli
-
-__all__ = ["cli"]
+from tests.steps.shop import EACH, SQLITE, Cli, Crash, Shop, buy
 
 pytestmark = pytest.mark.usefixtures("provider")
 
