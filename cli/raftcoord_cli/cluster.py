@@ -156,10 +156,11 @@ def status(config: Config, output: Output) -> int:
     import asyncio
 
     from raftcoord.client.asynchronous import AsyncClient
+    from raftcoord.tls.keyring import node_credentials
     from raftcoord_cli.view import look
 
     async def ask() -> View:
-        async with AsyncClient.from_config(config, name="status") as client:
+        async with AsyncClient.from_config(config, name="status", credentials=node_credentials(config.tls)) as client:
             return await look(client, config)
 
     view = asyncio.run(ask())

@@ -67,7 +67,7 @@ class Hosts:
             "PGPORT": str(urlsplit(self.server.url()).port),
             "PGUSER": "postgres",
             "PROVIDER_URL": f"http://{self.machines.addresses['provider']}:8100",
-            "GUNICORN_CMD_ARGS": f"--bind unix:{self.web(host)} -p {self.web(host)}.pid --threads 4 --log-level warning",
+            "GUNICORN_CMD_ARGS": f"-b unix:{self.web(host)} -p {self.web(host)}.pid --threads 4 --log-level warning",
         }
         line = re.sub(r"host\d", lambda found: self.machines.addresses[found[0]], line)
         command = ["bash", "-ec", f"{SCP}; {line}"]
@@ -245,4 +245,6 @@ def test_the_shop_grows_to_three_hosts_and_survives_the_first(hosts: Hosts) -> N
     assert not hosts.provided("refund", "id")
     assert not hosts.prepared()
     print(f"books: {len(orders)} orders, items, charges and mails; no refund; statuses {sorted(buyers.statuses)}")
-    print(hosts.run("host3", "raftcoord status -c raftcoord-node || true"))
+    status = hosts.start("host3", "raftcoord status -c raftcoord-node").communicate()[0]
+    print(status)
+    assert "leader" in status

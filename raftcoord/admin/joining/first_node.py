@@ -44,8 +44,8 @@ def move(config: Config, options: AddressOptions, members: int) -> Config:
     if max(members, len(config.nodes)) > 1:
         raise ConfigError(
             "joining requires TLS and addresses that the new machine can reach, and only a single node is converted "
-            "automatically. Nothing was changed. Remove the other nodes with `raftcoord node remove`, or stop all "
-            f"nodes, correct the addresses in {path} and run `raftcoord certs init`"
+            "automatically. Nothing was changed. Remove the other nodes with `raftcoord node remove` and from "
+            f"{path}. Or stop all nodes, correct the addresses in that file and run `raftcoord certs init`"
         )
     with locked_directory(path.parent):  # programs neither restart the node nor add resources during the move
         before = path.read_text(encoding="utf-8")

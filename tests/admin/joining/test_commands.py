@@ -92,6 +92,7 @@ def test_a_local_node_becomes_the_first_of_three(site: Site) -> None:
         assert ("n2 invited" in invited, "n2 joins from" in joined, "add of node n2" in added) == (True, True, True)
         assert invited.endswith(this_user())
 
+        assert "n3" in until(lambda: run("status", "-c", str(second)), "status accepts the node's certificate")
         run("node", "kill", "n2", "-c", str(second))
         assert "without --address" in run(*site.join("second", "-d", token, "--address", "localhost"), ok=False)
         assert "n1, n2, n3" in run(*site.join("second", "-d", token))
@@ -147,3 +148,19 @@ def test_refusals_change_nothing(site: Site) -> None:
     joiner.join(token, site.root / "second", AddressOptions(peer_port=peer, client_port=client))
     assert "already used by the node at" in run(*site.join("new", "-d", token.text), ok=False)
     assert not (site.root / "new").exists()
+
+
+@pytest.mark.cluster
+@pytest.mark.nightly
+def test_a_joined_node_follows_a_rotation_of_the_authority(site: Site) -> None:
+    inviter = site.start(site.invite())
+    run(*site.join("second", "-d", token_of(inviter)))
+    assert inviter.wait() == 0
+    for step in (1, 2, 3):
+        assert f"step {step} of 3" in until(lambda: run("certs", "rotate", "-y", "-c", str(site.first)))
+        inviter = site.start(site.invite("n2", "--renew"))
+        run(*site.join("second", token_of(inviter)))
+        assert inviter.wait() == 0
+    assert len(Keyring(site.root / "second/certs/node.n2.pem").held.authorities) == 1
+    with Client.from_config(site.first) as client:
+        assert client.decide(TxId.new(), COMMIT).committed

@@ -1,0 +1,48 @@
+"""The local node keeps its state when it gets TLS and a new address."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import psycopg
+import pytest
+
+from raftcoord import COMMIT, Client, State, TxId
+from raftcoord.admin.joining import first_node
+from raftcoord.config import Config
+from raftcoord.processes.local_cluster import LocalCluster
+from raftcoord.tools.database_servers import DatabaseServer
+from tests.admin.joining.site import run, running
+from tests.support.until import until
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow("it restarts a node")]
+
+
+def test_prepared_branches_are_finished_after_the_move(postgresql: DatabaseServer, tmp_path: Path) -> None:
+    url = postgresql.make("first_node")
+    with running(tmp_path) as site, psycopg.connect(url, autocommit=True) as database:
+        database.execute("CREATE TABLE orders (name text)")
+        with Client.local(site.first, {"shop": url}) as client:
+            resolver = LocalCluster(Config.load(site.first)).resolver
+            resolver.keep_stopped()
+            resolver.stop()
+            txids = {"committed": TxId.new(), "undecided": TxId.new()}
+            for name, txid in txids.items():
+                gid = f"rc1.{client.admin.node_info()['cluster']}.{txid.hex()}.shop"
+                database.execute(f"BEGIN; INSERT INTO orders VALUES ('{name}'); PREPARE TRANSACTION '{gid}'")
+            assert client.decide(txids["committed"], COMMIT, ["shop"]).committed
+
+        assert "restarted with TLS" in run(*site.invite("--minutes", "0.01"), ok=False)
+        prepared = "SELECT FROM pg_prepared_xacts WHERE database = current_database()"
+        until(lambda: not database.execute(prepared).rowcount, "the resolver finishes both branches")
+        assert database.execute("SELECT name FROM orders").fetchall() == [("committed",)]
+
+
+def test_a_node_that_does_not_start_is_put_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(first_node, "check_ports", lambda *_: None)  # as if the port were taken just after the check
+    with running(tmp_path) as site:
+        before = (site.first / "cluster.yaml").read_text()
+        assert site.port in run(*site.invite("--client-port", site.port), ok=False)
+        assert (site.first / "cluster.yaml").read_text() == before
+        with Client.from_config(site.first) as client:
+            assert client.resolve(site.txid).state is State.COMMITTED
