@@ -1,73 +1,110 @@
-"""The application ``shop`` that the deployment files name, and a check that its background work is done."""
+"""The tutorial's shop with its provider, and checks that a deployment takes its orders and backs them up."""
 
 from __future__ import annotations
 
+import json
+import os
+import shutil
 import ssl
-import threading
+import sys
+from collections.abc import Callable
 from contextlib import closing
-from http.client import HTTPSConnection
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from http.client import HTTPConnection, HTTPSConnection
 from pathlib import Path
 from typing import Final
+from urllib.parse import urlsplit
 
-from tests.deploy.sandbox import Mount, Sandbox, Site
+from raftcoord.processes.local_cluster import write_local_config
+from raftcoord.processes.ports import free_ports
+from raftcoord.tools.database_servers import DatabaseServer
+from tests.deploy.files import documented_commands
+from tests.deploy.sandbox import Mount, Sandbox, Site, output_of
+from tests.support.paths import ROOT
 from tests.support.until import until
 
+_SHOP: Final = ROOT / "docs" / "examples" / "django_shop"
 _CRASHED: Final = 42
-_PAYMENTS: Final = f"""
-import os, sqlite3, urllib.request
-import psycopg, raftcoord
+_HOST: Final = "shop.example.org"
+_KEY: Final = "0b6f3c1e-8d52-4a97-b3e4-5c71f9a2d806"
+_ORDER_AND_CRASH: Final = f"""
+import os
+from django.test import RequestFactory
+from raftcoord.django import client
 from raftcoord.tools.drills.programs import Point, PointReporter
+from shop.views import buy
 
-@raftcoord.task
-def confirm(key):
-    urllib.request.urlopen(os.environ["ORDERS_TARGET"] + "/task", b"").close()
-
-def order_and_crash():
-    url = os.environ["ORDERS_DATABASE"]
-    connection = sqlite3.connect(url.removeprefix("sqlite:///")) if url.startswith("sqlite") else psycopg.connect(url)
-    client = raftcoord.Client.from_config(os.environ["RAFTCOORD_CONFIG"])
-    crash = PointReporter(lambda point, _: point is Point.AFTER_DECISION and os._exit({_CRASHED}))
-    client.events.attach(crash, holds=True)
-    with client.transaction(timeout=30) as tx:
-        print(tx.txid)  # after this, even a single branch is prepared
-        tx.enlist(connection, "orders")
-        tx.after_commit(confirm)
-        tx.publish("orders", "ann", "an order")
+crash = PointReporter(lambda point, _, at=Point.AFTER_DECISION, end=os._exit: point is at and end({_CRASHED}))
+client().events.attach(crash, holds=True)
+form = "application/x-www-form-urlencoded"
+buy(RequestFactory().post("/orders", "item=tea&card=visa", form, HTTP_IDEMPOTENCY_KEY="{_KEY}", HTTP_HOST="{_HOST}"))
 """
+_BOOKS: Final = "from shop.models import *; print(Order.objects.count(), Item.objects.using('stock').get().amount)"
+_SHELL: Final = ("python", "manage.py", "shell", "-v0", "-c")
 
 
 class Application:
-    """The application's code, and the web server that receives its tasks and messages."""
+    """The files that the shop's image contains, and a running provider."""
 
     def __init__(self, site: Site) -> None:
-        (site.volume("application/shop") / "payments.py").write_text(_PAYMENTS)
+        self._site = site
         self.code = Mount(site.volume("application"), "/opt/shop")
-        self._requested = requested = set[str]()
+        shutil.copytree(_SHOP / "shop", self.code.source / "shop")
+        shutil.copy(_SHOP / "manage.py", self.code.source)
+        (self._port,) = free_ports(1)
+        _, self._log = site.spawn("provider", sys.executable, str(_SHOP / "mock_provider.py"), str(self._port), "0")
 
-        class Handler(BaseHTTPRequestHandler):
-            def do_POST(self) -> None:
-                self.rfile.read(int(self.headers["Content-Length"]))
-                requested.add(self.path)
-                self.send_response(204)
-                self.end_headers()
+    def write_secrets(self, directory: Path, **more: str) -> None:
+        variables = {"PROVIDER_URL": f"http://127.0.0.1:{self._port}", "SHOP_HOSTS": _HOST, **more}
+        (directory / "raftcoord.env").write_text("".join(f"{name}={value}\n" for name, value in variables.items()))
 
-        self._server = site.stack.enter_context(ThreadingHTTPServer(("127.0.0.1", 0), Handler))
-        threading.Thread(target=self._server.serve_forever).start()
-        site.stack.callback(self._server.shutdown)
+    def start_postgresql(self) -> dict[str, str]:
+        """Start a server with the shop's databases, and return the variables that lead to it."""
+        server = DatabaseServer("postgresql")
+        self._site.stack.callback(server.stop)
+        server.start()
+        server.make("orders")
+        user = str(urlsplit(server.make("stock")).username)
+        return {"PGHOST": "127.0.0.1", "PGPORT": str(server.port), "PGUSER": user, "PGPASSWORD": "p@ss/word"}
 
-    def write_secrets(self, directory: Path, database_url: str) -> None:
-        (directory / "raftcoord.env").write_text(
-            f"ORDERS_DATABASE={database_url}\n"
-            f"ORDERS_TARGET=http://127.0.0.1:{self._server.server_port}/hooks\n"
-            f"RAFTCOORD_PARTICIPANT_SECRET={'s' * 32}\n"
-        )
+    def migrate(self, web: Sandbox, heading: str) -> None:
+        for line in documented_commands(heading):
+            if arguments := line.partition(" manage.py ")[2]:
+                web.run("python", "manage.py", *arguments.split())
 
-    def check_recovery(self, worker: Sandbox) -> None:
-        """Crash a program after the decision. Its task and message need the resolver, the worker and the relay."""
-        worker.wait_until_ready()
-        assert worker.exit_code_of("python", "-c", "import shop.payments as p; p.order_and_crash()") == _CRASHED
-        until(lambda: self._requested == {"/hooks", "/hooks/task"}, "the task and the message arrive")
+    def check_orders(self, web: Sandbox) -> None:
+        """Place an order, and crash a second one after its decision. Both must be stored, charged and mailed once."""
+
+        def actions() -> list[str]:
+            return sorted(json.loads(line)["action"] for line in self._log.read_text().splitlines())
+
+        until(lambda: _order(web.address, "first") == 201, "the shop takes an order")
+        assert web.exit_code_of(*_SHELL, _ORDER_AND_CRASH) == _CRASHED
+        until(lambda: actions().count("mail") == 2, "both orders are confirmed", 90)
+        assert (status := _order(web.address, _KEY)) == 201, status
+        until(lambda: web.run(*_SHELL, _BOOKS).split() == ["2", "98"], "both databases have both orders")
+        assert actions() == ["charge", "charge", "mail", "mail"]
+
+    def check_backup(self, volume: Path, run_job: Callable[[], object]) -> None:
+        """The job must replace an expired backup by one that can be restored."""
+        (volume / "ledger-old").touch()
+        os.utime(volume / "ledger-old", (0, 0))
+        run_job()
+        (backup,) = volume.iterdir()
+        config = write_local_config(self._site.volume("restored"), 1, "shop")
+        output_of(["raftcoord", "restore", backup, "--yes", "-c", str(config.path)])
+
+
+def _order(address: str, key: str) -> int:
+    headers = {"Host": _HOST, "Idempotency-Key": key, "Content-Type": "application/x-www-form-urlencoded"}
+    with closing(HTTPConnection(address, 8000, timeout=30)) as connection:
+        connection.request("POST", "/orders", "item=tea&card=visa", headers)
+        with connection.getresponse() as response:
+            return response.status
+
+
+def readable_keys(sandbox: Sandbox) -> set[str]:
+    """The contents of all files with a private key that are mounted in ``sandbox``."""
+    return {sandbox.run("cat", path) for path in sandbox.run("grep", "-Rl", "PRIVATE KEY", "/etc/raftcoord").split()}
 
 
 def http_status(address: str, path: str, credentials: Path | None = None, port: int = 7601) -> int:

@@ -10,6 +10,8 @@ import secrets
 import shlex
 import shutil
 from collections.abc import Callable
+from contextlib import closing, suppress
+from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -25,7 +27,7 @@ BAD_TAG: Final = "missing"
 _KUBECTL: Final = """#!/bin/sh
 case " $* " in *" exec "*)
     while [ "$1" != exec ]; do shift; done
-    pod=${{2#pod/}}
+    pod=${{2#*/}}
     while [ "$1" != -- ]; do shift; done
     shift
     exec sh "{directory}/$pod.enter" "$@"
@@ -88,7 +90,7 @@ class Kubernetes:
         until(lambda: self.kubectl("get", "--raw=/readyz"), "the API server is ready", 60)
         self._spawn(
             f"kube-controller-manager --kubeconfig={directory}/config --secure-port=0 --leader-elect=false "
-            "--controllers=statefulset,deployment,replicaset,serviceaccount"
+            "--controllers=statefulset,deployment,replicaset,serviceaccount,job"
         )
         until(lambda: self.kubectl("get", "serviceaccount", "default"), "the controllers are running", 60)
         self.kubectl("label", "namespace", "default", "pod-security.kubernetes.io/enforce=restricted")
@@ -148,9 +150,19 @@ class Kubernetes:
         (container,) = pod["spec"]["containers"]
         if "readinessProbe" not in container:
             return True
-        request = container["readinessProbe"]["httpGet"]
+        request = container["readinessProbe"].get("httpGet") or container["readinessProbe"]["tcpSocket"]
         (port,) = (each["containerPort"] for each in container["ports"] if each["name"] == request["port"])
-        return http_status(self._site.address(_host(pod)), request["path"], port=port) == 200
+        address = self._site.address(_host(pod))
+        if request.get("scheme") == "HTTPS":
+            return http_status(address, request["path"], port=port) == 200
+        with suppress(OSError), closing(HTTPConnection(address, port, timeout=10)) as connection:
+            connection.connect()
+            if "path" not in request:
+                return True
+            connection.request("GET", request["path"])
+            with connection.getresponse() as response:
+                return response.status == 200
+        return False
 
     def _volume(self, pod: Any, volume: Any, data: dict[str, dict[str, str]]) -> Path:
         group = pod["spec"]["securityContext"]["fsGroup"]
@@ -159,8 +171,10 @@ class Kubernetes:
         os.chown(path, 0, group)
         path.chmod(0o2775)
         if source := volume.get("secret") or volume.get("configMap"):
-            assert "items" not in source, "not simulated"
-            _project(path, data[source.get("secretName") or source["name"]], source["defaultMode"])
+            files = data[source.get("secretName") or source["name"]]
+            if "items" in source:
+                files = {each["path"]: files[each["key"]] for each in source["items"]}
+            _project(path, files, source["defaultMode"])
         return path
 
     def _start(self, pod: Any, volumes: dict[str, Path], data: dict[str, dict[str, str]]) -> RunningPod:
@@ -177,7 +191,11 @@ class Kubernetes:
             field = each.get("valueFrom", {}).get("fieldRef", {}).get("fieldPath", "").removeprefix("metadata.")
             environment[each["name"]] = pod["metadata"][field] if field else expand(each["value"])
         mounts = [
-            Mount(volumes[each["name"]] / each.get("subPath", ""), each["mountPath"], each.get("readOnly", False))
+            Mount(
+                volumes[each["name"]] / expand(each.get("subPathExpr") or each.get("subPath", "")),
+                each["mountPath"],
+                each.get("readOnly", False),
+            )
             for each in container["volumeMounts"]
             if each["mountPath"] != "/tmp"  # every sandbox has one
         ]
@@ -187,7 +205,8 @@ class Kubernetes:
         sandbox = self._site.start(_host(pod), command, user, environment, [*mounts, self._application], directory)
         # Until the user has changed, the sandbox may not have its mounts.
         until(lambda: Path(f"/proc/{sandbox.pid}").stat().st_uid == user, f"{name} starts")
-        (self._directory / f"{name}.enter").write_text(f'exec {shlex.join(sandbox.enter)} "$@"\n')
+        for target in (name, pod["metadata"]["labels"]["app.kubernetes.io/name"]):  # the pod and its deployment
+            (self._directory / f"{target}.enter").write_text(f'exec {shlex.join(sandbox.enter)} "$@"\n')
         return RunningPod(name, sandbox, pod["spec"]["terminationGracePeriodSeconds"])
 
 

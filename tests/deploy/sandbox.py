@@ -7,6 +7,7 @@ Each host name gets its own loopback address, which also replaces 0.0.0.0.
 from __future__ import annotations
 
 import os
+import re
 import secrets
 import shutil
 import signal
@@ -58,6 +59,7 @@ class Sandbox(NamedTuple):
     process: subprocess.Popen[bytes]
     as_user: list[str]
     log: Path
+    address: str
 
     @property
     def pid(self) -> int:
@@ -76,7 +78,10 @@ class Sandbox(NamedTuple):
         return subprocess.run([*self.enter, *command], timeout=120, check=False).returncode
 
     def wait_until_ready(self) -> None:
-        until(lambda: " ready: " in self.log.read_text() or self.process.poll() is not None, self.log.stem)
+        until(
+            lambda: re.search(" ready: |Booting worker", self.log.read_text()) or self.process.poll() is not None,
+            self.log.stem,
+        )
         assert self.process.poll() is None, self.log.read_text()
 
     def stop(self, grace_s: float = 30.0) -> int:
@@ -148,7 +153,7 @@ class Site:
         # bwrap cannot signal a process of another user. The end of an outer namespace kills it in any case.
         outer = ["unshare", "--pid", "--kill-child", "--mount-proc"]
         process, log = self.spawn(host, *outer, "bwrap", *options, *as_user, *words)
-        return Sandbox(process, as_user, log)
+        return Sandbox(process, as_user, log, self.address(host))
 
     def spawn(self, name: str, *command: str) -> tuple[subprocess.Popen[bytes], Path]:
         """Start a process outside of a sandbox. Returns it and its log."""

@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import json
-import secrets
 import shutil
 from pathlib import Path
 
 import pytest
 
 from raftcoord.processes.ports import free_ports
-from raftcoord.tools.database_servers import DatabaseServer
-from tests.deploy.application import Application, http_status
+from tests.deploy.application import Application, http_status, readable_keys
 from tests.deploy.files import DEPLOY, ENTRYPOINT, HEALTH_CHECK, IMAGE_ENVIRONMENT
 from tests.deploy.sandbox import Mount, Sandbox, Site, output_of, skip_without
 from tests.support.until import until
@@ -36,13 +34,16 @@ class Compose:
         service = self._services[name]
         mounts = [self._application]
         for each in service["volumes"]:
-            owner = 10001 if each["target"] == "/var/lib/raftcoord" else 0  # a new volume gets it from the image
+            owner = 10001 if each["target"].startswith("/var/lib/raftcoord") else 0  # as in the image
             source = Path(each["source"]) if each["type"] == "bind" else self._site.volume(each["source"], owner)
             mounts.append(Mount(source, each["target"], each.get("read_only", False)))
         is_application = service["image"] == "shop"
         return self._site.start(
             name,
-            [*(service.get("entrypoint") or ENTRYPOINT), *(arguments or service["command"])],
+            [
+                *(service.get("entrypoint") or ([] if is_application else ENTRYPOINT)),
+                *(arguments or service["command"]),
+            ],
             int(service["user"].partition(":")[0]),
             ({} if is_application else IMAGE_ENVIRONMENT) | service.get("environment", {}),
             mounts,
@@ -55,30 +56,35 @@ class Compose:
 
 
 @pytest.fixture
-def compose(site: Site, application: Application, postgresql: DatabaseServer) -> Compose:
+def compose(site: Site, application: Application) -> Compose:
     skip_without("docker-compose")
     directory = site.copy(DEPLOY / "compose")
-    application.write_secrets(directory, postgresql.make(f"orders_{secrets.token_hex(4)}"))
+    application.write_secrets(directory, **application.start_postgresql())
     compose = Compose(site, directory, application.code)
     for each in compose.running.values():
         each.wait_until_ready()
     until(lambda: all(http_status(site.address(name), "/readyz") == 200 for name in NODES), "the nodes are ready")
-    compose.run("operator", "resource", "init", "orders")
     return compose
 
 
-def test_a_crashed_order_is_finished_and_every_service_stops(compose: Compose, application: Application) -> None:
-    worker = compose.start("worker")
-    application.check_recovery(worker)
+def test_a_crashed_order_is_finished_and_every_service_stops(
+    compose: Compose, site: Site, application: Application
+) -> None:
+    application.migrate(compose.running["web"], "Compose")
+    assert compose.running["resolver"].stop() == 0  # the shop's own processes finish the crashed order
+    application.check_orders(compose.running["web"])
+    application.check_backup(site.volume("backups"), lambda: compose.run("backup"))
+    for name in NODES:
+        assert readable_keys(compose.running[name]) == {(site.volume("authority") / f"node.{name}.pem").read_text()}
     compose.run("certs")  # every `up` repeats it
     compose.run("operator")
-    assert [each.stop() for each in (worker, *compose.running.values())] == [0] * 5
+    assert [each.stop() for each in reversed(compose.running.values())] == [0] * 6
 
 
 def test_a_revoked_certificate_is_refused(compose: Compose, site: Site) -> None:
-    certificate = site.volume("client-certs") / "client.worker.pem"
+    certificate = site.volume("shop-certs") / "client.shop.pem"
     assert http_status(site.address("n1"), "/metrics", certificate) == 200
-    compose.run("certs", "revoke", "client:worker")
+    compose.run("certs", "revoke", "client:shop")
     compose.running["n1"].run("sh", "-c", "kill -HUP 1")
     until(lambda: http_status(site.address("n1"), "/metrics", certificate) == 401, "the certificate is refused")
 

@@ -54,10 +54,33 @@ def test_a_pod_finds_its_files_where_the_image_looks_for_them() -> None:
     assert f"VOLUME {config.data_dir}\n" in CONTAINERFILE
     assert config.tls is not None
     assert mounted["certs"]["mountPath"] == str(configuration.parent / config.tls.relative_to(MANIFESTS))
-    (certs,) = (volume["secret"] for volume in PODS["volumes"] if volume["name"] == "certs")
-    assert "items" not in certs, "a node also needs revoked and tokens"
-    assert not {"subPath", "subPathExpr"} & mounted["certs"].keys(), "such a mount receives no updates"
     assert {volume["name"] for volume in PODS["volumes"]} | {"data"} == set(mounted)
+
+
+def test_a_pod_mounts_only_its_own_key_and_lists_that_receive_updates() -> None:
+    secrets = {volume["name"]: volume["secret"] for volume in PODS["volumes"] if "secret" in volume}
+    key, lists = (mount for mount in NODE["volumeMounts"] if mount["name"] in secrets)
+    assert key["subPathExpr"] == "node.$(NODE).pem"
+    assert [item["key"] for item in secrets[lists["name"]]["items"]] == ["revoked", "tokens"]
+    assert not {"subPath", "subPathExpr"} & lists.keys(), "such a mount receives no updates"
+
+
+def open_ports(labels: dict[str, str]) -> set[int]:
+    """The ports of a node that the policy opens to a pod with ``labels`` in the same namespace."""
+    policy = next(yaml.safe_load_all((MANIFESTS / "network-policy.yaml").read_text()))["spec"]
+    assert policy["podSelector"]["matchLabels"] == OBJECTS["Service"]["spec"]["selector"]
+    return {
+        port["port"]
+        for rule in policy["ingress"]
+        for peer in rule["from"]
+        if "podSelector" in peer and peer["podSelector"]["matchLabels"].items() <= labels.items()
+        for port in rule["ports"]
+    }
+
+
+def test_the_network_policy_admits_nodes_and_no_unlabelled_pod() -> None:
+    assert open_ports(OBJECTS["Service"]["spec"]["selector"]) == {port["containerPort"] for port in NODE["ports"]}
+    assert not open_ports({})
 
 
 def test_selectors_match_the_labels_of_the_pods() -> None:
@@ -83,15 +106,24 @@ def test_kubernetes_takes_the_manifests() -> None:
         pytest.skip("there is no kubectl here")
     done = subprocess.run(["kubectl", "kustomize", str(MANIFESTS)], capture_output=True, text=True, check=True)
     made = list(yaml.safe_load_all(done.stdout))
-    assert {each["kind"] for each in made} == {"ConfigMap", "Deployment", *OBJECTS}
+    assert {each["kind"] for each in made} == {
+        "ConfigMap",
+        "CronJob",
+        "Deployment",
+        "NetworkPolicy",
+        "PersistentVolumeClaim",
+        *OBJECTS,
+    }
     for each in made:
         schemas.validate(each, schemas.latest_version(), strict=True)
 
 
-@pytest.mark.parametrize("name", ["resolver", "worker", "operator"])
+@pytest.mark.parametrize("name", ["resolver", "web", "worker", "operator"])
 def test_the_other_pods_are_deployed_and_do_not_count_as_nodes(name: str) -> None:
     assert f"{name}.yaml" in yaml.safe_load((MANIFESTS / "kustomization.yaml").read_text())["resources"]
-    labels = yaml.safe_load((MANIFESTS / f"{name}.yaml").read_text())["spec"]["template"]["metadata"]["labels"]
+    *_, deployment = yaml.safe_load_all((MANIFESTS / f"{name}.yaml").read_text())
+    labels = deployment["spec"]["template"]["metadata"]["labels"]
+    assert open_ports(labels) == {7501, 7601}
     assert not OBJECTS["Service"]["spec"]["selector"].items() <= labels.items()
 
 

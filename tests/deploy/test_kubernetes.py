@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import json
-import secrets
 from pathlib import Path
 
 import pytest
 
-from raftcoord.tools.database_servers import DatabaseServer
-from tests.deploy.application import Application, http_status
+from tests.deploy.application import Application, http_status, readable_keys
 from tests.deploy.files import MANIFESTS, documented_commands
 from tests.deploy.kubernetes import BAD_TAG, Kubernetes
 from tests.deploy.sandbox import Site
@@ -21,9 +19,9 @@ NODES = ["raftcoord-0", "raftcoord-1", "raftcoord-2"]
 
 
 @pytest.fixture
-def directory(site: Site, application: Application, postgresql: DatabaseServer) -> Path:
+def directory(site: Site, application: Application) -> Path:
     copy = site.copy(MANIFESTS)
-    application.write_secrets(copy, postgresql.make(f"orders_{secrets.token_hex(4)}"))
+    application.write_secrets(copy, **application.start_postgresql())
     return copy
 
 
@@ -31,14 +29,22 @@ def directory(site: Site, application: Application, postgresql: DatabaseServer) 
 def cluster(site: Site, application: Application, directory: Path) -> Kubernetes:
     cluster = Kubernetes(site, application.code)
     cluster.script(directory, "\n".join(documented_commands("Kubernetes")[1:]))
-    cluster.wait(lambda: len(cluster.ready) == 8, "3 nodes, 2 resolvers, 2 workers and the operator's pod are ready")
+    cluster.wait(lambda: len(cluster.ready) == 10, "the nodes, resolvers, workers, web pods and operator are ready")
     return cluster
 
 
-def test_a_crashed_order_is_finished_and_operators_can_work(cluster: Kubernetes, application: Application) -> None:
+def test_a_crashed_order_is_finished_and_operators_can_work(
+    cluster: Kubernetes, site: Site, application: Application
+) -> None:
     operator, node = cluster.pod("raftcoord-operator"), cluster.pod("raftcoord-1")
-    operator.run("raftcoord", "resource", "init", "orders")
-    application.check_recovery(cluster.pod("raftcoord-worker"))
+    application.check_orders(cluster.pod("shop"))
+
+    def back_up() -> None:
+        cluster.kubectl("create", "job", "backup-1", "--from=cronjob/raftcoord-backup")
+        cluster.wait(lambda: cluster.pod("backup-1").process.poll() is not None, "the backup job ends")
+        assert cluster.pod("backup-1").process.returncode == 0, cluster.pod("backup-1").log.read_text()
+
+    application.check_backup(site.volume("raftcoord-backups"), back_up)
     node.run("raftcoord", "status")
     until(lambda: node.run("raftcoord", "doctor"), "the doctor finds no error")
     operator.run("raftcoord", "node", "remove", "raftcoord-2", "--yes")  # needs the role operator
@@ -48,9 +54,12 @@ def test_credentials_change_without_a_restart(cluster: Kubernetes, site: Site, d
     def statuses(file: str) -> list[int]:
         return [http_status(site.address(f"{n}.raftcoord"), "/metrics", directory / "certs" / file) for n in NODES]
 
+    for name in NODES:
+        assert readable_keys(cluster.pod(name)) == {(directory / "certs" / f"node.{name}.pem").read_text()}
     pids = [cluster.pod(name).pid for name in NODES]
     cluster.script(directory, "raftcoord certs issue client:a; raftcoord certs issue --token observer:b; ./apply-certs")
     until(lambda: statuses("client.a.pem") == statuses("observer.b.token") == [200] * 3, "both are accepted")
+    cluster.kubectl("get", "secret", "raftcoord-client-a")
 
     cluster.script(directory, "raftcoord certs revoke client:a; raftcoord certs issue --days 5 node:raftcoord-1")
     cluster.script(directory.parent, "kubernetes/apply-certs -n default")

@@ -18,20 +18,20 @@ from raftcoord import COMMIT, Client, TxId
 from raftcoord.processes.local_cluster import write_local_config
 from tests.deploy.files import UNITS
 
-INSTALLED = re.compile(r"(?<=ExecStart=)/opt/\S+/bin/raftcoord")
+INSTALLED = re.compile(r"/opt/\S+/bin(?=/)")
 EXPOSURE_MAX = 15
 """Of 100, as `systemd-analyze security` counts. A service without any restriction has 96."""
 
 pytestmark = pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="there is no systemd-analyze here")
 
 
-@pytest.fixture(params=["raftcoord-node@.service", "raftcoord-resolver.service", "raftcoord-worker.service"])
+@pytest.fixture(params=sorted(path.name for path in UNITS.glob("*.service")))
 def unit(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     """The unit for the raftcoord of this environment, which is not installed where the unit says."""
     text = (UNITS / request.param).read_text()
     assert INSTALLED.search(text)
     copy = tmp_path / request.param
-    copy.write_text(INSTALLED.sub(str(Path(sys.executable).with_name("raftcoord")), text))
+    copy.write_text(INSTALLED.sub(str(Path(sys.executable).parent), text))
     return copy
 
 

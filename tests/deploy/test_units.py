@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-import secrets
+import shlex
 import sys
 from pathlib import Path
 
@@ -22,18 +22,23 @@ cluster: shop
 data_dir: /var/lib/raftcoord
 tls: certs
 nodes: [{name: n1, peer: "n1:7401", client: "n1:7501", listen: ADDRESS}]
-resources: [{name: orders, url: "${ORDERS_DATABASE}"}]
+resources: [{name: default, url: "SERVER/orders"}, {name: stock, url: "SERVER/stock"}]
+"""
+SQLITE_SETTINGS = """
+DATABASES["default"]["NAME"], DATABASES["stock"]["NAME"] = "/srv/raftcoord/orders", "/srv/raftcoord/stock"
 """
 
 
 def start(site: Site, name: str, users: dict[str, int], application: Mount) -> Sandbox:
     """Start a unit with its user, environment, writable directories and system call filter."""
-    unit, root = UNITS / f"raftcoord-{name}.service", site.volume("root")
+    unit, root = UNITS / f"{name}.service", site.volume("root")
     user = users[unit_settings(unit, "User")[0]]
     lines = unit_settings(unit, "Environment")
     for file in unit_settings(unit, "EnvironmentFile"):
         lines += (root / file.lstrip("-/")).read_text().splitlines()
     environment = dict(line.split("=", 1) for line in lines)
+    for variable in unit_settings(unit, "UnsetEnvironment"):
+        environment.pop(variable, None)
     mounts = [application, Mount(root / "etc/raftcoord", "/etc/raftcoord"), Mount(root / "srv", "/srv")]
     for path in unit_settings(unit, "ReadWritePaths"):
         mounts.append(Mount(root / path.lstrip("-/"), path.lstrip("-"), is_read_only=False))
@@ -41,35 +46,44 @@ def start(site: Site, name: str, users: dict[str, int], application: Mount) -> S
         mounts.append(Mount(site.volume(state, user), f"/var/lib/{state}", is_read_only=False))
     (line,) = unit_settings(unit, "ExecStart")
     line = re.sub(r"(?<= )\$(\w+)", lambda found: environment.get(found[1], ""), line)
-    program, *arguments = line.replace("%i", "n1").replace("$$", "$").split()
-    command = [sys.executable, str(Path(__file__).with_name("confined.py")), str(unit), Path(program).name, *arguments]
+    line = re.sub(r"/opt/\S+/bin/", "", line).replace("127.0.0.1", site.address(name))
+    words = shlex.split(line.replace("%i", "n1").replace("%%", "%").replace("$$", "$"))
+    command = [sys.executable, str(Path(__file__).with_name("confined.py")), str(unit), *words]
     sandbox = site.start(name, command, user, environment, mounts, *unit_settings(unit, "WorkingDirectory"))
-    sandbox.wait_until_ready()
+    if unit_settings(unit, "Type") == ["oneshot"]:
+        assert sandbox.process.wait(120) == 0, sandbox.log.read_text()
+    else:
+        sandbox.wait_until_ready()
     return sandbox
 
 
 @pytest.mark.parametrize("database", ["postgresql", "sqlite"])
-def test_a_crashed_order_is_finished(
-    site: Site, application: Application, database: str, request: pytest.FixtureRequest
-) -> None:
+def test_a_crashed_order_is_finished(site: Site, application: Application, database: str) -> None:
     skip_without("systemd-analyze")
     users = {"raftcoord": 10001, "shop": 10001 if database == "sqlite" else 10002}
-    file = site.volume("root/srv/raftcoord", users["raftcoord"]) / "orders.db"
+    files = site.volume("root/srv/raftcoord", users["raftcoord"])
     if database == "sqlite":
-        file.touch(0o600)
-        os.chown(file, users["raftcoord"], users["raftcoord"])
-        url = "sqlite:////srv/raftcoord/orders.db"
+        for file in (files / "orders", files / "stock"):
+            file.touch(0o600)
+            os.chown(file, users["raftcoord"], users["raftcoord"])
+        settings = application.code.source / "shop" / "settings.py"
+        settings.write_text(settings.read_text() + SQLITE_SETTINGS)
+        server, variables = "sqlite:///${FILES}", {"FILES": "/srv/raftcoord"}
     else:
-        url = request.getfixturevalue(database).make(f"orders_{secrets.token_hex(4)}")
-    application.write_secrets(site.directory, url)
-    (site.directory / "cluster.yaml").write_text(CLUSTER.replace("ADDRESS", site.address("n1")))
+        server, variables = "postgresql://${PGUSER}@${PGHOST}:${PGPORT}", application.start_postgresql()
+    application.write_secrets(site.directory, RAFTCOORD_URL="raftcoord://n1", **variables)
+    config = CLUSTER.replace("ADDRESS", site.address("n1")).replace("SERVER", server)
+    (site.directory / "cluster.yaml").write_text(config)
     installs = "\n".join(line for line in documented_commands("systemd") if line.startswith("install "))
     installs = re.sub(r"(?<=-o )\w+", lambda found: str(users[found[0]]), installs)
     installs = installs.replace(" /", f" {site.volume('root')}/")
-    output_of(["sh", "-ec", f"raftcoord certs init; raftcoord certs issue client:worker; {installs}"], site.directory)
+    output_of(["sh", "-ec", f"raftcoord certs init; raftcoord certs issue client:shop; {installs}"], site.directory)
 
-    node, resolver, worker = (start(site, name, users, application.code) for name in ("node@", "resolver", "worker"))
-    worker.run("raftcoord", "resource", "init", "orders")
-    application.check_recovery(worker)
+    units = ("raftcoord-node@", "raftcoord-resolver", "raftcoord-worker", "shop")
+    node, resolver, worker, web = (start(site, name, users, application.code) for name in units)
+    application.migrate(web, "systemd")
+    application.check_orders(web)
+    backups = site.volume("raftcoord-backups")
+    application.check_backup(backups, lambda: start(site, "raftcoord-backup", users, application.code))
     until(lambda: node.run("raftcoord", "doctor"), "the doctor finds no error")
-    assert [each.stop() for each in (worker, resolver, node)] == [0, 0, 0]
+    assert [each.stop() for each in (web, worker, resolver, node)] == [0] * 4

@@ -1,12 +1,13 @@
-# The service `certs` of compose.yaml. It runs `raftcoord certs ARGUMENT...`, and copies each role's files to that role's volume.
+# The service `certs` of compose.yaml. It runs `raftcoord certs ARGUMENT...`, and copies each service's files to its volume.
 set -eu
 cd /etc/raftcoord/certs
 
 raftcoord certs "$@"
-[ -f client.worker.pem ] || raftcoord certs issue client:worker
+[ -f client.shop.pem ] || raftcoord certs issue client:shop
 
-for role in node resolver client operator; do
-    for file in "$role".*.pem revoked tokens; do
+# A volume is named after a role, such as resolver, or after one certificate, such as node.n1.
+for role in $(ls /roles); do
+    for file in "$role".pem "$role".*.pem revoked tokens; do
         [ -f "$file" ] || continue
         # The rename keeps a running process from reading an incomplete file.
         install -o 10001 -g 10001 -m 0600 "$file" "/roles/$role/.new"

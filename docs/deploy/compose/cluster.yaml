@@ -8,7 +8,8 @@ nodes:
   - {name: n2, peer: "n2:7401", client: "n2:7501", http: "n2:7601", listen: 0.0.0.0}
   - {name: n3, peer: "n3:7401", client: "n3:7501", http: "n3:7601", listen: 0.0.0.0}
 
-# Your databases. The variables come from raftcoord.env.
+# Your databases, named like their Django aliases.
+# The variables come from raftcoord.env.
 resources:
-  - name: orders
-    url: ${ORDERS_DATABASE}
+  - {name: default, url: "postgresql://${PGUSER}:${PGPASSWORD}@${PGHOST}:${PGPORT}/orders"}
+  - {name: stock, url: "postgresql://${PGUSER}:${PGPASSWORD}@${PGHOST}:${PGPORT}/stock"}

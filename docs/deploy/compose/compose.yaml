@@ -1,4 +1,4 @@
-# Three nodes with TLS, the resolver and a worker on one machine. docs/operations/deploy.md has the steps.
+# Three nodes with TLS, the resolver and the tutorial's shop on one machine. docs/operations/deploy.md has the steps.
 #
 # To change credentials, run `raftcoord certs` through the service `certs`, and make the nodes reload:
 #
@@ -6,7 +6,7 @@
 #   for node in n1 n2 n3; do docker compose exec $node sh -c 'kill -HUP 1'; done
 #
 # To get a file, such as a token for the dashboard: docker compose cp certs:/etc/raftcoord/certs/FILE .
-# `docker compose down --volumes` deletes the ledger and the authority.
+# `docker compose down --volumes` deletes the ledger, its backups and the authority.
 name: raftcoord
 
 x-config: &config ./cluster.yaml:/etc/raftcoord/cluster.yaml:ro
@@ -23,6 +23,16 @@ x-service: &service
   depends_on:
     certs: {condition: service_completed_successfully}
 
+x-shop: &shop
+  <<: *service
+  image: shop
+  env_file: [raftcoord.env]
+  environment:
+    RAFTCOORD_URL: raftcoord://n1,n2,n3
+    RAFTCOORD_CREDENTIALS: /etc/raftcoord/certs/client.shop.pem
+    HOME: /tmp # gunicorn writes there
+  volumes: ["shop-certs:/etc/raftcoord/certs:ro"]
+
 services:
   # Issues the missing certificates and exits. They are in volumes, because user 10001 cannot read your private files.
   certs:
@@ -35,26 +45,28 @@ services:
       - *config
       - ./certs.sh:/certs.sh:ro
       - authority:/etc/raftcoord/certs
-      - node-certs:/roles/node
+      - n1-certs:/roles/node.n1
+      - n2-certs:/roles/node.n2
+      - n3-certs:/roles/node.n3
       - resolver-certs:/roles/resolver
-      - client-certs:/roles/client
+      - shop-certs:/roles/client.shop
       - operator-certs:/roles/operator
 
   n1:
     <<: *service
     command: [node, run, n1]
-    volumes: [*config, "node-certs:/etc/raftcoord/certs:ro", "n1:/var/lib/raftcoord"]
+    volumes: [*config, "n1-certs:/etc/raftcoord/certs:ro", "n1:/var/lib/raftcoord"]
     ports: ["127.0.0.1:7601:7601"] # the dashboard
 
   n2:
     <<: *service
     command: [node, run, n2]
-    volumes: [*config, "node-certs:/etc/raftcoord/certs:ro", "n2:/var/lib/raftcoord"]
+    volumes: [*config, "n2-certs:/etc/raftcoord/certs:ro", "n2:/var/lib/raftcoord"]
 
   n3:
     <<: *service
     command: [node, run, n3]
-    volumes: [*config, "node-certs:/etc/raftcoord/certs:ro", "n3:/var/lib/raftcoord"]
+    volumes: [*config, "n3-certs:/etc/raftcoord/certs:ro", "n3:/var/lib/raftcoord"]
 
   resolver:
     <<: *service
@@ -62,20 +74,30 @@ services:
     env_file: [raftcoord.env]
     volumes: [*config, "resolver-certs:/etc/raftcoord/certs:ro"]
 
-  # Runs undos and tasks, and sends the messages in the outbox. Replace the image, the module and the topic.
-  # Your application's other services need the same user, environment and volumes.
+  web:
+    <<: *shop
+    command: [gunicorn, shop.wsgi, --bind, "0.0.0.0:8000", --threads, "8"]
+    ports: ["127.0.0.1:8000:8000"]
+
+  # Runs undos and tasks, even while the web process is down. Without Django, the command is `raftcoord worker MODULE`.
   worker:
+    <<: *shop
+    command: [python, manage.py, raftcoord_worker]
+
+  # Backs up the ledger, and deletes backups that are two days old. Run it from cron: docker compose run --rm backup
+  backup:
     <<: *service
-    profiles: [worker]
-    image: shop
-    entrypoint: [raftcoord]
-    # With $$, raftcoord expands the variable itself, so a password does not appear in the process list.
-    command: [worker, shop.payments, --to, "orders=$${ORDERS_TARGET}"]
-    env_file: [raftcoord.env]
-    environment:
-      RAFTCOORD_CONFIG: /etc/raftcoord/cluster.yaml
-      RAFTCOORD_CREDENTIALS: /etc/raftcoord/certs/client.worker.pem
-    volumes: [*config, "client-certs:/etc/raftcoord/certs:ro"]
+    profiles: [backup]
+    restart: "no"
+    depends_on: {}
+    network_mode: none
+    entrypoint: [sh, -ec]
+    command:
+      - |
+        cd /var/lib/raftcoord-backups
+        raftcoord backup "ledger-$$(date -u +%Y%m%dT%H%M%SZ)"
+        find . -maxdepth 1 -name 'ledger-*' -mtime +1 -delete
+    volumes: [*config, "n1:/var/lib/raftcoord", "backups:/var/lib/raftcoord-backups"]
 
   # For commands: docker compose run --rm operator status
   operator:
@@ -92,7 +114,10 @@ volumes:
   n2:
   n3:
   authority:
-  node-certs:
+  backups:
+  n1-certs:
+  n2-certs:
+  n3-certs:
   resolver-certs:
-  client-certs:
+  shop-certs:
   operator-certs:

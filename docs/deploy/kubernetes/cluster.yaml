@@ -23,10 +23,11 @@ nodes:
     http: raftcoord-2.raftcoord:7601
     listen: 0.0.0.0
 
-# Your databases. The variables come from the Secret raftcoord-env, which the nodes do not need.
+# Your databases, named like their Django aliases.
+# The variables come from the Secret raftcoord-env, which the nodes do not need.
 resources:
-  - name: orders
-    url: ${ORDERS_DATABASE}
+  - {name: default, url: "postgresql://${PGUSER}:${PGPASSWORD}@${PGHOST}:${PGPORT}/orders"}
+  - {name: stock, url: "postgresql://${PGUSER}:${PGPASSWORD}@${PGHOST}:${PGPORT}/stock"}
 
 # `raftcoord certs init` creates this directory next to this file, and ./apply-certs copies its files to the pods.
 tls: certs

@@ -14,7 +14,7 @@ spec:
     matchLabels: {app.kubernetes.io/name: raftcoord-operator}
   template:
     metadata:
-      labels: {app.kubernetes.io/name: raftcoord-operator}
+      labels: {app.kubernetes.io/name: raftcoord-operator, raftcoord-client: "true"}
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false

@@ -65,7 +65,14 @@ spec:
       containers:
         - name: node
           image: raftcoord
-          args: [node, run, $(NODE)]
+          # A node reads its key and the lists from one directory.
+          command:
+            - sh
+            - -ec
+            - |
+              ln -sf /etc/raftcoord/node.pem "/etc/raftcoord/certs/node.$NODE.pem"
+              ln -sf /etc/raftcoord/lists/revoked /etc/raftcoord/lists/tokens /etc/raftcoord/certs
+              exec raftcoord node run "$NODE"
           env:
             - name: NODE
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
@@ -104,13 +111,23 @@ spec:
             - {name: data, mountPath: /var/lib/raftcoord}
             - {name: temporary, mountPath: /tmp}
             - {name: config, mountPath: /etc/raftcoord/cluster.yaml, subPath: cluster.yaml, readOnly: true}
-            - {name: certs, mountPath: /etc/raftcoord/certs, readOnly: true} # a subPath would not receive updates
+            - {name: certs, mountPath: /etc/raftcoord/certs}
+            # Only this pod's key. Such a mount receives no updates, so ./apply-certs sends a renewed key to the running pod.
+            - {name: keys, mountPath: /etc/raftcoord/node.pem, subPathExpr: node.$(NODE).pem, readOnly: true}
+            - {name: lists, mountPath: /etc/raftcoord/lists, readOnly: true}
       volumes:
         - name: temporary
           emptyDir: {}
         - name: config
           configMap: {name: raftcoord}
         - name: certs
+          emptyDir: {medium: Memory, sizeLimit: 1Mi}
+        - name: lists
+          secret:
+            secretName: raftcoord-certs
+            defaultMode: 0440
+            items: [{key: revoked, path: revoked}, {key: tokens, path: tokens}]
+        - name: keys
           secret: {secretName: raftcoord-certs, defaultMode: 0440} # from ./apply-certs
   volumeClaimTemplates:
     - metadata: {name: data}

@@ -10,7 +10,7 @@ spec:
     matchLabels: {app.kubernetes.io/name: raftcoord-resolver}
   template:
     metadata:
-      labels: {app.kubernetes.io/name: raftcoord-resolver}
+      labels: {app.kubernetes.io/name: raftcoord-resolver, raftcoord-client: "true"}
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
@@ -32,6 +32,13 @@ spec:
           args: [resolver, run, --metrics, "0.0.0.0:9465"] # with IPv6: "[::]:9465"
           ports:
             - {name: metrics, containerPort: 9465} # plain HTTP, without credentials
+          readinessProbe:
+            httpGet: {path: /metrics, port: metrics}
+            timeoutSeconds: 5
+          livenessProbe:
+            httpGet: {path: /metrics, port: metrics}
+            timeoutSeconds: 5
+            failureThreshold: 6
           envFrom:
             - secretRef: {name: raftcoord-env, optional: true}
           resources:

@@ -1,6 +1,5 @@
-# The worker runs undos and tasks, and sends the messages in the outbox. It imports your code, so it uses your application's
-# image. Replace the module and the topic. For Django the command is `python manage.py raftcoord_worker`.
-# That command has no relay, so also run `raftcoord outbox run` if you use the outbox.
+# The worker runs undos and tasks, even while the web pods are down. Without Django, the command is `raftcoord worker MODULE`.
+# It has no port, and so no probe. Overdue jobs appear in `raftcoord status` and in the alerts.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -12,7 +11,7 @@ spec:
     matchLabels: {app.kubernetes.io/name: raftcoord-worker}
   template:
     metadata:
-      labels: {app.kubernetes.io/name: raftcoord-worker}
+      labels: {app.kubernetes.io/name: raftcoord-worker, raftcoord-client: "true"}
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
@@ -31,10 +30,10 @@ spec:
       containers:
         - name: worker
           image: shop
-          # raftcoord expands ${...} itself, so a password does not appear in the process list.
-          command: [raftcoord, worker, shop.payments, --to, "orders=${ORDERS_TARGET}"]
+          command: [python, manage.py, raftcoord_worker]
           env:
-            - {name: RAFTCOORD_CONFIG, value: /etc/raftcoord/cluster.yaml}
+            - {name: RAFTCOORD_URL, value: "raftcoord://raftcoord-0.raftcoord,raftcoord-1.raftcoord,raftcoord-2.raftcoord"}
+            - {name: RAFTCOORD_CREDENTIALS, value: /etc/raftcoord/certs/client.shop.pem}
           envFrom:
             - secretRef: {name: raftcoord-env, optional: true}
           resources:
@@ -46,12 +45,9 @@ spec:
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: temporary, mountPath: /tmp}
-            - {name: config, mountPath: /etc/raftcoord/cluster.yaml, subPath: cluster.yaml, readOnly: true}
             - {name: certs, mountPath: /etc/raftcoord/certs, readOnly: true}
       volumes:
         - name: temporary
           emptyDir: {}
-        - name: config
-          configMap: {name: raftcoord}
         - name: certs
-          secret: {secretName: raftcoord-worker, defaultMode: 0440} # from ./apply-certs
+          secret: {secretName: raftcoord-client-shop, defaultMode: 0440} # from ./apply-certs

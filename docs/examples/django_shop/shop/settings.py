@@ -16,7 +16,7 @@ def database(name):
 DATABASES = {"default": database("orders"), "stock": database("stock")}
 INSTALLED_APPS = ["raftcoord.django", "shop"]
 ROOT_URLCONF = "shop.urls"
-ALLOWED_HOSTS = ["127.0.0.1", "localhost"]
+ALLOWED_HOSTS = os.environ.get("SHOP_HOSTS", "127.0.0.1,localhost").split(",")
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
-SECRET_KEY = "only for this example"
+SECRET_KEY = os.environ.get("SHOP_SECRET_KEY", "only for this example")
 USE_TZ = True
