@@ -100,16 +100,16 @@ def test_an_unknown_node_gets_the_list_of_names() -> None:
             5,
             "unknown key 'cleint' in node 2; did you mean 'client'?",
         ),
-        ("cluster: demo", "cluster: demo\nwheels: 4", 2, "the keys here are cluster, data_dir, nodes, timing"),
+        ("cluster: demo", "cluster: demo\nwheels: 4", 2, "the valid keys are cluster, data_dir, nodes, timing"),
         ("cluster: demo\n", "", 1, "lacks the key 'cluster'; write 'cluster: demo'"),
         (', client: "127.0.0.1:7502"', "", 5, "node 2 lacks the key 'client'"),
         ("data_dir: data", "data_dir: data\ndata_dir: data", 3, "'data_dir' is given twice"),
         ("name: n2", "name: n2, name: n4", 5, "'name' is given twice in node 2"),
-        ("cluster: demo", "cluster: 7", 1, "'cluster' must be text, and is '7'"),
-        ("cluster: demo", "cluster: on", 1, "'cluster' must be text, and is 'on'; if that is meant, put it in quotes"),
+        ("cluster: demo", "cluster: 7", 1, "'cluster' must be text, but is '7'"),
+        ("cluster: demo", "cluster: on", 1, "'cluster' must be text, but is 'on'; to use it as text, put it in quotes"),
         ("cluster: demo", "cluster:", 1, "'cluster' has no value"),
         ("cluster: demo", 'cluster: ""', 1, "'cluster' is empty"),
-        ("cluster: demo", "cluster: [demo]", 1, "'cluster' must be text, and is a list"),
+        ("cluster: demo", "cluster: [demo]", 1, "'cluster' must be text, but is a list"),
         ("cluster: demo", "cluster: The Demo", 1, "cluster 'The Demo' is not a name"),
         ("data_dir: data", 'data_dir: "da\\0ta"', 2, "control character"),
         ("name: n2", "name: n1", 5, "two nodes are called 'n1'"),
@@ -118,7 +118,7 @@ def test_an_unknown_node_gets_the_list_of_names() -> None:
         ("127.0.0.1:7402", "localhost:7401", 5, "localhost:7401 is already used as the peer of node 'n1'"),
         ("127.0.0.1:7502", "127.0.0.1:7402", 5, "127.0.0.1:7402 is already used as the peer of node 'n2'"),
         ("127.0.0.1:7402", "7402", 5, "'7402' is not an address; write host:port"),
-        ('"127.0.0.1:7402"', "7402", 5, "c.yaml:5: 'peer' must be text, and is '7402'; write it like 127.0.0.1:7401"),
+        ('"127.0.0.1:7402"', "7402", 5, "c.yaml:5: 'peer' must be text, but is '7402'; write it like 127.0.0.1:7401"),
         ("127.0.0.1:7402", "127.0.0.1:0", 5, "a port from 1 to 65535"),
         ("127.0.0.1:7402", "127.0.0.1:65536", 5, "a port from 1 to 65535"),
         ("127.0.0.1:7402", "127.0.0.1:" + "9" * 5000, 5, "a port from 1 to 65535"),
@@ -127,8 +127,8 @@ def test_an_unknown_node_gets_the_list_of_names() -> None:
         ("127.0.0.1:7402", "db.example:7402", 5, "'allow_remote: true'"),
         ("127.0.0.1:7402", "0.0.0.0:7402", 5, "'listen: 0.0.0.0' to listen on all addresses"),
         ("127.0.0.1:7402", "[::]:7402", 5, "'listen: \"::\"' to listen on all addresses"),
-        ("data_dir: data", 'data_dir: "\\U00110000"', 2, "out of bounds"),
-        ("data_dir: data", 'data_dir: "\\UFFFFFFFF"', 2, "out of bounds"),
+        ("data_dir: data", 'data_dir: "\\U00110000"', 2, "out of range"),
+        ("data_dir: data", 'data_dir: "\\UFFFFFFFF"', 2, "out of range"),
         *(
             ("127.0.0.1:7402", f"{host}:7402", 5, "is not an address")
             for host in ("a..b", "a'b", "-a", "a" * 64, "b\u00fcro")
@@ -146,24 +146,24 @@ def test_each_wrong_line_is_named_with_what_to_write(old: str, new: str, line: i
 @pytest.mark.parametrize(
     ("more", "says"),
     [
-        ("timing: fast", "'timing' must be keys and values, and is 'fast'"),
+        ("timing: fast", "'timing' must be a mapping, but is 'fast'"),
         (
             "timing: {heartbeat_ms: 50ms}",
-            "'heartbeat_ms' must be an integer of milliseconds from 5 to 5000, and is '50ms'",
+            "'heartbeat_ms' must be a whole number of milliseconds from 5 to 5000, but is '50ms'",
         ),
-        ("timing: {heartbeat_ms: 050}", "and is '050'"),
-        ("timing: {heartbeat_ms: 5.5}", "and is '5.5'"),
-        ("timing: {heartbeat_ms: '50'}", "must be an integer"),
-        ("timing: {heartbeat_ms: true}", "and is 'true'"),
-        ("timing: {election_ms: 300}", "'election_ms' must be a list, and is '300'"),
+        ("timing: {heartbeat_ms: 050}", "but is '050'"),
+        ("timing: {heartbeat_ms: 5.5}", "but is '5.5'"),
+        ("timing: {heartbeat_ms: '50'}", "must be a whole number"),
+        ("timing: {heartbeat_ms: true}", "but is 'true'"),
+        ("timing: {election_ms: 300}", "'election_ms' must be a list, but is '300'"),
         ("timing: {election_ms: [300]}", "must be a list of two"),
         ("timing: {election_ms: [600, 300]}", "got [600, 300]"),
-        ("past_mib: 15", "'past_mib' must be an integer of MiB from 16 to 1024"),
-        ("past_mib: 1025", "'past_mib' must be an integer of MiB from 16 to 1024"),
-        ("past_mib: 64MB", "'past_mib' must be an integer of MiB"),
+        ("past_mib: 15", "'past_mib' must be a whole number of MiB from 16 to 1024"),
+        ("past_mib: 1025", "'past_mib' must be a whole number of MiB from 16 to 1024"),
+        ("past_mib: 64MB", "'past_mib' must be a whole number of MiB"),
         ("retention_hours: a day", "'retention_hours' must be a number of hours"),
-        ("allow_remote: yes", "'allow_remote' must be true or false, and is 'yes'"),
-        ("allow_remote: 1", "'allow_remote' must be true or false, and is '1'"),
+        ("allow_remote: yes", "'allow_remote' must be true or false, but is 'yes'"),
+        ("allow_remote: 1", "'allow_remote' must be true or false, but is '1'"),
     ],
 )
 def test_each_wrong_setting_is_named_with_its_bounds(more: str, says: str) -> None:
@@ -238,17 +238,17 @@ def test_ipv6_loopback_needs_no_permission() -> None:
     [
         ("", "the file is empty"),
         ("# nothing\n", "the file is empty"),
-        ("- a\n- b\n", "the file must be keys and values, and is a list"),
-        ("cluster: demo\n\tdata_dir: x\n", "c.yaml:2: not YAML"),
-        ('cluster: "demo\n', "not YAML"),
-        ("cluster: a\n---\ncluster: b\n", "not YAML"),
-        ("cluster: \x01\n", "c.yaml:1: a character that YAML does not allow"),
-        ("[" * 5000, "c.yaml:1: more than 20 lists and mappings inside each other"),
-        ("- " * 5000, "c.yaml:1: more than 20 lists and mappings inside each other"),
-        ("{a: " * 5000, "c.yaml:1: more than 20 lists and mappings inside each other"),
-        (f"# a\n%YAML 1.{'9' * 5000}\n---\na: b\n", "c.yaml:2: not YAML"),
+        ("- a\n- b\n", "the file must be a mapping, but is a list"),
+        ("cluster: demo\n\tdata_dir: x\n", "c.yaml:2: invalid YAML"),
+        ('cluster: "demo\n', "invalid YAML"),
+        ("cluster: a\n---\ncluster: b\n", "invalid YAML"),
+        ("cluster: \x01\n", "c.yaml:1: this line contains a character that YAML does not allow"),
+        ("[" * 5000, "c.yaml:1: lists and mappings are nested more than 20 levels deep"),
+        ("- " * 5000, "c.yaml:1: lists and mappings are nested more than 20 levels deep"),
+        ("{a: " * 5000, "c.yaml:1: lists and mappings are nested more than 20 levels deep"),
+        (f"# a\n%YAML 1.{'9' * 5000}\n---\na: b\n", "c.yaml:2: invalid YAML"),
         ("? [a]\n: b\n", "unknown key"),
-        ("nodes: &n [*n]\ncluster: a\ndata_dir: b\n", "c.yaml:1: node 1 must be keys and values"),
+        ("nodes: &n [*n]\ncluster: a\ndata_dir: b\n", "c.yaml:1: node 1 must be a mapping"),
     ],
 )
 def test_a_file_that_describes_no_cluster_is_refused_in_one_sentence(text: str, says: str) -> None:
@@ -257,7 +257,10 @@ def test_a_file_that_describes_no_cluster_is_refused_in_one_sentence(text: str, 
 
 def test_a_long_document_is_refused_at_the_line_that_exceeds_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(strict_yaml, "_TOKENS_MAX", 100)
-    assert refused("- a\n" * 1000) == "c.yaml:50: more than 100 names and values; check that this is the right file"
+    assert (
+        refused("- a\n" * 1000)
+        == "c.yaml:50: the file has more than 100 names and values; check that this is the right file"
+    )
     assert Config.parse(nodes(3)).nodes
 
 
@@ -332,11 +335,11 @@ def test_a_variable_in_any_value_comes_from_the_environment() -> None:
         ),
         ("${NAME}", {"NAME": ""}, "c.yaml:1: 'cluster': the environment variable NAME is empty"),
         ("a-${NAME}-${OTHER}", {"NAME": "x"}, "c.yaml:1: 'cluster': the environment variable OTHER is not set"),
-        ("${NA ME}", {"NA ME": "x"}, "a '${' that names no variable"),
-        ("${}", {}, "a '${' that names no variable"),
-        ("'${NAME'", {"NAME": "x"}, "a '${' that names no variable"),
+        ("${NA ME}", {"NA ME": "x"}, "'${' is not followed by a variable name"),
+        ("${}", {}, "'${' is not followed by a variable name"),
+        ("'${NAME'", {"NAME": "x"}, "'${' is not followed by a variable name"),
         ("${NAME}", {"NAME": "De Mo"}, "'De Mo' is not a name"),
-        ("${NAME}", {"NAME": "a\nb"}, "holds a control character"),
+        ("${NAME}", {"NAME": "a\nb"}, "contains a control character"),
     ],
 )
 def test_a_variable_that_is_not_set_or_does_not_fit_is_named_with_its_line(
@@ -432,11 +435,11 @@ def test_a_whole_url_may_be_a_variable() -> None:
         ("{name: ledger, url: 'postgresql://app:s3cret@h/d', user: x}", 8, "unknown key 'user' in resource 1"),
         ("{name: Ledger, url: 'postgresql://app:s3cret@h/d'}", 8, "resource 'Ledger' is not a name"),
         ("{name: 'postgresql://app:s3cret@h/d', url: x}", 8, "a resource name must not be a URL"),
-        ("postgresql://app:s3cret@h/d", 8, "resource 1 must be keys and values, and is 'postgresql://...'"),
+        ("postgresql://app:s3cret@h/d", 8, "resource 1 must be a mapping, but is 'postgresql://...'"),
         ("{name: ledger, 'postgresql://app:s3cret@h/d': url}", 8, "unknown key 'postgresql://...'"),
         ("{name: ledger, url: ''}", 8, "'url' is empty"),
         ("{name: ledger, url: 5}", 8, "'url' must be text"),
-        ("{name: ledger, url: ['postgresql://app:s3cret@h/d']}", 8, "'url' must be text, and is a list"),
+        ("{name: ledger, url: ['postgresql://app:s3cret@h/d']}", 8, "'url' must be text, but is a list"),
         (
             "{name: ledger, url: 'oracle://app:s3cret@h/d'}",
             8,

@@ -103,8 +103,8 @@ _with_ahead = click.option(
     type=Number(0, 300),
     default=300.0,
     help=(
-        "The most that any client's clock may have been ahead, in seconds. New transactions are accepted after this "
-        "delay. [default: 300]"
+        "The maximum number of seconds by which a client's clock may have been ahead. New transactions are accepted "
+        "after this delay. [default: 300]"
     ),
 )
 

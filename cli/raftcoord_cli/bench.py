@@ -226,7 +226,7 @@ def databases(output: Output, **given: Any) -> None:
 
 @bench.command()
 @click.option("--kills", type=click.IntRange(1), help="Number of leader kills. [default: 20]")
-@click.option("--nodes", type=int, help="3, 5 or 7. [default: 3]")
+@click.option("--nodes", type=int, help="Number of nodes: 3, 5 or 7. [default: 3]")
 @click.option("--seed", type=int, help="Random seed for the orders and the kill times. [default: 1]")
 @_DELAY
 @with_output
@@ -256,7 +256,7 @@ def _quantity(ctx: click.Context, parameter: click.Parameter, value: str | None)
 @click.option(
     "--decisions", metavar="NUMBER", callback=_quantity, help="Number of decisions, from 1k to 100M. [default: 1M]"
 )
-@click.option("--nodes", type=int, help="3, 5 or 7. [default: 3]")
+@click.option("--nodes", type=int, help="Number of nodes: 3, 5 or 7. [default: 3]")
 @with_output
 def growth(output: Output, **given: Any) -> int:
     """Fill a ledger, then measure a node's restart and replacement.
@@ -331,14 +331,22 @@ _DATABASE: Final = click.option(
 
 @bench.command()
 @_DATABASE
-@click.option("--workers", type=int, multiple=True, help="Threads that order. Repeatable. [default: 1, 8]")
 @click.option(
-    "--processes", type=click.IntRange(1), help="How many processes share the threads. [default: one for each core]"
+    "--workers", type=int, multiple=True, help="Number of threads that place orders. Repeatable. [default: 1, 8]"
 )
 @click.option(
-    "--popular", is_flag=True, help="All buy one item. Compares updating its stock first with charging first."
+    "--processes",
+    type=click.IntRange(1),
+    help="Number of processes to spread the threads over. [default: one per core]",
 )
-@click.option("--provider", type=Number(0), help="Milliseconds that a charge takes. [default: 0; 200 with --popular]")
+@click.option(
+    "--popular",
+    is_flag=True,
+    help="Order the same item in all threads, and compare updating its stock first with charging first.",
+)
+@click.option(
+    "--provider", type=Number(0), help="Duration of a charge, in milliseconds. [default: 0; 200 with --popular]"
+)
 @_SECONDS
 @with_output
 def orders(output: Output, names: Sequence[str], provider: float | None, *, popular: bool, **given: Any) -> None:
@@ -373,7 +381,7 @@ def orders(output: Output, names: Sequence[str], provider: float | None, *, popu
     metavar="NUMBER",
     multiple=True,
     callback=lambda ctx, parameter, values: tuple(_quantity(ctx, parameter, each) for each in values),
-    help="Waiting tasks, 100 to 1M. Repeatable. [default: 20k, 200k]",
+    help="Number of queued tasks, from 100 to 1M. Repeatable. [default: 20k, 200k]",
 )
 @click.option("--pairs", type=click.IntRange(1, 100), help="Pairs of measurements. [default: 3]")
 @_seconds("The longest duration of each measurement. [default: 2]")

@@ -153,7 +153,9 @@ def retry(selection: Selection, by_name: bool, yes: bool, config: Config, output
     if by_name and not selection.ids:
         raise click.UsageError("--by-name needs the ID of each job")
     if "held" in selection.states:
-        raise click.UsageError("a held job is retried only by its ID; for a selection, use `raftcoord job release`")
+        raise click.UsageError(
+            "a held job can be retried only by its ID; to select jobs with a filter, use `raftcoord job release`"
+        )
     with _homes(config) as homes:
         for row in map(homes.find, selection.ids):
             if (row.kind, row.state) == ("step", "held"):
@@ -261,7 +263,7 @@ def _change(
 
 
 def _warn_of_try(job_id: str, advice: str) -> None:
-    click.echo(f"warning: a worker has taken job {job_id}, and that try may still take effect. {advice}", err=True)
+    click.echo(f"warning: a worker has taken job {job_id}, and that attempt may still take effect. {advice}", err=True)
 
 
 def explain_key(key: str, scope: str | None, config: Config, output: Output) -> None:

@@ -17,19 +17,21 @@ _VARIABLE: Final = "RAFTCOORD_JOIN_TOKEN"
 _PORT: Final = click.IntRange(1, 65_535)
 _TOKEN_FILE_BYTES_MAX: Final = 8192
 
-_with_listen = click.option("--listen", metavar="HOST", help="Listen here instead, such as 0.0.0.0 behind NAT.")
-_with_peer_port = click.option(
-    "--peer-port", type=_PORT, help="The port of this machine's node for nodes. [default: 7401]"
+_with_listen = click.option(
+    "--listen", metavar="HOST", help="The address to bind to instead, such as 0.0.0.0 behind NAT."
 )
-_with_client_port = click.option("--client-port", type=_PORT, help="Its port for programs. [default: 7501]")
+_with_peer_port = click.option("--peer-port", type=_PORT, help="The port that other nodes connect to. [default: 7401]")
+_with_client_port = click.option("--client-port", type=_PORT, help="The port that clients connect to. [default: 7501]")
 
 
 @click.command()
 @click.argument("name", default="")
 @click.option("--address", metavar="HOST", help="This machine's address. [default: that of its node, if it has TLS]")
-@click.option("--port", type=_PORT, default=7301, show_default=True, help="The port on which this command waits.")
+@click.option(
+    "--port", type=_PORT, default=7301, show_default=True, help="The port on which to wait for the joining node."
+)
 @click.option("--minutes", type=Number(0.01, 1440), default=15, show_default=True, help="How long the token is valid.")
-@click.option("--renew", is_flag=True, help="Renew the certificate of NAME, which has joined earlier.")
+@click.option("--renew", is_flag=True, help="Renew the certificate of NAME, which is already a member.")
 @_with_listen
 @_with_peer_port
 @_with_client_port
@@ -71,11 +73,13 @@ def invite(
     show_default=True,
     help="The directory for the node's configuration, certificate and data.",
 )
-@click.option("-d", "--detach", is_flag=True, help="Run the node in the background, and return when it votes.")
+@click.option(
+    "-d", "--detach", is_flag=True, help="Run the node in the background, and return when it becomes a voter."
+)
 @_with_listen
 @_with_peer_port
 @_with_client_port
-@click.option("--http-port", type=_PORT, help="Its port for metrics and the dashboard. [default: none]")
+@click.option("--http-port", type=_PORT, help="The port for metrics and the dashboard. [default: none]")
 @with_output
 def join(
     token: tuple[str, ...],

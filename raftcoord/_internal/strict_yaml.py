@@ -47,9 +47,9 @@ class _Loader(yaml.SafeLoader):
     def fetch_more_tokens(self) -> None:
         """Read the next token."""
         if self.flow_level + len(self.indents) > _NESTING_MAX:
-            raise _TooLarge(f"more than {_NESTING_MAX} lists and mappings inside each other")
+            raise _TooLarge(f"lists and mappings are nested more than {_NESTING_MAX} levels deep")
         if self.tokens_taken > _TOKENS_MAX:
-            raise _TooLarge(f"more than {_TOKENS_MAX} names and values")
+            raise _TooLarge(f"the file has more than {_TOKENS_MAX} names and values")
         super().fetch_more_tokens()
 
 
@@ -80,7 +80,8 @@ def expand(text: str, environ: Mapping[str, str]) -> str:
             return "${"
         if not end or _VARIABLE_NAME.fullmatch(name) is None:
             raise ConfigError(
-                "a '${' that names no variable; write ${NAME} for the environment's NAME, or $${ for a plain ${"
+                "'${' is not followed by a variable name; write ${NAME} for an environment variable, or $${ for a "
+                "literal ${"
             )
         value = environ.get(name)
         if value is None:
@@ -121,20 +122,22 @@ def read(text: str, source: str, examples: Mapping[str, str], environ: Mapping[s
         problem = (error.problem or "unreadable").removesuffix(",")
         _check_invisible(text, source, line)
         raise ConfigError(
-            f"{source}:{line}: not YAML: {problem}; check the indentation, colons and quotes there"
+            f"{source}:{line}: invalid YAML: {problem}; check the indentation, colons and quotes there"
         ) from None
     except yaml.reader.ReaderError as error:
         line = text.count("\n", 0, error.position) + 1
-        raise ConfigError(f"{source}:{line}: a character that YAML does not allow; remove it") from None
+        raise ConfigError(
+            f"{source}:{line}: this line contains a character that YAML does not allow; remove it"
+        ) from None
     except _TooLarge as error:
         raise ConfigError(f"{source}:{line}: {error}; check that this is the right file") from None
     except (ValueError, OverflowError) as error:  # PyYAML does not check numbers in escapes
         raise ConfigError(
-            f"{source}:{line}: not YAML: an escape such as \\U00110000, or a number, out of bounds ({error}); "
-            "write it without"
+            f"{source}:{line}: invalid YAML: a number or an escape such as \\U00110000 is out of range ({error}); "
+            "correct or remove it"
         ) from None
     if root is None:
-        raise ConfigError(f"{source}:1: the file is empty; write a new one with: raftcoord init --force")
+        raise ConfigError(f"{source}:1: the file is empty; create a new one with: raftcoord init --force")
     return Value(root, Document(source, examples, os.environ if environ is None else environ), "the file")
 
 
@@ -151,8 +154,8 @@ def _check_invisible(text: str, source: str, line: int) -> None:
             ):
                 name = unicodedata.name(character, "a control character").lower()
                 raise ConfigError(
-                    f"{source}:{number}: an invisible character (U+{ord(character):04X}, {name}), as in text that is "
-                    "copied from a web page; replace it with a space, or remove it"
+                    f"{source}:{number}: this line contains an invisible character (U+{ord(character):04X}, {name}), "
+                    "possibly copied from a web page; replace it with a space, or remove it"
                 )
 
 
@@ -178,12 +181,12 @@ class Value:
         """The values by key. All ``required`` keys must be present; unknown and duplicate keys are errors."""
         if not isinstance(self._node, yaml.MappingNode):
             example = self._example(required) or "KEY: VALUE, with a space after the colon"
-            raise self.error(f"{self._what} must be keys and values, and is {self._written()}; write {example}")
+            raise self.error(f"{self._what} must be a mapping, but is {self._written()}; write {example}")
         known = [*required, *optional]
         values: dict[str, Value] = {}
         for key, value in self._pairs(self._node, known):
             if key in values:
-                raise value.error(f"{key!r} is given twice in {self._what}; keep one of the two")
+                raise value.error(f"{key!r} is given twice in {self._what}; remove one")
             values[key] = value
         for key in required:
             if key not in values:
@@ -196,7 +199,7 @@ class Value:
             value = Value(value_node, self._document, _shown(key), key_node.start_mark.line + 1)
             if key not in known:
                 close = difflib.get_close_matches(key, known, 1)
-                advice = f"did you mean {close[0]!r}?" if close else "the keys here are " + ", ".join(known)
+                advice = f"did you mean {close[0]!r}?" if close else "the valid keys are " + ", ".join(known)
                 raise value.error(f"unknown key {_shown(key)} in {self._what}; {advice}")
             yield key, value
 
@@ -204,7 +207,7 @@ class Value:
         """The items of a list. Errors call them ``what`` and their number."""
         if not isinstance(self._node, yaml.SequenceNode):
             raise self.error(
-                f"{self._what} must be a list, and is {self._written()}; write one item per line, each after '- '"
+                f"{self._what} must be a list, but is {self._written()}; write one item per line, each after '- '"
             )
         return [Value(item, self._document, f"{what} {number}") for number, item in enumerate(self._node.value, 1)]
 
@@ -221,17 +224,17 @@ class Value:
             written = self._written()
             if written == "nothing":
                 raise self.error(f"{self._what} has no value; write it after the colon")
-            instead = f"write it like {example}" if example else "if that is meant, put it in quotes"
-            raise self.error(f"{self._what} must be text, and is {written}; {instead}")
+            instead = f"write it like {example}" if example else "to use it as text, put it in quotes"
+            raise self.error(f"{self._what} must be text, but is {written}; {instead}")
         if not scalar:
-            raise self.error(f"{self._what} is empty; write it after the colon")
+            raise self.error(f"{self._what} is empty; write a value after the colon")
         if not scalar.isprintable():
-            raise self.error(f"{self._what} holds a control character; write it without")
+            raise self.error(f"{self._what} contains a control character; remove it")
         return scalar
 
     def integer(self, least: int, most: int, unit: str) -> int:
         """An integer in decimal digits from ``least`` to ``most``."""
-        return int(self._in_range(_INTEGER, "an integer", least, most, unit))
+        return int(self._in_range(_INTEGER, "a whole number", least, most, unit))
 
     def number(self, least: float, most: float, unit: str) -> float:
         """A decimal number from ``least`` to ``most``."""
@@ -241,7 +244,7 @@ class Value:
         """``true`` or ``false``; True and TRUE are valid too, as in YAML."""
         scalar = self._scalar("bool", "boolean")
         if scalar not in _BOOLEANS:
-            raise self.error(f"{self._what} must be true or false, and is {self._written()}{self._unquoted()}")
+            raise self.error(f"{self._what} must be true or false, but is {self._written()}{self._unquoted()}")
         return _BOOLEANS[scalar]
 
     def _in_range(self, pattern: re.Pattern[str], kind: str, least: float, most: float, unit: str) -> str:
@@ -251,7 +254,7 @@ class Value:
         value = self._expanded(written)
         if pattern.fullmatch(value) is None or not least <= float(value) <= most:
             raise self.error(
-                f"{self._what} must be {kind} of {unit} from {least:g} to {most:g}, and is "
+                f"{self._what} must be {kind} of {unit} from {least:g} to {most:g}, but is "
                 f"{self._written()}{self._unquoted()}"
             )
         return value
@@ -259,7 +262,7 @@ class Value:
     def _unquoted(self) -> str:
         """Advice for a value that is text only because of its quotes."""
         is_quoted = isinstance(self._node, yaml.ScalarNode) and self._node.style in ("'", '"')
-        return " in quotes; write it without the quotes" if is_quoted else ""
+        return " in quotes; remove the quotes" if is_quoted else ""
 
     def _scalar(self, tag: str, kind: str) -> str | None:
         raw = self._raw(tag, kind)
@@ -268,7 +271,7 @@ class Value:
     def _raw(self, tag: str, kind: str) -> str | None:
         node = self._node
         if not isinstance(node, yaml.ScalarNode):
-            raise self.error(f"{self._what} must be {kind}, and is {self._written()}; write one value on that line")
+            raise self.error(f"{self._what} must be {kind}, but is {self._written()}; write one value on that line")
         # The value of a variable always has the requested type.
         fits = node.tag == _TAG + tag or holds_variable(node.value)
         return str(node.value) if fits else None

@@ -167,7 +167,7 @@ def check_signature(function: object, parameters: Sequence[str], keywords: Seque
         signature.bind(*parameters, **dict.fromkeys(keywords))
     except TypeError as error:
         raise LocalProtocolError(
-            f"raftcoord calls {name} with ({expected}), which does not fit its parameters "
+            f"raftcoord calls {name} with ({expected}), which does not match its parameters "
             f"({', '.join(signature.parameters)}): {error}"
         ) from None
 
@@ -214,4 +214,6 @@ def _refuse_generator(function: Callable[..., Any], result: _T) -> _T:
 
 
 def _generator_error(function: object) -> LocalProtocolError:
-    return LocalProtocolError(f"{name_of(function)} contains `yield`, so a call runs none of its code; use `return`")
+    return LocalProtocolError(
+        f"{name_of(function)} contains `yield`, so calling it does not run its body; use `return`"
+    )

@@ -174,8 +174,8 @@ class UnreadableAnswer(RemoteProtocolError):
 
     def __init__(self, result: object) -> None:
         super().__init__(
-            f"this release cannot read a node's answer: {repr(result)[:80]}; use the same raftcoord "
-            "release on both ends"
+            f"this release cannot parse a node's response: {repr(result)[:80]}; use the same raftcoord release on "
+            "both ends"
         )
 
 

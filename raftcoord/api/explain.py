@@ -89,7 +89,7 @@ def explained(
     traces = [each for each in told.values() if isinstance(each, Trace)]
     silent = [f"{name} does not answer: {each}" for name, each in told.items() if isinstance(each, RaftcoordError)]
     if not traces:
-        return Why(txid, None, ["No node answers questions about this transaction."], [], silent, [])
+        return Why(txid, None, ["No node responded to the query about this transaction."], [], silent, [])
     return _Explanation(txid, traces, silent, answer, problems).made()
 
 
@@ -123,7 +123,7 @@ class _Explanation:
         if isinstance(self._answer, Answer):
             return Why(self._txid, self._answer.state, list(self._undecided(self._answer)), timeline, unknown, votes)
         why = "" if self._answer is None else f" ({self._answer})"
-        sentence = f"Whether it is decided is not known: no majority answers{why}."
+        sentence = f"The outcome is unknown, because a majority of the nodes is unreachable{why}."
         return Why(self._txid, None, [sentence], timeline, unknown, votes)
 
     # -- sentences ------------------------------------------------------------------------------------------------
@@ -167,15 +167,16 @@ class _Explanation:
                 return f"{late}. {problem.text}"
         if any(name in trace.resources for trace in self._traces):
             return (
-                f"{late}: it is a database, whose branch the program or a resolver finishes. See raftcoord resource ls."
+                f"{late}: it is a database, so the program or a resolver must finish its branch. See raftcoord "
+                "resource ls."
             )
         where = [trace.node for trace in self._traces if name in trace.connected]
         if not where:
             behind = [trace.node for trace in self._traces if _decided_row([trace]) is None]
             if behind:
                 return (
-                    f"{late}: it is not connected to a node that has the decision. {', '.join(behind)} does not know "
-                    "of it yet. Check the nodes first: raftcoord status."
+                    f"{late}: it is not connected to a node that has the decision. {', '.join(behind)} has not "
+                    "received it yet. Check the nodes first: raftcoord status."
                 )
             but = " that answers" if self._silent else ""
             return f"{late}: it is not connected to any node{but}. Start it; it then gets the outcome at once."
@@ -189,11 +190,11 @@ class _Explanation:
             count = f"{postponed.times} times, the last time" if postponed.times > 1 else "once,"
             return f"it could not carry it out {count} because: {postponed.detail}. It gets the outcome again."
         if sent is not None:
-            return f"it got the outcome at {clock_text(sent.last_ms)} and has not answered. Look at its log."
+            return f"it got the outcome at {clock_text(sent.last_ms)} and has not answered. Check its log."
         if not any(_leads(trace) for trace in self._traces):
             return (
-                f"it is connected to {', '.join(where)}, but no node leads, and only the leader delivers "
-                "open decisions."
+                f"it is connected to {', '.join(where)}, but there is no leader, and only the leader delivers open "
+                "decisions."
             )
         return f"it is connected to {', '.join(where)} and gets the outcome within seconds."
 
@@ -228,11 +229,14 @@ class _Explanation:
             if answer.code == LOST_CODE:
                 yield f"No outcome is known: {answer.reason}."
                 return
-            yield "It is older than what the cluster remembers: it was finished, or never committed."
+            yield "It is older than the retention period: it was finished, or never committed."
             return
         running = [(trace, trace.row["running"]) for trace in self._traces if trace.row and trace.row.get("running")]
         if not running:
-            yield f"There is no outcome as of term {answer.term}, index {answer.index}, and no answering node runs it."
+            yield (
+                f"There is no outcome as of term {answer.term}, index {answer.index}, and no reachable node is "
+                "running it."
+            )
             if called := self._called():
                 yield f"Its program has called {', '.join(called)}, and is still running or has ended."
             yield (
@@ -289,7 +293,7 @@ class _Explanation:
             elif abs(ahead) >= _CLOCKS_APART_MS:
                 yield (
                     f"The clock of {trace.node} is {span_text(abs(ahead))} {'ahead' if ahead > 0 else 'behind'}; all "
-                    f"times are by the clock of {self._reference.node}."
+                    f"times follow the clock of {self._reference.node}."
                 )
 
     def _forgotten(self) -> Iterator[str]:
@@ -302,12 +306,11 @@ class _Explanation:
         # The txid has the time of the client's clock, which may be ahead.
         began_ms = min(self._txid.ms, row["at_ms"])
         if self._silent or began_ms < since_ms or any(self._unseen()):
-            how = "began" if kinds else "went"
-            yield f"No node that answers remembers how it {how}; they remember what began after {clock_text(since_ms)}."
+            how = "began" if kinds else "ran"
+            yield f"No reachable node has a record of how it {how}; their history starts at {clock_text(since_ms)}."
         elif _is_presumed(row):
             yield (
-                "None of the nodes that answer saw it begin: a program ran it itself, or the node that ran it "
-                "was restarted."
+                "No reachable node recorded its start: a program ran it itself, or the node that ran it was restarted."
             )
         elif not kinds and self._row is not None:
             yield "A program ran it over its own connections; the nodes only recorded the decision."
@@ -329,9 +332,7 @@ class _Explanation:
             if found:
                 first = " to ".join(map(clock_text, found[0]))
                 more = f", and {len(found) - 1} times since," if len(found) > 1 else ""
-                yield (
-                    f"What {trace.node} saw from {first}{more} is not known: it was not running, or could not store it."
-                )
+                yield (f"{trace.node} has no history from {first}{more}: it was not running, or could not store it.")
 
     # -- the timeline ---------------------------------------------------------------------------------------------
 

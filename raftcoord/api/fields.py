@@ -109,7 +109,9 @@ def rows_of(kind: Any, most: int) -> WireField:
     def check(checks: list[Callable[[Any], Any]], value: Any) -> tuple[Any, ...]:
         is_list = isinstance(value, list | tuple) and len(value) <= most
         if not is_list or not all(isinstance(row, list | tuple) and len(row) == width for row in value):
-            raise LocalProtocolError(f"{_short(value)}: give at most {most} lists of [{', '.join(kind._fields)}]")
+            raise LocalProtocolError(
+                f"expected at most {most} lists of [{', '.join(kind._fields)}], got {_short(value)}"
+            )
         return tuple(kind(*(each(item) for each, item in zip(checks, row, strict=True))) for row in value)
 
     row = {"type": "array", "prefixItems": [each.schema for each in columns], "minItems": width, "maxItems": width}
@@ -133,27 +135,28 @@ def txid(value: object) -> TxId:
 def _verdict(value: object) -> Verdict:
     if type(value) is Verdict:
         return value
-    raise LocalProtocolError(f"verdict {value!r}: give raftcoord.COMMIT or raftcoord.ABORT")
+    raise LocalProtocolError(f"verdict must be raftcoord.COMMIT or raftcoord.ABORT, got {value!r}")
 
 
 def _read_verdict(value: object) -> Verdict:
     if type(value) is int and value in VERDICTS:  # not True, which equals 1
         return VERDICTS[value]
-    raise LocalProtocolError(f"verdict {str(value)[:60]!r}: give 0 for ABORT or 1 for COMMIT")
+    raise LocalProtocolError(f"verdict must be 0 for ABORT or 1 for COMMIT, got {str(value)[:60]!r}")
 
 
 def _timeout_ms(value: object) -> int:
     if type(value) is int and limits.TIMEOUT_MS_MIN <= value <= limits.TIMEOUT_MS_MAX:
         return value
     raise LocalProtocolError(
-        f"timeout {str(value)[:60]!r}: give whole milliseconds from {limits.TIMEOUT_MS_MIN} to {limits.TIMEOUT_MS_MAX}"
+        f"timeout must be an integer from {limits.TIMEOUT_MS_MIN} to {limits.TIMEOUT_MS_MAX} milliseconds, got "
+        f"{str(value)[:60]!r}"
     )
 
 
 def _wait(value: object) -> str:
     if type(value) is str and value in (DECIDED, COMPLETED):
         return value
-    raise LocalProtocolError(f"wait {_short(value)}: give 'decided' or 'completed'")
+    raise LocalProtocolError(f"wait must be 'decided' or 'completed', got {_short(value)}")
 
 
 @functools.lru_cache(maxsize=4096)
@@ -170,23 +173,23 @@ def branches(value: Iterable[str]) -> tuple[str, ...]:
     if value == ():
         return ()
     if isinstance(value, (str, bytes, Mapping)) or not isinstance(value, Iterable):
-        raise LocalProtocolError(f"branches {_short(value)}: give a list of names")
+        raise LocalProtocolError(f"branches must be a list of names, got {_short(value)}")
     names = tuple(value)
     try:
         return _checked_branches(names)
     except TypeError:  # one that cannot be hashed
-        raise LocalProtocolError(f"branches {_short(names)}: give a list of names") from None
+        raise LocalProtocolError(f"branches must be a list of names, got {_short(names)}") from None
 
 
 def _read_branches(value: object) -> tuple[str, ...]:
     if type(value) is not list:
-        raise LocalProtocolError(f"branches {_short(value)}: give a list of names")
+        raise LocalProtocolError(f"branches must be a list of names, got {_short(value)}")
     if not value:
         return ()
     try:
         return _checked_branches(tuple(value))
     except TypeError:
-        raise LocalProtocolError(f"branches {_short(value)}: give a list of names") from None
+        raise LocalProtocolError(f"branches must be a list of names, got {_short(value)}") from None
 
 
 @functools.lru_cache(maxsize=4096)
@@ -196,34 +199,36 @@ def _checked_branches(names: tuple[str, ...]) -> tuple[str, ...]:
     for name in names:
         checked_name(name, "branch")
     if len(set(names)) < len(names):
-        raise LocalProtocolError("a branch is named twice; name each once")
+        raise LocalProtocolError("a branch is named twice; remove the duplicate")
     return names
 
 
 def _pairs(value: Mapping[TxId, Iterable[str]]) -> BranchesByTxid:
     if not isinstance(value, Mapping):
-        raise LocalProtocolError(f"branches {_short(value)}: give a mapping from txids to lists of names")
+        raise LocalProtocolError(f"branches must be a mapping from txids to lists of names, got {_short(value)}")
     return _counted([(txid(made), branches(names)) for made, names in value.items()])
 
 
 def _read_pairs(value: object) -> BranchesByTxid:
     if type(value) is not list or not all(type(pair) is list and len(pair) == 2 for pair in value):
-        raise LocalProtocolError("give a list of [txid, branches]")
+        raise LocalProtocolError("expected a list of [txid, branches]")
     return _counted([(TxId(raw), _read_branches(names)) for raw, names in value])
 
 
 def _counted(found: list[tuple[TxId, tuple[str, ...]]]) -> BranchesByTxid:
     if len(dict(found)) < len(found):
-        raise LocalProtocolError("a txid is given twice; give it once, with all of its branches")
+        raise LocalProtocolError("a txid is given twice; list it once, with all of its branches")
     count = sum(len(names) for _, names in found)
     if not 1 <= count <= limits.BRANCHES_SETTLED_MAX:
-        raise LocalProtocolError(f"{count} branches: give 1 to {limits.BRANCHES_SETTLED_MAX} at a time")
+        raise LocalProtocolError(f"a request must contain 1 to {limits.BRANCHES_SETTLED_MAX} branches, got {count}")
     return tuple(found)
 
 
 def _txids(check: Callable[[Any], TxId], value: object) -> tuple[TxId, ...]:
     if not isinstance(value, list | tuple) or len(value) > limits.HEARTBEAT_TXIDS_MAX:
-        raise LocalProtocolError(f"txids {_short(value)}: give a list of at most {limits.HEARTBEAT_TXIDS_MAX}")
+        raise LocalProtocolError(
+            f"txids must be a list of at most {limits.HEARTBEAT_TXIDS_MAX} items, got {_short(value)}"
+        )
     return tuple(map(check, value))
 
 
@@ -293,7 +298,7 @@ def _who(value: str) -> str:
     if _is_line(value, limits.WHO_LENGTH_MAX):
         return value
     raise LocalProtocolError(
-        f"{_short(value)} is not a name: give your name, in 1 to {limits.WHO_LENGTH_MAX} printable characters"
+        f"your name must have 1 to {limits.WHO_LENGTH_MAX} printable characters, got {_short(value)}"
     )
 
 
@@ -301,7 +306,7 @@ def _why(value: str) -> str:
     if _is_line(value, limits.REASON_LENGTH_MAX):
         return value
     raise LocalProtocolError(
-        f"{_short(value)} is not a reason: give one, in 1 to {limits.REASON_LENGTH_MAX} printable characters"
+        f"the reason must have 1 to {limits.REASON_LENGTH_MAX} printable characters, got {_short(value)}"
     )
 
 
@@ -316,19 +321,19 @@ def _reason(value: object) -> str:
 def _read_reason(value: object) -> str:
     """A long reason is truncated, because an abort must not fail for that."""
     if type(value) is not str:
-        raise LocalProtocolError(f"the reason must be text and is a {type(value).__name__}")
+        raise LocalProtocolError(f"the reason must be text, got {type(value).__name__}")
     return value[: limits.REASON_LENGTH_MAX]
 
 
 def _what(value: object) -> str:
     if not isinstance(value, str) or not 0 < len(value) <= limits.REASON_LENGTH_MAX:
-        raise LocalProtocolError(f"say what happened to the branch, in 1 to {limits.REASON_LENGTH_MAX} characters")
+        raise LocalProtocolError(f"describe what happened to the branch, in 1 to {limits.REASON_LENGTH_MAX} characters")
     return checked_text(value, "what happened")
 
 
 def _read_what(value: object) -> str:
     if type(value) is not str or not value:
-        raise LocalProtocolError(f"say what happened to the branch, in 1 to {limits.REASON_LENGTH_MAX} characters")
+        raise LocalProtocolError(f"describe what happened to the branch, in 1 to {limits.REASON_LENGTH_MAX} characters")
     return value[: limits.REASON_LENGTH_MAX]
 
 
@@ -346,7 +351,7 @@ def _read_cause(value: object) -> AbortCause:
 def _code(value: object) -> str:
     if is_code(value):
         return value
-    raise LocalProtocolError(f"{_short(value)} is not a code: give 1 to 40 letters, digits, '.', '_' or '-'")
+    raise LocalProtocolError(f"code must have 1 to 40 letters, digits, '.', '_' or '-', got {_short(value)}")
 
 
 CAUSE: Final = WireField(_cause, _read_cause, _one_of(cause.value for cause in AbortCause))
@@ -385,7 +390,7 @@ def up_to(most: int) -> WireField:
     def check(value: object) -> int:
         if type(value) is int and 1 <= value <= most:
             return value
-        raise LocalProtocolError(f"limit {_short(value)}: give a number from 1 to {most}")
+        raise LocalProtocolError(f"limit must be a number from 1 to {most}, got {_short(value)}")
 
     return checked_by(check, _whole(1, most))
 
@@ -393,7 +398,7 @@ def up_to(most: int) -> WireField:
 def _time_ms(value: object) -> int:
     if type(value) is int and 0 <= value <= limits.TIME_MS_MAX:
         return value
-    raise LocalProtocolError(f"{_short(value)} is not a time: give Unix time in whole milliseconds, or 0")
+    raise LocalProtocolError(f"expected a Unix time in whole milliseconds, or 0, got {_short(value)}")
 
 
 def _kind(value: object) -> str:
@@ -401,14 +406,14 @@ def _kind(value: object) -> str:
         return value.name.lower()
     if type(value) is str and value in KINDS:
         return value
-    raise LocalProtocolError(f"state {_short(value)}: give 'committed', 'aborted', 'open', or None for all")
+    raise LocalProtocolError(f"state must be 'committed', 'aborted', 'open', or None for all, got {_short(value)}")
 
 
 def _log_index(value: object) -> int:
     if type(value) is int and 0 <= value <= limits.LOG_INDEX_MAX:
         return value
     raise LocalProtocolError(
-        f"{_short(value)} is not a log index: give the index of an outcome, or 0 for all that the node still has"
+        f"{_short(value)} is not a log index; pass the index of an outcome, or 0 for all retained outcomes"
     )
 
 
@@ -416,19 +421,21 @@ def _prefix(value: object) -> str:
     digits = value.replace("-", "").lower() if isinstance(value, str) else "?"
     if len(digits) <= 32 and all(digit in "0123456789abcdef" for digit in digits):
         return digits
-    raise LocalProtocolError(f"{_short(value)} does not begin a txid: give up to 32 hex digits, or none for all")
+    raise LocalProtocolError(
+        f"{_short(value)} is not a txid prefix; pass up to 32 hex digits, or omit it to select all transactions"
+    )
 
 
 def _count(value: object) -> int:
     if type(value) is int and 0 <= value <= limits.TIME_MS_MAX:
         return value
-    raise LocalProtocolError(f"{_short(value)}: give a whole number from 0 to {limits.TIME_MS_MAX}")
+    raise LocalProtocolError(f"expected an integer from 0 to {limits.TIME_MS_MAX}, got {_short(value)}")
 
 
 def _flag(value: object) -> bool:
     if type(value) is bool:
         return value
-    raise LocalProtocolError(f"{_short(value)}: give true or false")
+    raise LocalProtocolError(f"expected true or false, got {_short(value)}")
 
 
 FLAG: Final = checked_by(_flag, {"type": "boolean"})
@@ -440,7 +447,7 @@ PREFIX: Final = checked_by(_prefix, {"type": "string", "pattern": "^[0-9a-f]{0,3
 """The first hex digits of a txid."""
 KIND: Final = optional(checked_by(_kind, _one_of(KINDS)))
 """The state of the transactions to list; None: any."""
-STEP: Final = _of("change of the members", STEPS)
+STEP: Final = _of("membership change", STEPS)
 NODE: Final = _name_of("node")
 PARTICIPANT: Final = _name_of("participant")
 DIGEST: Final = checked_by(lambda value: _digest(value), {"type": "string", "pattern": "^([0-9a-f]{16})?$"})
@@ -449,9 +456,7 @@ IDENTITY: Final = checked_by(lambda value: checked_identity(value), {"type": "st
 
 def _digest(value: object) -> str:
     if not isinstance(value, str) or re.fullmatch("([0-9a-f]{16})?", value) is None:
-        raise LocalProtocolError(
-            f"{str(value)[:60]!r} is not a digest of payloads: give 16 hex digits, or leave it out"
-        )
+        raise LocalProtocolError(f"the payload digest must be 16 hex digits or omitted, got {str(value)[:60]!r}")
     return value
 
 
@@ -459,8 +464,7 @@ def checked_identity(value: object) -> str:
     """``value`` if it is the identity of a participant's state: 32 hex digits."""
     if not is_identity(value):
         raise LocalProtocolError(
-            f"the identity {_short(value)} of a participant's state: give 32 hex digits, random, and kept "
-            "with the state"
+            f"a participant's identity must be 32 hex digits, random and stored with its state, got {_short(value)}"
         )
     return value
 
@@ -470,7 +474,7 @@ def seconds(value: object) -> float:
     low, high = limits.TIMEOUT_MS_MIN / 1000, limits.TIMEOUT_MS_MAX / 1000
     if (type(value) is float or type(value) is int) and low <= value <= high:
         return value
-    raise LocalProtocolError(f"timeout {value!r}: give seconds, a number from {low:g} to {high:g}")
+    raise LocalProtocolError(f"timeout must be a number of seconds from {low:g} to {high:g}, got {value!r}")
 
 
 def milliseconds(duration_s: float) -> int:
@@ -483,7 +487,7 @@ def grace(value: object) -> float:
     high = limits.GRACE_MS_MAX / 1000
     if (type(value) is float or type(value) is int) and 0 <= value <= high:
         return value
-    raise LocalProtocolError(f"grace {value!r}: give seconds, a number from 0 to {high:g}")
+    raise LocalProtocolError(f"grace must be a number of seconds from 0 to {high:g}, got {value!r}")
 
 
 def _short(value: object) -> str:

@@ -23,21 +23,21 @@ def lock_name(value: object) -> str:
     if type(value) is str and 0 < len(value) <= limits.LOCK_NAME_LENGTH_MAX and is_printable(value) and value.strip():
         return value
     raise LocalProtocolError(
-        f"the lock {repr(value)[:80]}: give a name of 1 to {limits.LOCK_NAME_LENGTH_MAX} printable characters"
+        f"a lock name must have 1 to {limits.LOCK_NAME_LENGTH_MAX} printable characters, got {repr(value)[:80]}"
     )
 
 
 def lock_names(value: Iterable[str]) -> tuple[str, ...]:
     """The names of locks to take together: without duplicates, sorted."""
     if isinstance(value, (str, bytes)) or not isinstance(value, Iterable):
-        raise LocalProtocolError(f"the locks {repr(value)[:80]}: give a list of names, even for a single one")
+        raise LocalProtocolError(f"locks must be a list of names, even for a single lock, got {repr(value)[:80]}")
     names = tuple(value)
     found = tuple(sorted(set(map(lock_name, names))))
     if len(found) < len(names):
-        raise LocalProtocolError("a lock is named twice; name each once")
+        raise LocalProtocolError("a lock is named twice; remove the duplicate")
     if 0 < len(found) <= limits.LOCKS_TOGETHER_MAX:
         return found
-    raise LocalProtocolError(f"{len(found)} locks: give a list of 1 to {limits.LOCKS_TOGETHER_MAX} names")
+    raise LocalProtocolError(f"locks must be a list of 1 to {limits.LOCKS_TOGETHER_MAX} names, got {len(found)}")
 
 
 def _no_or_more_names(value: Iterable[str]) -> tuple[str, ...]:
@@ -49,7 +49,7 @@ def _ttl_ms(value: object) -> int:
         return value
     low, high = limits.LOCK_TTL_MS_MIN // 1000, limits.LOCK_TTL_MS_MAX // 1000
     raise LocalProtocolError(
-        f"a ttl of {str(value)[:60]} ms: give {low} to {high} seconds, and renew the lease in time"
+        f"ttl must be from {low} to {high} seconds, got {str(value)[:60]} ms; renew the lease to hold a lock longer"
     )
 
 
@@ -57,7 +57,7 @@ def _flag(name: str) -> Callable[[object], bool]:
     def check(value: object) -> bool:
         if type(value) is bool:
             return value
-        raise LocalProtocolError(f"{name} {repr(value)[:60]}: give true or false")
+        raise LocalProtocolError(f"{name} must be true or false, got {repr(value)[:60]}")
 
     return check
 
@@ -65,7 +65,7 @@ def _flag(name: str) -> Callable[[object], bool]:
 def _number(value: object) -> int:
     if type(value) is int and 0 < value <= limits.LOCK_NUMBER_MAX:
         return value
-    raise LocalProtocolError(f"{repr(value)[:60]} is not the number of a ticket: count them from 1")
+    raise LocalProtocolError(f"a ticket number must be a positive integer, got {repr(value)[:60]}")
 
 
 def _flow(value: object) -> int:
@@ -75,7 +75,7 @@ def _flow(value: object) -> int:
 def _numbers(value: object) -> tuple[int, ...]:
     if isinstance(value, (list, tuple)) and len(value) <= limits.LOCK_TICKETS_MAX:
         return tuple(map(_number, value))
-    raise LocalProtocolError(f"give a list of at most {limits.LOCK_TICKETS_MAX} numbers of tickets")
+    raise LocalProtocolError(f"expected a list of at most {limits.LOCK_TICKETS_MAX} ticket numbers")
 
 
 _NAME_SCHEMA: Final = fields.line_of(limits.LOCK_NAME_LENGTH_MAX)

@@ -145,7 +145,10 @@ class Snapshots:
                 f"the value is too large; at most {self._bytes_max} bytes can be stored, so use an id instead"
             )
         if self._repeated_items > _REPEATED_ITEMS_MAX:
-            raise TooLarge(f"the value repeats its parts to more than {_REPEATED_ITEMS_MAX} items; use an id instead")
+            raise TooLarge(
+                f"the value expands to more than {_REPEATED_ITEMS_MAX} items through repeated references; use an id "
+                "instead"
+            )
 
     def _of_class(self, value: Any) -> Payload:
         kind = type(value)

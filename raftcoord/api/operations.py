@@ -146,13 +146,15 @@ class Operation(Generic[R, A]):
         left_out = len(checks) - len(values)
         if not 0 < left_out <= len(self._defaults):
             raise LocalProtocolError(
-                f"{len(values)} parameters were given; {self.name} takes [{', '.join(self.names)}]"
+                f"{self.name} takes the parameters [{', '.join(self.names)}], but {len(values)} were given"
             )
         return self._make((*map(call, checks, values), *self._defaults[-left_out:]))
 
     def _of_map(self, params: list[Any]) -> list[Any]:
         if len(params) != 1 or type(params[0]) is not dict or not params[0].keys() <= set(self.names):
-            raise LocalProtocolError(f"give {self.name} one map with some of {', '.join(map(repr, self.names))}")
+            raise LocalProtocolError(
+                f"{self.name} takes one map, whose allowed keys are {', '.join(map(repr, self.names))}"
+            )
         return [params[0].get(name, default) for name, default in zip(self.names, self._defaults, strict=True)]
 
 

@@ -34,7 +34,7 @@ _INSTEAD: Final = (
 def checked_payloads(value: object) -> dict[str, Payload]:
     """A mapping from participants to payloads, with 1 to BRANCHES_MAX entries, after checking that it can be sent."""
     if not isinstance(value, Mapping):
-        raise LocalProtocolError(f"{type(value).__name__} is not a mapping; give {{participant: payload}}")
+        raise LocalProtocolError(f"{type(value).__name__} is not a mapping; expected {{participant: payload}}")
     made = dict(value)
     _check_participants(made)
     for name, payload in made.items():
@@ -59,15 +59,15 @@ def _check_packed(payloads: dict[str, Payload]) -> None:
     try:
         packed = frames.packer()(payloads)
     except Exception as error:  # a subclass of dict or list may raise anything while it is read
-        raise LocalProtocolError(f"the payloads cannot be written: {error}") from None
+        raise LocalProtocolError(f"the payloads cannot be serialized: {error}") from None
     _check_size(len(packed))
-    _check_items(packed, "the payloads have", "send less at a time, or a reference to large content")
+    _check_items(packed, "the payloads have", "send less data, or a reference to the content")
 
 
 def read_payloads(value: object) -> dict[str, Payload]:
     """Payloads that came over the wire. Items and nesting need no check, because they were counted in the frame."""
     if type(value) is not dict:
-        raise LocalProtocolError(f"{type(value).__name__} is not a mapping; give {{participant: payload}}")
+        raise LocalProtocolError(f"{type(value).__name__} is not a mapping; expected {{participant: payload}}")
     _check_participants(value)
     _check_size(len(frames.packer()(value)))
     return value
@@ -105,12 +105,13 @@ def _in_order(value: Iterable[object]) -> dict[Any, Payload]:
     for step in value:
         if not isinstance(step, Mapping) or len(step) != 1:
             raise LocalProtocolError(
-                f"{step!r:.80} is not a step of a saga; give {{participant: payload}} for each step"
+                f"{step!r:.80} is not a saga step; expected {{participant: payload}} for each step"
             )
         ((name, payload),) = step.items()
         if name in made:
             raise LocalProtocolError(
-                f"participant {name!r:.80} has two steps, and a saga asks each participant once; put both into one step"
+                f"participant {name!r:.80} has two steps, but a saga calls each participant only once; combine them "
+                "into one step"
             )
         made[name] = payload
     return made
@@ -134,7 +135,9 @@ def payload_of_step(step: str, payload: Payload, results: Mapping[str, Payload])
     try:
         check_shape(packed, limits.PAYLOAD_ITEMS_MAX)
     except RemoteProtocolError as error:
-        raise LocalProtocolError(f"the payload for {step!r}, with the results in it, makes {error}") from None
+        raise LocalProtocolError(
+            f"the payload for {step!r} exceeds a limit after the earlier results are inserted: {error}"
+        ) from None
     return made
 
 
@@ -153,16 +156,16 @@ def checked_result(value: object, participant: str) -> Payload:
     packed = frames.packer()(value)
     if len(packed) > limits.RESULT_BYTES_MAX:
         raise LocalProtocolError(
-            f"{where} has {len(packed)} bytes: at most {limits.RESULT_BYTES_MAX} are allowed; return a reference "
-            "to large content"
+            f"{where} has {len(packed)} bytes, but at most {limits.RESULT_BYTES_MAX} are allowed; return a reference "
+            "to the content instead"
         )
-    _check_items(packed, f"{where} has", "return a reference to large content")
+    _check_items(packed, f"{where} has", "return a reference to the content instead")
     return value
 
 
 def _check_participants(value: dict[Any, Any]) -> None:
     if not value:
-        raise LocalProtocolError("a transaction without a participant; give {participant: payload}")
+        raise LocalProtocolError("a transaction needs at least one participant; pass {participant: payload}")
     check_count(len(value))
     for name in value:
         checked_name(name, "participant")
@@ -171,8 +174,8 @@ def _check_participants(value: dict[Any, Any]) -> None:
 def _check_size(size: int) -> None:
     if size > limits.PAYLOAD_BYTES_MAX:
         raise LocalProtocolError(
-            f"payloads of {size} bytes: at most {limits.PAYLOAD_BYTES_MAX} are allowed; send a reference "
-            "to large content"
+            f"the payloads have {size} bytes, but at most {limits.PAYLOAD_BYTES_MAX} are allowed; send a reference to "
+            "the content instead"
         )
 
 
@@ -181,7 +184,7 @@ def _check_items(packed: bytes, who_has: str, advice: str) -> None:
         check_shape(packed, limits.PAYLOAD_ITEMS_MAX)
     except RemoteProtocolError:
         raise LocalProtocolError(
-            f"{who_has} more than {limits.PAYLOAD_ITEMS_MAX} items, those of all lists and dicts together; {advice}"
+            f"{who_has} more than {limits.PAYLOAD_ITEMS_MAX} items in all lists and dicts combined; {advice}"
         ) from None
 
 
@@ -213,15 +216,13 @@ def _check_payload(payload: Any, where: str) -> None:
             if isinstance(item, (list, tuple, dict)):
                 inner += _items(item, where)
                 if len(inner) > limits.PAYLOAD_BYTES_MAX:
-                    raise LocalProtocolError(
-                        f"{where} has more than {limits.PAYLOAD_BYTES_MAX} items; send less at a time"
-                    )
+                    raise LocalProtocolError(f"{where} has more than {limits.PAYLOAD_BYTES_MAX} items; send less data")
             else:
                 _check_leaf(item, where)
         if not inner:
             return
         level = inner
-    raise LocalProtocolError(f"{where} is nested deeper than {limits.PAYLOAD_NESTING_MAX} levels; make it flatter")
+    raise LocalProtocolError(f"{where} is nested deeper than {limits.PAYLOAD_NESTING_MAX} levels; reduce the nesting")
 
 
 def _items(container: Any, where: str) -> Iterable[Any]:
@@ -241,11 +242,12 @@ def _check_leaf(item: Any, where: str) -> None:
         checked_text(item, where)
     elif not isinstance(item, int):
         fix = next(
-            (f"send {how} instead" for kind, how in _INSTEAD if isinstance(item, kind)), "send values like these"
+            (f"send {how} instead" for kind, how in _INSTEAD if isinstance(item, kind)),
+            "convert it to a supported type",
         )
         raise _NotPlain(
-            f"{where} contains a {type(item).__name__}; {fix}. A payload is made of None, bool, int, float, str, "
-            "bytes, Decimal, UUID, dates and enums, and of lists, str-keyed dicts, dataclasses and models of them"
+            f"{where} contains a {type(item).__name__}; {fix}. A payload can contain None, bool, int, float, str, "
+            "bytes, Decimal, UUID, dates and enums, as well as lists, str-keyed dicts, dataclasses and models of them"
         )
     elif not _INT_MIN <= item <= _INT_MAX:
         raise LocalProtocolError(f"{where} contains an integer of more than 64 bits; send it as text")
@@ -257,7 +259,7 @@ def checked_text(value: str, where: str) -> str:
         value.encode()
     except UnicodeEncodeError:
         raise LocalProtocolError(
-            f"{where} contains half a surrogate pair, which is not text; send it as bytes"
+            f"{where} contains an unpaired surrogate, which is not valid Unicode; send it as bytes"
         ) from None
     return value
 
@@ -265,4 +267,4 @@ def checked_text(value: str, where: str) -> str:
 def check_count(count: int) -> None:
     """Raise LocalProtocolError if a transaction may not have this many branches."""
     if count > limits.BRANCHES_MAX:
-        raise LocalProtocolError(f"{count} branches: at most {limits.BRANCHES_MAX} are allowed in one transaction")
+        raise LocalProtocolError(f"a transaction can have at most {limits.BRANCHES_MAX} branches, got {count}")

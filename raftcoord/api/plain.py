@@ -44,9 +44,11 @@ def plain(value: Any, where: str) -> Payload:
 
 def _plain(value: Any, where: str, items: Iterator[int], depth: int, in_model: bool) -> Payload:
     if next(items) > limits.PAYLOAD_BYTES_MAX:  # a small list can repeat its sublists millions of times
-        raise LocalProtocolError(f"{where} has more than {limits.PAYLOAD_BYTES_MAX} items; send less at a time")
+        raise LocalProtocolError(f"{where} has more than {limits.PAYLOAD_BYTES_MAX} items; send less data")
     if depth > limits.PAYLOAD_NESTING_MAX:
-        raise LocalProtocolError(f"{where} is nested deeper than {limits.PAYLOAD_NESTING_MAX} levels; make it flatter")
+        raise LocalProtocolError(
+            f"{where} is nested deeper than {limits.PAYLOAD_NESTING_MAX} levels; reduce the nesting"
+        )
     if isinstance(value, Enum):
         return _plain(value.value, where, items, depth, in_model)
     if isinstance(value, LEAVES):

@@ -21,11 +21,9 @@ from raftcoord.api.times import span_text
 _NAMES_SHOWN: Final = 5
 
 _RESOLVER_GONE: Final = (
-    "Branches that crashed programs leave prepared there keep their locks, and overdue work is not reported."
+    "If a program crashes, its prepared branches there keep their locks, and overdue work is not reported."
 )
-_NONE_SEEN: Final = (
-    "Either none is running, or it is of an earlier release, which does not report; then restart it with this release."
-)
+_NONE_SEEN: Final = "Either none is running, or it runs an earlier release that sends no reports and must be upgraded."
 
 
 class ReportRequest(NamedTuple):
@@ -190,7 +188,7 @@ def _of_databases(resources: Iterable[str], received: Mapping[str, list[Received
             if oldest.prepared:
                 number = "1 branch has" if oldest.prepared == 1 else f"{oldest.prepared} branches have"
                 what = f"{number} been prepared in {name} for up to {span_text(oldest.prepared_ms)}."
-            why = f"{left.rstrip('.')}." if left else "The resolver tries again to finish them."
+            why = f"{left.rstrip('.')}." if left else "The resolver keeps trying to finish them."
             todo = "See which transactions they belong to:"
             yield Problem(ProblemKind.LEFT_PREPARED, [name], what, why, todo, "raftcoord resource ls")
 
@@ -233,7 +231,7 @@ def _not_connected(told: Mapping[str, Any], answering: Iterable[NodeStatus]) -> 
             ProblemKind.NOT_CONNECTED,
             [name],
             f"{name} is not connected.",
-            "Each new transaction with it is aborted.",
+            "New transactions that call it are aborted.",
             "Start it; or, if it no longer exists:",
             f"raftcoord participant forget {name} --as YOUR-NAME",
         )

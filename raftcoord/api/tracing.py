@@ -176,8 +176,8 @@ class BranchVote(NamedTuple):
 
 _CALLED: Final = {
     "none": "no answer",
-    "not asked": "not asked: the transaction was decided before",
-    NOT_KNOWN: "not known any more",
+    "not asked": "not asked: the transaction was already decided",
+    NOT_KNOWN: "no longer known",
 }
 
 

@@ -78,7 +78,7 @@ class WatchPosition:
             yield
         except (Unavailable, Overloaded) as error:
             if self.after is not None:
-                error.add_note(f"to miss nothing, begin again after log index {self.after}")
+                error.add_note(f"to avoid missing outcomes, resume after log index {self.after}")
             raise
 
     def take(self, page: WatchPage) -> list[WatchedOutcome | OutcomesMissed]:

@@ -9,7 +9,7 @@
         tx.after_commit(confirm, order.id)
         return JsonResponse({"order": order.id}, status=201)
 
-The resources come from DATABASES. Without the setting RAFTCOORD, the app starts a node on this machine.
+The resources come from DATABASES. Without a RAFTCOORD setting, the app starts a node on this machine.
 """
 
 from __future__ import annotations

@@ -386,7 +386,7 @@ def _closing_connections() -> Iterator[None]:
 
 
 async def in_thread(act: Callable[..., _T], *arguments: Any) -> _T:
-    """Run ``act`` in the thread of the request's asynchronous queries. A cancellation waits until it has finished."""
+    """Run ``act`` in the request's database thread. Cancellation is deferred until it has finished."""
     acting = asyncio.ensure_future(sync_to_async(act, thread_sensitive=True)(*arguments))
     try:
         await asyncio.wait((acting,))  # not shield, which logs a later error in Python 3.14

@@ -60,17 +60,17 @@ class BlockConnection:
             )
         if getattr(getattr(self.wrapper, "pool", None), "close_returns", False):
             raise LocalProtocolError(
-                f"{what}: its pool has close_returns, so a connection in doubt cannot be closed; set it to False in "
-                "OPTIONS. Nothing was changed"
+                f"{what}: its pool has close_returns, so a connection with an in-doubt transaction cannot be closed; "
+                "set it to False in OPTIONS. Nothing was changed"
             )
         if any(map(handover.is_offered, self.wrapper.atomic_blocks[-1:])):
             return
         if self.wrapper.in_atomic_block:
             raise LocalProtocolError(
-                f"{what} is already in a transaction of Django, which raftcoord cannot join. With "
-                "ATOMIC_REQUESTS, decorate the view with raftcoord.django.atomic or "
-                "transaction.non_atomic_requests. In transaction.atomic(), leave that block first. In a "
-                "TestCase, list all aliases in its databases. Nothing was changed"
+                f"{what} is already in a Django transaction, which raftcoord cannot join. With ATOMIC_REQUESTS, "
+                "decorate the view with raftcoord.django.atomic or transaction.non_atomic_requests. In "
+                "transaction.atomic(), leave that block first. In a TestCase, list all aliases in its databases. "
+                "Nothing was changed"
             )
         self._connect()
         if not self.wrapper.get_autocommit():

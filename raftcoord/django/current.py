@@ -34,7 +34,7 @@ class CurrentTransaction:
         return Operations(Turn(False, None)) if found is None else found._operations
 
     def step(self, step: Step[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
-        """Call a step, which is undone if the transaction does not commit. Returns its result."""
+        """Call a step and return its result. The step is undone if the transaction does not commit."""
         with awaiting_like_django():
             return _current("step").step(step, *args, **kwargs)
 
@@ -87,7 +87,7 @@ class CurrentTransaction:
 
 
 tx: Final = CurrentTransaction()
-"""The transaction of the surrounding ``atomic`` block, as ``django.db.connection`` is the current connection."""
+"""The transaction of the surrounding ``atomic`` block. Like ``django.db.connection``, it is a proxy."""
 
 
 def _current(method: str) -> Transaction | Rehearsal:

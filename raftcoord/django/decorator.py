@@ -67,13 +67,16 @@ class _Arguments:
         self._aliases = tuple(alias for alias in (*aliases, using) if alias is not None)
         if not all(isinstance(alias, str) for alias in self._aliases):
             raise LocalProtocolError(
-                'atomic takes aliases of DATABASES, and options by name: write atomic("default", savepoint=False)'
+                "atomic takes database aliases as positional arguments and options as keywords, such as "
+                'atomic("default", savepoint=False)'
             )
         if not (key is None or isinstance(key, str) or callable(key)):
             raise LocalProtocolError("key must be the name of a header, or a function that returns the key")
         for name, function in (("scope", scope), ("fingerprint", fingerprint)):
             if function is not None and (key is None or not callable(function)):
-                raise LocalProtocolError(f"{name} needs key=..., and must be a function of the same arguments")
+                raise LocalProtocolError(
+                    f"{name} needs key=..., and must be a function that takes the decorated function's arguments"
+                )
         if key is None and not check_host:
             raise LocalProtocolError("check_host needs key=...")
         rules = Rules(rollback_statuses, render_error)
@@ -102,16 +105,19 @@ class atomic(_Arguments):
         savepoint: Whether a nested block creates a savepoint.
         durable: Whether to raise RuntimeError if the block is nested.
         timeout: The transaction timeout, in seconds.
-        wait: When the commit returns. See Client.transaction.
-        key: The header with the idempotency key, ``form_key``, or a function that computes the key from the arguments.
-            The work is committed once, and a repeat gets the stored result. In a view with a key, Refused and
-            raftcoord's own errors become JSON responses.
-        scope: A function of the arguments that returns the caller's id. For a view the default is ``request.user.pk``.
+        wait: Either "decided" or "completed", as for ``Client.transaction``.
+        key: The name of the idempotency key header, ``form_key``, or a function that computes the key from the
+            arguments. The work is committed once, and a repeated request returns the stored result. In a view with a
+            key, Refused and raftcoord's own errors become JSON responses.
+        scope: A function that computes the caller's id from the arguments. For a view, the default is
+            ``request.user.pk``.
         attempts: The maximum number of attempts when failures are temporary.
-        fingerprint: A function of a view's arguments. Retries are compared by its result instead of query and body.
+        fingerprint: A function that takes the view's arguments. Its result replaces the query string and body when a
+            retry is compared with the original request.
         check_host: Whether a retry must have the same host name.
-        rollback_statuses: The statuses that roll a view back. The default is 400 and above with a key, otherwise none.
-        render_error: Takes the request and a Failure. Returns a response, or None for the default.
+        rollback_statuses: The HTTP status codes that cause a rollback. The default is 400 and above with a key,
+            otherwise none.
+        render_error: A function that takes the request and a Failure, and returns a response or None for the default.
 
     Raises:
         Aborted: Nothing was committed.
@@ -228,7 +234,9 @@ class atomic(_Arguments):
     def __call__(self, function: Callable[_P, _T]) -> Callable[_P, _T]:
         """Run each call of ``function`` in a transaction."""
         if isinstance(function, type):
-            raise LocalProtocolError(f"@atomic cannot decorate the class {function.__name__}; decorate its method post")
+            raise LocalProtocolError(
+                f"@atomic cannot decorate the class {function.__name__}; decorate its post() method"
+            )
         DECORATED.add(self._aliases)
         name = f"{function.__module__}.{name_of(function)}"
 

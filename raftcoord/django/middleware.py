@@ -40,7 +40,7 @@ class AtomicRequests:
             your code, because a client cannot be used after a fork.
         branches: Maps each alias in DATABASES to its resource in cluster.yaml.
         timeout: The transaction timeout, in seconds.
-        wait: When the commit returns. See Client.transaction.
+        wait: Either "decided" or "completed", as for ``Client.transaction``.
         ask: The path of your transaction status page. See ``http.answer``.
     """
 
@@ -84,7 +84,7 @@ class AtomicRequests:
         return _RequestTransaction(block, [connections[alias] for alias in self._branches])
 
     def refuse(self, error: Exception) -> JsonResponse:
-        """The response for one of NOT_COMMITTED."""
+        """Return the response for an error listed in NOT_COMMITTED."""
         body, status, headers = answer(error, self._ask)
         return JsonResponse(body, status=status, headers=headers)
 

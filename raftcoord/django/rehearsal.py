@@ -72,7 +72,7 @@ class _Work:
                 if result is not UNKNOWN:
                     user_code.call(step._undo, f"{self.key}-undo", result)
         except Exception:
-            log.warning("the undo of step %s failed; outside of a TestCase, it is repeated", step.name, exc_info=True)
+            log.warning("the undo of step %s failed; outside a TestCase, it would be retried", step.name, exc_info=True)
             return False
         return True
 

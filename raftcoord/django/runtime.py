@@ -53,7 +53,10 @@ def _process() -> _Process:
 
 
 def client() -> Client:
-    """The client of this process, for locks, ``submit`` or ``resolve``. Raises ConfigError."""
+    """Return this process's client, for use with locks, ``submit`` or ``resolve``.
+
+    Raises ConfigError if the settings are invalid.
+    """
     process = _process()
     if process.client is None:
         if is_testing():
@@ -135,7 +138,7 @@ def _start_worker(after: Callable[[], None]) -> None:
             import_views()
             client()
     except Exception as error:
-        _log.error("the worker could not start, and a later request tries again: %s", error)
+        _log.error("the worker could not start; a later request will try again: %s", error)
 
 
 def import_views() -> None:

@@ -1,4 +1,4 @@
-"""Tests of a Django project: a test cluster for its test databases, and stubs for participants."""
+"""A test cluster and participant stubs for testing a Django project."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ __all__ = ["TransactionTestCase", "cluster", "stub"]
 
 @contextmanager
 def cluster() -> Iterator[OneNodeCluster]:
-    """A test cluster that ``atomic`` uses inside the block. Undos that have failed and tasks wait for ``settle()``.
+    """Run a test cluster for ``atomic`` to use. Tasks and failed undos run when you call ``settle()``.
 
-    At the end it closes its connections and the participants that it serves, so that Django can drop the databases.
+    When the block ends, the cluster closes its connections and participants, so that Django can drop the databases.
     """
     options = conf.load()
     if not _is_test_database(options.home):
@@ -64,6 +64,9 @@ class TransactionTestCase(test.TransactionTestCase):  # type: ignore[misc]
 
 @contextmanager
 def stub(participant: str, function: Callable[[Any], Any]) -> Iterator[None]:
-    """In a TestCase, make ``tx.call(participant, payload)`` return ``function(payload)``. A block or a decorator."""
+    """In a TestCase, make ``tx.call(participant, payload)`` return ``function(payload)``.
+
+    Use it as a context manager or a decorator.
+    """
     with mock.patch.dict(STUBS, {participant: function}):
         yield

@@ -1,11 +1,11 @@
-"""FastAPI with SQLAlchemy: endpoints that run in one transaction, once for each ``Idempotency-Key``.
+"""Run FastAPI endpoints in one SQLAlchemy transaction, which commits once for each ``Idempotency-Key``.
 
     @app.post("/orders", status_code=201)
     @atomic(key="Idempotency-Key", scope=current_user_id)
     def buy(session: SessionDep, form: OrderForm):
         session.add(Order(item=form.item, charge=session.step(charge, form.card, 500)))
 
-This module has all the names that such an application needs.
+A FastAPI application can import everything it needs from this module.
 """
 
 from __future__ import annotations
@@ -59,16 +59,18 @@ def atomic(
 
     Put it below the route's decorator. The endpoint shares the session of its dependencies: raftcoord's AsyncSession
     for ``async def``, and otherwise its Session. Inside the endpoint, ``session.commit()`` only flushes. An exception
-    rolls back. Refused and raftcoord's own errors become JSON responses.
+    rolls the transaction back. Refused and raftcoord's own errors become JSON responses.
 
     Args:
         sessions: Creates the endpoint's session, unless a dependency has one with the same engines and client.
-        key: The header with the idempotency key. A repeat gets the stored response.
+        key: The name of the idempotency key header. A repeated request receives the stored response.
         scope: A dependency that returns the user's id, so that each user has separate keys. With None, keys are shared.
         attempts: The maximum number of attempts. It is 1 if a dependency has uncommitted writes or locks.
-        fingerprint: A dependency whose result is compared instead of the query and the body.
+        fingerprint: A dependency whose result replaces the query string and body when a retry is compared with the
+            original request.
         check_host: Whether a key that was used under another host name is refused.
-        rollback_statuses: The statuses of returned responses that roll back. The default is 400 and higher.
+        rollback_statuses: The HTTP status codes that cause a rollback when the endpoint returns them. The default is
+            400 and higher.
         render_error: Returns the response for one of raftcoord's errors, or None for the default.
 
     Raises:

@@ -59,7 +59,7 @@ def synchronous_client(client: object, function: str) -> Client:
         return client
     found = "an AsyncClient" if isinstance(client, AsyncClient) else f"a {type(client).__name__}"
     raise LocalProtocolError(
-        f"{function} needs a raftcoord.Client, even in asynchronous code, and got {found}. Nothing was changed"
+        f"{function} needs a raftcoord.Client, even in asynchronous code, but got {found}. Nothing was changed"
     )
 
 

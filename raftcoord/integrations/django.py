@@ -1,4 +1,4 @@
-"""Django: ``atomic`` for two or more databases, instead of ``django.db.transaction.atomic``.
+"""A replacement for ``django.db.transaction.atomic`` that spans several databases.
 
     from raftcoord.integrations.django import atomic
 
@@ -45,7 +45,7 @@ class atomic(Block):
             your code, because a client cannot be used after a fork.
         branches: Maps each alias in DATABASES to its resource in cluster.yaml.
         timeout: The transaction timeout, in seconds.
-        wait: When the commit returns. See Client.transaction.
+        wait: Either "decided" or "completed", as for ``Client.transaction``.
 
     Raises:
         Aborted: Nothing was committed.

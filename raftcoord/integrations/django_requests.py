@@ -8,7 +8,7 @@
 
 The transaction starts when Django has chosen the view, and is committed before the response is sent. An exception that
 leaves the view rolls it back, even if another middleware turns it into a response. So does an error response after
-set_rollback(True). The view has the Transaction as ``request.raftcoord_transaction``.
+set_rollback(True). The view can access the Transaction as ``request.raftcoord_transaction``.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""The HTTP responses for transactions that were not committed. One table serves all frameworks.
+"""The HTTP responses for transactions that were not committed. All frameworks use the same mapping.
 
-Programs and proxies repeat requests that fail with 5xx. If the transaction was committed, a repeated request orders
-twice. So 5xx is used only if it is certain that nothing was changed.
+Clients and proxies retry requests that fail with a 5xx status, which would duplicate a committed transaction. A 5xx
+status is therefore returned only if it is certain that nothing was changed.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ RETRY_AFTER_S: Final = 1
 
 
 class Answered(NamedTuple):
-    """How an error is answered: status, header, the text for the customer, and the reason for this choice."""
+    """The HTTP status, header and user-facing message for an error, with the reason for choosing them."""
 
     error: type[Exception]
     status: int
@@ -41,7 +41,7 @@ class Answered(NamedTuple):
 class Failure(NamedTuple):
     """The argument of ``render_error``: one of raftcoord's errors, and its default JSON response.
 
-    ``body["error"]`` is a text for customers. The text of ``error`` can name nodes and commands, so do not show it.
+    ``body["error"]`` is a user-facing message. The message of ``error`` can name nodes and commands, so do not show it.
     """
 
     error: Exception
@@ -108,7 +108,7 @@ _log: Final = logging.getLogger("raftcoord.http")
 
 
 def after_commit(error: Exception) -> RuntimeError:
-    """Wraps the error of a hook after the commit, which could be mistaken for a failure of the transaction."""
+    """Wrap an error from a post-commit hook, so that it is not mistaken for a failed transaction."""
     return RuntimeError(f"the transaction is committed, and work after the commit has failed: {error}")
 
 
@@ -124,7 +124,7 @@ def answer(error: Exception, ask: str = "") -> tuple[dict[str, str], int, dict[s
             Location header. Without it, only the body contains the txid.
 
     Returns:
-        The JSON body, the status and the headers. The body contains a text for customers in ``error`` and, where
+        The JSON body, the status and the headers. The body contains a user-facing message in ``error`` and, where
         available, ``cause``, ``branch`` and ``code``.
     """
     if isinstance(error, Refused):

@@ -1,4 +1,4 @@
-"""The package ``transaction`` (Zope, Pyramid): a data manager whose branches commit by the cluster's decision.
+"""A raftcoord data manager for the ``transaction`` package, which Zope and Pyramid use.
 
     import transaction
     from raftcoord.integrations.zope import join
@@ -9,9 +9,9 @@
         orders = branches.enlist(my_connection, "orders")
 
 ``transaction`` asks all data managers to vote, in the order of their sort keys, and then tells all of them to finish,
-which must not fail. A replicated decision can fail, so it cannot be made in tpc_finish. It is final, so it cannot be
-made before another data manager votes either. Only the last vote remains. So this data manager sorts last, and
-prepares, decides and commits in its tpc_vote. Its tpc_finish does nothing.
+which must not fail. Recording a decision can fail, so it cannot be done in tpc_finish. The decision is also final, so
+it must follow all other votes. This data manager therefore sorts last, and prepares, decides and commits in its
+tpc_vote. Its tpc_finish does nothing.
 
     another data manager votes no   all of them abort; nothing was prepared here
     one would vote after this one   refused before anything is prepared, because its no would come too late
@@ -20,9 +20,9 @@ prepares, decides and commits in its tpc_vote. Its tpc_finish does nothing.
     Aborted                         tpc_vote raises it, and all others abort too
     COMMITTED                       all others are told to finish
 
-The branches commit together even if any process is killed. Other data managers have no recovery. If the program is
-killed between the decision and their tpc_finish, their work is lost. After InDoubt they have aborted, while the
-branches may still be committed.
+The branches commit together even if any process is killed. Other data managers are not recovered after a crash. If the
+program is killed between the decision and their tpc_finish, their work is lost. After InDoubt they have aborted, while
+the branches may still be committed.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ __all__ = ["SORT_KEY", "DataManager", "join"]
 
 _T = TypeVar("_T")
 SORT_KEY: Final = "~~raftcoord"
-"""After all other keys, including those that begin with one ~."""
+"""A key that sorts after all other keys, including those that begin with one ~."""
 _ONE_PHASE: Final = "~"
 _AT_ENLISTMENT: Final = "raftcoord_0"
 
@@ -65,7 +65,7 @@ def join(client: Client, manager: Any = None, *, timeout: float = 10.0, wait: st
         client: A synchronous Client.
         manager: The transaction manager. The default is ``transaction.manager``.
         timeout: The transaction timeout, in seconds from the first call.
-        wait: When the commit returns. See Client.transaction. "completed" applies if any call passes it.
+        wait: Either "decided" or "completed", as for ``Client.transaction``. "completed" applies if any call passes it.
     """
     synchronous_client(client, "join")
     wait = fields.WAIT.give(wait)
@@ -87,7 +87,7 @@ def join(client: Client, manager: Any = None, *, timeout: float = 10.0, wait: st
 class DataManager:
     """The branches of one transaction.
 
-    ``is_over``: whether the caller can use the connections again (or they are closed).
+    ``is_over`` becomes true when the connections have been returned to the caller or closed.
     """
 
     def __init__(self, manager: Any, tx: Transaction) -> None:
@@ -106,7 +106,7 @@ class DataManager:
         return self._transaction.txid
 
     def enlist(self, connection: _T, branch: str) -> _T:
-        """See Transaction.enlist: start ``branch`` on ``connection``; returns the connection to use."""
+        """Start ``branch`` on ``connection``, and return the connection to use. See Transaction.enlist."""
         given = self._transaction.enlist(connection, branch)
         self._given.append(given)
         if self._savepoints:
@@ -114,17 +114,15 @@ class DataManager:
         return given
 
     def fence(self, branch: str, lock: Lock) -> None:
-        """See Transaction.fence: let only the newest holder of ``lock`` commit changes in the enlisted ``branch``."""
+        """Allow only the newest holder of ``lock`` to commit changes in ``branch``. See Transaction.fence."""
         self._transaction.fence(branch, lock)
 
     def call(self, participant: str, payload: Payload, timeout: float | None = None) -> Payload:
-        """See Transaction.call: let ``participant`` process ``payload`` as part of this transaction;
-        returns its result.
-        """
+        """Send ``payload`` to ``participant`` in this transaction, and return its result. See Transaction.call."""
         return self._transaction.call(participant, payload, timeout)
 
     def sortKey(self) -> str:  # noqa: N802, RUF100 - the names are those of IDataManager
-        """A key that sorts after those of all other data managers."""
+        """Return a key that sorts after those of all other data managers."""
         return SORT_KEY
 
     def tpc_begin(self, current: Any) -> None:
@@ -137,7 +135,7 @@ class DataManager:
                 )
 
     def commit(self, current: Any) -> None:
-        """Nothing to do: the changes are already in the databases."""
+        """Do nothing, because the changes are already in the databases."""
 
     def tpc_vote(self, current: Any) -> None:
         """Prepare, decide and commit. Raises Aborted or InDoubt."""
@@ -151,7 +149,7 @@ class DataManager:
         self._transaction.__exit__(None)
 
     def tpc_finish(self, current: Any) -> None:
-        """Nothing to do after the vote."""
+        """Do nothing, because ``tpc_vote`` has already committed the branches."""
 
     def tpc_abort(self, current: Any) -> None:
         """Roll back after another data manager has failed or voted no."""
@@ -171,7 +169,10 @@ class DataManager:
             tx.wait_until_released()
 
     def should_retry(self, error: Exception) -> bool:
-        """For ``manager.attempts()``: whether ``Client.run`` would retry after ``error``. False for InDoubt."""
+        """Return whether ``manager.attempts()`` should retry after ``error``.
+
+        The rules are the same as for ``Client.run``, except that InDoubt is not retried.
+        """
         self._is_retried = is_retryable(error)
         return self._is_retried
 

@@ -1,4 +1,4 @@
-"""An outbox: messages that are written in a database transaction, and sent after its commit.
+"""A transactional outbox, which stores messages in a database transaction and sends them after the commit.
 
 ``put`` writes a message. ``raftcoord outbox run`` sends messages to Kafka, RabbitMQ, NATS, Redis and webhooks. For any
 other target, use an ``OutboxRelay``. A consumer calls ``is_new`` to handle each message once.

@@ -91,7 +91,7 @@ class OutboxRelay:
         url: The URL of the database that contains the outbox.
         topic: The topic to send.
         adapter: An Adapter, or a function that returns one. An ``async def`` function runs in the adapter's event loop.
-        unserved: Reports topics that have no relay. Share one instance among a process's relays for this database.
+        unserved: Reports topics that have no relay. Relays in one process should share one instance per database.
         end_s: Seconds to wait for running ``send`` calls at shutdown, before ``close`` is called.
 
     Raises:

@@ -60,7 +60,7 @@ class SeveralClusters(Participant):
 
     @contextmanager
     def using(self, name: str) -> Iterator[Self]:
-        """Use the part of the cluster ``name`` inside the block."""
+        """Select the branches of the cluster ``name`` for the duration of a ``with`` block."""
         self._use(name)
         try:
             yield self

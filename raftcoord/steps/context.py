@@ -32,7 +32,7 @@ def job_context(
     *,
     required: bool = True,
 ) -> None:
-    """Store a value with each step and task, and restore it around their undos, lookups and runs.
+    """Store a value with each step and task, and restore it whenever an undo, lookup or task runs.
 
         raftcoord.job_context("tenant", lambda: connection.schema_name, schema_context)
 
@@ -42,7 +42,7 @@ def job_context(
         name: Identifies the value in stored jobs. A second call with the same name replaces the hook.
         save: Returns the current value, which must be storable. With None, the job runs without ``restore``.
         restore: Returns a context manager that activates the value.
-        required: Whether a job is wrong without the value, as without its tenant. A worker that lacks the hook then
+        required: Whether jobs need the value to run correctly, as they need a tenant. A worker that lacks the hook then
             reports the job instead of running it. Pass False for preferences such as a language.
     """
     if not isinstance(name, str) or not name:

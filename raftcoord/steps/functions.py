@@ -71,7 +71,7 @@ class _Registered(Decorated):
             self._signature.bind_partial("key")
         except TypeError:
             raise LocalProtocolError(
-                f"the {self._KIND} {self.name} needs a first parameter, in which it receives its idempotency key"
+                f"the {self._KIND} {self.name} needs a first parameter to receive its idempotency key"
             ) from None
         self._captures = Captures()
         self._captures.add(function)
@@ -94,7 +94,7 @@ class _Registered(Decorated):
             bound = self._signature.bind("key", *args, **kwargs)
         except TypeError as error:
             raise LocalProtocolError(
-                f"the arguments do not fit the {self._KIND} {self.name}{self._signature}: {error}. raftcoord passes "
+                f"the arguments do not match the {self._KIND} {self.name}{self._signature}: {error}. raftcoord passes "
                 "the first argument, the key. Nothing was called"
             ) from None
         return list(bound.args[1:]), bound.kwargs
@@ -160,7 +160,7 @@ class Step(_Registered, Generic[_P, _R]):
             raise LocalProtocolError(f"strict_order must be True or False, got {strict_order!r:.60}")
         super().__init__(function, name, former_names, is_strict=strict_order)
         if type(key_lifetime) not in (int, float) or not key_lifetime > 0:
-            raise LocalProtocolError(f"key_lifetime is {key_lifetime!r:.60}; give a positive number of seconds")
+            raise LocalProtocolError(f"key_lifetime must be a positive number of seconds, got {key_lifetime!r:.60}")
         self._key_lifetime_ms = math.ceil(min(key_lifetime, _KEY_LIFETIME_S_MAX) * 1000)
         self._is_strict = strict_order
         self._refusals: tuple[type[Exception], ...] = (Refused, *map(_checked_refusal, _one_or_many(refused)))
@@ -168,7 +168,7 @@ class Step(_Registered, Generic[_P, _R]):
         self._lookup: Callable[..., Any] | None = None
 
     def undo(self, function: Callable[[str, _R], object]) -> Callable[[str, _R], object]:
-        """Decorates the function that undoes this step, such as a refund. Every step needs one.
+        """Register the function that undoes this step, such as a refund. Every step needs one.
 
         It receives its own idempotency key and the step's result. It is repeated with the same key until it returns.
         An undo that raises Refused is not repeated; it is held for an operator.
@@ -182,11 +182,11 @@ class Step(_Registered, Generic[_P, _R]):
     def lookup(
         self, function: Callable[Concatenate[str, _P], Awaitable[_R | None] | _R | None]
     ) -> Callable[Concatenate[str, _P], Awaitable[_R | None] | _R | None]:
-        """Decorates the function that asks the provider for the result of a call whose response was lost.
+        """Register the function that asks the provider for the result of a call whose response was lost.
 
         It receives the same arguments as the step, and returns the step's result, or None if the provider has done
-        nothing. Without it, raftcoord repeats the call under the same key in order to undo it. That can charge and
-        refund a customer who had not been charged.
+        nothing. Without a lookup function, raftcoord repeats the call with the same key in order to undo it. That can
+        charge and refund a customer who had not been charged.
         """
         parameters = self._signature.parameters.values()
         by_position = [each.name for each in parameters if each.kind <= each.POSITIONAL_OR_KEYWORD]
@@ -214,7 +214,7 @@ class Step(_Registered, Generic[_P, _R]):
 
 
 class Task(_Registered, Generic[_P]):
-    """Work that follows a commit. ``@raftcoord.task`` creates it, and ``tx.after_commit`` schedules it."""
+    """A function that runs after a commit. ``@raftcoord.task`` creates it, and ``tx.after_commit`` schedules it."""
 
     _KIND, _USAGE = "task", "after_commit"
 
@@ -325,17 +325,17 @@ def step(
             provider.refund(charge_id, idempotency_key=key)
 
     The first parameter receives an idempotency key. Pass it to the provider, because the function can be called again
-    with the same key. Raise a subclass of Refused only if the provider has certainly done nothing.
+    with the same key. Raise a subclass of Refused only if you are certain that the call had no effect.
 
     Args:
-        name: The name under which calls are stored; the default is the function's. Programs that give the same
+        name: The name under which calls are stored. The default is the function's name. Programs that use the same
             ``name`` run each other's jobs.
-        key_lifetime: The seconds for which the provider remembers a key, by default 24 hours. After that, only an
-            operator repeats the step or its undo.
-        refused: The provider's exceptions that mean that it did nothing, such as a declined card. They reach the
+        key_lifetime: How many seconds the provider keeps a key. The default is 24 hours. After that, only an operator
+            can retry the step or its undo.
+        refused: The exceptions that mean that the call had no effect, such as a declined card. They propagate to the
             caller unchanged.
-        strict_order: If true, this step is never undone out of order. Its undo and the other undos of the request
-            wait for each other without a limit, instead of a few seconds.
+        strict_order: If true, this step is never undone out of order. Its undo and the other undos of the request wait
+            for each other indefinitely, instead of for a few seconds.
         former_names: Earlier names, such as "notify" or "billing.notify". This function runs their pending jobs.
     """
 
@@ -362,17 +362,17 @@ def task(*, name: str | None = None, former_names: str | Iterable[str] = ()) -> 
 def task(
     function: Callable[..., Any] | None = None, /, *, name: str | None = None, former_names: str | Iterable[str] = ()
 ) -> Any:
-    """Declare work that a worker does after a commit, at least once.
+    """Declare a function that a worker runs at least once after a commit.
 
         @raftcoord.task
         def confirm(key, order):
             provider.mail(order, idempotency_key=key)
 
     The first parameter receives an idempotency key, which stays the same if the task is repeated. A task that raises an
-    exception is repeated with growing pauses, unless the exception is a Refused.
+    exception is retried with increasing delays, unless the exception is a Refused.
 
     Args:
-        name: The name under which calls are stored; the default is the function's. Programs that give the same
+        name: The name under which calls are stored. The default is the function's name. Programs that use the same
             ``name`` run each other's jobs.
         former_names: Earlier names, such as "notify" or "billing.notify". This function runs their pending jobs.
     """

@@ -71,7 +71,7 @@ class Home:
         """Raise ConfigError if there is no database that could be the home."""
         if not self.resources:
             raise ConfigError(
-                "keys, steps and tasks are stored in a database, and this client has the URL of none. List one below "
+                "keys, steps and tasks are stored in a database, but no database is configured. List one under "
                 "`resources` in cluster.yaml, or pass resources={'orders': URL} when you create the client. Commands "
                 "and from_env also read RAFTCOORD_RESOURCES=orders=URL"
             )
@@ -165,7 +165,7 @@ class Home:
             )
         if errors and not found:
             error = next(iter(errors.values()))
-            raise type(error)(f"cannot find out which resource is the home; to choose one, pass home=NAME. {error}")
+            raise type(error)(f"cannot determine which resource is the home; to choose one, pass home=NAME. {error}")
         return next(iter(found), self.resources[0])
 
 
@@ -207,5 +207,5 @@ def homes_among(
 
 def _milliseconds(option: str, seconds: float) -> int:
     if type(seconds) not in (int, float) or not 0 < seconds <= limits.REQUEST_KEY_S_MAX:
-        raise LocalProtocolError(f"{option} is {seconds!r:.60}; give seconds, above 0 and at most 100 years")
+        raise LocalProtocolError(f"{option} must be a positive number of seconds, up to 100 years, got {seconds!r:.60}")
     return max(1, round(seconds * 1000))

@@ -86,7 +86,9 @@ def _packed(value: object, what: str, bytes_max: int, detail: Detail) -> tuple[b
     except (LocalProtocolError, RecursionError, ValueError) as error:
         raise LocalProtocolError(f"{what}: {error}") from None
     if len(packed) > bytes_max:
-        raise TooLarge(f"{what}: {len(packed)} bytes, but at most {bytes_max} can be stored; use an id instead")
+        raise TooLarge(
+            f"{what}: {len(packed)} bytes are needed, but at most {bytes_max} can be stored; use an id instead"
+        )
     return packed, snapshots.has_more_data
 
 

@@ -35,7 +35,7 @@ def test_a_payload_with_results_has_so_many_bytes_as_any(spare: int, fits: bool)
     if fits:
         assert payload_of_step("b", payload, results) == [text, *[results["a"]] * 17]
     else:
-        with pytest.raises(LocalProtocolError, match=f"payloads of {limits.PAYLOAD_BYTES_MAX + 1} bytes"):
+        with pytest.raises(LocalProtocolError, match=f"payloads have {limits.PAYLOAD_BYTES_MAX + 1} bytes"):
             payload_of_step("b", payload, results)
 
 
@@ -113,7 +113,7 @@ def test_an_instance_that_contains_itself_is_refused() -> None:
         (timedelta(1), r"value\.total_seconds\(\)"),
         ({1, 2}, r"sorted\(value\)"),
         (Login(password=pydantic.SecretStr("tea")), "contains a SecretStr"),
-        (object(), "A payload is made of"),
+        (object(), "A payload can contain"),
     ],
 )
 def test_a_value_that_cannot_be_sent_is_refused_with_the_fix(value: Any, fix: str) -> None:

@@ -46,7 +46,7 @@ def test_a_resolver_that_stops_reporting_is_missed_after_a_while() -> None:
 def test_missing_report_names_its_start_time_and_older_releases() -> None:
     problem = only(node(uptime_s=300))
     assert problem.what == "No resolver has reported on ledger since the nodes started 5 min ago."
-    assert "or it is of an earlier release, which does not report" in problem.why
+    assert "or it runs an earlier release that sends no reports" in problem.why
     assert problems_of({"n1": node(uptime_s=3)}) == []
 
 

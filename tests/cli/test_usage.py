@@ -127,7 +127,7 @@ def test_the_config_may_come_from_the_environment(config: str) -> None:
         ('{"branches": {"a": NaN}}', "NaN is not a JSON number"),
         ("[" * 100_000, "nested too deeply"),
         (b'{"branches": \xff}', "not UTF-8"),
-        ('{"branches": {}}', "without a participant"),
+        ('{"branches": {}}', "at least one participant"),
         ('{"branches": {"Bank A": []}}', "'Bank A' is not a name"),
     ],
 )
@@ -442,8 +442,11 @@ def test_options_for_nodes_are_refused_for_a_running_cluster(config: str) -> Non
     [
         ('{"steps": {"a": 1}}', "a saga must have the single key 'steps', which lists its steps in order"),
         ('{"steps": [], "branches": {}}', "a saga must have the single key 'steps'"),
-        ('{"steps": [{"a": 1, "b": 2}]}', "is not a step of a saga; give {participant: payload} for each step"),
-        ('{"steps": [{"a": 1}, {"a": 2}]}', "participant 'a' has two steps, and a saga asks each participant once"),
+        ('{"steps": [{"a": 1, "b": 2}]}', "is not a saga step; expected {participant: payload} for each step"),
+        (
+            '{"steps": [{"a": 1}, {"a": 2}]}',
+            "participant 'a' has two steps, but a saga calls each participant only once",
+        ),
         ('{"steps": [{"a": {"$result": "b.x"}}, {"b": 2}]}', "which is not a result of an earlier step"),
     ],
 )

@@ -31,7 +31,7 @@ def cycle() -> list[Any]:
 
 
 WRONG: dict[str, tuple[str, dict[str, Any], str]] = {
-    "no participant": ("submit", {"payloads": {}}, "without a participant"),
+    "no participant": ("submit", {"payloads": {}}, "at least one participant"),
     "not a mapping": ("submit", {"payloads": ["bank-a"]}, "list is not a mapping"),
     "a bad name": ("submit", {"payloads": {"Bank A": 1}}, "participant 'Bank A' is not a name"),
     "a name that is no text": ("submit", {"payloads": {7: 1}}, "participant 7 is not a name"),
@@ -40,19 +40,23 @@ WRONG: dict[str, tuple[str, dict[str, Any], str]] = {
     "a key that is no text": ("submit", {"payloads": {"bank-a": {1: 2}}}, "the key 1; keys must be text"),
     "too large an integer": ("submit", {"payloads": {"bank-a": 1 << 64}}, "more than 64 bits"),
     "too small an integer": ("submit", {"payloads": {"bank-a": -(1 << 63) - 1}}, "more than 64 bits"),
-    "half a surrogate pair": ("submit", {"payloads": {"bank-a": "\ud800"}}, "half a surrogate pair"),
+    "half a surrogate pair": ("submit", {"payloads": {"bank-a": "\ud800"}}, "an unpaired surrogate"),
     "a cycle": ("submit", {"payloads": {"bank-a": cycle()}}, "nested deeper than 32"),
-    "a timeout of zero": ("submit", {"payloads": {"a": 1}, "timeout": 0}, "timeout 0: give seconds"),
-    "a timeout of ten minutes and a bit": ("submit", {"payloads": {"a": 1}, "timeout": 600.001}, "timeout 600.001"),
-    "a timeout that is no number": ("submit", {"payloads": {"a": 1}, "timeout": float("nan")}, "timeout nan"),
-    "a timeout that is text": ("status", {"txid": TxId.new(), "timeout": "5"}, "timeout '5'"),
-    "a timeout that is true": ("resolve", {"txid": TxId.new(), "timeout": True}, "timeout True"),
-    "another wait": ("submit", {"payloads": {"a": 1}, "wait": "prepared"}, "wait 'prepared': give 'decided'"),
+    "a timeout of zero": ("submit", {"payloads": {"a": 1}, "timeout": 0}, "to 600, got 0"),
+    "a timeout of ten minutes and a bit": ("submit", {"payloads": {"a": 1}, "timeout": 600.001}, "got 600.001"),
+    "a timeout that is no number": ("submit", {"payloads": {"a": 1}, "timeout": float("nan")}, "got nan"),
+    "a timeout that is text": ("status", {"txid": TxId.new(), "timeout": "5"}, "got '5'"),
+    "a timeout that is true": ("resolve", {"txid": TxId.new(), "timeout": True}, "got True"),
+    "another wait": ("submit", {"payloads": {"a": 1}, "wait": "prepared"}, "wait must be 'decided'"),
     "a short txid": ("status", {"txid": "abc"}, "'abc' is not a txid"),
     "a UUIDv4": ("resolve", {"txid": "f47ac10b-58cc-4372-a567-0e02b2c3d479"}, "is not a txid"),
-    "a verdict that is a number": ("decide", {"txid": TxId.new(), "verdict": 1}, "verdict 1: give raftcoord.COMMIT"),
-    "branches as text": ("decide", {"txid": TxId.new(), "verdict": COMMIT, "branches": "pg"}, "give a list of names"),
-    "branches as a number": ("complete", {"txid": TxId.new(), "branches": 5}, "give a list of names"),
+    "a verdict that is a number": ("decide", {"txid": TxId.new(), "verdict": 1}, "verdict must be raftcoord.COMMIT"),
+    "branches as text": (
+        "decide",
+        {"txid": TxId.new(), "verdict": COMMIT, "branches": "pg"},
+        "must be a list of names",
+    ),
+    "branches as a number": ("complete", {"txid": TxId.new(), "branches": 5}, "must be a list of names"),
     "a branch twice": ("decide", {"txid": TxId.new(), "verdict": COMMIT, "branches": ["a", "a"]}, "named twice"),
     "a branch that is a list": (
         "decide",
@@ -64,7 +68,7 @@ WRONG: dict[str, tuple[str, dict[str, Any], str]] = {
     "a reason that is too long": ("decide", {"txid": TxId.new(), "verdict": ABORT, "reason": "x" * 501}, "at most 500"),
     "a limit of zero": ("transactions", {"limit": 0}, "from 1 to 1000"),
     "a limit past the bound": ("transactions", {"limit": 1001}, "from 1 to 1000"),
-    "another state": ("transactions", {"state": "lost"}, "state 'lost'"),
+    "another state": ("transactions", {"state": "lost"}, "got 'lost'"),
 }
 
 
@@ -129,7 +133,7 @@ def test_branches_at_the_bound_pass_and_one_past_it_does_not() -> None:
     assert fields.branches(names[:-1]) == tuple(names[:-1])
     assert len(checked_payloads(dict.fromkeys(names[:-1]))) == limits.BRANCHES_MAX
     for call in (fields.branches, lambda given: checked_payloads(dict.fromkeys(given))):
-        with pytest.raises(LocalProtocolError, match="65 branches: at most 64"):
+        with pytest.raises(LocalProtocolError, match="at most 64 branches, got 65"):
             call(names)
 
 

@@ -468,8 +468,8 @@ def test_wrong_input_is_refused_before_anything_is_sent(client: Client) -> None:
     for names, expected in (
         (["x" * 201], "1 to 200 printable"),
         (["a", "a"], "named twice"),
-        ([], "0 locks"),
-        ("ab", "the locks 'ab': give a list of names"),
+        ([], "names, got 0"),
+        ("ab", "locks must be a list of names"),
     ):
         with pytest.raises(LocalProtocolError, match=expected):
             client.locks(names)
@@ -482,7 +482,7 @@ def test_wrong_input_is_refused_before_anything_is_sent(client: Client) -> None:
         _ = client.lock("a").token
     with client.transaction() as tx, pytest.raises(LocalProtocolError, match="'a' is not a lock; pass the object"):
         tx.fence("orders", "a")  # type: ignore[arg-type]
-    with pytest.raises(LocalProtocolError, match="limit '1': give a number from 1 to 1000"):
+    with pytest.raises(LocalProtocolError, match="limit must be a number from 1 to 1000, got '1'"):
         client.held_locks(limit="1")  # type: ignore[arg-type]
     with client.lock("used") as lock, pytest.raises(LocalProtocolError, match="in use"):
         lock.acquire()

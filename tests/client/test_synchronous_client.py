@@ -59,7 +59,7 @@ def test_it_serves_many_threads_and_leaves_none() -> None:
 
 def test_errors_are_raised_in_the_caller() -> None:
     with a_node() as node, Client.from_addresses([node.address]) as client:
-        with pytest.raises(LocalProtocolError, match="without a participant"):
+        with pytest.raises(LocalProtocolError, match="at least one participant"):
             client.submit({})
         assert not node.asked
 

@@ -301,7 +301,7 @@ def test_a_block_can_be_entered_once_and_enlist_works_only_inside(world: World) 
         pass
     with pytest.raises(LocalProtocolError, match="is over"):
         tx.enlist(world.pg, "ledger")
-    with pytest.raises(LocalProtocolError, match="entered once"), tx:
+    with pytest.raises(LocalProtocolError, match="entered only once"), tx:
         pass
 
 

@@ -318,7 +318,7 @@ def test_two_engines_need_a_node(shop: Shop, engines: Any) -> None:
             session.scalars(select(Address))
         with pytest.raises(InvalidRequestError):
             session.execute(text("SELECT 1"), bind_arguments={"mapper": Address})
-        with pytest.raises(LocalProtocolError, match="nothing of it is committed"):
+        with pytest.raises(LocalProtocolError, match="nothing is committed"):
             session.commit()
         session.add(User(name="alone"))
         session.commit()
@@ -377,7 +377,7 @@ def test_a_savepoint_that_ends_on_one_side_only_is_not_committed(
         with pytest.raises(KeyboardInterrupt):
             nested(session)
         event.remove(engines[side], name, interrupt)
-        with pytest.raises(LocalProtocolError, match="nothing of it is committed"):
+        with pytest.raises(LocalProtocolError, match="nothing is committed"):
             session.commit()
     assert shop.rows() == (0, 0)
 
@@ -421,13 +421,13 @@ def test_a_name_that_cluster_yaml_does_not_know_is_refused(shop: Shop, config: C
 
 def test_an_engine_that_cannot_be_attached_is_refused(engines: Any) -> None:
     assert attach(engines[0], "ledger") is engines[0]
-    with pytest.raises(LocalProtocolError, match="attached already, as 'ledger'"):
+    with pytest.raises(LocalProtocolError, match="already attached as 'ledger'"):
         attach(engines[0], "orders")
     with pytest.raises(LocalProtocolError, match=r"\[a-z0-9-\]|name"):
         attach(engines[0], "Ledger!")
     other = create_engine("sqlite://")
     other.dialect.driver = "pysqlcipher"
-    with pytest.raises(LocalProtocolError, match=r"sqlite\+pysqlcipher cannot take part; the drivers are"):
+    with pytest.raises(LocalProtocolError, match=r"sqlite\+pysqlcipher is not supported; the supported drivers are"):
         attach(other, "cache")
 
 
@@ -569,7 +569,7 @@ def test_a_late_holder_of_a_lock_commits_nothing_by_any_of_its_engines(
         with contextlib.suppress(LockLost):
             session.fence(name, first)
         session.add(spongebob())
-        with pytest.raises(LocalProtocolError, match="nothing of it is committed"):
+        with pytest.raises(LocalProtocolError, match="nothing is committed"):
             session.commit()
     assert shop.rows() == before
     assert work(second).committed
@@ -591,7 +591,7 @@ def test_a_fence_inside_a_rolled_back_savepoint_does_not_count(shop: Shop, made:
 def test_a_fence_is_refused_if_the_session_cannot_enforce_it(
     shop: Shop, client: Client, made: Any, engines: Any, tokens: Any
 ) -> None:
-    with made() as session, pytest.raises(LocalProtocolError, match="attached are: ledger, orders"):
+    with made() as session, pytest.raises(LocalProtocolError, match="attached names are: ledger, orders"):
         session.fence("cellar", tokens[1])
     with engines[0].connect() as ledger, ledger.begin(), Session(ledger, client=client) as session:
         with pytest.raises(LocalProtocolError, match="committed elsewhere"):

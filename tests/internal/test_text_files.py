@@ -39,8 +39,8 @@ def test_another_encoding_is_refused_with_its_line() -> None:
 @pytest.mark.parametrize(
     ("text", "fix"),
     [
-        (CLUSTER.format(allow_remote="true", retention_hours='"24"'), "write it without the quotes"),
-        (CLUSTER.format(allow_remote='"true"', retention_hours="24"), "write it without the quotes"),
+        (CLUSTER.format(allow_remote="true", retention_hours='"24"'), "remove the quotes"),
+        (CLUSTER.format(allow_remote='"true"', retention_hours="24"), "remove the quotes"),
         (CLUSTER.format(allow_remote="true", retention_hours=24).replace("data_dir: ", "data_dir:\u00a0"), "U\\+00A0"),
     ],
 )

@@ -184,7 +184,7 @@ async def test_which_state_is_meant_must_be_known() -> None:
         assert bound(served) == ONE
         for bad in ("", "nonsense", OTHER.upper(), 7):
             assert "32 hex digits" in (await client.refused("replace_participant", "a", bad, "ops")).message
-        assert "is not a name" in (await client.refused("replace_participant", "a", THIRD, " ")).message
+        assert "your name must have" in (await client.refused("replace_participant", "a", THIRD, " ")).message
         assert (await client.ask("replace_participant", "a", THIRD, "ops"))["identity"] == THIRD
 
 

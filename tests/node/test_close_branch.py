@@ -124,17 +124,17 @@ T = new_txid()
 @pytest.mark.parametrize(
     ("params", "says"),
     [
-        ([[], "ops", "gone"], "0 branches"),
-        ([[[T, []]], "ops", "gone"], "0 branches"),
-        ([[[T]], "ops", "gone"], "give a list"),
-        (["all", "ops", "gone"], "give a list"),
+        ([[], "ops", "gone"], "branches, got 0"),
+        ([[[T, []]], "ops", "gone"], "branches, got 0"),
+        ([[[T]], "ops", "gone"], "a list of"),
+        (["all", "ops", "gone"], "a list of"),
         ([[[T, ["a b"]]], "ops", "gone"], "is not a name"),
         ([[[b"x", ["a"]]], "ops", "gone"], "is not a txid"),
-        ([[[T, ["a"]]], "", "gone"], "is not a name"),
-        ([[[T, ["a"]]], "ops", " "], "is not a reason"),
-        ([[[T, ["a"]]], "ops", "a\nb"], "is not a reason"),
-        ([[[T, ["a"]]], "ops", "x" * (limits.REASON_LENGTH_MAX + 1)], "is not a reason"),
-        ([[[T, ["a"]]], "ops"], "2 parameters"),
+        ([[[T, ["a"]]], "", "gone"], "your name must have"),
+        ([[[T, ["a"]]], "ops", " "], "the reason must have"),
+        ([[[T, ["a"]]], "ops", "a\nb"], "the reason must have"),
+        ([[[T, ["a"]]], "ops", "x" * (limits.REASON_LENGTH_MAX + 1)], "the reason must have"),
+        ([[[T, ["a"]]], "ops"], "but 2 were given"),
     ],
 )
 async def test_a_closing_that_says_nothing_is_refused(params: list[Any], says: str) -> None:
@@ -148,7 +148,7 @@ async def test_so_many_are_closed_at_a_time_and_not_one_more() -> None:
         client = await Caller.of(served)
         txids = [decided(served, "a") for _ in range(limits.BRANCHES_SETTLED_MAX + 1)]
         pairs = [[txid, ["a"]] for txid in txids]
-        assert "branches: give 1 to" in (await client.refused("close", pairs, "ops", "gone")).message
+        assert "must contain 1 to" in (await client.refused("close", pairs, "ops", "gone")).message
         assert await client.ask("close", pairs[1:], "ops", "gone") == {"closed": limits.BRANCHES_SETTLED_MAX}
         assert served.consensus.ledger.open_count == 1
         assert served.decision(txids[1]).closed == (Closing("a", "ops", "gone", served.clock.ms),)  # type: ignore[union-attr]

@@ -61,9 +61,9 @@ async def test_reported_damage_is_recorded_once_and_the_first_word_stands() -> N
     [
         ([b"short", "ledger", "gone"], "is not a txid"),
         (["TXID", "Le dger", "gone"], "is not a name"),
-        (["TXID", "ledger", ""], "say what happened"),
-        (["TXID", "ledger", 7], "say what happened"),
-        (["TXID", "ledger"], "2 parameters were given"),
+        (["TXID", "ledger", ""], "describe what happened"),
+        (["TXID", "ledger", 7], "describe what happened"),
+        (["TXID", "ledger"], "but 2 were given"),
     ],
 )
 async def test_a_report_that_says_nothing_is_refused(params: list[Any], says: str) -> None:

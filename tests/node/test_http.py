@@ -186,7 +186,7 @@ async def test_responses_are_not_cacheable() -> None:
         ("resolve", b" " * (limits.CLIENT_FRAME_BYTES_MAX + 1), 413, "send at most"),
         ("close", b'{"branches": [null], "who": "ann", "why": "sold"}', 400, "a mapping from txids"),
         ("complete", b'{"txid": "%s", "branches": {}}' % str(new_txid()).encode(), 400, "a list of names"),
-        ("txns", b'{"limit": 5.5}', 400, "give a number"),
+        ("txns", b'{"limit": 5.5}', 400, "must be a number"),
         ("complete", b'{"txid": "%s"}' % str(new_txid()).encode(), 409, "is not decided"),
         ("nothing", b"{}", 404, "there is no such operation"),
         ("status_of_branch", b"{}", 404, "there is no such operation"),

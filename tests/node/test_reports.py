@@ -54,7 +54,7 @@ async def test_a_look_up_goes_to_the_resolver_and_names_one_that_is_silent(monke
         monkeypatch.setattr(lookups, "POLL_MS", 30_000)
         looking = asyncio.ensure_future(operator.ask("look_up", "k"))
         assert await resolver.ask("poll_look_ups", "orders") == ["k"]
-        with pytest.raises(RpcError, match="give at most 100 lists"):
+        with pytest.raises(RpcError, match="expected at most 100 lists"):
             await resolver.ask("look_up_result", "orders", "k", [["attempt"]])
         row = ["attempt", bytes(new_txid()), "k", "", "failed", 1, "sold out", "", "", 0, 0]
         await resolver.ask("look_up_result", "orders", "another key", [])

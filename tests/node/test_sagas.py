@@ -145,7 +145,7 @@ async def test_a_saga_that_somebody_has_aborted_goes_no_further() -> None:
     ("result", "why"),
     [
         ({"price": 5}, "it needs the result 'a.number', and participant 'a' has returned no 'number'"),
-        ("x" * (limits.RESULT_BYTES_MAX + 1), "return a reference to large content"),
+        ("x" * (limits.RESULT_BYTES_MAX + 1), "return a reference to the content instead"),
     ],
 )
 async def test_a_result_that_cannot_be_used_takes_the_saga_back(result: Any, why: str) -> None:
@@ -169,7 +169,7 @@ def nested(levels: int, inner: Any) -> Any:
     ("result", "payload", "why"),
     [
         ([0] * 60_000, [{"$result": "a"}] * 5, "more than 65000 items"),
-        ("x" * 60_000, [{"$result": "a"}] * 5000, "send a reference to large content"),
+        ("x" * 60_000, [{"$result": "a"}] * 5000, "send a reference to the content instead"),
         (nested(32, 1), nested(32, {"$result": "a"}), "nested deeper than 64 levels"),
         ([17], {"$result": "a." + "9" * 5000}, "has returned no '999"),
     ],

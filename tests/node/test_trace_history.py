@@ -77,9 +77,7 @@ def test_why_reports_submitter_votes_and_decision_after_all_nodes_are_killed(
     with Client.from_config(cluster.config) as client:
         why = client.why(committed)
     assert why.state is State.COMMITTED
-    said_of_it = (
-        r"No node that answers remembers how it (went|began); they remember what began after"  # acknowledged again?
-    )
+    said_of_it = r"No reachable node has a record of how it (ran|began); their history starts at"  # acknowledged again?
     assert re.match(said_of_it, why.unknown[0])
 
 
@@ -132,14 +130,14 @@ def why_of(*nodes: Trace) -> Why:
 
 def test_a_vote_that_was_lost_with_its_node_is_not_called_a_silence() -> None:
     killed = trace("n1", *ASKED, unseen=[(NOW_MS + 5, NOW_MS + 60_000)])
-    assert [vote.text() for vote in why_of(killed).votes] == ["yes", "not known any more"]
+    assert [vote.text() for vote in why_of(killed).votes] == ["yes", "no longer known"]
     assert [vote.text() for vote in why_of(killed._replace(unseen=[])).votes] == ["no answer", "no answer"]
 
 
 def test_a_time_of_which_a_node_knows_nothing_is_named_if_the_transaction_ran_then() -> None:
     spans = [(NOW_MS - 9_000, NOW_MS - 8_000), (NOW_MS + 50, NOW_MS + 60_000), (NOW_MS + 70_000, NOW_MS + 80_000)]
     (line,) = why_of(trace("n1", *ASKED, unseen=spans)).unknown
-    assert line.startswith("What n1 saw from 2025-06-15 15:06:40.050Z to 2025-06-15 15:07:40.000Z is not known")
+    assert line.startswith("n1 has no history from 2025-06-15 15:06:40.050Z to 2025-06-15 15:07:40.000Z")
     assert not why_of(trace("n1", *ASKED, unseen=spans[:1] + spans[2:])).unknown
     whole = trace("n1", *ASKED, step(StepKind.ACKNOWLEDGED, 9, "a"), unseen=spans)
     assert not why_of(whole).unknown
@@ -147,12 +145,12 @@ def test_a_time_of_which_a_node_knows_nothing_is_named_if_the_transaction_ran_th
 
 def test_why_reports_missing_trace_after_crash() -> None:
     ran = trace("n1", unseen=[(NOW_MS - 50, NOW_MS + 60_000)])
-    assert why_of(ran).unknown[0].startswith("No node that answers remembers how it went")
+    assert why_of(ran).unknown[0].startswith("No reachable node has a record of how it ran")
     assert why_of(ran._replace(unseen=[])).unknown[0].startswith("A program ran it over its own connections")
 
 
 def test_why_reports_a_trace_without_its_beginning() -> None:
     late = trace("n1", step(StepKind.SENT, 9_000, "a"), step(StepKind.ACKNOWLEDGED, 9_001, "a"))
     (line,) = why_of(late._replace(since_ms=NOW_MS + 8_000)).unknown
-    assert line.startswith("No node that answers remembers how it began; they remember what began after")
+    assert line.startswith("No reachable node has a record of how it began; their history starts at")
     assert not why_of(trace("n1", step(StepKind.DECIDED, 5), *late.steps)).unknown

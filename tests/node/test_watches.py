@@ -151,7 +151,7 @@ async def test_watch_interrupted_before_the_first_outcome_names_where_to_resume(
         monkeypatch.setattr(client, "ask", once)
         with pytest.raises(Unavailable) as caught:
             await anext(client.watch())
-        assert caught.value.__notes__ == [f"to miss nothing, begin again after log index {begun}"]
+        assert caught.value.__notes__ == [f"to avoid missing outcomes, resume after log index {begun}"]
         monkeypatch.setattr(client, "ask", ask)
         log.append(decided(missed := new_txid()))
         assert (await anext(client.watch(after=begun))).txid == missed  # type: ignore[union-attr]
@@ -162,7 +162,7 @@ async def test_an_index_of_another_log_is_refused() -> None:
         with pytest.raises(LocalProtocolError, match="beyond the end of this cluster's log"):
             await anext(aiter(client.watch(after=1000)))
         for prefix in ("x", "0" * 33):
-            with pytest.raises(LocalProtocolError, match="does not begin a txid"):
+            with pytest.raises(LocalProtocolError, match="is not a txid prefix"):
                 await anext(aiter(client.watch(prefix)))
 
 

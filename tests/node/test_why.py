@@ -111,7 +111,7 @@ async def test_a_node_that_ran_it_and_has_forgotten_is_not_said_to_have_had_no_p
         await async_until(lambda: not nodes[0].consensus.ledger.open_count)
         await client.submit({"bank-a": 1}, txid=new_txid())
         why = await client.why(txid)
-    assert [line.partition(";")[0] for line in why.unknown] == ["No node that answers remembers how it went"]
+    assert [line.partition(";")[0] for line in why.unknown] == ["No reachable node has a record of how it ran"]
 
 
 async def test_why_does_not_blame_the_coordinator_for_an_abort_by_resolve() -> None:
@@ -133,7 +133,7 @@ async def test_a_branch_that_is_connected_to_a_node_that_is_cut_off_need_not_be_
         txid = new_txid()
         await (await Caller.of(nodes[0])).decide(txid, Verdict.COMMIT, "bank-a")
         why = await client.why(txid)
-    assert "n2 does not know of it yet" in said(why)
+    assert "n2 has not received it yet" in said(why)
     assert "Start it" not in said(why)
 
 
@@ -203,7 +203,7 @@ async def test_why_reports_votes_that_the_ledger_lacks_as_not_known() -> None:
         assert [vote.text() for vote in (await client.why(committed)).votes] == ["yes"]
         votes = {vote.branch: vote.text() for vote in (await client.why(aborted)).votes}
     assert votes.pop("bank-b") == "caused the abort: sold out"
-    assert votes in ({}, {"bank-a": "not known any more"})  # it may have been the second to vote
+    assert votes in ({}, {"bank-a": "no longer known"})  # it may have been the second to vote
 
 
 # -- what one node alone cannot know -----------------------------------------------------------------------------------
@@ -237,10 +237,10 @@ def test_a_node_that_does_not_answer_is_named_and_nothing_is_concluded_from_it()
     away = Unavailable("n2: connection refused")
     why = explained(TXID, {"n1": trace("n1", row=None), "n2": away}, Unavailable("no majority"))
     assert why.state is None
-    assert said(why) == "Whether it is decided is not known: no majority answers (no majority)."
+    assert said(why) == "The outcome is unknown, because a majority of the nodes is unreachable (no majority)."
     assert "n2 does not answer: n2: connection refused" in why.unknown
     forgotten = explained(TXID, {"n1": trace("n1", row=None)}, Answer(TXID, State.FORGOTTEN, "", 1, 1))
-    assert "older than what the cluster remembers" in said(forgotten)
+    assert "older than the retention period" in said(forgotten)
 
 
 @pytest.mark.parametrize(

@@ -278,7 +278,7 @@ def generator(self: Any, connection: Any, payload: Any) -> Any:
 @pytest.mark.parametrize("wrong", [lambda self, payload: None, lambda self, a, b, c, d: None, generator, None])
 def test_a_function_that_cannot_be_called_is_refused_at_the_start(base: Any, wrong: Any, tmp_path: Path) -> None:
     for names in ("reserve", "do"), ("cancel", "undo"):
-        with pytest.raises(LocalProtocolError, match=r"does not fit|contains `yield`|is not a function"):
+        with pytest.raises(LocalProtocolError, match=r"does not match|contains `yield`|is not a function"):
             make(base, tmp_path, [], **dict.fromkeys(names, wrong))
 
 
@@ -358,7 +358,7 @@ def test_instances_and_asynchronous_methods_work_through_a_node(tmp_path: Path) 
         assert not client.saga({"scratch": None, "shop": {"amount": True}}, wait="completed")
         until(lambda: sorted(scratch.calls) == ["abort", "commit", "join"])
         scratch.commit = lambda: None  # type: ignore[assignment,method-assign,misc]
-        with pytest.raises(LocalProtocolError, match="does not fit its parameters"):
+        with pytest.raises(LocalProtocolError, match="does not match its parameters"):
             cluster.serve(scratch, "other")
     assert seen == [charges[0], charges[1], charges[1]]
 

@@ -233,7 +233,7 @@ class Careless(Orders):
     [
         ("vote", "returned a vote; raise VoteNo to vote no"),
         ("object", "contains a object"),
-        ("much", "return a reference to large content"),
+        ("much", "return a reference to the content instead"),
         ("key", "keys must be text"),
     ],
 )

@@ -785,7 +785,7 @@ def test_an_invalid_result_does_not_end_the_connection(items: int) -> None:
         async with serving(Generous(), node):
             answer = await node.prepare(TxId.new(), ADD)
             assert answer.code == "internal"
-            assert "return a reference to large content" in answer.message
+            assert "return a reference to the content instead" in answer.message
         assert len(node.hellos) == 1
 
     run(test)

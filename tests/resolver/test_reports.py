@@ -58,7 +58,7 @@ def test_a_node_that_refuses_overdue_work_gets_the_rest_of_the_report(tmp_path: 
 
     def report(method: str, params: list[object]) -> bool:
         if len(params) > 7:
-            raise LocalProtocolError("8 parameters were given")
+            raise LocalProtocolError("but 8 were given")
         return True
 
     SqliteBank(tmp_path / "a.db").close()

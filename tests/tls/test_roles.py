@@ -79,7 +79,7 @@ async def may(caller: Caller, operation: Operation[Any, Any], role: Role) -> str
         return is_error and re.search(words, answer.message) is not None
 
     # For a participant, status is the status of its branch.
-    if await is_refused(OWN, "may not ask for|unknown method|parameters were given"):
+    if await is_refused(OWN, "may not ask for|unknown method|takes the parameters"):
         return "-"
     return "own" if await is_refused(OTHER, "its own only") else "yes"
 

@@ -61,7 +61,7 @@ class OneProcess:
         self._pid = os.getpid()
 
     def is_child(self) -> bool:
-        """Whether the caller is a fork of the process that made this object."""
+        """Return whether the calling process was forked from the one that created this object."""
         return os.getpid() != self._pid
 
     def check_process(self) -> None:

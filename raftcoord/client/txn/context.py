@@ -174,7 +174,7 @@ class TransactionBlock:
 
     def _enter(self) -> None:
         if self._entered:
-            raise LocalProtocolError("a transaction is entered once; begin a new one")
+            raise LocalProtocolError("a transaction can be entered only once; begin a new one")
         self._entered = True
 
     def _open(self) -> None:
@@ -190,7 +190,7 @@ class TransactionBlock:
     def _check_open(self) -> None:
         """Raise LocalProtocolError outside of the block."""
         if not self._entered or self._coordinator.is_over:
-            raise LocalProtocolError("this is only possible inside the block: with client.transaction() as tx: ...")
+            raise LocalProtocolError("this operation must run inside the block: with client.transaction() as tx: ...")
         self._operations.check()
 
     def _check_enlistment(self, connection: Any, branch: object) -> Branch:

@@ -344,9 +344,9 @@ class HomeBranch:
             identity = await self._coordinator.run_in(branch, identity_of(store)) if is_same_kind else ""
             if not identity or not await self.outside(store.has_identity, identity):
                 raise ConfigError(
-                    f"the connection that is enlisted as {store.resource.name!r} does not lead to the database in that "
-                    f"resource's URL ({store.resource.shown()}), so a worker would undo steps that are committed. "
-                    "Correct one of the two. Nothing was called"
+                    f"the connection that is enlisted as {store.resource.name!r} is not connected to the database in "
+                    f"that resource's URL ({store.resource.shown()}), so a worker would undo steps that are "
+                    "committed. Correct one of the two. Nothing was called"
                 )
             branch.facts.home = store
         if self.request.has_key:

@@ -29,7 +29,7 @@ _T = TypeVar("_T")
 _Method = TypeVar("_Method", bound=Callable[..., Coroutine[Any, Any, Any]])
 
 ENDED: Final = (
-    "this is only possible inside the block, and its transaction or savepoint is over; await each task before the "
+    "this operation must run inside the block, but its transaction or savepoint is over; await each task before the "
     "block ends, for example with asyncio.TaskGroup"
 )
 _SHARED_SAVEPOINT: Final = (

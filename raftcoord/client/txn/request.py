@@ -115,7 +115,7 @@ class Request:
         is_http: bool = False,
     ) -> None:
         if key is None and (scope or fingerprint is not None):
-            raise LocalProtocolError("a scope or fingerprint belongs to a key; also pass key=...")
+            raise LocalProtocolError("a scope or fingerprint requires a key; also pass key=...")
         self._services = services
         self._pid = os.getpid()
         self.has_key = key is not None
@@ -307,7 +307,7 @@ class Request:
             if ids:
                 undoer.undo_now(self.id, ids, self._attempts)
         except (SqlError, ConnectionLost) as error:
-            _log.warning("steps are left to a worker to undo: %s", store.resource.scrub(str(error)))
+            _log.warning("a worker will undo the remaining steps: %s", store.resource.scrub(str(error)))
 
 
 def fingerprint_digests(fingerprint: object) -> tuple[str, ...]:
@@ -334,7 +334,7 @@ def checked_id(key: object, scope: object) -> RequestId:
         if not (is_valid and isinstance(text, str) and is_printable(text) and text == text.strip()):
             shown = repr(text) if len(repr(text)) <= 60 else f"{text!r:.56}...{repr(text)[-1]}"
             raise LocalProtocolError(
-                f"the {name} {shown} is invalid: use a str of {least} to {limits.REQUEST_KEY_LENGTH_MAX} "
-                "printable characters, without spaces at its ends. Nothing was done"
+                f"the {name} {shown} is invalid: use a str of {least} to {limits.REQUEST_KEY_LENGTH_MAX} printable "
+                "characters, without leading or trailing spaces. Nothing was done"
             )
     return RequestId(str(key), str(scope))

@@ -66,7 +66,7 @@ class RetryPolicy:
 
     def __init__(self, count: int, rng: random.Random) -> None:
         if type(count) is not int or count < 1:
-            raise LocalProtocolError(f"attempts is {count!r:.60}; it must be an integer of at least 1")
+            raise LocalProtocolError(f"attempts must be an integer of at least 1, got {count!r:.60}")
         self._count = count
         self._failures = 0
         self._was_late = False
@@ -108,7 +108,7 @@ def giving_back(branch: str) -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        log.warning("the connection of branch %s could not be given back: %r", branch, error)
+        log.warning("the connection of branch %s could not be returned to its pool: %r", branch, error)
 
 
 class Attempt(Transaction):
@@ -121,8 +121,8 @@ class Attempt(Transaction):
         self._borrowed = ExitStack()
 
     def borrow(self, source: AbstractContextManager[_T], branch: str) -> _T:
-        """Take a connection from ``source``, such as ``pool.connection()``, and enlist it. It is returned when the
-        transaction has ended.
+        """Take a connection from ``source``, such as ``pool.connection()``, and enlist it. The connection is returned
+        to its source when the transaction ends.
         """
         if not isinstance(source, AbstractContextManager):
             raise LocalProtocolError(

@@ -280,8 +280,8 @@ class StepCalls:
             )
         for job in left:
             _log.warning(
-                "step %s (%s) was taken back, and its undo may follow the next call; if both address the same object, "
-                "write @step(strict_order=True)",
+                "step %s (%s) was rolled back, and its undo may run after the next call; if both change the same "
+                "object, write @step(strict_order=True)",
                 job.name,
                 job.id,
             )

@@ -1,4 +1,4 @@
-"""SQLAlchemy 2.0 and 2.1: a Session that commits all of its engines atomically.
+"""A Session for SQLAlchemy 2.0 and 2.1 that commits all of its engines atomically.
 
     billing = attach(create_engine("postgresql+psycopg://..."), "billing")
     orders = attach(create_engine("mysql+pymysql://..."), "orders")
@@ -7,8 +7,8 @@
     with Session.begin() as session:
         session.add(...)
 
-With one PostgreSQL engine, this Session behaves like SQLAlchemy's: it sends the same statements, needs no node, and
-SQLAlchemy commits.
+With one PostgreSQL engine, this Session behaves like SQLAlchemy's: it sends the same statements and commits without
+contacting a node.
 """
 
 from __future__ import annotations

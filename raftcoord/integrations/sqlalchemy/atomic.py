@@ -120,8 +120,8 @@ class _SessionConnection:
             url = self.connection.engine.url.render_as_string(hide_password=True)
             raise LocalProtocolError(
                 f"the engine {url} is not attached; call raftcoord.integrations.sqlalchemy.attach(engine, NAME) with "
-                "its name in cluster.yaml, so that it is committed with the session's others, or use a separate "
-                "Session for it"
+                "its name in cluster.yaml, so that it is committed with the session's other engines, or use a "
+                "separate Session for it"
             )
         branch = self.attached.branch
         if not self.is_own:
@@ -247,8 +247,8 @@ class Atomic:
         self._must_end = True  # if anything fails here
         if any(not taken.is_own for taken in self._taken):
             raise LocalProtocolError(
-                "the session has joined a transaction that is committed elsewhere, so it cannot pass a fence; pass the "
-                "fence there, and roll this session back"
+                "the session has joined a transaction that is committed elsewhere, so it cannot use a fence; call "
+                "fence() in the outer transaction, and roll this session back"
             )
         self._enlist(transaction)
         assert self._transaction is not None
@@ -355,7 +355,7 @@ class Atomic:
             if taken.two_phase is not None and taken.two_phase.xid.state is _State.OPEN:
                 taken.two_phase.prepare()
         if any(xid.state is not _State.FLUSHED for xid in self._xids) or len(self._xids) != len(self._taken):
-            raise LocalProtocolError("the session was not flushed into all of its connections; it was rolled back")
+            raise LocalProtocolError("the session was not flushed to all of its connections; it was rolled back")
 
     def finish(self) -> bool:
         """End the transaction like ``client.transaction()``. False: there are no branches, and SQLAlchemy commits."""
@@ -420,8 +420,8 @@ class Atomic:
     def _check_whole(self) -> None:
         if self._must_end:
             raise LocalProtocolError(
-                "a part of this session's transaction was refused or rolled back before, so nothing of it is "
-                "committed; roll the session back"
+                "part of this session's transaction was refused or rolled back earlier, so nothing is committed; roll "
+                "the session back"
             )
 
     def _enlist(self, transaction: SessionTransaction) -> None:
@@ -430,8 +430,8 @@ class Atomic:
         for taken, branch in waiting:
             if any(other is not self for other in taken.users):
                 raise LocalProtocolError(
-                    f"the connection of {branch!r} is in another session's transaction; use a pool that "
-                    "gives each its own"
+                    f"the connection of {branch!r} is in another session's transaction; use a pool that gives each "
+                    "session its own connection"
                 )
         for taken, branch in waiting:
             self._enlist_one(transaction, taken, branch)
@@ -441,8 +441,8 @@ class Atomic:
         branch = taken.checked_branch()
         if taken.connection.dialect.is_async is not isinstance(self.client, AsyncClient):
             raise LocalProtocolError(
-                f"engine {branch!r} and the client are of different kinds: AsyncSession with asynchronous engines "
-                "takes an AsyncClient, Session a Client"
+                f"engine {branch!r} and the client are of different kinds: use an AsyncClient with AsyncSession and "
+                "asynchronous engines, and a Client with Session"
             )
         return branch
 

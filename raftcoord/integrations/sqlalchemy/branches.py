@@ -43,7 +43,7 @@ def refuse_open(connection: object, record: ManagesConnection, state: PoolResetS
     record.info.pop(_USERS, None)
     if _OPEN in record.info and not state.terminate_only:
         raise LocalProtocolError(
-            f"a connection came back to its pool with branch {record.info[_OPEN]!r} open, and is closed; "
+            f"a connection was returned to its pool with branch {record.info[_OPEN]!r} open, and has been closed; "
             "close() the session"
         )
 
@@ -110,14 +110,17 @@ class _PooledBase(DriverSession):
         A connection that a pool gives to two sessions is refused, because both would work in one branch.
         """
         if _OPEN in self._info:
-            raise self.unfit("is in another session's transaction", "use a pool that gives each its own")
+            raise self.unfit(
+                "is in another session's transaction", "use a pool that gives each session its own connection"
+            )
         if self.database.joins:
             super().check_fit()
         else:
             self._inner.check_fit()
         if self.is_autocommit():  # the session may already have committed statements on it
             raise self.unfit(
-                "is in autocommit mode", "use an engine without isolation_level='AUTOCOMMIT' or such connect_args"
+                "is in autocommit mode",
+                "use an engine without isolation_level='AUTOCOMMIT' or autocommit in connect_args",
             )
 
     def check_work(self) -> None:

@@ -68,12 +68,12 @@ def attach(engine: _E, name: str) -> _E:
     known = {called: base for base in registry.DATABASES for driver in base.drivers for called in driver.sqlalchemy}
     if dialect.driver not in known:
         raise LocalProtocolError(
-            f"engine {name!r}: {dialect.name}+{dialect.driver} cannot take part; the drivers are "
+            f"engine {name!r}: {dialect.name}+{dialect.driver} is not supported; the supported drivers are "
             f"{', '.join(sorted(known))}"
         )
     standing = Attached.of(dialect)
     if standing is not None and standing.branch != branch:
-        raise LocalProtocolError(f"this engine is attached already, as {standing.branch!r}; attach each engine once")
+        raise LocalProtocolError(f"this engine is already attached as {standing.branch!r}; attach each engine once")
     if standing is None:
         replace_steps(dialect, Attached(branch, known[dialect.driver].joins))
         event.listen(sync_engine, "reset", branches.refuse_open)
@@ -94,7 +94,7 @@ class Session(orm.Session):
     Args:
         client: A Client. AsyncSession takes an AsyncClient.
         timeout: The transaction timeout, in seconds (0.001 to 600). It starts with the first branch.
-        wait: When the commit returns. See Client.transaction.
+        wait: Either "decided" or "completed", as for ``Client.transaction``.
         options: SQLAlchemy's options. With ``twophase=True``, the first engine becomes a branch immediately, instead
             of when a second engine joins.
     """
@@ -122,7 +122,7 @@ class Session(orm.Session):
     def txid(self) -> TxId | None:
         """The transaction's id, which is available from its first connection until the next transaction starts.
 
-        If you read it, the nodes decide the commit, even with one engine. It is None in these cases:
+        If you read it, the cluster records the outcome, even with one engine. It is None in these cases:
 
         - No transaction has started.
         - A single engine committed the transaction before the id was read.
@@ -139,13 +139,14 @@ class Session(orm.Session):
         """Let only the newest holder of ``lock`` commit this session's changes in the resource ``name``.
 
         See Transaction.fence. Call it before the session reads the data that it will change, and outside of
-        ``begin_nested``. Raises LockLost if another program has held the lock since; then roll the session back.
+        ``begin_nested``. If another program has since held the lock, this method raises LockLost and you must roll the
+        session back.
         """
         found = self._attached()
         if name not in found:
             known = ", ".join(sorted(found)) or "none"
             raise LocalProtocolError(
-                f"no engine of this session is attached as {str(name)[:60]!r}; the names attached are: {known}"
+                f"no engine of this session is attached as {str(name)[:60]!r}; the attached names are: {known}"
             )
         self.connection(bind_arguments={"bind": found[name]})
         transaction = self.get_transaction()
@@ -191,7 +192,7 @@ class Session(orm.Session):
         scope: str | int | UUID = "",
         fingerprint: object = None,
     ) -> _T:
-        """Call ``work(session)`` in a new transaction and commit it, with the retries and the key of Client.run.
+        """Call ``work(session)`` in a new transaction and commit it. Retries and keys work as in Client.run.
 
             with sessions() as session:
                 order_id = session.run(buy, key="order-4711")

@@ -60,7 +60,7 @@ class SharedSession:
         if self._has_deferred_commit and not self._is_committed:
             warn_once(
                 f"{self._name} called session.commit() and then failed, so those changes were rolled back too. Use a "
-                "separate session for a change that must outlast a failure"
+                "separate session for a change that must survive a failure"
             )
         if self._has_work and not self._is_committed:
             warn_once(

@@ -291,7 +291,7 @@ def test_a_savepoint_of_the_package_transaction_takes_its_call_back(client: Clie
             "the payload contains a timedelta; send value.total_seconds",
         ),
         (lambda tx: tx.call("Ware House", {}), "is not a name"),
-        (lambda tx: tx.call("warehouse", {"item": "tea"}, timeout="2"), "timeout '2': give seconds"),
+        (lambda tx: tx.call("warehouse", {"item": "tea"}, timeout="2"), "timeout must be a number"),
     ],
 )
 def test_a_wrong_call_says_what_to_do(client: Client, shop: Shop, wrong: Callable[[Any], Any], what: str) -> None:

@@ -224,7 +224,7 @@ def test_a_connection_that_cannot_be_given_back_hides_no_outcome(
     assert program.balance(1) == 110
     with pytest.raises(InDoubt):
         run(client_of, program, lambda node: node.answers.update(decide=SILENCE), timeout=TIMEOUT_S)
-    assert caplog.text.count("could not be given back") == 2
+    assert caplog.text.count("could not be returned to its pool") == 2
 
 
 def test_a_borrowed_connection_is_given_back_after_the_decision(client_of: ClientOf, tmp_path: Path) -> None:
@@ -268,7 +268,7 @@ def test_fewer_than_one_attempt_is_refused_before_anything_is_done(
     client_of: ClientOf, tmp_path: Path, attempts: object
 ) -> None:
     program = Program(tmp_path)
-    with pytest.raises(LocalProtocolError, match=f"attempts is {attempts!r}; it must be an integer of at least 1"):
+    with pytest.raises(LocalProtocolError, match=f"attempts must be an integer of at least 1, got {attempts!r}"):
         run(client_of, program, healthy, attempts=attempts)
     assert not program.txids
 

@@ -36,7 +36,7 @@ def cli(*arguments: str) -> tuple[int, str]:
         ("name: mine\nsteps:\n  - wait: 1\n", "mine.yaml:3: the first step must be a load"),
         ("name: mine\nnodes: 4\nsteps:\n  - load: 1\n", "mine.yaml:2: a drill cannot run on 4 nodes"),
         (HEAD + "  - wiat: 1\n", "mine.yaml:4: unknown key 'wiat' in step 2; did you mean 'wait'?"),
-        (HEAD + "  - wait: soon\n", "mine.yaml:4: 'wait' must be a number of seconds from 0 to 3600, and is 'soon'"),
+        (HEAD + "  - wait: soon\n", "mine.yaml:4: 'wait' must be a number of seconds from 0 to 3600, but is 'soon'"),
         (HEAD + "  - load: 0\n", "mine.yaml:4: 'load' must be a number of orders per second from 0.1"),
         (
             HEAD + "  - {wait: 1, load: 5}\n",
@@ -61,7 +61,7 @@ def cli(*arguments: str) -> tuple[int, str]:
         ),
         (HEAD + "  - fault: partition-leader\nnodes: 1\n", "mine.yaml:4: partition-leader needs more than one node"),
         (HEAD + "  - fault: kill-follower\nnodes: 1\n", "mine.yaml:4: kill-follower needs more than one node"),
-        (HEAD + "  - wait:1\n", "and is 'wait:1'; write KEY: VALUE, with a space after the colon"),
+        (HEAD + "  - wait:1\n", "but is 'wait:1'; write KEY: VALUE, with a space after the colon"),
     ],
 )
 def test_a_wrong_step_is_an_error_that_names_the_line(text: str, says: str) -> None:
