@@ -32,9 +32,11 @@ from tests.support.shell import process
 pytestmark = pytest.mark.cluster
 
 BEFORE = "c6556bf5"
-"""The commit of the release before this one. With the next release it becomes that of this one."""
+"""The last release with an older cluster version."""
 VERSION_BEFORE = 5
 """The version of a cluster that was founded with it."""
+LATEST = "6362dbdb"
+"""The latest release, which has the present cluster version."""
 
 
 @pytest.fixture(scope="session")
@@ -141,6 +143,14 @@ def test_a_node_is_upgraded_while_the_cluster_is_used_and_can_go_back(
 
 
 @pytest.mark.nightly
+def test_nodes_of_the_latest_release_are_upgraded_and_go_back(
+    tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    latest = unpack(LATEST, tmp_path_factory.mktemp("latest-release"))
+    run(monkeypatch, tmp_path, latest, 50, rolling_to(ROOT), rolling_to(latest), rolling_to(ROOT))
+
+
+@pytest.mark.nightly
 def test_all_nodes_can_go_back_until_the_version_is_raised(
     before: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -208,9 +218,12 @@ with raftcoord.Client.from_config("cluster.yaml") as client:
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("old", ["node", "service", "program", "node service", "node program", "service program"])
+@pytest.mark.parametrize("release", [BEFORE, LATEST])
 def test_programs_and_participants_work_with_nodes_of_the_other_release(
-    before: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, old: str
+    tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch, old: str, release: str
 ) -> None:
+    before = unpack(release, tmp_path_factory.mktemp("release"))
+
     def python(part: str, source: str) -> dict[str, Any]:
         environment = {**os.environ, "PYTHONPATH": str(before if part in old else ROOT)}
         return {"args": [sys.executable, "-P", "-c", source], "cwd": tmp_path, "env": environment, "text": True}
