@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from types import MappingProxyType
 
@@ -57,7 +58,7 @@ class LocalCluster:
             self._nodes[node.name] = self._process(f"node {node.name}", command, node.name, self._credentials)
         self.resolver = self._process("resolver", commands.resolver(self._file), "resolver.1", ())
         """It gets the credentials of the databases through its environment, and not as arguments."""
-        self.resolver.notes["login"] = logins.environment_digest(config.resources)
+        self.resolver.notes = partial(_login_notes, config, is_tested=False)
 
     def start(self, name: str, *, wait_ready: bool = True, on_reading: OnReading = ignore_progress) -> None:
         """Start node ``name``. Raises ConfigError or RaftcoordError with the message of the node if it does not start.
@@ -190,7 +191,7 @@ class LocalCluster:
             is_tested = self.has_other_login and all(map(logins.can_log_in, self.config.resources))
             if is_current and not is_tested:
                 return False
-            self.resolver.notes["tested"] = is_tested
+            self.resolver.notes = partial(_login_notes, self.config, is_tested=is_tested)
             commands.check_interpreter(self.resolver.what)  # the old resolver is better than none
             self.resolver.stop()
         try:
@@ -207,7 +208,7 @@ class LocalCluster:
     @property
     def has_other_login(self) -> bool:
         """Whether the resolver runs with other credentials in its environment than this process."""
-        return self.resolver.noted("login") not in (None, self.resolver.notes["login"])
+        return self.resolver.noted("login") not in (None, logins.environment_digest(self.config.resources))
 
     def stop_all(self) -> list[str]:
         """Stop the resolver, all participants and all nodes.
@@ -239,6 +240,10 @@ class LocalCluster:
             without=(*without, VARIABLE),  # the process has another identity than its parent
             throwaway=self._throwaway,
         )
+
+
+def _login_notes(config: Config, *, is_tested: bool) -> dict[str, object]:
+    return {"login": logins.environment_digest(config.resources), "tested": is_tested}
 
 
 def _credentials(config: Config, text: str) -> frozenset[str]:

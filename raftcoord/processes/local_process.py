@@ -93,8 +93,8 @@ class LocalProcess:
         self.starting: StartupLog | None = None
         """Its output since the start, until ``wait_ready`` has returned."""
         self.pid_path = pid_path
-        self.notes: dict[str, object] = {}
-        """Values that the next start adds to the pid file."""
+        self.notes: Callable[[], dict[str, object]] = dict
+        """Returns the values that a start adds to the pid file."""
         self._without = frozenset(without)
         self._throwaway = throwaway
         self._child: subprocess.Popen[bytes] | None = None
@@ -200,7 +200,7 @@ class LocalProcess:
                 try:
                     seen = look_at(self._child.pid)
                     own = {"pid": self._child.pid, "started": seen.started if seen else "", "release": release}
-                    _write(file, {**own, "directory": str(self.pid_path.parent.resolve()), **self.notes})
+                    _write(file, {**own, "directory": str(self.pid_path.parent.resolve()), **self.notes()})
                 except OSError:
                     self._child.kill()  # without a pid file it could not be found again
                     raise
