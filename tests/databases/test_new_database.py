@@ -111,6 +111,8 @@ class BoxSession(DriverSession):
             Box.cards = sorted({*(Box.cards or ()), rest})
         elif what == "SELECT" and Box.cards is None:
             raise SqlError("E1", "there are no cards")
+        elif "gid >= 'local.'" in rest:
+            return Result([], None, 0)
         found = {"VERSION": [7], "LIST": Box.prepared, "SELECT": Box.cards}.get(what) or ()
         return Result([(each,) for each in found], None, len(found))
 
