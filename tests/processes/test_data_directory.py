@@ -95,6 +95,31 @@ def test_a_local_client_refuses_a_configuration_without_its_data(tmp_path: Path,
     assert not list(tmp_path.iterdir())
 
 
+def test_an_edited_directory_of_0_3_gets_no_new_ledger_after_a_move(tmp_path: Path) -> None:
+    file = as_in_0_3(tmp_path / "old")
+    file.write_text(f"# our shop\n{file.read_text()}")
+    moved = file.parent.rename(tmp_path / "new")
+    for start in (lambda: cluster_id(moved), LocalCluster(Config.load(moved)).start_all):
+        with pytest.raises(ConfigError, match="data_dir: data"):
+            start()
+    assert not file.parent.exists()
+
+
+@pytest.mark.parametrize("left", ["LOCK", ".gitkeep"])
+def test_a_leftover_file_does_not_count_as_data(tmp_path: Path, left: str) -> None:
+    locate_data(as_in_0_3(tmp_path))
+    (tmp_path / "data/n1/node.db").rename(tmp_path / "data/n1" / left)
+    with pytest.raises(ConfigError, match="its data is missing"):
+        cluster_id(tmp_path)
+
+
+def test_a_node_that_has_never_run_does_not_hide_the_missing_data(tmp_path: Path) -> None:
+    config = write_local_config(tmp_path, 3)
+    started.record(config, ["n1", "n2"])
+    with pytest.raises(ConfigError, match="its data is missing"):
+        cluster_id(tmp_path)
+
+
 def test_commands_refuse_a_configuration_without_its_data(tmp_path: Path) -> None:
     file = tmp_path / "cluster.yaml"
     for command in ("init --nodes 1", "up -d", "down"):
