@@ -35,7 +35,8 @@ def may_continue(store: Store, step: Job, *, is_own: bool, has_key: bool = False
     if is_own or step.state is not JobState.OPEN:
         return True
     state = store.ledger.state(step.txid)
-    is_in_doubt = state is State.COMMITTED or (state is None and store.ledger.is_awaited)
+    is_awaited = store.ledger.is_awaited or not store.database.dialect.commits_alone
+    is_in_doubt = state is State.COMMITTED or (state is None and is_awaited)
     if not is_in_doubt or store.claim_owner(step.id) is not None:
         return True
     # Clean-up changes the state before it deletes a claim.

@@ -14,6 +14,7 @@ import pytest
 from raftcoord import Attempt, Client, State, Unavailable, limits
 from raftcoord.admin import job_changes
 from raftcoord.admin.jobs import Homes, Selection, change
+from raftcoord.config import Config
 from raftcoord.databases import drivers
 from raftcoord.databases.postgresql import server
 from raftcoord.databases.session import execute
@@ -21,11 +22,13 @@ from raftcoord.processes.ports import free_ports
 from raftcoord.steps import restores, setup, tables
 from raftcoord.steps.worker import StepWorker
 from raftcoord.tools.database_servers import DatabaseServer
-from tests.databases.banks import new_database
+from tests.databases.banks import Bank, PostgreSqlBank, new_database
+from tests.databases.connections import SYNC
 from tests.steps.provider import Provider, charge, confirm
 from tests.steps.shop import EACH, SQLITE, Cli, Crash, Shop, buy
 from tests.steps.test_migrations import POSTGRESQL, make_old_tables
 from tests.support.paths import program_environment
+from tests.support.standby import primary_and_standby
 from tests.support.until import until
 
 HELD = [(charge.name, "held"), (confirm.name, "held")]
@@ -166,6 +169,39 @@ def test_database_from_a_template_holds_its_jobs_and_renamed_one_runs_them(
             assert effects(shop, provider) == (refunds, 0)
 
 
+@pytest.mark.usefixtures("postgresql")
+def test_restart_and_failover_hold_nothing(config: Config, other: Bank, provider: Provider) -> None:
+    with (
+        primary_and_standby() as pair,
+        closing(PostgreSqlBank(pair.primary)) as bank,
+        Shop(config, SYNC["psycopg"], bank, other) as shop,
+    ):
+        leave_jobs(shop)
+        pair.primary.kill()
+        pair.primary.start()
+        shop.client = shop.new_client()
+        assert (effects(shop, provider), shop.problems()) == ((1, 1), [])
+        buy(shop, key="second")
+        buy(shop, Crash, key="second and open")
+        buy(shop, Crash, key="retried")
+        pair.fail_over()
+        shop.resources["orders"] = bank.url = pair.standby.url(bank.database)
+        shop.client = shop.new_client()
+        buy(shop, key="retried")
+        assert (effects(shop, provider), shop.problems(), provider.paid) == ((2, 3), [], [500] * 3)
+
+
+@EACH
+def test_task_of_a_prepared_branch_is_not_held(shop: Shop, provider: Provider) -> None:
+    def work(tx: Attempt) -> None:
+        shop.spend(tx)
+        shop.spend(tx, "stock")
+        tx.after_commit(confirm, tx.step(charge, "visa", 5))
+
+    shop.client.run(work)
+    assert (effects(shop, provider), shop.problems()) == ((0, 1), [])
+
+
 def charge_and_crash(tx: Attempt) -> None:
     tx.step(charge, "visa", 5)
     raise Crash
@@ -245,6 +281,14 @@ def test_undo_waits_a_limited_time_for_the_ledger(shop: Shop, provider: Provider
     )
     shop.pass_time(limits.UNDO_LEDGER_WAIT_MS / 1000)
     assert effects(shop, provider) == (1, 0)
+
+
+@pytest.mark.parametrize("driver", ["pymysql"], indirect=True)
+def test_single_database_that_always_prepares_waits_for_the_ledger(shop: Shop, provider: Provider) -> None:
+    lose_commit(shop)
+    nowhere = [f"127.0.0.1:{free_ports(1)[0]}"]
+    shop.client = shop.enter_context(Client.from_addresses(nowhere, resources={"orders": shop.orders.url}))
+    assert (effects(shop, provider), shop.problems()) == ((0, 0), [(charge.name, "open")])
 
 
 @SQLITE
