@@ -51,6 +51,8 @@ class LockLimit:
     """The transaction may already have work or settings, so it must not be replaced."""
     own: str
     """The connection's own limit when it was last checked, as the server shows it. ``begin_limited`` updates it."""
+    is_fresh: bool = False
+    """``own`` was read for this branch. It is not verified again, because a pooler may keep changing the session."""
 
 
 class Dialect(abc.ABC):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from contextlib import closing, suppress
 from typing import Any
 
@@ -12,6 +13,7 @@ from raftcoord import AsyncClient, Client
 from raftcoord.client.txn.retry import is_retryable
 from raftcoord.config import Config
 from raftcoord.databases.owners import Owner
+from raftcoord.databases.postgresql.drivers import PsycopgSession
 from tests.databases.banks import Bank
 from tests.databases.connections import SERVERS, Made, add, async_drivers, connected, sync_drivers
 from tests.databases.prepared_branches import stranded
@@ -82,3 +84,24 @@ def test_limit_keeps_the_isolation_level_and_takes_no_snapshot(pg: Bank, client:
                 pg.sql(f"UPDATE accounts SET amount = {amount}")
                 found = connection.execute("SELECT amount, current_setting('transaction_isolation') FROM accounts")
                 assert found.fetchone() == (amount, "repeatable read")
+
+
+def test_branch_begins_if_the_session_has_another_limit_after_its_check(
+    pg: Bank, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Behind a pooler, each transaction can get another session."""
+    clean, limits_s = PsycopgSession.clean, itertools.count(100)
+
+    def change_session(session: PsycopgSession) -> None:
+        clean(session)
+        session.connection.execute(SET[pg.kind].format(next(limits_s)))
+        session.connection.commit()
+
+    register(pg, client)
+    with closing(pg.connect()) as connection, client.transaction(timeout=60) as tx:
+        with monkeypatch.context() as pooler:
+            pooler.setattr(PsycopgSession, "clean", change_session)
+            tx.enlist(connection, "bank")
+        assert connection.execute(SHOW[pg.kind]).fetchone()[0] <= 60
+        pg.add(connection, 1)
+    assert pg.balance() == 101

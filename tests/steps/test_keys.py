@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from collections import OrderedDict
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
@@ -84,13 +85,16 @@ def test_duplicate_of_a_long_transaction_is_in_progress(shop: Shop) -> None:
 
 
 @pytest.mark.parametrize("driver", sync_drivers("postgresql"), indirect=True)
-def test_key_restores_the_lock_timeout_of_the_program(shop: Shop) -> None:
+def test_key_restores_the_lock_timeout_of_the_program(shop: Shop, driver: Any) -> None:
     def buy(tx: Attempt) -> str:
-        cursor = shop.spend(tx).cursor()
+        cursor = tx.enlist(connection, "orders").cursor()
         cursor.execute("SHOW lock_timeout")
         return str(cursor.fetchone()[0])
 
-    assert shop.client.run(buy, key="k") == "0"
+    with closing(driver[1](shop.orders)) as connection:
+        connection.cursor().execute("SET lock_timeout = 1234")
+        connection.commit()
+        assert shop.client.run(buy, key="k", timeout=60) == "1234ms"
 
 
 @pytest.mark.parametrize("driver", ["psycopg"], indirect=True)

@@ -254,10 +254,8 @@ class PostgreSql(Dialect):
             sql = f"SELECT {_naming(gid, limit)}"
         else:
             wait_ms = min(limit.wait_ms, _milliseconds(limit.own) or limit.wait_ms)
-            sql = (
-                f"{_FAIL_IF_CHANGED.format(limit.own)}; END AND CHAIN; SET LOCAL lock_timeout = {wait_ms}; "
-                f"SET LOCAL raftcoord.branch = '{gid}'"
-            )
+            verify = "SELECT 1" if limit.is_fresh else _FAIL_IF_CHANGED.format(limit.own)
+            sql = f"{verify}; END AND CHAIN; SET LOCAL lock_timeout = {wait_ms}; SET LOCAL raftcoord.branch = '{gid}'"
         try:
             yield Statement(sql)
         except SqlError as error:
@@ -272,7 +270,7 @@ class PostgreSql(Dialect):
             sql = f"SELECT current_setting('lock_timeout'), {_SET_UP}, {_naming(gid, limit)}"
             own, has_marks, *_ = (yield Statement(sql, reads=True)).rows[0]
             if limit is not None:
-                limit.own = text_of(own)
+                limit.own, limit.is_fresh = text_of(own), True
             if not has_marks:
                 return Marks.MISSING
             named = yield Statement(self.names_query(gid.cluster), reads=True)
