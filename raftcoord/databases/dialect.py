@@ -315,6 +315,11 @@ class Dialect(abc.ABC):
         found = yield from self._find(f"SELECT gid FROM {self.marks} WHERE {NAMING}")
         return None if found is None else owners.read(found.rows)
 
+    def named_ms(self, owner: Owner) -> SqlProgram[int | None]:
+        """When the name was written (Unix time), or None if it is missing."""
+        found = yield from self._find(f"SELECT {self.marked_ms} FROM {self.marks} WHERE gid = '{owner}'")
+        return round(float(found.rows[0][0])) if found and found.rows else None
+
     def is_shared_with(self, cluster: str, owner: Owner, newest_ms: int = 0) -> SqlProgram[bool]:
         """Whether ``cluster`` has worked here after ``owner`` was written: then this is its database, and not a copy.
 

@@ -13,6 +13,7 @@ import threading
 import time
 import traceback
 from collections.abc import Callable
+from contextlib import suppress
 from enum import Enum
 from typing import Any, Final
 
@@ -31,6 +32,7 @@ from raftcoord.databases.session import DriverSession
 from raftcoord.errors import ConfigError, RaftcoordError, Unavailable
 from raftcoord.limits import ResolverBounds
 from raftcoord.resolver.failover import OtherHosts
+from raftcoord.resolver.namesakes import Namesakes
 from raftcoord.resolver.rules import BranchTracker
 from raftcoord.resolver.sweep import BranchLeft, ResolverLedger, Sweep, SweepReport, by_reason
 from raftcoord.telemetry.counters import BranchTally
@@ -97,6 +99,8 @@ class Resource:
         self.sweeping = threading.Lock()
         """``run`` holds it during each sweep, so another thread can take it to pause the sweeps."""
         self.config = config
+        self._namesakes = Namesakes(self.name)
+        self._is_running = False
         self._url = config.url()
         self._database = config.database()
         self._resources = resources
@@ -121,6 +125,7 @@ class Resource:
 
     def run(self, stop: threading.Event) -> None:
         """Sweep repeatedly until ``stop`` is set."""
+        self._is_running = True
         while not stop.is_set():
             with self.sweeping:
                 pause_s = self.step()
@@ -188,10 +193,19 @@ class Resource:
             return None
         latest = latest or SweepReport()
         trouble_ms = int((self._now() - self._trouble_since) * 1000) if trouble else 0
-        left = self.config.scrub("; ".join(by_reason(latest.left)))
+        left = self.config.scrub("; ".join(filter(None, (self._namesakes.conflict, *by_reason(latest.left)))))
         trouble, left = (text[: limits.REASON_LENGTH_MAX] for text in (trouble, left))
         prepared = len(latest.prepared) + latest.stranded
         return ReportRequest(self.name, reporter, trouble, trouble_ms, prepared, int(latest.oldest_s * 1000), left)
+
+    def reporter(self, random_id: str) -> str:
+        """The id for regular reports, from which other resolvers identify the database."""
+        return self._namesakes.reporter(random_id)
+
+    def look_for_namesakes(self) -> None:
+        """Compare the database with those of the resource's other resolvers. It can run during a sweep."""
+        with suppress(RaftcoordError):
+            self._namesakes.compare(self._ledger.node_info().get("reports", ()))
 
     def close(self) -> None:
         """Close the connection. The next sweep opens another."""
@@ -222,6 +236,7 @@ class Resource:
                 safety_s=self._safety_s,
                 now=self._now,
                 jitter=self._chance,
+                namesakes=self._namesakes,
                 other_hosts=OtherHosts(self._url, self._session, self._bounds.hosts_ms / 1000, self._now),
             )
         return self._sweep
@@ -236,6 +251,8 @@ class Resource:
         try:
             if claim(self._session, self._owner, self._elsewhere):
                 log.info("%s (%s): wrote its name into the table of markers", self.label, self.where)
+            if self._is_running:  # single sweeps send no regular reports
+                self._namesakes.identify(self._session.run(self._session.dialect.named_ms(self._owner)))
         except SqlError as error:
             self._warn("cannot write its name into the table of markers", error)
 

@@ -33,6 +33,7 @@ from raftcoord.errors import InDoubt, Overloaded, RaftcoordError, Unavailable
 from raftcoord.limits import ResolverBounds
 from raftcoord.resolver.failover import OtherHosts
 from raftcoord.resolver.holds import Hold
+from raftcoord.resolver.namesakes import Namesakes
 from raftcoord.resolver.rules import ON_ANSWER, ON_EFFECT, ON_OPEN, Act, BranchTracker, TrackedBranch
 from raftcoord.types import Answer, State, TxId
 
@@ -68,6 +69,10 @@ _HELD: Final = "decided, but connection {0} still holds it, and {1}; end it with
 _STRANDED: Final = (
     "it belongs to another cluster and keeps its locks. Start that cluster's nodes and resolver. If its ledger is "
     "lost, run: raftcoord resource finish-lost {0}"
+)
+_IN_NAMESAKE: Final = (
+    "committed in the ledger and not found here. It may be in the other database with this resource name; start that "
+    "database's worker or resolver. If there is none any more, restart this resolver"
 )
 _CLOSE: Final = (
     "whether it was committed or lost. Compare it with the other branches of the transaction, correct the data if "
@@ -198,6 +203,7 @@ class Sweep:
         now: Callable[[], float],
         jitter: Callable[[], float],
         other_hosts: OtherHosts,
+        namesakes: Namesakes,
     ) -> None:
         self._name = name
         self._resources = resources
@@ -212,6 +218,7 @@ class Sweep:
         self._now = now
         self._jitter = jitter
         self._other_hosts = other_hosts
+        self._namesakes = namesakes
         self._has_asked_hosts = False
         self._listing_s = math.inf
         """The time limit of the next listing. The first one has the session's limit."""
@@ -315,7 +322,7 @@ class Sweep:
                 f"it is prepared in database {each.database!r}, but the resource's url names another one; "
                 "correct the url",
             )
-        elif gid.branch not in self._resources:
+        elif gid.branch not in self._resources and gid.branch not in self._namesakes.served:
             self._leave(gid, "cluster.yaml has no resource with that name; add it, and restart the resolver")
         elif each.here and self._tracker.seen(gid, self._now()).age(self._now(), None) > RESOLVER_ELSEWHERE_MS / 1000:
             self._leave(
@@ -468,6 +475,8 @@ class Sweep:
                     self._report.completed += 1
                 case Act.SUSPECT if gid.txid.ms < self._finished().before_ms:
                     pass  # a node that lags behind listed it as open; its marker is already deleted
+                case Act.SUSPECT if self._namesakes.were_seen:
+                    self._fail(gid, branch, _IN_NAMESAKE)
                 case Act.SUSPECT if not self._would_have_marker(gid):
                     self._fail(gid, branch, _YOUNG_MARKERS.format(self._name))
                 case Act.SUSPECT if branch.is_lost(now):

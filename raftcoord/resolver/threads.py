@@ -60,7 +60,8 @@ def running(
 def _keep_reporting(resource: Resource, client: EveryNode, owed: OwedWork, stop: threading.Event) -> None:
     reporter = secrets.token_hex(16)
     while not stop.is_set():
-        send_report(resource, client, reporter, owed.overdue)
+        send_report(resource, client, resource.reporter(reporter), owed.overdue)
+        resource.look_for_namesakes()
         stop.wait(limits.REPORT_EVERY_MS / 1000)
 
 

@@ -1,0 +1,68 @@
+"""Detects resolvers that use one resource name for different databases, as two Django projects do with "default".
+
+Each still finishes its own branches correctly. But a branch that one cannot find may be in the other database, so a
+missing marker no longer proves damage.
+
+URLs cannot be compared, because of poolers and failovers. A database is identified by the time at which the resource's
+name was written into its marker table. That time is part of the reporter's id, which nodes of every release pass on.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
+
+from raftcoord import limits
+
+log: Final = logging.getLogger("raftcoord.resolver")
+
+_TAG: Final = "da7aba5e"
+"""Distinguishes these ids from random ones."""
+_CONFLICT: Final = (
+    "resolvers use this resource name for different databases. Give each database its own name (in Django, in "
+    'RAFTCOORD["DATABASES"]), or correct the URL'
+)
+
+
+class Namesakes:
+    """The other databases that are resolved as the resource ``name``."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._own: tuple[str, ...] = ()
+        """The prefixes of this database, the current one last. A new marker table changes it."""
+        self._others: frozenset[str] = frozenset()
+        self.served: frozenset[str] = frozenset()
+        """The resources of all projects that have a running resolver."""
+        self.conflict = ""
+        """The problem to report while another database has a running resolver, or ""."""
+
+    @property
+    def were_seen(self) -> bool:
+        """It stays true, because a project's branches remain after its workers have stopped."""
+        return not self._others.issubset(self._own)
+
+    def identify(self, named_ms: int | None) -> None:
+        """Store the result of ``Dialect.named_ms``."""
+        if named_ms is not None:
+            prefix = f"{_TAG}{named_ms:012x}"
+            self._own = (*(each for each in self._own if each != prefix), prefix)
+
+    def reporter(self, random_id: str) -> str:
+        """The id for a report."""
+        prefix = self._own[-1] if self._own else ""
+        return prefix + random_id[len(prefix) :]
+
+    def compare(self, reports: Iterable[Mapping[str, Any]]) -> None:
+        """Look for other databases in the reports that a node has received."""
+        live = [each for each in reports if each["ago_ms"] < limits.REPORT_SILENT_MS]
+        self.served = frozenset(each["branch"] for each in live)
+        if not self._own:
+            return
+        prefixes = {each["reporter"][: len(self._own[-1])] for each in live if each["branch"] == self._name}
+        others = {each for each in prefixes if each.startswith(_TAG) and each not in self._own}
+        if others - self._others:
+            log.error("%s: %s", self._name, _CONFLICT)
+        self._others |= others
+        self.conflict = _CONFLICT if others else ""

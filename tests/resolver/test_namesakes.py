@@ -1,0 +1,67 @@
+"""Two projects whose workers resolve different databases under one resource name."""
+
+from __future__ import annotations
+
+import threading
+from contextlib import closing
+from typing import Any
+
+import pytest
+
+from raftcoord import Client, TxId, limits
+from raftcoord.api.problems import problems_of
+from raftcoord.config import Config
+from raftcoord.databases import gid as gids
+from raftcoord.resolver.resource import Resource
+from raftcoord.resolver.threads import running
+from raftcoord.types import Verdict
+from tests.databases.banks import Bank, PostgreSqlBank
+from tests.databases.connections import sync_drivers
+from tests.databases.prepared_branches import leave, new_name
+from tests.resolver.sweeps import Looking
+from tests.support.until import until
+
+
+@pytest.mark.parametrize("driver", sync_drivers(), indirect=True)
+def test_shared_name_is_reported_and_is_not_mistaken_for_damage(
+    driver: Any, bank: Bank, other: Bank, config: Config, monkeypatch: pytest.MonkeyPatch, caplog: Any
+) -> None:
+    def workers(*banks: Bank) -> list[tuple[Resource, Client]]:
+        return [(Looking(each, client, name).resource, client) for each in banks]
+
+    def problems() -> str:
+        return " ".join(each.text for each in problems_of(client.nodes()) if name in each.branches)
+
+    def reports() -> list[Any]:
+        return [each for each in client.node_info()["reports"] if each["branch"] == name]
+
+    monkeypatch.setattr(limits, "REPORT_EVERY_MS", 50)
+    with closing(Client.from_config(config)) as client:
+        client._settings.resolves = (name := new_name(),)
+        cluster = client.cluster_id(timeout=20)
+        with running(workers(bank, bank), threading.Event(), checks_work=False):
+            until(lambda: len(reports()) == 2)
+            assert "different databases" not in caplog.text
+            with running(workers(other), threading.Event(), checks_work=False):
+                until(lambda: sum("different databases" in each["left"] for each in reports()) == 3)
+                assert "different databases" in problems()
+            leave(other, gids.make(cluster, txid := TxId.new(), name))
+            client.decide(txid, Verdict.COMMIT, [name])
+            until(lambda: "may be in the other database" in caplog.text or client.damages(txid).shown)
+            assert not client.damages(txid).shown
+            with running(workers(other), threading.Event(), checks_work=False):
+                until(lambda: txid not in [row["txid"] for row in client.transactions("open")])
+    assert (bank.balance(), other.balance()) == (100, 90)
+
+
+def test_branch_of_another_project_on_the_same_server_is_no_problem(pg: PostgreSqlBank, config: Config) -> None:
+    with closing(Client.from_config(config)) as client, closing(PostgreSqlBank(pg.server)) as second:
+        ours, theirs = client._settings.resolves = (new_name(), new_name())
+        gid = leave(second, gids.make(client.cluster_id(timeout=20), TxId.new(), theirs))
+        looking = Looking(pg, client, ours)
+        with closing(looking.resource):
+            assert looking.look().left
+            patient = Looking(second, client, theirs, safety_s=600).resource
+            with running([(patient, client)], threading.Event(), checks_work=False):
+                until(lambda: looking.resource.look_for_namesakes() or not looking.look().left)
+        second.roll_back_by_hand(gid)
