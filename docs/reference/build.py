@@ -161,6 +161,9 @@ def _id(member: doc.Doc[Any]) -> object:
 
 def _members(owner: doc.Doc[Any] | None) -> Iterator[doc.Doc[Any]]:
     for each in owner.own_members if isinstance(owner, doc.Class) else ():
+        module = getattr(each.obj, "__module__", None) or ""
+        if module.startswith("sqlalchemy") or each.name.startswith("test_"):  # wrapped methods, conformance tests
+            continue
         is_constructor = each.name == "__init__" and _declaration(each)
         if is_constructor or (not each.name.startswith("_") and (each.docstring or _declaration(each))):
             yield each
@@ -218,7 +221,7 @@ def _declaration(member: doc.Doc[Any]) -> str:
         return ""
     if isinstance(node, ast.ClassDef):
         fields = [each for each in node.body if isinstance(each, ast.Assign | ast.AnnAssign)]
-        node.body = [each for each in fields if not re.match(r"_|\w+ = _blocking\(", ast.unparse(each))]
+        node.body = [each for each in fields if not re.match(r"_|vars\(|\w+ = _blocking\(", ast.unparse(each))]
         return ast.unparse(node).removesuffix(":")
     if not isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
         return ""
