@@ -602,9 +602,6 @@ PROVIDER_KEY_S_DEFAULT: Final = 24 * 3600.0
 CLAIM_WAIT_MS: Final = 2_000
 """How long an undo waits for a transaction that holds the step's claim, and pauses before it tries again (ms)."""
 
-UNDO_LEDGER_WAIT_MS: Final = 60_000
-"""How long the undo of a dead program's step waits for a cluster that does not respond (ms)."""
-
 UNDO_ORDER_WAIT_MS: Final = 3_000
 """How long an undo waits for a later step whose undo has failed, or whose call is still running (ms)."""
 

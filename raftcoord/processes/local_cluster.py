@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from types import MappingProxyType
@@ -20,11 +21,10 @@ from raftcoord._internal.strict_yaml import variables
 from raftcoord.config import Address, Config, NodeConfig
 from raftcoord.errors import ConfigError
 from raftcoord.processes import commands, logins, readiness
-from raftcoord.processes.founding import check_not_replacing
 from raftcoord.processes.local_process import STOP_TIMEOUT_S, LocalProcess
 from raftcoord.processes.ports import free_ports
 from raftcoord.processes.readiness import OnReading, ignore_progress
-from raftcoord.storage.started import list_path
+from raftcoord.storage.started import check_data, list_path
 from raftcoord.tls.keyring import VARIABLE
 from raftcoord.types import NodeName, checked_name
 
@@ -83,7 +83,7 @@ class LocalCluster:
 
         If one fails, all nodes that this call started are stopped.
         """
-        check_not_replacing(self.config, self._file)
+        check_data(replace(self.config, path=self._file), starts_all=True)
         if not any(node.data_dir.exists() for node in self.config.nodes):
             self.config.check_founding()
         started = [name for name, process in self._nodes.items() if process.pid is None]

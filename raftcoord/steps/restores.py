@@ -45,10 +45,8 @@ def may_continue(store: Store, step: Job, *, is_own: bool, has_key: bool = False
         if has_key or store.is_unclaimed(step.id):
             store.steps.hold(unchanged, _LOST)
         return False
-    if not step.changed_ms:  # the time is stored, because a worker's process may not live that long
-        store.steps.update(unchanged, changed_ms=store.now_ms(), last_error=_WAITS)
-        return False
-    return store.now_ms() >= step.changed_ms + limits.UNDO_LEDGER_WAIT_MS
+    store.steps.update(unchanged, last_error=_WAITS)
+    return False
 
 
 def earlier_steps(store: Store, request: RequestId, own: set[str]) -> tuple[list[Job], Job | None]:

@@ -12,6 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from raftcoord._internal import generated_config, permissions
+from raftcoord._internal.generated_config import DATA, has_ledger
 from raftcoord.config import Config
 from raftcoord.errors import ConfigError
 
@@ -32,16 +33,30 @@ def record(config: Config, names: Iterable[str]) -> None:
             file.writelines(f"{line}\n" for line in sorted(missing))
 
 
-def check_data(config: Config) -> None:
-    """Raise ConfigError if all nodes have run from this file, and none has its data."""
-    names = (node.name for node in config.nodes)
-    if config.path is not None and _lines(config, names) <= _listed(config.path) and not with_data(config):
-        is_generated = generated_config.data_dir(config.path.read_text(encoding="utf-8", errors="replace")) is not None
-        raise missing_data(config, list_path(config.path), *[config.path] * is_generated)
+def check_data(config: Config, *, starts_all: bool = False) -> None:
+    """Raise ConfigError if no node has data, although the cluster has run from this file.
+
+    ``starts_all``: all nodes start on this machine, so no other machine can have the data.
+    """
+    if (path := config.path) is None or with_data(config):
+        return
+    beside, listed = path.parent / DATA, _listed(path)
+    with suppress(OSError):  # release 0.3 wrote an absolute data_dir, and an edited file is not corrected
+        is_moved = path.name == "cluster.yaml" and config.data_dir.name == DATA and not config.data_dir.exists()
+        if is_moved and (starts_all or len(config.nodes) == 1) and has_ledger(beside):
+            raise ConfigError(
+                f"the cluster of {path} has run before, but its data is missing from {config.data_dir}. No node was "
+                f"started. If the ledger in {beside} is the current one, set 'data_dir: data' in that file. Otherwise "
+                "put the data back, or move that folder away"
+            )
+    has_any_run = any(line.startswith(f"{config.cluster} ") for line in listed)
+    if has_any_run if starts_all else _lines(config, (node.name for node in config.nodes)) <= listed:
+        is_generated = generated_config.data_dir(path.read_text(encoding="utf-8", errors="replace")) is not None
+        raise missing_data(config, list_path(path), *[path] * is_generated)
 
 
 def with_data(config: Config) -> list[str]:
-    """The nodes whose directories are not empty. A node reports a damaged or unreadable directory itself."""
+    """The nodes that may have data. A node reports a damaged or unreadable directory itself."""
     return [node.name for node in config.nodes if not _is_empty(node.data_dir)]
 
 
@@ -68,6 +83,6 @@ def _listed(config_path: Path) -> set[str]:
 
 def _is_empty(directory: Path) -> bool:
     try:
-        return all(each.name == "lost+found" for each in directory.iterdir())
+        return not any(each.name.startswith(("node.db", "node.mark", "journal-")) for each in directory.iterdir())
     except OSError as error:
         return isinstance(error, FileNotFoundError)

@@ -109,6 +109,8 @@ def test_an_edited_directory_of_0_3_gets_no_new_ledger_after_a_move(tmp_path: Pa
 def test_a_leftover_file_does_not_count_as_data(tmp_path: Path, left: str) -> None:
     locate_data(as_in_0_3(tmp_path))
     (tmp_path / "data/n1/node.db").rename(tmp_path / "data/n1" / left)
+    with pytest.raises(ConfigError, match="its data is missing"):  # the check of `raftcoord node run`
+        started.check_data(Config.load(tmp_path / "cluster.yaml"))
     with pytest.raises(ConfigError, match="its data is missing"):
         cluster_id(tmp_path)
 

@@ -271,7 +271,7 @@ def test_worker_undoes_a_step_that_a_committed_transaction_took_back(
 
 
 @SQLITE
-def test_undo_waits_a_limited_time_for_the_ledger(shop: Shop, provider: Provider) -> None:
+def test_undo_waits_until_the_ledger_responds(shop: Shop, provider: Provider) -> None:
     buy(shop, Crash)
     shop.client = shop.enter_context(Client.from_addresses([f"127.0.0.1:{free_ports(1)[0]}"], resources=shop.resources))
     assert (effects(shop, provider), effects(shop, provider), shop.problems()) == (
@@ -279,7 +279,9 @@ def test_undo_waits_a_limited_time_for_the_ledger(shop: Shop, provider: Provider
         (0, 0),
         [(charge.name, "open")],
     )
-    shop.pass_time(limits.UNDO_LEDGER_WAIT_MS / 1000)
+    shop.pass_time(3600)
+    assert effects(shop, provider) == (0, 0)
+    shop.client = shop.new_client()
     assert effects(shop, provider) == (1, 0)
 
 
