@@ -253,6 +253,7 @@ def databases(night: Night) -> None:
     """Transactions over databases hold at every point, with every driver; SQLAlchemy's own tests pass."""
     night.tests("tests", "-m", "nightly", "-k", f"not ({INJECTED})", "--ignore-glob=*/test_broker_*", *DATABASES)
     night.drill("databases-transfers", "--duration", f"{night.drill_s or night.left_s / 8:.0f}")
+    night.drill("databases-shop", "--duration", f"{night.drill_s or night.left_s / 8:.0f}")
     night.drill("databases-crash-matrix")
     older = night.with_packages("SQLAlchemy<2.1")
     night.tests("tests", "-m", "", "tests/integrations", "-k", "sqlalchemy or fastapi or flask", PYTHONPATH=older)

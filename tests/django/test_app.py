@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from raftcoord.tools.database_servers import DatabaseServer
-from tests.django import trials, upstream
+from tests.django import upstream
 from tests.django.example import SOURCE, Example, entry
 from tests.support.pages import block
 
@@ -61,12 +61,6 @@ def test_app_passes_its_suite(kind: str, tmp_path: Path, request: pytest.Fixture
     warnings = "error:Error when trying to teardown"  # a connection was left open
     output = shop.run("-m", "pytest", "-q", "--ds", "shop.settings", "--tb=short", "-W", warnings)
     assert " passed" in output
-
-
-@pytest.mark.nightly
-@pytest.mark.cluster
-def test_shop_under_gunicorn_keeps_exact_books_through_kills() -> None:
-    assert trials.kills(300, 12)["charged twice"] == 0
 
 
 @pytest.mark.nightly

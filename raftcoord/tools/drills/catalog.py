@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import shlex
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
 from raftcoord.client.transport.leader import LEADER
 from raftcoord.errors import ConfigError, did_you_mean
-from raftcoord.tools.drills import crash_matrix, transfers, under_load
+from raftcoord.tools.drills import crash_matrix, shop, transfers, under_load
 from raftcoord.tools.drills.drill import Drill
 from raftcoord.tools.drills.faults.databases import lack_of_databases
 from raftcoord.tools.drills.faults.table import KILLS_AT_POINTS
@@ -237,6 +238,21 @@ _ALL: Final = (
         "Unreliable connections between nodes make the cluster slower, and break no promise.",
         ("flaky-links",),
         hold_s=(3.0, 5.0),
+    ),
+    Drill(
+        shop.NAME,
+        "orders with keys, steps and tasks; kill -9 of programs, workers, nodes and the resolver",
+        "Every order has one charge and one mail, and every other charge is refunded, although processes are killed.",
+        run=partial(shop.run, shop.NAME),
+        takes=shop.TAKES,
+    ),
+    Drill(
+        shop.WITH_SERVER,
+        "the shop on PostgreSQL, with kill -9 of that server too",
+        "Every order has one charge and one mail, and every other charge is refunded, although the database crashes.",
+        run=partial(shop.run, shop.WITH_SERVER),
+        lacks=lambda options: shop.lack_of_postgresql(),
+        takes=shop.TAKES,
     ),
     Drill(
         transfers.NAME,

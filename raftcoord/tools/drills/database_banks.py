@@ -61,8 +61,14 @@ class DatabaseBanks:
     name: str
     url: str
 
+    @property
+    def is_sqlite(self) -> bool:
+        return self.url.startswith("sqlite:")
+
     def connect(self) -> Any:
         """A connection for a program, with autocommit off."""
+        if self.is_sqlite:
+            return sqlite3.connect(self.url.removeprefix("sqlite:///"), LOCK_WAIT_S)
         # Programs of a drill connect often, and MySQL's default TLS would take most of their processor time.
         session = drivers.connect(self.url + ("?ssl_disabled=true" if self.url.startswith("mysql:") else ""))
         connection = session.connection
@@ -274,28 +280,29 @@ class AccountWatch:
         return work(self._session)
 
 
-def pay(order: Order, txid: TxId, home: Any, other: Any) -> None:
+def pay(order: Order, txid: TxId, home: Any, other: Any, mark: str = "%s") -> None:
     """Pay ``order`` on two enlisted connections: to the home bank's database, and to the others'. Raises OrderRefused.
 
     The home bank's side always comes first, even when the other bank pays. All programs take locks in the same order,
-    so there is no deadlock across databases.
+    so there is no deadlock across databases. ``mark``: the drivers' placeholder for a parameter.
     """
     for bank, account, cents in sorted(order.sides, key=lambda side: side[0] != HOME_BANK):
-        pay_side(home if bank == HOME_BANK else other, order.order_id, txid, bank, account, cents)
+        pay_side(home if bank == HOME_BANK else other, order.order_id, txid, bank, account, cents, mark)
 
 
-def pay_side(connection: Any, order_id: int, txid: TxId, bank: str, account: str, cents: int) -> None:
+def pay_side(connection: Any, order_id: int, txid: TxId, bank: str, account: str, cents: int, mark: str = "%s") -> None:
     """Write one side of an order: the new balance of the account, and a row for the payment. Raises OrderRefused."""
     cursor = connection.cursor()
     try:
         cursor.execute(
-            "UPDATE accounts SET cents = cents + %s WHERE bank = %s AND account = %s AND cents + %s >= 0",
+            f"UPDATE accounts SET cents = cents + {mark} "
+            f"WHERE bank = {mark} AND account = {mark} AND cents + {mark} >= 0",
             (cents, bank, account, cents),
         )
         if cursor.rowcount != 1:
             raise OrderRefused(f"order {order_id}: account {account} of {bank} does not exist, or would be overdrawn")
         cursor.execute(
-            "INSERT INTO payments (order_id, txid, bank, account, cents) VALUES (%s, %s, %s, %s, %s)",
+            f"INSERT INTO payments (order_id, txid, bank, account, cents) VALUES ({', '.join([mark] * 5)})",
             (order_id, str(txid), bank, account, cents),
         )
     finally:

@@ -48,7 +48,8 @@ class PayingJob(NamedTuple):
     """``resources``: of the home bank's database and of the others'. ``client``: the program's number in the history.
 
     Order n of those that are left is due ``first_s`` + n * ``every_s`` after the program is ready. ``left``: the share
-    of the commits that the program leaves to the resolver.
+    of the commits that the program leaves to the resolver. ``seed``, ``programs``: for programs that generate their
+    orders and share them.
     """
 
     name: str
@@ -59,6 +60,16 @@ class PayingJob(NamedTuple):
     first_s: float
     every_s: float
     left: float
+    seed: int = 0
+    programs: int = 1
+
+    def report_ready(self) -> None:
+        print(f"raftcoord program {self.name} ready", flush=True)
+
+    def point_file(self, point: str) -> Path:
+        """If this file exists, the first process of this kind that reaches ``point`` removes it and kills itself."""
+        kind = self.name.partition("-")[0]  # both programs and workers send refunds
+        return Path(self.directory) / f"kill a {kind} {point}"
 
     def file(self, what: str) -> Path:
         """``what``: journal, orders, or stop. If the last exists, the program stops in the middle of its
@@ -195,7 +206,7 @@ def pay_all(job: PayingJob) -> None:
     prefer = LEADER if job.client % 2 else ANY  # so that some decisions go through followers
     with Client.from_config(config, name=job.name, prefer=prefer) as node:
         payer = Payer(job, node, (home, other))
-        print(f"raftcoord program {job.name} ready", flush=True)
+        job.report_ready()
         first_s = time.monotonic() + job.first_s
         for index, order in enumerate(order for order in orders if order.order_id not in paid):
             time.sleep(max(0.0, first_s + index * job.every_s - time.monotonic()))

@@ -169,6 +169,9 @@ _LABELS: Final = {
     "told_aborted": "answers that said ABORTED",
     "asked_for": "outcomes that clients asked for",
     "hidden_by_mariadb": "branches that MariaDB listed only after a restart",
+    "repeated_calls": "provider calls repeated with the same key",
+    "charged_again": "further charges for the same order",
+    "declined_given_up": "undos of declined cards given up",
     "payments": "payments in the databases",
 }
 """By the name without its unit and rank. Other names are shown with spaces."""

@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import math
 import time
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
@@ -216,13 +216,17 @@ class Trial:
 
     # -- the end ----------------------------------------------------------------------------------------------------
 
-    async def finish(self, name: str, *, keep: bool = False) -> DrillReport:
+    async def finish(
+        self, name: str, *, keep: bool = False, own_audit: Callable[[], Awaitable[dict[str, int | float]]] | None = None
+    ) -> DrillReport:
         """Resolve what is in doubt, wait until nothing is open, audit, and report.
 
-        The files are kept if there is a violation, or if ``keep``.
+        The files are kept if there is a violation, or if ``keep``. ``own_audit``: adds the violations of a drill's own
+        rules, and returns its figures.
         """
         await self._settle()
-        figures = await self._audit()
+        figures = await own_audit() if own_audit else {}
+        figures |= await self._audit()
         if not self.history.committed and not self.interrupted:
             self.violated("nothing done", "no order was committed, so the trial has proved nothing")
         figures |= client_figures(self.history) | failover_figures(self.faults)

@@ -177,8 +177,10 @@ CASES = (
 ELSEWHERE = {
     "databases-transfers": "test_crash_transfers.py",
     "databases-crash-matrix": "test_crash_matrix.py",
+    "shop": "test_shop.py",
+    "databases-shop": "test_shop.py",
 }
-"""For these drills the injected bug is that there is no resolver."""
+"""For these drills the injected bug is in the resolver, the programs or the workers."""
 
 
 def test_every_drill_was_seen_to_fail() -> None:

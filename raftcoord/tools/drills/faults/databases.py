@@ -11,7 +11,8 @@ import contextlib
 import importlib.util
 import json
 import math
-from collections.abc import AsyncIterator, Mapping, Sequence
+import signal
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import astuple
 from typing import TYPE_CHECKING, Final
 
@@ -23,7 +24,7 @@ from raftcoord.tools.drills import programs
 from raftcoord.tools.drills.client_history import Told
 from raftcoord.tools.drills.database_banks import PlannedDatabase
 from raftcoord.tools.drills.faults.nodes import kill
-from raftcoord.tools.drills.faults.record import FaultStep, FaultSteps
+from raftcoord.tools.drills.faults.record import FaultStep, FaultSteps, PromiseBroken
 from raftcoord.tools.drills.load import Load
 from raftcoord.tools.drills.orders import HOME_BANK, Opening, Order
 from raftcoord.tools.drills.paying_program import PayingJob, pay_all
@@ -62,6 +63,9 @@ def lack_of_databases(*, mysql: bool = False) -> str:
 STOP_TIMEOUT_S: Final = 30.0
 """How long it may take until a program that is to stop in the middle of a commit has a decision (seconds)."""
 
+POINT_TIMEOUT_S: Final = 90.0
+"""How long it may take until a process reaches the point of its kill (seconds): several leases of a job."""
+
 _READ_EVERY_S: Final = 0.02
 
 
@@ -71,7 +75,14 @@ class PayingProgram:
     ``held_in``: the transaction in whose commit it waits to be killed. ``is_up``: no fault has killed it.
     """
 
-    def __init__(self, cluster: DrillCluster, job: PayingJob, starts_of_all: int, orders: Sequence[Order]) -> None:
+    def __init__(
+        self,
+        cluster: DrillCluster,
+        job: PayingJob,
+        starts_of_all: int,
+        orders: Sequence[Order],
+        work: Callable[[PayingJob], None],
+    ) -> None:
         self.name = job.name
         self.held_in: TxId | None = None
         self.has_open = False
@@ -79,16 +90,17 @@ class PayingProgram:
         self.orders = {order.order_id for order in orders}
         self.journal = JournalReader(job.file("journal"))
         self.process = cluster.program(job.name)
-        self._job = job
+        self.job = job
+        self._work = work
         self._starts_of_all = starts_of_all
         job.file("orders").write_text(json.dumps([astuple(order) for order in orders]), encoding="utf-8")
 
     def start(self) -> None:
         """Start it, for the first time or after a kill; it is ready when this returns. Blocks."""
         self.held_in = None
-        self._job.file("stop").unlink(missing_ok=True)
-        self.process.command = programs.command(pay_all, self._job)
-        self._job = self._job._replace(client=self._job.client + self._starts_of_all)  # each start is another client
+        self.job.file("stop").unlink(missing_ok=True)
+        self.process.command = programs.command(self._work, self.job)
+        self.job = self.job._replace(client=self.job.client + self._starts_of_all)  # each start is another client
         self.process.start()
         self.process.wait_ready()
         self.is_up = True
@@ -100,7 +112,7 @@ class PayingProgram:
 
     async def kill_in_mid_commit(self) -> TxId:
         """kill -9 when COMMIT is decided, and neither database has committed. Returns the transaction."""
-        self._job.file("stop").touch()
+        self.job.file("stop").touch()
         if (held_in := await wait_until(lambda: self.held_in, STOP_TIMEOUT_S)) is None:
             raise RaftcoordError(
                 f"{self.name} decided nothing for {STOP_TIMEOUT_S:g} s, so it was not killed; look at its log"
@@ -117,7 +129,8 @@ class PayingPrograms:
     """``count`` programs that pay ``orders``. What they do counts as done by ``load``.
 
     ``resources``: of the home bank's database and of the others'. ``rate_per_s``: how many orders fall due per second,
-    over all programs. ``left``: the share of the commits that is left to the resolver.
+    over all programs. ``left``: the share of the commits that is left to the resolver. ``work``: the function that each
+    program runs. Without ``orders``, it must generate them from ``seed``.
     """
 
     def __init__(
@@ -130,6 +143,8 @@ class PayingPrograms:
         *,
         rate_per_s: float = math.inf,
         left: float = 0.0,
+        work: Callable[[PayingJob], None] = pay_all,
+        seed: int = 0,
     ) -> None:
         self.load = load
         self.left_to_resolver = 0
@@ -144,8 +159,10 @@ class PayingPrograms:
                 number / rate_per_s,
                 count / rate_per_s,
                 left,
+                seed,
+                count,
             )
-            self.all.append(PayingProgram(cluster, job, count, orders[number::count]))
+            self.all.append(PayingProgram(cluster, job, count, orders[number::count], work))
         self._orders = orders
         self._paid: set[int] = set()
 
@@ -211,7 +228,7 @@ class PayingPrograms:
                 self._paid.add(history.attempts[each.txid].order_id)
         self.load.paid = len(self._paid)
         self.load.in_flight = sum(program.has_open for program in self.all)
-        self.load.exhausted = len(self._paid) == len(self._orders)
+        self.load.exhausted = 0 < len(self._orders) == len(self._paid)
 
 
 # -- faults ------------------------------------------------------------------------------------------------------------
@@ -221,6 +238,21 @@ async def kill_program(program: PayingProgram, cluster: DrillCluster) -> FaultSt
     """At any moment. It is started again on the orders that it has left."""
     await asyncio.to_thread(program.kill)
     yield FaultStep(f"kill -9 of {program.name}")
+    await asyncio.to_thread(program.start)
+    yield FaultStep(f"{program.name} started again")
+
+
+async def kill_at(point: str, candidates: Sequence[PayingProgram], cluster: DrillCluster) -> FaultSteps:
+    """The first of the ``candidates`` that reaches ``point`` kills itself."""
+    candidates[0].job.point_file(point).touch()
+    ended = await wait_until(lambda: [each for each in candidates if each.process.pid is None], POINT_TIMEOUT_S)
+    if not ended:
+        raise PromiseBroken("stalled", f"no process reached the point '{point}' within {POINT_TIMEOUT_S:g} s")
+    program = ended[0]
+    program.is_up = False
+    if program.process.ended()[1] != -signal.SIGKILL:
+        raise PromiseBroken("program fell", f"{program.name} has ended by itself: {program.last_line()}")
+    yield FaultStep(f"kill -9 of {program.name} {point}")
     await asyncio.to_thread(program.start)
     yield FaultStep(f"{program.name} started again")
 

@@ -1,0 +1,288 @@
+"""A shop with keys, steps and tasks, while its programs, its workers, nodes and the resolver are killed.
+
+Each order is also a payment between two databases, so the usual audit compares the responses, the ledger and both
+databases. The provider's books are audited after the workers have finished all jobs. The seed chooses the amounts and
+the order of the points at which processes die; the timing depends on the machine.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import importlib.util
+import itertools
+import random
+from collections import Counter
+from collections.abc import AsyncIterator, Iterator
+from dataclasses import replace
+from functools import partial
+from typing import Final
+
+from raftcoord import limits
+from raftcoord._internal.loops import wait_until
+from raftcoord.admin import job_changes
+from raftcoord.admin.jobs import Homes, Selection, change, homes_of
+from raftcoord.databases.programs import Statement
+from raftcoord.errors import ConfigError, Unavailable
+from raftcoord.steps.history import JobRow
+from raftcoord.steps.tables import JobState
+from raftcoord.tools import database_servers
+from raftcoord.tools.drills import shop_program
+from raftcoord.tools.drills.cluster import ClusterPlan
+from raftcoord.tools.drills.drill import DURATION_S
+from raftcoord.tools.drills.faults.databases import (
+    LEDGER,
+    ORDERS,
+    PayingProgram,
+    PayingPrograms,
+    kill_at,
+    kill_program,
+    kill_resolver,
+    kill_server,
+    two_databases,
+)
+from raftcoord.tools.drills.faults.nodes import kill_leader, kill_node
+from raftcoord.tools.drills.faults.record import Act
+from raftcoord.tools.drills.options import DrillOptions
+from raftcoord.tools.drills.programs import Point
+from raftcoord.tools.drills.report import DrillReport, OnEvent
+from raftcoord.tools.drills.shop_program import (
+    AFTER_CHARGE,
+    AFTER_MAIL,
+    AFTER_REFUND,
+    BEFORE_CHARGE,
+    BEFORE_MAIL,
+    KEY_PREFIX,
+    Customer,
+)
+from raftcoord.tools.drills.shop_provider import Provider, Sale, audit_provider
+from raftcoord.tools.drills.trial import Trial, run_trial
+from raftcoord.types import TxId
+
+NAME: Final = "shop"
+WITH_SERVER: Final = "databases-shop"
+TAKES: Final = frozenset(("duration_s", "rounds"))
+
+SETTLE_S: Final = 90.0
+"""How long a request, or all remaining jobs, may take after a kill (seconds): several leases of a job."""
+
+_PROGRAMS: Final = 2
+_WORKERS: Final = 2
+_RATE_PER_S: Final = 30.0
+_OPENING_CENTS: Final = 10**12
+_VICTIMS: Final = ("program", "worker", "node", "program", "resolver", "program")
+_PAUSE_S: Final = (0.1, 0.5)
+_LOOK_EVERY_S: Final = 0.5
+_RELEASE_EVERY_S: Final = 3.0
+_ANY_MOMENT: Final = ""
+
+
+def run(name: str, options: DrillOptions, on_event: OnEvent = lambda event: None) -> DrillReport:
+    """Run the drill NAME on SQLite, or WITH_SERVER on PostgreSQL; blocks."""
+    if name == WITH_SERVER and (lack := lack_of_postgresql()):
+        raise ConfigError(lack)
+    kind = "postgresql" if name == WITH_SERVER else "sqlite"
+    opening = shop_program.shop_orders(options.seed).opening(_OPENING_CENTS)
+    databases = {resource: each._replace(kind=kind) for resource, each in two_databases(opening).items()}
+    plan = ClusterPlan(options.nodes, options.seed, databases=databases, clients=1, node_module=options.node_module)
+    return run_trial(plan, on_event, lambda trial: _ShopTrial(trial, options).run(name))
+
+
+def lack_of_postgresql() -> str:
+    """The reason why WITH_SERVER cannot run on this machine, or "" if it can."""
+    if importlib.util.find_spec("psycopg") is None:
+        return "psycopg is not installed (pip install 'psycopg[binary]')"
+    return database_servers.missing().get("PostgreSQL", "")
+
+
+def release_after_deaths(homes: Homes) -> list[JobRow]:
+    """Release the jobs that are held after the deaths of their workers, and return them.
+
+    The shop's undo and task do not fail by themselves, so a job with fewer failures is held for another reason.
+    """
+    held = homes.unfinished(limits.JOB_PAGE_ROWS, states=[JobState.HELD])
+    return [
+        job
+        for job in held
+        if job.failures >= limits.JOB_DEATHS_MAX
+        and change(homes.select(Selection([job.id])), job_changes.release).count
+    ]
+
+
+def give_up_declined(homes: Homes) -> int:
+    """Give up the failing undos of declined cards, and return their number.
+
+    If a kill loses a refusal, the worker repeats the call. A refused repeat proves nothing about the first call, so
+    the job stays listed for an operator. The audit still finds any charge that lacks its refund.
+    """
+    ids = [
+        job.id
+        for job in homes.unfinished(limits.JOB_PAGE_ROWS, states=[JobState.UNDOING])
+        if job.failures and Customer.of(int(job.key.removeprefix(KEY_PREFIX))) is Customer.IS_DECLINED
+    ]
+    for each in ids:
+        homes.give_up(each, "the drill", "the card was declined")
+    return len(ids)
+
+
+class _ShopTrial:
+    def __init__(self, trial: Trial, options: DrillOptions) -> None:
+        self._trial = trial
+        self._options = options
+        cluster = trial.cluster
+        trial.back_s = trial.quiet_s = SETTLE_S
+        self._rng = random.Random(options.seed)
+        self._provider = Provider(cluster.directory)
+        self._home = cluster.databases.banks[LEDGER]
+        self._programs = PayingPrograms(
+            cluster,
+            trial.load,
+            (),
+            _PROGRAMS,
+            (LEDGER, ORDERS),
+            rate_per_s=_RATE_PER_S,
+            work=shop_program.sell,
+            seed=options.seed,
+        )
+        jobs = (self._programs.all[0].job._replace(name=f"worker-{number + 1}") for number in range(_WORKERS))
+        self._workers = [PayingProgram(cluster, job, 0, (), shop_program.work) for job in jobs]
+        self._killed: Counter[str] = Counter()
+        self._released = 0
+        self._given_up = 0
+
+    async def run(self, name: str) -> DrillReport:
+        trial = self._trial
+        setting = f"{_PROGRAMS} programs, {_WORKERS} workers, {self._options.nodes} nodes, a resolver"
+        trial.event("start", f"orders with a key, a charge and a mail: {setting}")
+        with trial.interruptible():
+            await asyncio.to_thread(self._create_tables)
+            await asyncio.gather(*(asyncio.to_thread(worker.start) for worker in self._workers))
+            async with self._programs.at_work(), trial.showing_progress(), self._releasing():
+                began_s = trial.now_s()
+                await self._each_program_sells("after the start")
+                await self._kill_in_turn()
+                await self._each_program_sells("after the last kill")
+                load_s = trial.now_s() - began_s
+            report = await trial.finish(name, keep=self._options.keep, own_audit=self._audit)
+        found = report.figures
+        return replace(
+            report.adding({"load_s": load_s, "orders_per_s": found["orders"] / load_s}),
+            if_held=f"{found['orders']:,} orders, each with one charge and one mail; {found['refunds']:,} other "
+            f"charges, each refunded once; {len(trial.faults)} kills, {self._released} held jobs released",
+            more={"killed": dict(self._killed)},
+            setting=f"{setting}, {found['orders']:,} orders in {load_s:.1f} s",
+        )
+
+    def _create_tables(self) -> None:
+        self._provider.create()
+        with self._home.outside() as session:
+            session.execute(Statement(shop_program.SALES_TABLE, outside=True))
+
+    def _must_end(self) -> bool:
+        self._check_processes()
+        return self._trial.interrupted or bool(self._trial.broken)
+
+    def _check_processes(self) -> None:
+        """Add a violation for each program or worker that has ended by itself."""
+        for each in (*self._programs.all, *self._workers):
+            if each.is_up and each.process.pid is None:
+                each.is_up = False
+                self._trial.violated("program fell", f"{each.name} has ended by itself: {each.last_line()}")
+
+    async def _each_program_sells(self, when: str) -> None:
+        """A key that stays locked stops only one of the programs."""
+        told = self._trial.history.told
+        before = len(told)
+
+        def have_sold() -> bool:
+            return len({each.client % _PROGRAMS for each in told[before:]}) == _PROGRAMS
+
+        if not await wait_until(lambda: self._must_end() or have_sold(), SETTLE_S):
+            self._trial.violated("stalled", f"a program committed no order for {SETTLE_S:g} s {when}")
+
+    async def _kill_in_turn(self) -> None:
+        """Without a number of rounds, each kind of process is killed at least once."""
+        trial, options = self._trial, self._options
+        acts: dict[str, Iterator[Act]] = {
+            "program": self._kills(self._programs.all, AFTER_CHARGE, BEFORE_CHARGE, AFTER_REFUND, *Point, _ANY_MOMENT),
+            "worker": self._kills(self._workers, AFTER_MAIL, BEFORE_MAIL, _ANY_MOMENT),
+            "node": itertools.cycle((kill_leader, kill_node)),
+            "resolver": itertools.repeat(kill_resolver),
+            "postgresql": itertools.repeat(partial(kill_server, "postgresql")),
+        }
+        victims = (*_VICTIMS, *trial.cluster.databases.servers)
+        until_s = trial.now_s() + (options.duration_s or DURATION_S)
+        for count, victim in enumerate(itertools.cycle(victims), 1):
+            await trial.rest(self._rng.uniform(*_PAUSE_S))
+            if self._must_end():
+                return
+            await trial.strike(next(acts[victim]), self._rng.uniform(*_PAUSE_S))
+            self._killed[victim] += len(trial.faults) == count
+            if count >= options.rounds if options.rounds else count >= len(victims) and trial.now_s() >= until_s:
+                return
+
+    def _kills(self, processes: list[PayingProgram], first: str, *others: str) -> Iterator[Act]:
+        """Kills at each point in turn. Even the shortest run includes the point ``first``."""
+        for point in itertools.cycle((first, *self._rng.sample(others, len(others)))):
+            yield partial(kill_at, point, processes) if point else partial(kill_program, self._rng.choice(processes))
+
+    async def _audit(self) -> dict[str, int | float]:
+        await self._finish_jobs()
+        calls = await asyncio.to_thread(self._provider.calls)
+        rows = await asyncio.to_thread(self._home.rows, "SELECT txid, charge, order_id, cents FROM sales")
+        self._trial.event("audit", f"{len(calls)} calls in the provider's books, {len(rows)} orders")
+        found = audit_provider(calls, [Sale(TxId.parse(txid), *rest) for txid, *rest in rows])
+        self._trial.broken += found.violations
+        return {**found.figures, "held_jobs_released": self._released, "declined_given_up": self._given_up}
+
+    async def _finish_jobs(self) -> None:
+        trial = self._trial
+        lease_s, until_s = limits.JOB_LEASE_MS / 1000, trial.now_s() + SETTLE_S
+        trial.event(
+            "settle", f"waiting for undos and tasks; those of a killed process are repeated after {lease_s:g} s"
+        )
+        while True:
+            try:
+                await self._release()
+                left = await asyncio.to_thread(self._jobs_left)
+            except Unavailable as error:
+                trial.violated("unreachable", f"the jobs could not be listed: {error}")
+                return
+            self._check_processes()
+            if not left or not any(each.is_up for each in self._workers) or trial.now_s() >= until_s:
+                break
+            await asyncio.sleep(_LOOK_EVERY_S)
+        for job in left:
+            what = (
+                f"the {job.kind} {job.name} of {job.key} is still {job.state}; last error: {job.last_error or 'none'}"
+            )
+            trial.violated("job left", what, TxId.parse(job.txid))
+
+    def _jobs_left(self) -> list[JobRow]:
+        with homes_of(self._trial.cluster.config) as homes:
+            self._given_up += give_up_declined(homes)
+            return homes.unfinished(limits.JOB_PAGE_ROWS)
+
+    async def _release(self) -> None:
+        def release() -> list[JobRow]:
+            with homes_of(self._trial.cluster.config) as homes:
+                return release_after_deaths(homes)
+
+        for job in await asyncio.to_thread(release):
+            self._released += 1
+            self._trial.event("heal", f"released the held {job.kind} {job.name} ({job.id}) of {job.key}")
+
+    @contextlib.asynccontextmanager
+    async def _releasing(self) -> AsyncIterator[None]:
+        """Inside, held jobs are released regularly, because a held undo blocks the retries of its request."""
+        over = asyncio.Event()
+
+        async def watch() -> None:
+            while not await wait_until(over.is_set, _RELEASE_EVERY_S):
+                with contextlib.suppress(Unavailable, ConfigError):  # the database is locked or killed
+                    await self._release()
+
+        async with asyncio.TaskGroup() as group:
+            group.create_task(watch())
+            yield
+            over.set()

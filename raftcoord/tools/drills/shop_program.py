@@ -1,0 +1,176 @@
+"""The programs and workers of the shop drill.
+
+Each order is a request with a key. It charges a card in a step, writes to two databases, and sends a mail in a task.
+A process kills itself with SIGKILL when it reaches a point that the drill has chosen.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+import itertools
+import logging
+import os
+import signal
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Final
+
+from raftcoord._internal.backoff import backoff
+from raftcoord.client.synchronous import Client
+from raftcoord.client.txn.retry import Attempt
+from raftcoord.config import Config
+from raftcoord.errors import ConfigError, ProtocolError, Refused
+from raftcoord.steps.functions import step, task
+from raftcoord.tools.drills.client_history import Told
+from raftcoord.tools.drills.database_banks import DatabaseBanks, pay
+from raftcoord.tools.drills.orders import Generated, Order
+from raftcoord.tools.drills.paying_program import ATTEMPT_S, RETRY_S_MAX, RETRY_S_MIN, PayingJob, unfinished
+from raftcoord.tools.drills.programs import Begun, Journal, PointReporter
+from raftcoord.tools.drills.shop_provider import Provider, ProviderCall
+from raftcoord.types import State, TxId
+
+_log: Final = logging.getLogger(__name__)
+
+SALES_TABLE: Final = "CREATE TABLE sales (txid CHAR(32), charge TEXT, order_id BIGINT, cents BIGINT)"
+"""It has no unique column, so that only the request's key prevents a second sale."""
+
+KEY_PREFIX: Final = "order-"
+
+BEFORE_CHARGE: Final = "before a charge"
+AFTER_CHARGE: Final = "after a charge"
+AFTER_REFUND: Final = "after a refund"
+BEFORE_MAIL: Final = "before a mail"
+AFTER_MAIL: Final = "after a mail"
+
+_UNDO_AFTER_S: Final = 3.0
+"""Short, so that undos run between the kills, and some of them race with a retry."""
+
+
+class Customer(enum.Enum):
+    """The course of an order. After a kill, all customers retry except for GIVES_UP."""
+
+    RETRIES = 0
+    GIVES_UP = 1
+    CLICKS_TWICE = 2
+    IS_DECLINED = 3
+    FINDS_SOLD_OUT = 4
+
+    @classmethod
+    def of(cls, order_id: int) -> Customer:
+        return cls(order_id % len(cls))
+
+
+def shop_orders(seed: int) -> Generated:
+    return Generated(seed, banks=1, accounts=50)
+
+
+class Shop:
+    """The step, the task and the requests. A process has one instance."""
+
+    def __init__(self, job: PayingJob) -> None:
+        config, provider = Config.load(Path(job.config)), Provider(Path(job.directory))
+        self._job = job
+        self._journal = Journal(job.file("journal"))
+        self._banks = [DatabaseBanks(name, config.resource(name).url()) for name in job.resources]
+        self._attempts: dict[TxId, Attempt] = {}
+
+        # They are defined here so that a process that only imports the drills has no steps or tasks.
+        @step(name="charge")
+        def charge(key: str, order_id: int, cents: int) -> str:
+            if Customer.of(order_id) is Customer.IS_DECLINED:
+                raise Refused("the card was declined")
+            self.reach(BEFORE_CHARGE)
+            provider.receive(ProviderCall("charge", key, f"ch-{key}", order_id, cents))
+            self.reach(AFTER_CHARGE)
+            return f"ch-{key}"
+
+        @charge.undo
+        def refund(key: str, charge_id: str) -> None:
+            provider.receive(ProviderCall("refund", key, charge_id))
+            self.reach(AFTER_REFUND)
+
+        @task(name="mail")
+        def mail(key: str, charge_id: str) -> None:
+            self.reach(BEFORE_MAIL)
+            provider.receive(ProviderCall("mail", key, charge_id))
+            self.reach(AFTER_MAIL)
+
+        self._charge, self._mail = charge, mail
+
+    def serve(self, client: Client, order: Order) -> None:
+        """Send the customer's requests, and write each different response to the journal."""
+        self._attempts.clear()
+        called_s = time.monotonic()
+        clicks = 2 if Customer.of(order.order_id) is Customer.CLICKS_TWICE else 1
+        with ThreadPoolExecutor(clicks) as pool:
+            responses = set(pool.map(self._request, [client] * clicks, [order] * clicks))
+        for txid in filter(None, responses):
+            # A result that was stored before the last kill counts as a resolve.
+            told = Told(txid, self._job.client, "resolve", called_s, time.monotonic(), "known", State.COMMITTED)
+            if txid in self._attempts and (outcome := self._attempts[txid].outcome) is not None:
+                told = told._replace(op="submit", term=outcome.term, index=outcome.index)
+            self._journal.write(told)
+
+    def _request(self, client: Client, order: Order) -> TxId | None:
+        """Retry until there is a response: the transaction that has committed the order, or None for a refusal."""
+        failures, connections = 0, contextlib.ExitStack()
+
+        def buy(tx: Attempt) -> str:
+            assert tx.txid is not None
+            self._attempts[tx.txid] = tx
+            self._journal.write(Begun(tx.txid, order))
+            home, other = (
+                tx.enlist(connections.enter_context(contextlib.closing(bank.connect())), bank.name)
+                for bank in self._banks
+            )
+            charge_id = tx.step(self._charge, order.order_id, order.cents)
+            pay(order, tx.txid, home, other, "?" if self._banks[0].is_sqlite else "%s")
+            home.execute(f"INSERT INTO sales VALUES ('{tx.txid}', '{charge_id}', {order.order_id}, {order.cents})")
+            tx.after_commit(self._mail, charge_id)
+            if Customer.of(order.order_id) is Customer.FINDS_SOLD_OUT:
+                raise Refused("the item is sold out")
+            return str(tx.txid)
+
+        while True:
+            try:
+                with connections:
+                    return TxId.parse(client.run(buy, key=f"{KEY_PREFIX}{order.order_id}", timeout=ATTEMPT_S))
+            except Refused:
+                return None
+            except (ConfigError, ProtocolError):
+                raise
+            except Exception as error:  # from raftcoord or from a driver
+                _log.warning("order %d is retried after %r", order.order_id, error)
+            time.sleep(backoff(failures, RETRY_S_MIN, RETRY_S_MAX))
+            failures += 1
+
+    def reach(self, point: str) -> None:
+        with contextlib.suppress(FileNotFoundError):
+            self._job.point_file(point).unlink()
+            os.kill(os.getpid(), signal.SIGKILL)
+
+
+def sell(job: PayingJob) -> None:
+    """Serve this program's share of the orders until it is killed, beginning with the interrupted one."""
+    paid, begun = unfinished(job.file("journal"))
+    last = max((0, *paid, *begun))
+    first = last + 1 if last in paid or Customer.of(last) is Customer.GIVES_UP else last
+    with Client.from_config(job.config, name=job.name, undo_after=_UNDO_AFTER_S) as client:
+        shop = Shop(job)
+        client.events.attach(PointReporter(lambda point, txid: shop.reach(point)), holds=True)
+        job.report_ready()
+        for order in itertools.islice(shop_orders(job.seed).orders(), job.client % job.programs, None, job.programs):
+            if order.order_id >= first:
+                shop.serve(client, order)
+                time.sleep(job.every_s)
+
+
+def work(job: PayingJob) -> None:
+    """Run undos and tasks until the process is killed."""
+    Shop(job)  # defines the step and the task
+    with Client.from_config(job.config, name=job.name, worker=True):
+        job.report_ready()
+        while True:
+            signal.pause()
