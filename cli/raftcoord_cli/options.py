@@ -36,6 +36,9 @@ _SUMMARY_LENGTH_MAX: Final = 1_000
 
 _WITH_FILE: Final = ("up", "down", "node", "certs", "backup", "restore", "recover", "drill", "bench")
 
+_SERVICES: Final = ("worker", "resolver run", "outbox run", "participant run", "participant http")
+"""These commands wait for the nodes of a URL, because they may start first after a reboot."""
+
 _ADVICE: Final = {"restart": "; use 'node stop', and then 'node start'"}
 """Advice for commands that users expect from other tools. Their nearest name would be a different action."""
 
@@ -161,30 +164,50 @@ def _load(ctx: click.Context, parameter: click.Parameter, value: Path) -> Config
         ctx.meta[_FILE] = value
     if is_given or ctx.resilient_parsing or _needs_file(ctx):
         return Config.load(value)
-    return _from_environment(value)
+    return _from_environment(ctx, value)
+
+
+def _command_names(ctx: click.Context) -> list[str]:
+    return [] if ctx.parent is None else [*_command_names(ctx.parent), ctx.command.name or ""]
 
 
 def _needs_file(ctx: click.Context) -> bool:
     """Whether the command manages the processes or files of this machine, which a URL does not describe."""
-    names: list[str | None] = []
-    while ctx.parent is not None:
-        names.insert(0, ctx.command.name)
-        ctx = ctx.parent
+    names = _command_names(ctx)
     return bool(names) and names[0] in _WITH_FILE and names not in (["node", "remove"], ["node", "replace"])
 
 
-def _from_environment(path: Path) -> Config:
+def _discover(ctx: click.Context, url: str) -> Config:
+    import logging
+
+    from raftcoord._internal import logs
+    from raftcoord.client.discovery import discover
+    from raftcoord.errors import Unavailable
+    from raftcoord.processes.daemon import wait_for
+
+    try:
+        return discover(url)
+    except Unavailable:
+        if " ".join(_command_names(ctx)) not in _SERVICES or ctx.params.get("once"):
+            raise
+    logs.to_stderr("%(asctime)s %(levelname)s %(message)s")
+    config = wait_for(
+        "the cluster", lambda: discover(url), lambda why: str(why) if isinstance(why, Unavailable) else ""
+    )
+    logging.getLogger().handlers.clear()  # the command or the application configures logging later
+    if config is None:
+        ctx.exit()
+    return config
+
+
+def _from_environment(ctx: click.Context, path: Path) -> Config:
     from dataclasses import replace
 
     from raftcoord.client import environment
     from raftcoord.config import Config
 
-    if url := environment.cluster_source().url:
-        from raftcoord.client.discovery import discover
-
-        config = discover(url)
-    else:
-        config = Config.load(path)
+    url = environment.cluster_source().url
+    config = _discover(ctx, url) if url else Config.load(path)
     if urls := environment.resource_urls():
         from raftcoord.client.asynchronous import _with_urls
 

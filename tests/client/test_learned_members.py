@@ -188,6 +188,33 @@ def test_local_client_follows_its_node_to_tls_but_not_to_another_cluster(stack: 
     assert client.resolve(txid, timeout=30).state.name == "COMMITTED"
 
 
+@pytest.mark.cluster
+def test_worker_with_a_url_waits_for_the_nodes(
+    stack: ExitStack, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = write_local_config(tmp_path, 1, "demo")
+    query("default", "CREATE TABLE orders (id INTEGER PRIMARY KEY)")
+    monkeypatch.setenv("RAFTCOORD_URL", f"raftcoord://{config.nodes[0].client}")
+    monkeypatch.setenv("RAFTCOORD_RESOURCES", "default=sqlite:///default.db")
+    command = [sys.executable, "-c", "from raftcoord_cli.entry import main; main()"]
+
+    def waiting(*arguments: str) -> subprocess.Popen[str]:
+        pipe = subprocess.PIPE
+        process = stack.enter_context(subprocess.Popen([*command, *arguments], stdout=pipe, stderr=pipe, text=True))
+        stack.callback(process.kill)
+        assert process.stderr is not None
+        assert "waiting for the cluster" in process.stderr.readline()
+        return process
+
+    worker, resolver = waiting("worker", "--resolver"), waiting("resolver", "run")
+    resolver.terminate()
+    assert resolver.wait() == 0
+    assert "no member" in raftcoord("resolver", "run", "--once").stderr
+    start(stack, config, "n1", tmp_path / "cluster.yaml")
+    assert worker.stdout is not None
+    assert "worker ready" in worker.stdout.readline()
+
+
 def test_configured_addresses_take_precedence_and_old_rosters_are_ignored() -> None:
     members = LearnedMembers()
     members.update([0, 5, [["n1", "a:1", True], ["n2", "b:1", True], ["n3", "c:1", True]]], "a")
