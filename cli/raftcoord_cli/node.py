@@ -195,7 +195,8 @@ def replace(name: str, yes: bool, why: str, config: Config, output: Output) -> N
     This is permanent. The old node must be stopped, and the new one must be running in an empty data directory. The
     other nodes refuse the new node until you run this command.
     """
-    config.node(name)
+    if config.tls is None:  # with TLS, an invited node is not in the file
+        config.node(name)
     confirm(f"replace node {name} and abandon its old data permanently?", yes)
     with connect(config, "replace") as client:
         _until_it_votes(client, name, client.replace_node(name, why=why, timeout=_TIMEOUT_S), output)

@@ -37,6 +37,8 @@ _CONNECTION_S: Final = 30.0
 _CATCH_UP_S: Final = 600.0
 """How long the command waits for a node that has used its token (s)."""
 _POLL_S: Final = 0.2
+_POLLS_BEFORE_REPORT: Final = 15
+"""A new member is normally disconnected for up to a second."""
 _NEW_TOKEN: Final = "Get a new one with `raftcoord node invite`"
 
 
@@ -108,7 +110,14 @@ async def _members_of(config: Config) -> list[dict[str, Any]]:
 
 
 async def _status(client: AsyncClient) -> dict[str, Any]:
-    return {**await client.node_info()}
+    """The most recent status. A node that is behind or has lost its data reports earlier members, or none."""
+    status = await client.node_info()
+    if status["role"] != "leader":
+        found = [status, *(each for each in (await client.nodes()).values() if isinstance(each, dict))]
+        status = max(found, key=lambda each: (each["epoch"], each["role"] == "leader"))
+    if not status["members"]:
+        raise Unavailable("no member of the cluster responds; check the nodes with `raftcoord status`")
+    return {**status}
 
 
 def _check_name(options: InviteOptions, members: list[dict[str, Any]]) -> None:
@@ -158,12 +167,21 @@ class _Inviter:
             try:
                 with closing(await asyncio.start_server(self._serve, sock=listener)):
                     on_token(self._open.node, self._token)
-                    self._report(f"waiting for node {self._open.node}; run that line on its machine")
+                    self._report(self._next_step())
                     await self._wait_until_used()
                     await self._finish()
             finally:
                 if not self._open.certificate:  # Ctrl-C cancels an unused token
                     invitation.close(self._directory)
+
+    def _next_step(self) -> str:
+        name = self._open.node
+        if not self._open.certificate or self._open.renews:
+            return f"waiting for node {name}; run that line on its machine"
+        return (
+            f"continuing the join of node {name}, which has used this token; it works for no other node. To give that "
+            f"node up, press Ctrl-C and run `raftcoord certs revoke node:{name}`"
+        )
 
     def _interrupted(self) -> Invitation | None:
         """The stored invitation, if this run repeats the command that created it."""
@@ -182,8 +200,14 @@ class _Inviter:
         options = self._options
         _check_name(options, members)
         # The name of a former member may still have its old address in some cluster.yaml.
-        taken = {each.principal.name for each in issued.read(self._directory, issued.ISSUED)}
-        taken |= {member["name"] for member in members}
+        principals = [each.principal for each in issued.read(self._directory, issued.ISSUED)]
+        taken = {each.name for each in principals if each.role is Role.NODE}
+        taken |= {member["name"] for member in members} | {node.name for node in self._config.nodes}
+        if options.name in taken and not options.renew:
+            raise LocalProtocolError(
+                f"the name {options.name} was used before, and other nodes may still connect to its former address. "
+                "Choose another name, or omit it"
+            )
         name = options.name or next(f"n{number}" for number in itertools.count(1) if f"n{number}" not in taken)
         expires_s = round(wall_ms() / 1000 + options.minutes * 60)
         token = JoinToken(self._authority.fingerprint, secrets.token_bytes(SECRET_BYTES), expires_s, self._own)
@@ -221,13 +245,29 @@ class _Inviter:
 
     async def _add(self, name: str) -> list[str]:
         """Add the node as soon as it runs. Returns the voters when it is one of them."""
+        added_epoch, polls_down = 0, 0
         while True:
             with suppress(Unavailable):
-                members = (await _status(self._client))["members"]
-                voters = sorted(member["name"] for member in members if member["voter"])
-                if name in voters:
-                    return voters
-                if all(member["name"] != name for member in members):
+                status = await _status(self._client)
+                votes = {member["name"]: member["voter"] for member in status["members"]}
+                if votes.get(name):
+                    return sorted(each for each in votes if votes[each])
+                if name in votes:
+                    added_epoch, why = status["epoch"], status["peers"].get(name, {}).get("why")
+                    polls_down = polls_down + 1 if why else 0
+                    if polls_down == _POLLS_BEFORE_REPORT:
+                        self._report(
+                            f"node {status['node']} cannot connect to node {name} at {self._open.peer}: {why}. Check "
+                            f"that it runs and that the port is open. If the address is wrong, run `raftcoord node "
+                            f"remove {name}` and invite again"
+                        )
+                elif 0 < added_epoch < status["epoch"]:
+                    invitation.close(self._directory)
+                    raise LocalProtocolError(
+                        f"node {name} was removed before it voted. Stop it, and run `raftcoord certs revoke "
+                        f"node:{name}`"
+                    )
+                else:
                     await self._client.add_node(name, why=self._options.why)
             await asyncio.sleep(_POLL_S)
 

@@ -19,15 +19,16 @@ from typing import Any, Final, NamedTuple
 
 from raftcoord._internal import permissions
 from raftcoord._internal.env import wall_ms
-from raftcoord.admin.joining.addresses import AddressOptions, check_ports
+from raftcoord.admin.joining.addresses import AddressOptions, check_ports, yaml_item
 from raftcoord.admin.joining.tokens import JoinToken
 from raftcoord.api.times import clock_text
 from raftcoord.client.synchronous import Client
-from raftcoord.config import Config, NodeConfig
+from raftcoord.config import Address, Config, NodeConfig
 from raftcoord.errors import ConfigError, NotTrusted, Unavailable
-from raftcoord.processes.autostart import FILE, locked_directory
+from raftcoord.processes.autostart import _NODES, FILE, locked_directory
 from raftcoord.processes.certificates import DIRECTORY
 from raftcoord.processes.local_cluster import LocalCluster
+from raftcoord.storage.started import with_data
 from raftcoord.tls import authority, issued
 from raftcoord.tls.keyring import credentials_of
 from raftcoord.tls.principals import Principal, Role
@@ -71,7 +72,7 @@ def _join(token: JoinToken, directory: Path, options: AddressOptions) -> Joined:
         options.check_unchanged(node, config.path)
         if issued.token_id(token.text) in used:
             (directory / _KEY).unlink(missing_ok=True)
-            return Joined(config, existing)
+            return Joined(config if existing in with_data(config) else _with_later_members(config, existing), existing)
         if token.fingerprint not in authority.fingerprints_in(_credentials(config, existing)):
             raise NotTrusted(
                 f"the token is for another cluster than node {existing} in {directory}. Nothing was changed. Use the "
@@ -112,6 +113,29 @@ def _join(token: JoinToken, directory: Path, options: AddressOptions) -> Joined:
         permissions.replace_file(directory / _JOINED, "\n".join([name, *used, issued.token_id(token.text), ""]))
         (directory / _KEY).unlink(missing_ok=True)
     return Joined(config, name, renewed=bool(existing))
+
+
+def _with_later_members(config: Config, name: str) -> Config:
+    """Add the members that joined later to cluster.yaml, if a listed node responds.
+
+    A node without data dials only the nodes in its file, and only a leader that it has dialed can replace it. No node
+    is removed from the file, so that empty nodes cannot found a second cluster among themselves.
+    """
+    path = config.path
+    assert path is not None
+    with Client.from_config(config, name="join", credentials=_credentials(config, name)) as client:
+        rows = [row for each in client.nodes().values() if isinstance(each, dict) for row in each["members"]]
+    nodes = {str(each.name): each for each in config.nodes}
+    for row in rows:
+        member = NodeConfig(row["name"], Address.parse(row["peer"]), Address.parse(row["client"]), config.data_dir)
+        if all(each.peer != member.peer for each in nodes.values()):  # a former member may have had its address
+            nodes.setdefault(member.name, member)
+    if len(nodes) == len(config.nodes):
+        return config
+    text = _NODES.sub(lambda _: "nodes:\n" + "".join(map(yaml_item, nodes.values())), _read(path))
+    grown = Config.parse(text, path)
+    permissions.replace_file(path, text)
+    return grown
 
 
 def _read(path: Path) -> str:
@@ -200,8 +224,15 @@ def start_in_background(config: Config, name: str) -> list[str]:
     began, limit_s = time.monotonic(), _ADDED_S
     with Client.from_config(config, name="join", credentials=_credentials(config, name)) as client:
         while time.monotonic() < began + limit_s and cluster.pid(name) is not None:
-            status = client.nodes().get(name)
-            if isinstance(status, dict):
+            statuses = {node: each for node, each in client.nodes().items() if isinstance(each, dict)}
+            if status := statuses.get(name):
+                peers = [each["peers"].get(name, {}) for each in statuses.values()]
+                if not status["members"] and any(each.get("voter") and each.get("refused") for each in peers):
+                    raise ConfigError(
+                        f"node {name} runs but does not vote, because its earlier data is missing from "
+                        f"{config.node(name).data_dir}. Stop it and put the data back. If the data is lost, run "
+                        f"`raftcoord node replace {name}` as an operator"
+                    )
                 # While it replays the log, its members can be earlier ones that do not include it.
                 votes = {member["name"]: member["voter"] for member in status["members"]}
                 if votes.get(name):
@@ -211,5 +242,5 @@ def start_in_background(config: Config, name: str) -> list[str]:
     raise Unavailable(
         f"node {name} was started, but does not vote yet; see {cluster.log_path(name)}. Check that the nodes can reach "
         "each other's peer ports. If `raftcoord node invite` was interrupted, repeat it. If the node was removed, "
-        "join with a new token and directory"
+        "join with a new token and directory. If its data was lost, remove it first"
     )

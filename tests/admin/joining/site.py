@@ -8,6 +8,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import IO
 
 from click.testing import CliRunner
 
@@ -53,12 +54,14 @@ class Site:
     def join(self, directory: str, *more: str) -> list[str]:
         return ["node", "join", "--directory", str(self.root / directory), *self._ports[directory], *more]
 
-    def start(self, arguments: list[str], kill: Kill | None = None) -> subprocess.Popen[str]:
+    def start(
+        self, arguments: list[str], kill: Kill | None = None, stderr: IO[str] | None = None
+    ) -> subprocess.Popen[str]:
         program = ["-c", "from raftcoord_cli.entry import main; main()"]
         if kill:
             program = ["-m", "tests.admin.joining.killed", *map(str, kill)]
         command = [sys.executable, *program, *arguments]
-        self.processes.append(subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True))
+        self.processes.append(subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, stderr=stderr, text=True))
         return self.processes[-1]
 
     def audit_log(self) -> list[str]:
