@@ -36,6 +36,7 @@ def cluster() -> Iterator[OneNodeCluster]:
     urls = {name: conf.url_of(alias) for alias, name in options.resources.items() if _is_test_database(alias)}
     with testing.cluster(urls) as made, runtime.awaiting_like_django():
         made.closes_participants = True
+        made._awaiting = runtime.awaiting_like_django
         made.reset()
         with made.client(**runtime.home_options(options)) as client:
             try:

@@ -7,8 +7,9 @@ from collections.abc import Callable
 from typing import Final
 
 from raftcoord import limits
-from raftcoord._internal import user_code
+from raftcoord._internal import failure_points, user_code
 from raftcoord._internal.env import monotonic
+from raftcoord._internal.failure_points import Point
 from raftcoord._internal.sanitize import RateLimitedLogger
 from raftcoord.errors import RaftcoordError, Refused
 from raftcoord.steps import context
@@ -72,6 +73,8 @@ class Tries:
         """Call the function of a leased task, and return its new state. The caller must record DONE."""
         if not jobs.admit(job):
             return JobState.HELD
+        if hook := failure_points.hook:
+            hook.in_job(Point("before", "task", job.name, job.id))
         try:
             if (task := TASKS.find(job.name, job.source)) is None:
                 raise RaftcoordError(TASKS.why_not(job.name, job.source, None, None))
@@ -88,6 +91,8 @@ class Tries:
         except BaseException as error:
             self.fail(jobs, job, error)
             return JobState.WAITING
+        if hook := failure_points.hook:
+            hook.in_job(Point("after", "task", job.name, job.id))
         return JobState.DONE
 
     def _log_failure(self, jobs: Jobs, job: Job, text: str | None, error: BaseException | None) -> None:

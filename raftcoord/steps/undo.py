@@ -21,7 +21,8 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from raftcoord import limits
-from raftcoord._internal import user_code
+from raftcoord._internal import failure_points, user_code
+from raftcoord._internal.failure_points import Point
 from raftcoord.errors import LocalProtocolError, Refused
 from raftcoord.steps import context, restores, values
 from raftcoord.steps.functions import STEPS, Step, is_strict
@@ -238,11 +239,15 @@ class Undoer:
         if (current := self._steps.get(job.id)) is None or current.state not in UNFINISHED:
             self._steps.end_held_lease(job)
             return  # an operator has held it or given it up while the provider was asked
+        if hook := failure_points.hook:
+            hook.in_job(Point("before", "undo", _short_name(step._undo), key))
         try:
             with context.restoring(job.context):
                 user_code.call(step._undo, key, result)
         except Refused as refusal:
             raise _NeedsOperator(f"the undo was refused: {error_text(refusal)}") from None
+        if hook := failure_points.hook:
+            hook.in_job(Point("after", "undo", _short_name(step._undo), key))
         if current.settled_ms == _NEVER_SETTLED:
             raise _NeedsOperator(
                 "the repeat of the call was undone. Its key had expired, so the first call may still stand; look for "
@@ -276,6 +281,8 @@ class Undoer:
                     "provider, undo the call by hand, and use `raftcoord job give-up`"
                 )
             self._steps.update(self._steps.table.where(id=job.id), settled_ms=_NEVER_SETTLED)
+        if hook := failure_points.hook:
+            hook.in_job(_asking("before", step, job))
         try:
             with context.restoring(job.context):
                 result = ask_provider(step, job.id, job.arguments)
@@ -284,6 +291,8 @@ class Undoer:
             raise UnknownResult(
                 f"the call may have had an effect, and its {asked} raised {error_text(error)}"
             ) from error
+        if hook := failure_points.hook:
+            hook.in_job(_asking("after", step, job))
         if result is UNKNOWN:
             self._not_found(job, now_ms, max(job.settled_ms, job.at_ms + step._key_lifetime_ms))
         elif step._lookup is not None and not is_forced and user_code.ignores_first_argument(step._lookup):
@@ -322,6 +331,16 @@ class Undoer:
             failures=0,
             last_error=None,
         )
+
+
+def _asking(when: failure_points.When, step: Step[..., Any], job: Job) -> Point:
+    if step._lookup is None:
+        return Point(when, "step", step.name, job.id)
+    return Point(when, "lookup", _short_name(step._lookup), job.id)
+
+
+def _short_name(function: object) -> str:
+    return getattr(function, "__name__", type(function).__name__)
 
 
 def ask_provider(step: Step[..., Any], key: str, arguments: str) -> Any:

@@ -17,11 +17,12 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final
 
 from raftcoord._internal.portable import require_unix
+from raftcoord.testing.provider import FakeProvider
 
 if TYPE_CHECKING:
     from raftcoord.testing.one_node import OneNodeCluster
 
-__all__ = ["OneNodeCluster", "cluster"]
+__all__ = ["FakeProvider", "OneNodeCluster", "cluster"]
 
 _NONE: Final[Mapping[str, str]] = MappingProxyType({})
 

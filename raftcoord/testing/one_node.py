@@ -8,17 +8,27 @@ from __future__ import annotations
 
 import asyncio
 import atexit
+import inspect
 import os
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping
 from concurrent.futures import Future
-from contextlib import ExitStack, asynccontextmanager, closing, contextmanager, suppress
+from contextlib import (
+    AbstractContextManager,
+    ExitStack,
+    asynccontextmanager,
+    closing,
+    contextmanager,
+    nullcontext,
+    suppress,
+)
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, Self, TypeVar, cast
 
 from raftcoord._internal import loops
 from raftcoord._internal.env import Env
-from raftcoord._internal.user_code import run_to_end
+from raftcoord._internal.user_code import awaiting_with, run_in, run_to_end, start_apart
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.synchronous import Client
 from raftcoord.config import Address, Config, NodeConfig, Timing
@@ -45,7 +55,10 @@ from raftcoord.steps.worker import StepWorker
 from raftcoord.storage.node_db import NodeDb
 from raftcoord.telemetry.events import Applied
 from raftcoord.testing import forks
+from raftcoord.testing.crashes import CrashTest
+from raftcoord.testing.deaths import closing_django_connections
 from raftcoord.testing.fault_proxy import Relay, fault_of
+from raftcoord.testing.recovery import Recovery
 from raftcoord.types import Branch, NodeName
 
 _CLUSTER: Final = "test"
@@ -84,6 +97,8 @@ class OneNodeCluster:
         self._earlier_messages: set[str] = set()
         self.closes_participants = False
         """Whether the cluster closes all of its participants when it stops."""
+        self._awaiting: Callable[[], AbstractContextManager[None]] = nullcontext
+        """Lets a framework choose the event loop for the asynchronous functions of a crash test."""
         self._is_closed = False
         self._pid = os.getpid()
         self._thread = threading.Thread(target=self._run, name="raftcoord test cluster", daemon=True)
@@ -212,6 +227,60 @@ class OneNodeCluster:
                 if left := StepWorker(home).run_pending():
                     reasons = "; ".join(f"{job.name}: {job.last_error or 'it has not run'}" for job in left)
                     raise Unavailable(f"compensations or tasks are unfinished ({reasons})")
+
+    def crash_test(
+        self,
+        action: Callable[[str], object],
+        check: Callable[[], object],
+        *,
+        setup: Callable[[], object] | None = None,
+        only: str | None = None,
+    ) -> list[str]:
+        """Crash an action at each of raftcoord's failure points, recover, and check the result.
+
+        The points are before and after each step, participant call, prepare, decision, commit, undo and task. Each
+        fault is tested with and without a retry. A simulated death runs no clean-up code before the check.
+
+        Args:
+            action: Sends one request. It runs in a new thread, and receives a new key for each run. A retry receives
+                the same key.
+            check: Asserts that your data is consistent, whether or not the request has committed. It is called when
+                all transactions, undos and tasks have finished.
+            setup: Restores your data before each run.
+            only: The name of the only run to perform, as shown in a failure message.
+
+        Returns:
+            The names of the runs.
+
+        Raises:
+            AssertionError: The check, a retry, an undo or a task failed, or the action failed without a fault.
+            LocalProtocolError: The action reached no failure point, or did not reach the same points in each run.
+            ConfigError: The action's client runs a worker, or uses another cluster or an unknown database.
+        """
+        self._check_here()
+        if asyncio._get_running_loop() and any(map(inspect.iscoroutinefunction, (action, check, setup))):
+            raise LocalProtocolError("crash_test would block the running event loop; await crash_test_async instead")
+        with ExitStack() as stack, self._awaiting():
+            recovery = Recovery(self.config, stack, lambda: self._do(self._finish_participants()))
+            return CrashTest(recovery, action, check, setup).run(only)
+
+    async def crash_test_async(
+        self,
+        action: Callable[[str], object],
+        check: Callable[[], object],
+        *,
+        setup: Callable[[], object] | None = None,
+        only: str | None = None,
+    ) -> list[str]:
+        """Run ``crash_test`` from an asynchronous test.
+
+        Asynchronous functions run in the test's event loop, except with Django, where each call gets a new loop. Plain
+        functions run in other threads.
+        """
+        testing = closing_django_connections()(partial(self.crash_test, action, check, setup=setup, only=only))
+        with awaiting_with(partial(run_in, asyncio.get_running_loop())):
+            running: Future[list[str]] = start_apart(testing)
+        return await asyncio.wrap_future(running)
 
     # -- how it runs --------------------------------------------------------------------------------------------------
 

@@ -144,12 +144,8 @@ def test_the_quick_start_runs_as_written(tmp_path: Path) -> None:
 @pytest.mark.slow("it starts a node and a resolver, as a new user does")
 def test_the_shop_of_the_readme_charges_once_for_a_repeated_order(tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(block("python readme"))
-    (tmp_path / "provider.py").write_text("def charge(*_, idempotency_key):\n    print('charged')\n    return 'c1'\n")
-    for name, table in ("orders", "orders (charge)"), ("stock", "items AS SELECT 5 AS amount"):
-        with closing(sqlite3.connect(tmp_path / f"{name}.db")) as database:
-            database.execute(f"CREATE TABLE {table}")
     try:
-        for printed in "charged\norder 1\n", "order 1\n":
+        for printed in "order 1 new charges: 1\n", "order 1 new charges: 0\n":
             assert subprocess.check_output([sys.executable, "shop.py"], cwd=tmp_path, text=True) == printed
     finally:
         LocalCluster(Config.load(tmp_path / "raftcoord-data")).stop_all()

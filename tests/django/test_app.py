@@ -20,7 +20,7 @@ pytestmark = pytest.mark.slow("it runs the tests of a Django project")
 
 def test_shop_passes_its_tests_without_starting_a_node(tmp_path: Path) -> None:
     shop = Example(tmp_path)
-    assert "Ran 5 tests" in shop.run("manage.py", "test")
+    assert "Ran 6 tests" in shop.run("manage.py", "test")
     assert not (shop.path / "raftcoord-data").exists()
 
 

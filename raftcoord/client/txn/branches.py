@@ -6,9 +6,10 @@ Nothing else is sent to a branch while a protocol runs on it: the protocol is fi
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, NamedTuple
 
+from raftcoord._internal import failure_points
 from raftcoord.client.txn.io import BRANCH_ERRORS, BlockIO
 from raftcoord.databases.dialect import Dialect
 from raftcoord.databases.gid import Gid
@@ -40,22 +41,36 @@ class Enlisted:
 
 
 SqlProtocol = Callable[[Enlisted], SqlProgram[Any]]
+Reach = Callable[[failure_points.When, Enlisted], Awaitable[None]]
+"""Passes the failure point before or after a protocol."""
 
 
-async def start_all(io: BlockIO, branches: Sequence[Enlisted], protocol: SqlProtocol) -> None:
+async def start_all(
+    io: BlockIO, branches: Sequence[Enlisted], protocol: SqlProtocol, reach: Reach | None = None
+) -> None:
     """Send the first statement to each branch whose driver does not have to wait for the answer."""
+    if (hook := failure_points.hook) and hook.is_repeatable:
+        return
     for branch in branches if len(branches) > 1 else ():
         if branch.session.overlaps:
+            if reach:
+                await reach("before", branch)
             branch.started = True
             await io.start(branch.session, protocol(branch))
 
 
-async def result_of(io: BlockIO, branch: Enlisted, protocol: SqlProtocol) -> Any:
+async def result_of(io: BlockIO, branch: Enlisted, protocol: SqlProtocol, reach: Reach | None = None) -> Any:
     """The result of ``protocol`` on the branch, whether it was started before or not."""
     if branch.started:
         branch.started = False
-        return await io.finish(branch.session)
-    return await io.run(branch.session, protocol(branch))
+        result = await io.finish(branch.session)
+    else:
+        if reach:
+            await reach("before", branch)
+        result = await io.run(branch.session, protocol(branch))
+    if reach:
+        await reach("after", branch)
+    return result
 
 
 class Answers(NamedTuple):
@@ -70,7 +85,11 @@ class Answers(NamedTuple):
 
 
 async def ask_all(
-    io: BlockIO, branches: Sequence[Enlisted], protocol: SqlProtocol, check_time: Callable[[], None]
+    io: BlockIO,
+    branches: Sequence[Enlisted],
+    protocol: SqlProtocol,
+    check_time: Callable[[], None],
+    reach: Reach | None = None,
 ) -> Answers:
     """Run ``protocol`` on all branches, as far as possible at the same time.
 
@@ -81,7 +100,7 @@ async def ask_all(
         check_time()
     except CannotPrepare as error:
         return Answers([], (None, error.with_traceback(None)))
-    await start_all(io, branches, protocol)
+    await start_all(io, branches, protocol, reach)
     true, refused = [], None
     # Drivers that block have their turn while the others work. A SQLite file comes last: it refuses all other writers
     # from then on.
@@ -89,7 +108,7 @@ async def ask_all(
         if refused is not None and not branch.started:
             continue
         try:
-            if await result_of(io, branch, protocol) is True:
+            if await result_of(io, branch, protocol, reach) is True:
                 true.append(branch)
             branch.prepared = branch.touched
             check_time()
@@ -164,7 +183,7 @@ def worth_asking(branches: Sequence[Enlisted]) -> list[Enlisted]:
     """The branches to ask whether they have only read: all that can answer, or none."""
     telling = [branch for branch in branches if branch.session.dialect.tells_reads]
     due = [branch for branch in telling if branch.facts.is_due()]
-    return telling if due else []
+    return telling if due or ((hook := failure_points.hook) and hook.is_repeatable) else []
 
 
 def remember_readers(asked: Sequence[Enlisted], readers: Sequence[Enlisted]) -> None:

@@ -40,13 +40,16 @@ from collections.abc import Callable, Coroutine, Iterable
 from typing import Any, Final, Protocol, TypeVar
 
 from raftcoord import limits
+from raftcoord._internal import failure_points
 from raftcoord._internal.backoff import backoff
+from raftcoord._internal.failure_points import Point
 from raftcoord.api import fields, operations
 from raftcoord.api.payloads import payload_with_token
 from raftcoord.client.transport.requests import RequestExecutor
 from raftcoord.client.txn.abort_reason import AbortReason, explained
 from raftcoord.client.txn.branches import (
     Enlisted,
+    Reach,
     ask_all,
     connection_facts,
     files_first,
@@ -220,6 +223,8 @@ class ClientCoordinator:
         self._idle_limit_ms = 0
         self.home: HomeHooks | None = None
         """Set once the transaction has a key, a step, a task or a message."""
+        if hook := failure_points.hook:
+            hook.begun(self)
 
     @property
     def txid(self) -> TxId | None:
@@ -527,7 +532,12 @@ class ClientCoordinator:
         if self.locks is not None:
             payload = payload_with_token(payload, self.locks.token)
         self._side_channel.start_heartbeats(self._txid, self.left())
-        return await self._calls.call(participant, payload, timeout, self.left())
+        if hook := failure_points.hook:
+            await hook.in_transaction(Point("before", "call", participant), self)
+        result = await self._calls.call(participant, payload, timeout, self.left())
+        if hook := failure_points.hook:
+            await hook.in_transaction(Point("after", "call", participant), self)
+        return result
 
     def mark(self) -> Callable[[], None]:
         """A function that takes back the calls, steps, tasks and messages from here on. It does not block."""
@@ -677,9 +687,18 @@ class ClientCoordinator:
         await self._find_readers()
         if not self._is_local:
             await self._prepare_all()
-            await self._finish(await self._decide())
+            if hook := failure_points.hook:
+                await hook.in_transaction(Point("before", "decision"), self)
+            outcome = await self._decide()
+            if hook := failure_points.hook:
+                await hook.in_transaction(Point("after", "decision"), self)
+            await self._finish(outcome)
         elif writers := self._writers():
+            if hook := failure_points.hook:
+                await hook.in_transaction(Point("before", "commit", writers[0].gid.branch), self)
             await self._commit_alone(writers[0])
+            if hook := failure_points.hook:
+                await hook.in_transaction(Point("after", "commit", writers[0].gid.branch), self)
         await self._end_readers()
 
     async def _abandon(self, because: BaseException | None = None) -> None:
@@ -780,13 +799,18 @@ class ClientCoordinator:
         self._side_channel.start_heartbeats(self._txid, self.left())
         for branch in self._writers():
             branch.touched = True
-        await self._ask_all(self._writers(), self._prepare)
+        await self._ask_all(self._writers(), self._prepare, self._points("prepare"))
+
+    def _points(self, kind: failure_points.Kind) -> Reach | None:
+        if (hook := failure_points.hook) is None:
+            return None
+        return lambda when, branch: hook.in_transaction(Point(when, kind, branch.gid.branch), self)
 
     async def _ask_all(
-        self, branches: list[Enlisted], protocol: Callable[[Enlisted], SqlProgram[Any]]
+        self, branches: list[Enlisted], protocol: Callable[[Enlisted], SqlProgram[Any]], reach: Reach | None = None
     ) -> list[Enlisted]:
         """The branches that answered True. Raises if one refuses or is late; everything is rolled back then."""
-        answers = await ask_all(self._io, branches, protocol, self._check_time)
+        answers = await ask_all(self._io, branches, protocol, self._check_time, reach)
         if answers.refused is not None:
             await self._give_up(*answers.refused)
         return answers.true
@@ -833,7 +857,7 @@ class ClientCoordinator:
         writers = self._writers()
         last = [each for each in writers if each is self.home.commits_last] if self.home is not None else []
         first = [each for each in writers if each not in last] if last else writers
-        await start_all(self._io, first, self._commit_prepared)
+        await start_all(self._io, first, self._commit_prepared, self._points("commit"))
         done = tuple([branch.gid.branch for branch in files_first(first) + last if await self._commit_one(branch)])
         if len(done) < len(writers):
             self._left_to_resolver = tuple(each.gid.branch for each in writers if each.gid.branch not in done)
@@ -846,7 +870,7 @@ class ClientCoordinator:
         If that is not certain, the connection is closed, so that the resolver can finish it.
         """
         try:
-            effect = await result_of(self._io, branch, self._commit_prepared)
+            effect = await result_of(self._io, branch, self._commit_prepared, self._points("commit"))
         except BRANCH_ERRORS:
             effect = BranchStatus.UNKNOWN
         if effect is not BranchStatus.COMMITTED:

@@ -20,8 +20,9 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from raftcoord import limits
-from raftcoord._internal import user_code
+from raftcoord._internal import failure_points, user_code
 from raftcoord._internal.env import monotonic
+from raftcoord._internal.failure_points import Point
 from raftcoord.api.object_snapshots import DoesNotFit
 from raftcoord.client.transport.runtime import run_now
 from raftcoord.client.txn.coordinator import ClientCoordinator
@@ -72,6 +73,14 @@ class StepCalls:
 
     async def run(self, step: Step[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
         """See Transaction.step."""
+        try:
+            return await self._run(step, args, kwargs)
+        except Exception:
+            if hook := failure_points.hook:
+                await hook.in_transaction(Point("after failed", "step", step.name), self._coordinator)
+            raise
+
+    async def _run(self, step: Step[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
         call = _Call(step, args, kwargs, step_arguments(step, args, kwargs), context.saved())
         operations = self._operations
         operation = operations.current()
@@ -338,6 +347,8 @@ class StepCalls:
             if claim.is_taken_back:
                 raise LocalProtocolError(ENDED)
             is_first, known.unsent_by = known.unsent_by == self._txid, ""
+            if hook := failure_points.hook:
+                await hook.in_transaction(Point("before", "step", step.name, intent.id), self._coordinator)
             try:
                 with self._operations.in_step(step.name):
                     if self._coordinator.has_connection(_named_objects(step.function)):
@@ -347,6 +358,8 @@ class StepCalls:
                 if is_first:  # a refused repeat shows nothing about the first call
                     await run(self._record_refusal, store, intent, refusal)
                 raise
+            if hook := failure_points.hook:
+                await hook.in_transaction(Point("after", "step", step.name, intent.id), self._coordinator)
             known.result = result
             stored = values.dump(result, f"the result of step {step.name}", limits.STEP_VALUE_BYTES_MAX)
             known.result = values.copy_of(result, stored)  # the program may change its own copy

@@ -47,7 +47,14 @@ EXAMPLES = [
     requests("django-decorator-testcase", [rolled_back(Step("strict"), Step()), Step("strict"), Raise()]),
     # Undos, tasks and hooks after the end
     requests("django-block", [Step("recorded"), Raise()]),
-    requests("client-run", [Task(), Write("second"), Interrupt("worker", "commit of second")]),
+    requests("client-run", [Task(), Write("second"), Interrupt("worker", "before commit second")]),
     Story([Request([], key="a", decision="after-decision")], "django-view"),
     Story([Request([Step(), CRASH]), Worker(is_eager=True, crash_at="call"), Wait(25 * HOUR)], "client-run"),
+    # The failure points that crash_test uses
+    *(
+        requests("client-run", [Interrupt("crash", at), Step(), Task(), Write("second")])
+        for at in ("before step charge", "after step charge", "after prepare second", "after decision")
+    ),
+    Story([Request([Step(), CRASH]), Worker(is_eager=True, crash_at="after undo undo")], "client-run"),
+    Story([Request([Task()]), Worker(is_eager=True, crash_at="after task mail")], "client-run"),
 ]

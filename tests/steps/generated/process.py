@@ -1,4 +1,4 @@
-"""Interrupts the application at a chosen point: before SQL of raftcoord, and before or after a provider call.
+"""Interrupts the application at a failure point, before any other SQL of raftcoord, or inside a provider call.
 
 After a crash every point raises Crash, so no clean-up reaches a database or the provider.
 """
@@ -11,6 +11,8 @@ from contextlib import ExitStack, contextmanager
 from typing import Any
 from unittest import mock
 
+from raftcoord._internal import failure_points
+from raftcoord._internal.failure_points import Hook, Point
 from raftcoord.client.txn.io import LoopIO, ThreadIO
 from raftcoord.steps.pool import SessionPool
 
@@ -19,7 +21,7 @@ class Crash(BaseException):
     pass
 
 
-class Process:
+class Process(Hook):
     def __init__(self) -> None:
         self.is_dead = False
         self.running: list[None] = []
@@ -31,7 +33,7 @@ class Process:
     def plan(self, at: int | str, action: Callable[[], object]) -> None:
         """Run ``action`` after ``at`` more points have passed, or at the next point with that name.
 
-        "call": before the provider's response arrives. "commit of NAME": before that prepared branch is committed.
+        "call": before the provider's response arrives. The other names are failure points.
         """
         with self._lock:
             self._planned.append((at if isinstance(at, str) else self._points + at, action))
@@ -45,6 +47,21 @@ class Process:
         for _, action in due:
             action()
         self.check()
+
+    async def in_transaction(self, point: Point, coordinator: Any) -> None:
+        try:
+            self.in_job(point)
+        except Crash:
+            branch = point.kind in ("prepare", "commit") and coordinator.branch_named(point.name)
+            if branch and not branch.ended and isinstance(coordinator._io, ThreadIO):
+                branch.session.close()
+            raise
+
+    def in_job(self, point: Point) -> None:
+        # The other points are next to a statement or provider call, which is counted already.
+        is_counted = point.when == "before" and point.kind in ("prepare", "commit")
+        if is_counted or any(at == str(point) for at, _ in self._planned):
+            self.point(str(point))
 
     def check(self) -> None:
         if self.is_dead:
@@ -67,8 +84,8 @@ class Process:
         def in_branch(original: Any) -> Any:
             async def run(io: Any, session: Any, steps: Any) -> Any:
                 try:
-                    is_commit = "commit_prepared" in steps.__name__
-                    self.point(f"commit of {session.branch}" if is_commit else "")
+                    has_point = steps.__name__.startswith(("prepare", "commit_"))
+                    self.check() if has_point else self.point()
                 except Crash:
                     if isinstance(io, ThreadIO):  # aiosqlite hangs if two tasks close it, so entries.py does that
                         session.close()
@@ -78,6 +95,7 @@ class Process:
             return run
 
         with ExitStack() as stack:
+            stack.enter_context(failure_points.installed(self))
             stack.enter_context(mock.patch.object(SessionPool, "run", self.working()(SessionPool.run)))
             for owner, name in ((ThreadIO, "run"), (ThreadIO, "start"), (LoopIO, "run")):
                 stack.enter_context(mock.patch.object(owner, name, in_branch(getattr(owner, name))))

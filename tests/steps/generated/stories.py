@@ -197,7 +197,7 @@ class Author:
         elif self.has_worker and self.one_in(3):
             body.append(Interrupt("crash", 0))
         elif self.has_worker and self.one_in(5):
-            at = self.pick("commit of second", "commit of second", "commit of default")
+            at = self.pick("before commit second", "before commit second", "before commit default")
             body += [Task(), Write(), Write("second"), Interrupt(self.pick("worker", "crash"), at)]
         order = self.pick("first", "first", "last", "elsewhere")
         decision = self.pick("after-decision", "before-decision") if self.has_worker and self.one_in(6) else ""

@@ -1,44 +1,56 @@
 """python manage.py test"""
 
-from unittest.mock import ANY, patch
+from unittest.mock import patch
 
 from raftcoord.django.testing import TransactionTestCase
+from raftcoord.testing import FakeProvider
 from shop.models import Item, Order
 
 
 class ShopTest(TransactionTestCase):
     def setUp(self):
-        Item.objects.using("stock").create(name="tea", amount=5)
-        self.provider = self.enterContext(patch("shop.views.provider"))
-        self.provider.charge.return_value = "charge-1"
+        self.provider = self.enterContext(patch("shop.views.provider", FakeProvider()))
+        self.reset_shop()
 
-    def buy(self):
-        return self.client.post("/orders", {"item": "tea", "card": "visa"}, headers={"Idempotency-Key": "k"})
+    def reset_shop(self):
+        self.provider.reset()
+        Order.objects.all().delete()
+        Item(name="tea", amount=5).save(using="stock")
+
+    def buy(self, key="k", card="visa"):
+        return self.client.post("/orders", {"item": "tea", "card": card}, headers={"Idempotency-Key": key})
+
+    def check_books(self):
+        orders, sold = Order.objects.count(), 5 - Item.objects.using("stock").get().amount
+        paid, mails = len(self.provider.charges) - len(self.provider.refunds), len(self.provider.mails)
+        assert orders == sold == paid == mails <= 1, f"{orders=} {sold=} {paid=} {mails=}"
 
     def test_retry_gets_the_same_order(self):
         assert self.buy().json() == self.buy().json() == {"order": Order.objects.get().id}
         self.cluster.settle()
-        assert self.provider.charge.call_count == self.provider.mail.call_count == 1
+        self.check_books()
+
+    def test_checkout_survives_crashes(self):
+        self.cluster.crash_test(self.buy, self.check_books, setup=self.reset_shop)
 
     def test_abandoned_order_is_refunded(self):
         self.cluster.fail_next("before-decision")
         assert self.buy().status_code == 503
         self.cluster.settle()
-        self.provider.refund.assert_called_once_with("charge-1", idempotency_key=ANY)
+        assert self.provider.refunds == ["charge-1"]
 
     def test_declined_card_changes_nothing(self):
-        self.provider.charge.return_value = None
-        assert self.buy().status_code == 402
+        assert self.buy(card="declined").status_code == 402
         assert Item.objects.using("stock").get().amount == 5
 
     def test_lost_decision_still_commits(self):
         self.cluster.fail_next("after-decision")
         assert self.buy().status_code == 201
         self.cluster.settle()
-        assert (Order.objects.count(), self.provider.mail.call_count) == (1, 1)
+        assert self.provider.mails == [Order.objects.get().id]
 
     def test_error_after_the_charge_undoes_everything(self):
         self.client.raise_request_exception = False
         with patch.object(Order, "save", side_effect=RuntimeError):
             assert self.buy().status_code == 500
-        assert (self.provider.refund.call_count, Item.objects.using("stock").get().amount) == (1, 5)
+        assert (self.provider.refunds, Item.objects.using("stock").get().amount) == (["charge-1"], 5)

@@ -1,0 +1,59 @@
+"""The points at which tests interrupt a program or worker.
+
+Each caller first checks ``hook``, which is None outside of tests. So a point costs one attribute lookup.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any, Literal, NamedTuple
+
+from raftcoord.errors import LocalProtocolError
+
+When = Literal["before", "after", "after failed"]
+Kind = Literal["step", "call", "prepare", "decision", "commit", "lookup", "undo", "task"]
+
+
+class Point(NamedTuple):
+    """``name``: of the function, participant or resource. ``key``: the idempotency key that a function receives."""
+
+    when: When
+    kind: Kind
+    name: str = ""
+    key: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.when} {self.kind} {self.name}".rstrip()
+
+
+class Hook:
+    """Its methods can raise or block. ``coordinator`` is a ClientCoordinator, or a weak proxy of one."""
+
+    is_repeatable = False
+    """Prepare and commit one branch at a time, and always look for readers, so that each run has the same points."""
+
+    def begun(self, coordinator: Any) -> None:
+        """Called for each new transaction."""
+
+    async def in_transaction(self, point: Point, coordinator: Any) -> None:
+        """It may suspend only where the coordinator's own I/O does."""
+
+    def in_job(self, point: Point) -> None:
+        """Called in the thread that runs an undo or task."""
+
+
+hook: Hook | None = None
+
+
+@contextmanager
+def installed(new: Hook) -> Iterator[None]:
+    """Set the hook for all threads, because a test client may run the application in any of them."""
+    global hook
+    if hook is not None:
+        raise LocalProtocolError("another crash test is running in this process; run them one at a time")
+    hook = new
+    try:
+        yield
+    finally:
+        hook = None

@@ -1,0 +1,191 @@
+"""``crash_test``: chooses the runs, plays them, and describes the one that fails.
+
+A run is a list of events, such as "death after step charge; settle; retry". The first one is the action's fault. Every
+run ends with a worker that finishes all jobs, and with the check.
+"""
+
+from __future__ import annotations
+
+import re
+import uuid
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any, Final
+
+from raftcoord._internal import failure_points, user_code
+from raftcoord.errors import LocalProtocolError
+from raftcoord.testing.deaths import Process, Processes, Visit
+from raftcoord.testing.recovery import Recovery
+
+__tracebackhide__ = True
+
+_NO_FAULT: Final = "no fault"
+_RUN: Final = re.compile(r"(no fault|(death|timeout) [^;]+)(; (settle|worker death [^;]+))?(; retry)?")
+_FUNCTIONS: Final = ("step", "lookup", "undo", "task")
+_PROTOCOL: Final = ("prepare", "decision", "commit")
+_PHRASES: Final = {
+    "call": "the call of `{}`",
+    "prepare": "`{}` was prepared",
+    "decision": "the decision",
+    "commit": "`{}` was committed",
+}
+
+
+class CrashTest:
+    """The arguments are those of ``OneNodeCluster.crash_test``."""
+
+    def __init__(
+        self,
+        recovery: Recovery,
+        action: Callable[[str], Any],
+        check: Callable[[], Any],
+        setup: Callable[[], Any] | None,
+    ) -> None:
+        self._recovery = recovery
+        self._action = action
+        self._check = check
+        self._setup = setup or (lambda: None)
+        user_code.check_signature(action, ["key"])
+        user_code.check_signature(check, [])
+        user_code.check_signature(self._setup, [])
+        self._processes = Processes()
+        self._runs: list[str] = []
+        self._history: list[tuple[str, Process]] = []
+        """The processes of the present run, each with its role: "program", "retry" or "worker"."""
+        self._worker_faults: dict[str, str] = {}
+        """For each death of a worker, the first fault of the program that leads to it."""
+
+    def run(self, only: str | None) -> list[str]:
+        if only is not None and not (isinstance(only, str) and _RUN.fullmatch(only)):
+            raise LocalProtocolError(f"only must name a run, got {only!r:.80}; copy the name from a failure message")
+        with failure_points.installed(self._processes):
+            if only is not None:
+                self._play(only)
+            else:
+                for fault in _faults(self._explore(_NO_FAULT), with_timeouts=True):
+                    self._explore(fault)
+                for death, fault in self._worker_faults.items():  # last, so that the simplest failure is reported
+                    self._play(f"{fault}; worker {death}")
+                    self._play(f"{fault}; worker {death}; retry")
+        return self._runs
+
+    def _explore(self, fault: str) -> Process:
+        """Play ``fault`` with each recovery. Returns the program of the first run."""
+        self._play(fault)
+        (_, program), (_, worker) = self._history
+        self._play(f"{fault}; retry")
+        if worker.visits:
+            self._play(f"{fault}; settle; retry")
+        for death in _faults(worker, with_timeouts=False):
+            self._worker_faults.setdefault(death, fault)
+        return program
+
+    def _play(self, run: str) -> None:
+        self._runs.append(run)
+        self._history = []
+        fault, *events = run.split("; ")
+        action = partial(self._action, str(uuid.uuid4()))
+        user_code.call(self._setup)
+        self._recovery.note_locks()
+        try:
+            self._start("program", action, "" if fault == _NO_FAULT else fault)
+            for event in (*events, "settle"):
+                if event == "retry":
+                    self._start("retry", action, "")
+                else:
+                    self._start("worker", self._settle, "" if event == "settle" else event.removeprefix("worker "))
+            self._verify()
+        finally:
+            self._processes.release()
+
+    def _settle(self) -> None:
+        if left := self._recovery.run_jobs():
+            reasons = "; ".join(f"`{job.name}`: {job.last_error or 'it has not run'}" for job in left)
+            raise AssertionError(f"undos or tasks are unfinished ({reasons})")
+
+    def _start(self, role: str, function: Callable[[], Any], fault: str) -> None:
+        """Run one process, and recover after it."""
+        self._history.append((role, process := Process(fault)))
+        try:
+            self._processes.run(process, function)
+        except TimeoutError as stuck:
+            raise self._failure(role, stuck) from stuck
+        self._recovery.check_clients(process)
+        self._recovery.after(process)
+        if process.failed_at is not None:
+            return
+        if (error := process.ended.exception()) is not None:
+            raise self._failure(role, error) from error
+        if fault:
+            reached = ", ".join(visit.place for visit in process.visits) or "no failure point"
+            raise LocalProtocolError(
+                f"the run {self._runs[-1]!r} did not reach its fault; the {role} reached {reached}. The action must do "
+                "the same in each run: make it use the key that it receives, and restore its data with setup=..."
+            )
+        if role == "program" and not process.visits:
+            raise LocalProtocolError(
+                "the action reached no failure point, so nothing was tested. It must run a transaction block in this "
+                "process, with the key that it receives. If it sends a request, check the response's status"
+            )
+
+    def _verify(self) -> None:
+        try:
+            if user_code.call(self._check) is False:
+                raise AssertionError("it returned False")
+        except Exception as error:
+            raise self._failure("check", error) from error
+        except BaseException as error:  # pytest.fail raises one
+            error.add_note(str(self._failure("check", error)))
+            raise
+
+    def _failure(self, role: str, error: BaseException) -> AssertionError:
+        detail = str(error).partition("\n")[0] if isinstance(error, AssertionError) else repr(error)
+        return AssertionError(
+            f"{', '.join(_story(self._history))}.\n"
+            f"Then the {role} failed{': ' + detail if detail else '.'}\n"
+            f"To repeat only this run, pass only={self._runs[-1]!r}"
+        )
+
+
+def _faults(process: Process, *, with_timeouts: bool) -> Iterator[str]:
+    """The faults for the points that a process has passed."""
+    committing = None
+    for point, place, can_die, txid in process.visits:
+        # Within one commit, nothing happens between the end of a phase and the start of the next.
+        is_same = point.when == "before" and point.kind in _PROTOCOL and txid == committing
+        if can_die and not is_same:
+            yield f"death {place}"
+        if can_die and with_timeouts and point.kind == "step" and point.when != "after failed":
+            yield f"timeout {place}"
+        committing = txid if point.kind in _PROTOCOL else None
+
+
+def _story(history: list[tuple[str, Process]]) -> Iterator[str]:
+    """The clauses that describe a run from its fault on."""
+    keys: dict[tuple[str, str], set[str]] = {}
+    for role, process in history:
+        if role == "retry":
+            yield "the request was retried"
+        elif role == "program" and process.failed_at is None:
+            yield "The program ran without a fault"
+        is_told = role != "program" or process.failed_at is None
+        for visit in process.visits:
+            when, kind, name, key = visit.point
+            if when == "after" and kind in _FUNCTIONS:
+                earlier = keys.setdefault((kind, name), set())
+                again = f" again with {'the same' if key in earlier else 'a new'} key" if earlier else ""
+                earlier.add(key)
+                if is_told:
+                    yield f"a worker ran `{name}`{again}" if role == "worker" else f"`{name}` ran{again}"
+            elif is_told and (when, kind) == ("after", "commit"):
+                yield _PHRASES[kind].format(name)
+            if visit is process.failed_at:
+                is_told = True
+                what = "died" if process.is_dead else "got a timeout"
+                yield f"{'The program' if role == 'program' else 'the worker'} {what} {_phrase(visit)}"
+
+
+def _phrase(visit: Visit) -> str:
+    when, kind, name, _ = visit.point
+    text = f"after `{name}` failed" if when == "after failed" else f"{when} {_PHRASES.get(kind, '`{}`').format(name)}"
+    return text + visit.place.removeprefix(str(visit.point))

@@ -1,0 +1,215 @@
+"""Runs a function as a process that can die at a failure point.
+
+An exception would run ``finally`` blocks. So a simulated death closes the connections of the open transactions, stops
+their heartbeats, and suspends the thread or task at the point. After the test's check, ``release`` cancels it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import threading
+from collections import Counter
+from collections.abc import Callable, Coroutine, Iterator
+from concurrent.futures import FIRST_COMPLETED, Future, wait
+from contextlib import contextmanager, suppress
+from typing import Any, Final, NamedTuple
+
+from raftcoord._internal import user_code
+from raftcoord._internal.failure_points import Hook, Point
+from raftcoord.client.transport.runtime import run_now
+from raftcoord.client.txn.coordinator import ClientCoordinator
+from raftcoord.errors import LocalProtocolError
+from raftcoord.types import TxId
+
+_STUCK_S: Final = 60.0
+
+
+class _Died(asyncio.CancelledError):
+    """Any other BaseException would stop the event loop that a test client shares between its requests."""
+
+
+class Visit(NamedTuple):
+    """``place``: the point's text, with a number from its second visit on."""
+
+    point: Point
+    place: str
+    can_die: bool
+    txid: TxId | None
+
+
+class Process:
+    """One call of an action or a worker. ``fault``: "death PLACE", "timeout PLACE" or ""."""
+
+    def __init__(self, fault: str) -> None:
+        self.fault = fault
+        self.visits: list[Visit] = []
+        self.failed_at: Visit | None = None
+        self.is_dead = False
+        self.transactions: dict[ClientCoordinator, asyncio.AbstractEventLoop | None] = {}
+        self.ended: Future[Any] = Future()
+        self._counts: Counter[str] = Counter()
+        self._lock = threading.Lock()
+        self._thread: threading.Thread | None = None
+        self._disconnected: Future[None] = Future()
+        self._released: Future[None] = Future()
+        self._released.set_running_or_notify_cancel()  # a cancelled waiter must not cancel it
+
+    def run(self, function: Callable[[], Any]) -> None:
+        """Call ``function`` in a new thread, and wait until it has ended or died."""
+
+        def call() -> Any:
+            self._thread = threading.current_thread()
+            with closing_django_connections():
+                return user_code.call(function)
+
+        self.ended = user_code.start_apart(call)
+        if not wait((self.ended, self._disconnected), _STUCK_S, FIRST_COMPLETED).done:
+            self.is_dead = True
+            raise TimeoutError(
+                f"no result after {_STUCK_S:g} s. The code may be waiting for a Python lock, a pooled connection or an "
+                "event loop that the dead program holds; create these inside the action"
+            )
+        if self.is_dead:
+            self._disconnected.result(_STUCK_S)
+
+    def release(self) -> None:
+        """Cancel the suspended threads and tasks, and wait for the end of the function."""
+        self._released.set_result(None)
+        if self._thread is not None:
+            self._thread.join(_STUCK_S)
+            if self._thread.is_alive():
+                raise LocalProtocolError("the action kept running after its death; let it propagate CancelledError")
+
+    async def reach(self, point: Point, coordinator: ClientCoordinator | None) -> None:
+        """Record the point, and fail if it is the chosen one."""
+        with self._lock:
+            was_dead = self.is_dead
+            if not was_dead:
+                self._visit(point, coordinator)
+            if not self.is_dead:
+                return
+        services = coordinator and coordinator._services
+        if services and services.in_loop and asyncio._get_running_loop():
+            dying = self._die(asyncio.wrap_future, is_first=not was_dead)
+            await dying if services.wait is None else services.wait(dying)
+        else:
+            await self._die(_blocking, is_first=not was_dead)
+
+    def _visit(self, point: Point, coordinator: ClientCoordinator | None) -> None:
+        self._counts[str(point)] += 1
+        count = self._counts[str(point)]
+        # An open transaction waits for its undos in another thread, and would continue without them.
+        can_die = coordinator is not None or all(each.is_over or each.home is None for each in self.transactions)
+        place = f"{point} #{count}" if count > 1 else str(point)
+        self.visits.append(visit := Visit(point, place, can_die, coordinator.minted if coordinator else None))
+        if self.fault == f"death {visit.place}":
+            self.failed_at, self.is_dead = visit, True
+        elif self.fault == f"timeout {visit.place}":
+            self.failed_at = visit
+            raise TimeoutError(f"crash_test simulates a timeout {visit.place}")
+
+    async def _die(self, waiting: Callable[[Future[None]], Any], *, is_first: bool) -> None:
+        if is_first:
+            try:
+                for coordinator, loop in list(self.transactions.items()):
+                    if loop is None:
+                        run_now(_disconnect(coordinator))
+                    elif not coordinator._has_closed:
+                        await waiting(asyncio.run_coroutine_threadsafe(_disconnect_in_loop(coordinator), loop))
+                for wrapper in _django_connections():
+                    if wrapper.in_atomic_block:  # also those that are not enlisted hold locks
+                        with suppress(Exception):
+                            wrapper.connection.close()
+            except BaseException as error:
+                self._disconnected.set_exception(error)
+            else:
+                self._disconnected.set_result(None)
+        while not self._released.done():
+            with suppress(asyncio.CancelledError):  # the timeouts of a dead program do not expire
+                await waiting(self._released)
+        raise _Died("crash_test has ended this program")
+
+
+async def _blocking(future: Future[None]) -> None:
+    future.result()
+
+
+async def _disconnect(coordinator: ClientCoordinator) -> None:
+    coordinator._side_channel.stop_heartbeats(coordinator.minted)
+    await coordinator._io.close_all([each.session for each in coordinator._branches if not each.ended])
+    for branch in coordinator._branches:
+        branch.ended = True
+
+
+def _disconnect_in_loop(coordinator: ClientCoordinator) -> Coroutine[Any, Any, None]:
+    if coordinator._services.wait is None:
+        return _disconnect(coordinator)
+    from sqlalchemy.util import greenlet_spawn
+
+    return greenlet_spawn(run_now, _disconnect(coordinator))
+
+
+def _django_connections() -> list[Any]:
+    """Those of this thread, if the program uses Django."""
+    if "django.db" not in sys.modules or not sys.modules["django.conf"].settings.configured:
+        return []
+    return list(sys.modules["django.db"].connections.all(initialized_only=True))
+
+
+@contextmanager
+def closing_django_connections() -> Iterator[None]:
+    """Surrounds the work of a thread. Django's test client leaves its connections open."""
+    try:
+        yield
+    finally:
+        for wrapper in _django_connections():
+            with suppress(Exception):  # some drivers refuse to close a connection twice
+                wrapper.close()
+
+
+class Processes(Hook):
+    """Passes each point to its process. One process runs at a time, and none during the test's setup and check."""
+
+    is_repeatable = True
+
+    def __init__(self) -> None:
+        self._started: list[Process] = []
+        self._current: Process | None = None
+        self._owners: dict[TxId, Process] = {}
+
+    def run(self, process: Process, function: Callable[[], Any]) -> None:
+        self._started.append(process)
+        self._current = process
+        try:
+            process.run(function)
+        finally:
+            self._current = None
+
+    def release(self) -> None:
+        """End all processes. A transaction in a dead one's clean-up fails at its first point."""
+        try:
+            if self._started:
+                self._current = self._started.pop(0)
+                self._current.release()
+        finally:
+            if self._started:
+                self.release()
+            self._current, self._owners = None, {}
+
+    def begun(self, coordinator: ClientCoordinator) -> None:
+        if (process := self._current) is not None:
+            process.transactions[coordinator] = asyncio._get_running_loop() if coordinator._services.in_loop else None
+            self._owners[coordinator.minted] = process
+
+    async def in_transaction(self, point: Point, coordinator: ClientCoordinator) -> None:
+        try:
+            txid = coordinator.minted
+        except ReferenceError:  # a step's thread has outlived a transaction that no process owns
+            return
+        if (process := self._owners.get(txid)) is not None:
+            await process.reach(point, coordinator)
+
+    def in_job(self, point: Point) -> None:
+        if (process := self._current) is not None:
+            run_now(process.reach(point, None))

@@ -1,0 +1,102 @@
+"""Does the work of the resolver and the worker after a simulated death, without waiting for their timeouts."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import ExitStack, closing, suppress
+from typing import Final
+
+from raftcoord._internal.env import monotonic
+from raftcoord.api import operations
+from raftcoord.client.synchronous import Client
+from raftcoord.config import Config
+from raftcoord.errors import ConfigError, LocalProtocolError, Unavailable
+from raftcoord.limits import ResolverBounds
+from raftcoord.resolver.resource import Resource
+from raftcoord.steps.home import Home, homes_among
+from raftcoord.steps.jobs import HAS_LEASE, Job
+from raftcoord.steps.tables import UNFINISHED, has_state
+from raftcoord.steps.worker import StepWorker
+from raftcoord.testing.deaths import Process
+
+_WAIT_S: Final = 20.0
+_AT_ONCE: Final = ("postgresql", "sqlite")
+"""In the other databases, a branch can be lost if it is finished while its session ends (resolver/holds.py)."""
+
+
+class Recovery:
+    """``stack`` closes its connections. ``finish_participants``: waits until they have applied all outcomes."""
+
+    def __init__(self, config: Config, stack: ExitStack, finish_participants: Callable[[], None]) -> None:
+        self._config = config
+        self._stack = stack
+        self._finish_participants = finish_participants
+        self._client = stack.enter_context(Client.from_config(config, name="crash test"))
+        self._cluster = self._client.cluster_id()
+        self._homes: list[Home] | None = None
+        self._earlier_tokens: set[int] = set()
+        self._resources: dict[str, Resource] = {}
+        names = frozenset(each.name for each in config.resources)
+        for each in config.resources:
+            settle_ms = 0 if each.database().dialect.name in _AT_ONCE else ResolverBounds.settle_ms
+            bounds, elsewhere = ResolverBounds(settle_ms=settle_ms, every_ms=20), each.elsewhere(config.resources)
+            resource = Resource(each, names, self._client, safety_s=0, elsewhere=elsewhere, bounds=bounds)
+            self._resources[each.name] = stack.enter_context(closing(resource))
+
+    def note_locks(self) -> None:
+        """The locks that are held now belong to the test, and survive a death."""
+        self._earlier_tokens = {row.token for row in self._client.admin.held_locks().rows}
+
+    def check_clients(self, process: Process) -> None:
+        """Raise ConfigError if the process has used a client whose work cannot be recovered here."""
+        for each in process.transactions:
+            if each._cluster not in ("", self._cluster):
+                raise ConfigError("the action uses another cluster; give it a client from the test cluster's client()")
+            if each._services.settings.worker is not None:
+                raise ConfigError("crash_test runs the undos and tasks itself; create the client without worker=True")
+            if unknown := sorted(set(each.branch_names) - set(self._resources)):
+                raise ConfigError(
+                    f"the test cluster has no URL for {', '.join(unknown)}, and could not recover after a crash; "
+                    "pass the databases to cluster(), or return them from the fixture raftcoord_resources"
+                )
+
+    def after(self, process: Process) -> None:
+        """Finish the transactions of a process that has ended or died, and end a dead one's locks and leases."""
+        for each in process.transactions:
+            prepared = [branch.gid.branch for branch in each._branches if branch.touched]
+            if process.is_dead and (prepared or each._must_record) and not each._is_local:
+                self._client.resolve(each.minted)
+            for name in prepared if process.is_dead or not each.has_committed or each._left_to_resolver else ():
+                self._sweep(self._resources[name])
+            if (names := each._calls.unfinished()) and (process.is_dead or each.is_over):
+                self._client.ask(operations.FINISH, each.minted, names, timeout=_WAIT_S)
+        self._finish_participants()
+        if process.is_dead:
+            self._end_leases()
+
+    def _sweep(self, resource: Resource) -> None:
+        report = resource.once(monotonic() + _WAIT_S)
+        if report is None or report.waiting:
+            reason = resource.trouble or f"a branch is still prepared after {_WAIT_S:g} s; see the resolver's log"
+            raise Unavailable(f"resource {resource.name} ({resource.where}): {reason}")
+
+    def _end_leases(self) -> None:
+        for row in self._client.admin.held_locks().rows:
+            if row.token and row.token not in self._earlier_tokens and not (row.txid or row.lost):
+                with suppress(LocalProtocolError):  # it was released in the meantime
+                    self._client.admin.break_lock(row.names[0], "crash_test", "its holder died")
+        for store in (home.open() for home in self._found_homes()):
+            with store.reporting():
+                for jobs in (store.steps, store.tasks):
+                    jobs.update(f"{has_state(*UNFINISHED)} AND {HAS_LEASE}", owner="", due_ms=0)
+
+    def run_jobs(self) -> list[Job]:
+        """Run the pending undos and tasks, and return those that remain unfinished."""
+        return [job for home in self._found_homes() for job in StepWorker(home).run_pending()]
+
+    def _found_homes(self) -> list[Home]:
+        if not self._homes:  # the action may create the tables
+            resources = self._config.resources
+            found = homes_among(resources)[0]
+            self._homes = [self._stack.enter_context(closing(Home(resources, each.name))) for each in found]
+        return self._homes
