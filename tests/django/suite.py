@@ -295,7 +295,7 @@ def test_misuse_is_refused_before_the_provider_is_called(provider: Provider) -> 
         ({"config": "x"}, "did you mean 'CONFIG'"),
         ({"CONFIG": "a", "DIRECTORY": "b"}, "remove one"),
         ({"WORKER": "no"}, "True or False"),
-        ({"UNDO_AFTER": -1}, "above 0"),
+        ({"UNDO_AFTER": -1}, "positive number"),
         ({"HOME": "orders"}, "one of: default, stock"),
         ({"DATABASES": ["default"]}, "names the alias 'stock'"),
     ],

@@ -384,8 +384,8 @@ async def test_a_change_of_the_members_is_answered_with_the_members(step: str) -
     [
         (("add", 5), "is not a name"),
         (("add", "N 3"), "is not a name"),
-        (("upgrade", "n2"), "is not a change of the members; use one of add, remove, replace"),
-        ((None, "n2"), "is not a change of the members"),
+        (("upgrade", "n2"), "is not a membership change; use one of add, remove, replace"),
+        ((None, "n2"), "is not a membership change"),
         (("add",), "node"),
     ],
 )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from typing import Any
 
 import pytest
@@ -11,6 +11,9 @@ import pytest
 from raftcoord import AsyncClient, Attempt, Client, Transaction
 from raftcoord.admin.jobs import Homes
 from raftcoord.config import Config
+from raftcoord.databases import schema
+from raftcoord.databases.session import execute
+from raftcoord.steps.home import Home
 from raftcoord.steps.jobs import Job
 from raftcoord.steps.store import Store
 from raftcoord.steps.undo import Undoer
@@ -23,6 +26,7 @@ Cli = Callable[..., str]
 
 SPEND = "UPDATE accounts SET amount = amount - 1 WHERE name = 'alice'"
 
+POSTGRESQL = pytest.mark.parametrize("driver", ["psycopg"], indirect=True)
 SQLITE = pytest.mark.parametrize("driver", ["sqlite3"], indirect=True)
 EACH = pytest.mark.parametrize("driver", sync_drivers(), indirect=True)
 """Runs a test with each kind of home database, and nightly with each driver."""
@@ -99,3 +103,18 @@ def buy(shop: Shop, error: type[BaseException] | None = None, key: str = "o'rder
 
     with suppress(KeyError, Crash):
         shop.client.run(work, key=key, scope="alice")
+
+
+def new_home(shop: Shop, url: str = "") -> Home:
+    home = shop.new_client(resources={"orders": url or shop.orders.url})._settings.home
+    assert home is not None
+    return home
+
+
+def make_old_tables(shop: Shop, kept: int = 0) -> None:
+    """Tables of version 1, with the first ``kept`` of the later columns."""
+    with closing(new_home(shop)) as home:
+        store = home.open()
+        for each in schema.MIGRATIONS[kept:]:
+            with closing(store._pool_of(each.table).take()[0]) as session:
+                execute(session, f"ALTER TABLE {store.prefix}{each.table} DROP COLUMN {each.name}")

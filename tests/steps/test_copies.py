@@ -25,8 +25,7 @@ from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.banks import Bank, PostgreSqlBank, new_database
 from tests.databases.connections import SYNC
 from tests.steps.provider import Provider, charge, confirm
-from tests.steps.shop import EACH, SQLITE, Cli, Crash, Shop, buy
-from tests.steps.test_migrations import POSTGRESQL, make_old_tables
+from tests.steps.shop import EACH, POSTGRESQL, SQLITE, Cli, Crash, Shop, buy, make_old_tables
 from tests.support.paths import program_environment
 from tests.support.standby import primary_and_standby
 from tests.support.until import until

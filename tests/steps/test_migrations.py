@@ -14,7 +14,6 @@ from raftcoord.admin.doctor import databases
 from raftcoord.admin.doctor.findings import Row, Severity
 from raftcoord.databases import drivers, fences, gid, schema
 from raftcoord.databases.resource_config import ResourceConfig
-from raftcoord.databases.session import execute
 from raftcoord.outbox.inbox import ensure_inbox
 from raftcoord.outbox.messages import ensure_tables
 from raftcoord.steps import setup, tables
@@ -24,31 +23,15 @@ from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.banks import CLUSTER, PostgreSqlBank, new_database
 from tests.databases.connections import sync_drivers
 from tests.steps.provider import Provider, charge, confirm
-from tests.steps.shop import EACH, SQLITE, Shop, buy
+from tests.steps.shop import EACH, POSTGRESQL, SQLITE, Shop, buy, make_old_tables, new_home
 from tests.support.until import until
 
 SERVERS = pytest.mark.parametrize("driver", sync_drivers("postgresql", "mariadb"), indirect=True)
-POSTGRESQL = pytest.mark.parametrize("driver", ["psycopg"], indirect=True)
 
 
 @pytest.fixture(autouse=True)
 def _no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "MIGRATION_RETRY_MS_MAX", 1)
-
-
-def new_home(shop: Shop, url: str = "") -> Home:
-    home = shop.new_client(resources={"orders": url or shop.orders.url})._settings.home
-    assert home is not None
-    return home
-
-
-def make_old_tables(shop: Shop, kept: int = 0) -> None:
-    """Tables of version 1, with the first ``kept`` of the later columns."""
-    with closing(new_home(shop)) as home:
-        store = home.open()
-        for each in schema.MIGRATIONS[kept:]:
-            with closing(store._pool_of(each.table).take()[0]) as session:
-                execute(session, f"ALTER TABLE {store.prefix}{each.table} DROP COLUMN {each.name}")
 
 
 def new_user(shop: Shop, rights: str) -> str:

@@ -78,7 +78,7 @@ class SharedServers:
             if path.exists():
                 server = StartedElsewhere(kind, **json.loads(path.read_text()))
             else:
-                server = DatabaseServer(kind)
+                server = DatabaseServer(kind, settings={"max_connections": "300"})  # for all workers together
                 failing.callback(server.stop)
                 server.start()
                 path.write_text(json.dumps({"port": server.port, "directory": str(server.directory)}))

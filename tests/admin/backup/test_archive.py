@@ -110,7 +110,12 @@ def test_a_backup_replaces_no_file_and_leaves_no_partial_one(config: Config, bac
         archive.write(made(config, "n2", entries=1, cluster=""), backup.with_name("other"))
     with pytest.raises(RaftcoordError, match="cannot be written"):
         archive.write(config.node("n1").data_dir, backup.parent / "missing" / "other")
-    assert sorted(path.name for path in backup.parent.iterdir()) == ["cluster.yaml", "data", "ledger.backup"]
+    assert sorted(path.name for path in backup.parent.iterdir()) == [
+        ".cluster.yaml.started",
+        "cluster.yaml",
+        "data",
+        "ledger.backup",
+    ]
 
 
 def backed_up(config: Config, file: Path, *arguments: str) -> Result:

@@ -29,7 +29,8 @@ def test_orders_are_compared_with_plain_sql(database: str) -> None:
 def test_tasks_are_compared_with_a_plain_loop(database: str) -> None:
     result = run("tasks", "--database", database, "--backlog", "1k", "--pairs", "1", "--seconds", "0.1")
     assert result.exit_code == 0, result.output
-    name, backlog, *rates = result.stdout.splitlines()[-1].replace(",", "").split()[:4]
+    (row,) = [line for line in result.stdout.splitlines() if line.startswith(f"{database} ")]
+    name, backlog, *rates = row.replace(",", "").split()[:4]
     assert (name, backlog) == (database, "1000")
     assert min(map(int, rates)) > 0
 
