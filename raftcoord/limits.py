@@ -609,7 +609,7 @@ JOB_LEASE_MS: Final = 15_000
 """How long an undo or task stays with a worker that has died (ms). A running worker renews its leases."""
 
 JOB_DEATHS_MAX: Final = 3
-"""An undo or task is held after its process has ended during so many tries in a row."""
+"""An undo or task is held after its process has ended during this number of tries in a row."""
 
 JOB_RETRY_MS_MIN: Final = 1_000
 JOB_RETRY_MS_MAX: Final = 300_000

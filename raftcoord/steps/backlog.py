@@ -23,7 +23,7 @@ _SWEEP_PAGE_S: Final = 0.1
 _SWEEP_REST_S: Final = 1.0
 """The shortest pause between two sweeps (s)."""
 _CHOICE_ROWS: Final = 32
-"""Rows that are leased one at a time are chosen at random among so many more, so that workers rarely collide."""
+"""Rows that are leased one at a time are chosen at random from this many more, so that workers rarely collide."""
 
 
 @dataclass

@@ -33,7 +33,7 @@ _AHEAD_S: Final = 0.04
 """How much work of a quick function is fetched ahead (s)."""
 _AHEAD_MAX: Final = 256
 _FAILURES: Final = 8
-"""After so many failures in a row, a function counts as failing."""
+"""After this number of failures in a row, a function counts as failing."""
 _PAUSE_MS_MIN: Final = 10
 _PAUSE_MS_MAX: Final = 1_000
 """The longest pause of a failing function (ms)."""

@@ -36,7 +36,7 @@ UNKNOWN: Final = object()
 
 _BLOCKED: Final = "its transaction is still open or prepared; see raftcoord resource ls"
 _ORDER_TRIES: Final = 3
-"""After so many failures, an undo no longer holds up earlier steps."""
+"""After this number of failures, an undo no longer holds up earlier steps."""
 _NEVER_SETTLED: Final = 0
 """The ``settled_ms`` of a step that was repeated after its key had expired."""
 _LOOKUP_PAUSE_MS_MAX: Final = 3_600_000

@@ -64,7 +64,7 @@ _MILD: Final = ("DEBUG", "LOG", "INFO", "NOTICE")
 """Severities below WARNING."""
 _PREPARED_MAX: Final = 64
 _PLAN_USES: Final = 1_000
-"""Plans are discarded after so many statements, because a plan for a small table reads all of its rows."""
+"""Plans are discarded after this number of statements, because a plan for a small table reads all of its rows."""
 
 _is_direct: Final[weakref.WeakKeyDictionary[Any, bool]] = weakref.WeakKeyDictionary()
 """For the program's psycopg connections: whether there is no pooler."""
