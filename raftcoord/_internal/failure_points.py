@@ -5,7 +5,7 @@ Each caller first checks ``hook``, which is None outside of tests. So a point co
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Coroutine, Iterator
 from contextlib import contextmanager
 from typing import Any, Literal, NamedTuple
 
@@ -31,13 +31,17 @@ class Hook:
     """Its methods can raise or block. ``coordinator`` is a ClientCoordinator, or a weak proxy of one."""
 
     is_repeatable = False
-    """Prepare and commit one branch at a time, and always look for readers, so that each run has the same points."""
+    """Give each run the same points: handle one branch at a time, always look for readers, and pause the workers."""
 
     def begun(self, coordinator: Any) -> None:
         """Called for each new transaction."""
 
     async def in_transaction(self, point: Point, coordinator: Any) -> None:
         """It may suspend only where the coordinator's own I/O does."""
+
+    async def awaiting(self, call: Coroutine[Any, Any, Any]) -> Any:
+        """Awaits a call that may reach points in another thread."""
+        return await call
 
     def in_job(self, point: Point) -> None:
         """Called in the thread that runs an undo or task."""

@@ -18,6 +18,7 @@ from time import sleep
 from typing import Any, Final
 
 from raftcoord import limits
+from raftcoord._internal import failure_points
 from raftcoord._internal.env import monotonic
 from raftcoord._internal.sanitize import RateLimitedLogger
 from raftcoord.databases.programs import SqlError
@@ -194,6 +195,8 @@ class StepWorker:
         for kind in dispatcher.backlogs:
             if is_renewal and self._try(dispatcher.renew, kind):
                 self._renew_at = now
+            if (hook := failure_points.hook) and hook.is_repeatable:
+                continue
             has_more |= self._try(partial(dispatcher.fetch, kind, surveys=is_poll or (is_woken and kind == "task")))
         return self._try(dispatcher.record) or has_more
 

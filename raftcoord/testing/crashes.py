@@ -9,11 +9,14 @@ from __future__ import annotations
 import re
 import uuid
 from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from functools import partial
 from typing import Any, Final
 
 from raftcoord._internal import failure_points, user_code
 from raftcoord.errors import LocalProtocolError
+from raftcoord.steps.jobs import Job
+from raftcoord.steps.tables import JobState
 from raftcoord.testing.deaths import Process, Processes, Visit
 from raftcoord.testing.recovery import Recovery
 
@@ -59,6 +62,7 @@ class CrashTest:
         if only is not None and not (isinstance(only, str) and _RUN.fullmatch(only)):
             raise LocalProtocolError(f"only must name a run, got {only!r:.80}; copy the name from a failure message")
         with failure_points.installed(self._processes):
+            self._recovery.finish_earlier_jobs()  # before the setup, which deletes their effects
             if only is not None:
                 self._play(only)
             else:
@@ -86,6 +90,8 @@ class CrashTest:
         fault, *events = run.split("; ")
         action = partial(self._action, str(uuid.uuid4()))
         user_code.call(self._setup)
+        if left := self._recovery.finish_earlier_jobs():
+            raise LocalProtocolError(f"before the action, {_unfinished(left)}; discard them with the cluster's reset()")
         self._recovery.note_locks()
         try:
             self._start("program", action, "" if fault == _NO_FAULT else fault)
@@ -99,9 +105,11 @@ class CrashTest:
             self._processes.release()
 
     def _settle(self) -> None:
-        if left := self._recovery.run_jobs():
-            reasons = "; ".join(f"`{job.name}`: {job.last_error or 'it has not run'}" for job in left)
-            raise AssertionError(f"undos or tasks are unfinished ({reasons})")
+        """As with worker=True, asynchronous functions run in the application's event loop, where its pools work."""
+        loop = next((each for each in self._history[0][1].transactions.values() if each and each.is_running()), None)
+        with user_code.awaiting_with(partial(user_code.run_in, loop)) if loop else nullcontext():
+            if left := self._recovery.run_jobs():
+                raise AssertionError(_unfinished(left))
 
     def _start(self, role: str, function: Callable[[], Any], fault: str) -> None:
         """Run one process, and recover after it."""
@@ -118,9 +126,14 @@ class CrashTest:
             raise self._failure(role, error) from error
         if fault:
             reached = ", ".join(visit.place for visit in process.visits) or "no failure point"
+            advice = (
+                "Check the name that is passed as only=..."
+                if len(self._runs) == 1
+                else "The action must do the same in each run: make it use the key that it receives, and restore its "
+                "data with setup=..."
+            )
             raise LocalProtocolError(
-                f"the run {self._runs[-1]!r} did not reach its fault; the {role} reached {reached}. The action must do "
-                "the same in each run: make it use the key that it receives, and restore its data with setup=..."
+                f"the run {self._runs[-1]!r} did not reach its fault; the {role} reached {reached}. {advice}"
             )
         if role == "program" and not process.visits:
             raise LocalProtocolError(
@@ -130,7 +143,9 @@ class CrashTest:
 
     def _verify(self) -> None:
         try:
-            if user_code.call(self._check) is False:
+            with self._processes.limiting_time():
+                result = user_code.call(self._check)
+            if result is False:
                 raise AssertionError("it returned False")
         except Exception as error:
             raise self._failure("check", error) from error
@@ -140,11 +155,20 @@ class CrashTest:
 
     def _failure(self, role: str, error: BaseException) -> AssertionError:
         detail = str(error).partition("\n")[0] if isinstance(error, AssertionError) else repr(error)
+        if not isinstance(error, AssertionError) and any(process.is_dead for _, process in self._history):
+            detail += "\nA death closes the enlisted connections, so open them inside the action, or use a pool."
         return AssertionError(
             f"{', '.join(_story(self._history))}.\n"
             f"Then the {role} failed{': ' + detail if detail else '.'}\n"
             f"To repeat only this run, pass only={self._runs[-1]!r}"
         )
+
+
+def _unfinished(jobs: list[Job]) -> str:
+    reasons = "; ".join(f"`{job.name}`: {job.last_error or 'it has not run'}" for job in jobs)
+    is_unknown = any(job.state is JobState.UNDOING and job.result is None and job.undo_ms is None for job in jobs)
+    advice = ". If the repeat of a step fails or is refused, only a working @STEP.lookup can find its result"
+    return f"undos or tasks are unfinished ({reasons}){advice if is_unknown else ''}"
 
 
 def _faults(process: Process, *, with_timeouts: bool) -> Iterator[str]:
@@ -167,7 +191,7 @@ def _story(history: list[tuple[str, Process]]) -> Iterator[str]:
         if role == "retry":
             yield "the request was retried"
         elif role == "program" and process.failed_at is None:
-            yield "The program ran without a fault"
+            yield "The program ran with no injected fault"
         is_told = role != "program" or process.failed_at is None
         for visit in process.visits:
             when, kind, name, key = visit.point

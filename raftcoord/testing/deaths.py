@@ -23,6 +23,14 @@ from raftcoord.errors import LocalProtocolError
 from raftcoord.types import TxId
 
 _STUCK_S: Final = 60.0
+_CHECK_S: Final = 60.0
+
+
+def _stuck(seconds: float) -> TimeoutError:
+    return TimeoutError(
+        f"no result after {seconds:g} s. The code may be waiting for a lock, a connection or an event loop that the "
+        "dead program holds; create these inside the action"
+    )
 
 
 class _Died(asyncio.CancelledError):
@@ -47,7 +55,11 @@ class Process:
         self.failed_at: Visit | None = None
         self.is_dead = False
         self.transactions: dict[ClientCoordinator, asyncio.AbstractEventLoop | None] = {}
+        self.blocked_loops: set[asyncio.AbstractEventLoop] = set()
+        """The event loops in which it has used a synchronous client."""
         self.ended: Future[Any] = Future()
+        self._wrappers: list[Any] = []
+        """SQLAlchemy's connections whose driver connections the death has closed."""
         self._counts: Counter[str] = Counter()
         self._lock = threading.Lock()
         self._thread: threading.Thread | None = None
@@ -66,15 +78,15 @@ class Process:
         self.ended = user_code.start_apart(call)
         if not wait((self.ended, self._disconnected), _STUCK_S, FIRST_COMPLETED).done:
             self.is_dead = True
-            raise TimeoutError(
-                f"no result after {_STUCK_S:g} s. The code may be waiting for a Python lock, a pooled connection or an "
-                "event loop that the dead program holds; create these inside the action"
-            )
+            raise _stuck(_STUCK_S)
         if self.is_dead:
             self._disconnected.result(_STUCK_S)
 
     def release(self) -> None:
         """Cancel the suspended threads and tasks, and wait for the end of the function."""
+        for wrapper in self._wrappers:
+            if not wrapper.closed:
+                wrapper.invalidate()
         self._released.set_result(None)
         if self._thread is not None:
             self._thread.join(_STUCK_S)
@@ -114,6 +126,7 @@ class Process:
             try:
                 for coordinator, loop in list(self.transactions.items()):
                     if loop is None:
+                        self._wrappers += _disconnect_pooled(coordinator)
                         run_now(_disconnect(coordinator))
                     elif not coordinator._has_closed:
                         await waiting(asyncio.run_coroutine_threadsafe(_disconnect_in_loop(coordinator), loop))
@@ -140,6 +153,18 @@ async def _disconnect(coordinator: ClientCoordinator) -> None:
     await coordinator._io.close_all([each.session for each in coordinator._branches if not each.ended])
     for branch in coordinator._branches:
         branch.ended = True
+
+
+def _disconnect_pooled(coordinator: ClientCoordinator) -> Iterator[Any]:
+    """Close what is below SQLAlchemy's connections. Extensions keep those, and fail if one is invalidated but open."""
+    for branch in coordinator._branches:
+        session: Any = branch.session
+        wrapper = getattr(session, "_outer", None)
+        if wrapper is not None and not (branch.ended or wrapper.closed or wrapper.invalidated):
+            session._lend(session.connection)
+            wrapper.connection.invalidate()
+            branch.ended = True
+            yield wrapper
 
 
 def _disconnect_in_loop(coordinator: ClientCoordinator) -> Coroutine[Any, Any, None]:
@@ -177,6 +202,7 @@ class Processes(Hook):
         self._started: list[Process] = []
         self._current: Process | None = None
         self._owners: dict[TxId, Process] = {}
+        self._blocked_loops: set[asyncio.AbstractEventLoop] = set()
 
     def run(self, process: Process, function: Callable[[], Any]) -> None:
         self._started.append(process)
@@ -185,6 +211,27 @@ class Processes(Hook):
             process.run(function)
         finally:
             self._current = None
+        if process.blocked_loops & self._blocked_loops:
+            raise LocalProtocolError(
+                "a synchronous client is used in `async def`, so a death would block the event loop that the retry "
+                "needs; use a plain `def`, asyncio.to_thread or an AsyncClient"
+            )
+        self._blocked_loops |= process.blocked_loops
+
+    @contextmanager
+    def limiting_time(self) -> Iterator[None]:
+        """If the block takes too long, end the dead processes, which it may be waiting for, and raise TimeoutError."""
+        if not any(process.is_dead for process in self._started):
+            yield
+            return
+        (timer := threading.Timer(_CHECK_S, self.release)).start()
+        try:
+            yield
+        finally:
+            timer.cancel()
+            timer.join()
+            if not self._started:
+                raise _stuck(_CHECK_S)
 
     def release(self) -> None:
         """End all processes. A transaction in a dead one's clean-up fails at its first point."""
@@ -199,7 +246,10 @@ class Processes(Hook):
 
     def begun(self, coordinator: ClientCoordinator) -> None:
         if (process := self._current) is not None:
-            process.transactions[coordinator] = asyncio._get_running_loop() if coordinator._services.in_loop else None
+            loop, in_loop = asyncio._get_running_loop(), coordinator._services.in_loop
+            process.transactions[coordinator] = loop if in_loop else None
+            if loop and not in_loop:
+                process.blocked_loops.add(loop)
             self._owners[coordinator.minted] = process
 
     async def in_transaction(self, point: Point, coordinator: ClientCoordinator) -> None:
@@ -209,6 +259,15 @@ class Processes(Hook):
             return
         if (process := self._owners.get(txid)) is not None:
             await process.reach(point, coordinator)
+
+    async def awaiting(self, call: Coroutine[Any, Any, Any]) -> Any:
+        process = self._current
+        try:
+            return await call
+        except asyncio.CancelledError:
+            if process is not None and process.is_dead:  # only its thread is suspended so far
+                await process._die(asyncio.wrap_future, is_first=False)
+            raise
 
     def in_job(self, point: Point) -> None:
         if (process := self._current) is not None:

@@ -28,7 +28,7 @@ from typing import Any, Final, Self, TypeVar, cast
 
 from raftcoord._internal import loops
 from raftcoord._internal.env import Env
-from raftcoord._internal.user_code import awaiting_with, run_in, run_to_end, start_apart
+from raftcoord._internal.user_code import awaiting_with, call, check_signature, run_in, run_to_end, start_apart
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.synchronous import Client
 from raftcoord.config import Address, Config, NodeConfig, Timing
@@ -255,7 +255,7 @@ class OneNodeCluster:
         Raises:
             AssertionError: The check, a retry, an undo or a task failed, or the action failed without a fault.
             LocalProtocolError: The action reached no failure point, or did not reach the same points in each run.
-            ConfigError: The action's client runs a worker, or uses another cluster or an unknown database.
+            ConfigError: The action's client uses another cluster or an unknown database.
         """
         self._check_here()
         if asyncio._get_running_loop() and any(map(inspect.iscoroutinefunction, (action, check, setup))):
@@ -277,10 +277,26 @@ class OneNodeCluster:
         Asynchronous functions run in the test's event loop, except with Django, where each call gets a new loop. Plain
         functions run in other threads.
         """
-        testing = closing_django_connections()(partial(self.crash_test, action, check, setup=setup, only=only))
+        is_cancelled = False
+        if setup is not None:
+            check_signature(setup, [])
+
+        def begin_run() -> None:
+            if is_cancelled:
+                raise asyncio.CancelledError
+            if setup is not None:
+                call(setup)
+
+        testing = closing_django_connections()(partial(self.crash_test, action, check, setup=begin_run, only=only))
         with awaiting_with(partial(run_in, asyncio.get_running_loop())):
             running: Future[list[str]] = start_apart(testing)
-        return await asyncio.wrap_future(running)
+        try:
+            return await asyncio.wrap_future(running)
+        except asyncio.CancelledError:
+            is_cancelled = True
+            with suppress(Exception):  # the present run must end before the next test begins
+                await asyncio.wrap_future(running)
+            raise
 
     # -- how it runs --------------------------------------------------------------------------------------------------
 

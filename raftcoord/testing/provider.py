@@ -10,11 +10,12 @@ class FakeProvider:
     """A payment and mail provider that honours idempotency keys, and keeps its records in memory.
 
     A call with a known key returns the first call's result and has no effect. If its arguments differ, it raises
-    ValueError. A call without a key always has an effect.
+    ValueError. A call without a key is always a new request. An amount must be a positive int, and a key a str of 1
+    to 255 characters.
 
     Attributes:
         charges: The card and the amount of each charge, by its id. Refunded charges are included.
-        refunds: The charge id of each refund. A charge that was refunded twice appears twice.
+        refunds: The charge id of each refund.
         mails: The messages that were sent.
 
     Example:
@@ -34,6 +35,8 @@ class FakeProvider:
 
     def charge(self, card: str, cents: int, idempotency_key: str | None = None) -> str | None:
         """Charge a card and return the charge's id. The card "declined" is not charged, and the result is None."""
+        if type(cents) is not int or cents <= 0:
+            raise ValueError(f"cents must be a positive int, got {cents!r}")
         with self._lock:
             is_new = self._is_new(idempotency_key, "charge", card, cents)
             if card == "declined":
@@ -43,11 +46,18 @@ class FakeProvider:
                 self.charges[charge_id] = card, cents
             return self._charge_ids[idempotency_key]
 
+    def find_charge(self, idempotency_key: str) -> str | None:
+        """Return the id of the charge that was made with a key, or None. Use it in a step's lookup."""
+        with self._lock:
+            return self._charge_ids.get(idempotency_key)
+
     def refund(self, charge_id: str, idempotency_key: str | None = None) -> None:
-        """Refund a charge. An unknown id raises ValueError."""
+        """Refund a charge. An unknown id raises ValueError, and so does a second refund with a new key or none."""
         with self._lock:
             if charge_id not in self.charges:
                 raise ValueError(f"there is no charge {charge_id!r}; pass an id that charge() has returned")
+            if charge_id in self.refunds and (idempotency_key is None or idempotency_key not in self._calls):
+                raise ValueError(f"{charge_id} is already refunded; repeat a refund with the same idempotency key")
             if self._is_new(idempotency_key, "refund", charge_id):
                 self.refunds.append(charge_id)
 
@@ -67,6 +77,8 @@ class FakeProvider:
         return f"FakeProvider(charges={self.charges}, refunds={self.refunds}, mails={self.mails})"
 
     def _is_new(self, key: str | None, *call: object) -> bool:
+        if key is not None and not (isinstance(key, str) and 0 < len(key) <= 255):
+            raise ValueError(f"an idempotency key must be a str of 1 to 255 characters, got {key!r:.80}")
         if key is None or key not in self._calls:
             self._calls[key] = call
             return True

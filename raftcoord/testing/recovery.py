@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
+from time import sleep
 from typing import Final
 
 from raftcoord._internal.env import monotonic
@@ -15,7 +16,7 @@ from raftcoord.limits import ResolverBounds
 from raftcoord.resolver.resource import Resource
 from raftcoord.steps.home import Home, homes_among
 from raftcoord.steps.jobs import HAS_LEASE, Job
-from raftcoord.steps.tables import UNFINISHED, has_state
+from raftcoord.steps.tables import UNFINISHED, JobState, has_state
 from raftcoord.steps.worker import StepWorker
 from raftcoord.testing.deaths import Process
 
@@ -52,8 +53,6 @@ class Recovery:
         for each in process.transactions:
             if each._cluster not in ("", self._cluster):
                 raise ConfigError("the action uses another cluster; give it a client from the test cluster's client()")
-            if each._services.settings.worker is not None:
-                raise ConfigError("crash_test runs the undos and tasks itself; create the client without worker=True")
             if unknown := sorted(set(each.branch_names) - set(self._resources)):
                 raise ConfigError(
                     f"the test cluster has no URL for {', '.join(unknown)}, and could not recover after a crash; "
@@ -93,6 +92,19 @@ class Recovery:
     def run_jobs(self) -> list[Job]:
         """Run the pending undos and tasks, and return those that remain unfinished."""
         return [job for home in self._found_homes() for job in StepWorker(home).run_pending()]
+
+    def finish_earlier_jobs(self) -> list[Job]:
+        """Like ``run_jobs``, but leaves nothing that would add points to the next run."""
+        stores, until = [home.open() for home in self._found_homes()], monotonic() + _WAIT_S
+        for store in stores:
+            with store.reporting():  # a lookup that has found nothing is repeated until its key expires
+                for job in store.steps.select(has_state(JobState.RECHECK)):
+                    store.steps.finish([job.id], JobState.NOT_CALLED)
+        while (left := self.run_jobs()) and monotonic() < until:
+            if not any(job.is_leased(stores[0].now_ms()) for job in left):
+                break
+            sleep(0.01)  # a worker took it before it was paused
+        return left
 
     def _found_homes(self) -> list[Home]:
         if not self._homes:  # the action may create the tables

@@ -15,7 +15,7 @@ from sqlalchemy import create_engine, text
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import sessionmaker
 
-from raftcoord import ConfigError, LocalProtocolError, Refused, testing
+from raftcoord import LocalProtocolError, Refused, testing
 from raftcoord._internal import failure_points
 from raftcoord.fastapi import AsyncSession, Session, atomic, attach
 from raftcoord.participants.sqlite import SqliteParticipant
@@ -126,7 +126,7 @@ def test_a_test_that_would_prove_nothing_is_an_error(shop: Shop) -> None:
         shop.crash(lambda key: None)
     with pytest.raises(LocalProtocolError, match="the key that it receives"):
         shop.crash(lambda key: shop.buy("always the same"))
-    with pytest.raises(LocalProtocolError, match="did not reach its fault"):
+    with pytest.raises(LocalProtocolError, match=r"did not reach its fault.*Check the name"):
         shop.crash(shop.buy, "death after step other")
     with pytest.raises(LocalProtocolError, match="must name a run"):
         shop.crash(shop.buy, "")
@@ -134,9 +134,6 @@ def test_a_test_that_would_prove_nothing_is_an_error(shop: Shop) -> None:
         shop.crash(int)
     with pytest.raises(AssertionError, match="returned False"):
         shop.cluster.crash_test(shop.buy, lambda: False)
-    shop.client = shop.cluster.client(worker=True)
-    with pytest.raises(ConfigError, match="without worker=True"):
-        shop.crash(shop.buy)
 
 
 def test_a_failing_task_fails_the_test(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -91,7 +91,8 @@ def test_a_mistake_is_found(shop: Example, mistake: str) -> None:
         shop.append("settings", 'RAFTCOORD = {"DATABASES": ["default"]}')
     with pytest.raises(AssertionError) as failure:
         crash(shop)
-    message = re.search(r"The program .*\n *Then the check failed: orders=.*\n.*only='(.*)'", str(failure.value))
+    end = "worker failed: .* already refunded" if mistake == "refund-without-key" else "check failed: orders="
+    message = re.search(rf"The program .*\n *Then the {end}.*\n.*only='(.*)'", str(failure.value))
     assert message, failure.value
     print(mistake, message[0])
     assert message[1] != "no fault"

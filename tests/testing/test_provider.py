@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from typing import Any
 
 import pytest
 
@@ -15,8 +16,8 @@ from tests.support.paths import ROOT
 def test_a_repeat_has_an_effect_only_without_a_key(keys: list[str | None], count: int) -> None:
     provider = FakeProvider()
     ids = {provider.charge("visa", 950, keys[0]) for _ in range(2)}
-    for _ in range(2):
-        provider.refund("charge-1", keys[1])
+    for number in (1, count):
+        provider.refund(f"charge-{number}", keys[1])
         provider.mail("hello", keys[2])
     assert len(ids) == len(provider.charges) == len(provider.refunds) == len(provider.mails) == count
 
@@ -31,6 +32,21 @@ def test_refused_calls_have_no_effect() -> None:
     assert repr(provider) == repr(FakeProvider())
     provider.reset()
     assert provider.charge("visa", 950, "k") == "charge-1"
+
+
+@pytest.mark.parametrize("keys", ["ab", [None, None]])
+def test_a_second_refund_cannot_balance_another_charge(keys: Any) -> None:
+    provider = FakeProvider()
+    provider.charge("visa", 950)
+    provider.refund("charge-1", keys[0])
+    with pytest.raises(ValueError, match="already refunded"):
+        provider.refund("charge-1", keys[1])
+
+
+@pytest.mark.parametrize(("cents", "key"), [(0, "k"), (-1, "k"), (9.5, "k"), (None, "k"), (1, ""), (1, 7)])
+def test_invalid_amounts_and_keys_are_refused(cents: Any, key: Any) -> None:
+    with pytest.raises(ValueError, match="must be"):
+        FakeProvider().charge("visa", cents, key)
 
 
 def test_it_needs_only_the_standard_library() -> None:

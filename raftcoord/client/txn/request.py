@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 from raftcoord import limits
-from raftcoord._internal import user_code
+from raftcoord._internal import failure_points, user_code
 from raftcoord._internal.env import monotonic
 from raftcoord._internal.sanitize import is_printable
 from raftcoord.api import modules
@@ -168,6 +168,8 @@ class Request:
         if not services.in_loop:
             return user_code.call(function, *args, **kwargs)
         calling = user_code.call_from_loop(function, *args, **kwargs)
+        if hook := failure_points.hook:
+            calling = hook.awaiting(calling)
         return await calling if services.wait is None else services.wait(calling)
 
     def begin_attempt(self, txid: TxId, timeout: float) -> None:

@@ -1,0 +1,202 @@
+"""Programs for which ``crash_test`` could give a wrong verdict, hang, or leave something behind."""
+
+import asyncio
+import sqlite3
+import threading
+from contextlib import closing
+from typing import Any
+
+import pytest
+from sqlalchemy import create_engine, text
+
+import raftcoord
+from raftcoord import LocalProtocolError, Refused
+from raftcoord._internal import failure_points
+from raftcoord.fastapi import Session, attach
+from raftcoord.testing import deaths
+from tests.support.until import until
+from tests.testing.checkout import ADD, pay, provider
+from tests.testing.test_crashes import Shop, shop
+
+__all__ = ["shop"]
+
+seen: list[Any] = []
+
+
+@raftcoord.step
+def book(key: str) -> None:
+    pass
+
+
+@book.undo
+def cancel(key: str, result: None) -> None:
+    pass
+
+
+@book.lookup
+def find(key: str) -> None:
+    seen.append(key)
+
+
+@raftcoord.task
+async def note_loop(key: str) -> None:
+    seen.append(asyncio.get_running_loop())
+
+
+@raftcoord.task
+def buy_later(key: str) -> None:
+    seen[0].buy(key)
+
+
+@pytest.fixture(autouse=True)
+def _empty_records() -> None:
+    seen.clear()
+    provider.reset()
+
+
+def test_a_lookup_that_found_nothing_is_not_repeated_in_later_runs(shop: Shop) -> None:
+    for _ in range(2):
+        seen.clear()
+        shop.crash(lambda key: shop.client.run(lambda tx: tx.step(book), key=key), "death before step book")
+        assert len(seen) == 1
+
+
+def test_jobs_from_before_the_test_belong_to_no_run(shop: Shop) -> None:
+    shop.buy("earlier")
+    shop.crash(shop.buy, "no fault")
+
+
+def test_jobs_of_the_setup_are_finished_before_the_action(shop: Shop) -> None:
+    def action(key: str) -> None:
+        assert provider.mails
+        shop.buy(key)
+
+    shop.cluster.crash_test(action, lambda: None, setup=lambda: shop.buy("earlier"), only="no fault")
+
+
+@pytest.mark.parametrize("is_used", [True, False])
+def test_a_running_worker_pauses_until_the_end(shop: Shop, is_used: bool) -> None:
+    def action(key: str) -> None:
+        shop.buy(key)
+        shop.cluster.client(worker=True).close()  # closing runs the tasks that are due
+
+    working = shop.cluster.client(worker=True)
+    shop.client = working if is_used else shop.client
+    shop.crash(action, "no fault; worker death after task thank")
+    shop.buy("later")
+    until(lambda: len(provider.mails) == 2, "the worker has continued")
+
+
+def test_asynchronous_tasks_run_in_the_loop_of_the_application(shop: Shop) -> None:
+    """FastAPI's test client has such a loop, and the application's pools work only there."""
+    from anyio.from_thread import start_blocking_portal
+
+    async def work(tx: Any) -> None:
+        seen.append(asyncio.get_running_loop())
+        await tx.after_commit(note_loop)
+
+    client = shop.cluster.async_client()
+    with start_blocking_portal() as portal, portal.wrap_async_context_manager(client):
+        shop.crash(lambda key: portal.call(client.run, work), "death after commit orders")
+    assert seen[0] is seen[1]
+
+
+def test_a_check_that_waits_for_the_dead_program_fails(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(deaths, "_CHECK_S", 0.05)
+    lock = threading.Lock()
+
+    def action(key: str) -> None:
+        with lock:
+            shop.buy(key)
+
+    with pytest.raises(AssertionError, match="that the dead program holds"):
+        shop.cluster.crash_test(action, lambda: lock.acquire(timeout=5), only="death after step pay")
+
+
+def test_an_asynchronous_action_that_blocks_its_loop_is_refused(shop: Shop) -> None:
+    async def action(key: str) -> None:
+        shop.buy(key)
+
+    with pytest.raises(LocalProtocolError, match="use a plain `def`"):
+        shop.crash(action)
+
+
+def test_a_cancelled_test_stops_before_it_returns(shop: Shop) -> None:
+    async def main() -> None:
+        async def check() -> None:
+            seen.append(testing.cancel())
+
+        testing: Any = asyncio.create_task(shop.cluster.crash_test_async(shop.buy, check))
+        await asyncio.wait([testing])
+        assert (testing.cancelled(), failure_points.hook, len(seen)) == (True, None, 1)
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("run", ["death after step pay", "death before undo pay_back"])
+def test_a_timeout_of_a_dead_program_runs_no_clean_up(shop: Shop, run: str) -> None:
+    tasks: list[Any] = []
+
+    async def action(key: str) -> None:
+        tasks.append(asyncio.current_task())
+        async with shop.cluster.async_client() as client:
+            try:
+                async with client.transaction(timeout=60) as tx:
+                    await tx.step(pay)
+                    raise Refused("sold out")
+            finally:
+                seen.append("finally")
+
+    async def check() -> None:
+        tasks[0].cancel()
+        await asyncio.wait(tasks, timeout=0.1)
+        assert not seen
+
+    shop.cluster.crash_test(action, check, only=run)
+
+
+def test_a_task_can_die_in_its_own_transaction(shop: Shop) -> None:
+    seen.append(shop)
+    run = "no fault; worker death after prepare orders"
+    shop.crash(lambda key: shop.client.run(lambda tx: tx.after_commit(buy_later)), run)
+
+
+def test_a_shared_connection_is_explained(shop: Shop) -> None:
+    with closing(sqlite3.connect(shop.banks["orders"].url.removeprefix("sqlite:///"), check_same_thread=False)) as db:
+
+        def work(tx: Any) -> None:
+            tx.enlist(db, "orders").execute(ADD)
+
+        with pytest.raises(AssertionError, match="inside the action"):
+            shop.crash(lambda key: shop.client.run(work, key=key), "death before commit orders; retry")
+
+
+def test_an_extension_can_inspect_the_connection_of_a_dead_session(shop: Shop) -> None:
+    """SQLAlchemy-Continuum does so after each commit."""
+    engine = attach(create_engine(shop.banks["orders"].url, pool_size=1, max_overflow=0), "orders")
+
+    def action(key: str) -> None:
+        with Session(engine, client=shop.client) as session:
+            seen.append(session.connection())
+            session.execute(text(ADD))
+            session.commit()
+        assert all(each.closed or each.connection for each in seen)
+
+    shop.cluster.crash_test(action, lambda: None, only="death before commit orders; retry")
+    assert [each.closed for each in seen] == [True, True]
+    engine.dispose()
+
+
+def test_a_refused_repeat_needs_a_lookup(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    def decline(*_: object) -> None:
+        raise Refused("the card was declined")
+
+    assert provider.charge("visa", 1, "k") == provider.find_charge("k")
+    monkeypatch.setattr(provider, "charge", decline)
+    with pytest.raises(AssertionError, match=r"STEP\.lookup"):
+        shop.crash(shop.buy, "death before step pay")
+    with pytest.raises(LocalProtocolError, match=r"before the action.*reset"):
+        shop.crash(shop.buy, "death before step pay")
+    shop.cluster.reset()
+    monkeypatch.setattr(pay, "_lookup", lambda key, cents=950: provider.find_charge(key))
+    shop.crash(shop.buy, "death before step pay")
