@@ -113,7 +113,7 @@ class CrashTest:
 
     def _start(self, role: str, function: Callable[[], Any], fault: str) -> None:
         """Run one process, and recover after it."""
-        self._history.append((role, process := Process(fault)))
+        self._history.append((role, process := Process(fault, self._recovery.check_clients)))
         try:
             self._processes.run(process, function)
         except TimeoutError as stuck:

@@ -16,9 +16,11 @@ from contextlib import contextmanager, suppress
 from typing import Any, Final, NamedTuple
 
 from raftcoord._internal import user_code
+from raftcoord._internal.env import monotonic
 from raftcoord._internal.failure_points import Hook, Point
 from raftcoord.client.transport.runtime import run_now
 from raftcoord.client.txn.coordinator import ClientCoordinator
+from raftcoord.client.txn.home_branch import HomeBranch
 from raftcoord.errors import LocalProtocolError
 from raftcoord.types import TxId
 
@@ -47,9 +49,13 @@ class Visit(NamedTuple):
 
 
 class Process:
-    """One call of an action or a worker. ``fault``: "death PLACE", "timeout PLACE" or ""."""
+    """One call of an action or a worker. ``fault``: "death PLACE", "timeout PLACE" or "".
 
-    def __init__(self, fault: str) -> None:
+    ``check_clients``: raises if the transactions could not be recovered after a death.
+    """
+
+    def __init__(self, fault: str, check_clients: Callable[[Process], None]) -> None:
+        self._check_clients = check_clients
         self.fault = fault
         self.visits: list[Visit] = []
         self.failed_at: Visit | None = None
@@ -92,6 +98,9 @@ class Process:
             self._thread.join(_STUCK_S)
             if self._thread.is_alive():
                 raise LocalProtocolError("the action kept running after its death; let it propagate CancelledError")
+        for each in list(self.transactions):  # a step in another thread would change the data of the next run
+            if isinstance(each.home, HomeBranch):
+                each.home.request.wait_for_calls(list(each.home.request.known), monotonic() + _STUCK_S)
 
     async def reach(self, point: Point, coordinator: ClientCoordinator | None) -> None:
         """Record the point, and fail if it is the chosen one."""
@@ -109,6 +118,7 @@ class Process:
             await self._die(_blocking, is_first=not was_dead)
 
     def _visit(self, point: Point, coordinator: ClientCoordinator | None) -> None:
+        self._check_clients(self)
         self._counts[str(point)] += 1
         count = self._counts[str(point)]
         # An open transaction waits for its undos in another thread, and would continue without them.
@@ -156,7 +166,7 @@ async def _disconnect(coordinator: ClientCoordinator) -> None:
 
 
 def _disconnect_pooled(coordinator: ClientCoordinator) -> Iterator[Any]:
-    """Close what is below SQLAlchemy's connections. Extensions keep those, and fail if one is invalidated but open."""
+    """Close only the driver's connections. Extensions keep SQLAlchemy's, and fail if one is invalidated but open."""
     for branch in coordinator._branches:
         session: Any = branch.session
         wrapper = getattr(session, "_outer", None)

@@ -50,7 +50,7 @@ class Recovery:
 
     def check_clients(self, process: Process) -> None:
         """Raise ConfigError if the process has used a client whose work cannot be recovered here."""
-        for each in process.transactions:
+        for each in list(process.transactions):
             if each._cluster not in ("", self._cluster):
                 raise ConfigError("the action uses another cluster; give it a client from the test cluster's client()")
             if unknown := sorted(set(each.branch_names) - set(self._resources)):

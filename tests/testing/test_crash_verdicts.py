@@ -200,3 +200,30 @@ def test_a_refused_repeat_needs_a_lookup(shop: Shop, monkeypatch: pytest.MonkeyP
     shop.cluster.reset()
     monkeypatch.setattr(pay, "_lookup", lambda key, cents=950: provider.find_charge(key))
     shop.crash(shop.buy, "death before step pay")
+
+
+def test_a_program_that_cannot_be_recovered_does_not_die(shop: Shop) -> None:
+    with raftcoord.testing.cluster() as other, pytest.raises(raftcoord.ConfigError):
+        other.crash_test(shop.buy, shop.check, only="death after prepare stock")
+    assert not any(bank.prepared() for bank in shop.banks.values())
+    assert not provider.charges
+
+
+def test_a_concurrent_step_ends_before_the_next_run(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    started, returned = threading.Event(), threading.Event()
+
+    def charge(card: str, cents: int, key: str) -> Any:
+        if not started.is_set():
+            started.set()
+            until(lambda: seen, "the check has run")
+            seen.append(returned.wait(0.3))
+        return type(provider).charge(provider, card, cents, key)
+
+    async def action(key: str) -> None:
+        async with shop.cluster.async_client() as client, client.transaction(timeout=60) as tx:
+            await asyncio.gather(tx.step(pay, 1), tx.step(pay, 2))
+
+    monkeypatch.setattr(provider, "charge", charge)
+    shop.cluster.crash_test(action, lambda: seen.append("check"), only="death after step pay")
+    returned.set()
+    assert seen == ["check", False]
