@@ -209,7 +209,7 @@ class Config:
             only in memory.
         allow_network_disk: Whether nodes may store their data on a network file system.
         path: The file that the configuration was read from.
-        url: The URL at which a command has found the cluster, if it has no file.
+        url: The cluster URL, if a command discovered the cluster by URL instead of reading a configuration file.
     """
 
     cluster: str

@@ -37,7 +37,7 @@ def backup(file: Path, node: str | None, config: Config, output: Output) -> None
     made, newest_ms = archive.write(source.directory, file)
     if not source.runs:
         click.echo(
-            f"node {made.node} is not running, so this backup lacks any decisions made since it stopped",
+            f"node {made.node} is not running, so this backup lacks any decisions made since the node stopped",
             err=True,
         )
     entry, size_mb = f"up to entry {made.index} of term {made.term}", file.stat().st_size / 1e6
@@ -139,7 +139,8 @@ def restore(file: Path, node: str | None, check: bool, ahead: float, yes: bool, 
         output.progress(what)
         if left := _directories_here(config):
             click.echo(
-                f"{left[0]} contains node data that may be more recent; inspect it with: raftcoord recover --check",
+                f"{left[0]} contains node data that may be more recent than the backup; inspect it with: raftcoord "
+                "recover --check",
                 err=True,
             )
         confirm(f"start a new cluster from this backup on node {name}? Later decisions are lost. {_PERMANENT}", yes)
@@ -174,9 +175,9 @@ def recover(
     best = survivors.latest(found)
     if here := survivors.majority(found, best):
         click.echo(
-            f"a majority of the nodes has its data here: {', '.join(here)}. If the data has not changed since these "
-            "nodes stopped, and the cluster was not recovered or restored since, start only these nodes; nothing will "
-            "be lost. Otherwise, continue with the recovery",
+            f"a majority of the nodes have their data on this machine: {', '.join(here)}. If the data has not changed "
+            "since these nodes stopped, and the cluster was not recovered or restored since, start only these nodes; "
+            "nothing will be lost. Otherwise, continue with the recovery",
             err=True,
         )
     if check:

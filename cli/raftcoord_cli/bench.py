@@ -178,7 +178,8 @@ def hops(output: Output, **given: Any) -> None:
 @click.option(
     "--pairs",
     multiple=True,
-    help="The pair of servers to use: postgresql, mariadb, mixed or mysql. Repeatable. [default: the first three]",
+    help="The pair of servers to use: postgresql, mariadb, mixed or mysql. Repeatable. [default: postgresql, mariadb "
+    "and mixed]",
 )
 @click.option(
     "--driver",
@@ -225,7 +226,7 @@ def databases(output: Output, **given: Any) -> None:
 
 
 @bench.command()
-@click.option("--kills", type=click.IntRange(1), help="Number of leader kills. [default: 20]")
+@click.option("--kills", type=click.IntRange(1), help="Number of times to kill the leader. [default: 20]")
 @click.option("--nodes", type=int, help="Number of nodes: 3, 5 or 7. [default: 3]")
 @click.option("--seed", type=int, help="Random seed for the orders and the kill times. [default: 1]")
 @_DELAY
@@ -342,7 +343,8 @@ _DATABASE: Final = click.option(
 @click.option(
     "--popular",
     is_flag=True,
-    help="Order the same item in all threads, and compare updating its stock first with charging first.",
+    help="Make all threads order the same item, and compare two sequences: updating the stock before the charge, and "
+    "after it.",
 )
 @click.option(
     "--provider", type=Number(0), help="Duration of a charge, in milliseconds. [default: 0; 200 with --popular]"

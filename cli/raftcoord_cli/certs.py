@@ -192,8 +192,9 @@ def _must_be_ready(config: Config, authority: Authority) -> list[str]:
     if late:
         files = ", ".join(f"node.{name}.pem" for name in late)
         raise LocalProtocolError(
-            f"{', '.join(late)} would be cut off, so nothing was changed; copy {files} there, and {_RELOAD}; then run "
-            "this again. For a node that joined with a token, run `raftcoord node invite NAME --renew` instead"
+            f"{', '.join(late)} would be cut off from the cluster, so nothing was changed; copy {files} to each node "
+            f"listed, and {_RELOAD}; then run this command again. For a node that joined with a token, run `raftcoord "
+            "node invite NAME --renew` instead"
         )
     return [name for name in told if name not in found]
 

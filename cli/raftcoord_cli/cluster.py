@@ -63,7 +63,9 @@ def init(nodes: str, name: str, http: bool, force: bool, path: Path, output: Out
 
 
 @click.command()
-@click.option("-d", "--detach", is_flag=True, help="Return as soon as there is a leader; stop the nodes with down.")
+@click.option(
+    "-d", "--detach", is_flag=True, help="Return as soon as there is a leader; stop the nodes with `raftcoord down`."
+)
 @click.option(
     "--tls", is_flag=True, help="Encrypt every connection, and issue any certificates that are missing or expire soon."
 )

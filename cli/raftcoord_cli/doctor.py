@@ -46,7 +46,9 @@ def _files(ctx: click.Context, parameter: click.Parameter, given: tuple[str, ...
     callback=_files,
     help="With --audit: the file of a SQLite participant on this machine. Repeatable.",
 )
-@click.option("--strict", is_flag=True, help="Report an error if work is overdue, or if no resolver checks it.")
+@click.option(
+    "--strict", is_flag=True, help="Report an error if work is overdue, or if no resolver checks for overdue work."
+)
 @with_cluster
 def doctor(audit: bool, strict: bool, files: dict[str, Path], config: Config, output: Output) -> int:
     """Find problems with nodes, databases, clocks and disks, and show how to fix them.
@@ -66,7 +68,7 @@ def doctor(audit: bool, strict: bool, files: dict[str, Path], config: Config, ou
                   a contradiction
     """
     if audit and strict:
-        raise click.UsageError("--strict applies to the checks, which --audit does not run; omit one of them")
+        raise click.UsageError("--strict applies to the checks, which --audit does not run; omit --strict or --audit")
     if audit:
         return _audited(config, files, output)
     if files:
@@ -118,7 +120,7 @@ def horizon() -> None:
 @click.option(
     "--after",
     type=click.DateTime(["%Y-%m-%dT%H:%M:%S%z"]),
-    help=("If a client's clock was ahead, the latest time that it showed, such as 2026-01-31T12:00:00+0000."),
+    help=("If a client's clock was ahead, the latest time that the clock showed, such as 2026-01-31T12:00:00+0000."),
 )
 @click.option(
     "--say", metavar="SENTENCE", default="", help=f"Confirm that you accept the consequences by passing '{SENTENCE}'."
@@ -139,8 +141,8 @@ def lower(who: str, after: object, say: str, why: str, config: Config, output: O
     if say != SENTENCE:
         raise click.UsageError(
             "every txid created so far or in the next six minutes will be refused permanently, and forgotten outcomes "
-            "are not restored. If a client's clock was ahead, pass the latest time that it showed with --after, or "
-            f"its transactions could run twice. To confirm, add: --say '{SENTENCE}'"
+            "are not restored. If a client's clock was ahead, pass the latest time that the clock showed with "
+            f"--after, or that client's transactions could run twice. To confirm, add: --say '{SENTENCE}'"
         )
     after_ms = int(after.timestamp() * 1000) if isinstance(after, datetime) else 0
     with connect(config, "horizon") as client:

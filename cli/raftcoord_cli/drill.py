@@ -23,7 +23,7 @@ _SEED: Final = click.option("--seed", type=int, help="Random seed for orders and
 _NODES: Final = click.option(
     "--nodes", type=int, help="Number of nodes: 3, 5 or 7. databases-crash-matrix also accepts 1. [default: 3]"
 )
-_KEEP: Final = click.option("--keep", is_flag=True, help="Keep the files and logs even if every promise held.")
+_KEEP: Final = click.option("--keep", is_flag=True, help="Keep the files and logs even if every check passed.")
 _REPORTS: Final = (
     click.option("--report", type=FILE, help="Write a report with plots to this HTML file."),
     click.option("--junit", type=FILE, help="Write the verdicts to this file as JUnit XML, for a build server."),
@@ -69,7 +69,9 @@ _CRASHES: Final = (
         "--driver", "drivers", multiple=True, help="The driver to test, such as psycopg. Repeatable. [default: all]"
     ),
     click.option(
-        "--few", is_flag=True, help="Test each pair and each driver only once, and kill the servers of only one pair."
+        "--few",
+        is_flag=True,
+        help="Test each database pair and each driver only once, and kill the servers of only one pair.",
     ),
     click.option(
         "--kill",
@@ -85,26 +87,30 @@ _CRASHES: Final = (
         help="Number of concurrent programs, each with its own databases. [default: 3]",
     ),
 )
-_MYSQL: Final = click.option("--mysql", is_flag=True, help="Use MySQL instead of MariaDB, and kill its server too.")
+_MYSQL: Final = click.option(
+    "--mysql", is_flag=True, help="Use MySQL instead of MariaDB, and kill the MySQL server too."
+)
 _NAMED: Final = "raftcoord.drills"
 
 
 @click.command()
 @click.option("--orders", type=FILE, help="A CSV or TSV file of payment orders. By default, orders are generated.")
-@click.option("--nodes", type=int, help="1, 3, 5 or 7. [default: 3]")
+@click.option("--nodes", type=int, help="Number of nodes: 1, 3, 5 or 7. [default: 3]")
 @click.option("--databases", is_flag=True, help="Use temporary PostgreSQL and MariaDB servers.")
 @click.option(
-    "--count", type=click.IntRange(1), help="Number of orders to generate. [default: 1500; --databases: 1000]"
+    "--count", type=click.IntRange(1), help="Number of orders to generate. [default: 1500; 1000 with --databases]"
 )
 @click.option("--seed", type=int, help="Random seed for the orders. [default: 1]")
 @click.option(
-    "--in-flight", type=click.IntRange(1), help="Number of concurrent orders. [default: 64; --databases: 4 programs]"
+    "--in-flight",
+    type=click.IntRange(1),
+    help="Number of concurrent orders. [default: 64; 4 programs with --databases]",
 )
 @click.option(
     "--hold", is_flag=True, help="Keep the cluster running, with a dashboard for injecting faults, until Ctrl-C."
 )
 @click.option("--tls", is_flag=True, help="Use TLS; needs the 'tls' extra.")
-@click.option("--keep", is_flag=True, default=None, help="Keep the files and logs even if every promise held.")
+@click.option("--keep", is_flag=True, default=None, help="Keep the files and logs even if every check passed.")
 @with_output
 def demo(output: Output, databases: bool, hold: bool, tls: bool, **given: Any) -> int:
     """Run a temporary cluster, kill its nodes under load, and check every outcome.
@@ -304,7 +310,7 @@ def _run(
 
 @click.command()
 @click.argument("files", nargs=-1, required=True, type=FILE, metavar="FILES")
-@click.option("--html", "page", type=FILE, help="Write the table to this HTML file.")
+@click.option("--html", "page", type=FILE, help="Write the table of results to this HTML file.")
 @click.option("--junit", type=FILE, help="Write the verdicts to this file as JUnit XML, for a build server.")
 @with_output
 def report(files: tuple[Path, ...], page: Path | None, junit: Path | None, output: Output) -> int:

@@ -40,7 +40,9 @@ def _with_filters(command: Callable[..., None]) -> Callable[..., None]:
     @click.option(
         "--function", "functions", metavar="NAME", multiple=True, help="Select the jobs of a step or task. Repeatable."
     )
-    @click.option("--kind", type=click.Choice(["step", "task"]), help="Select the undos of steps, or tasks.")
+    @click.option(
+        "--kind", type=click.Choice(["step", "task"]), help="Select jobs by kind: either undos of steps or tasks."
+    )
     @click.option(
         "--state",
         "states",
@@ -69,7 +71,9 @@ def _with_selection(command: Callable[..., None]) -> Callable[..., None]:
         from raftcoord.admin.jobs import Selection
 
         if bool(ids) == bool(every or filters):
-            raise click.UsageError("specify either ID, or --all or a filter such as --function NAME")
+            raise click.UsageError(
+                "select the jobs in exactly one way: either by ID, or with --all or a filter such as --function NAME"
+            )
         command(selection=Selection(ids, **filters), **options)
 
     return run
@@ -139,7 +143,11 @@ def show(selection: Selection, config: Config, output: Output) -> None:
 
 @job.command()
 @_with_selection
-@click.option("--by-name", is_flag=True, help="Let any function with the job's name run it, even from another module.")
+@click.option(
+    "--by-name",
+    is_flag=True,
+    help="Allow the job to be run by any function with a matching name, even a function in another module.",
+)
 @with_yes
 @with_cluster
 def retry(selection: Selection, by_name: bool, yes: bool, config: Config, output: Output) -> None:

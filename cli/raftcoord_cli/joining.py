@@ -18,7 +18,9 @@ _PORT: Final = click.IntRange(1, 65_535)
 _TOKEN_FILE_BYTES_MAX: Final = 8192
 
 _with_listen = click.option(
-    "--listen", metavar="HOST", help="The address to bind to instead, such as 0.0.0.0 behind NAT."
+    "--listen",
+    metavar="HOST",
+    help="The address to listen on if it differs from --address, such as 0.0.0.0 behind NAT.",
 )
 _with_peer_port = click.option("--peer-port", type=_PORT, help="The port that other nodes connect to. [default: 7401]")
 _with_client_port = click.option("--client-port", type=_PORT, help="The port that clients connect to. [default: 7501]")
@@ -26,7 +28,12 @@ _with_client_port = click.option("--client-port", type=_PORT, help="The port tha
 
 @click.command()
 @click.argument("name", default="")
-@click.option("--address", metavar="HOST", help="This machine's address. [default: that of its node, if it has TLS]")
+@click.option(
+    "--address",
+    metavar="HOST",
+    help="The address at which the new machine can reach this one. [default: the local node's address, if the cluster "
+    "uses TLS]",
+)
 @click.option(
     "--port", type=_PORT, default=7301, show_default=True, help="The port on which to wait for the joining node."
 )
@@ -65,7 +72,11 @@ def invite(
 @click.command()
 @click.argument("token", nargs=-1)
 @click.option("--token-file", type=click.File("rb"), help="Read the token from this file; - is standard input.")
-@click.option("--address", metavar="HOST", help="This machine's address. [default: the one that reaches the inviter]")
+@click.option(
+    "--address",
+    metavar="HOST",
+    help="This machine's address. [default: the local address of the connection to the inviting machine]",
+)
 @click.option(
     "--directory",
     type=click.Path(file_okay=False, path_type=Path),

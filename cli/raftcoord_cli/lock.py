@@ -52,7 +52,11 @@ class _Lock(Commands):
 
         name, *command = args
         if command and name not in self.commands and not did_you_mean(name, self.commands):
-            raise click.UsageError(f"put -- before the command: raftcoord lock {name} -- {' '.join(command)}", ctx)
+            raise click.UsageError(
+                f"the command is not separated from the lock name; put -- before the command: raftcoord lock {name} "
+                f"-- {' '.join(command)}",
+                ctx,
+            )
         return super().resolve_command(ctx, args)
 
 

@@ -31,11 +31,21 @@ _NOT_READ: Final = "Participants, and databases that are not shown here, were no
 
 @click.command()
 @click.argument("cluster")
-@click.option("--commit", multiple=True, metavar="TXID", help="Commit a transaction without a marker. Repeatable.")
 @click.option(
-    "--roll-back", multiple=True, metavar="TXID", help="Roll back a transaction without a marker. Repeatable."
+    "--commit",
+    multiple=True,
+    metavar="TXID",
+    help="Commit this transaction, for which no database has a commit marker. Repeatable.",
 )
-@click.option("--check", is_flag=True, help="Show the evidence, and change nothing.")
+@click.option(
+    "--roll-back",
+    multiple=True,
+    metavar="TXID",
+    help="Roll back this transaction, for which no database has a commit marker. Repeatable.",
+)
+@click.option(
+    "--check", is_flag=True, help="Show the prepared branches and their commit markers without changing anything."
+)
 @with_yes
 @with_cluster
 def finish_lost(
@@ -100,8 +110,8 @@ def _check_lost(config: Config, cluster: str, *, has_choices: bool) -> None:
         )
     if has_choices and not own:
         raise Unavailable(
-            f"no node is reachable, and the nodes may still have the ledger of {cluster}. Nothing was changed. Start "
-            "them with: raftcoord up -d"
+            f"no node is reachable, but the nodes may still have the ledger of {cluster}. Nothing was changed. Start "
+            "the nodes with: raftcoord up -d"
         )
 
 

@@ -93,7 +93,7 @@ def resume(name: str, config: Config, output: Output) -> None:
 @click.option(
     "-n", "--lines", type=click.IntRange(0, 100_000), default=50, show_default=True, help="Number of lines to show."
 )
-@click.option("-f", "--follow", is_flag=True, help="Keep showing new lines until Ctrl-C. Text only.")
+@click.option("-f", "--follow", is_flag=True, help="Keep showing new lines until Ctrl-C. Requires text output.")
 @with_cluster
 def logs(name: str, lines: int, follow: bool, config: Config, output: Output) -> None:
     """Show the log of node NAME."""

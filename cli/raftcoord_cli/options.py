@@ -153,7 +153,7 @@ def _name_file(text: str) -> None:
     context = click.get_current_context(silent=True)
     path = None if context is None else context.meta.get(_FILE)
     if path is not None and re.search(r"\braftcoord [a-z]", text):
-        click.echo(f"use -c {shlex.quote(str(path))} with these commands, too", err=True)
+        click.echo(f"use -c {shlex.quote(str(path))} with the suggested commands, too", err=True)
 
 
 def _load(ctx: click.Context, parameter: click.Parameter, value: Path) -> Config:
@@ -343,7 +343,7 @@ def confirm(question: str, yes: bool) -> None:
         return
     if not sys.stdin.isatty():
         raise LocalProtocolError(
-            f"standard input is not a terminal, so this cannot be confirmed: {question} To confirm it, add -y"
+            f"standard input is not a terminal, so this action cannot be confirmed: {question} To confirm it, add -y"
         )
     click.confirm(question, abort=True, err=True)
 
@@ -431,7 +431,9 @@ def _check_repeated_options(command: click.Command, name: str, args: list[str], 
             continue
         if "--config" in option.opts:
             raise click.UsageError(
-                f"-c is given {len(given)} times, but this command works on one cluster; run it once for each file", ctx
+                f"-c is given {len(given)} times, but this command works on one cluster; run the command once for "
+                "each file",
+                ctx,
             )
         click.echo(
             f"warning: {max(option.opts, key=len)} is given {len(given)} times; the last value is used", err=True

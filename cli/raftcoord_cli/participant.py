@@ -40,7 +40,9 @@ def participant() -> None:
 
 @participant.command()
 @click.option(
-    "--name", required=True, help="The participant's name, which is the name of its branches: a-z, 0-9 and '-'."
+    "--name",
+    required=True,
+    help="The participant's name, which is also used for its branches. Allowed characters: a-z, 0-9 and '-'.",
 )
 @click.option("--db", required=True, type=FILE, help="The SQLite file, created if missing.")
 @click.option(
@@ -193,7 +195,10 @@ def ls(config: Config, output: Output) -> None:
 @participant.command()
 @click.argument("name")
 @with_who
-@click.option("--identity", help="The identity of the new state. [default: the one that was refused under this name]")
+@click.option(
+    "--identity",
+    help="The identity of the participant's new state. [default: the identity that the cluster refused for NAME]",
+)
 @with_yes
 @with_why
 @with_cluster

@@ -150,7 +150,10 @@ def unlock_copy(name: str, yes: bool, config: Config, output: Output) -> None:
         what += f", and commit {len(proven)}" if proven else ""
         confirm(f"Roll back {what}? Continue only if this database is a copy that the other cluster does not use.", yes)
     if not yes and committed_elsewhere(config.resources, others):
-        raise Unavailable("another branch has just committed, so the other cluster is running. Nothing was changed")
+        raise Unavailable(
+            "another branch has just committed, so the cluster that owns these branches is still running. Nothing was "
+            "changed"
+        )
     for gid in proven:
         if error := end(resource, gid, Verdict.COMMIT).error:
             raise Unavailable(f"{gid} was not committed: {error}. Nothing was rolled back")

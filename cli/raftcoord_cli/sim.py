@@ -110,7 +110,9 @@ def run(span: str, workers: int | None, output: Output, **given: Any) -> int:
 @sim.command()
 @click.argument("seed")
 @click.option("--trace", is_flag=True, help="Show all transactions, and the logs of all processes.")
-@click.option("--plan", "path", type=FILE, help="Use the faults in this file instead of the seed's own.")
+@click.option(
+    "--plan", "path", type=FILE, help="Use the faults in this file instead of the faults generated from the seed."
+)
 @_with_recipe
 @with_output
 def replay(seed: str, trace: bool, path: Path | None, output: Output, **given: Any) -> int:

@@ -123,7 +123,8 @@ def submit(
     named = {"locks": (*written, *locks)} if written or locks else {}
     if is_saga and named:
         raise click.UsageError(
-            "a saga cannot hold locks; run it with: raftcoord lock run NAME -- raftcoord submit --wait completed FILE"
+            "a saga cannot hold locks; to hold a lock, run the saga with: raftcoord lock run NAME -- raftcoord submit "
+            "--wait completed FILE"
         )
     chosen = TxId.new() if txid is None else TxId.parse(txid)
     try:

@@ -225,7 +225,9 @@ def _check_resolvable(client: Client, given: str, timeout: float) -> None:
     if mistake := found.mistaken_id(txid):
         raise LocalProtocolError(f"{mistake} Nothing was changed")
     if found.is_committed(txid) and client.status(txid, timeout=timeout).state is State.UNDECIDED:
-        raise LocalProtocolError(f"{txid} was committed in a single database, without the nodes. Nothing was changed")
+        raise LocalProtocolError(
+            f"{txid} was committed in a single database, without involving the nodes. Nothing was changed"
+        )
 
 
 def _answered(answer: Answer, output: Output) -> int:
@@ -299,7 +301,7 @@ def acknowledge(
 @click.argument("txid", required=False)
 @with_who
 @click.option("--why", required=True, help="The reason, for the audit log.")
-@click.option("--all", "every", is_flag=True, help="Close the branch in every open COMMIT.")
+@click.option("--all", "every", is_flag=True, help="Close BRANCH in every committed transaction that is still open.")
 @with_yes
 @with_cluster
 def close(

@@ -127,7 +127,9 @@ class View:
         retentions = {name: status.get("retention_ms") for name, status in statuses.items()}
         if len(set(retentions.values())) > 1:
             each = ", ".join(f"{name} {(ms or 0) / 3_600_000:g} h" for name, ms in retentions.items())
-            yield Text(f"the nodes have different retention_hours, and the leader's value is used: {each}", "red")
+            yield Text(
+                f"the nodes have different retention_hours settings, and the leader's value is used: {each}", "red"
+            )
         ahead = [name for name, status in statuses.items() if status.get("horizon_ms", 0) > status.get("wall_ms", 0)]
         if ahead:
             what = f"the horizon is ahead of the clocks of {', '.join(ahead)}"

@@ -20,7 +20,8 @@ if TYPE_CHECKING:
     "--home",
     metavar="RESOURCE",
     shell_complete=complete_resource,
-    help="The database that stores keys, steps and tasks. [default: the one that has their tables, or the first]",
+    help="The database that stores keys, steps and tasks. [default: the resource that already has raftcoord's tables "
+    "for them, or else the first resource]",
 )
 @click.option(
     "--threads",
@@ -29,7 +30,9 @@ if TYPE_CHECKING:
     show_default=True,
     help="Number of tasks that run at a time. Undos get the same number of additional threads.",
 )
-@click.option("--resolver", is_flag=True, help="Also run the resolver. With RAFTCOORD_URL, it always runs.")
+@click.option(
+    "--resolver", is_flag=True, help="Also run the resolver. If RAFTCOORD_URL is set, the resolver always runs."
+)
 @click.option(
     "--participant",
     "participants",
@@ -63,10 +66,14 @@ def worker(
     from raftcoord.worker import Relays, function_names, import_application, serve
 
     if not (modules or resolver or participants or targets):
-        raise click.UsageError("specify the MODULE that defines your steps and tasks, such as shop.payments")
+        raise click.UsageError(
+            "the worker has nothing to run; specify the MODULE that defines your steps and tasks, such as shop.payments"
+        )
     has_timeout = click.get_current_context().get_parameter_source("timeout") is click.core.ParameterSource.COMMANDLINE
     if not targets and (secret_file or has_timeout):
-        raise click.UsageError("--secret-file and --timeout apply to relays; add --to TOPIC=URL")
+        raise click.UsageError(
+            "--secret-file and --timeout apply to relays, but no relay is configured; add --to TOPIC=URL"
+        )
     import_from_here()
     for module in modules:
         import_application(module)
@@ -78,7 +85,8 @@ def worker(
         served[name] = import_application(source)
     if modules and not function_names() and not served:
         raise ConfigError(
-            f"{', '.join(modules)} defines no @raftcoord.step or @raftcoord.task; specify a module that does"
+            f"{', '.join(modules)} defines no @raftcoord.step or @raftcoord.task; specify a module that defines a "
+            "step or task"
         )
 
     def on_ready(running: list[str]) -> None:

@@ -80,7 +80,9 @@ def transactional(
         parcel = buy(client, "tea")
     """
     if key is not None and not callable(key):
-        raise LocalProtocolError("key must be a function of the arguments, because each request needs its own key")
+        raise LocalProtocolError(
+            "key must be a function of the decorated function's arguments, because each request needs its own key"
+        )
 
     def decorate(work: Callable[..., Any]) -> Callable[..., Any]:
         @wraps(work)

@@ -27,7 +27,9 @@ def cluster_source() -> ClusterSource:
     """Return the cluster that the environment names. Raises ConfigError."""
     url, config = os.environ.get(URL, "").strip(), os.environ.get(CONFIG, "")
     if url and config:
-        raise ConfigError(f"both {URL} and {CONFIG} are set, and they could name different clusters; unset one")
+        raise ConfigError(
+            f"both {URL} and {CONFIG} are set, and they could name different clusters; unset one of the two variables"
+        )
     return ClusterSource(url, Path(config) if config else None)
 
 

@@ -140,14 +140,15 @@ class Block:
         elif self._savepoint is not None:
             if not self._is_cut_off:
                 raise LocalProtocolError(
-                    "another task is in an inner `async with atomic(...)` block, and its rollback would undo this "
-                    "query: Django has one connection for both tasks. Await that task first. The query was not sent"
+                    "another task is in an inner `async with atomic(...)` block, and a rollback of that block would "
+                    "undo this query: Django has one connection for both tasks. Await that task first. The query was "
+                    "not sent"
                 )
         else:
             warnings.warn(
                 "a query of another task became part of an `async with atomic(...)` block, and would be rolled back "
-                "with it: Django has one connection for both. Await that task before or after the block, or "
-                "start it inside",
+                "with that block: Django has one connection for both tasks. Await that task before or after the "
+                "block, or start it inside the block",
                 RuntimeWarning,
                 stacklevel=2,
             )
@@ -222,7 +223,7 @@ class Block:
         if not self._branches.items() <= outermost._branches.items():
             raise LocalProtocolError(
                 f"this block over {self._branches} is inside a block over {outermost._branches}; give the outer block "
-                "all aliases of the inner one, with the same resources. Nothing was changed"
+                "every alias that the inner block uses, with the same resources. Nothing was changed"
             )
         if innermost._is_async and innermost not in _of_task.get():
             raise LocalProtocolError(
@@ -233,13 +234,14 @@ class Block:
             if len(self._branches) > 1 and any(any(connections[alias].savepoint_ids) for alias in self._branches):
                 raise LocalProtocolError(
                     "this block over several databases is inside transaction.atomic, whose rollback would undo only "
-                    "one of them; use raftcoord's atomic or tx.savepoint() there. Nothing was changed"
+                    "the changes in one database; use raftcoord's atomic or tx.savepoint() instead of "
+                    "transaction.atomic. Nothing was changed"
                 )
             ours, theirs = self._chosen_client(), outermost._chosen_client()
             if ours is not theirs and ours.cluster_id() != theirs.cluster_id():
                 raise LocalProtocolError(
                     "this block is inside a block whose client belongs to another cluster; pass the same client to "
-                    "both. Nothing was changed"
+                    "both blocks. Nothing was changed"
                 )
         aliases = self._branches
         is_possible = not any(connections[alias].needs_rollback for alias in aliases)

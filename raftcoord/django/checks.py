@@ -103,7 +103,7 @@ def check_servers(databases: Sequence[str] | None = None, **_: Any) -> list[Any]
         if alias in aliases and len(aliases) > 1 and _is_true(alias, _CANNOT_PREPARE)
     ] + [
         checks.Warning(
-            f'DATABASES["{alias}"] is read-only, and atomic() without aliases includes it',
+            f'DATABASES["{alias}"] is read-only, but atomic() includes this database when it is called without aliases',
             hint='List the other aliases in RAFTCOORD["DATABASES"].',
             id="raftcoord.W004",
         )

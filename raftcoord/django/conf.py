@@ -179,7 +179,10 @@ def _resources(given: Any) -> dict[str, str]:
         else {alias: re.sub("[^a-z0-9]", "-", alias.lower()) for alias in given}
     )
     if len(set(found.values())) < len(found):
-        raise ConfigError(f'two aliases have the same resource ({found}); name them in RAFTCOORD["DATABASES"]')
+        raise ConfigError(
+            f"two aliases have the same resource ({found}); give each alias its own resource name in "
+            'RAFTCOORD["DATABASES"]'
+        )
     return found
 
 

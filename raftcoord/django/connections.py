@@ -60,8 +60,8 @@ class BlockConnection:
             )
         if getattr(getattr(self.wrapper, "pool", None), "close_returns", False):
             raise LocalProtocolError(
-                f"{what}: its pool has close_returns, so a connection with an in-doubt transaction cannot be closed; "
-                "set it to False in OPTIONS. Nothing was changed"
+                f"{what}: the connection pool has close_returns enabled, so a connection with an in-doubt transaction "
+                "cannot be closed; set close_returns to False in OPTIONS. Nothing was changed"
             )
         if any(map(handover.is_offered, self.wrapper.atomic_blocks[-1:])):
             return
@@ -69,8 +69,8 @@ class BlockConnection:
             raise LocalProtocolError(
                 f"{what} is already in a Django transaction, which raftcoord cannot join. With ATOMIC_REQUESTS, "
                 "decorate the view with raftcoord.django.atomic or transaction.non_atomic_requests. In "
-                "transaction.atomic(), leave that block first. In a TestCase, list all aliases in its databases. "
-                "Nothing was changed"
+                "transaction.atomic(), leave that block first. In a TestCase, list all aliases in the `databases` "
+                "attribute. Nothing was changed"
             )
         self._connect()
         if not self.wrapper.get_autocommit():
@@ -152,8 +152,8 @@ class BlockConnection:
         """A pool would give the connection, with its open branch, to another request."""
         self.wrapper.needs_rollback = True
         raise TransactionManagementError(
-            f"cannot close the connection of alias {self.wrapper.alias!r} during a raftcoord transaction, which "
-            "ends with its block"
+            f"cannot close the connection of alias {self.wrapper.alias!r} during a raftcoord transaction; close the "
+            "connection after the atomic block"
         )
 
     def why_not(self) -> str:

@@ -96,9 +96,9 @@ def _current(method: str) -> Transaction | Rehearsal:
     found = open_transactions()
     if len(found) != 1:
         raise LocalProtocolError(
-            f"tx.{method} works only inside a raftcoord.django.atomic block, in that block's thread. The "
-            "outermost block must not be Django's transaction.atomic. With ATOMIC_REQUESTS, decorate the "
-            "view function or dispatch. Nothing was called"
+            f"tx.{method} works only inside a raftcoord.django.atomic block, in that block's thread. The outermost "
+            "block must not be Django's transaction.atomic. With ATOMIC_REQUESTS, decorate the view function or the "
+            "dispatch() method. Nothing was called"
         )
     if (own := entered.get()) is not None and own._operations.is_closed:  # a task of an earlier block
         raise LocalProtocolError(ENDED)

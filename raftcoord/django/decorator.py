@@ -186,7 +186,8 @@ class atomic(_Arguments):
     def _check_block(self) -> None:
         if self._options.key is not None or self._attempts != 1 or self._needs_view:
             raise LocalProtocolError(
-                "a `with` block cannot be skipped or repeated, and has no response; for these options, use @atomic"
+                "an option that needs a decorated function was passed. A `with` block cannot be skipped or repeated, "
+                "and has no response; use @atomic as a decorator"
             )
 
     def _leave(self) -> Any:
@@ -202,8 +203,8 @@ class atomic(_Arguments):
             return False
         if not any(connections[alias].in_atomic_block for alias in conf.load().branches(self._aliases)):
             raise LocalProtocolError(
-                f"this block over {', '.join(self._aliases)} is inside a block over other databases; add its aliases "
-                "to the outer block. Nothing was changed"
+                f"this block over {', '.join(self._aliases)} is inside a block over other databases; add the inner "
+                "block's aliases to the outer block. Nothing was changed"
             )
         return True
 
@@ -279,8 +280,9 @@ class atomic(_Arguments):
             if not limit.expired():
                 raise
         raise Unavailable(
-            f"{name} was cancelled at its timeout of {self._timeout:g} s, and nothing was committed. If it awaited a "
-            "task from outside, that task's queries were waiting for this transaction"
+            f"{name} was cancelled because it exceeded its timeout of {self._timeout:g} s, and nothing was committed. "
+            "If the function awaited an asyncio task that was started outside the transaction, that task's queries "
+            "were blocked by this transaction"
         )
 
     def _call(
@@ -295,7 +297,7 @@ class atomic(_Arguments):
             if is_continued and len(blocks) > 1:
                 raise Unavailable(
                     f"{name_of(function)} cannot be retried, because the request's earlier writes and locks were "
-                    "rolled back. To retry those too, put @atomic on dispatch"
+                    "rolled back. To retry that earlier work too, put @atomic on dispatch"
                 )
             if next(attempts) and request is not None:
                 bodies.rewind(request)
@@ -341,7 +343,7 @@ class atomic(_Arguments):
         is_nested, branches = self._check_nesting(), conf.load().branches(self._aliases)
         if is_nested and options.key is not None:
             raise LocalProtocolError(
-                "a function with a key was called inside another atomic block; give the key to the outermost one. "
+                "a function with a key was called inside another atomic block; give the key to the outermost block. "
                 "Nothing was changed"
             )
         if (plain := self._inside_django()) or is_nested or rehearsal.Rehearsal.is_on(branches):

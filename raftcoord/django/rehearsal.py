@@ -72,7 +72,9 @@ class _Work:
                 if result is not UNKNOWN:
                     user_code.call(step._undo, f"{self.key}-undo", result)
         except Exception:
-            log.warning("the undo of step %s failed; outside a TestCase, it would be retried", step.name, exc_info=True)
+            log.warning(
+                "the undo of step %s failed; outside a TestCase, the undo would be retried", step.name, exc_info=True
+            )
             return False
         return True
 
@@ -119,7 +121,8 @@ class Rehearsal:
         if participant not in STUBS:
             raise LocalProtocolError(
                 f"participant {participant!r} cannot be called in a TestCase, which rolls everything back; use a "
-                f"TransactionTestCase, or replace it with raftcoord.django.testing.stub({participant!r}, function)"
+                f"TransactionTestCase, or replace the participant with raftcoord.django.testing.stub({participant!r}, "
+                "function)"
             )
         return user_code.call(STUBS[participant], payload)
 

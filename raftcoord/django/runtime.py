@@ -61,9 +61,9 @@ def client() -> Client:
     if process.client is None:
         if is_testing():
             raise ConfigError(
-                "this test commits a transaction, so it needs a test cluster: derive it from "
+                "this test commits a transaction, so it needs a test cluster: derive the test class from "
                 "raftcoord.django.testing.TransactionTestCase, or use the pytest fixture raftcoord_django. A TestCase "
-                'needs none if it lists every alias of the block, for example with databases = "__all__"'
+                'needs no cluster if it lists every alias of the block, for example with databases = "__all__"'
             )
         start(limits.WORKER_THREADS_DEFAULT if _wants_worker() else 0)
     assert process.client is not None

@@ -30,7 +30,10 @@ def form_key(*args: Any, **_: Any) -> str | None:
     """Return the key that ``{% idempotency_key %}`` has put into a form. Use it as ``@atomic(key=form_key)``."""
     request = request_among(args)
     if request is None:
-        raise LocalProtocolError("form_key needs the request; decorate the view, or its post() method")
+        raise LocalProtocolError(
+            "form_key needs the request, but the decorated function is not a view; decorate the view, or its post() "
+            "method"
+        )
     if request.method in idempotency.SAFE_METHODS:
         return None
     if not (key := request.POST.get(KEY_FIELD)):

@@ -87,8 +87,8 @@ def atomic(
     if isinstance(scope, EllipsisType):
         if key is not None:
             raise LocalProtocolError(
-                "key needs scope=..., or one user could get the stored response of another; pass a dependency that "
-                "returns the user's id, or None if the endpoint has no users"
+                "key needs scope=..., because otherwise one user could get the stored response of another user; pass "
+                "a dependency that returns the user's id, or None if the endpoint has no users"
             )
         scope = None
     if scope is not None and (key is None or not callable(scope)):

@@ -61,12 +61,12 @@ class SessionSource:
             return new, True
         if any(isinstance(each, self._kind) and not _can_continue(each) for each in self.among(arguments)):
             raise LocalProtocolError(
-                f"a dependency of {self.name} has left a step, task, message or savepoint in the session; move it into "
-                "the endpoint. The endpoint did not run"
+                f"a dependency of {self.name} has left a step, task, message or savepoint in the session; move that "
+                "call into the endpoint. The endpoint did not run"
             )
         raise LocalProtocolError(
             f"{self.name} needs one session, from a factory with class_=raftcoord.fastapi.{self._kind.__name__} or a "
-            "subclass: an `async def` endpoint takes an AsyncSession, and a plain one a Session"
+            "subclass: an `async def` endpoint takes an AsyncSession, and a `def` endpoint takes a Session"
         )
 
     def bind(self, session: Any, arguments: dict[str, Any]) -> tuple[list[Any], dict[str, Any]]:

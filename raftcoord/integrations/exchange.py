@@ -127,7 +127,10 @@ class Exchange(ABC):
         if self._options.key is not None:
             status, headers, body = self.parts(response)
             if body is None:
-                raise LocalProtocolError("a streaming response cannot be stored with a key; return its content")
+                raise LocalProtocolError(
+                    "a streaming response cannot be stored with an idempotency key; return the content in an ordinary "
+                    "response"
+                )
             stored = idempotency.to_store(status, headers, body, self._options)
         self._made = stored, response
         return stored
@@ -145,8 +148,8 @@ def warn_of_steps(status: int, committed: Request | None) -> None:
     """Log a warning if the request has kept a step although its response is a server error."""
     if status >= _FIRST_SERVER_ERROR and committed is not None and committed.kept_steps:
         _log.warning(
-            "transaction %s committed its steps although the view returned status %d, so they are not undone. To roll "
-            "back instead, raise an exception or pass rollback_statuses=range(500, 600)",
+            "transaction %s committed its steps although the view returned status %d, so the steps are not undone. To "
+            "roll back instead, raise an exception or pass rollback_statuses=range(500, 600)",
             committed.txid,
             status,
         )

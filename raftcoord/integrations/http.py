@@ -109,7 +109,7 @@ _log: Final = logging.getLogger("raftcoord.http")
 
 def after_commit(error: Exception) -> RuntimeError:
     """Wrap an error from a post-commit hook, so that it is not mistaken for a failed transaction."""
-    return RuntimeError(f"the transaction is committed, and work after the commit has failed: {error}")
+    return RuntimeError(f"the transaction is committed, but work after the commit has failed: {error}")
 
 
 def answer(error: Exception, ask: str = "") -> tuple[dict[str, str], int, dict[str, str]]:
@@ -118,8 +118,9 @@ def answer(error: Exception, ask: str = "") -> tuple[dict[str, str], int, dict[s
     The error's own message can name nodes and commands, so it is only logged.
 
     Args:
-        error: One of NOT_COMMITTED, Refused, KeyReused, or a driver's connection error, which is treated as
-            Unavailable. Any other error is raised again.
+        error: The exception to convert: Aborted, Unavailable, Overloaded, Declined, InDoubt, Refused or KeyReused. A
+            database driver's connection error is also accepted and is treated as Unavailable. Any other error is raised
+            again.
         ask: The path of your transaction status page, such as ``/transactions/``. The txid is appended to form the
             Location header. Without it, only the body contains the txid.
 

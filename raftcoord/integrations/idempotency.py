@@ -111,8 +111,8 @@ def key_options(key: str, caller: Caller, method: str, path: str, content: objec
     owner = caller.user_id if caller.scope is None else caller.scope
     if owner is None and caller.user_class and not any(caller.credentials):
         raise LocalProtocolError(
-            f"the authenticated {caller.user_class} has no pk, so it could get the stored response of another caller; "
-            "pass scope=..., a function that returns the caller's id. Nothing was done"
+            f"the authenticated {caller.user_class} has no pk, so this caller could get the stored response of "
+            "another caller; pass scope=..., a function that returns the caller's id. Nothing was done"
         )
     scope = "" if owner is None else id_text(owner, "scope")
     identity = [_site(caller.host), caller.tenant, caller.user_class if caller.scope is None else ""]

@@ -130,8 +130,8 @@ class DataManager:
         for each in current._resources:
             if each is not self and each.sortKey().startswith(_ONE_PHASE):
                 raise LocalProtocolError(
-                    f"{each!r} may commit in its vote (sort key {each.sortKey()!r}), so an abort could not undo its "
-                    "changes; enlist its connection as a branch instead. Nothing was committed"
+                    f"{each!r} may commit during the voting phase (sort key {each.sortKey()!r}), so an abort could "
+                    "not undo its changes; enlist its connection as a branch instead. Nothing was committed"
                 )
 
     def commit(self, current: Any) -> None:

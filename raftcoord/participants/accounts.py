@@ -364,7 +364,9 @@ def _prepare_schema(db: sqlite3.Connection, path: Path) -> None:
         db.executescript(f"BEGIN IMMEDIATE; {'; '.join(_TABLES.values())}; PRAGMA user_version = {_VERSION}; COMMIT;")
         return
     if version > _VERSION_OF_SEVERAL and "prepared" in found:
-        raise ConfigError(f"{path} was written by a newer version of raftcoord (format {version}); use that version")
+        raise ConfigError(
+            f"{path} was written by a newer version of raftcoord (format {version}); use the newer version"
+        )
     if version not in (_VERSION, _VERSION_OF_SEVERAL) or not found.keys() >= _TABLES.keys():
         raise ConfigError(f"{path} is another program's database; choose a file that does not exist yet")
     for table, sql in _TABLES.items():

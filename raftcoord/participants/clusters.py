@@ -113,7 +113,9 @@ class ClusterPart(Participant):
         # The name comes first. After a crash, a first part without a name would count as that of the first file.
         self._whole.name_cluster(self._name, cluster)
         if self._whole.cluster_named(self._name) != cluster:
-            raise WrongCluster(f"another instance has just joined another cluster with the name {self._name!r}")
+            raise WrongCluster(
+                f"another instance of this participant has just joined a different cluster with the name {self._name!r}"
+            )
         with suppress(WrongCluster):  # the first part belongs to another cluster
             self._whole.join(cluster)
         self._part = "" if self._whole.cluster() == cluster else self._name
@@ -204,7 +206,8 @@ def warn_of_others(participant: Participant, name: str, clusters: Collection[str
         if cluster not in served and (called := participant.name_of(cluster)):
             _log.warning(
                 "participant %s has prepared branches of %s (%d), but that cluster is not configured. The branches "
-                "keep their locks. Also pass that cluster's cluster.yaml to the participant until they are finished",
+                "keep their locks. Also pass that cluster's cluster.yaml to the participant until the branches are "
+                "finished",
                 name,
                 cluster_shown(called, cluster),
                 count,

@@ -321,7 +321,7 @@ class ParticipantConformance:
                 raise Skipped(
                     "recommended: this participant has no identity(), so the cluster cannot detect a second instance "
                     "that was started in an empty directory. Return os.urandom(16).hex(), generated when the state is "
-                    "created and stored with it"
+                    "created and stored with the state"
                 )
             must(
                 len(identity) == 32 and set(identity) <= set("0123456789abcdef"),

@@ -206,8 +206,8 @@ class DatabaseBacked(SeveralClusters):
         self._sessions.retry(lambda session: self._records.join(session, cluster))
         if (known := self._own().cluster) != cluster:
             raise WrongCluster(
-                f"the state of participant {self._name} belongs to cluster {known}, not to {cluster}: connect it to "
-                "its own cluster, or use another database"
+                f"the state of participant {self._name} belongs to cluster {known}, not to {cluster}: connect the "
+                "participant to its original cluster, or use another database"
             )
 
     def cluster_named(self, name: str) -> str:

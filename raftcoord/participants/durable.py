@@ -41,7 +41,7 @@ def commit_durably(session: DriverSession, seconds: float) -> None:
     # trigger again.
     if warnings:
         raise CommitUnconfirmed(
-            "PostgreSQL returned a warning for COMMIT; the wait for its standby may have been cancelled"
+            "PostgreSQL returned a warning for COMMIT; the wait for a synchronous standby may have been cancelled"
         )
 
 

@@ -183,7 +183,8 @@ class Participant(abc.ABC):
         An exception stops the worker, so raise one only if the participant must be restarted.
 
         Returns:
-            Pairs of the original request object and its reply. The reply to a failed request is its error.
+            A list of ``(request, reply)`` pairs, where ``request`` is the same object that was passed in a batch. The
+                reply to a failed request is its error.
         """
         return [(request, self._serve(request)) for request in batch]
 
@@ -237,7 +238,9 @@ def failure_of(participant: Participant, request: Request, error: Exception) -> 
     if isinstance(error, RaftcoordError):
         return error
     _log.error("%s of transaction %s failed", type(request).__name__, request.txid, exc_info=error)
-    return ParticipantFailed(f"{type(participant).__name__} failed with {type(error).__name__}: {error}; see its log")
+    return ParticipantFailed(
+        f"{type(participant).__name__} failed with {type(error).__name__}: {error}; see the participant's log"
+    )
 
 
 _PARAMETERS: Final = {

@@ -259,8 +259,9 @@ def _parse_request(method: str, params: list[Any], wall_ms: Callable[[], int]) -
             return Abort(TxId(txid))
         case (("prepare" | "commit" | "abort"), _):
             raise LocalProtocolError(
-                f"{method} was called with unexpected parameters; use the same raftcoord release on both ends"
+                f"{method} was called with unexpected parameters; use the same raftcoord release on the node and the "
+                "participant"
             )
     raise LocalProtocolError(
-        f"participants have no method {method[:40]!r}: use the same raftcoord release on both ends"
+        f"participants have no method {method[:40]!r}: use the same raftcoord release on the node and the participant"
     )

@@ -153,7 +153,7 @@ def _newest(key: str, seen: int | None, token: int) -> int:
     if seen is not None and seen > token:
         raise PayloadRefused(
             f"fence {key.removeprefix(FENCE)!r}: a later holder of the lock has used this fence (its token is {seen}, "
-            f"yours is {token}), so you have lost the lock; acquire it again"
+            f"yours is {token}), so you have lost the lock; acquire the lock again"
         )
     return token
 

@@ -247,7 +247,10 @@ def accounts_of(options: Iterable[str]) -> dict[str, int]:
 
 def _account(text: str) -> tuple[str, int]:
     if _SEVERAL_ACCOUNTS.search(text):
-        raise ConfigError(f"--open {text}: repeat the option for each account, such as --open alice=5 --open bob=6")
+        raise ConfigError(
+            f"--open {text}: only one account is allowed per option; repeat the option for each account, such as "
+            "--open alice=5 --open bob=6"
+        )
     key, equals, amount = text.rpartition("=")
     if not key or not equals or _AMOUNT.fullmatch(amount) is None:
         raise ConfigError(

@@ -66,7 +66,7 @@ def failed(function: str, participant: str, error: Exception) -> Vote:
     text = str(error).partition("\n")[0]
     if any(base.__name__ == "IntegrityError" for base in type(error).__mro__):  # DB-API 2.0: a violated constraint
         return Vote.no(text or f"participant {participant} gave no reason")
-    _log.error("%s of participant %s failed, and was undone", function, participant, exc_info=error)
+    _log.error("%s of participant %s failed, and its changes were undone", function, participant, exc_info=error)
     if not isinstance(error, ParticipantFailed):  # its message already names the function
         text = f"{function} failed with {type(error).__name__}: {text}"
     return Vote.no(f"{text}; see the log of participant {participant}", cause=AbortCause.PARTICIPANT_FAILED)

@@ -293,7 +293,7 @@ class Worker:
         else:
             _log.warning(
                 "participant %s has no identity for its state: implement Participant.identity() so that an instance "
-                "with different state cannot use its name",
+                "with different state cannot use this participant's name",
                 self._name,
             )
 
@@ -353,8 +353,8 @@ class Worker:
         """Check the name first, because ``join`` ties the state to a cluster permanently."""
         if self._cluster_name and cluster_name != self._cluster_name:
             raise WrongCluster(
-                f"participant {self._name} is configured for cluster {self._cluster_name!r}, but this node is in "
-                f"cluster {cluster_name!r}: correct the addresses in cluster.yaml"
+                f"participant {self._name} is configured for cluster {self._cluster_name!r}, but the node that it "
+                f"connected to is in cluster {cluster_name!r}: correct the addresses in cluster.yaml"
             )
 
     async def _check_cluster(self, executor: Executor, cluster: str) -> None:
@@ -366,8 +366,8 @@ class Worker:
             self._cluster = cluster  # last: if the first sweep fails, the next connection must repeat it
         elif cluster != self._cluster:
             raise WrongCluster(
-                f"participant {self._name} serves cluster {self._cluster}, but this node is in cluster "
-                f"{cluster or '(none)'}: correct the addresses in cluster.yaml"
+                f"participant {self._name} serves cluster {self._cluster}, but the node that it connected to is in "
+                f"cluster {cluster or '(none)'}: correct the addresses in cluster.yaml"
             )
 
     def _refuse(self, link: WorkerLink, conn: Connection, error: Exception) -> None:

@@ -152,9 +152,9 @@ class Dispatcher(Tries):
                         self._done.append(job.id)
                     self._scheduler.lane(kind, job.name).record(has_failed=state is JobState.WAITING)
         except RaftcoordError as error:  # the row is due again when its lease ends
-            self._log.warning("the worker could not record the end of a job: %s", str(error))
+            self._log.warning("the worker could not record that a job has ended: %s", str(error))
         except BaseException:  # such as SystemExit from an undo
-            _log.exception("a job failed, and is repeated")
+            _log.exception("a job failed and will be retried")
         if not is_leased:
             self._chosen[_unit(job)] = monotonic() + _AGAIN_S
         elif not is_done:

@@ -66,7 +66,9 @@ class _Registered(Decorated):
                 )
         self._signature = inspect.signature(function)
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
-            raise LocalProtocolError(f"the {self._KIND} {self.name} contains `yield`; use `return`")
+            raise LocalProtocolError(
+                f"the {self._KIND} {self.name} contains `yield`, but must not be a generator; use `return`"
+            )
         try:
             self._signature.bind_partial("key")
         except TypeError:
@@ -95,7 +97,7 @@ class _Registered(Decorated):
         except TypeError as error:
             raise LocalProtocolError(
                 f"the arguments do not match the {self._KIND} {self.name}{self._signature}: {error}. raftcoord passes "
-                "the first argument, the key. Nothing was called"
+                "the idempotency key as the first argument. Nothing was called"
             ) from None
         return list(bound.args[1:]), bound.kwargs
 
@@ -121,7 +123,7 @@ class _Registered(Decorated):
         except TypeError as error:
             raise DoesNotFit(
                 f"the stored arguments do not fit the {self._KIND} {self.name}: {error}; keep the old parameters "
-                "until their jobs have finished, and give new parameters a default"
+                "until the jobs that use them have finished, and give new parameters a default"
             ) from None
         return bound.args[1:], bound.kwargs
 
@@ -243,12 +245,12 @@ def _one_or_many(given: Any) -> tuple[Any, ...]:
 
 def _checked_refusal(kind: object) -> type[Exception]:
     if not (isinstance(kind, type) and issubclass(kind, Exception)):
-        raise LocalProtocolError(f"refused must contain subclasses of Exception, got {kind!r:.60}")
+        raise LocalProtocolError(f"the option refused must contain subclasses of Exception, got {kind!r:.60}")
     for unknown in (TimeoutError, ConnectionError):
         if issubclass(unknown, kind):
             raise LocalProtocolError(
-                f"refused={kind.__name__} includes {unknown.__name__}, after which the provider may have acted; "
-                "list only the errors that mean that it did nothing"
+                f"refused={kind.__name__} includes {unknown.__name__}, after which the provider may have acted; list "
+                "only the errors that mean the provider did nothing"
             )
     return kind
 

@@ -148,8 +148,9 @@ class Home:
         """This is allowed, because each application of a cluster can have its own home."""
         if others := homes_among([each for each in self.resources if each.name != self._name])[0]:
             _log.warning(
-                "%r becomes a new home. The keys, steps and tasks in %s do not move there: a repeat of an earlier "
-                "request would run again, and their undos and tasks need a worker with that home",
+                "%r becomes a new home database. The keys, steps and tasks in %s are not moved to it: a repeat of an "
+                "earlier request would run again, and the earlier undos and tasks need a worker that uses the "
+                "previous home",
                 self._name,
                 ", ".join(repr(str(each.name)) for each in others),
             )
@@ -172,9 +173,10 @@ class Home:
 def _log_sql(store: Store, error: RaftcoordError) -> None:
     missing = store.missing_columns
     _log.warning(
-        "the tables in %r were not migrated from version %d to %d: %s. Keys, steps and tasks keep working, without the "
-        "checks that need the new columns; a job waits if several functions have its name. "
-        "A worker tries again, or you can run this SQL as the tables' owner%s:\n\n%s",
+        "the tables in %r were not migrated from version %d to %d: %s. Keys, steps and tasks keep working, without "
+        "the checks that need the new columns; a job waits if several functions have the same name. A worker will "
+        "retry the migration, or you can run this SQL as the tables' owner%s:\n"
+        "\n%s",
         str(store.resource.name),
         schema.version(missing),
         schema.VERSION,

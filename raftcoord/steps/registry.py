@@ -39,7 +39,7 @@ class Registry(dict[str, _F]):
                 self[new.name] = old
                 raise LocalProtocolError(
                     f"two {new._KIND}s are named {new.name!r}: {_location(old.function)} and "
-                    f"{_location(new.function)}. A worker finds them by name, so rename one, or write "
+                    f"{_location(new.function)}. A worker finds functions by name, so rename one, or write "
                     f"@{new._KIND}(name=...)"
                 )
         new._definitions = self.setdefault(new.name, new)._definitions
@@ -114,9 +114,9 @@ def check_schedulable(function: _Registered) -> None:
         _keep(function)
     elif kept is not function and not all(map(are_interchangeable, function._callables(), kept._callables())):
         raise LocalProtocolError(
-            f"the {function._KIND} {function.name} at {_location(function.function)} was defined again with other "
-            "objects, and a worker cannot distinguish the two; give each its own name with "
-            f"@{function._KIND}(name=...). Nothing was called"
+            f"the {function._KIND} {function.name} at {_location(function.function)} was defined again with "
+            "references to different objects, and a worker cannot distinguish the two definitions; give each its own "
+            f"name with @{function._KIND}(name=...). Nothing was called"
         )
 
 

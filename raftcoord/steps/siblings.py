@@ -61,7 +61,9 @@ class Siblings:
             except ConfigError as mistake:
                 self._unchecked.add(name)
                 _log.warning(
-                    "after a crash, a task may run before its transaction is committed in %s: %s", name, mistake
+                    "after a crash, a task may run before the transaction that scheduled it is committed in %s: %s",
+                    name,
+                    mistake,
                 )
             except (SqlError, ConnectionLost) as failure:
                 error = f"cannot check the commit in {name}: {self._resources[name].scrub(str(failure))}"
@@ -76,7 +78,7 @@ class Siblings:
         asked_at = monotonic()
         if name not in self._pools:
             if (resource := self._resources.get(name)) is None:
-                raise ConfigError("this worker has no URL for that resource; add it to `resources`")
+                raise ConfigError("this worker has no URL for the resource; add the resource to `resources`")
             pool = SessionPool(partial(drivers.connect, resource.url()), is_file=resource.database().server is None)
             self._pools.setdefault(name, pool)
         if self._pools[name].run(lambda session: session.run(session.dialect.refuses_writes())):

@@ -375,5 +375,7 @@ def reported(resource: ResourceConfig, error: SqlError | ConnectionLost) -> Unav
     database = resource.database()
     if isinstance(error, SqlError) and not (database.dialect.cause_of(error).retryable or is_locked(database, error)):
         advice = None if error.code in database.statements.steps.denied else database.advice.get(error.code)
-        return ConfigError(f"{text}; {advice or 'the tables rc_* must exist, and its user needs all rights on them'}")
+        return ConfigError(
+            f"{text}; {advice or 'the tables rc_* must exist, and the database user needs all rights on them'}"
+        )
     return Unavailable(f"{text}; try again")

@@ -85,7 +85,7 @@ class Tries:
         except KeyboardInterrupt:
             raise
         except Refused as error:
-            _log.warning("the task %s (%s) is not repeated: %s", job.name, job.id, error_text(error))
+            _log.warning("the task %s (%s) will not be retried: %s", job.name, job.id, error_text(error))
             jobs.finish([job.id], JobState.REFUSED, last_error=error_text(error))
             return JobState.REFUSED
         except BaseException as error:
@@ -99,6 +99,6 @@ class Tries:
         log = self._logs.setdefault(job.name, RateLimitedLogger(_log, monotonic))
         which, count = (jobs.noun, job.name, job.id), job.failures + 1
         if count < _ERROR_FAILURES:
-            log.warning("the %s %s (%s) failed, and is repeated: %s", *which, text, exc_info=error)
+            log.warning("the %s %s (%s) failed and will be retried: %s", *which, text, exc_info=error)
         else:
-            log.error("the %s %s (%s) failed %d times, and is repeated: %s", *which, count, text, exc_info=error)
+            log.error("the %s %s (%s) failed %d times and will be retried: %s", *which, count, text, exc_info=error)

@@ -26,7 +26,10 @@ def dump(value: object, what: str, bytes_max: int) -> str:
         packed, has_more_data = _packed(value, what, bytes_max, Detail.DATA)
         if has_more_data:
             raise
-    warn_once(f"{what}: subclasses are stored as their built-in types to fit into {bytes_max} bytes; use an id instead")
+    warn_once(
+        f"{what}: instances of subclasses are stored as their built-in types so that the value fits into {bytes_max} "
+        "bytes; use an id instead of the value"
+    )
     return packed.hex()
 
 
@@ -41,7 +44,7 @@ def load(text: str, *, near: str = "") -> Any:
         raise
     except Exception as error:  # its message can contain the stored value
         raise DoesNotFit(
-            f"restoring a stored value raised {type(error).__name__}; run the release that stored it"
+            f"restoring a stored value raised {type(error).__name__}; run the release that stored the value"
         ) from error
 
 
@@ -87,7 +90,8 @@ def _packed(value: object, what: str, bytes_max: int, detail: Detail) -> tuple[b
         raise LocalProtocolError(f"{what}: {error}") from None
     if len(packed) > bytes_max:
         raise TooLarge(
-            f"{what}: {len(packed)} bytes are needed, but at most {bytes_max} can be stored; use an id instead"
+            f"{what}: {len(packed)} bytes are needed, but at most {bytes_max} can be stored; use an id instead of the "
+            "value"
         )
     return packed, snapshots.has_more_data
 

@@ -147,7 +147,7 @@ class StepWorker:
             if store is not None and isinstance(error, SqlError) and is_locked(store.database, error):
                 sleep(_BUSY_POLL_S)  # common in SQLite, which has one writer
                 return True
-            self._log.warning("the worker waits for its database: %s", str(error))
+            self._log.warning("the worker is waiting for its database: %s", str(error))
         except Exception as error:
             self._log.error("the worker failed, and continues", exc_info=error)
         return False

@@ -146,7 +146,7 @@ def test_a_participant_of_another_cluster_is_refused(site: Site, tmp_path: Path)
         other.serve(bank, "bank-b")
     done = site.process("participant", "run", "--name", "bank-b", "--db", str(file))
     assert (done.code, f"error: {file} belongs to cluster " in done.stderr) == (2, True)
-    assert done.stderr.endswith("connect it to its own cluster, or give the participant a new file with --db\n")
+    assert done.stderr.endswith("connect the participant to its original cluster, or give it a new file with --db\n")
 
 
 def test_nodes_of_another_cluster_are_not_mistaken_for_ours(site: Site, tmp_path: Path) -> None:
@@ -159,7 +159,7 @@ def test_nodes_of_another_cluster_are_not_mistaken_for_ours(site: Site, tmp_path
     stdin = {"branches": {"bank-a": add(1)}}
     assert "nothing was changed" in stranger.refusal("submit", "-", "--timeout", "0.5", stdin=stdin, code=5)
     done = stranger.process("participant", "run", "--name", "till", "--db", str(tmp_path / "till.db"))
-    wrong = "is configured for cluster 'shop', but this node is in cluster 'demo': correct the addresses"
+    wrong = "is configured for cluster 'shop', but the node that it connected to is in cluster 'demo': correct"
     assert (done.code, wrong in done.stderr) == (2, True)
     assert "till" not in {row["name"] for row in site.json("participant", "ls")["participants"]}
 

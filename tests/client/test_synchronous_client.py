@@ -179,7 +179,7 @@ def test_its_own_thread_may_not_use_it() -> None:
         client.nodes()  # from here on it has one
         loop = client._background.loop
         assert loop is not None
-        with pytest.raises(LocalProtocolError, match="its own thread"):
+        with pytest.raises(LocalProtocolError, match="its own background thread"):
             asyncio.run_coroutine_threadsafe(inside(), loop).result(5)
 
 

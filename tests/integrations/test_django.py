@@ -210,7 +210,7 @@ def test_an_inner_block_is_a_savepoint_of_the_same_transaction(client: Client, s
 def test_an_inner_block_over_other_databases_is_refused(client: Client, site: Site, inner: Any) -> None:
     with atomic(client):
         site.pay()
-        with pytest.raises(LocalProtocolError, match="give the outer block all aliases"):
+        with pytest.raises(LocalProtocolError, match="give the outer block every alias"):
             atomic(client, inner).__enter__()
     assert site.balances() == (90, 110)
 
@@ -252,7 +252,11 @@ def test_an_inner_block_is_refused_inside_a_savepoint_of_one_database(client: Cl
     from django.db import transaction
 
     with atomic(client):
-        with pytest.raises(LocalProtocolError, match="only one of them"), transaction.atomic(), atomic(client):
+        with (
+            pytest.raises(LocalProtocolError, match="only the changes in one database"),
+            transaction.atomic(),
+            atomic(client),
+        ):
             site.pay()
         with transaction.atomic(), atomic(client, {"default": "ledger"}):
             site.add("kept", "default")
@@ -500,7 +504,7 @@ def test_a_pool_that_takes_back_what_is_closed_is_refused(
     with monkeypatch.context() as patch:
         pool = SimpleNamespace(close_returns=True)
         patch.setattr(type(connections["default"]), "pool", pool, raising=False)  # Django 4.2 has no pools
-        with pytest.raises(LocalProtocolError, match="its pool has close_returns"):
+        with pytest.raises(LocalProtocolError, match="the connection pool has close_returns"):
             atomic(client).__enter__()
 
 
@@ -524,7 +528,7 @@ def test_commit_rollback_and_close_inside_are_refused_and_nothing_is_lost(client
     def close() -> None:
         with atomic(client):
             site.pay()
-            with pytest.raises(transaction.TransactionManagementError, match="ends with its block"):
+            with pytest.raises(transaction.TransactionManagementError, match="after the atomic block"):
                 transaction.get_connection("orders_db").close()
 
     with pytest.raises(Aborted):

@@ -198,7 +198,7 @@ def test_data_manager_that_commits_in_its_vote_is_refused_before_voting(client: 
     hasty = Voter("~sqlalchemy:1")
     world.pay(client)
     transaction.get().join(hasty)
-    with pytest.raises(LocalProtocolError, match="may commit in its vote"):
+    with pytest.raises(LocalProtocolError, match="may commit during the voting phase"):
         transaction.commit()
     assert "tpc_vote" not in hasty.told
     assert world.balances() == (100, 100)

@@ -157,7 +157,7 @@ def test_without_run_nothing_is_killed_and_json_has_every_obligation(tmp_path: P
     assert (result.exit_code, found["held"], len(found["obligations"])) == (0, True, len(OBLIGATIONS))
     left_out = [each["what"] for each in found["obligations"] if each["held"] is None]
     assert left_out == [
-        "pass --run so that the check can kill the service",
+        "the service's start command is not known; pass --run so that the check can kill the service",
         "no secret is set, which is safe only for a local service; pass --secret-file",
     ]
 
@@ -192,6 +192,8 @@ def test_a_service_that_takes_part_in_a_cluster_is_left_alone(tmp_path: Path) ->
     result = CliRunner().invoke(main, ["participant", "check", shop.url, "--payload", TEA])
     shop.stop()
     assert (result.exit_code, result.stdout) == (2, "")
-    assert "belongs to cluster 00000000000000aa and was not tested; start it with an empty state" in result.stderr
+    assert (
+        "belongs to cluster 00000000000000aa and was not tested; start the service with an empty state" in result.stderr
+    )
     with shop.branches:
         assert not shop.branches.db.execute("SELECT * FROM branches").fetchall()

@@ -590,7 +590,7 @@ def test_prepared_branches_survive_the_loss_of_the_server(
 
 
 def test_a_file_that_cannot_be_created_gets_a_one_line_error(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="create its directory"):
+    with pytest.raises(ConfigError, match="create the file's directory"):
         AnySeats("seats", f"sqlite:///{tmp_path}/nowhere/seats.db")
 
 

@@ -506,7 +506,7 @@ def test_the_first_cluster_is_kept_and_another_is_refused(bank: SqliteParticipan
     with pytest.raises(WrongCluster, match="belongs to cluster 00000000000000aa"):
         bank.join("00000000000000bb")
     bank = reopen()
-    with pytest.raises(WrongCluster, match="give the participant a new file"):
+    with pytest.raises(WrongCluster, match="give it a new file"):
         bank.join("00000000000000bb")
 
 

@@ -478,7 +478,8 @@ def test_nodes_of_a_cluster_with_another_name_are_refused_before_join(bank: Sqli
         async with listening(node):
             worker = Worker(bank, "bank-a", [node.address], Env.real(), cluster_name="shop")
             with pytest.raises(
-                WrongCluster, match="is configured for cluster 'shop', but this node is in cluster 'demo'"
+                WrongCluster,
+                match="is configured for cluster 'shop', but the node that it connected to is in cluster 'demo'",
             ):
                 await asyncio.wait_for(worker.run(), 60)
         assert bank.cluster() == ""

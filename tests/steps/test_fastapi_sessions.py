@@ -133,7 +133,7 @@ async def test_work_of_a_dependency_is_not_dropped_by_a_second_attempt(
 
     assert [await site.post() for _ in range(3)] == [503, 200, 200]
     assert site.amount() == (how != "lock")
-    assert (caplog.text.count("only one attempt"), caplog.text.count("let it commit")) == (1, 1)
+    assert (caplog.text.count("only one attempt"), caplog.text.count("commit in that dependency")) == (1, 1)
 
 
 @on_all

@@ -194,7 +194,7 @@ def test_call_is_not_repeated_after_the_lifetime_of_its_key(shop: Shop, provider
     crash_after_charge(shop, forgetful)
     (job,) = shop.run_worker()
     assert provider.calls == [job.id]
-    assert f"Look for the key {job.id} at the provider" in str(job.last_error)
+    assert f"Look for the key {job.id} in the provider's records" in str(job.last_error)
 
 
 @SQLITE
@@ -358,7 +358,7 @@ def test_step_is_not_called_after_another_branch_has_failed(shop: Shop, provider
             orders.execute("SELECT 1 / 0")
         tx.step(charge, "visa", 500)
 
-    with pytest.raises(Aborted, match="statements has failed"):
+    with pytest.raises(Aborted, match="a statement in this branch has failed"):
         shop.new_client(home="stock").run(buy, attempts=1)
     assert not provider.calls
 

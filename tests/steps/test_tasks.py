@@ -157,4 +157,4 @@ def test_worker_renews_a_lease_before_half_of_it_has_passed(shop: Shop, monkeypa
 def test_worker_pauses_while_its_database_is_missing(shop: Shop, caplog: pytest.LogCaptureFixture) -> None:
     waiting = worker.StepWorker(shop.new_client(resources={"stock": f"{shop.stock.url}-missing"})._settings.home)
     has_more = waiting._try(waiting._connect)
-    assert (has_more, "waits for its database" in caplog.text) == (False, True)
+    assert (has_more, "is waiting for its database" in caplog.text) == (False, True)

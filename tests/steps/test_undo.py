@@ -143,7 +143,7 @@ def test_refused_repeat_is_listed_and_tried_again(shop: Shop, provider: Provider
     provider.after["charge"] = lose_response
     fail_after_charge(shop)
     assert (provider.paid, shop.problems()) == ([500], [("test-charge", "undoing")])
-    assert "may have had an effect, and its repeat raised CardDeclined: 429" in str(shop.steps()[0].last_error)
+    assert "may have had an effect, and the step's repeat raised CardDeclined: 429" in str(shop.steps()[0].last_error)
     shop.pass_time(2)
     assert (provider.paid, shop.problems()) == ([], [])
 
@@ -192,7 +192,7 @@ def test_forced_repeat_of_an_expired_call_stays_listed(shop: Shop, provider: Pro
     assert Homes([shop.store], {}).retry(provider.calls) == 1
     (job,) = shop.run_worker()
     assert (len(provider.calls), provider.paid, job.state) == (2, [], "held")
-    assert "the first call may still stand" in str(job.last_error)
+    assert "the first call may still be in effect" in str(job.last_error)
 
 
 @SQLITE

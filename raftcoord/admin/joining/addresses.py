@@ -58,8 +58,9 @@ class AddressOptions(NamedTuple):
         for name, given, value in zip(self._fields, self, stored, strict=True):
             if given is not None and str(given).strip("[]") != str(value):
                 raise ConfigError(
-                    f"node {node.name} was set up without --{name.replace('_', '-')} {given}. Nothing was changed. "
-                    f"Omit the option, or change the node's addresses in {path}"
+                    f"node {node.name} is already set up, and its configuration does not match "
+                    f"--{name.replace('_', '-')} {given}. Nothing was changed. Omit the option, or change the node's "
+                    f"addresses in {path}"
                 )
 
 

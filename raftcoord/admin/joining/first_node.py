@@ -43,9 +43,10 @@ def move(config: Config, options: AddressOptions, members: int) -> Config:
     assert path is not None
     if max(members, len(config.nodes)) > 1:
         raise ConfigError(
-            "joining requires TLS and addresses that the new machine can reach, and only a single node is converted "
-            "automatically. Nothing was changed. Remove the other nodes with `raftcoord node remove` and from "
-            f"{path}. Or stop all nodes, correct the addresses in that file and run `raftcoord certs init`"
+            "joining requires TLS and addresses that the new machine can reach, and only a single-node cluster is "
+            "reconfigured automatically. Nothing was changed. Remove the other nodes with `raftcoord node remove` and "
+            f"delete them from {path}. Alternatively, stop all nodes, correct the addresses in that file and run "
+            "`raftcoord certs init`"
         )
     with locked_directory(path.parent):  # programs neither restart the node nor add resources during the move
         before = path.read_text(encoding="utf-8")
@@ -54,7 +55,8 @@ def move(config: Config, options: AddressOptions, members: int) -> Config:
         if cluster.pid(old.name) is None:
             raise ConfigError(
                 f"node {old.name} must restart with TLS, but it was not started in the background on this machine. "
-                f"Nothing was changed. Stop it, run `raftcoord up -d -c {path}` on its machine, and invite from there"
+                f"Nothing was changed. Stop the node, run `raftcoord up -d -c {path}` on its machine, and run "
+                "`raftcoord node invite` on that machine"
             )
         new = dataclasses.replace(options.node(old.name, config.data_dir), http=old.http)
         check_ports(new, [each.port for each in (old.peer, old.client, old.http) if each])

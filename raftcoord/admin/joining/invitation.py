@@ -41,7 +41,8 @@ def locked(directory: Path) -> Iterator[None]:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             raise ConfigError(
-                "another `raftcoord node invite` is waiting, and nodes join one at a time; use its token, or end it"
+                "another `raftcoord node invite` is waiting, and nodes join one at a time; use its token, or stop "
+                "that command"
             ) from None
         yield
 

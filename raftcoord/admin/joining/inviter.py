@@ -86,7 +86,10 @@ def invite(
 def _check_operator(config: Config) -> None:
     """Refuse before any change. The nodes check the role again."""
     if config.path is None:
-        raise ConfigError("inviting needs the authority; pass the cluster.yaml or data directory that has it with -c")
+        raise ConfigError(
+            "inviting a node requires the cluster's certificate authority, but no configuration file was given; use "
+            "-c to pass the cluster.yaml or data directory that has the authority"
+        )
     if config.tls is not None:
         authority_of(config)
     keyring = keyring_for(config.tls)
@@ -100,7 +103,10 @@ def _check_operator(config: Config) -> None:
 def _own_host(config: Config) -> str:
     here = [node for node in config.nodes if node.data_dir.exists()]
     if config.tls is None or not here:
-        raise ConfigError("pass the address at which the new machine can reach this one: --address HOST")
+        raise ConfigError(
+            "this machine's address is not known; pass the address at which the new machine can reach this one: "
+            "--address HOST"
+        )
     return here[0].peer.host
 
 
@@ -131,8 +137,8 @@ def _check_name(options: InviteOptions, members: list[dict[str, Any]]) -> None:
         )
     elif learners := [member["name"] for member in members if not member["voter"]]:
         raise LocalProtocolError(
-            f"node {learners[0]} is still catching up, and nodes join one at a time. Wait until it votes, or run "
-            f"`raftcoord node remove {learners[0]}`"
+            f"node {learners[0]} is still catching up, and nodes join one at a time. Wait until it becomes a voter, "
+            f"or run `raftcoord node remove {learners[0]}`"
         )
     elif len(names) >= limits.MEMBERS_MAX:
         raise LocalProtocolError(f"the cluster is at its limit of {len(names)} members; remove one first")
@@ -205,8 +211,8 @@ class _Inviter:
         taken |= {member["name"] for member in members} | {node.name for node in self._config.nodes}
         if options.name in taken and not options.renew:
             raise LocalProtocolError(
-                f"the name {options.name} was used before, and other nodes may still connect to its former address. "
-                "Choose another name, or omit it"
+                f"the name {options.name} was used before, and other nodes may still connect to the address of the "
+                "former node. Choose another name, or omit the name"
             )
         name = options.name or next(f"n{number}" for number in itertools.count(1) if f"n{number}" not in taken)
         expires_s = round(wall_ms() / 1000 + options.minutes * 60)
@@ -235,9 +241,9 @@ class _Inviter:
             except TimeoutError:
                 invitation.close(self._directory)
                 raise Unavailable(
-                    f"node {name} does not vote after {_CATCH_UP_S:g} s. Check that it runs and that the nodes can "
-                    f"reach {self._open.peer}; then run `raftcoord node add {name}`. To give it up, run `raftcoord "
-                    f"certs revoke node:{name}`"
+                    f"node {name} has not become a voter after {_CATCH_UP_S:g} s. Check that it is running and that "
+                    f"the other nodes can reach {self._open.peer}; then run `raftcoord node add {name}`. To abandon "
+                    f"the new node, run `raftcoord certs revoke node:{name}`"
                 ) from None
             advice = ". Two nodes stop if either fails, so invite a third" if len(voters) == 2 else ""
             self._report(f"node {name} is a voting member; the members are {', '.join(voters)}{advice}")
@@ -264,8 +270,8 @@ class _Inviter:
                 elif 0 < added_epoch < status["epoch"]:
                     invitation.close(self._directory)
                     raise LocalProtocolError(
-                        f"node {name} was removed before it voted. Stop it, and run `raftcoord certs revoke "
-                        f"node:{name}`"
+                        f"node {name} was removed before it became a voter. Stop the node, and run `raftcoord certs "
+                        f"revoke node:{name}`"
                     )
                 else:
                     await self._client.add_node(name, why=self._options.why)
@@ -302,7 +308,9 @@ class _Inviter:
         name = self._open.node
         if existing != (name if self._open.renews else ""):
             wanted = f"the directory of node {name}" if self._open.renews else "a new directory"
-            raise ConfigError(f"the token is for node {name}, and must be used with {wanted}; pass it with --directory")
+            raise ConfigError(
+                f"the token is for node {name}, and must be used with {wanted}; pass that directory with --directory"
+            )
         config = self._config_for(_node(name, peer, client), (await _status(self._client))["members"])
         if dry_run:
             return {"node": name}
@@ -340,8 +348,8 @@ class _Inviter:
         for other in others:
             if other.peer.loopback != new.peer.loopback:
                 raise ConfigError(
-                    f"{new.peer} and node {other.name} at {other.peer} cannot reach each other, because one is a "
-                    "loopback address; correct --address"
+                    f"{new.peer} and node {other.name} at {other.peer} cannot reach each other, because one of them "
+                    "has a loopback address; correct --address"
                 )
         return dataclasses.replace(self._config, nodes=(*others, new), resources=(), path=None, tls=Path("certs"))
 

@@ -75,8 +75,8 @@ def _join(token: JoinToken, directory: Path, options: AddressOptions) -> Joined:
             return Joined(config if existing in with_data(config) else _with_later_members(config, existing), existing)
         if token.fingerprint not in authority.fingerprints_in(_credentials(config, existing)):
             raise NotTrusted(
-                f"the token is for another cluster than node {existing} in {directory}. Nothing was changed. Use the "
-                "node's own token, or another --directory"
+                f"the token is for another cluster, not for the cluster of node {existing} in {directory}. Nothing "
+                "was changed. Use a token from that node's cluster, or another --directory"
             )
     elif not stored_key and any((directory / name).exists() for name in (FILE, DIRECTORY, "data")):
         raise ConfigError(f"{directory} has the files of another node. Nothing was changed. Pass a new --directory")
@@ -169,15 +169,15 @@ def _connect(token: JoinToken) -> socket.socket:
         raise Unavailable(
             f"no invitation is open at {token.inviter} ({error.strerror or error}): the token was already used, the "
             "inviting command has ended, or a firewall blocks the port. Nothing was changed. Run `raftcoord node "
-            "invite` there, and leave it running"
+            "invite` on the inviting machine, and leave it running"
         ) from None
 
 
 def _exchange(token: JoinToken, request: dict[str, Any]) -> dict[str, Any]:
     """Send ``request`` after the inviter has proved that it has the token's authority, and return the response."""
     foreign = NotTrusted(
-        f"the token is for another cluster: the program at {token.inviter} does not have the token's authority. "
-        "Nothing was sent or changed. Get a new token with `raftcoord node invite`"
+        f"the token is for another cluster: the program at {token.inviter} does not use the certificate authority "
+        "that the token names. Nothing was sent or changed. Get a new token with `raftcoord node invite`"
     )
     try:
         with _connect(token) as plain:
@@ -200,8 +200,8 @@ def _exchange(token: JoinToken, request: dict[str, Any]) -> dict[str, Any]:
         ) from None
     except (OSError, ValueError) as error:
         raise Unavailable(
-            f"the connection to {token.inviter} failed ({error}). Make sure that `raftcoord node invite` runs there, "
-            "and repeat this command"
+            f"the connection to {token.inviter} failed ({error}). Make sure that `raftcoord node invite` is running "
+            "on the inviting machine, and repeat this command"
         ) from None
     if "refused" in response:
         raise ConfigError(f"the node has not joined: {response['refused']}")
@@ -229,8 +229,8 @@ def start_in_background(config: Config, name: str) -> list[str]:
                 peers = [each["peers"].get(name, {}) for each in statuses.values()]
                 if not status["members"] and any(each.get("voter") and each.get("refused") for each in peers):
                     raise ConfigError(
-                        f"node {name} runs but does not vote, because its earlier data is missing from "
-                        f"{config.node(name).data_dir}. Stop it and put the data back. If the data is lost, run "
+                        f"node {name} is running but does not vote, because its earlier data is missing from "
+                        f"{config.node(name).data_dir}. Stop the node and put the data back. If the data is lost, run "
                         f"`raftcoord node replace {name}` as an operator"
                     )
                 # While it replays the log, its members can be earlier ones that do not include it.
@@ -240,7 +240,8 @@ def start_in_background(config: Config, name: str) -> list[str]:
                 limit_s = _CATCH_UP_S if name in votes else _ADDED_S
             time.sleep(_POLL_S)
     raise Unavailable(
-        f"node {name} was started, but does not vote yet; see {cluster.log_path(name)}. Check that the nodes can reach "
-        "each other's peer ports. If `raftcoord node invite` was interrupted, repeat it. If the node was removed, "
-        "join with a new token and directory. If its data was lost, remove it first"
+        f"node {name} was started, but does not vote yet; see {cluster.log_path(name)}. Check that the nodes can "
+        "reach each other's peer ports. If `raftcoord node invite` was interrupted, run that command again. If the "
+        "node was removed, join with a new token and directory. If the node's data was lost, remove the node from the "
+        "cluster first"
     )

@@ -39,7 +39,7 @@ class JoinToken:
         text = "".join(pasted.split()).lower().removeprefix(COMMAND.replace(" ", ""))
         if not text.startswith(_PREFIX):
             raise ConfigError(
-                f"this is not a join token, which begins with {_PREFIX}. Nothing was changed. To get one, run "
+                f"this is not a join token; a join token begins with {_PREFIX}. Nothing was changed. To get one, run "
                 "`raftcoord node invite` on the machine that has the cluster's authority"
             )
         text = text.removeprefix(_PREFIX)

@@ -47,13 +47,15 @@ class ClusterIdentity:
         if self.name and name != self.name:
             raise ConfigError(f"the node belongs to cluster {name!r}, not {self.name!r}; check the addresses")
         if not isinstance(cluster_id, str):
-            raise ConfigError("the node's handshake has no cluster id; use the same raftcoord release on both ends")
+            raise ConfigError(
+                "the node's handshake has no cluster id; use the same raftcoord release on the client and the node"
+            )
         if cluster_id and cluster_id != self._ids.setdefault(_OURS, cluster_id):
             if self._source:
                 raise ConfigError(
-                    f"the node belongs to another cluster with the same name: its id is {cluster_id}, but the data "
-                    f"in {self._source} belongs to {self.id}; correct the addresses in cluster.yaml, or move that "
-                    "directory away"
+                    f"the node belongs to another cluster with the same name: that cluster's id is {cluster_id}, but "
+                    f"the data in {self._source} belongs to {self.id}; correct the addresses in cluster.yaml, or move "
+                    "that directory away"
                 )
             raise ConfigError(
                 f"the node reports cluster id {cluster_id}, but the other nodes report {self.id}; check the addresses"

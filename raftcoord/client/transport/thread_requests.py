@@ -72,7 +72,7 @@ class ThreadRequests(ClusterRequests):
             raise LocalProtocolError("this client is closed; create a new one")
         if self._background.thread is not None and threading.current_thread() is self._background.thread:
             raise LocalProtocolError(
-                "the synchronous client cannot be called from its own thread; use AsyncClient in that thread"
+                "the synchronous client cannot be called from its own background thread; use AsyncClient in that thread"
             )
 
     def complete_later(self, txid: TxId, branches: tuple[str, ...]) -> None:

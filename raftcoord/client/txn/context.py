@@ -197,7 +197,8 @@ class TransactionBlock:
         """The checked name of the branch."""
         if not self._entered:
             raise LocalProtocolError(
-                "enlist connections inside the block: with client.transaction() as tx: tx.enlist(...)"
+                "the transaction's block has not been entered; enlist connections inside the block: with "
+                "client.transaction() as tx: tx.enlist(...)"
             )
         return self._coordinator.check_enlistment(connection, branch)
 
@@ -209,7 +210,7 @@ def warn_inside(client: object, method: str) -> None:
     if block is not None and block._owner is client and not block.is_over:
         warnings.warn(
             f"{method}() inside a transaction() block is a separate transaction: it is committed even if the block is "
-            "rolled back. Call it after the block, if the block has succeeded",
+            "rolled back. Call it after the block, and only if the block succeeded",
             RuntimeWarning,
             stacklevel=3,
         )

@@ -121,7 +121,7 @@ RECORD_ABORT_S: Final = 1.0
 
 _RELEASE_S: Final = limits.RELEASE_WAIT_MS / 1000
 
-_INTERRUPTED: Final = AbortReason("rolled back by the application: its commit did not finish", AbortCause.OTHER)
+_INTERRUPTED: Final = AbortReason("rolled back by the application: the commit did not finish", AbortCause.OTHER)
 
 _log: Final = logging.getLogger("raftcoord.client")
 
@@ -310,7 +310,9 @@ class ClientCoordinator:
             raise LocalProtocolError("this transaction is over; begin a new one")
         self._check_room()
         if name in self._calls.called:
-            raise LocalProtocolError(f"{name!r} was called as a participant; give the connection another name")
+            raise LocalProtocolError(
+                f"{name!r} was called as a participant in this transaction; give the connection another name"
+            )
         for each in self._branches:
             if connection in (each.session.connection, each.session.given):
                 raise LocalProtocolError(
@@ -441,7 +443,7 @@ class ClientCoordinator:
             if not branch.session.freezes and branch.session.is_closed():
                 raise self.aborted("its connection is closed", branch.gid.branch, AbortCause.NOT_CONNECTED)
             if branch.session.is_failed():
-                raise self.aborted("one of its statements has failed", branch.gid.branch)
+                raise self.aborted("a statement in this branch has failed", branch.gid.branch)
             if branch.session.has_ended():
                 raise self._reason(BranchEnded(_ENDED_INSIDE), branch)
 
@@ -561,7 +563,7 @@ class ClientCoordinator:
         branch = next((each for each in self._branches if each.gid.branch == name and not self.is_over), None)
         if branch is None:
             raise LocalProtocolError(
-                f"no branch {str(name)[:60]!r} is enlisted; enlist its connection before calling fence()"
+                f"no branch {str(name)[:60]!r} is enlisted; enlist that branch's connection before calling fence()"
             )
         self._fences = self._fences or Fences(self._io, self._txid, self._rollback_only)
         try:

@@ -139,7 +139,7 @@ class HomeBranch:
         if not jobs.table.has("context") and context.required_values(saved):
             raise ConfigError(
                 "a job context cannot be stored until raftcoord's tables are migrated; `raftcoord doctor` shows the "
-                "SQL. Nothing was called"
+                "SQL for the migration. Nothing was called"
             )
         sql, facts = self._store.database.statements.steps.changed_path, branch.facts
         if not sql or branch.is_internal or context.has_required_hook():
@@ -153,8 +153,8 @@ class HomeBranch:
         if is_sample and await self._coordinator.run_in(branch, has_changed()):
             warnings.warn(
                 "a step or task was scheduled on a connection with a changed search_path. A worker's connection does "
-                "not have that path, so the job may use the tables of another schema. Restore the tenant with "
-                "raftcoord.job_context",
+                "not have that path, so the job may use the tables of another schema. Use raftcoord.job_context to "
+                "set the same path in the worker",
                 RuntimeWarning,
                 stacklevel=1,
             )
@@ -346,7 +346,7 @@ class HomeBranch:
                 raise ConfigError(
                     f"the connection that is enlisted as {store.resource.name!r} is not connected to the database in "
                     f"that resource's URL ({store.resource.shown()}), so a worker would undo steps that are "
-                    "committed. Correct one of the two. Nothing was called"
+                    "committed. Correct the connection or the URL. Nothing was called"
                 )
             branch.facts.home = store
         if self.request.has_key:
@@ -391,13 +391,19 @@ class HomeBranch:
         try:
             intent = await self.outside(store.steps.get, claim.step_id) if is_new else None
         except BaseException:
-            self._fatal(self._coordinator.aborted("a step could not be verified", cause=AbortCause.NOT_CONNECTED))
+            self._fatal(
+                self._coordinator.aborted(
+                    "the stored state of a step could not be verified", cause=AbortCause.NOT_CONNECTED
+                )
+            )
             raise
         if intent is None or intent.state not in (
             JobState.OPEN,
             JobState.REFUSED,
         ):  # the step may be raising its refusal
-            raise self._fatal(self._coordinator.aborted("one of its steps was undone in the meantime; try again"))
+            raise self._fatal(
+                self._coordinator.aborted("a step of this transaction was undone in the meantime; try again")
+            )
 
     def _fatal(self, error: RaftcoordError) -> RaftcoordError:
         self._coordinator.set_rollback_only(error)

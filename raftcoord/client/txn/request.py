@@ -185,8 +185,8 @@ class Request:
 
     def in_progress(self) -> RequestInProgress:
         return RequestInProgress(
-            f"another transaction with the key {self.id.key!r} is in progress, so this one did nothing; repeat the "
-            "request to get its result"
+            f"another transaction with the key {self.id.key!r} is in progress, so this transaction did nothing; "
+            "repeat the request to get the other transaction's result"
         )
 
     def stored(self) -> StoredResult | None:
@@ -205,7 +205,7 @@ class Request:
         if row.result is None:
             raise LocalProtocolError(
                 f"the key {self.id.key!r} has no result, because the function committed {store.resource.name!r} "
-                "itself; leave the commit to raftcoord, and check what that request has changed"
+                "itself; leave the commit to raftcoord, and check what the first request with this key changed"
             )
         try:
             return StoredResult(values.load(row.result))
@@ -234,8 +234,8 @@ class Request:
             raise key_reused(self.id, None if self.is_http else other)
         if is_other_variant or (other and not self._is_decorated):
             _log.warning(
-                "%s did not run, and returns the result that %s stored under the same key. If these are different "
-                'operations, give each its own keys, such as "pay-4711" and "cancel-4711"',
+                "%s did not run, and the caller receives the result that %s stored under the same key. If these are "
+                'different operations, give each operation its own keys, such as "pay-4711" and "cancel-4711"',
                 self._operation,
                 row.operation,
             )

@@ -158,7 +158,7 @@ def _carried_out(result: _T) -> _T:
     """``result``. Raises LocalProtocolError if it is a generator, because then the work has not run."""
     if isgenerator(result) or isasyncgen(result):
         raise LocalProtocolError(
-            "the function returns a generator, which would run after the transaction; return a list"
+            "the function returns a generator, which would run after the transaction; return a list instead"
         )
     return result
 

@@ -224,7 +224,7 @@ class SnapshotCoordinator:
         if ended:
             raise LocalProtocolError(
                 f"the snapshot of {', '.join(ended)} was ended inside the block by commit() or rollback(), so later "
-                "reads may be inconsistent. Remove that call"
+                "reads may be inconsistent. Remove the commit() or rollback() call"
             )
         if torn is not None:
             raise torn

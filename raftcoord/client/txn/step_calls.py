@@ -289,8 +289,8 @@ class StepCalls:
             )
         for job in left:
             _log.warning(
-                "step %s (%s) was rolled back, and its undo may run after the next call; if both change the same "
-                "object, write @step(strict_order=True)",
+                "step %s (%s) was rolled back, and its undo may run after the next call of a step; if the undo and "
+                "that call change the same object, write @step(strict_order=True)",
                 job.name,
                 job.id,
             )

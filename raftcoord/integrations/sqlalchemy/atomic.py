@@ -120,14 +120,14 @@ class _SessionConnection:
             url = self.connection.engine.url.render_as_string(hide_password=True)
             raise LocalProtocolError(
                 f"the engine {url} is not attached; call raftcoord.integrations.sqlalchemy.attach(engine, NAME) with "
-                "its name in cluster.yaml, so that it is committed with the session's other engines, or use a "
-                "separate Session for it"
+                "the resource name in cluster.yaml, so that the engine is committed with the session's other engines, "
+                "or use a separate Session for this engine"
             )
         branch = self.attached.branch
         if not self.is_own:
             raise LocalProtocolError(
                 f"the session has joined a transaction of {branch!r} that is committed elsewhere, and also uses an "
-                "engine that it commits itself; bind it to Connections for all of its engines, or for none"
+                "engine that it commits itself; bind the session to Connections for all of its engines, or for none"
             )
         if not self.begun.is_active or self.connection.get_transaction() is not self.begun:
             raise LocalProtocolError(
@@ -137,8 +137,8 @@ class _SessionConnection:
             )
         if self.two_phase is None and not self.attached.joins and not self.is_fresh:
             raise LocalProtocolError(
-                f"the session is bound to a Connection of {branch!r}, whose database cannot prepare a transaction that "
-                "has begun; bind the session to the engine"
+                f"the session is bound to a Connection of {branch!r}, whose database cannot prepare a transaction "
+                "that has already begun; bind the session to the engine"
             )
         return branch
 
@@ -280,8 +280,8 @@ class Atomic:
         self.has_only_loaded = False
         if any(not taken.is_own for taken in self._taken):
             raise LocalProtocolError(
-                f"the session has joined a transaction that is committed elsewhere, so it cannot {action}; do that "
-                "in the outer session, and in tests use a test cluster"
+                f"the session has joined a transaction that is committed elsewhere, so it cannot {action}; do that in "
+                "the outer session, or, in a test, use a test cluster"
             )
         self.check_can_wait(method)
         return self._transaction or self._begin()
@@ -290,8 +290,8 @@ class Atomic:
         """Raise LocalProtocolError if the client is asynchronous and the caller is not."""
         if isinstance(self.client, AsyncClient) and not _is_in_greenlet():
             raise LocalProtocolError(
-                f"this Session has an AsyncClient; use raftcoord's AsyncSession and `await session.{method}(...)`, or "
-                "pass a Client. Nothing was called"
+                "this Session has an AsyncClient, which a synchronous Session cannot use; use raftcoord's "
+                f"AsyncSession and `await session.{method}(...)`, or pass a Client. Nothing was called"
             )
 
     @property
@@ -355,7 +355,9 @@ class Atomic:
             if taken.two_phase is not None and taken.two_phase.xid.state is _State.OPEN:
                 taken.two_phase.prepare()
         if any(xid.state is not _State.FLUSHED for xid in self._xids) or len(self._xids) != len(self._taken):
-            raise LocalProtocolError("the session was not flushed to all of its connections; it was rolled back")
+            raise LocalProtocolError(
+                "the session was not flushed to all of its connections; the transaction was rolled back"
+            )
 
     def finish(self) -> bool:
         """End the transaction like ``client.transaction()``. False: there are no branches, and SQLAlchemy commits."""

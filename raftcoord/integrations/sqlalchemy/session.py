@@ -318,8 +318,8 @@ def _after_commit(session: orm.Session) -> None:
     found = {str(each.branch) for bind in _binds_of(transaction) if (each := Attached.of(bind.dialect))}
     if len(found) > 1:
         warnings.warn(
-            f"this session has committed {' and '.join(sorted(found))} one at a time, and a crash could commit "
-            "only some of them; create it with "
+            f"this session has committed {' and '.join(sorted(found))} one at a time, and a crash could commit only "
+            "some of these databases; create the session with "
             "sessionmaker(class_=raftcoord.integrations.sqlalchemy.Session, client=...)",
             RuntimeWarning,
             stacklevel=_level_of_program(),
@@ -414,8 +414,8 @@ def _commit(
                 session._atomic.instead_of_commit()
                 return
             raise LocalProtocolError(
-                "raftcoord commits this session after the function has returned; replace session.commit() with "
-                "session.flush(). Nothing was committed"
+                "the function called session.commit(), but raftcoord commits this session after the function has "
+                "returned; replace session.commit() with session.flush(). Nothing was committed"
             )
         is_committed = False
         if transaction.is_active:

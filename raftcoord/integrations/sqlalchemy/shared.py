@@ -59,13 +59,14 @@ class SharedSession:
                 )
         if self._has_deferred_commit and not self._is_committed:
             warn_once(
-                f"{self._name} called session.commit() and then failed, so those changes were rolled back too. Use a "
-                "separate session for a change that must survive a failure"
+                f"{self._name} called session.commit() and then failed, so even the changes made before that call "
+                "were rolled back. Use a separate session for a change that must survive a failure"
             )
         if self._has_work and not self._is_committed:
             warn_once(
-                f"a request to {self._name} failed or got a stored response, so the uncommitted work of its "
-                "dependencies was rolled back. If a dependency must write on every request, let it commit"
+                f"a request to {self._name} failed or got a stored response, so the uncommitted work of the "
+                "endpoint's dependencies was rolled back. If a dependency must write on every request, commit in that "
+                "dependency"
             )
 
     def read_current_rows(self, *, can_expire: bool) -> None:
@@ -112,8 +113,9 @@ class SharedSession:
         if self._has_work and attempts > 1:
             attempts = 1
             warn_once(
-                f"{self._name} gets only one attempt, because a second one would lose the writes, locks or settings of "
-                "its dependencies. Move those statements into the endpoint, or commit them in the dependency"
+                f"{self._name} gets only one attempt, because a second attempt would lose the writes, locks or "
+                "settings of the endpoint's dependencies. Move those statements into the endpoint, or commit them in "
+                "the dependency"
             )
         loaded = [(each, _loaded_attributes(each)) for each in session] if attempts > 1 else []
 

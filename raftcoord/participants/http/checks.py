@@ -201,7 +201,7 @@ def _check_invalid_payload(service: ServiceUnderTest) -> None:
 
 def _check_kills(service: ServiceUnderTest) -> None:
     if not service.can_restart:
-        raise NotChecked("pass --run so that the check can kill the service")
+        raise NotChecked("the service's start command is not known; pass --run so that the check can kill the service")
     for _ in range(_ROUNDS):
         branches = _load_until_killed(service)
         service.start()
@@ -299,25 +299,26 @@ OBLIGATIONS: Final = (
     ),
     Obligation(
         "a yes is a promise",
-        "before voting yes, write the branch to disk and sync it (COMMIT in a database, fsync of a file); reload it "
-        "at startup",
+        "before voting yes, write the branch to disk and sync it (COMMIT in a database, fsync of a file); reload the "
+        "prepared branches at startup",
         _check_yes,
     ),
     Obligation(
         "a commit lasts, and takes effect once",
-        "change your data and mark the txid as committed in one local transaction; if it is already marked, return "
-        "committed",
+        "change your data and mark the txid as committed in one local transaction; if the txid is already marked, "
+        "return committed",
         _check_commit,
     ),
     Obligation(
         "an abort leaves no trace",
-        "undo the reservation and store the txid as aborted in one local transaction; if it is already stored, return "
-        "aborted",
+        "undo the reservation and store the txid as aborted in one local transaction; if the txid is already stored, "
+        "return aborted",
         _check_abort,
     ),
     Obligation(
         "a branch that is not prepared is never committed",
-        "return the stored state (unknown or aborted) from POST commit, and change nothing",
+        "if POST commit names a txid that is not prepared, return the stored state (unknown or aborted) and change "
+        "nothing",
         _check_commit_of_unprepared,
     ),
     Obligation(
@@ -327,7 +328,8 @@ OBLIGATIONS: Final = (
     ),
     Obligation(
         "a prepare that arrives after its abort gets a no",
-        "when POST abort names an unknown txid, store the txid as aborted; vote no when its prepare arrives",
+        "when POST abort names an unknown txid, store the txid as aborted; vote no when a prepare for that txid "
+        "arrives",
         _check_late_prepare,
     ),
     Obligation(
@@ -337,8 +339,8 @@ OBLIGATIONS: Final = (
     ),
     Obligation(
         "a repeated prepare gets the same yes",
-        "store the payload with the txid; vote yes to the same payload and no to another. Use a unique key or a lock, "
-        "because both requests can arrive at once",
+        "store the payload with the txid; when a prepare is repeated, vote yes if the payload is the same and no if "
+        "it differs. Use a unique key or a lock, because two prepares for one txid can arrive at the same time",
         _check_repeated_prepare,
     ),
     Obligation(
@@ -353,13 +355,14 @@ OBLIGATIONS: Final = (
     ),
     Obligation(
         "it survives kill -9 under load",
-        "change your data and the state of the txid in one local transaction, and respond after it commits",
+        "change your data and the state of the txid in one local transaction, and respond after that transaction "
+        "commits",
         _check_kills,
     ),
     Obligation(
         "it refuses requests without a valid signature",
-        "compare the Raftcoord-Signature header with the HMAC-SHA256 of method, path, time and body; return 401 if it "
-        "differs",
+        "compare the Raftcoord-Signature header with the HMAC-SHA256 of method, path, time and body; return 401 if "
+        "they differ",
         _check_signatures,
     ),
 )

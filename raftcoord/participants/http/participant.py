@@ -100,7 +100,7 @@ class HttpParticipant(Participant):
         if known != cluster:
             raise WrongCluster(
                 f"the state of {self._service.url} belongs to cluster {sanitize(known) or '(none)'}, not to "
-                f"{cluster}: connect it to its own cluster, or start the service with an empty state"
+                f"{cluster}: connect the service to its original cluster, or start it with an empty state"
             )
 
     def prepare(self, txid: TxId, payload: Payload) -> Vote:
@@ -128,8 +128,8 @@ class HttpParticipant(Participant):
                 raise AlreadyCommitted(table.already_committed(txid))
             case ServiceState.PREPARED | ServiceState.UNKNOWN:
                 raise ServiceFailed(
-                    f"transaction {txid} is {state} after POST abort: the service must store it as aborted, even if "
-                    "it was unknown, before it responds"
+                    f"transaction {txid} is {state} after POST abort: the service must store the txid as aborted "
+                    "before responding, even if the txid was unknown"
                 )
         self._known.discard(txid)
 

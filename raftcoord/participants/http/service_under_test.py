@@ -128,8 +128,8 @@ class ServiceUnderTest:
                 time.sleep(_POLL_S)
         if reply.cluster not in ("", CLUSTER):
             raise ConfigError(
-                f"the service belongs to cluster {sanitize(reply.cluster)} and was not tested; start it with an empty "
-                "state"
+                f"the service belongs to cluster {sanitize(reply.cluster)} and was not tested; start the service with "
+                "an empty state"
             )
 
     def restart(self) -> str:
@@ -173,7 +173,7 @@ class ServiceUnderTest:
         if vote.kind is not VoteKind.YES:
             raise ConfigError(
                 f"the service voted {vote.kind.name} on --payload ({vote.reason or 'without a reason'}); use a "
-                "payload that it accepts, with {n} for each value that must be unique"
+                "payload that the service accepts, with {n} for each value that must be unique"
             )
         self.abort(txid)
 

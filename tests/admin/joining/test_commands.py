@@ -94,7 +94,7 @@ def test_a_local_node_becomes_the_first_of_three(site: Site) -> None:
 
         assert "n3" in until(lambda: run("status", "-c", str(second)), "status accepts the node's certificate")
         run("node", "kill", "n2", "-c", str(second))
-        assert "without --address" in run(*site.join("second", "-d", token, "--address", "localhost"), ok=False)
+        assert "match --address" in run(*site.join("second", "-d", token, "--address", "localhost"), ok=False)
         assert "n1, n2, n3" in run(*site.join("second", "-d", token))
         assert program.decide(TxId.new(), COMMIT).committed
         sqlite3.connect(site.root / "later.db").close()

@@ -18,7 +18,11 @@ class Command(BaseCommand):  # type: ignore[misc]
     help = "Runs raftcoord's undos and tasks until Ctrl-C."
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        parser.add_argument("modules", nargs="*", help="Modules with steps or tasks that no view imports.")
+        parser.add_argument(
+            "modules",
+            nargs="*",
+            help="Extra modules to import. List those that define steps or tasks and are not imported by any view.",
+        )
         parser.add_argument(
             "--threads",
             type=int,
