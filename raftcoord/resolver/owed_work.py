@@ -20,15 +20,15 @@ from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.session import DriverSession
 from raftcoord.outbox import last_errors, messages
 from raftcoord.steps import history, overdue, setup, tables
-from raftcoord.steps.jobs import Jobs
+from raftcoord.steps.jobs import Job, Jobs
 from raftcoord.steps.pool import SessionPool
 from raftcoord.steps.store import Store, connect_with_lock_limit
 
 log: Final = logging.getLogger("raftcoord.resolver")
 
 _EVERY_S: Final = limits.REPORT_EVERY_MS / 1000
-_REST_FACTOR: Final = 20
-"""Counting a long backlog takes time. The pause after it is so many times as long, up to ``_REST_S_MAX``."""
+_ROWS_PER_S: Final = 1_000
+"""A count reads the whole backlog. The pause after it keeps the average at this rate, up to ``_REST_S_MAX``."""
 _REST_S_MAX: Final = 30.0
 _ASK_S: Final = 0.5
 _RELAY_SILENT_MS: Final = 45_000
@@ -53,6 +53,7 @@ class OwedWork:
             is_file=resource.database().server is None,
         )
         self._store: Store | None = None
+        self._counted = 0
         self._found: dict[str, list[OverdueWork]] = {}
         self._failing_since: dict[str, float] = {}
         self._log = RateLimitedLogger(log, monotonic)
@@ -61,10 +62,8 @@ class OwedWork:
         """Work until ``stop`` is set."""
         try:
             while not stop.is_set():
-                began = monotonic()
-                self.check()
-                rest_s = 0.0 if self._failing_since else min(_REST_FACTOR * (monotonic() - began), _REST_S_MAX)
-                next_at = monotonic() + max(_EVERY_S, rest_s)
+                pause_s = self.check()
+                next_at = monotonic() + pause_s
                 while not stop.is_set() and monotonic() < next_at:
                     if not self._serve_look_ups():
                         stop.wait(min(_EVERY_S, max(0.0, next_at - monotonic())))
@@ -76,11 +75,13 @@ class OwedWork:
         if self._store is not None:
             self._store.close()
 
-    def check(self) -> None:
-        """Update ``overdue``."""
+    def check(self) -> float:
+        """Update ``overdue``, and return the pause before the next check (s)."""
+        self._counted = 0
         self._read("undos and tasks", lambda: list(self._overdue_jobs()))
         self._read("outbox", lambda: self._pool.run(lambda session: list(_overdue_messages(session))))
         self.overdue = oldest_of_each_kind(work for found in self._found.values() for work in found)
+        return max(_EVERY_S, min(self._counted / _ROWS_PER_S, _REST_S_MAX))
 
     def _read(self, what: str, read: Callable[[], list[OverdueWork]]) -> None:
         """After an error, the last result stays for a while. Then the error itself is reported."""
@@ -104,8 +105,10 @@ class OwedWork:
         if prefix is None:
             return
         store = self._store = self._store or Store(self._resource, prefix, history.KEPT_MS)
-        yield from _by_function(WorkKind.UNDOS, store, store.steps)
-        yield from _by_function(WorkKind.TASKS, store, store.tasks)
+        for kind, jobs in ((WorkKind.UNDOS, store.steps), (WorkKind.TASKS, store.tasks)):
+            tallies, committed = overdue.survey(store, jobs, COUNT_MAX)
+            self._counted += sum(each.total for each in tallies)
+            yield from _by_function(kind, store, jobs, tallies, committed)
 
     def _serve_look_ups(self) -> bool:
         """Wait for look-ups and answer them. Returns False if that is not possible now."""
@@ -123,8 +126,9 @@ class OwedWork:
         return bool(answers)
 
 
-def _by_function(kind: WorkKind, store: Store, jobs: Jobs) -> Iterator[OverdueWork]:
-    tallies, committed = overdue.survey(store, jobs, COUNT_MAX)
+def _by_function(
+    kind: WorkKind, store: Store, jobs: Jobs, tallies: list[overdue.Tally], committed: list[Job]
+) -> Iterator[OverdueWork]:
     now_ms = store.now_ms()
     if len(committed) >= COUNT_MAX:
         yield OverdueWork(WorkKind.UNKNOWN, kind, len(committed), max(0, now_ms - committed[0].at_ms), False)
@@ -136,7 +140,8 @@ def _by_function(kind: WorkKind, store: Store, jobs: Jobs) -> Iterator[OverdueWo
             or any(each.tried for each in its)
             or overdue.is_catching_up(store, jobs, name)
         )
-        count, error = sum(each.overdue for each in its), error_for_observers(overdue.last_error(jobs, name))
+        count = sum(each.overdue for each in its)
+        error = error_for_observers(overdue.last_error(jobs, name)) if any(each.with_error for each in its) else ""
         yield OverdueWork(kind, name, count, max(0, now_ms - oldest_ms), is_served, error, txid)
 
 

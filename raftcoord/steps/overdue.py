@@ -24,6 +24,7 @@ class Tally(NamedTuple):
     """The rows that no worker has taken in time."""
     tried: int
     """The rows that a worker is trying, or has just tried."""
+    with_error: int
     oldest_ms: int
     """This and ``txid`` are of the oldest overdue row, if there is one."""
     txid: str
@@ -51,7 +52,7 @@ def tallies(jobs: Jobs, condition: str, now_ms: int) -> list[Tally]:
         f"COUNT(CASE WHEN {each} THEN 1 END)" for each in (overdue, held, f"NOT ({held}) AND due_ms < {late_ms}", tried)
     )
     oldest = (f"COALESCE(MIN(CASE WHEN {overdue} THEN {each} END), MIN({each}))" for each in ("at_ms", "txid"))
-    columns = ", ".join(("name", "COUNT(*)", *counts, *oldest))
+    columns = ", ".join(("name", "COUNT(*)", *counts, "COUNT(last_error)", *oldest))
     return [Tally(*row) for row in jobs.columns(columns, f"{condition} GROUP BY name")]
 
 

@@ -10,6 +10,7 @@ from raftcoord import Client
 from raftcoord.config import Config
 from raftcoord.databases.database import Database
 from raftcoord.databases.session import DriverSession, execute
+from raftcoord.resolver.owed_work import OwedWork
 from raftcoord.steps.backlog import Backlog
 from raftcoord.steps.jobs import Job, Jobs
 from raftcoord.steps.tables import JobState
@@ -86,6 +87,14 @@ def test_fetch_does_not_read_the_backlog(shop: Shop, state: JobState) -> None:
     assert jobs.finish([job.id for job in fetched], JobState.DONE) == 9
     assert counter.take() < ROWS / 10
     assert max(int(job.id.partition("-")[2]) for job in fetched) < 40, "the oldest rows come first"
+
+
+@SQLITE
+def test_resolver_counts_a_long_backlog_less_often(shop: Shop) -> None:
+    with closing(OwedWork(shop.store.resource, shop.client)) as owed:
+        short_s = owed.check()
+        fill(shop.store.tasks, "many", JobState.WAITING, range(ROWS))
+        assert owed.check() == 10 > short_s
 
 
 @SQLITE
