@@ -165,10 +165,16 @@ class CrashTest:
 
 
 def _unfinished(jobs: list[Job]) -> str:
-    reasons = "; ".join(f"`{job.name}`: {job.last_error or 'it has not run'}" for job in jobs)
-    is_unknown = any(job.state is JobState.UNDOING and job.result is None and job.undo_ms is None for job in jobs)
-    advice = ". If the repeat of a step fails or is refused, only a working @STEP.lookup can find its result"
-    return f"undos or tasks are unfinished ({reasons}){advice if is_unknown else ''}"
+    return f"undos or tasks are unfinished ({'; '.join(map(_reason, jobs))})"
+
+
+def _reason(job: Job) -> str:
+    text = f"`{job.name}`: {job.last_error or 'it has not run'}"
+    if job.undo_ms is not None:
+        return f"the undo of {text}"
+    if job.state is JobState.UNDOING and job.result is None:
+        return f"{text}. Only a working @{job.name}.lookup can find its result"
+    return text
 
 
 def _faults(process: Process, *, with_timeouts: bool) -> Iterator[str]:

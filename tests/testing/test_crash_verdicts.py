@@ -187,13 +187,19 @@ def test_an_extension_can_inspect_the_connection_of_a_dead_session(shop: Shop) -
     engine.dispose()
 
 
+def test_an_error_of_an_undo_is_not_blamed_on_its_step(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(provider, "refund", None)
+    with pytest.raises(AssertionError, match="the undo of `pay`: TypeError"):
+        shop.crash(shop.buy, "death after step pay")
+
+
 def test_a_refused_repeat_needs_a_lookup(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     def decline(*_: object) -> None:
         raise Refused("the card was declined")
 
     assert provider.charge("visa", 1, "k") == provider.find_charge("k")
     monkeypatch.setattr(provider, "charge", decline)
-    with pytest.raises(AssertionError, match=r"STEP\.lookup"):
+    with pytest.raises(AssertionError, match=r"@pay\.lookup"):
         shop.crash(shop.buy, "death before step pay")
     with pytest.raises(LocalProtocolError, match=r"before the action.*reset"):
         shop.crash(shop.buy, "death before step pay")
