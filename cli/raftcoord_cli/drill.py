@@ -46,7 +46,8 @@ _STAGING: Final = (
         "hooks",
         multiple=True,
         metavar="ACTION=COMMAND",
-        help="With --cluster, the command to kill, start, stop, pause or resume {node} at {host}. Repeatable.",
+        help="The command to run for ACTION (kill, start, stop, pause or resume). In COMMAND, {node} and {host} are "
+        "replaced with the node's name and host. Requires --cluster. Repeatable.",
     ),
 )
 _TRANSFERS: Final = (

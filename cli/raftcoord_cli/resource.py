@@ -140,8 +140,9 @@ def unlock_copy(name: str, yes: bool, config: Config, output: Output) -> None:
         click.echo(f"{gid} will be committed, because its transaction is committed in {names}", err=True)
     if others:
         click.echo(
-            f"No resource has a commit marker for {counted(len(others), 'branch', 'branches')}, but the other cluster "
-            "may have reported a commit. If this is the original database, use: raftcoord resource finish-lost",
+            f"{counted(len(others), 'branch', 'branches')} will be rolled back, because no commit marker was found. "
+            "However, the other cluster may have reported a commit to the application. If this database is the "
+            "original and not a copy, run this command instead: raftcoord resource finish-lost",
             err=True,
         )
     if found:

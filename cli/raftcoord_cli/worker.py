@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     type=click.IntRange(1, 200),
     default=8,
     show_default=True,
-    help="Number of tasks that run at a time. Undos get the same number of additional threads.",
+    help="Number of threads that run tasks. Undo functions run in a separate pool of the same size.",
 )
 @click.option(
     "--resolver", is_flag=True, help="Also run the resolver. If RAFTCOORD_URL is set, the resolver always runs."
@@ -80,8 +80,10 @@ def worker(
     served = {}
     for each in participants:
         name, _, source = each.partition("=")
-        if ":" not in source or name in served:
-            raise click.UsageError(f"--participant {each}: expected NAME=MODULE:OBJECT, once for each name")
+        if ":" not in source:
+            raise click.UsageError(f"--participant must have the form NAME=MODULE:OBJECT, got {each!r}")
+        if name in served:
+            raise click.UsageError(f"participant {name} is specified more than once")
         served[name] = import_application(source)
     if modules and not function_names() and not served:
         raise ConfigError(

@@ -73,12 +73,12 @@ class _Arguments:
         if not (key is None or isinstance(key, str) or callable(key)):
             raise LocalProtocolError("key must be the name of a header, or a function that returns the key")
         for name, function in (("scope", scope), ("fingerprint", fingerprint)):
-            if function is not None and (key is None or not callable(function)):
-                raise LocalProtocolError(
-                    f"{name} needs key=..., and must be a function that takes the decorated function's arguments"
-                )
+            if function is not None and key is None:
+                raise LocalProtocolError(f"{name} requires the key argument")
+            if function is not None and not callable(function):
+                raise LocalProtocolError(f"{name} must be a function that takes the decorated function's arguments")
         if key is None and not check_host:
-            raise LocalProtocolError("check_host needs key=...")
+            raise LocalProtocolError("check_host requires the key argument")
         rules = Rules(rollback_statuses, render_error)
         self._options = views.Options(key, scope, fingerprint, check_host, rules)
         self._needs_view = isinstance(key, str) or fingerprint is not None or not check_host or rules != Rules()

@@ -61,8 +61,8 @@ class SessionSource:
             return new, True
         if any(isinstance(each, self._kind) and not _can_continue(each) for each in self.among(arguments)):
             raise LocalProtocolError(
-                f"a dependency of {self.name} has left a step, task, message or savepoint in the session; move that "
-                "call into the endpoint. The endpoint did not run"
+                f"a dependency of {self.name} used the session for a step, task, message or savepoint; move that "
+                "operation into the endpoint. The endpoint did not run"
             )
         raise LocalProtocolError(
             f"{self.name} needs one session, from a factory with class_=raftcoord.fastapi.{self._kind.__name__} or a "

@@ -95,15 +95,15 @@ def test_a_writer_waits_for_the_previous_writer_of_its_key(
     kind: str, request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     url = made(request, kind, tmp_path)
-    with speaking(url):
+    with speaking(url) as session:
         assert _two_writers(url, Remembering()) == ["first", "second"]
-        real: Statements = registry.named(kind).statements
+        real: Statements = session.database.statements
         without = replace(real, outbox=real.outbox._replace(in_turn=""))
-        object.__setattr__(registry.named(kind), "statements", without)
+        object.__setattr__(session.database, "statements", without)
         try:
             assert _two_writers(url, Remembering()) == ["second", "first"], "the test would not notice"
         finally:
-            object.__setattr__(registry.named(kind), "statements", real)
+            object.__setattr__(session.database, "statements", real)
 
 
 def test_a_writer_waits_for_a_prepared_transaction_with_its_key(postgresql: Any, request: Any, tmp_path: Path) -> None:

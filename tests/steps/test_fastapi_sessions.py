@@ -210,7 +210,7 @@ async def test_session_that_cannot_be_shared_is_reported(site: Site) -> None:
         session.after_commit(confirm, 1)
 
     site.app.post("/", dependencies=[Depends(schedule)])(atomic()(top_up))
-    with pytest.raises(LocalProtocolError, match="has left a step, task"):
+    with pytest.raises(LocalProtocolError, match="for a step, task"):
         await site.post()
     site.app, site.open = FastAPI(), orm.sessionmaker(engine_of(site.shop.orders, "orders"))
     site.app.post("/")(atomic()(top_up))

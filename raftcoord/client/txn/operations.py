@@ -240,8 +240,8 @@ class Operations:
         if (found := _step.get()) is not None and found[0] is self.owner:
             warnings.warn(
                 f"the step {found[1]} uses the database connection of its own transaction. If the provider's response "
-                "is lost, raftcoord repeats the step after the rollback in order to undo the step. The transaction's "
-                "rows are gone by then, so the repeat fails and nothing is refunded. A retry that reuses the step's "
+                "is lost, raftcoord repeats the step after the rollback to obtain the result for its undo. The "
+                "transaction's rows are gone by then, so the step fails and is not undone. A retry that reuses its "
                 "result also skips the step's writes. Pass values to the step instead of ids, and store the result "
                 "after the step returns",
                 RuntimeWarning,

@@ -27,7 +27,7 @@ class Command(BaseCommand):  # type: ignore[misc]
             "--threads",
             type=int,
             default=limits.WORKER_THREADS_DEFAULT,
-            help="Number of tasks that run at a time. Undos get the same number of additional threads.",
+            help="Number of threads that run tasks. Undo functions run in a separate pool of the same size.",
         )
 
     def handle(self, *_: Any, modules: list[str], threads: int, **__: Any) -> None:
