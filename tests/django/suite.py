@@ -449,7 +449,7 @@ def test_undo_runs_after_django_has_left_the_block(either: None, provider: Provi
 
 def test_step_that_queries_its_connection_gets_a_warning(either: None, provider: Provider) -> None:
     provider.hooks["charge"] = Order.objects.count
-    with pytest.warns(RuntimeWarning, match="the repeat fails"), atomic():
+    with pytest.warns(RuntimeWarning, match="is not undone"), atomic():
         tx.step(charge, "visa", 500)
 
 
