@@ -19,7 +19,7 @@ def running(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list[str]:
     class Server:
         port, directory = 1, tmp_path
 
-        def __init__(self, kind: str) -> None:
+        def __init__(self, kind: str, settings: object) -> None:
             self.kind = kind
 
         def start(self) -> None:

@@ -16,7 +16,7 @@ from raftcoord.fastapi import Session, attach
 from raftcoord.testing import deaths
 from tests.support.until import until
 from tests.testing.checkout import ADD, pay, provider
-from tests.testing.test_crashes import Shop, shop
+from tests.testing.crashing_shop import Shop, shop
 
 __all__ = ["shop"]
 

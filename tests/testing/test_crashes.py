@@ -4,7 +4,6 @@ import asyncio
 import signal
 import subprocess
 import threading
-from collections.abc import Callable, Iterator
 from contextlib import AsyncExitStack, ExitStack, closing, suppress
 from pathlib import Path
 from typing import Any
@@ -16,61 +15,23 @@ from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import sessionmaker
 
 from raftcoord import LocalProtocolError, Refused, testing
-from raftcoord._internal import failure_points
 from raftcoord.fastapi import AsyncSession, Session, atomic, attach
 from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.steps.home import Home
 from raftcoord.steps.jobs import HAS_LEASE
-from tests.databases.banks import Bank, MariaDbBank, PostgreSqlBank, SqliteBank
 from tests.databases.connections import ASYNC, add, connected, nightly
 from tests.support.paths import ROOT, program_environment
 from tests.support.until import until
 from tests.testing import checkout
 from tests.testing.checkout import ADD, pay, provider, thank
+from tests.testing.crashing_shop import Shop, shop
+
+__all__ = ["shop"]
 
 pytestmark = pytest.mark.slow("each crash test has many runs")
 every_database = pytest.mark.parametrize("shop", ["postgresql", *nightly("sqlite", "mariadb", "mysql")], indirect=True)
 SOME_RUNS = ["death after step pay; retry", "death after commit orders; retry"]
 some_runs = pytest.mark.parametrize("runs", [SOME_RUNS, *nightly([None])], ids=["some", "all"])
-
-
-class Shop:
-    def __init__(self, banks: dict[str, Bank], cluster: testing.OneNodeCluster) -> None:
-        self.banks, self.cluster, self.client = banks, cluster, cluster.client()
-
-    def reset(self) -> None:
-        provider.reset()
-        for bank in self.banks.values():
-            bank.sql("UPDATE accounts SET amount = 0")
-
-    def buy(self, key: str) -> None:
-        checkout.buy(self.client, self.cluster.config, key)
-
-    def books(self) -> tuple[int, ...]:
-        calls = map(len, (provider.charges, provider.refunds, provider.mails))
-        return (*(bank.balance() for bank in self.banks.values()), *calls)
-
-    def check(self) -> None:
-        orders, sold, charges, refunds, mails = self.books()
-        assert orders == sold == charges - refunds == mails <= 1
-
-    def crash(self, action: Callable[[str], object], only: str | None = None) -> list[str]:
-        return self.cluster.crash_test(action, self.check, setup=self.reset, only=only)
-
-
-@pytest.fixture
-def shop(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Shop]:
-    kind = getattr(request, "param", "sqlite")
-
-    def bank(name: str) -> Bank:
-        if kind == "sqlite":
-            return SqliteBank(tmp_path / name)
-        return (PostgreSqlBank if kind == "postgresql" else MariaDbBank)(request.getfixturevalue(kind))
-
-    with ExitStack() as stack:
-        banks = {name: stack.enter_context(closing(bank(name))) for name in ("orders", "stock")}
-        yield Shop(banks, stack.enter_context(testing.cluster({name: each.url for name, each in banks.items()})))
-    assert failure_points.hook is None
 
 
 @every_database

@@ -464,7 +464,8 @@ class Atomic:
     def _begin(self) -> Transaction:
         if self.expects_keys and (home := self.client._services().settings.home) is not None:
             home.is_eager = True
-            if home.wants_tables:
+            # AsyncSession.txid is a property, which cannot wait. Its transaction has begun anyway.
+            if home.wants_tables and (not isinstance(self.client, AsyncClient) or _is_in_greenlet()):
                 run_now(txn_request.Request(self.blocking_client._services()).call(home.try_open))
         # Not client.transaction(), which warns inside another block: a program may use several sessions at a time.
         transaction = Transaction(
