@@ -8,6 +8,7 @@ A task becomes an ``on_commit`` hook, so ``captureOnCommitCallbacks`` can run it
 from __future__ import annotations
 
 import contextlib
+import logging
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar
@@ -26,7 +27,6 @@ from raftcoord.outbox.messages import PendingMessage
 from raftcoord.steps import context, values
 from raftcoord.steps.functions import Step, Task, step_arguments, task_arguments
 from raftcoord.steps.undo import UNKNOWN, ask_provider
-from raftcoord.steps.worker import log
 from raftcoord.types import Payload, TxId, checked_branch
 
 if TYPE_CHECKING:
@@ -34,6 +34,8 @@ if TYPE_CHECKING:
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
+
+_log: Final = logging.getLogger("raftcoord.steps")
 
 STUBS: Final[dict[str, Callable[[Any], Any]]] = {}
 """The functions that replace participants, by name."""
@@ -72,7 +74,7 @@ class _Work:
                 if result is not UNKNOWN:
                     user_code.call(step._undo, f"{self.key}-undo", result)
         except Exception:
-            log.warning(
+            _log.warning(
                 "the undo of step %s failed; outside a TestCase, the undo would be retried", step.name, exc_info=True
             )
             return False

@@ -20,7 +20,7 @@ class StepDurations:
     def record(self, step: object, seconds: float) -> None:
         self._calls[step] = [*self._calls.get(step, ()), (monotonic(), seconds)][-_CALLS:]
 
-    def usual_s(self, step: object) -> float:
+    def least_s(self, step: object) -> float:
         """The shortest duration, because it may depend on the arguments. It is 0 without a recent call."""
         oldest = monotonic() - _KEPT_S
         return min([seconds for at, seconds in self._calls.get(step, ()) if at > oldest] or [0.0])

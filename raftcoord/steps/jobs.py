@@ -121,7 +121,7 @@ class Job(NamedTuple):
     failures: int
     last_error: str | None
     changed_ms: int = 0
-    """When it last failed or was finished, or when the first try of its undo or its wait for the ledger began."""
+    """When it last failed or was finished, or when the first try of its undo began."""
     source: str | None = None
     """Identifies its function among those with the same name."""
     origin: str | None = None

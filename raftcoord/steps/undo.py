@@ -103,10 +103,8 @@ class Undoer:
         """
         jobs = [job for job in self._steps.unfinished_of(request) if job.id in ids]
         if len(jobs) > 1:  # one undo may hang, and a worker must then continue with the others
-            idle, soon_ms = (
-                [job.id for job in jobs if not self._is_running(job)],
-                self._store.now_ms() + limits.JOB_LEASE_MS,
-            )
+            idle = [job.id for job in jobs if not self._is_running(job)]
+            soon_ms = self._store.now_ms() + limits.JOB_LEASE_MS
             ours = self._steps.table.where(id=idle, owner=attempts, state=UNFINISHED)
             self._steps.update(f"{ours} AND due_ms > {soon_ms}", due_ms=soon_ms)
         if left := [job.id for job in self._in_order(jobs, lambda job: not job.was_tried) if not self._is_running(job)]:

@@ -53,7 +53,7 @@ def test_step_that_would_end_too_late_is_not_called(
             tx.step(charge, "visa", 500)
 
     buy(10)
-    assert shop.store.durations.usual_s(charge) > 0
+    assert shop.store.durations.least_s(charge) > 0
     for _ in range(4):
         shop.store.durations.record(charge, 40)
     buy(10)  # one recent call was quick

@@ -231,9 +231,9 @@ class StepCalls:
     def _check_has_time(self, store: Store, step: Step[..., Any]) -> None:
         """After a long wait, abort while there is nothing to undo. A retry may have to wait just as long."""
         coordinator, left_s = self._coordinator, self._coordinator.left()
-        if not self._own and left_s < coordinator.timeout / 2 and left_s < (usual_s := store.durations.usual_s(step)):
+        if not self._own and left_s < coordinator.timeout / 2 and left_s < (least_s := store.durations.least_s(step)):
             reason = (
-                f"step {step.name} was not called, because it takes about {usual_s:.3g} s and only {left_s:.3g} s of "
+                f"step {step.name} was not called, because it takes about {least_s:.3g} s and only {left_s:.3g} s of "
                 "the timeout were left; try again, or give it more with timeout=..."
             )
             coordinator.set_rollback_only(coordinator.aborted(reason, cause=AbortCause.TIMEOUT))
