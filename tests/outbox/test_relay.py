@@ -215,7 +215,9 @@ def behind(proxy: Proxy, url: str) -> str:
 @pytest.mark.nightly
 @pytest.mark.parametrize("fault", [Proxy.silence, Proxy.close])
 @pytest.mark.parametrize("url", SERVERS, indirect=True)
-def test_a_standby_takes_over_and_the_first_relay_stops_sending(url: str, fault: Any) -> None:
+def test_a_standby_takes_over_and_the_first_relay_stops_sending(
+    url: str, fault: Any, caplog: pytest.LogCaptureFixture
+) -> None:
     first, second, began = Remembering(), Remembering(), threading.Event()
 
     def after_the_takeover(_: OutboxMessage) -> str:
@@ -224,11 +226,13 @@ def test_a_standby_takes_over_and_the_first_relay_stops_sending(url: str, fault:
         return ""
 
     first.refuses = after_the_takeover
+    caplog.set_level("INFO", "raftcoord.outbox")
     write(url, "a" * 10)
     proxy = Proxy(urlsplit(url).port or 0)
     with relaying(behind(proxy, url), first, bounds=OutboxBounds(lock_idle_s=3)), closing(proxy):
         until(began.is_set)
         with relaying(url, second):
+            until(lambda: "on standby" in caplog.text)  # only a standby gives the first relay time to stop
             fault(proxy)
             until(lambda: first.taken)
             write(url, "b")
