@@ -103,8 +103,8 @@ _with_ahead = click.option(
     type=Number(0, 300),
     default=300.0,
     help=(
-        "The maximum number of seconds by which a client's clock may have been ahead. New transactions are accepted "
-        "after this delay. [default: 300]"
+        "How far a client's clock may have been ahead, in seconds. The cluster waits this long before it "
+        "accepts new transactions. [default: 300]"
     ),
 )
 
@@ -153,7 +153,7 @@ def restore(file: Path, node: str | None, check: bool, ahead: float, yes: bool, 
 
 @click.command()
 @click.argument("directories", nargs=-1, type=click.Path(path_type=Path, file_okay=False))
-@click.option("--check", is_flag=True, help="Show the state of each disk without changing anything.")
+@click.option("--check", is_flag=True, help="Show the state of each node's data without changing anything.")
 @_with_ahead
 @with_yes
 @with_cluster
@@ -175,9 +175,10 @@ def recover(
     best = survivors.latest(found)
     if here := survivors.majority(found, best):
         click.echo(
-            f"a majority of the nodes have their data on this machine: {', '.join(here)}. If the data has not changed "
-            "since these nodes stopped, and the cluster was not recovered or restored since, start only these nodes; "
-            "nothing will be lost. Otherwise, continue with the recovery",
+            f"a majority of the nodes have their data on this machine ({', '.join(here)}), so a recovery may be "
+            "unnecessary. Check that their data is unchanged, and that the cluster has not been recovered or restored "
+            "since they stopped. If both are true, start just these nodes; nothing will be lost. Otherwise, continue "
+            "with the recovery",
             err=True,
         )
     if check:

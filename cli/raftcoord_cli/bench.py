@@ -299,7 +299,11 @@ def growth(output: Output, **given: Any) -> int:
     help="Number of queued messages, at most 1M. Repeatable. [default: 20k]",
 )
 @click.option("--keys", type=click.IntRange(1), help="Number of distinct keys. [default: one per message]")
-@click.option("--pairs", type=click.IntRange(1, 100), help="Number of measurement pairs. [default: 3]")
+@click.option(
+    "--pairs",
+    type=click.IntRange(1, 100),
+    help="Number of times to measure both the relay and the plain loop. [default: 3]",
+)
 @with_output
 def outbox(output: Output, **given: Any) -> None:
     """Compare the outbox relay with a plain loop that sends batches.
@@ -343,8 +347,8 @@ _DATABASE: Final = click.option(
 @click.option(
     "--popular",
     is_flag=True,
-    help="Make all threads order the same item, and compare two sequences: updating the stock before the charge, and "
-    "after it.",
+    help="Make all threads order the same item, and compare two approaches: updating the stock before the charge, and "
+    "updating the stock after it.",
 )
 @click.option(
     "--provider", type=Number(0), help="Duration of a charge, in milliseconds. [default: 0; 200 with --popular]"

@@ -192,9 +192,9 @@ def _must_be_ready(config: Config, authority: Authority) -> list[str]:
     if late:
         files = ", ".join(f"node.{name}.pem" for name in late)
         raise LocalProtocolError(
-            f"{', '.join(late)} would be cut off from the cluster, so nothing was changed; copy {files} to each node "
-            f"listed, and {_RELOAD}; then run this command again. For a node that joined with a token, run `raftcoord "
-            "node invite NAME --renew` instead"
+            f"nothing was changed, because {', '.join(late)} would be cut off from the cluster. Copy {files} to the "
+            f"corresponding nodes, and {_RELOAD}. Then run this command again. For a node that joined with a token, "
+            "run `raftcoord node invite NAME --renew` instead"
         )
     return [name for name in told if name not in found]
 
@@ -219,7 +219,7 @@ def _directory(config: Config) -> Path:
 
     if config.tls is None:
         raise ConfigError(
-            f"{config.path} has no certificates. To create them and enable TLS, run: raftcoord certs init"
+            f"TLS is not configured in {config.path}. To create certificates and enable TLS, run: raftcoord certs init"
         )
     return config.tls
 

@@ -32,7 +32,9 @@ _COLOURS: Final = ("cyan", "yellow", "green", "magenta", "blue", "bright_cyan", 
 )
 @click.option("--name", default="", help="The cluster's name: a-z, 0-9 and '-'. [default: the directory name]")
 @click.option(
-    "--http", is_flag=True, help="Give each node a port for health, metrics and JSON; needs the 'http' extra."
+    "--http",
+    is_flag=True,
+    help="Give each node an HTTP port for health checks, metrics and the JSON API. Requires the 'http' extra.",
 )
 @click.option("--force", is_flag=True, help="Replace an existing file.")
 @click.option(

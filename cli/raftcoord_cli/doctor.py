@@ -44,7 +44,7 @@ def _files(ctx: click.Context, parameter: click.Parameter, given: tuple[str, ...
     multiple=True,
     metavar="NAME=FILE",
     callback=_files,
-    help="With --audit: the file of a SQLite participant on this machine. Repeatable.",
+    help="The file of a local SQLite participant to audit. Requires --audit. Repeatable.",
 )
 @click.option(
     "--strict", is_flag=True, help="Report an error if work is overdue, or if no resolver checks for overdue work."
@@ -68,7 +68,9 @@ def doctor(audit: bool, strict: bool, files: dict[str, Path], config: Config, ou
                   a contradiction
     """
     if audit and strict:
-        raise click.UsageError("--strict applies to the checks, which --audit does not run; omit --strict or --audit")
+        raise click.UsageError(
+            "--strict cannot be combined with --audit, because an audit does not run the health checks"
+        )
     if audit:
         return _audited(config, files, output)
     if files:
@@ -120,7 +122,7 @@ def horizon() -> None:
 @click.option(
     "--after",
     type=click.DateTime(["%Y-%m-%dT%H:%M:%S%z"]),
-    help=("If a client's clock was ahead, the latest time that the clock showed, such as 2026-01-31T12:00:00+0000."),
+    help=("The latest time that a client's clock showed while it was ahead, such as 2026-01-31T12:00:00+0000."),
 )
 @click.option(
     "--say", metavar="SENTENCE", default="", help=f"Confirm that you accept the consequences by passing '{SENTENCE}'."
@@ -140,9 +142,10 @@ def lower(who: str, after: object, say: str, why: str, config: Config, output: O
 
     if say != SENTENCE:
         raise click.UsageError(
-            "every txid created so far or in the next six minutes will be refused permanently, and forgotten outcomes "
-            "are not restored. If a client's clock was ahead, pass the latest time that the clock showed with "
-            f"--after, or that client's transactions could run twice. To confirm, add: --say '{SENTENCE}'"
+            "this command permanently blocks every txid that was created so far or is created in the next six "
+            "minutes. It does not restore forgotten outcomes. If a client's clock was ahead, set --after to the "
+            "latest time that the clock showed; otherwise, that client's transactions could run twice. To confirm, "
+            f"add: --say '{SENTENCE}'"
         )
     after_ms = int(after.timestamp() * 1000) if isinstance(after, datetime) else 0
     with connect(config, "horizon") as client:

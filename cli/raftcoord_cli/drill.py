@@ -21,7 +21,9 @@ if TYPE_CHECKING:
 
 _SEED: Final = click.option("--seed", type=int, help="Random seed for orders and faults. [default: 1]")
 _NODES: Final = click.option(
-    "--nodes", type=int, help="Number of nodes: 3, 5 or 7. databases-crash-matrix also accepts 1. [default: 3]"
+    "--nodes",
+    type=int,
+    help="Number of nodes: 3, 5 or 7. The drill databases-crash-matrix also accepts 1. [default: 3]",
 )
 _KEEP: Final = click.option("--keep", is_flag=True, help="Keep the files and logs even if every check passed.")
 _REPORTS: Final = (
@@ -72,7 +74,8 @@ _CRASHES: Final = (
     click.option(
         "--few",
         is_flag=True,
-        help="Test each database pair and each driver only once, and kill the servers of only one pair.",
+        help="Run a shorter drill that tests each database pair and each driver once. Database servers are killed for "
+        "only one pair.",
     ),
     click.option(
         "--kill",
@@ -131,7 +134,7 @@ def demo(output: Output, databases: bool, hold: bool, tls: bool, **given: Any) -
 
     if hold and (databases or any(given[name] is not None for name in ("orders", "count", "in_flight"))):
         raise click.UsageError(
-            "--hold can only be combined with --nodes, --seed and --keep, because it generates orders continuously"
+            "--hold generates orders continuously, and can be combined only with --nodes, --seed and --keep"
         )
     options = DemoOptions(
         databases=databases, tls=tls, **{name: value for name, value in given.items() if value is not None}

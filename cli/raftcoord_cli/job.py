@@ -40,9 +40,7 @@ def _with_filters(command: Callable[..., None]) -> Callable[..., None]:
     @click.option(
         "--function", "functions", metavar="NAME", multiple=True, help="Select the jobs of a step or task. Repeatable."
     )
-    @click.option(
-        "--kind", type=click.Choice(["step", "task"]), help="Select jobs by kind: either undos of steps or tasks."
-    )
+    @click.option("--kind", type=click.Choice(["step", "task"]), help="Select only tasks, or only the undos of steps.")
     @click.option(
         "--state",
         "states",
@@ -71,9 +69,7 @@ def _with_selection(command: Callable[..., None]) -> Callable[..., None]:
         from raftcoord.admin.jobs import Selection
 
         if bool(ids) == bool(every or filters):
-            raise click.UsageError(
-                "select the jobs in exactly one way: either by ID, or with --all or a filter such as --function NAME"
-            )
+            raise click.UsageError("specify either job IDs, or a selection such as --all or --function NAME")
         command(selection=Selection(ids, **filters), **options)
 
     return run
@@ -159,10 +155,11 @@ def retry(selection: Selection, by_name: bool, yes: bool, config: Config, output
     from raftcoord.admin import job_changes, jobs
 
     if by_name and not selection.ids:
-        raise click.UsageError("--by-name needs the ID of each job")
+        raise click.UsageError("--by-name cannot be used with a filter or --all; specify the ID of each job")
     if "held" in selection.states:
         raise click.UsageError(
-            "a held job can be retried only by its ID; to select jobs with a filter, use `raftcoord job release`"
+            "a held job can be retried only by its ID; to restart all held jobs that match a filter, use `raftcoord "
+            "job release`"
         )
     with _homes(config) as homes:
         for row in map(homes.find, selection.ids):
@@ -271,7 +268,9 @@ def _change(
 
 
 def _warn_of_try(job_id: str, advice: str) -> None:
-    click.echo(f"warning: a worker has taken job {job_id}, and that attempt may still take effect. {advice}", err=True)
+    click.echo(
+        f"warning: a worker has already picked up job {job_id}, so the job may still take effect. {advice}", err=True
+    )
 
 
 def explain_key(key: str, scope: str | None, config: Config, output: Output) -> None:

@@ -71,7 +71,7 @@ def invite(
 
 @click.command()
 @click.argument("token", nargs=-1)
-@click.option("--token-file", type=click.File("rb"), help="Read the token from this file; - is standard input.")
+@click.option("--token-file", type=click.File("rb"), help="Read the token from this file. Use - for standard input.")
 @click.option(
     "--address",
     metavar="HOST",

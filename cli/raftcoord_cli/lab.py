@@ -25,7 +25,8 @@ _FAULTS: Final = click.option(
     "--faults",
     default="all",
     metavar="KIND,...",
-    help="The faults to inject: any of kill, power, outage, split, pause and slow, or all, or none. [default: all]",
+    help="The faults to inject: kill, power, outage, split, pause or slow. Also accepts 'all' and 'none'. [default: "
+    "all]",
 )
 _SVG: Final = click.option("--svg", type=FILE, help="Also write the diagram to this image file.")
 _DROPS: Final = {"p50": 2, "p99": 1, "held up": 3, "committed": 4, "aborted": 5, "without need": 6, "undecided": 7}

@@ -85,7 +85,8 @@ def lock() -> None:
 @click.option(
     "--wound",
     is_flag=True,
-    help="Take the lock from a program that started later and also uses --wound. Protect your writes with a fence.",
+    help="Take the lock away from its holder if the holder started later and also uses --wound. This command can lose "
+    "the lock in the same way, so protect its writes with a fence.",
 )
 @with_cluster
 def run(

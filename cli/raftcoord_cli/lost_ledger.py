@@ -35,13 +35,13 @@ _NOT_READ: Final = "Participants, and databases that are not shown here, were no
     "--commit",
     multiple=True,
     metavar="TXID",
-    help="Commit this transaction, for which no database has a commit marker. Repeatable.",
+    help="Commit this transaction even though no database has a commit marker for it. Repeatable.",
 )
 @click.option(
     "--roll-back",
     multiple=True,
     metavar="TXID",
-    help="Roll back this transaction, for which no database has a commit marker. Repeatable.",
+    help="Roll back this transaction. It must not have a commit marker in any database. Repeatable.",
 )
 @click.option(
     "--check", is_flag=True, help="Show the prepared branches and their commit markers without changing anything."
@@ -105,8 +105,8 @@ def _check_lost(config: Config, cluster: str, *, has_choices: bool) -> None:
     own = cluster_of(config)
     if own == cluster:
         raise LocalProtocolError(
-            f"{cluster} is this cluster, and its ledger is not lost. Nothing was changed. To finish its branches, "
-            "run: raftcoord resolver run --once"
+            f"{cluster} is the id of the running cluster, so its ledger is not lost. Nothing was changed. To finish "
+            "its branches, run: raftcoord resolver run --once"
         )
     if has_choices and not own:
         raise Unavailable(

@@ -105,11 +105,12 @@ def logs(name: str, lines: int, follow: bool, config: Config, output: Output) ->
     try:
         if not files(path):
             raise ConfigError(
-                f"the log {path} does not exist, because this node was never started here in the background"
+                f"the log {path} does not exist; a log is created only when the node is started in the background on "
+                "this machine"
             )
         last = last_lines(path, lines)
     except PermissionError:
-        raise ConfigError(f"{path} can be read only by its owner: use the account that started node {name}") from None
+        raise ConfigError(f"{path} can be read only by its owner; use the account that started node {name}") from None
     output.result({"node": name, "path": str(path), "lines": last}, "\n".join(last))
     while follow and not output.as_json:
         for line in following.new_lines():
@@ -235,8 +236,9 @@ def _check_upgraded(client: Client, version: int) -> None:
     ]
     who = " and ".join(earlier) or "the leader"
     raise NotYet(
-        f"{who} {'run' if len(earlier) > 1 else 'runs'} an earlier release, which does not read version {NEWEST}, so "
-        "nothing was changed; restart one node at a time with this release, and run `raftcoord upgrade` again"
+        f"{who} {'run' if len(earlier) > 1 else 'runs'} an earlier release, which does not support cluster version "
+        f"{NEWEST}. Nothing was changed. Restart the nodes one at a time with this release, and then run `raftcoord "
+        "upgrade` again"
     )
 
 

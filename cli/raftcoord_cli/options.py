@@ -153,7 +153,7 @@ def _name_file(text: str) -> None:
     context = click.get_current_context(silent=True)
     path = None if context is None else context.meta.get(_FILE)
     if path is not None and re.search(r"\braftcoord [a-z]", text):
-        click.echo(f"use -c {shlex.quote(str(path))} with the suggested commands, too", err=True)
+        click.echo(f"add -c {shlex.quote(str(path))} when you run the suggested commands", err=True)
 
 
 def _load(ctx: click.Context, parameter: click.Parameter, value: Path) -> Config:
@@ -343,7 +343,7 @@ def confirm(question: str, yes: bool) -> None:
         return
     if not sys.stdin.isatty():
         raise LocalProtocolError(
-            f"standard input is not a terminal, so this action cannot be confirmed: {question} To confirm it, add -y"
+            f"{question} This action requires confirmation, but standard input is not a terminal. To confirm it, add -y"
         )
     click.confirm(question, abort=True, err=True)
 

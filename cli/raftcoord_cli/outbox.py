@@ -95,7 +95,7 @@ def headers_by_topic(headers: tuple[str, ...], targets: Mapping[str, str]) -> di
         chosen = [found for topic, found in by_topic.items() if only in ("", topic)]
         if not chosen:
             raise ConfigError(
-                "a --header does not match any webhook; correct its TOPIC, or add --to TOPIC=https://HOST/PATH"
+                "a --header option does not match any webhook; correct its TOPIC, or add --to TOPIC=https://HOST/PATH"
             )
         for found in chosen:
             if name.title() in found:

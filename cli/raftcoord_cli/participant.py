@@ -142,7 +142,12 @@ def http(
     metavar="COMMAND",
     help="The command that starts the service. The check kills the service with kill -9 and restarts it.",
 )
-@click.option("--watch", default="", metavar="URL", help="The URL of a service page that shows only committed data.")
+@click.option(
+    "--watch",
+    default="",
+    metavar="URL",
+    help="A URL at which the service shows its committed data. The check reads it to verify commits and aborts.",
+)
 @_secret_option
 @with_output
 def check(url: str, payload: str, run: str, watch: str, secret_file: Path | None, output: Output) -> None:
@@ -197,7 +202,7 @@ def ls(config: Config, output: Output) -> None:
 @with_who
 @click.option(
     "--identity",
-    help="The identity of the participant's new state. [default: the identity that the cluster refused for NAME]",
+    help="The participant's new identity. [default: the identity reported by the refused instance]",
 )
 @with_yes
 @with_why

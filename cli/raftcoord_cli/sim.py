@@ -31,7 +31,11 @@ _DIGITS_MAX: Final = 18
 
 _with_recipe = with_options(
     click.option("--nodes", type=int, help="3 or 5. [default: 3]"),
-    click.option("--faults", metavar="KIND,...", help="The kinds of faults to inject, or all, or none. [default: all]"),
+    click.option(
+        "--faults",
+        metavar="KIND,...",
+        help="The kinds of faults to inject. Also accepts 'all' and 'none'. [default: all]",
+    ),
     click.option(
         "--duration",
         "--seconds",
@@ -45,7 +49,11 @@ _with_recipe = with_options(
         metavar="MODULE:NAME",
         help="A callable that returns a context manager. Each process runs its simulations inside it.",
     ),
-    click.option("--settings", metavar="MODULE:NAME", help="Custom Settings that define the participants and clients."),
+    click.option(
+        "--settings",
+        metavar="MODULE:NAME",
+        help="A Settings object that defines the simulated participants and clients.",
+    ),
 )
 """The options that define a simulation, which ``_recipe`` reads."""
 
@@ -131,7 +139,9 @@ def replay(seed: str, trace: bool, path: Path | None, output: Output, **given: A
     if path is not None:
         found = read_plan(path)
         if found.seed != number:
-            raise ConfigError(f"the plan {path} belongs to seed {found.seed}, not {number}; replay that seed")
+            raise ConfigError(
+                f"the plan {path} was created for seed {found.seed}, not {number}; replay it with its original seed"
+            )
         recipe = replace(recipe, nodes=recipe.nodes or found.nodes, duration_s=recipe.duration_s or found.duration_s)
         plan = found.faults
         check_plan(plan, recipe.made())

@@ -62,7 +62,9 @@ class PrintedTable:
         dropped = [column.name for number, column in enumerate(self.columns) if number not in shown]
         if dropped:
             yield Text(
-                f"not shown in {options.max_width} columns: {', '.join(dropped)} (use -o json to see them)", "dim"
+                f"the terminal is only {options.max_width} characters wide, so these columns are not shown: "
+                f"{', '.join(dropped)} (use -o json to see them)",
+                "dim",
             )
 
     def _fitted(self, width: int) -> tuple[list[int], list[int]]:

@@ -120,7 +120,9 @@ def show(txid: str, config: Config, output: Output) -> int:
 
 @txn.command()
 @click.argument("txid", required=False)
-@click.option("--key", help="Show the attempts, steps, undos and tasks of this idempotency key, instead of a TXID.")
+@click.option(
+    "--key", help="Show the attempts, steps, undos and tasks for this idempotency key. Use this option instead of TXID."
+)
 @click.option("--scope", help="With --key, show only this scope, such as a user id. [default: all]")
 @with_cluster
 def why(txid: str | None, key: str | None, scope: str | None, config: Config, output: Output) -> None:
@@ -133,7 +135,7 @@ def why(txid: str | None, key: str | None, scope: str | None, config: Config, ou
         explain_key(key, scope, config, output)
         return
     if txid is None or key is not None or scope is not None:
-        raise click.UsageError("specify either TXID, or --key KEY with an optional --scope")
+        raise click.UsageError("specify either TXID or --key; --scope can be used only with --key")
     from raftcoord.errors import LocalProtocolError
     from raftcoord.types import TxId
 
@@ -165,8 +167,8 @@ def _hint(found: Why) -> str:
     type=click.IntRange(0),
     metavar="INDEX",
     help=(
-        "Start after this log index. To resume, pass the last index that you saw minus 1, because several outcomes "
-        "can share an index."
+        "Start after this log index. To resume, pass the last index that you saw minus 1, because several "
+        "outcomes can share an index."
     ),
 )
 @click.option("--timeout", type=Number(0.001, 600), help="Seconds to wait for the outcome of TXID. [default: no limit]")
@@ -253,7 +255,7 @@ def _answered(answer: Answer, output: Output) -> int:
 @click.argument("branch", required=False)
 @with_who
 @click.option("--all", "every", is_flag=True, help="Acknowledge all damage reported so far.")
-@click.option("--of", metavar="BRANCH", help="With --all, acknowledge only this branch.")
+@click.option("--of", metavar="BRANCH", help="With --all, acknowledge only the damage in branches with this name.")
 @with_yes
 @with_cluster
 def acknowledge(
@@ -287,7 +289,7 @@ def acknowledge(
         output.result({"acknowledged": count}, said)
         return
     if txid is None or branch is None or of is not None:
-        raise click.UsageError("specify TXID and BRANCH, or --all, optionally with --of BRANCH")
+        raise click.UsageError("specify either TXID and BRANCH, or --all; --of can be used only with --all")
     with connect(config, "txn") as client:
         damage = client.acknowledge(txid, branch, who)
     first = "" if damage.acknowledged_by == who else f" earlier; {who} is not recorded"
@@ -301,7 +303,9 @@ def acknowledge(
 @click.argument("txid", required=False)
 @with_who
 @click.option("--why", required=True, help="The reason, for the audit log.")
-@click.option("--all", "every", is_flag=True, help="Close BRANCH in every committed transaction that is still open.")
+@click.option(
+    "--all", "every", is_flag=True, help="Stop waiting for BRANCH in every committed transaction that is still open."
+)
 @with_yes
 @with_cluster
 def close(
@@ -352,7 +356,7 @@ def _waiting_for(client: Client, branch: str) -> list[TxId]:
     "--branch", "branches", multiple=True, metavar="NAME", help="A branch that is still prepared. Repeatable."
 )
 @with_who
-@click.option("--why", required=True, help="The reason for this outcome, in a sentence.")
+@click.option("--why", required=True, help="A short explanation of why you are recording this outcome.")
 @with_cluster
 def record(
     txid: str, outcome: str, branches: tuple[str, ...], who: str, why: str, config: Config, output: Output
@@ -383,7 +387,7 @@ def _check_no_marker(config: Config, cluster: str, given: str) -> None:
     survey = Survey(config.resources, cluster, [txid])
     refuse_rollback(survey, txid, "Record it as committed")
     for name, error in survey.unreadable.items():
-        click.echo(f"warning: {name} was not checked, and may have committed its branch: {error}", err=True)
+        click.echo(f"warning: {name} could not be checked, and its branch may already be committed: {error}", err=True)
 
 
 def _json(row: Mapping[str, Any]) -> dict[str, Any]:

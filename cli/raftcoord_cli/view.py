@@ -118,12 +118,14 @@ class View:
 
         statuses = dict(self._answering())
         if damages := max((status["damages"] for status in statuses.values()), default=0):
-            yield Text(f"unacknowledged damaged branches: {damages} (raftcoord txn ls --heuristic)", "red")
+            yield Text(
+                f"unacknowledged damaged branches: {damages}; list them with `raftcoord txn ls --heuristic`", "red"
+            )
         behind = [status for status in statuses.values() if status.get("oldest_open_ms")]
         waited_ms = max((status["wall_ms"] - status["oldest_open_ms"] for status in behind), default=0)
         if waited_ms >= LATE_MS:
             what = f"a decided transaction has waited {span_text(waited_ms)} for a branch"
-            yield Text(f"{what} (raftcoord txn ls --state open)", "yellow")
+            yield Text(f"{what}; list open transactions with `raftcoord txn ls --state open`", "yellow")
         retentions = {name: status.get("retention_ms") for name, status in statuses.items()}
         if len(set(retentions.values())) > 1:
             each = ", ".join(f"{name} {(ms or 0) / 3_600_000:g} h" for name, ms in retentions.items())
@@ -133,7 +135,7 @@ class View:
         ahead = [name for name, status in statuses.items() if status.get("horizon_ms", 0) > status.get("wall_ms", 0)]
         if ahead:
             what = f"the horizon is ahead of the clocks of {', '.join(ahead)}"
-            yield Text(f"{what}: new txids are refused (raftcoord doctor)", "red")
+            yield Text(f"{what}, so new txids are refused; run `raftcoord doctor` for details", "red")
         expiring = {
             name: status["certificate"]["expires_s"] for name, status in statuses.items() if "certificate" in status
         }
@@ -282,13 +284,13 @@ def _resolver_line(pid: int, reported_ms: int | None) -> Text:
     from rich.text import Text
 
     if pid:
-        return Text(f"resolver: running (pid {pid}); prepared branches: raftcoord resource ls")
+        return Text(f"resolver: running (pid {pid}); list prepared branches with `raftcoord resource ls`")
     if reported_ms is not None:
         return Text(
-            f"resolver: not started from here; another resolver reported to the nodes {span_text(reported_ms)} ago"
+            f"resolver: not started locally; another resolver reported to the nodes {span_text(reported_ms)} ago"
         )
     advice = "if no resolver is running elsewhere, start one: raftcoord up, or raftcoord resolver run"
-    return Text(f"resolver: not started from here; {advice}", style="yellow")
+    return Text(f"resolver: not started locally; {advice}", style="yellow")
 
 
 def _span(seconds: float) -> str:

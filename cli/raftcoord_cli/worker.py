@@ -20,8 +20,8 @@ if TYPE_CHECKING:
     "--home",
     metavar="RESOURCE",
     shell_complete=complete_resource,
-    help="The database that stores keys, steps and tasks. [default: the resource that already has raftcoord's tables "
-    "for them, or else the first resource]",
+    help="The database that stores keys, steps and tasks. [default: the resource that already stores them, or else "
+    "the first resource]",
 )
 @click.option(
     "--threads",
@@ -87,8 +87,8 @@ def worker(
         served[name] = import_application(source)
     if modules and not function_names() and not served:
         raise ConfigError(
-            f"{', '.join(modules)} defines no @raftcoord.step or @raftcoord.task; specify a module that defines a "
-            "step or task"
+            f"no @raftcoord.step or @raftcoord.task was found in {', '.join(modules)}; specify a module that defines "
+            "a step or task"
         )
 
     def on_ready(running: list[str]) -> None:

@@ -64,8 +64,8 @@ def program_name() -> str:
 def not_an_address(kind: str) -> LocalProtocolError:
     """The error for a client that is created from something else, such as the name of a file."""
     return LocalProtocolError(
-        f"the first argument has the wrong type; create a client with {kind}.from_config('cluster.yaml') or "
-        f"{kind}.from_addresses(['127.0.0.1:7501'])"
+        "the client's constructor does not accept a file name or an address; create the client with "
+        f"{kind}.from_config('cluster.yaml') or {kind}.from_addresses(['127.0.0.1:7501'])"
     )
 
 

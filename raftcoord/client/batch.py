@@ -115,7 +115,7 @@ class Submissions:
         try:
             if named and isinstance(payloads, list):
                 raise LocalProtocolError(
-                    "a saga cannot hold locks; run it inside a client.locks() block with wait='completed'"
+                    "a saga cannot hold locks; call saga(..., wait='completed') inside a client.locks() block instead"
                 )
             if named:
                 self._locks.work_for(flow, named["locks"])

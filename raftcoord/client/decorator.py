@@ -81,7 +81,8 @@ def transactional(
     """
     if key is not None and not callable(key):
         raise LocalProtocolError(
-            "key must be a function of the decorated function's arguments, because each request needs its own key"
+            "key must be a function that takes the decorated function's arguments and returns the request's "
+            "idempotency key"
         )
 
     def decorate(work: Callable[..., Any]) -> Callable[..., Any]:

@@ -23,7 +23,7 @@ def discover(url: str) -> Config:
         )
         for_tls = "" if credentials else ". If the cluster uses TLS, set RAFTCOORD_CREDENTIALS"
         raise Unavailable(
-            f"no member of the cluster answers at {url} ({whys}); start these nodes, or correct {URL}{for_tls}"
+            f"no member of the cluster responded at {url} ({whys}); start these nodes, or correct {URL}{for_tls}"
         )
     nodes = tuple(
         NodeConfig(row["name"], Address.parse(row["peer"]), Address.parse(row["client"]), Path(os.devnull, row["name"]))

@@ -27,9 +27,7 @@ def cluster_source() -> ClusterSource:
     """Return the cluster that the environment names. Raises ConfigError."""
     url, config = os.environ.get(URL, "").strip(), os.environ.get(CONFIG, "")
     if url and config:
-        raise ConfigError(
-            f"both {URL} and {CONFIG} are set, and they could name different clusters; unset one of the two variables"
-        )
+        raise ConfigError(f"both {URL} and {CONFIG} are set, and could refer to different clusters; unset one of them")
     return ClusterSource(url, Path(config) if config else None)
 
 

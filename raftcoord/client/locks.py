@@ -97,7 +97,7 @@ class AsyncLock:
             )
 
     def _lost(self, why: str) -> LockLost:
-        return LockLost(f"the lock {', '.join(self.names)} is lost, and another program may hold it: {why}")
+        return LockLost(f"the lock {', '.join(self.names)} was lost, and another program may hold it: {why}")
 
     async def acquire(self, flow: LockOwner | None = None) -> Self:
         """Acquire the lock, waiting if necessary. ``flow`` identifies the waiter, and defaults to the current task.
@@ -108,7 +108,8 @@ class AsyncLock:
         """
         if self._number:
             raise LocalProtocolError(
-                f"the lock {', '.join(self.names)} is in use; create another lock object with client.lock()"
+                f"this lock object is already holding or acquiring {', '.join(self.names)}; create another lock "
+                "object with client.lock()"
             )
         lease, now, flow = self._lease, self._locking.now, flow or self._locking.flow()
         deadline = now() + self._timeout
@@ -129,7 +130,9 @@ class AsyncLock:
             await lease.leave(number, flow)
             names = ", ".join(self.names)
             if answer.state == TicketState.DEADLOCK:
-                raise Deadlock(f"deadlock over {names}: {answer.why}; release your locks and try again")
+                raise Deadlock(
+                    f"deadlock detected while waiting for {names}: {answer.why}; release your locks and try again"
+                )
             if answer.state == TicketState.WAITING:
                 raise NotLocked(f"the lock {names} could not be acquired within {self._timeout:g} s: {answer.why}")
         return self

@@ -140,15 +140,15 @@ class Block:
         elif self._savepoint is not None:
             if not self._is_cut_off:
                 raise LocalProtocolError(
-                    "another task is in an inner `async with atomic(...)` block, and a rollback of that block would "
-                    "undo this query: Django has one connection for both tasks. Await that task first. The query was "
-                    "not sent"
+                    "the query was not sent, because another task is in an inner `async with atomic(...)` block on "
+                    "the same Django connection, and a rollback of that block would undo the query. Await that task "
+                    "first"
                 )
         else:
             warnings.warn(
-                "a query of another task became part of an `async with atomic(...)` block, and would be rolled back "
-                "with that block: Django has one connection for both tasks. Await that task before or after the "
-                "block, or start it inside the block",
+                "another task ran a query on the Django connection of an open `async with atomic(...)` block, so a "
+                "rollback of the block would also undo that query. Await that task before or after the block, or "
+                "start it inside the block",
                 RuntimeWarning,
                 stacklevel=2,
             )
@@ -222,20 +222,20 @@ class Block:
         assert tx is not None
         if not self._branches.items() <= outermost._branches.items():
             raise LocalProtocolError(
-                f"this block over {self._branches} is inside a block over {outermost._branches}; give the outer block "
-                "every alias that the inner block uses, with the same resources. Nothing was changed"
+                f"this block uses {self._branches}, but the outer block uses {outermost._branches}. Nothing was "
+                "changed. Pass all of the inner block's aliases to the outer block, with the same resource names"
             )
         if innermost._is_async and innermost not in _of_task.get():
             raise LocalProtocolError(
-                "another task is in an `async with atomic(...)` block, and Django has one connection for both tasks; "
-                "run the blocks one at a time. Nothing was changed"
+                "another asyncio task is in an `async with atomic(...)` block on the same Django connection; run the "
+                "blocks one at a time. Nothing was changed"
             )
         if isinstance(tx, Transaction):
             if len(self._branches) > 1 and any(any(connections[alias].savepoint_ids) for alias in self._branches):
                 raise LocalProtocolError(
-                    "this block over several databases is inside transaction.atomic, whose rollback would undo only "
-                    "the changes in one database; use raftcoord's atomic or tx.savepoint() instead of "
-                    "transaction.atomic. Nothing was changed"
+                    "this block uses several databases, but is inside transaction.atomic, which can roll back only "
+                    "one database. Nothing was changed. Replace transaction.atomic with raftcoord's atomic or "
+                    "tx.savepoint()"
                 )
             ours, theirs = self._chosen_client(), outermost._chosen_client()
             if ours is not theirs and ours.cluster_id() != theirs.cluster_id():

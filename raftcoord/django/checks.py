@@ -39,7 +39,9 @@ def check_settings(**_: Any) -> list[Any]:
     except RaftcoordError as error:
         return [checks.Error(str(error), id="raftcoord.E001")]
     return found + [
-        checks.Error(f"the step {name} has no undo", hint=f"Add a function with @{name}.undo.", id="raftcoord.E004")
+        checks.Error(
+            f"the step {name} has no undo function", hint=f"Add a function with @{name}.undo.", id="raftcoord.E004"
+        )
         for name, step in STEPS.items()
         if step._undo is None
     ]
@@ -94,8 +96,8 @@ def check_servers(databases: Sequence[str] | None = None, **_: Any) -> list[Any]
         return []
     return [
         checks.Warning(
-            f"the server of {alias!r} has max_prepared_transactions = 0, so a transaction cannot write to both this "
-            "database and another one",
+            f"the server for database {alias!r} has max_prepared_transactions = 0, so a transaction cannot write to "
+            "both this database and another one",
             hint=MAX_PREPARED,
             id="raftcoord.W001",
         )
@@ -150,7 +152,7 @@ def check_deployment(**_: Any) -> list[Any]:
         return []
     return [
         checks.Warning(
-            f"raftcoord stores its decisions only in {options.directory}",
+            f"the only copy of raftcoord's decisions is in {options.directory}",
             hint='Keep that directory across deployments, or run three nodes and set RAFTCOORD["CONFIG"].',
             id="raftcoord.W002",
         )

@@ -88,7 +88,7 @@ class AppSettings:
         for alias in aliases:
             if alias not in self.resources:
                 raise ConfigError(
-                    f'atomic() names the alias {alias!r}, but RAFTCOORD["DATABASES"] has only '
+                    f'atomic() was called with the alias {alias!r}, but RAFTCOORD["DATABASES"] lists only '
                     f"{', '.join(self.resources)}{did_you_mean(alias, list(self.resources))}"
                 )
         return {alias: name for alias, name in self.resources.items() if alias in aliases or not aliases}
@@ -102,8 +102,8 @@ def load() -> AppSettings:
     home = given.get("HOME", "default")
     if home not in resources:
         raise ConfigError(
-            f"keys, steps and tasks are stored in the database {home!r}, which raftcoord does not use; set "
-            f'RAFTCOORD["HOME"] to one of: {", ".join(resources) or "none is supported"}'
+            f"the home database for keys, steps and tasks is {home!r}, but raftcoord is not configured to use that "
+            f'database; set RAFTCOORD["HOME"] to one of: {", ".join(resources) or "none is supported"}'
         )
     for alias, url in given.get("URLS", {}).items():
         if alias not in resources or not isinstance(url, str):
@@ -214,7 +214,9 @@ def url_of(alias: str) -> str:
         )
     name = str(given["NAME"] or "")
     if not name or name.startswith("file:"):
-        raise ConfigError(f'raftcoord needs a plain database or file name in DATABASES["{alias}"]["NAME"]')
+        raise ConfigError(
+            f'DATABASES["{alias}"]["NAME"] is empty or is a file: URI; set it to a database name or a file path'
+        )
     if vendor == "sqlite":
         return f"sqlite:///{quote(str(Path(name).absolute()))}"
     options = _connection_options(given["OPTIONS"])

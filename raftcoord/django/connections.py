@@ -67,10 +67,10 @@ class BlockConnection:
             return
         if self.wrapper.in_atomic_block:
             raise LocalProtocolError(
-                f"{what} is already in a Django transaction, which raftcoord cannot join. With ATOMIC_REQUESTS, "
-                "decorate the view with raftcoord.django.atomic or transaction.non_atomic_requests. In "
-                "transaction.atomic(), leave that block first. In a TestCase, list all aliases in the `databases` "
-                "attribute. Nothing was changed"
+                f"{what} is already in a Django transaction, which raftcoord cannot join. Nothing was changed. If you "
+                "use ATOMIC_REQUESTS, decorate the view with raftcoord.django.atomic or "
+                "transaction.non_atomic_requests. If this code is inside transaction.atomic(), move it out of that "
+                "block. In a TestCase, list all aliases in the `databases` attribute"
             )
         self._connect()
         if not self.wrapper.get_autocommit():

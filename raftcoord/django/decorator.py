@@ -67,7 +67,7 @@ class _Arguments:
         self._aliases = tuple(alias for alias in (*aliases, using) if alias is not None)
         if not all(isinstance(alias, str) for alias in self._aliases):
             raise LocalProtocolError(
-                "atomic takes database aliases as positional arguments and options as keywords, such as "
+                "a database alias must be a string; pass options to atomic as keyword arguments, as in "
                 'atomic("default", savepoint=False)'
             )
         if not (key is None or isinstance(key, str) or callable(key)):
@@ -186,8 +186,8 @@ class atomic(_Arguments):
     def _check_block(self) -> None:
         if self._options.key is not None or self._attempts != 1 or self._needs_view:
             raise LocalProtocolError(
-                "an option that needs a decorated function was passed. A `with` block cannot be skipped or repeated, "
-                "and has no response; use @atomic as a decorator"
+                "a `with` block does not support `key`, `attempts` or the options for views, because it cannot be "
+                "skipped or repeated and has no response; use @atomic as a decorator"
             )
 
     def _leave(self) -> Any:
@@ -203,7 +203,7 @@ class atomic(_Arguments):
             return False
         if not any(connections[alias].in_atomic_block for alias in conf.load().branches(self._aliases)):
             raise LocalProtocolError(
-                f"this block over {', '.join(self._aliases)} is inside a block over other databases; add the inner "
+                f"this block uses {', '.join(self._aliases)}, but the outer block uses other databases; add the inner "
                 "block's aliases to the outer block. Nothing was changed"
             )
         return True
@@ -281,8 +281,8 @@ class atomic(_Arguments):
                 raise
         raise Unavailable(
             f"{name} was cancelled because it exceeded its timeout of {self._timeout:g} s, and nothing was committed. "
-            "If the function awaited an asyncio task that was started outside the transaction, that task's queries "
-            "were blocked by this transaction"
+            "Check whether the function awaits an asyncio task that was started outside the transaction: such a task "
+            "cannot run queries until the transaction ends"
         )
 
     def _call(
@@ -297,7 +297,7 @@ class atomic(_Arguments):
             if is_continued and len(blocks) > 1:
                 raise Unavailable(
                     f"{name_of(function)} cannot be retried, because the request's earlier writes and locks were "
-                    "rolled back. To retry that earlier work too, put @atomic on dispatch"
+                    "rolled back. To retry that earlier work too, put @atomic on dispatch()"
                 )
             if next(attempts) and request is not None:
                 bodies.rewind(request)
@@ -343,8 +343,8 @@ class atomic(_Arguments):
         is_nested, branches = self._check_nesting(), conf.load().branches(self._aliases)
         if is_nested and options.key is not None:
             raise LocalProtocolError(
-                "a function with a key was called inside another atomic block; give the key to the outermost block. "
-                "Nothing was changed"
+                "a function that uses an idempotency key cannot be called inside another atomic block; move the `key` "
+                "argument to the outermost @atomic. Nothing was changed"
             )
         if (plain := self._inside_django()) or is_nested or rehearsal.Rehearsal.is_on(branches):
             if options.key is not None:

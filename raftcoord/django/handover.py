@@ -58,10 +58,11 @@ def handing_over(blocks: Mapping[str, Any], *, can_be_savepoint: bool) -> Iterat
     if unfit := [alias for alias in used if connections[alias].vendor not in vendors]:
         if not can_be_savepoint:
             raise LocalProtocolError(
-                f'the request has written or locked rows in DATABASES["{unfit[0]}"] before the decorated handler, '
-                "and this database cannot make the ATOMIC_REQUESTS transaction part of raftcoord's transaction. To "
-                "include that work, put @atomic on dispatch, or in django-ninja's decorate_view. To commit it "
-                "separately, use transaction.non_atomic_requests. The handler did not run"
+                "the handler did not run, because the request has already written or locked rows in "
+                f'DATABASES["{unfit[0]}"]. In this database, raftcoord cannot join the transaction that '
+                "ATOMIC_REQUESTS started. To include the earlier work, put @atomic on dispatch(), or pass atomic to "
+                "django-ninja's decorate_view. To commit the earlier work separately, use "
+                "transaction.non_atomic_requests"
             )
         yield False
         return

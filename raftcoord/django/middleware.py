@@ -70,8 +70,8 @@ class AtomicRequests:
         for name in settings.MIDDLEWARE[settings.MIDDLEWARE.index(names[0]) + 1 :] if names else ():
             if hasattr(import_string(name), "process_exception"):
                 raise ImproperlyConfigured(
-                    f"{name} comes after {names[0]} in MIDDLEWARE. If the later middleware handled a view's "
-                    f"exception, the failed view's changes would be committed; list {names[0]} last"
+                    f"{name} comes after {names[0]} in MIDDLEWARE, so a failed view's changes would be committed if "
+                    f"{name} handled the exception. List {names[0]} last"
                 )
         return _Middleware(self, get_response)
 

@@ -61,9 +61,10 @@ def client() -> Client:
     if process.client is None:
         if is_testing():
             raise ConfigError(
-                "this test commits a transaction, so it needs a test cluster: derive the test class from "
-                "raftcoord.django.testing.TransactionTestCase, or use the pytest fixture raftcoord_django. A TestCase "
-                'needs no cluster if it lists every alias of the block, for example with databases = "__all__"'
+                "this test commits a transaction, so it needs a test cluster. Derive the test class from "
+                "raftcoord.django.testing.TransactionTestCase, or use the pytest fixture raftcoord_django. To use a "
+                "TestCase without a cluster instead, list every alias that the block uses, for example with databases "
+                '= "__all__"'
             )
         start(limits.WORKER_THREADS_DEFAULT if _wants_worker() else 0)
     assert process.client is not None

@@ -30,8 +30,8 @@ def cluster() -> Iterator[OneNodeCluster]:
     options = conf.load()
     if not _is_test_database(options.home):
         raise ConfigError(
-            f"a test cluster deletes the stored keys, steps and tasks, and {options.home!r} is not a test database; "
-            'give the test databases="__all__". Nothing was changed'
+            f"{options.home!r} is not a test database, and a test cluster would delete its keys, steps and tasks. "
+            'Nothing was changed. Set databases="__all__" on the test'
         )
     urls = {name: conf.url_of(alias) for alias, name in options.resources.items() if _is_test_database(alias)}
     with testing.cluster(urls) as made, runtime.awaiting_like_django():

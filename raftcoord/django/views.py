@@ -155,7 +155,11 @@ class ViewExchange(Exchange):
         if self._place.precedes_authentication and (refusal := self._place.authenticate()) is not None:
             return refusal
         if not self._is_same_caller(dict(headers).get(_CALLER)):
-            return self._failed(KeyReused("the key may belong to another caller; use a new key. Nothing was done"))
+            return self._failed(
+                KeyReused(
+                    "this idempotency key may already have been used by another caller; use a new key. Nothing was done"
+                )
+            )
         response = HttpResponse(body, status=status)
         del response["Content-Type"]
         for name, value in headers:

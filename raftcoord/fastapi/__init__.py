@@ -79,20 +79,26 @@ def atomic(
     """
     rules = Rules(rollback_statuses, render_error)
     if key is None and (fingerprint is not None or not check_host):
-        raise LocalProtocolError("fingerprint and check_host require a key; also pass key=...")
+        raise LocalProtocolError("the `fingerprint` and `check_host` arguments require a `key` argument")
     if not (fingerprint is None or callable(fingerprint)):
-        raise LocalProtocolError("fingerprint must be a dependency function that returns the value to compare")
+        raise LocalProtocolError(
+            "fingerprint must be a dependency function. Its return value is used to check that a retry matches the "
+            "original request"
+        )
     if key is not None and not isinstance(key, str):
         raise LocalProtocolError('key must be the name of a header, such as "Idempotency-Key"')
     if isinstance(scope, EllipsisType):
         if key is not None:
             raise LocalProtocolError(
-                "key needs scope=..., because otherwise one user could get the stored response of another user; pass "
-                "a dependency that returns the user's id, or None if the endpoint has no users"
+                "the `key` argument requires a `scope` argument, so that one user cannot get the stored response of "
+                "another user. Pass a dependency that returns the user's id, or scope=None if the endpoint has no "
+                "users"
             )
         scope = None
-    if scope is not None and (key is None or not callable(scope)):
-        raise LocalProtocolError("scope needs key=..., and must be a dependency function that returns the user's id")
+    if scope is not None and key is None:
+        raise LocalProtocolError("the `scope` argument requires a `key` argument")
+    if scope is not None and not callable(scope):
+        raise LocalProtocolError("scope must be a dependency function that returns the user's id")
 
     Atomic.expects_keys |= key is not None
     of_context = Depends(_context_dependency(keys.dependency(key, scope, fingerprint, check_host=check_host)))

@@ -76,8 +76,9 @@ def _body_hash(request: Request, body: bytes | None) -> str:
         return fingerprints.of_body(request.headers, body)
     if request._form is None:
         raise LocalProtocolError(
-            "a dependency has consumed the request's stream, so a retry cannot be compared with the original request; "
-            "read the body with request.body(), or pass fingerprint=... The endpoint did not run"
+            "the endpoint did not run, because a dependency has consumed the request stream. raftcoord needs the body "
+            "to check that a retry matches the original request. Read the body with request.body(), or pass a "
+            "`fingerprint` argument"
         )
     return fingerprints.of_form(
         (name, each if isinstance(each, str) else fingerprints.Upload(each.filename or "", each.file))

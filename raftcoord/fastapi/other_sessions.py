@@ -71,7 +71,9 @@ class OtherSessions(ExitStack):
     def begin_attempt(self) -> None:
         """Raise Unavailable if this attempt would repeat changes that were not rolled back."""
         if self._has_run and any(self._has_changes(synchronous(each)) for each in self._others):
-            raise Unavailable(f"{self._name} cannot be retried, because it has changed a second session. {_ADVICE}")
+            raise Unavailable(
+                f"{self._name} cannot be retried, because it has made changes in a second session. {_ADVICE}"
+            )
         self._has_run = True
 
     def check(self) -> None:
@@ -85,7 +87,7 @@ class OtherSessions(ExitStack):
                     f"{_ADVICE}. To keep two sessions, commit the second one in the endpoint or in its dependency"
                 )
             warn_once(
-                f"{self._name} has changed objects of a second session, which commits separately, so a crash can lose "
+                f"{self._name} has changed objects in a second session, which commits separately, so a crash can lose "
                 f"these changes. {_ADVICE}"
             )
 

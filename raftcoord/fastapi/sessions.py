@@ -65,8 +65,9 @@ class SessionSource:
                 "operation into the endpoint. The endpoint did not run"
             )
         raise LocalProtocolError(
-            f"{self.name} needs one session, from a factory with class_=raftcoord.fastapi.{self._kind.__name__} or a "
-            "subclass: an `async def` endpoint takes an AsyncSession, and a `def` endpoint takes a Session"
+            f"{self.name} needs exactly one session, and the session's factory must use "
+            f"class_=raftcoord.fastapi.{self._kind.__name__} or a subclass. An `async def` endpoint takes an "
+            "AsyncSession, and a `def` endpoint takes a Session"
         )
 
     def bind(self, session: Any, arguments: dict[str, Any]) -> tuple[list[Any], dict[str, Any]]:

@@ -39,7 +39,9 @@ class Rules:
         if not isinstance(statuses, Collection) or not all(isinstance(each, int) for each in statuses):
             raise LocalProtocolError("rollback_statuses must be a collection of statuses, such as range(400, 600)")
         if not (self.render_error is None or callable(self.render_error)) or iscoroutinefunction(self.render_error):
-            raise LocalProtocolError("render_error must be a plain function that takes the request and the failure")
+            raise LocalProtocolError(
+                "render_error must be a synchronous function that takes the request and the failure"
+            )
 
 
 class Exchange(ABC):
@@ -148,8 +150,8 @@ def warn_of_steps(status: int, committed: Request | None) -> None:
     """Log a warning if the request has kept a step although its response is a server error."""
     if status >= _FIRST_SERVER_ERROR and committed is not None and committed.kept_steps:
         _log.warning(
-            "transaction %s committed its steps although the view returned status %d, so the steps are not undone. To "
-            "roll back instead, raise an exception or pass rollback_statuses=range(500, 600)",
+            "transaction %s was committed even though the view returned status %d, so its steps will not be undone. "
+            "To roll back instead, raise an exception or pass rollback_statuses=range(500, 600)",
             committed.txid,
             status,
         )

@@ -97,7 +97,7 @@ REFUSED: Final = Answered(
     409,
     "",
     "the request was refused; nothing was changed",
-    "a participant voted no, or a constraint of a database was violated: the same request will fail again",
+    "a participant voted no, or a database constraint was violated, so the same request will fail again",
 )
 """The response for a cause that is not retryable."""
 

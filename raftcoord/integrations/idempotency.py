@@ -52,7 +52,10 @@ class ErrorResponse(Exception):
 def header_key(name: str, value: str | None) -> str:
     """The key in the header ``name``. The draft puts it in quotes, and most clients do not. Raises InvalidKey."""
     if not value:
-        raise InvalidKey(f"the header {name} is missing; send a new random value, and the same one with each retry")
+        raise InvalidKey(
+            f"the header {name} is missing; send a new random value with each request, and reuse that value when you "
+            "retry the request"
+        )
     quoted = re.fullmatch(r'"((?:[^"\\]|\\["\\])*)"', value.strip())
     return checked_key(re.sub(r"\\(.)", r"\1", quoted[1]) if quoted else value.strip())
 
@@ -112,7 +115,7 @@ def key_options(key: str, caller: Caller, method: str, path: str, content: objec
     if owner is None and caller.user_class and not any(caller.credentials):
         raise LocalProtocolError(
             f"the authenticated {caller.user_class} has no pk, so this caller could get the stored response of "
-            "another caller; pass scope=..., a function that returns the caller's id. Nothing was done"
+            "another caller. Nothing was done. Pass a function that returns the caller's id as the `scope` argument"
         )
     scope = "" if owner is None else id_text(owner, "scope")
     identity = [_site(caller.host), caller.tenant, caller.user_class if caller.scope is None else ""]

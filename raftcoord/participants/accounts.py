@@ -352,7 +352,7 @@ def _restrict_access(path: Path) -> None:
             if file.exists() and permissions.restrict(file):
                 _log.info("%s was accessible to other users; their permissions were removed", file)
         except OSError as error:
-            raise ConfigError(f"{file} is not writable ({error.strerror}): choose another file with --db") from None
+            raise ConfigError(f"{file} is not writable ({error.strerror}); choose another file with --db") from None
 
 
 def _prepare_schema(db: sqlite3.Connection, path: Path) -> None:
@@ -408,7 +408,7 @@ def _translate(path: Path, error: sqlite3.Error | UnicodeDecodeError) -> Raftcoo
             return StorageError(_broken(path, error))
         case sqlite3.SQLITE_BUSY:
             return StorageError(_refused(path, error))
-    return ConfigError(f"{path} is not writable ({error}): check its permissions, or choose another file with --db")
+    return ConfigError(f"{path} is not writable ({error}); check its permissions, or choose another file with --db")
 
 
 def _is_text(path: Path) -> bool:

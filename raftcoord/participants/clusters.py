@@ -205,9 +205,9 @@ def warn_of_others(participant: Participant, name: str, clusters: Collection[str
     for cluster, count in participant.count_prepared().items():
         if cluster not in served and (called := participant.name_of(cluster)):
             _log.warning(
-                "participant %s has prepared branches of %s (%d), but that cluster is not configured. The branches "
-                "keep their locks. Also pass that cluster's cluster.yaml to the participant until the branches are "
-                "finished",
+                "participant %s is not configured for %s, but still has prepared branches from that cluster (%d). The "
+                "branches keep their locks until they are finished. To finish them, restart the participant with that "
+                "cluster's cluster.yaml as well",
                 name,
                 cluster_shown(called, cluster),
                 count,
@@ -224,6 +224,6 @@ def parts_of(participant: Participant, clusters: Sequence[str]) -> list[Particip
     if len(clusters) > 1:
         raise ConfigError(
             f"{type(participant).__name__} supports only one cluster. Start one process for each cluster, each with "
-            "its own state; or derive from DatabaseParticipant, which can serve several"
+            "its own state. Alternatively, derive from DatabaseParticipant, which supports several clusters"
         )
     return [participant]

@@ -272,7 +272,10 @@ class ParticipantConformance:
             try:
                 vote = subject.prepare(txid, self.bad_payload())
             except Exception as error:
-                raise AssertionError(f"obligation 7: a bad payload raised {type(error).__name__}: {error}") from error
+                raise AssertionError(
+                    f"obligation 7: prepare must vote no on an invalid payload, but raised {type(error).__name__}: "
+                    f"{error}"
+                ) from error
             must(vote.kind is VoteKind.NO, 7, f"a bad payload returned {vote.kind.name}")
             must(bool(vote.reason.strip()), 7, "the no vote for a bad payload has no reason")
             must(subject.prepared() == set() and subject.observe() == before, 7, "a bad payload changed the state")
@@ -285,7 +288,10 @@ class ParticipantConformance:
                 try:
                     vote = subject.prepare(txid, junk)
                 except Exception as error:
-                    raise AssertionError(f"obligation 7: the payload {junk!r} raised {type(error).__name__}") from error
+                    raise AssertionError(
+                        f"obligation 7: prepare must return a vote for the payload {junk!r}, but raised "
+                        f"{type(error).__name__}"
+                    ) from error
                 if vote.kind is VoteKind.YES:
                     subject.abort(txid)
 
@@ -319,9 +325,9 @@ class ParticipantConformance:
             identity = subject.identity()
             if identity == "":
                 raise Skipped(
-                    "recommended: this participant has no identity(), so the cluster cannot detect a second instance "
-                    "that was started in an empty directory. Return os.urandom(16).hex(), generated when the state is "
-                    "created and stored with the state"
+                    "this participant has no identity() method, so the cluster cannot detect a second instance that "
+                    "was started in an empty directory. To enable this check, store os.urandom(16).hex() when the "
+                    "state is created, and return that value from identity()"
                 )
             must(
                 len(identity) == 32 and set(identity) <= set("0123456789abcdef"),
@@ -394,7 +400,9 @@ class ParticipantConformance:
 
     def _after_kill(self, tmp_path: Path, steps: list[Step]) -> ParticipantUnderTest:
         if not self.importable:
-            raise Skipped("set importable to 'module:callable' to run the tests with a real kill -9")
+            raise Skipped(
+                "this test needs to kill a real process; to run it, set the `importable` attribute to 'module:callable'"
+            )
         directory = tmp_path / "killed"
         directory.mkdir()
         run_and_kill(self.importable, directory, [("join", CLUSTER.encode(), None), *steps])

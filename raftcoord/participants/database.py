@@ -206,7 +206,7 @@ class DatabaseBacked(SeveralClusters):
         self._sessions.retry(lambda session: self._records.join(session, cluster))
         if (known := self._own().cluster) != cluster:
             raise WrongCluster(
-                f"the state of participant {self._name} belongs to cluster {known}, not to {cluster}: connect the "
+                f"the state of participant {self._name} belongs to cluster {known}, not to {cluster}; connect the "
                 "participant to its original cluster, or use another database"
             )
 
@@ -575,8 +575,8 @@ class DatabaseBacked(SeveralClusters):
             return self._call(session, request, first, payload, *more, **keywords)
         except VoteNo as refused:
             raise ParticipantFailed(
-                f"{name} of transaction {request.txid} raised VoteNo ({refused}), which only "
-                f"{self._functions[Prepare]} may do; correct the function. The call will be retried"
+                f"{name}() raised VoteNo for transaction {request.txid} ({refused}), but only "
+                f"{self._functions[Prepare]}() can vote no. Correct the method; the call will be retried"
             ) from None
 
     def _finish_inside(self, session: DriverSession, request: Commit | Abort, stored: StoredBranch) -> None:
@@ -584,8 +584,8 @@ class DatabaseBacked(SeveralClusters):
         returned = self._call_to_finish(session, request, session.connection, *self._stored_arguments(request, stored))
         if returned is not None:
             raise ParticipantFailed(
-                f"{self._functions[type(request)]} of participant {self._name} returned {sanitize(repr(returned))}, "
-                "but must return nothing"
+                f"the {self._functions[type(request)]}() method of participant {self._name} returned "
+                f"{sanitize(repr(returned))}, but must return nothing"
             )
 
     def _stored_arguments(self, request: Request, stored: StoredBranch) -> tuple[Any, Any]:
@@ -606,13 +606,16 @@ class DatabaseBacked(SeveralClusters):
         """``stored`` with what the author's function ``returned``, if that can be sent and stored."""
         name = self._functions[Prepare]
         if isinstance(returned, Vote):
-            raise ParticipantFailed(f"{name} of participant {self._name} returned a vote; raise VoteNo to vote no")
+            raise ParticipantFailed(
+                f"the {name}() method of participant {self._name} returned a vote, which is not supported; raise "
+                "VoteNo to vote no"
+            )
         try:
             result = checked_result(returned, self._name)
             return stored.with_result([returned], [result]) if in_list else stored.with_result(returned, result)
         except LocalProtocolError as error:
             raise ParticipantFailed(
-                f"{name} of participant {self._name} returned a value that cannot be sent: {error}"
+                f"the {name}() method of participant {self._name} returned a value that cannot be sent: {error}"
             ) from None
 
     def _is_transient(self, session: DriverSession, error: Exception) -> bool:
@@ -632,7 +635,7 @@ class DatabaseBacked(SeveralClusters):
         own = self._sessions.retry(self._records.own)
         if own is None:
             raise StorageError(
-                f"the row of participant {self._name} in raftcoord_participants is missing; stop the participant, and "
+                f"the table raftcoord_participants has no row for participant {self._name}; stop the participant, and "
                 "restore the database from a backup"
             )
         return own
@@ -682,8 +685,8 @@ class DatabaseParticipant(DatabaseBacked):
         is_pair = isinstance(result, tuple | list) and bool(result) and result[0] is False  # return False, "sold out"
         if is_pair or isinstance(result, Vote | int | float | str | bytes | Enum):  # these may be meant as a no
             raise ParticipantFailed(
-                f"reserve of participant {self._name} returned {sanitize(repr(result))}: return a dict or nothing, "
-                "and raise VoteNo to vote no"
+                f"the reserve() method of participant {self._name} must return a dict or None, got "
+                f"{sanitize(repr(result))}. To vote no, raise VoteNo"
             )
         return result
 

@@ -30,14 +30,14 @@ class FileLock:
         try:
             self.path = path.resolve()
         except (OSError, RuntimeError) as error:
-            raise ConfigError(f"{path} cannot be resolved ({error}): choose another file with --db") from None
+            raise ConfigError(f"{path} cannot be resolved ({error}); choose another file with --db") from None
         self._check_one_name(path)
         name = f"{self.path}.lock"
         try:
             self._fd = os.open(name, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         except OSError as error:
             raise ConfigError(
-                f"{name} cannot be opened ({error.strerror}): create the directory or choose another file with --db"
+                f"{name} cannot be opened ({error.strerror}); create the directory or choose another file with --db"
             ) from None
         try:
             fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -46,7 +46,7 @@ class FileLock:
             holder = os.pread(self._fd, 20, 0).decode("ascii", "replace").strip() or "unknown"
             self.release()
             raise ConfigError(
-                f"{path} is in use by another participant (process {holder}): stop that process, or choose another "
+                f"{path} is in use by another participant (process {holder}); stop that process, or choose another "
                 "file with --db"
             ) from None
         try:
@@ -62,8 +62,8 @@ class FileLock:
             return
         if names > 1 and self.path.is_file():
             raise ConfigError(
-                f"{path} has {names} names (hard links), so two processes could use it at once: remove the other "
-                "links, or choose another file with --db"
+                f"{path} has {names} hard links, so two processes could use it at once; remove the other links, or "
+                "choose another file with --db"
             )
 
     def _lock_file(self) -> None:

@@ -263,5 +263,5 @@ def _parse_request(method: str, params: list[Any], wall_ms: Callable[[], int]) -
                 "participant"
             )
     raise LocalProtocolError(
-        f"participants have no method {method[:40]!r}: use the same raftcoord release on the node and the participant"
+        f"participants have no method {method[:40]!r}; use the same raftcoord release on the node and the participant"
     )

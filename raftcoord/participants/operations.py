@@ -60,7 +60,7 @@ def parse(payload: Payload, stored_name: Callable[[str], str] = str) -> tuple[Ac
         raise PayloadRefused(f"the payload must be a list of operations such as {_EXAMPLE}, not {_short(payload)}")
     if not payload:
         raise PayloadRefused(
-            "the payload is an empty list of operations: leave this participant out of the transaction"
+            "the payload is an empty list; add an operation, or leave this participant out of the transaction"
         )
     if len(payload) > limits.OPERATIONS_MAX:
         raise PayloadRefused(
@@ -76,20 +76,21 @@ def _operation(number: int, item: Any, stored_name: Callable[[str], str]) -> Acc
     op = item.get("op")
     if not isinstance(op, str) or op not in _KEYS:
         what = f"unknown op {_short(op)}" if "op" in item else "the key 'op' is missing"
-        raise PayloadRefused(f"operation {number}: {what}: use one of {', '.join(_KEYS)}")
+        raise PayloadRefused(f"operation {number}: {what}; 'op' must be one of {', '.join(_KEYS)}")
     required, allowed = _KEYS[op]
     for key in sorted(required - item.keys()):
         raise PayloadRefused(f"operation {number} ({op}): the key {key!r} is missing")
     for key in item:
         if key not in allowed:
             raise PayloadRefused(
-                f"operation {number} ({op}): unknown key {_short(key)}: {op} takes {', '.join(sorted(allowed))}"
+                f"operation {number} ({op}): unknown key {_short(key)}; the valid keys for {op} are "
+                f"{', '.join(sorted(allowed))}"
             )
     account = item["key"]
     if not _is_key(account):
         raise PayloadRefused(
-            f"operation {number} ({op}): {_short(account)} is not an account key: "
-            f"use a string of 1 to {limits.ACCOUNT_KEY_LENGTH_MAX} printable characters"
+            f"operation {number} ({op}): {_short(account)} is not an account key; use a string of 1 to "
+            f"{limits.ACCOUNT_KEY_LENGTH_MAX} printable characters"
         )
     if op == "fence":
         return AccountOperation(op, stored_name(FENCE + account), _amount(number, op, "token", item["token"]), None)
@@ -133,7 +134,9 @@ def evaluate(operations: tuple[AccountOperation, ...], read: Callable[[str], int
         elif op == "fence":
             written[key] = _newest(key, current, amount or 0)
         elif current is None:
-            raise PayloadRefused(f"account {key!r} does not exist: {op} needs an account, and only set creates one")
+            raise PayloadRefused(
+                f"account {key!r} does not exist; create it with the operation 'set' before you use '{op}'"
+            )
         elif op == "delete":
             written[key] = None
         else:
@@ -152,8 +155,8 @@ def _check_expected(key: str, current: int | None, expected: int | None) -> None
 def _newest(key: str, seen: int | None, token: int) -> int:
     if seen is not None and seen > token:
         raise PayloadRefused(
-            f"fence {key.removeprefix(FENCE)!r}: a later holder of the lock has used this fence (its token is {seen}, "
-            f"yours is {token}), so you have lost the lock; acquire the lock again"
+            f"the lock for fence {key.removeprefix(FENCE)!r} was lost: a later holder has used token {seen}, and this "
+            f"transaction has token {token}. Acquire the lock again"
         )
     return token
 
@@ -161,10 +164,14 @@ def _newest(key: str, seen: int | None, token: int) -> int:
 def _sum(key: str, current: int, amount: int, least: int | None) -> int:
     result = current + amount
     if not AMOUNT_MIN <= result <= AMOUNT_MAX:
-        raise PayloadRefused(f"account {key!r} has {current}: adding {amount} exceeds {AMOUNT_MIN} .. {AMOUNT_MAX}")
+        raise PayloadRefused(
+            f"account {key!r} has a balance of {current}; adding {amount} would put the balance outside the range "
+            f"{AMOUNT_MIN} to {AMOUNT_MAX}"
+        )
     if least is not None and result < least:
         raise PayloadRefused(
-            f"account {key!r} has {current}: adding {amount} would leave {result}, the minimum is {least}"
+            f"account {key!r} has a balance of {current}; adding {amount} would leave {result}, but the minimum is "
+            f"{least}"
         )
     return result
 

@@ -165,7 +165,9 @@ def _main(importable: str, directory: str) -> None:
             case "prepare":
                 vote = run_to_end(participant.prepare, TxId(argument), payload)
                 if vote.kind is not VoteKind.YES:
-                    raise SystemExit(f"a good payload returned {vote.kind.name}: {vote.reason}")
+                    raise SystemExit(
+                        f"prepare must vote yes on a valid payload, but returned {vote.kind.name}: {vote.reason}"
+                    )
             case "commit":
                 run_to_end(participant.commit, TxId(argument))
             case "abort":

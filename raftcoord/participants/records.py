@@ -111,7 +111,7 @@ class ThreadSessions:
                 permissions.make_file(file)
             except OSError as error:
                 why = f"{file} cannot be created ({error.strerror})"
-                raise ConfigError(f"{why}: create the file's directory, or choose another file") from None
+                raise ConfigError(f"{why}; create the file's directory, or choose another file") from None
 
     def mine(self) -> DriverSession:
         """This thread's connection.

@@ -185,7 +185,7 @@ def serve_accounts(
     participant = SqliteParticipant(db)
     try:
         if accounts and not participant.open_accounts_once(accounts):
-            _log.info("%s already has accounts: --open is ignored", db)
+            _log.info("%s already has accounts, so --open is ignored", db)
         run(participant, name, config, on_ready, metrics=metrics)
     finally:
         participant.close()

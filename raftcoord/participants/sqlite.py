@@ -201,7 +201,7 @@ class SqliteParticipant(SeveralClusters):
         checked_cluster_id(cluster)
         if self._cluster and self._cluster != cluster:
             raise WrongCluster(
-                f"{self._file.path} belongs to cluster {self._cluster}, not to {cluster}: connect the participant to "
+                f"{self._file.path} belongs to cluster {self._cluster}, not to {cluster}; connect the participant to "
                 "its original cluster, or give it a new file with --db"
             )
         if not self._cluster:

@@ -56,8 +56,8 @@ class _Step(DatabaseBacked):
     def __new__(cls, *_: Any, **__: Any) -> Self:
         if "undo" in cls.__abstractmethods__:
             raise LocalProtocolError(
-                f"{cls.__name__} has no undo, which a saga requires; implement undo(). Do irreversible work in "
-                "DatabaseParticipant.confirm, which runs after the decision"
+                f"{cls.__name__} has no undo() method, which a saga requires. For work that cannot be undone, use "
+                "DatabaseParticipant.confirm(), which runs after the decision"
             )
         return super().__new__(cls)
 
@@ -166,8 +166,8 @@ class RemoteStep(_Step):
         except VoteNo as refused:
             if not self._end_if_unchanged(txid, begun.text) and self._find_branch(txid)[0] is BranchState.PREPARED:
                 raise ParticipantFailed(
-                    "another instance of the participant completed the step, but this instance's call was refused: "
-                    f"{refused}"
+                    "the step was refused in this instance of the participant, although another instance has "
+                    f"completed it: {refused}"
                 ) from None
             return votes.raised(refused, self._name)
         except Exception:

@@ -122,7 +122,8 @@ def _model(kind: Any) -> Callable[[Payload], Any]:
 def _check_strict(kind: type, is_strict: bool, what: str) -> None:
     if not is_strict:
         raise LocalProtocolError(
-            f"{kind.__name__} ignores unknown fields, such as misspelled ones; configure the class with {what}"
+            f"{kind.__name__} must reject unknown fields, so that misspelled names are detected; configure the class "
+            f"with {what}"
         )
 
 
@@ -263,7 +264,7 @@ def _dataclass(kind: type, known: dict[type, Reader]) -> Reader:
         hints = typing.get_type_hints(kind)
     except NameError as error:
         raise LocalProtocolError(
-            f"a type in {kind.__name__} is not defined ({error}): define that type in the same module as the class"
+            f"a type in {kind.__name__} is not defined ({error}); define that type in the same module as the class"
         ) from None
     fields = [field for field in dataclasses.fields(kind) if field.init]
     readers: dict[str, Reader] = {}

@@ -279,7 +279,9 @@ class Worker:
         """Queue a request. Raises Overloaded if the queue is full."""
         waiting = len(self._queue) + len(self._running)
         if waiting >= self._queue_max:
-            raise Overloaded(f"participant {self._name} has {waiting} requests waiting: try again later")
+            raise Overloaded(
+                f"participant {self._name} is at its limit of {waiting} queued or running requests; try again later"
+            )
         self._queue.append(incoming)
         self._wake.set()
 
@@ -292,8 +294,8 @@ class Worker:
             self._hello["identity"] = identity
         else:
             _log.warning(
-                "participant %s has no identity for its state: implement Participant.identity() so that an instance "
-                "with different state cannot use this participant's name",
+                "participant %s has no identity, so the cluster cannot detect another instance that uses the same "
+                "name with different data; implement Participant.identity()",
                 self._name,
             )
 
@@ -354,7 +356,7 @@ class Worker:
         if self._cluster_name and cluster_name != self._cluster_name:
             raise WrongCluster(
                 f"participant {self._name} is configured for cluster {self._cluster_name!r}, but the node that it "
-                f"connected to is in cluster {cluster_name!r}: correct the addresses in cluster.yaml"
+                f"connected to is in cluster {cluster_name!r}; correct the addresses in cluster.yaml"
             )
 
     async def _check_cluster(self, executor: Executor, cluster: str) -> None:
@@ -367,13 +369,13 @@ class Worker:
         elif cluster != self._cluster:
             raise WrongCluster(
                 f"participant {self._name} serves cluster {self._cluster}, but the node that it connected to is in "
-                f"cluster {cluster or '(none)'}: correct the addresses in cluster.yaml"
+                f"cluster {cluster or '(none)'}; correct the addresses in cluster.yaml"
             )
 
     def _refuse(self, link: WorkerLink, conn: Connection, error: Exception) -> None:
         if not link.refused:
             _log.error(
-                "participant %s: node %s at %s is refused: %s",
+                "participant %s refused the connection to node %s at %s: %s",
                 self._label,
                 sanitize(link.node),
                 link.address,

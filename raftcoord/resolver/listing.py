@@ -74,7 +74,7 @@ def named(config: Config, name: str | None = None) -> list[ResourceConfig]:
     if config.url and not config.resources:
         raise ConfigError("no database is configured; set RAFTCOORD_RESOURCES='NAME=URL NAME=URL'")
     if not config.resources:
-        raise ConfigError(f"{config.path or 'cluster.yaml'} names no resources; write them under 'resources:'")
+        raise ConfigError(f"{config.path or 'cluster.yaml'} names no resources; list the databases under 'resources:'")
     return list(config.resources)
 
 
@@ -155,9 +155,10 @@ def of_others(resource: ResourceConfig, cluster: str) -> list[PreparedHere]:
             newest_ms = max(each.gid.txid.ms for each in found if each.gid.cluster == other)
             if session.run(session.dialect.is_shared_with(other, owner, newest_ms)):
                 raise LocalProtocolError(
-                    f"resource {resource.name} ({resource.shown()}) is no copy: cluster {other} commits there too, and "
-                    "ends its own branches. Nothing was changed; if some wait for long, look at that cluster: "
-                    f"raftcoord doctor -c FILE. If its ledger is lost, run: raftcoord resource finish-lost {other}"
+                    f"resource {resource.name} ({resource.shown()}) is not a copy: cluster {other} also uses this "
+                    "database, and finishes its own branches. Nothing was changed. If those branches stay prepared, "
+                    "check that cluster with `raftcoord doctor -c FILE`. If its ledger is lost, run: raftcoord "
+                    f"resource finish-lost {other}"
                 )
     return found
 
@@ -191,8 +192,8 @@ def connected(resource: ResourceConfig) -> DriverSession:
         return connect(resource.url())
     except LoginRefused as error:
         raise ConfigError(
-            f"resource {resource.name} ({resource.shown()}): {resource.scrub(str(error))}; correct user, password and "
-            "database of its url, or the variable that it names"
+            f"resource {resource.name} ({resource.shown()}): {resource.scrub(str(error))}; correct the user, password "
+            "and database in the resource's URL, or in the environment variable that provides the URL"
         ) from None
     except ConnectionLost as error:
         raise _unreachable(resource, error) from None

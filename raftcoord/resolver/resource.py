@@ -221,7 +221,7 @@ class Resource:
         if self._sweep is None:
             cluster = self._ledger.node_info()["cluster"]
             if not cluster:
-                raise Unavailable("the cluster is not founded yet: a majority of its nodes must be up")
+                raise Unavailable("the cluster has not been created yet; start a majority of its nodes")
             self._owner = Owner(cluster, self.name)
             self._claim_markers()
             self._sweep = Sweep(
@@ -250,11 +250,11 @@ class Resource:
         assert self._owner is not None
         try:
             if claim(self._session, self._owner, self._elsewhere):
-                log.info("%s (%s): wrote its name into the table of markers", self.label, self.where)
+                log.info("%s (%s): the resource's name was added to the marker table", self.label, self.where)
             if self._is_running:  # single sweeps send no regular reports
                 self._namesakes.identify(self._session.run(self._session.dialect.named_ms(self._owner)))
         except SqlError as error:
-            self._warn("cannot write its name into the table of markers", error)
+            self._warn("the resource's name cannot be added to the marker table", error)
 
     def _clean_up(self) -> None:
         """Every ``forget_ms``, forget branches that have ended and delete their markers."""

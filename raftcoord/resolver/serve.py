@@ -133,7 +133,7 @@ def _resources(
         if not config.resources:
             raise ConfigError(
                 f"{config.path or config.url or 'cluster.yaml'} names no resources, so there is nothing to resolve; "
-                "write them under 'resources:', or set RAFTCOORD_RESOURCES"
+                "list the databases under 'resources:', or set RAFTCOORD_RESOURCES"
             )
         names = frozenset(resource.name for resource in config.resources)
         shared = None

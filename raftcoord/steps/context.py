@@ -78,7 +78,8 @@ def restoring(stored: str | None) -> Iterator[None]:
                 stack.enter_context(call_blocking(HOOKS[name].restore, value, advice=_SYNCHRONOUS))
             elif is_required:
                 raise LocalProtocolError(
-                    f"the job needs the context {name!r}; make the worker import the module that calls job_context"
+                    f"the job needs the context {name!r}, which is not registered in this worker; import the module "
+                    "that calls job_context()"
                 )
         try:
             yield

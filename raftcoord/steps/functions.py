@@ -45,8 +45,8 @@ class _Registered(Decorated):
     ) -> None:
         if not callable(function) or isinstance(function, _Registered):
             raise LocalProtocolError(
-                f"@{self._KIND} decorates a function, not {function!r:.60}; to set the name, write "
-                f"@{self._KIND}(name=...)"
+                f"@{self._KIND} must decorate a function, got {function!r:.60}; to set the name, use "
+                f"@{self._KIND}(name='my_name')"
             )
         self.__doc__ = function.__doc__
         self.function = function
@@ -55,7 +55,7 @@ class _Registered(Decorated):
         """The name under which its calls are stored."""
         if not isinstance(self.name, str) or not _NAME.fullmatch(self.name):
             raise LocalProtocolError(
-                f"{self.name!r:.120} is not a valid name for a {self._KIND}; pass name=... with at most "
+                f"{self.name!r:.120} is not a valid name for a {self._KIND}; pass a `name` argument of at most "
                 f"{limits.FUNCTION_NAME_LENGTH_MAX} letters, digits, '_', '.' or '-'"
             )
         self._former_names: tuple[str, ...] = _one_or_many(former_names)
@@ -67,7 +67,7 @@ class _Registered(Decorated):
         self._signature = inspect.signature(function)
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise LocalProtocolError(
-                f"the {self._KIND} {self.name} contains `yield`, but must not be a generator; use `return`"
+                f"the {self._KIND} {self.name} must not be a generator; replace `yield` with `return`"
             )
         try:
             self._signature.bind_partial("key")
@@ -122,7 +122,7 @@ class _Registered(Decorated):
             bound = self._signature.bind("key", *args, **kwargs)
         except TypeError as error:
             raise DoesNotFit(
-                f"the stored arguments do not fit the {self._KIND} {self.name}: {error}; keep the old parameters "
+                f"the stored arguments do not match the {self._KIND} {self.name}: {error}. Keep the old parameters "
                 "until the jobs that use them have finished, and give new parameters a default"
             ) from None
         return bound.args[1:], bound.kwargs
@@ -138,8 +138,9 @@ class _Registered(Decorated):
 
         def __call__(self, *args, **kwargs):
             raise LocalProtocolError(
-                f"{self.name} is a {self._KIND}; run it with tx.{self._USAGE}({self.name}, ...). To call the function "
-                f"itself, use {self.name}.function(key, ...)"
+                f"{self.name} is a {self._KIND} and cannot be called directly; run it with "
+                f"tx.{self._USAGE}({self.name}, ...). The undecorated function is available as "
+                f"{self.name}.function(key, ...)"
             )
 
 
@@ -245,12 +246,12 @@ def _one_or_many(given: Any) -> tuple[Any, ...]:
 
 def _checked_refusal(kind: object) -> type[Exception]:
     if not (isinstance(kind, type) and issubclass(kind, Exception)):
-        raise LocalProtocolError(f"the option refused must contain subclasses of Exception, got {kind!r:.60}")
+        raise LocalProtocolError(f"the `refused` argument must contain only subclasses of Exception, got {kind!r:.60}")
     for unknown in (TimeoutError, ConnectionError):
         if issubclass(unknown, kind):
             raise LocalProtocolError(
-                f"refused={kind.__name__} includes {unknown.__name__}, after which the provider may have acted; list "
-                "only the errors that mean the provider did nothing"
+                f"refused={kind.__name__} includes {unknown.__name__}, which can be raised even if the provider has "
+                "processed the request; list only exceptions that guarantee that the request had no effect"
             )
     return kind
 

@@ -45,8 +45,8 @@ class Home:
         names = [str(each.name) for each in resources]
         if name is not None and name not in names:
             raise ConfigError(
-                f"the home {name!r} is not one of the resources ({', '.join(names) or 'there are none'})"
-                f"{did_you_mean(str(name), names)}"
+                f"the home database {name!r} is not one of the resources "
+                f"({', '.join(names) or 'there are none'}){did_you_mean(str(name), names)}"
             )
         self._name = name
         self.undo_after_ms = _milliseconds("undo_after", undo_after)
@@ -72,8 +72,8 @@ class Home:
         if not self.resources:
             raise ConfigError(
                 "keys, steps and tasks are stored in a database, but no database is configured. List one under "
-                "`resources` in cluster.yaml, or pass resources={'orders': URL} when you create the client. Commands "
-                "and from_env also read RAFTCOORD_RESOURCES=orders=URL"
+                "`resources` in cluster.yaml, or pass resources={'orders': URL} when you create the client. For the "
+                "commands and Client.from_env(), you can also set RAFTCOORD_RESOURCES=orders=URL"
             )
 
     def open(self) -> Store:
@@ -148,9 +148,9 @@ class Home:
         """This is allowed, because each application of a cluster can have its own home."""
         if others := homes_among([each for each in self.resources if each.name != self._name])[0]:
             _log.warning(
-                "%r becomes a new home database. The keys, steps and tasks in %s are not moved to it: a repeat of an "
-                "earlier request would run again, and the earlier undos and tasks need a worker that uses the "
-                "previous home",
+                "the home database is changing to %r, but the existing keys, steps and tasks remain in %s. If an "
+                "earlier request is repeated, it will run again. To finish the pending undos and tasks, run a worker "
+                "that uses the previous home database",
                 self._name,
                 ", ".join(repr(str(each.name)) for each in others),
             )

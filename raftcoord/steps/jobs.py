@@ -263,7 +263,9 @@ class Jobs:
         changes: dict[str, Value] = {"state": JobState.HELD, "last_error": error_text(reason)}
         if self.update(f"{condition} AND {self._unfinished}", f"owner = {HELD_OWNER}", **changes):
             kind = "step" if self._is_step else "task"
-            self._log.error("at least one %s is held (see `raftcoord job ls`), because %s", kind, reason)
+            self._log.error(
+                "at least one %s is held, because %s. To list the held jobs, run `raftcoord job ls`", kind, reason
+            )
 
     def of_function(self, name: str, *sources: str | None) -> str:
         """The condition that a row has this name and one of these sources."""

@@ -35,5 +35,5 @@ class Ledger:
             return self.ask(txid, _ANSWER_S)
         except RaftcoordError as error:
             self._ask_at = monotonic() + _PAUSE_S
-            self._log.warning("steps cannot be checked against the ledger before they are undone: %s", str(error))
+            self._log.warning("the cluster could not be queried to confirm that steps should be undone: %s", str(error))
             return None

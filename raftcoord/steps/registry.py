@@ -39,8 +39,8 @@ class Registry(dict[str, _F]):
                 self[new.name] = old
                 raise LocalProtocolError(
                     f"two {new._KIND}s are named {new.name!r}: {_location(old.function)} and "
-                    f"{_location(new.function)}. A worker finds functions by name, so rename one, or write "
-                    f"@{new._KIND}(name=...)"
+                    f"{_location(new.function)}. A worker finds functions by name, so rename one, or pass a `name` "
+                    f"argument to @{new._KIND}"
                 )
         new._definitions = self.setdefault(new.name, new)._definitions
         _read_assigned(new)
@@ -114,9 +114,9 @@ def check_schedulable(function: _Registered) -> None:
         _keep(function)
     elif kept is not function and not all(map(are_interchangeable, function._callables(), kept._callables())):
         raise LocalProtocolError(
-            f"the {function._KIND} {function.name} at {_location(function.function)} was defined again with "
-            "references to different objects, and a worker cannot distinguish the two definitions; give each its own "
-            f"name with @{function._KIND}(name=...). Nothing was called"
+            f"the {function._KIND} {function.name} at {_location(function.function)} was defined again, and the new "
+            "definition refers to different objects. A worker cannot distinguish the two definitions, so nothing was "
+            f"called. Pass a different `name` argument to @{function._KIND} for each definition"
         )
 
 

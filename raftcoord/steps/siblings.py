@@ -61,7 +61,8 @@ class Siblings:
             except ConfigError as mistake:
                 self._unchecked.add(name)
                 _log.warning(
-                    "after a crash, a task may run before the transaction that scheduled it is committed in %s: %s",
+                    "a task may run too early after a crash, because the worker cannot check whether the task's "
+                    "transaction is committed in %s: %s",
                     name,
                     mistake,
                 )

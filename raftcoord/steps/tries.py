@@ -58,7 +58,7 @@ class Tries:
         jobs.fail(job, error_text(error))
 
     def hold(self, jobs: Jobs, job: Job, reason: str) -> None:
-        _log.error("the %s %s (%s) needs an operator: %s", jobs.noun, job.name, job.id, reason)
+        _log.error("the %s %s (%s) requires manual action: %s", jobs.noun, job.name, job.id, reason)
         jobs.fail(job, reason, state=JobState.HELD)
 
     def finish_task(self, store: Store, siblings: Siblings, job: Job) -> bool:

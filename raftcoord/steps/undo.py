@@ -231,8 +231,9 @@ class Undoer:
         first_ms, key = self._note_first_use(job, result, was_tried=was_tried), f"{job.id}-undo"
         if first_ms is not None and not is_forced and not may_repeat(step, self._store.now_ms() - first_ms):
             raise _NeedsOperator(
-                f"the undo may have taken effect, and its key has expired. Look for the key {key} in the provider's "
-                "records, then use `raftcoord job give-up` or `raftcoord job retry`"
+                "the undo may have taken effect, and cannot be repeated safely because its key has expired. Look for "
+                f"the key {key} in the provider's records. If the undo took effect, run `raftcoord job give-up`; "
+                "otherwise, run `raftcoord job retry`"
             )
         if (current := self._steps.get(job.id)) is None or current.state not in UNFINISHED:
             self._steps.end_held_lease(job)
@@ -248,9 +249,9 @@ class Undoer:
             hook.in_job(Point("after", "undo", _short_name(step._undo), key))
         if current.settled_ms == _NEVER_SETTLED:
             raise _NeedsOperator(
-                "the step was called a second time, and that call was undone. The key had expired, so the first call "
-                f"may still be in effect; look for the key {job.id} in the provider's records, and use `raftcoord job "
-                "give-up`"
+                "the step was called a second time after its key had expired. The second call was undone, but the "
+                f"first call may still be in effect. Look for the key {job.id} in the provider's records, and then "
+                "run `raftcoord job give-up`"
             )
         self._steps.finish([job.id], JobState.UNDONE)
 
@@ -288,7 +289,8 @@ class Undoer:
         except Exception as error:
             asked = "repeat" if step._lookup is None else "lookup"
             raise UnknownResult(
-                f"the call may have had an effect, and the step's {asked} raised {error_text(error)}"
+                f"the step may have had an effect, but its result is unknown because the {asked} raised "
+                f"{error_text(error)}"
             ) from error
         if hook := failure_points.hook:
             hook.in_job(_asking("after", step, job))
@@ -303,16 +305,17 @@ class Undoer:
         where = self._steps.table.where
         if self._store.now_ms() - job.at_ms >= self._store.kept_ms:
             raise _NeedsOperator(
-                "the step's lookup does not use the key, so it may have found the effect of a retry whose record has "
-                "expired. Check the provider's records, then use `raftcoord job give-up` or `raftcoord job retry`"
+                "the step's lookup does not use the key, so it may have found the result of a later retry of the "
+                "request. raftcoord no longer has the records needed to check this. Check the provider's records, "
+                "then run `raftcoord job give-up` or `raftcoord job retry`"
             )
         standing = where(name=job.name, state=(JobState.OPEN, JobState.COMMITTED))
         for similar in (where(**job.request.columns()), f"id > '{job.id}' AND {where(digest=job.digest)}"):
             for other in self._steps.select(f"{similar} AND {standing} LIMIT 1", has_values=False):
                 raise _NeedsOperator(
-                    f"the step's lookup does not use the key, so it may have found the effect of step {other.id}. "
-                    "Make the lookup search by key and use `raftcoord job retry`, or check the provider's records and "
-                    "use `raftcoord job give-up`"
+                    f"the step's lookup does not use the key, so its result may belong to step {other.id}. Make the "
+                    "lookup search by key and use `raftcoord job retry`, or check the provider's records and use "
+                    "`raftcoord job give-up`"
                 )
 
     def _not_found(self, job: Job, asked_ms: int, last_ms: int) -> None:

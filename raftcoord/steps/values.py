@@ -27,8 +27,8 @@ def dump(value: object, what: str, bytes_max: int) -> str:
         if has_more_data:
             raise
     warn_once(
-        f"{what}: instances of subclasses are stored as their built-in types so that the value fits into {bytes_max} "
-        "bytes; use an id instead of the value"
+        f"{what}: the value exceeds {bytes_max} bytes when its class names are included, so instances of subclasses "
+        "are stored as their built-in base types; use an id instead of the value"
     )
     return packed.hex()
 
@@ -44,7 +44,8 @@ def load(text: str, *, near: str = "") -> Any:
         raise
     except Exception as error:  # its message can contain the stored value
         raise DoesNotFit(
-            f"restoring a stored value raised {type(error).__name__}; run the release that stored the value"
+            f"restoring a stored value raised {type(error).__name__}; use the version of your application that stored "
+            "the value"
         ) from error
 
 
@@ -90,8 +91,8 @@ def _packed(value: object, what: str, bytes_max: int, detail: Detail) -> tuple[b
         raise LocalProtocolError(f"{what}: {error}") from None
     if len(packed) > bytes_max:
         raise TooLarge(
-            f"{what}: {len(packed)} bytes are needed, but at most {bytes_max} can be stored; use an id instead of the "
-            "value"
+            f"{what}: the size is {len(packed)} bytes, but at most {bytes_max} bytes can be stored; use an id instead "
+            "of the value"
         )
     return packed, snapshots.has_more_data
 

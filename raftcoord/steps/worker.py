@@ -246,7 +246,7 @@ class StepWorker:
                     is_new = f"(last_error IS NULL OR NOT {jobs.table.where(last_error=error_text(reason))})"
                     if ids := [job.id for job in jobs.oldest(f"{overdue} AND {is_new}", limits.JOB_PAGE_ROWS)]:
                         jobs.update(jobs.table.where(id=ids, state=UNFINISHED), last_error=error_text(reason))
-                        self._log.warning("the %s %s is stored and kept, but %s", kind, function[0], reason)
+                        self._log.warning("the %s %s stays in the queue, because %s", kind, function[0], reason)
 
 
 def _started(target: Callable[[], None], name: str) -> threading.Thread:

@@ -63,7 +63,7 @@ def test_a_number_of_decisions_may_end_with_k_or_m(written: str, decisions: int,
         *((("--decisions", wrong), "write it as 50000, 50k or 10M") for wrong in ("10X", "-1", "1e30", "", "1.5M")),
         *((("--decisions", wrong), "write it as 50000, 50k or 10M") for wrong in ("10m", "1_000", "٣k", "9" * 5000)),
         *((("--decisions", wrong), "give 1,000 to 100,000,000") for wrong in ("0", "999", "101M", "9" * 18 + "M")),
-        *((("--nodes", wrong), "give 3, 5 or 7 nodes") for wrong in ("0", "1", "2", "-3")),
+        *((("--nodes", wrong), "needs 3, 5 or 7 nodes") for wrong in ("0", "1", "2", "-3")),
     ],
 )
 def test_invalid_growth_options_are_refused_before_anything_starts(

@@ -182,7 +182,7 @@ def test_all_damage_is_acknowledged_by_one_command(site: Site) -> None:
     for txid in txids:
         site.client.complete(txid)
         site.client.report_damage(txid, "bank-a", "the marks were dropped")
-    assert "this action cannot be confirmed" in site.refusal("txn", "acknowledge", "--all", "--as", "ann")
+    assert "requires confirmation" in site.refusal("txn", "acknowledge", "--all", "--as", "ann")
     assert site.json("txn", "acknowledge", "--all", "--of", "bank-b", "--as", "ann", "-y") == {"acknowledged": 0}
     assert site.json("txn", "acknowledge", "--all", "--of", "bank-a", "--as", "ann", "-y") == {"acknowledged": 3}
     assert site.json("txn", "acknowledge", "--all", "--as", "ann", "-y") == {"acknowledged": 0}
@@ -196,7 +196,7 @@ def test_a_branch_that_never_comes_back_is_closed_and_its_outcome_stays(site: Si
     assert site.json("txn", "close", "gone", txids[0], *closing) == {"closed": 1}
     until(lambda: site.json("txn", "show", txids[0])["closed"][0]["why"] == "the shop was sold")
     until(lambda: "gone by ann at" in site.run("txn", "show", txids[0])[1])
-    assert "this action cannot be confirmed" in site.refusal("txn", "close", "gone", "--all", *closing)
+    assert "requires confirmation" in site.refusal("txn", "close", "gone", "--all", *closing)
     aborted = site.client.decide(TxId.new(), Verdict.ABORT, ["gone"], "too late").txid
     until(lambda: site.json("txn", "show", str(aborted))["outstanding"] == ["gone"])
     assert site.json("txn", "close", "gone", "--all", "-y", *closing)["closed"] >= 1
@@ -216,7 +216,7 @@ def test_the_state_of_a_participant_is_shown_replaced_and_forgotten(site: Site) 
     assert rows["bank-a"]["identity"][:8] in site.run("participant", "ls")[1]
     replace = ("participant", "replace", "bank-a", "--as", "ann")
     assert "stop it first" in site.refusal(*replace, "--identity", "ab" * 16, "-y")
-    assert "this action cannot be confirmed" in site.refusal(*replace)
+    assert "requires confirmation" in site.refusal(*replace)
     assert "no state is bound" in site.refusal("participant", "forget", "nobody", "--as", "ann", "-y")
 
 

@@ -77,4 +77,4 @@ def test_next_steps_name_the_file_that_was_given(tmp_path: Path) -> None:
     made = raftcoord("init", "-c", str(file))
     assert made.stdout.splitlines()[-1] == f"next: raftcoord up -d -c {file}; raftcoord status -c {file}"
     looked = raftcoord("status", "-c", str(file))
-    assert f"use -c {file} with the suggested commands, too" in looked.stderr
+    assert f"add -c {file} when you run the suggested commands" in looked.stderr

@@ -50,7 +50,7 @@ def no_worker(monkeypatch: pytest.MonkeyPatch) -> None:
         (["run", "absent:PROTOCOL"], "module absent cannot be imported"),
         (["run", "--faults", "rain"], "the lab has no fault 'rain'; choose from: kill, power, outage, split, "),
         (["run", "--seeds", "5:5"], "the seed range 5:5 is empty"),
-        (["run", "--workers", "0"], "there are 1 to 256 workers, not 0"),
+        (["run", "--workers", "0"], "workers must be from 1 to 256, got 0"),
         (["run", "--report", "absent/lab.html"], "the report absent/lab.html cannot be written: No such file"),
         (["replay", "2pc", "x"], "'x' is not a seed"),
         (["replay", "2pc", "1", "--svg", "absent/a.svg"], "cannot be written: No such file"),

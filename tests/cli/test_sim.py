@@ -61,11 +61,11 @@ def planted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
         (("run", "--seeds", "0:1:2"), "'1:2' is not a seed"),
         (("run", "--seeds", "0:2", "--faults", "kill,kil"), "unknown fault 'kil'; choose from: clog-one-way"),
         (("run", "--seeds", "0:2", "--faults", ""), "unknown fault ''"),
-        (("run", "--seeds", "0:2", "--nodes", "4"), "a simulation has 3 or 5 nodes, not 4"),
-        (("run", "--seeds", "0:2", "--duration", "0.5"), "from 1 to 600 virtual seconds, not 0.5"),
-        (("run", "--seeds", "0:2", "--workers", "0"), "1 to 256 workers, not 0"),
+        (("run", "--seeds", "0:2", "--nodes", "4"), "a simulation must have 3 or 5 nodes, got 4"),
+        (("run", "--seeds", "0:2", "--duration", "0.5"), "from 1 to 600 virtual seconds, got 0.5"),
+        (("run", "--seeds", "0:2", "--workers", "0"), "workers must be from 1 to 256, got 0"),
         (("run", "--seeds", "0:2", "--with", "no.such:thing"), "module no.such cannot be imported: ModuleNotFound"),
-        (("run", "--seeds", "0:2", "--with", "json"), "'json' does not name anything; write module:attribute"),
+        (("run", "--seeds", "0:2", "--with", "json"), "'json' must have the form module:attribute"),
         (("run", "--seeds", "0:2", "--settings", "json:dumps"), "json:dumps() failed: TypeError"),
         (("replay", "x"), "'x' is not a seed"),
         (("replay", "1", "--nodes", "2"), "3 or 5 nodes"),
@@ -145,7 +145,7 @@ def test_violation_exits_with_6_and_prints_the_commands_to_replay_it(planted: st
         assert traced.stdout.splitlines()[-1].startswith("BROKEN: ")
         other = run("replay", "2", "--with", planted, "--plan", str(file))
         assert other.exit_code == 2
-        assert "belongs to seed 1, not 2; replay that seed" in other.stderr
+        assert "was created for seed 1, not 2" in other.stderr
     finally:
         file.unlink()
 

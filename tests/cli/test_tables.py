@@ -210,10 +210,10 @@ def judge(table: PrintedTable, width: int, terminal: bool) -> None:
     shown = lines(table, width, terminal)
     assert max(map(len, shown)) <= width
     assert not any("…" in line for line in shown)
-    named = [line for line in shown if line.startswith(f"not shown in {width} columns: ")]
+    named = [line for line in shown if line.startswith(f"the terminal is only {width} ")]
     text = squeezed(" ".join(shown))
     stacked = squeezed(f"{table.columns[0].name}: {table.rows[0][0][0]}") in text
-    dropped = set(re.findall(r"not shown in \d+ columns: (.*?) \(use -o json", " ".join(shown))) if named else set()
+    dropped = set(re.findall(r"not shown: (.*?) \(use -o json", " ".join(shown))) if named else set()
     names = {name for each in dropped for name in each.split(", ")}
     assert names <= {column.name for column in table.columns if column.drop}
     for number, column in enumerate(table.columns):

@@ -53,7 +53,7 @@ def test_branches_of_another_cluster_are_rolled_back_after_a_confirmation(
 
     refused = raftcoord(*command, "-y")
     assert refused.code == 2
-    assert f"is no copy: cluster {OTHER_CLUSTER} commits there too" in refused.stderr
+    assert f"is not a copy: cluster {OTHER_CLUSTER} also uses this database" in refused.stderr
     assert foreign in [each.gid for each in bank.other.run(bank.dialect.list_prepared(None))]
 
     bank.other.run(bank.dialect.deleted(f"FROM {bank.dialect.marks} WHERE gid = '{used}'"))

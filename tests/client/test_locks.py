@@ -365,7 +365,7 @@ def test_a_paused_holder_overwrites_its_successor_unless_there_is_a_fence(
             late.send_signal(signal.SIGCONT)
             said, error = late.communicate(timeout=60)
         assert "the lock alice is lost" in error
-        assert ("a later holder of the lock has used this fence" in said) == bool(fenced), said
+        assert ("a later holder has used token" in said) == bool(fenced), said
         assert bank.balance("alice") == left
 
 

@@ -116,9 +116,7 @@ def test_another_database_of_the_server_without_a_table_of_markers_is_refused(
         with client.transaction() as tx:
             tx.enlist(bank.connect(), "ledger")
 
-    with pytest.raises(
-        ConfigError, match=r"no marker table.*connect to the right database.*raftcoord resource init ledger"
-    ):
+    with pytest.raises(ConfigError, match=r"no marker table.*the correct database.*raftcoord resource init ledger"):
         block()
     bank.close()
 

@@ -400,7 +400,7 @@ def test_replay_follows_the_authentication_of_the_framework() -> None:
         assert (send(str(count), Partner="a").status_code, Order.objects.count()) == (401, count)
     partners.update(a=SimpleNamespace())
     assert [serve(keyed(rest()))(Partner="a").status_code for _ in range(2)] == [200, 422]
-    with pytest.raises(LocalProtocolError, match="pass scope"):
+    with pytest.raises(LocalProtocolError, match="as the `scope` argument"):
         serve(rest(keyed))(Partner="a")
 
 

@@ -297,7 +297,7 @@ def test_misuse_is_refused_before_the_provider_is_called(provider: Provider) -> 
         ({"WORKER": "no"}, "True or False"),
         ({"UNDO_AFTER": -1}, "positive number"),
         ({"HOME": "orders"}, "one of: default, stock"),
-        ({"DATABASES": ["default"]}, "names the alias 'stock'"),
+        ({"DATABASES": ["default"]}, "called with the alias 'stock'"),
     ],
 )
 def test_check_reports_a_wrong_setting(settings: Any, setting: Any, message: str) -> None:
@@ -449,7 +449,7 @@ def test_undo_runs_after_django_has_left_the_block(either: None, provider: Provi
 
 def test_step_that_queries_its_connection_gets_a_warning(either: None, provider: Provider) -> None:
     provider.hooks["charge"] = Order.objects.count
-    with pytest.warns(RuntimeWarning, match="is not undone"), atomic():
+    with pytest.warns(RuntimeWarning, match="cannot be undone"), atomic():
         tx.step(charge, "visa", 500)
 
 

@@ -108,7 +108,7 @@ def test_a_query_of_another_task_in_an_asynchronous_block_warns(client: Client, 
             await site.account.objects.using("cache_db").acreate(name="later", amount=0)
         await add("later")
 
-    with pytest.warns(RuntimeWarning, match="query of another task") as warned:
+    with pytest.warns(RuntimeWarning, match="another task ran a query") as warned:
         asyncio.run(go())
     assert len(warned) == 1
 
@@ -210,7 +210,7 @@ def test_an_inner_block_is_a_savepoint_of_the_same_transaction(client: Client, s
 def test_an_inner_block_over_other_databases_is_refused(client: Client, site: Site, inner: Any) -> None:
     with atomic(client):
         site.pay()
-        with pytest.raises(LocalProtocolError, match="give the outer block every alias"):
+        with pytest.raises(LocalProtocolError, match="aliases to the outer block"):
             atomic(client, inner).__enter__()
     assert site.balances() == (90, 110)
 
@@ -253,7 +253,7 @@ def test_an_inner_block_is_refused_inside_a_savepoint_of_one_database(client: Cl
 
     with atomic(client):
         with (
-            pytest.raises(LocalProtocolError, match="only the changes in one database"),
+            pytest.raises(LocalProtocolError, match="can roll back only one database"),
             transaction.atomic(),
             atomic(client),
         ):
@@ -284,7 +284,7 @@ def test_an_inner_block_of_another_task_is_never_split(
                 await site.account.objects.acreate(name="outer", amount=0)
                 task = asyncio.create_task(slow())
                 await is_inside.wait()
-                with pytest.raises(LocalProtocolError, match="would undo this query"):
+                with pytest.raises(LocalProtocolError, match="would undo the query"):
                     await site.account.objects.acreate(name="between", amount=0)
                 if outer_fails:
                     raise ZeroDivisionError

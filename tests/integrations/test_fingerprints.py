@@ -59,7 +59,7 @@ def test_caller_is_compared_without_changing_the_scope() -> None:
     assert first == options("A.test:8000", user_id=1)
     for other in options("b.test", user_id=1), options(user_id=1, user_class="Staff"), options(user_id=1, tenant="b"):
         assert (other.scope, other.fingerprint == first.fingerprint) == ("1", False)
-    with pytest.raises(LocalProtocolError, match="pass scope"):
+    with pytest.raises(LocalProtocolError, match="as the `scope` argument"):
         options(user_class="Partner")
     # The hash is stored, so later releases must compute the same one.
     assert first.fingerprint.current == "543bc0b35f0e57ac4f3ed11f74b76d5c4624c8fb1a28eff7d21a66bee913cff4"

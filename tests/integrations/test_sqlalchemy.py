@@ -400,7 +400,7 @@ def test_an_engine_that_is_not_attached_is_refused_before_anything_is_done(
     ):
         with make() as session:
             session.add(spongebob())
-            with pytest.raises(LocalProtocolError, match=r"is not attached; call .*attach\(engine, NAME\)"):
+            with pytest.raises(LocalProtocolError, match=r"is not attached.*attach\(engine, NAME\)"):
                 session.commit()
             session.rollback()
     stranger.dispose()
@@ -594,6 +594,6 @@ def test_a_fence_is_refused_if_the_session_cannot_enforce_it(
     with made() as session, pytest.raises(LocalProtocolError, match="attached names are: ledger, orders"):
         session.fence("cellar", tokens[1])
     with engines[0].connect() as ledger, ledger.begin(), Session(ledger, client=client) as session:
-        with pytest.raises(LocalProtocolError, match="committed elsewhere"):
+        with pytest.raises(LocalProtocolError, match="joined an outer transaction"):
             session.fence("ledger", tokens[1])
         session.rollback()

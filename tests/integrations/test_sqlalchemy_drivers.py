@@ -296,9 +296,9 @@ async def test_a_client_of_the_other_kind_is_refused(shop: Shop, config: Config,
     async with asynchronous(shop, config, FIRST) as (astray, make):
         make.configure(client=client)
         async with make() as session:
-            with pytest.raises(LocalProtocolError, match="different kinds"):
+            with pytest.raises(LocalProtocolError, match="both be synchronous"):
                 await session.scalar(count())
-        with shop.sessions(astray)() as session, pytest.raises(LocalProtocolError, match="different kinds"):
+        with shop.sessions(astray)() as session, pytest.raises(LocalProtocolError, match="both be synchronous"):
             session.scalar(count())
 
 

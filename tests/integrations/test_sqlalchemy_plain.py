@@ -120,7 +120,7 @@ def test_a_connection_that_was_ended_separately_does_not_become_a_branch(
         session.flush()
         getattr(session.connection(bind_arguments={"mapper": User}), end)()
         assert not reads or session.txid is not None
-        with pytest.raises(LocalProtocolError, match="was ended separately"):
+        with pytest.raises(LocalProtocolError, match="was called directly"):
             session.commit() if reads else session.scalars(select(Address))
     assert shop.rows() == (1 if end == "commit" else 0, 0)
 
@@ -223,7 +223,7 @@ def test_a_connection_committed_elsewhere_cannot_be_combined(shop: Shop, client:
         outer = ledger.begin()
         with Session(binds={User: ledger, Address: engines[1]}, client=client) as session:
             session.add(spongebob())
-            with pytest.raises(LocalProtocolError, match="that is committed elsewhere"):
+            with pytest.raises(LocalProtocolError, match="joined an outer transaction"):
                 session.commit()
         if outer.is_active:
             outer.commit()

@@ -69,28 +69,31 @@ def test_the_example_in_go_passes(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
 # -- mistakes, each a change of shop.py
 
 MISTAKES = {
-    "it stores the identity of its state and its cluster": ("OR IGNORE INTO joined", "OR REPLACE INTO joined"),
-    "a yes is a promise": ("sqlite3.connect(path,", 'sqlite3.connect(":memory:",'),
-    "a commit lasts, and takes effect once": (
+    "the service stores its identity and its cluster id": ("OR IGNORE INTO joined", "OR REPLACE INTO joined"),
+    "a branch stays prepared after a yes vote": ("sqlite3.connect(path,", 'sqlite3.connect(":memory:",'),
+    "a commit is durable and takes effect once": (
         'if state == "prepared":',
         'if state in ("prepared", outcome) and payload:',
     ),
-    "an abort leaves no trace": ("SET free = free + ?", "SET taken = taken + ?"),
-    "a branch that is not prepared is never committed": ('return {"state": state}', 'return {"state": outcome}'),
-    "a committed branch is never aborted": ('return {"state": state}', 'return {"state": outcome}'),
-    "a prepare that arrives after its abort gets a no": ("INSERT INTO branches VALUES (?, 'aborted', '')", "SELECT ?"),
-    "a finished txid never runs again": (
+    "an abort undoes the reservation": ("SET free = free + ?", "SET taken = taken + ?"),
+    "the service commits only prepared branches": ('return {"state": state}', 'return {"state": outcome}'),
+    "the service does not abort a committed branch": ('return {"state": state}', 'return {"state": outcome}'),
+    "the service votes no if a prepare arrives after the abort": (
+        "INSERT INTO branches VALUES (?, 'aborted', '')",
+        "SELECT ?",
+    ),
+    "the service does not run a finished transaction again": (
         "UPDATE branches SET state = ? WHERE txid = ?",
         "DELETE FROM branches WHERE ? <> '' AND txid = ?",
     ),
-    "a repeated prepare gets the same yes": ('elif (state, before) != ("prepared", text):', "else:"),
-    "if a prepare and an abort arrive at once, the abort wins": (
+    "the service repeats its vote when a prepare is repeated": ('elif (state, before) != ("prepared", text):', "else:"),
+    "a concurrent prepare and abort leave the branch aborted": (
         "state, before = self.find(txid)\n",
         "state, before = self.find(txid)\n            time.sleep(0.1)\n            with self:\n",
     ),
-    "an invalid payload gets a no with a reason": ('"reason": f"write', '"reason": "" and f"write'),
-    "it survives kill -9 under load": ("sqlite3.connect(path,", 'sqlite3.connect(":memory:",'),
-    "it refuses requests without a valid signature": ("if SECRET and not (", "if not SECRET and not ("),
+    "the service votes no on an invalid payload and gives a reason": ('"reason": f"write', '"reason": "" and f"write'),
+    "the service survives kill -9 under load": ("sqlite3.connect(path,", 'sqlite3.connect(":memory:",'),
+    "the service refuses requests without a valid signature": ("if SECRET and not (", "if not SECRET and not ("),
 }
 
 
@@ -100,7 +103,7 @@ def test_each_mistake_is_caught_by_its_check(claim: str, tmp_path: Path, monkeyp
     right, wrong = MISTAKES[claim]
     text = (EXAMPLES / "shop.py").read_text()
     assert right in text
-    if "abort wins" in claim:  # the state that was read is outdated when the new one is written
+    if "concurrent" in claim:  # the state that was read is outdated when the new one is written
         text = text.replace(
             "            with self:\n                state, before",
             "            if True:\n                state, before",

@@ -286,7 +286,7 @@ def test_a_transaction_that_waits_for_a_lock_of_another_cluster_gets_its_vote(tm
     ((request, reply),) = west.run([])
     assert request is last
     assert isinstance(reply, Vote)
-    assert reply.reason == "account 'alice' has 40: adding -60 would leave -20, the minimum is 0"
+    assert reply.reason == "account 'alice' has a balance of 40; adding -60 would leave -20, but the minimum is 0"
     assert bank.balances() == {"alice": 40}
     bank.close()
 
@@ -318,9 +318,7 @@ def test_branches_of_a_cluster_that_is_not_served_are_reported(
     warn_of_others(whole, "till", ["west", long])
     warn_of_others(whole, "till", ["east", "west"])
     first, second = (record.message for record in caplog.records)
-    assert first.startswith(
-        "participant till has prepared branches of cluster 'east' (1), but that cluster is not configured"
-    )
+    assert first.startswith("not configured for cluster 'east', but still has prepared branches from that cluster (1)")
     assert long in second or NORTH in second  # a database may not store long names
     whole.close()
 

@@ -247,7 +247,7 @@ def test_returning_a_no_instead_of_raising_it_is_an_error(tmp_path: Path) -> Non
         vote = returning.prepare(TxId.new(), no)
         assert vote.kind is VoteKind.NO
         assert vote.reason.startswith("reserve of participant till returned ")
-        assert "return a dict or nothing, and raise VoteNo to vote no" in vote.reason
+        assert "must return a dict or None" in vote.reason
     assert returning.prepare(txid, "x") == Vote.yes()
     with pytest.raises(ParticipantFailed, match="confirm of participant till returned False"):
         returning.commit(txid)

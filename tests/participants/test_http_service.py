@@ -368,7 +368,7 @@ def test_the_participant_ends_if_the_service_loses_its_state(tmp_path: Path) -> 
     assert participant.prepare(txid, TEA) == Vote.yes()
     with participant.shop.branches:
         participant.shop.branches.db.execute("UPDATE joined SET value = ?", ("b" * 32,))
-    with pytest.raises(AnotherState, match="restore the service's original state"):
+    with pytest.raises(AnotherState, match="Restore the service's original data"):
         participant.prepared()
     participant.shop.stop()
     participant._service.close()

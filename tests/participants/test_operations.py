@@ -38,7 +38,8 @@ DELETE_ALICE = {"op": "delete", "key": "alice"}
 def test_add_can_reach_its_minimum_but_not_go_below_it() -> None:
     assert run(add("alice", -100, min=0)) == {"alice": 0}
     assert (
-        refusal_of(add("alice", -101, min=0)) == "account 'alice' has 100: adding -101 would leave -1, the minimum is 0"
+        refusal_of(add("alice", -101, min=0))
+        == "account 'alice' has a balance of 100; adding -101 would leave -1, but the minimum is 0"
     )
 
 
@@ -49,7 +50,8 @@ def test_without_a_minimum_an_account_can_be_overdrawn() -> None:
 def test_only_set_creates_an_account() -> None:
     assert run(put("carol", 5)) == {"carol": 5}
     assert (
-        refusal_of(add("carol", 5)) == "account 'carol' does not exist: add needs an account, and only set creates one"
+        refusal_of(add("carol", 5))
+        == "account 'carol' does not exist; create it with the operation 'set' before you use 'add'"
     )
     assert refusal_of({"op": "delete", "key": "carol"}).startswith("account 'carol' does not exist: delete needs")
 

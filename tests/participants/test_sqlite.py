@@ -121,7 +121,7 @@ def test_a_fence_refuses_older_tokens_permanently(bank: SqliteParticipant, reope
     again = reopen()
     refused = reason(again.prepare(txid(), fenced(7)))
     assert refused.startswith(
-        "fence 'alice': a later holder of the lock has used this fence (its token is 8, yours is 7)"
+        "the lock for fence 'alice' was lost: a later holder has used token 8, and this transaction has token 7"
     )
     assert again.total() == 203
     assert "is not an integer" in reason(again.prepare(txid(), [{"op": "fence", "key": "alice", "token": "9"}]))
@@ -247,7 +247,7 @@ def test_a_fence_under_the_decomposed_form_refuses_an_older_token_under_both(
         bank.commit(of)
     bank = reopen()
     for name in (COMPOSED, DECOMPOSED):
-        assert "a later holder of the lock has used this fence" in bank.prepare(txid(), fence(name, 5)).reason
+        assert "a later holder has used token" in bank.prepare(txid(), fence(name, 5)).reason
 
 
 def test_a_prepare_past_its_deadline_is_refused(bank: SqliteParticipant, clock: Clock) -> None:

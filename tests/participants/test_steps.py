@@ -212,7 +212,7 @@ class Unfinished(DatabaseStep):
 
 
 def test_a_step_without_undo_is_refused_before_anything_starts(tmp_path: Path) -> None:
-    with pytest.raises(LocalProtocolError, match="Unfinished has no undo, which a saga requires; implement undo"):
+    with pytest.raises(LocalProtocolError, match=r"Unfinished has no undo\(\) method, which a saga requires"):
         Unfinished("orders", f"sqlite:///{tmp_path}/orders.db")  # type: ignore[abstract]
     assert not list(tmp_path.iterdir())
 
@@ -231,7 +231,7 @@ class Careless(Orders):
 @pytest.mark.parametrize(
     ("returned", "why"),
     [
-        ("vote", "returned a vote; raise VoteNo to vote no"),
+        ("vote", "not supported; raise VoteNo to vote no"),
         ("object", "contains a object"),
         ("much", "return a reference to the content instead"),
         ("key", "keys must be text"),
@@ -400,7 +400,7 @@ def test_a_no_does_not_end_the_work_of_another_instance(tmp_path: Path) -> None:
             raise VoteNo("that seat was sold a moment ago")
 
     step = Refused(tmp_path)
-    with pytest.raises(ParticipantFailed, match="another instance of the participant completed the step"):
+    with pytest.raises(ParticipantFailed, match="another instance has completed it"):
         step.prepare(txid, {"seat": "A1"})
     assert step.prepared() == (txid,)
     step.commit(txid)

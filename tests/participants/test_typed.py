@@ -166,5 +166,5 @@ def test_a_model_or_a_struct_reads_a_payload_or_names_the_field(kind: Any, paylo
 
 @pytest.mark.parametrize("kind", [LooseModel, LooseStruct])
 def test_a_class_that_ignores_unknown_fields_is_refused(kind: Any) -> None:
-    with pytest.raises(LocalProtocolError, match="ignores unknown fields"):
+    with pytest.raises(LocalProtocolError, match="must reject unknown fields"):
         reader_of(kind)

@@ -99,7 +99,7 @@ async def raising_too_early(cluster: DrillCluster) -> FaultSteps:
     yield FaultStep("raftcoord upgrade is run too early")
     done = await asyncio.to_thread(process, "upgrade", "-y", "-c", str(cluster.config_path))
     assert done.code == 5, done.stdout + done.stderr
-    assert f"does not read version {NEWEST}" in done.stderr
+    assert f"does not support cluster version {NEWEST}" in done.stderr
     old = [name for name in cluster.nodes if chosen_for(cluster.config_path, name) != ROOT]
     assert any(f"node {name} " in done.stderr for name in old)
     assert await versions(cluster) == {VERSION_BEFORE}

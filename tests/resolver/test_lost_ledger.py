@@ -142,7 +142,7 @@ def test_choice_is_refused_while_the_ledger_may_be_alive(order: Order, monkeypat
     for name, value, text in (
         ("lost.QUIET_S", 600, "may still be running"),
         ("listing.cluster_of", lambda _: "", "no node is reachable"),
-        ("listing.cluster_of", lambda _: order.cluster, "is this cluster"),
+        ("listing.cluster_of", lambda _: order.cluster, "is the id of the running cluster"),
     ):
         with monkeypatch.context() as patch:
             patch.setattr(f"raftcoord.resolver.{name}", value)

@@ -124,7 +124,7 @@ def test_up_starts_the_resolver_and_status_shows_it(shop: Shop) -> None:
     assert f"resolver: running (pid {pid})" in shop.run("status")[1]
     shop.cluster.resolver.kill()
     assert shop.json("status")["resolver"] is None
-    assert "not started from here" in shop.run("status")[1]
+    assert "not started locally" in shop.run("status")[1]
     assert shop.json("up", "-d")["started"] == []
     assert shop.json("status")["resolver"] not in (None, pid)
     assert shop.json("up", "-d")["resolver"] == shop.json("status")["resolver"]

@@ -89,7 +89,7 @@ def test_retry_neither_reuses_nor_undoes_a_restored_step(shop: Shop, provider: P
     buy(shop, Crash, key="open")
     restore_rows(shop)
     for amount in (500, 7):
-        with pytest.raises(Unavailable, match="neither reused nor undone"):
+        with pytest.raises(Unavailable, match="cannot be reused or undone yet"):
             shop.client.run(
                 lambda tx, cents=amount: tx.step(charge, "secret-card", cents), key="open", scope="alice", attempts=1
             )
@@ -243,7 +243,7 @@ def test_step_that_the_ledger_records_as_committed_is_never_undone(shop: Shop, p
     (held,) = shop.run_worker()
     assert "ledger records" in held.last_error
     assert Homes([shop.store], {}).retry([held.id]) == 1
-    with pytest.raises(Unavailable, match="neither reused nor undone"):
+    with pytest.raises(Unavailable, match="cannot be reused or undone yet"):
         shop.client.run(lambda tx: tx.step(charge, "visa", 6), key="lost", attempts=1)
     assert (effects(shop, provider), provider.paid, shop.problems()) == ((0, 0), [5], HELD[:1])
 

@@ -239,7 +239,7 @@ async def test_options_choose_statuses_error_pages_and_the_fingerprint(
         assert [(await send(each, host=f"h{each}")).status_code for each in (302, 500, 200)] == [302, 500, 500]
         assert (await send(500, user="2")).text == "KeyReused"
         assert (await web.post("/?status=200")).json()["code"] == "InvalidKey"
-    assert (provider.paid, caplog.text.count("committed its steps although")) == ([500], 1)
+    assert (provider.paid, caplog.text.count("was committed even though")) == ([500], 1)
 
 
 def test_endpoint_without_a_session_or_scope_is_refused() -> None:
@@ -247,7 +247,7 @@ def test_endpoint_without_a_session_or_scope_is_refused() -> None:
 
     with pytest.raises(LocalProtocolError, match="first parameter"):
         atomic(Session)(buy)
-    with pytest.raises(LocalProtocolError, match="needs scope"):
+    with pytest.raises(LocalProtocolError, match="requires a `scope`"):
         atomic(Session, key=KEY)
 
 

@@ -215,7 +215,7 @@ def test_arguments_keep_their_names(deploy: Deploy, parameters: str, expected: o
     if expected:
         assert (reason, new._load_arguments(stored)) == ("", expected)
     else:
-        assert ("do not fit" in reason, "secret" in reason) == (True, False)
+        assert ("do not match" in reason, "secret" in reason) == (True, False)
 
 
 @pytest.mark.parametrize(

@@ -223,7 +223,7 @@ def test_moved_function_keeps_its_keys(shop: Shop) -> None:
 @SQLITE
 @pytest.mark.parametrize("option", ["scope", "fingerprint"])
 def test_scope_or_fingerprint_without_a_key_is_refused(shop: Shop, option: str) -> None:
-    with pytest.raises(LocalProtocolError, match="also pass key="):
+    with pytest.raises(LocalProtocolError, match="require a `key`"):
         shop.client.run(lambda tx: 1, **{option: "alice"})
 
 

@@ -63,7 +63,7 @@ def test_selection_is_counted_held_shown_released_and_given_up(
 def test_give_up_covers_only_the_confirmed_jobs(shop: Shop, cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
     buy(shop)
     monkeypatch.setattr(job_commands, "confirm", lambda *_: buy(shop, key="during the prompt"))
-    assert "in exactly one way" in cli("job", "give-up", "--why", "x", code=2)
+    assert "either job IDs, or a selection" in cli("job", "give-up", "--why", "x", code=2)
     assert job(cli, "give-up", "--all", "--why", "x")["given_up"] == 1
 
 

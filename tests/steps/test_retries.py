@@ -84,7 +84,7 @@ def test_later_steps_are_undone_before_a_failed_call_is_repeated(shop: Shop, pro
 def test_new_call_waits_until_the_old_one_is_undone(shop: Shop, provider: Provider) -> None:
     crash_after(shop, lambda tx: tx.step(charge, "visa", 1))
     provider.hooks["refund"] = lambda: throw(OSError("503"))
-    with pytest.raises(Unavailable, match="must be undone before the next step"):
+    with pytest.raises(Unavailable, match="must be undone first"):
         shop.client.run(lambda tx: tx.step(charge, "visa", 2), key="k", attempts=1, timeout=60)
     assert provider.paid == [1]
     provider.hooks.clear()

@@ -270,7 +270,7 @@ def test_connection_to_another_database_than_the_url_is_refused(shop: Shop, prov
     if elsewhere is not shop.stock:
         shop.callback(elsewhere.close)
     client = shop.new_client(resources={"orders": elsewhere.url})
-    with pytest.raises(ConfigError, match="is not connected to the database"), client.transaction() as tx:  # noqa: PT012
+    with pytest.raises(ConfigError, match="point to different databases"), client.transaction() as tx:  # noqa: PT012
         shop.spend(tx)
         tx.step(charge, "visa", 500)
     assert not provider.calls

@@ -143,7 +143,7 @@ def test_refused_repeat_is_listed_and_tried_again(shop: Shop, provider: Provider
     provider.after["charge"] = lose_response
     fail_after_charge(shop)
     assert (provider.paid, shop.problems()) == ([500], [("test-charge", "undoing")])
-    assert "may have had an effect, and the step's repeat raised CardDeclined: 429" in str(shop.steps()[0].last_error)
+    assert "is unknown because the repeat raised CardDeclined: 429" in str(shop.steps()[0].last_error)
     shop.pass_time(2)
     assert (provider.paid, shop.problems()) == ([], [])
 

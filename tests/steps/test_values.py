@@ -188,7 +188,7 @@ def test_encoding_stops_at_the_limit(width: int, depth: int) -> None:
 
 def test_value_that_fits_only_without_class_names_is_stored(caplog: pytest.LogCaptureFixture) -> None:
     assert values.load(dump([SafeString("a")] * 5000)) == ["a"] * 5000
-    assert "stored as their built-in types" in caplog.text
+    assert "stored as their built-in base types" in caplog.text
     with pytest.raises(LocalProtocolError, match="at most 65536"):
         dump([money(1, "JPY")] * 2000)
 

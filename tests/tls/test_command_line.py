@@ -61,7 +61,7 @@ def _until_ready(number: int) -> str:
 
     def rotated() -> str:
         result = CliRunner().invoke(main, ["certs", "rotate", "-y"], prog_name="raftcoord")
-        refused.append("n1 would be cut off from the cluster, so nothing was changed" in result.output)
+        refused.append("nothing was changed, because n1 would be cut off" in result.output)
         return result.output if result.exit_code == 0 else ""
 
     refused: list[bool] = []
@@ -76,7 +76,7 @@ def test_a_rotation_step_that_would_cut_off_a_node_is_refused(directory: Path, m
     run("up", "-d", "--tls")
     monkeypatch.setattr(LocalCluster, "reload", lambda _: [])  # as if it ran on another machine
     run("certs", "rotate")
-    assert "copy node.n1.pem to each node listed, and" in run("certs", "rotate", "-y", code=2).output
+    assert "Copy node.n1.pem to the corresponding nodes" in run("certs", "rotate", "-y", code=2).output
 
 
 @pytest.mark.cluster

@@ -118,10 +118,10 @@ def latest(survivors: list[Survivor]) -> Survivor:
     known = founded + [each for each in survivors if each.proposed]
     if not known:
         raise ConfigError(
-            "none of these disks shows that the cluster was ever created; nothing was changed. If a majority of the "
-            "nodes still has its data, start them. If not, restore a backup: raftcoord restore FILE. If there is none, "
-            "move the data directories away and start all nodes. They create a new cluster, which never changes "
-            "branches of the old one"
+            "none of these data directories contains a cluster; nothing was changed. If a majority of the nodes still "
+            "have their data, start them. Otherwise, restore a backup: raftcoord restore FILE. If there is no backup, "
+            "move the data directories away and start all nodes. The nodes then create a new cluster, which leaves "
+            "the old cluster's branches unchanged"
         )
     ahead = max(known, key=lambda each: each.applied)
     term = ahead.term_at(ahead.applied)

@@ -93,7 +93,9 @@ def judge_kind(subject: str, directory: Path, kind: str) -> Row:
         "stop the processes that use the directory, move it to a local disk, and configure its new path",
     )
     if kind in IN_MEMORY:
-        return Row(subject, check, Severity.ERROR, f"{directory} is in memory ({kind}): lost at reboot", fix)
+        return Row(
+            subject, check, Severity.ERROR, f"{directory} is in memory ({kind}), so its data is lost at reboot", fix
+        )
     if kind in NETWORK | OF_THE_HOST:
         what = f"{directory} is on a network file system ({kind}), so durability depends on the file server"
         if kind in NETWORK:

@@ -209,7 +209,9 @@ class Failover:
         if self._call.operation is DECIDE and type(result) is list and result[:1] == [State.FORGOTTEN]:
             assert self._call.txid is not None
             raise InDoubt(
-                self._call.txid, "the transaction may have been decided, but it is older than the retention period"
+                self._call.txid,
+                "the transaction is older than the retention period, so its outcome is no longer known; the "
+                "transaction may have committed",
             )
 
     async def _try(self, link: Link, left: int) -> Any:
@@ -264,7 +266,7 @@ class Failover:
         # An operator's request may have been carried out, and so may an earlier request with this txid.
         sure = "" if self._call.txid is None else ", and nothing was changed by this request"
         if is_closed:
-            return Unavailable(f"this client was closed before a node answered{sure} ({each}); create a new one")
+            return Unavailable(f"this client was closed before a node responded{sure} ({each}); create a new client")
         if self._overloaded:
             return Overloaded(f"the nodes are overloaded{sure} ({each}); retry after a delay")
         if advice := self._advice():

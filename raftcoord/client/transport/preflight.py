@@ -45,7 +45,7 @@ async def admit(nodes: Nodes, txid: TxId, timeout: float) -> str:
         if wrong is not None:
             raise wrong
         if any(link.closed for link in nodes.links):
-            raise Unavailable("this client was closed before the transaction started; create a new one")
+            raise Unavailable("this client was closed before the transaction started; create a new client")
         if nodes.runtime.time() + _PAUSE_S >= deadline:
             # The last round may have had no time for an answer.
             raise _unavailable(earlier or refusals, nodes.advice())
@@ -79,14 +79,14 @@ async def _probe(link: Link, txid: TxId, deadline: float, runtime: Runtime) -> L
     wall_ms, horizon_ms = info.get("wall_ms"), info.get("horizon_ms")
     if type(wall_ms) is int and txid.ms > wall_ms + link.clocks.future_ms_max:
         return FutureTxid(
-            f"this machine's clock is {(txid.ms - wall_ms) // 1000} s ahead of node {link}, and at most "
-            f"{link.clocks.future_ms_max // 1000} s are allowed; the transaction was not started. Run `raftcoord "
-            "doctor` to find the incorrect clock"
+            f"the transaction was not started, because this machine's clock is {(txid.ms - wall_ms) // 1000} s ahead "
+            f"of node {link}; the limit is {link.clocks.future_ms_max // 1000} s. Run `raftcoord doctor` to find the "
+            "incorrect clock"
         )
     if type(horizon_ms) is int and txid.ms < horizon_ms and (await _is_forgotten(link, conn, txid, deadline)):
         return ForgottenTxid(
-            f"the txid {txid} is older than the horizon (the retention cutoff) of node {link}, so the transaction "
-            "was not started. Run `raftcoord doctor` to find the incorrect clock"
+            f"the txid {txid} is older than the retention period of node {link}, so the transaction was not started. "
+            "Run `raftcoord doctor` to find the incorrect clock"
         )
     if txid.ms < link.lost_until_ms:
         return _too_early(link, txid, wall_ms if type(wall_ms) is int else txid.ms)
@@ -99,9 +99,9 @@ def _too_early(link: Link, txid: TxId, wall_ms: int) -> RaftcoordError:
         left_s = (link.lost_until_ms - wall_ms) // 1000 + 1
         return Unavailable(f"{link}: the cluster was just recovered and will accept new transactions in {left_s} s")
     return ForgottenTxid(
-        f"the txid {txid} is older than the recovery of the cluster, and this machine's clock is "
-        f"{(wall_ms - txid.ms) // 1000} s behind node {link}; the transaction was not started. Run `raftcoord "
-        "doctor` to find the incorrect clock"
+        f"the transaction was not started, because its txid {txid} has a timestamp from before the cluster was "
+        f"recovered. This machine's clock is {(wall_ms - txid.ms) // 1000} s behind the clock of node {link}. Run "
+        "`raftcoord doctor` to find the incorrect clock"
     )
 
 

@@ -47,7 +47,7 @@ def run_now(work: Coroutine[Any, Any, _T]) -> _T:
         work.send(None)
     except StopIteration as ended:
         return cast("_T", ended.value)
-    raise AssertionError("a coroutine of the synchronous client was suspended unexpectedly")
+    raise AssertionError("internal error: a coroutine of the synchronous client was suspended unexpectedly")
 
 
 class OneProcess:
@@ -68,7 +68,6 @@ class OneProcess:
         """Raise LocalProtocolError in a forked child."""
         if self.is_child():
             raise LocalProtocolError(
-                "this block was entered before a fork, and its connections belong to the parent process; nothing was "
-                "sent on those connections. Fork outside the block, or end the child process with os._exit() before "
-                "it leaves the block"
+                "this block was entered before a fork, so its connections belong to the parent process. Nothing was "
+                "sent. Fork outside the block, or call os._exit() in the child process before the block ends"
             )

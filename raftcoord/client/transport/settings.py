@@ -53,9 +53,9 @@ class ClusterIdentity:
         if cluster_id and cluster_id != self._ids.setdefault(_OURS, cluster_id):
             if self._source:
                 raise ConfigError(
-                    f"the node belongs to another cluster with the same name: that cluster's id is {cluster_id}, but "
-                    f"the data in {self._source} belongs to {self.id}; correct the addresses in cluster.yaml, or move "
-                    "that directory away"
+                    f"the node belongs to another cluster with the same name. The node's cluster id is {cluster_id}, "
+                    f"but the data in {self._source} belongs to {self.id}. Correct the addresses in cluster.yaml, or "
+                    "move that data directory"
                 )
             raise ConfigError(
                 f"the node reports cluster id {cluster_id}, but the other nodes report {self.id}; check the addresses"

@@ -115,7 +115,9 @@ class Calls:
                 "begin a new transaction"
             )
         if left <= 0:
-            raise Aborted(self._txid, "the transaction timed out before the call", name, AbortCause.TIMEOUT)
+            raise Aborted(
+                self._txid, "the transaction timed out before the participant was called", name, AbortCause.TIMEOUT
+            )
         patience_s = left if timeout is None else min(left, seconds(timeout))
         self.called.add(name)
         self.unsure.append(name)

@@ -190,15 +190,15 @@ class TransactionBlock:
     def _check_open(self) -> None:
         """Raise LocalProtocolError outside of the block."""
         if not self._entered or self._coordinator.is_over:
-            raise LocalProtocolError("this operation must run inside the block: with client.transaction() as tx: ...")
+            raise LocalProtocolError("this operation must run inside the block of `with client.transaction() as tx`")
         self._operations.check()
 
     def _check_enlistment(self, connection: Any, branch: object) -> Branch:
         """The checked name of the branch."""
         if not self._entered:
             raise LocalProtocolError(
-                "the transaction's block has not been entered; enlist connections inside the block: with "
-                "client.transaction() as tx: tx.enlist(...)"
+                "the transaction's block has not been entered; call tx.enlist() inside the block of `with "
+                "client.transaction() as tx`"
             )
         return self._coordinator.check_enlistment(connection, branch)
 

@@ -311,7 +311,8 @@ class ClientCoordinator:
         self._check_room()
         if name in self._calls.called:
             raise LocalProtocolError(
-                f"{name!r} was called as a participant in this transaction; give the connection another name"
+                f"the name {name!r} is already used for a participant in this transaction; give the connection "
+                "another name"
             )
         for each in self._branches:
             if connection in (each.session.connection, each.session.given):
@@ -319,7 +320,9 @@ class ClientCoordinator:
                     f"this connection is already enlisted as branch {each.gid.branch!r}; enlist each connection once"
                 )
             if each.gid.branch == name and not each.is_internal:
-                raise LocalProtocolError(f"a branch {name!r} is already enlisted; give each connection its own name")
+                raise LocalProtocolError(
+                    f"a branch named {name!r} is already enlisted; give each connection its own name"
+                )
         return name
 
     def _check_room(self) -> None:
@@ -414,7 +417,9 @@ class ClientCoordinator:
         """Run a protocol in a branch. If it fails or is interrupted, the transaction can only be rolled back."""
         if self._has_closed or branch.ended:  # the statement would run in autocommit
             raise LocalProtocolError(ENDED)
-        interrupted = CannotPrepare("an internal raftcoord statement was interrupted", AbortCause.OTHER)
+        interrupted = CannotPrepare(
+            "the transaction was interrupted while raftcoord was running one of its own statements", AbortCause.OTHER
+        )
         self._rollback_only.begin(interrupted)
         branch.session.taken_back()
         try:
@@ -451,7 +456,7 @@ class ClientCoordinator:
         """Raise TookTooLong if the application has used up the time of the transaction."""
         if (late_s := -self.left()) >= 0:
             took = f"the function took {self.timeout + late_s:.3g} s, but the timeout is {self.timeout:.3g} s"
-            raise TookTooLong(self._txid, f"{took}; raise the limit with timeout=...", cause=AbortCause.TIMEOUT)
+            raise TookTooLong(self._txid, f"{took}; pass a longer timeout", cause=AbortCause.TIMEOUT)
 
     async def discard(self, branch: Enlisted) -> None:
         """Roll one branch back, and continue without it."""
@@ -478,8 +483,8 @@ class ClientCoordinator:
             await self._begin(session, gid, limit, checked=True)
         if not marks:
             raise NotSetUp(
-                "this connection's database has no marker table: connect to the right database, or create the table "
-                f"with: raftcoord resource init {session.branch}"
+                "this connection's database has no marker table. Check that it is the correct database. To create the "
+                f"table, run: raftcoord resource init {session.branch}"
             )
         if place is None:
             place = await self._io.run(session, session.dialect.place())
@@ -558,7 +563,7 @@ class ClientCoordinator:
         """See Transaction.fence."""
         held = self.locks if held is None else held
         if held is None:
-            raise LocalProtocolError("this transaction holds no locks; pass the lock as an argument")
+            raise LocalProtocolError("this transaction holds no locks; pass a lock to fence()")
         names = names_of(held)
         branch = next((each for each in self._branches if each.gid.branch == name and not self.is_over), None)
         if branch is None:
@@ -788,8 +793,8 @@ class ClientCoordinator:
                 raise self._reason(error, branch) from None
             raise ConnectionLost(
                 f"{error}. COMMIT was sent to {branch.gid.branch!r}, the only branch with changes. Wait "
-                f"{patience_s:.1f} s, then check that database for the outcome. To make such a transaction "
-                "resolvable by the cluster, read tx.txid inside the block"
+                f"{patience_s:.1f} s, then check that database for the outcome. To have the cluster record the "
+                "outcome of such transactions in future, read tx.txid inside the block"
             ) from None
         except BRANCH_ERRORS as error:
             await self._roll_back_all()
@@ -970,8 +975,8 @@ class ClientCoordinator:
             await self._io.sleep(_POLL_S_MAX if waiting else 0)
         if waiting:
             _log.warning(
-                "transaction %s is decided, but %s did not apply the outcome before the timeout; see raftcoord txn "
-                "why %s",
+                "transaction %s is decided, but %s did not apply the outcome before the timeout. For details, run: "
+                "raftcoord txn why %s",
                 self._txid,
                 ", ".join(sorted(waiting)),
                 self._txid,
@@ -1029,8 +1034,8 @@ class ClientCoordinator:
             return ConfigError(f"branch {name!r} cannot be prepared, so nothing was committed: {error}")
         if isinstance(error, BranchEnded):
             return LocalProtocolError(
-                f"branch {name!r} of {self._name()}: {error}. The other branches were rolled back; changes that the "
-                "block committed directly remain committed"
+                f"branch {name!r} of {self._name()}: {error}. The other branches were rolled back. Any changes that "
+                "the application committed directly on the connection remain committed"
             )
         if isinstance(error, ConnectionLost) and self._idle_limit_ms and self.left() <= 0:
             return self.aborted(f"the timeout of {self.timeout:g} s expired: {error}", name, AbortCause.TIMEOUT)

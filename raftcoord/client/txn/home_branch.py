@@ -152,9 +152,9 @@ class HomeBranch:
         is_sample = facts.jobs <= _FIRST_SAMPLES or facts.jobs % _SAMPLE_EVERY == 0
         if is_sample and await self._coordinator.run_in(branch, has_changed()):
             warnings.warn(
-                "a step or task was scheduled on a connection with a changed search_path. A worker's connection does "
-                "not have that path, so the job may use the tables of another schema. Use raftcoord.job_context to "
-                "set the same path in the worker",
+                "a step or task was scheduled on a connection whose search_path was changed. Workers do not inherit "
+                "that setting, so the job may use tables in the wrong schema. Use raftcoord.job_context to set the "
+                "same search_path in the worker",
                 RuntimeWarning,
                 stacklevel=1,
             )
@@ -344,9 +344,9 @@ class HomeBranch:
             identity = await self._coordinator.run_in(branch, identity_of(store)) if is_same_kind else ""
             if not identity or not await self.outside(store.has_identity, identity):
                 raise ConfigError(
-                    f"the connection that is enlisted as {store.resource.name!r} is not connected to the database in "
-                    f"that resource's URL ({store.resource.shown()}), so a worker would undo steps that are "
-                    "committed. Correct the connection or the URL. Nothing was called"
+                    f"the connection enlisted as {store.resource.name!r} and that resource's URL "
+                    f"({store.resource.shown()}) point to different databases, so a worker would undo committed "
+                    "steps. Correct the connection or the URL. Nothing was called"
                 )
             branch.facts.home = store
         if self.request.has_key:
@@ -393,7 +393,7 @@ class HomeBranch:
         except BaseException:
             self._fatal(
                 self._coordinator.aborted(
-                    "the stored state of a step could not be verified", cause=AbortCause.NOT_CONNECTED
+                    "raftcoord could not read the state of a step from the database", cause=AbortCause.NOT_CONNECTED
                 )
             )
             raise
@@ -402,7 +402,7 @@ class HomeBranch:
             JobState.REFUSED,
         ):  # the step may be raising its refusal
             raise self._fatal(
-                self._coordinator.aborted("a step of this transaction was undone in the meantime; try again")
+                self._coordinator.aborted("a step of this transaction has already been undone; retry the transaction")
             )
 
     def _fatal(self, error: RaftcoordError) -> RaftcoordError:

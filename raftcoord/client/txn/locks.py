@@ -103,8 +103,8 @@ class TransactionLocks:
                     )
                 case TicketState.DEADLOCK:
                     raise Deadlock(
-                        f"deadlock over {called}: {answer.why}; the transaction was not started. Release your locks "
-                        "and try again"
+                        f"deadlock detected while waiting for {called}: {answer.why}. The transaction was not "
+                        "started. Release your locks and try again"
                     )
             raise NotLocked(
                 f"the lock {called} could not be acquired, so the transaction was not started: {answer.why}"

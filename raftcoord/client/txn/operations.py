@@ -239,11 +239,11 @@ class Operations:
         """The caller uses the transaction. Warn if it is the function of a step."""
         if (found := _step.get()) is not None and found[0] is self.owner:
             warnings.warn(
-                f"the step {found[1]} uses the database connection of its own transaction. If the provider's response "
-                "is lost, raftcoord repeats the step after the rollback to obtain the result for its undo. The "
-                "transaction's rows are gone by then, so the step fails and is not undone. A retry that reuses its "
-                "result also skips the step's writes. Pass values to the step instead of ids, and store the result "
-                "after the step returns",
+                f"the step {found[1]} uses the database connection of its own transaction. This is unsafe for two "
+                "reasons. If the provider's response is lost, raftcoord repeats the step after the rollback, when the "
+                "transaction's rows no longer exist; the step then fails and cannot be undone. If a retry reuses the "
+                "step's result, the step's writes are skipped. Pass values to the step instead of ids, and store the "
+                "result after the step returns",
                 RuntimeWarning,
                 stacklevel=1,  # one place, so that Python shows it once for each step
             )

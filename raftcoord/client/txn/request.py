@@ -94,7 +94,7 @@ def function_key(function: Callable[..., Any], key: object, scope: Callable[[], 
 def id_text(value: object, what: str) -> str:
     """A key or scope from the application as text. The ``str`` of other objects can change between two requests."""
     if isinstance(value, bool) or not isinstance(value, str | int | UUID):
-        raise LocalProtocolError(f"the {what} is a {type(value).__name__}; return a str, an int or a UUID")
+        raise LocalProtocolError(f"the {what} must be a str, an int or a UUID, got {type(value).__name__}")
     return str(value)
 
 
@@ -115,7 +115,7 @@ class Request:
         is_http: bool = False,
     ) -> None:
         if key is None and (scope or fingerprint is not None):
-            raise LocalProtocolError("a scope or fingerprint requires a key; also pass key=...")
+            raise LocalProtocolError("the `scope` and `fingerprint` arguments require a `key` argument")
         self._services = services
         self._pid = os.getpid()
         self.has_key = key is not None
@@ -204,8 +204,9 @@ class Request:
         self.committed_by = row.txid
         if row.result is None:
             raise LocalProtocolError(
-                f"the key {self.id.key!r} has no result, because the function committed {store.resource.name!r} "
-                "itself; leave the commit to raftcoord, and check what the first request with this key changed"
+                f"no result is stored for the key {self.id.key!r}, because the function committed directly on the "
+                f"connection to {store.resource.name!r}. Remove that commit, and check what the first request with "
+                "this key changed"
             )
         try:
             return StoredResult(values.load(row.result))
@@ -234,8 +235,9 @@ class Request:
             raise key_reused(self.id, None if self.is_http else other)
         if is_other_variant or (other and not self._is_decorated):
             _log.warning(
-                "%s did not run, and the caller receives the result that %s stored under the same key. If these are "
-                'different operations, give each operation its own keys, such as "pay-4711" and "cancel-4711"',
+                "%s did not run, because %s has already used the same key. The stored result was returned instead. If "
+                'these are different operations, give each operation its own keys, such as "pay-4711" and '
+                '"cancel-4711"',
                 self._operation,
                 row.operation,
             )
@@ -309,7 +311,10 @@ class Request:
             if ids:
                 undoer.undo_now(self.id, ids, self._attempts)
         except (SqlError, ConnectionLost) as error:
-            _log.warning("a worker will undo the remaining steps: %s", store.resource.scrub(str(error)))
+            _log.warning(
+                "some steps could not be undone immediately, so a worker will undo them later: %s",
+                store.resource.scrub(str(error)),
+            )
 
 
 def fingerprint_digests(fingerprint: object) -> tuple[str, ...]:

@@ -126,8 +126,8 @@ class Attempt(Transaction):
         """
         if not isinstance(source, AbstractContextManager):
             raise LocalProtocolError(
-                f"{type(source).__name__} is not a context manager: pass pool.connection(), enlist a connection with "
-                "tx.enlist, or use AsyncClient for an asynchronous pool"
+                f"{type(source).__name__} is not a context manager; pass pool.connection(), or enlist a connection "
+                "with tx.enlist(). An asynchronous pool requires AsyncClient"
             )
         connection = source.__enter__()
 
@@ -307,8 +307,8 @@ class AsyncAttempt(AsyncTransaction):
         """See Attempt.borrow. Here ``source`` is asynchronous, such as ``pool.acquire()``."""
         if not isinstance(source, AbstractAsyncContextManager):
             raise LocalProtocolError(
-                f"{type(source).__name__} is not an asynchronous context manager: pass pool.acquire() or "
-                "pool.connection(), enlist a connection with tx.enlist, or use Client for a synchronous pool"
+                f"{type(source).__name__} is not an asynchronous context manager; pass pool.acquire() or "
+                "pool.connection(), or enlist a connection with tx.enlist(). A synchronous pool requires Client"
             )
         connection = await source.__aenter__()
 

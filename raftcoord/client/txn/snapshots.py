@@ -247,8 +247,8 @@ def checked(connections: Mapping[str, Any], resources: frozenset[str]) -> dict[B
     """
     if len(connections) < 2:
         raise LocalProtocolError(
-            "a snapshot needs at least two databases, passed by resource name: snapshot(billing=..., orders=...). "
-            "For one database, use a transaction with REPEATABLE READ"
+            "a snapshot needs at least two databases, passed by resource name, as in snapshot(billing=conn1, "
+            "orders=conn2). For one database, use a transaction with REPEATABLE READ"
         )
     if len({id(connection) for connection in connections.values()}) < len(connections):
         raise LocalProtocolError(

@@ -116,7 +116,10 @@ class StepCalls:
     async def _prepare(self) -> Store:
         """Write the key, and then read the steps of earlier attempts."""
         if self._count >= limits.STEPS_MAX:
-            raise LocalProtocolError(f"a transaction can run at most {limits.STEPS_MAX} steps. Nothing was called")
+            raise LocalProtocolError(
+                f"this step was not called, because a transaction can run at most {limits.STEPS_MAX} steps; split the "
+                "work into smaller transactions"
+            )
         self._count += 1
         store, request = await self._home.join(), self._request
         await self._coordinator.limit_idle_time()
@@ -125,8 +128,9 @@ class StepCalls:
             found, in_doubt = await self._home.outside(restores.earlier_steps, store, request.id, set(request.known))
             if in_doubt is not None:
                 raise Unavailable(
-                    f"an earlier call of step {in_doubt.name} ({in_doubt.id}) can be neither reused nor undone yet. "
-                    "Nothing was called; try again, or see the reason in `raftcoord job ls`"
+                    f"an earlier call of step {in_doubt.name} ({in_doubt.id}) is still in doubt, so it cannot be "
+                    "reused or undone yet. Nothing was called. Try again later, or run `raftcoord job ls` to see the "
+                    "reason"
                 )
             self._last_number = max((each.number for each in found), default=0)
             self._earlier = {each.id: each for each in found if each.state in UNFINISHED or each.is_paused}
@@ -284,13 +288,13 @@ class StepCalls:
         self._request.blocking_steps = set(blocking)
         for job in blocking.values():
             raise Unavailable(
-                f"an earlier call of step {job.name} ({job.id}) must be undone before the next step, and its undo has "
-                "not finished. Nothing was called; try again, or see `raftcoord job ls`"
+                f"the next step was not called, because an earlier call of step {job.name} ({job.id}) must be undone "
+                "first. Try again later, or check the undo with `raftcoord job ls`"
             )
         for job in left:
             _log.warning(
-                "step %s (%s) was rolled back, and its undo may run after the next call of a step; if the undo and "
-                "that call change the same object, write @step(strict_order=True)",
+                "step %s (%s) was rolled back, but its undo may not run until after the next step. If the undo and "
+                "the next step change the same object, use @step(strict_order=True)",
                 job.name,
                 job.id,
             )

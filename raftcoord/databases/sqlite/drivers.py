@@ -214,8 +214,8 @@ class SqliteSession(DriverSession):
             raise CannotPrepare(f"the file {path} no longer exists: {error}") from None
         if names > 1:
             raise CannotPrepare(
-                f"the file {path} has {names} names (hard links), but crash recovery finds the journal under only one "
-                "name; remove the other links"
+                f"the file {path} has {names} hard links, but crash recovery finds the journal under only one name; "
+                "remove the other links"
             )
 
 

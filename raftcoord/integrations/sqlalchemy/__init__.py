@@ -32,6 +32,7 @@ def __getattr__(name: str) -> Any:
         from raftcoord.integrations.sqlalchemy.asynchronous import AsyncSession
     except ImportError as error:
         raise ConfigError(
-            f"SQLAlchemy's AsyncSession cannot be used ({error}); pip install 'sqlalchemy[asyncio]'"
+            f"SQLAlchemy's AsyncSession cannot be used ({error}). To install its dependencies, run: pip install "
+            "'sqlalchemy[asyncio]'"
         ) from error
     return AsyncSession

@@ -119,26 +119,27 @@ class _SessionConnection:
         if self.attached is None:
             url = self.connection.engine.url.render_as_string(hide_password=True)
             raise LocalProtocolError(
-                f"the engine {url} is not attached; call raftcoord.integrations.sqlalchemy.attach(engine, NAME) with "
-                "the resource name in cluster.yaml, so that the engine is committed with the session's other engines, "
-                "or use a separate Session for this engine"
+                f"the engine {url} is not attached, so it cannot be committed together with the session's other "
+                "engines. Call raftcoord.integrations.sqlalchemy.attach(engine, NAME), where NAME is the resource "
+                "name in cluster.yaml, or use a separate Session for this engine"
             )
         branch = self.attached.branch
         if not self.is_own:
             raise LocalProtocolError(
-                f"the session has joined a transaction of {branch!r} that is committed elsewhere, and also uses an "
-                "engine that it commits itself; bind the session to Connections for all of its engines, or for none"
+                f"the session has joined an outer transaction on {branch!r}, but also has its own transaction on "
+                "another engine, and the two cannot be committed together. Bind the session either only to "
+                "connections or only to engines"
             )
         if not self.begun.is_active or self.connection.get_transaction() is not self.begun:
             raise LocalProtocolError(
-                f"the connection of {branch!r} was ended separately, by its own commit() or rollback(), so its work is "
-                "not part of the session's transaction; roll the session back, and end transactions only "
+                f"commit() or rollback() was called directly on the connection to {branch!r}, so that connection's "
+                "work is not part of the session's transaction. Roll the session back, and end transactions only "
                 "through the session"
             )
         if self.two_phase is None and not self.attached.joins and not self.is_fresh:
             raise LocalProtocolError(
-                f"the session is bound to a Connection of {branch!r}, whose database cannot prepare a transaction "
-                "that has already begun; bind the session to the engine"
+                f"the session is bound to a Connection of {branch!r}, but that database cannot use two-phase commit "
+                "for a transaction that has already begun; bind the session to the engine instead"
             )
         return branch
 
@@ -247,8 +248,8 @@ class Atomic:
         self._must_end = True  # if anything fails here
         if any(not taken.is_own for taken in self._taken):
             raise LocalProtocolError(
-                "the session has joined a transaction that is committed elsewhere, so it cannot use a fence; call "
-                "fence() in the outer transaction, and roll this session back"
+                "the session cannot use a fence, because it has joined an outer transaction. Roll this session back, "
+                "and call fence() in the outer transaction"
             )
         self._enlist(transaction)
         assert self._transaction is not None
@@ -280,8 +281,8 @@ class Atomic:
         self.has_only_loaded = False
         if any(not taken.is_own for taken in self._taken):
             raise LocalProtocolError(
-                f"the session has joined a transaction that is committed elsewhere, so it cannot {action}; do that in "
-                "the outer session, or, in a test, use a test cluster"
+                f"the session cannot {action}, because it has joined an outer transaction. Use the outer session "
+                "instead. In a test, use a test cluster"
             )
         self.check_can_wait(method)
         return self._transaction or self._begin()
@@ -356,7 +357,7 @@ class Atomic:
                 taken.two_phase.prepare()
         if any(xid.state is not _State.FLUSHED for xid in self._xids) or len(self._xids) != len(self._taken):
             raise LocalProtocolError(
-                "the session was not flushed to all of its connections; the transaction was rolled back"
+                "the transaction was rolled back, because the session did not flush its changes to every database"
             )
 
     def finish(self) -> bool:
@@ -432,7 +433,7 @@ class Atomic:
         for taken, branch in waiting:
             if any(other is not self for other in taken.users):
                 raise LocalProtocolError(
-                    f"the connection of {branch!r} is in another session's transaction; use a pool that gives each "
+                    f"the connection to {branch!r} is in another session's transaction; use a pool that gives each "
                     "session its own connection"
                 )
         for taken, branch in waiting:
@@ -443,8 +444,8 @@ class Atomic:
         branch = taken.checked_branch()
         if taken.connection.dialect.is_async is not isinstance(self.client, AsyncClient):
             raise LocalProtocolError(
-                f"engine {branch!r} and the client are of different kinds: use an AsyncClient with AsyncSession and "
-                "asynchronous engines, and a Client with Session"
+                f"engine {branch!r} and the client must both be synchronous or both be asynchronous. Use a Client "
+                "with Session, or an AsyncClient with AsyncSession and asynchronous engines"
             )
         return branch
 
@@ -453,7 +454,9 @@ class Atomic:
             taken.two_phase = _in_two_phases(transaction, taken.connection)
         xid = taken.two_phase.xid
         if not isinstance(xid, _Xid):
-            raise LocalProtocolError(f"the connection of {branch!r} has a transaction that this Session did not begin")
+            raise LocalProtocolError(
+                f"the connection to {branch!r} is already in a transaction that this Session did not begin"
+            )
         session = branches.session(taken.connection, branch)
         joint = self._transaction or self._begin()
         joint.enlist_session(session)
@@ -589,8 +592,8 @@ def _begin_nothing(connection: Connection, xid: _Xid) -> None:
 def _flushed(connection: Connection, xid: _Xid) -> None:
     if xid.atomic is None or xid.state is not _State.OPEN:
         raise LocalProtocolError(
-            "the connection is not a branch of a transaction: it was not enlisted, or was rolled back; roll the "
-            "session back, and use attached engines only through raftcoord's Session"
+            "the connection is not a branch of a transaction, because it was never enlisted or was rolled back. Roll "
+            "the session back, and use attached engines only through raftcoord's Session"
         )
     xid.state = _State.FLUSHED
 
@@ -599,8 +602,8 @@ def _committed(connection: Connection, xid: _Xid) -> None:
     if xid.state is not _State.COMMITTED:
         _rolled_back(connection, xid)
         raise LocalProtocolError(
-            "commit() was called on a connection of a Session, so everything was rolled back: call "
-            "session.commit() instead"
+            "commit() was called on a connection of a Session, so everything was rolled back; call session.commit() "
+            "instead"
         )
 
 

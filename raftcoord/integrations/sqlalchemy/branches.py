@@ -43,8 +43,8 @@ def refuse_open(connection: object, record: ManagesConnection, state: PoolResetS
     record.info.pop(_USERS, None)
     if _OPEN in record.info and not state.terminate_only:
         raise LocalProtocolError(
-            f"a connection was returned to its pool with branch {record.info[_OPEN]!r} open, and has been closed; "
-            "close() the session"
+            f"a connection was closed because it was returned to its pool while branch {record.info[_OPEN]!r} was "
+            "still open; call session.close() when you have finished with a session"
         )
 
 

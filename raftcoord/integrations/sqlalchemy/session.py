@@ -318,9 +318,9 @@ def _after_commit(session: orm.Session) -> None:
     found = {str(each.branch) for bind in _binds_of(transaction) if (each := Attached.of(bind.dialect))}
     if len(found) > 1:
         warnings.warn(
-            f"this session has committed {' and '.join(sorted(found))} one at a time, and a crash could commit only "
-            "some of these databases; create the session with "
-            "sessionmaker(class_=raftcoord.integrations.sqlalchemy.Session, client=...)",
+            f"this session committed to {' and '.join(sorted(found))} separately, so a crash could leave the changes "
+            "in only some of these databases. Create the session with "
+            "sessionmaker(class_=raftcoord.integrations.sqlalchemy.Session, client=client)",
             RuntimeWarning,
             stacklevel=_level_of_program(),
         )

@@ -64,9 +64,9 @@ class SharedSession:
             )
         if self._has_work and not self._is_committed:
             warn_once(
-                f"a request to {self._name} failed or got a stored response, so the uncommitted work of the "
-                "endpoint's dependencies was rolled back. If a dependency must write on every request, commit in that "
-                "dependency"
+                f"a request to {self._name} failed or was answered with a stored response, so any uncommitted changes "
+                "made by the endpoint's dependencies were rolled back. If a dependency must write on every request, "
+                "commit in that dependency"
             )
 
     def read_current_rows(self, *, can_expire: bool) -> None:
@@ -113,9 +113,9 @@ class SharedSession:
         if self._has_work and attempts > 1:
             attempts = 1
             warn_once(
-                f"{self._name} gets only one attempt, because a second attempt would lose the writes, locks or "
-                "settings of the endpoint's dependencies. Move those statements into the endpoint, or commit them in "
-                "the dependency"
+                f"{self._name} gets only one attempt, because its dependencies have written rows, taken locks or "
+                "changed settings, and a retry would lose that work. Move those statements into the endpoint, or "
+                "commit them in the dependency"
             )
         loaded = [(each, _loaded_attributes(each)) for each in session] if attempts > 1 else []
 

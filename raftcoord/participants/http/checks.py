@@ -293,74 +293,75 @@ def _must_refuse(service: ServiceUnderTest, txid: TxId, why: str) -> None:
 
 OBLIGATIONS: Final = (
     Obligation(
-        "it stores the identity of its state and its cluster",
-        "store the first identity and the first cluster that POST join sends, and return both from every POST join",
+        "the service stores its identity and its cluster id",
+        "store the first identity and the first cluster id that POST join receives; they can arrive in separate "
+        "requests. Return the stored values for every POST join request",
         _check_join,
     ),
     Obligation(
-        "a yes is a promise",
+        "a branch stays prepared after a yes vote",
         "before voting yes, write the branch to disk and sync it (COMMIT in a database, fsync of a file); reload the "
         "prepared branches at startup",
         _check_yes,
     ),
     Obligation(
-        "a commit lasts, and takes effect once",
+        "a commit is durable and takes effect once",
         "change your data and mark the txid as committed in one local transaction; if the txid is already marked, "
         "return committed",
         _check_commit,
     ),
     Obligation(
-        "an abort leaves no trace",
-        "undo the reservation and store the txid as aborted in one local transaction; if the txid is already stored, "
-        "return aborted",
+        "an abort undoes the reservation",
+        "undo the reservation and store the txid as aborted in one local transaction; if the txid is already stored "
+        "as aborted, return aborted",
         _check_abort,
     ),
     Obligation(
-        "a branch that is not prepared is never committed",
+        "the service commits only prepared branches",
         "if POST commit names a txid that is not prepared, return the stored state (unknown or aborted) and change "
         "nothing",
         _check_commit_of_unprepared,
     ),
     Obligation(
-        "a committed branch is never aborted",
+        "the service does not abort a committed branch",
         "if POST abort names a committed txid, return committed and change nothing",
         _check_abort_of_committed,
     ),
     Obligation(
-        "a prepare that arrives after its abort gets a no",
+        "the service votes no if a prepare arrives after the abort",
         "when POST abort names an unknown txid, store the txid as aborted; vote no when a prepare for that txid "
         "arrives",
         _check_late_prepare,
     ),
     Obligation(
-        "a finished txid never runs again",
+        "the service does not run a finished transaction again",
         "before you reserve anything, look the txid up; vote no if it is committed or aborted",
         _check_finished,
     ),
     Obligation(
-        "a repeated prepare gets the same yes",
+        "the service repeats its vote when a prepare is repeated",
         "store the payload with the txid; when a prepare is repeated, vote yes if the payload is the same and no if "
         "it differs. Use a unique key or a lock, because two prepares for one txid can arrive at the same time",
         _check_repeated_prepare,
     ),
     Obligation(
-        "if a prepare and an abort arrive at once, the abort wins",
+        "a concurrent prepare and abort leave the branch aborted",
         "look the txid up and store its new state in one local transaction, or under one lock",
         _check_abort_during_prepare,
     ),
     Obligation(
-        "an invalid payload gets a no with a reason",
+        "the service votes no on an invalid payload and gives a reason",
         'check the payload first, and return 200 with {"txid": ..., "vote": "no", "reason": "which field is wrong"}',
         _check_invalid_payload,
     ),
     Obligation(
-        "it survives kill -9 under load",
+        "the service survives kill -9 under load",
         "change your data and the state of the txid in one local transaction, and respond after that transaction "
         "commits",
         _check_kills,
     ),
     Obligation(
-        "it refuses requests without a valid signature",
+        "the service refuses requests without a valid signature",
         "compare the Raftcoord-Signature header with the HMAC-SHA256 of method, path, time and body; return 401 if "
         "they differ",
         _check_signatures,

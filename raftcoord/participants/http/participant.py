@@ -100,7 +100,7 @@ class HttpParticipant(Participant):
         if known != cluster:
             raise WrongCluster(
                 f"the state of {self._service.url} belongs to cluster {sanitize(known) or '(none)'}, not to "
-                f"{cluster}: connect the service to its original cluster, or start it with an empty state"
+                f"{cluster}; connect the service to its original cluster, or start it with an empty state"
             )
 
     def prepare(self, txid: TxId, payload: Payload) -> Vote:
@@ -128,7 +128,7 @@ class HttpParticipant(Participant):
                 raise AlreadyCommitted(table.already_committed(txid))
             case ServiceState.PREPARED | ServiceState.UNKNOWN:
                 raise ServiceFailed(
-                    f"transaction {txid} is {state} after POST abort: the service must store the txid as aborted "
+                    f"transaction {txid} is {state} after POST abort; the service must store the txid as aborted "
                     "before responding, even if the txid was unknown"
                 )
         self._known.discard(txid)
@@ -140,8 +140,8 @@ class HttpParticipant(Participant):
             found = list_prepared(self._service, CALL_S)
             if self._identity and found.identity != self._identity:
                 raise AnotherState(
-                    f"the state of {self._service.url} has the identity {found.identity[:8]}, but had "
-                    f"{self._identity[:8]} when this process started: restore the service's original state, or see "
+                    f"the identity of {self._service.url} is now {found.identity[:8]}, but was {self._identity[:8]} "
+                    "when this process started. Restore the service's original data, or accept the new identity with "
                     "`raftcoord participant replace`"
                 )
             return found.txids
@@ -229,9 +229,12 @@ class HttpParticipant(Participant):
 def _check_json(payload: Payload) -> None:
     """Raise ValueError if JSON would change the payload."""
     if isinstance(payload, bytes):
-        raise ValueError("the payload contains bytes, which JSON cannot represent: send them as text (base64)")
+        raise ValueError("the payload contains bytes, which JSON cannot represent; send them as text (base64)")
     if type(payload) is int and abs(payload) > _INTEGER_MAX:
-        raise ValueError(f"the payload contains the integer {payload}, which some languages round: send it as text")
+        raise ValueError(
+            f"the payload contains the integer {payload}, which some languages cannot represent exactly; send it as "
+            "text"
+        )
     if isinstance(payload, float):
         json.dumps(payload, allow_nan=False)
     if isinstance(payload, dict):

@@ -74,7 +74,7 @@ class ServiceUnderTest:
             self.payload()
         except ValueError as error:
             raise ConfigError(
-                f"--payload is not JSON ({error}): put it in single quotes, with double quotes inside, such as "
+                f"--payload is not JSON ({error}); put it in single quotes, with double quotes inside, such as "
                 "'{\"seat\": 7}'"
             ) from None
 
@@ -172,8 +172,9 @@ class ServiceUnderTest:
         vote = self.prepare(txid, self.payload())
         if vote.kind is not VoteKind.YES:
             raise ConfigError(
-                f"the service voted {vote.kind.name} on --payload ({vote.reason or 'without a reason'}); use a "
-                "payload that the service accepts, with {n} for each value that must be unique"
+                f"the service voted {vote.kind.name} on --payload ({vote.reason or 'without a reason'}). Use a "
+                "payload that the service accepts. If a value must be unique, write {n}, which is replaced with a new "
+                "number in each request"
             )
         self.abort(txid)
 

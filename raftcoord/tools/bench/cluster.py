@@ -77,7 +77,11 @@ def requests_to(links: Sequence[NodeLink], request: Callable[[], Request]) -> Op
                 again = f"{error.message}; look at `raftcoord status`, and run it again"
                 done(Unavailable(again) if lost else codes.to_error(error))
             elif result[0] != State.COMMITTED:
-                done(RaftcoordError(f"not committed but {State(result[0])}: {result[1]}; run it again"))
+                done(
+                    RaftcoordError(
+                        f"a transaction is {State(result[0])}, not committed ({result[1]}); run the benchmark again"
+                    )
+                )
             else:
                 done(None)
 
@@ -182,7 +186,7 @@ def _committing(clients: Sequence[AsyncClient]) -> Callable[[], Coroutine[Any, A
         client, txid = next(turn), TxId.new()
         outcome = await client.decide(txid, Verdict.COMMIT, branches, timeout=CALL_TIMEOUT_MS / 1000)
         if not outcome:
-            raise RaftcoordError(f"not committed: {outcome.reason}; run it again")
+            raise RaftcoordError(f"a transaction was not committed ({outcome.reason}); run the benchmark again")
         client._requests.complete_later(txid, branches)
 
     return commit
@@ -278,7 +282,7 @@ def failover(
     """
     check_delay(delay_ms)
     if not 1 <= kills <= KILLS_MAX:
-        raise ConfigError(f"{kills} kills of the leader is out of range; give 1 to {KILLS_MAX}")
+        raise ConfigError(f"the number of kills must be from 1 to {KILLS_MAX}, got {kills}")
     if nodes not in (3, 5, 7):
         raise ConfigError(f"a failover needs 3, 5 or 7 nodes, not {nodes}")
     source = Generated(seed, banks=1)

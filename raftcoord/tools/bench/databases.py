@@ -154,8 +154,8 @@ class Bank:
         gained, prepared = self.banks.cents() - ACCOUNTS * _CENTS, self.banks.prepared()
         if moved != gained or prepared:
             raise RaftcoordError(
-                f"the payments moved {moved} cents, the accounts {gained}, and {len(prepared)} branches are prepared: "
-                "a bug in raftcoord; please report it"
+                f"the payments total {moved} cents, the accounts gained {gained}, and {len(prepared)} branches are "
+                "still prepared. This is a bug in raftcoord; please report it"
             )
         return int(payments), int(moved)
 
@@ -274,7 +274,8 @@ def _compare(
     plain, coordinated = rate_of(measured[PLAIN]), rate_of(measured[COORDINATED])
     if _counted(banks) - before != counted + plain.transfers + coordinated.transfers:
         raise RaftcoordError(
-            "the databases have other payments than were counted: a bug in raftcoord; please report it"
+            "the payments in the databases differ from the payments that were counted. This is a bug in raftcoord; "
+            "please report it"
         )
     ratio, without_nodes = _ratio(coordinated.rate_per_s, plain.rate_per_s), ratio_without_nodes(plain, coordinated)
     return Compared(pair, workers, processes, plain, coordinated, ratio, min(ratios), max(ratios), without_nodes)
@@ -295,8 +296,8 @@ def _counted(banks: Sequence[Bank]) -> int:
     (paid, moved), (received, gained) = (bank.count() for bank in banks)
     if paid != received or moved + gained:
         raise RaftcoordError(
-            f"one database has {paid} payments of {moved} cents in all, the other {received} of {gained}: that is a "
-            "bug in raftcoord; please report it"
+            f"one database has {paid} payments that total {moved} cents, but the other has {received} that total "
+            f"{gained}. This is a bug in raftcoord; please report it"
         )
     return paid
 

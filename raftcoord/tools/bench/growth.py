@@ -73,10 +73,12 @@ class GrowthOptions:
     def __post_init__(self) -> None:
         if not DECISIONS_MIN <= self.decisions <= DECISIONS_MAX:
             raise ConfigError(
-                f"{self.decisions:,} decisions is out of range; give {DECISIONS_MIN:,} to {DECISIONS_MAX:,}"
+                f"the number of decisions must be from {DECISIONS_MIN:,} to {DECISIONS_MAX:,}, got {self.decisions:,}"
             )
         if self.nodes not in (3, 5, 7):
-            raise ConfigError(f"a node is copied from the others, so give 3, 5 or 7 nodes, not {self.nodes}")
+            raise ConfigError(
+                f"this benchmark copies a node from the others, so it needs 3, 5 or 7 nodes, got {self.nodes}"
+            )
 
     @property
     def disk_bytes(self) -> int:
@@ -144,9 +146,9 @@ def check_disk(options: GrowthOptions, directory: Path) -> None:
     free = shutil.disk_usage(directory).free
     if free < options.disk_bytes:
         raise ConfigError(
-            f"{options.decisions:,} decisions on {options.nodes} nodes need {options.disk_bytes / 1e9:,.1f} GB in "
-            f"{directory}, and {free / 1e9:,.1f} GB are free: ask for fewer, or name a directory on another "
-            "disk in TMPDIR"
+            f"{options.decisions:,} decisions on {options.nodes} nodes need {options.disk_bytes / 1000000000.0:,.1f} "
+            f"GB in {directory}, but only {free / 1000000000.0:,.1f} GB are free; use fewer decisions, or set TMPDIR "
+            "to a directory on another disk"
         )
 
 
@@ -226,7 +228,7 @@ class Filling:
             answered = 0
             while not await wait_until(lambda: not loop.open, STALL_S):
                 if loop.answered == answered:
-                    raise Unavailable(f"no decision for {STALL_S:g} s; look at the logs")
+                    raise Unavailable(f"no decision was made for {STALL_S:g} s; check the nodes' logs")
                 answered = loop.answered
         return loop
 
@@ -292,7 +294,7 @@ class Filling:
 
         async def position() -> tuple[str, int]:
             if crashed := self._cluster.crashed():
-                raise RaftcoordError(f"node {crashed[0]} has ended by itself; look at its log")
+                raise RaftcoordError(f"node {crashed[0]} exited unexpectedly; check its log")
             with contextlib.suppress(RaftcoordError):  # it does not answer while it reads its copy
                 node = await link.ask("node")
                 return node["role"], node["applied_index"]
@@ -308,7 +310,7 @@ class Filling:
         link.start()
         try:
             if not (await wait_until(is_member, READY_TIMEOUT_S) and await wait_until(is_back, BACK_TIMEOUT_S)):
-                raise RaftcoordError(f"node {name} does not come back; look at its log")
+                raise RaftcoordError(f"node {name} did not restart; check its log")
         finally:
             await link.stop()
 

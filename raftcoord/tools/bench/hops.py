@@ -43,11 +43,11 @@ STEPS: Final = (
     HopEnd("client to leader: the request is read and checked", "Proposed", True),
     HopEnd("the leader sends the entry to a follower", "Sending", True),
     HopEnd("leader to follower: the entry is read and checked", "MessageReceived", False),
-    HopEnd("the follower begins to write it", "Syncing", False),
-    HopEnd("it is in the follower's journal, synced", "Synced", False),
+    HopEnd("the follower begins to write the entry", "Syncing", False),
+    HopEnd("the entry is synced to the follower's journal", "Synced", False),
     HopEnd("the follower acknowledges it", "Sending", False),
     HopEnd("follower to leader: the acknowledgement is read", "MessageReceived", True),
-    HopEnd("the leader commits and applies it", "Applied", True),
+    HopEnd("the leader commits and applies the entry", "Applied", True),
 )
 _SYNCED: Final = 5
 """The place of that moment in the list of a decision, which begins with the call."""
@@ -67,9 +67,9 @@ class Hop:
 def hops(seconds: float = 5.0, nodes: int = 3) -> BenchReport:
     """Follow single decisions through a throwaway cluster for ``seconds`` (0.1 to SECONDS_MAX); blocks."""
     if not 0.1 <= seconds <= SECONDS_MAX:
-        raise ConfigError(f"{seconds:g} s is out of range; give 0.1 to {SECONDS_MAX:g}")
+        raise ConfigError(f"the duration must be from 0.1 to {SECONDS_MAX:g} s, got {seconds:g}")
     if nodes not in (3, 5, 7):
-        raise ConfigError(f"a decision goes from node to node: give 3, 5 or 7 nodes, not {nodes}")
+        raise ConfigError(f"this benchmark measures replication, so it needs 3, 5 or 7 nodes, got {nodes}")
 
     async def work(cluster: DrillCluster) -> BenchReport:
         leader = NodeName((await cluster.leader()).name)
@@ -99,7 +99,9 @@ def followed(calls: Iterable[tuple[float, float]], leader: Notes, followers: Seq
         if known := [way for way in found if way is not None]:
             ways.append(min(known, key=lambda way: way[_SYNCED]))  # the first follower that had it on its disk
     if not ways:
-        raise Unavailable("no decision could be followed from node to node; run it again on a quieter machine")
+        raise Unavailable(
+            "no decision could be traced between the nodes; run the benchmark again when the machine is less busy"
+        )
     names = (*(step.what for step in STEPS), ANSWERED)
     for name, spent in zip(names, zip(*map(_spans, ways), strict=True), strict=True):
         yield Hop(name, percentile(spent, 50), percentile(spent, 90))

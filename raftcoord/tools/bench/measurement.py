@@ -77,25 +77,31 @@ class BenchOptions:
         ):
             if not numbers or not all(1 <= number <= most for number in numbers):
                 given = ", ".join(map(str, numbers)) or "none"
-                raise ConfigError(f"{what}: {given}; give numbers from 1 to {most}")
+                raise ConfigError(f"{what} must be from 1 to {most}, got {given}")
         is_following(self.prefer)
         if not self.pairs or not all(pair in PAIRS for pair in self.pairs):
-            raise ConfigError(f"pairs: {', '.join(self.pairs) or 'none'}; give some of {', '.join(PAIRS)}")
+            raise ConfigError(
+                f"the pairs must be chosen from {', '.join(PAIRS)}, got {', '.join(self.pairs) or 'none'}"
+            )
         if not 0.1 <= self.seconds <= SECONDS_MAX:
-            raise ConfigError(f"{self.seconds:g} s per measurement is out of range; give 0.1 to {SECONDS_MAX:g}")
+            raise ConfigError(
+                f"the duration of a measurement must be from 0.1 to {SECONDS_MAX:g} s, got {self.seconds:g}"
+            )
         if not 0 <= self.processes <= WORKERS_MAX:
-            raise ConfigError(f"{self.processes} processes is out of range; give 1 to {WORKERS_MAX}")
+            raise ConfigError(f"the number of processes must be from 1 to {WORKERS_MAX}, got {self.processes}")
         check_delay(self.delay_ms)
         if not 0 <= self.rate_per_s <= RATE_MAX:
-            raise ConfigError(f"{self.rate_per_s:g} transactions per second is out of range; give 1 to {RATE_MAX:g}")
+            raise ConfigError(
+                f"the rate must be from 1 to {RATE_MAX:g} transactions per second, got {self.rate_per_s:g}"
+            )
         if self.nodes not in (1, 3, 5, 7):
-            raise ConfigError(f"a benchmark cannot run on {self.nodes} nodes; give 1, 3, 5 or 7")
+            raise ConfigError(f"a benchmark cannot run on {self.nodes} nodes; use 1, 3, 5 or 7")
 
 
 def check_delay(delay_ms: float) -> None:
     """Raise ConfigError for a delay between nodes that no network has."""
     if not 0 <= delay_ms <= DELAY_MS_MAX:
-        raise ConfigError(f"{delay_ms:g} ms between the nodes is out of range; give 0 to {DELAY_MS_MAX:g}")
+        raise ConfigError(f"the delay between the nodes must be from 0 to {DELAY_MS_MAX:g} ms, got {delay_ms:g}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -223,7 +229,9 @@ class PacedLoop(ClosedLoop):
             self.begin()
         self._begun = due
         if self.open > IN_FLIGHT_MAX:
-            self.failed = Unavailable(f"this machine cannot do {self._rate_per_s:,.0f} per second; give a lower --rate")
+            self.failed = Unavailable(
+                f"this machine cannot run {self._rate_per_s:,.0f} transactions per second; use a lower --rate"
+            )
         asyncio.get_running_loop().call_later(PACE_S, self.start, in_flight)
 
     def _continue(self) -> None:
@@ -277,7 +285,9 @@ async def measure(
     ran_s, used_s = perf_counter() - began_s, used_between(cpu_before_s, meter.read())
     loop.stopped = True
     if not await wait_until(lambda: loop.open == 0 or loop.failed is not None, STALL_S):
-        raise Unavailable(f"{loop.open} calls have no answer for {STALL_S:g} s; look at `raftcoord status`")
+        raise Unavailable(
+            f"{loop.open} calls have had no response for {STALL_S:g} s; run `raftcoord status` to check the nodes"
+        )
     if loop.failed is not None:
         raise loop.failed
     return Measured.of(what, through, in_flight, ran_s, [(ended - began) * 1000 for began, ended in calls], used_s)

@@ -107,7 +107,10 @@ def _compare(site: Site, options: BenchOptions, workers: int, provider_ms: float
     counts = "SELECT (SELECT count(*) FROM orders), sum(sold) FROM items"
     ((stored, sold),) = execute(site.session, counts, reads=True).rows
     if not stored == sold == plain.placed + ours.placed:
-        raise RaftcoordError("the database has other orders than were counted: a bug in raftcoord; please report it")
+        raise RaftcoordError(
+            "the orders in the database differ from the orders that were counted. This is a bug in raftcoord; please "
+            "report it"
+        )
     single = [own.rate_per_s / other.rate_per_s for own, other in zip(turns[ours], turns[plain], strict=True)]
     rates = rate_of(turns[plain]), rate_of(turns[ours])
     ratios = rates[1].rate_per_s / rates[0].rate_per_s, min(single), max(single)

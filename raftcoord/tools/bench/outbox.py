@@ -103,7 +103,7 @@ def _check(target: str) -> None:
         or (url.scheme == "kafka" and url.login)
     ):
         raise ConfigError(
-            "--to: write redis://, nats://, amqp:// or kafka:// with one HOST:PORT, without a topic, options or TLS. "
+            "--to must be redis://, nats://, amqp:// or kafka:// with one HOST:PORT, without a topic, options or TLS. "
             "The benchmark creates its own topic"
         )
     broker_for(target).close()  # checks that the client is installed

@@ -80,7 +80,7 @@ class Site:
             try:
                 server = DatabaseServer(name, durable=True, settings={"max_connections": "400"})
             except ServerNotInstalled as error:
-                raise ConfigError(f"{error}; or choose another one with --database") from None
+                raise ConfigError(f"{error}; or choose another database with --database") from None
             stack.callback(server.stop)
             server.start()
             self.url, self.pids = server.make("shop"), [server.pid]

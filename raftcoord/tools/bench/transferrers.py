@@ -40,7 +40,7 @@ def drivers_for(name: str, kinds: Sequence[str]) -> list[Driver] | None:
     if name in ("", SQLALCHEMY):
         return [registry.named(kind).synchronous_driver() or registry.named(kind).drivers[0] for kind in kinds]
     if name not in known:
-        raise ConfigError(f"there is no driver {name!r} for a server; give one of {', '.join(known)}, {SQLALCHEMY}")
+        raise ConfigError(f"there is no driver {name!r} for a server; use one of {', '.join(known)}, {SQLALCHEMY}")
     if not known[name].installed:
         raise ConfigError(f"the driver {name} is not installed; install it, or choose another one")
     return [known[name]] * len(kinds) if all(known[name] in registry.named(kind).drivers for kind in kinds) else None

@@ -73,14 +73,14 @@ class DemoOptions:
 
     def __post_init__(self) -> None:
         if self.nodes not in NODES_ALLOWED:
-            raise ConfigError(f"a demo cannot run on {self.nodes} nodes; give 1, 3, 5 or 7")
+            raise ConfigError(f"a demo cannot run on {self.nodes} nodes; use 1, 3, 5 or 7")
         if self.count is not None and not 1 <= self.count <= ORDERS_MAX:
-            raise ConfigError(f"{self.count} orders cannot be generated; give 1 to {ORDERS_MAX}")
+            raise ConfigError(f"the number of orders must be from 1 to {ORDERS_MAX}, got {self.count}")
         least, most, what = (
             (2, 16, "programs: two of them are killed") if self.databases else (1, 1_024, "orders at a time")
         )
         if self.in_flight is not None and not least <= self.in_flight <= most:
-            raise ConfigError(f"{self.in_flight} is out of range for {what}; give {least} to {most}")
+            raise ConfigError(f"{self.in_flight} is out of range for {what}; use {least} to {most}")
 
 
 def run_demo(options: DemoOptions, on_event: OnEvent = lambda event: None) -> DrillReport:

@@ -57,7 +57,7 @@ def hold_demo(options: DemoOptions, on_ready: OnReady, on_event: OnEvent = lambd
         from raftcoord.tools.demos.interactive_page import served
     except ImportError as error:
         raise ConfigError(
-            f"the dashboard needs {error.name}: pip install starlette uvicorn prometheus-client"
+            f"the dashboard needs {error.name}; run: pip install starlette uvicorn prometheus-client"
         ) from None
     orders = Generated(options.seed, banks=_BANKS, accounts=_ACCOUNTS, empty_every=_EMPTY_EVERY)
     opening = orders.opening()
@@ -136,7 +136,9 @@ class Controls:
             offers = self.offers()
             if what not in offers.get(name, ()):
                 offered = "; ".join(f"{each}: {', '.join(acts)}" for each, acts in offers.items())
-                raise LocalProtocolError(f"{what!r} of {name!r} cannot be done now; these can: {offered}")
+                raise LocalProtocolError(
+                    f"{what!r} of {name!r} is not possible now; the available actions are: {offered}"
+                )
             if self._trial.interrupted:
                 raise LocalProtocolError("the demo is ending")
             if what in _REPAIRS:

@@ -155,7 +155,9 @@ class _Case:
             if outcome is None:
                 if txid not in self.unattempted:
                     yield AuditViolation(
-                        "undecided", txid, "no node has an outcome for it, although what was in doubt was resolved"
+                        "undecided",
+                        txid,
+                        "no node has an outcome for it, although all in-doubt transactions were resolved",
                     )
                 continue
             rows = {node: rows.get(txid, UNDECIDED) for node, rows in self.ledgers.items()}
@@ -192,7 +194,7 @@ class _Case:
                 if row.state is not state:
                     kind = "changed" if row.state in _FINAL else "lost"
                     yield AuditViolation(
-                        kind, txid, f"client {told.client} was told {state}; node {node} says {row.state}"
+                        kind, txid, f"client {told.client} received {state}, but node {node} has {row.state}"
                     )
 
     def entries(self) -> Iterator[AuditViolation]:
@@ -248,7 +250,9 @@ class _Case:
             for txid, rows in written.items():
                 order = self.attempts.get(txid)
                 if order is not None and bank in order.banks and rows != [s for s in order.sides if s[0] == bank]:
-                    yield AuditViolation("not as ordered", txid, f"{bank} has written down {rows}; it is order {order}")
+                    yield AuditViolation(
+                        "not as ordered", txid, f"{bank} has recorded {rows}, but the order is {order}"
+                    )
 
     def paid_twice(self) -> Iterator[AuditViolation]:
         """once."""

@@ -56,7 +56,9 @@ def read_books(path: Path) -> Books:
             }
             prepared = tuple(TxId(txid) for (txid,) in db.execute("SELECT txid FROM prepared"))
     except sqlite3.Error as error:
-        raise CorruptionError(f"the bank's database {path} cannot be read ({error}); keep it and report it") from None
+        raise CorruptionError(
+            f"the bank's database {path} cannot be read ({error}); keep the file and report the error"
+        ) from None
     return Books(balances, finished, prepared)
 
 

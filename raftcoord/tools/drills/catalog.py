@@ -29,7 +29,7 @@ _ALL: Final = (
     ),
     Drill(
         "kill-follower",
-        "kill -9 of a node that follows",
+        "kill -9 of a follower",
         "If one node crashes, the cluster keeps working, and the node catches up after its restart.",
         ("kill-follower",),
     ),
@@ -41,14 +41,14 @@ _ALL: Final = (
     ),
     Drill(
         "pause-leader",
-        "the leader is paused, deposed, and continues as if it still led",
+        "the leader is paused, and resumes after another node has replaced it",
         "If the leading node freezes, another one replaces it, and the frozen node does no harm when it continues.",
         ("pause-leader",),
         prefer=LEADER,
     ),
     Drill(
         "pause-follower",
-        "a follower is paused for 3 s: when it continues, the leader and its term stay",
+        "a follower is paused for 3 s; the leader and the term must not change when it resumes",
         "A node that freezes for a moment does not disturb the cluster when it continues.",
         ("pause-follower",),
         hold_s=(3.0, 3.0),
@@ -67,7 +67,7 @@ _ALL: Final = (
     ),
     Drill(
         "pause-participant",
-        "a bank is paused with prepared branches, and continues",
+        "a bank with prepared branches is paused and then resumed",
         "A participant that freezes delays only its own transactions, and gets their outcomes when it continues.",
         ("pause-participant",),
     ),
@@ -80,7 +80,7 @@ _ALL: Final = (
     Drill(
         "rounds-kill-node",
         "50 rounds of: kill -9 of a node (the leader every second time), start it again",
-        "Nodes can crash one after another, 50 times, and no promise is broken.",
+        "Nodes can crash one at a time, 50 times in a row, and every guarantee still holds.",
         ("kill-leader", "kill-node"),
         rest_s=(0.1, 0.5),
         hold_s=(0.5, 1.0),
@@ -99,7 +99,7 @@ _ALL: Final = (
     Drill(
         "kill-at-points",
         "kill -9 of the node that coordinates a transaction, at each point of the protocol",
-        "At whatever step the node that runs a transaction crashes, the transaction has one outcome.",
+        "A transaction has one outcome, even if the node that runs it crashes at any step.",
         KILLS_AT_POINTS,
         rest_s=(0.2, 0.6),
         hold_s=(0.3, 0.8),
@@ -107,7 +107,7 @@ _ALL: Final = (
     ),
     Drill(
         "kill-majority",
-        "kill -9 of a majority of the nodes: the others can decide nothing",
+        "kill -9 of a majority of the nodes; the remaining nodes must not make decisions",
         "Without a majority of the nodes nothing new is decided, and no earlier decision is lost.",
         ("kill-majority",),
     ),
@@ -128,7 +128,7 @@ _ALL: Final = (
     ),
     Drill(
         "locks",
-        "8 programs count under 20 locks; they, the nodes and the leader are paused and killed",
+        "8 programs increment counters under 20 locks while programs and nodes are paused and killed",
         "A program that lost its lock cannot overwrite newer data.",
         ("lock-holders",),
         hold_s=(0.0, 0.0),
@@ -143,8 +143,8 @@ _ALL: Final = (
     ),
     Drill(
         "restart-storm",
-        "kill -9 of one node after another for seconds, each started again at once",
-        "Nodes can crash again and again while they start: no outcome changes, and the cluster recovers.",
+        "repeated kill -9 of one node at a time, with an immediate restart",
+        "Nodes can crash repeatedly while they start. No outcome changes, and the cluster recovers.",
         ("restart-storm",),
         hold_s=(2.0, 4.0),
     ),
@@ -220,7 +220,7 @@ _ALL: Final = (
     ),
     Drill(
         "partition-ring",
-        "each node reaches just a majority, and not all reach the leader",
+        "each node can reach only a majority of the nodes, and some cannot reach the leader",
         "The leading node stays in place as long as a majority of the nodes can reach it.",
         ("partition-ring",),
         hold_s=(1.5, 3.0),
@@ -228,14 +228,14 @@ _ALL: Final = (
     Drill(
         "slow-link",
         "the link to one follower becomes slow, then every link",
-        "Slow connections between nodes make the cluster slower, and break no promise.",
+        "Slow connections between nodes make the cluster slower, but every guarantee still holds.",
         ("slow-follower", "slow-links"),
         hold_s=(1.5, 3.0),
     ),
     Drill(
         "flaky-links",
         "links between nodes lose packets and connections",
-        "Unreliable connections between nodes make the cluster slower, and break no promise.",
+        "Unreliable connections between nodes make the cluster slower, but every guarantee still holds.",
         ("flaky-links",),
         hold_s=(3.0, 5.0),
     ),

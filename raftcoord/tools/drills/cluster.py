@@ -248,7 +248,7 @@ class DrillCluster:
 
         if not await wait_until(connected, READY_TIMEOUT_S):
             raise RaftcoordError(
-                f"the cluster was not ready within {READY_TIMEOUT_S:g} s; look at the logs in {self.directory}"
+                f"the cluster was not ready within {READY_TIMEOUT_S:g} s; check the logs in {self.directory}"
             )
 
     def end(self) -> None:
@@ -453,7 +453,7 @@ class DrillCluster:
             return None
 
         if (found := await wait_until(known, READY_TIMEOUT_S)) is None:
-            raise Unavailable(f"no node says what became of transaction {txid}")
+            raise Unavailable(f"no node has an outcome for transaction {txid}")
         return found
 
     async def in_doubt(self) -> int | None:

@@ -150,7 +150,7 @@ def chosen(pairs: tuple[str, ...], drivers: tuple[str, ...]) -> list[DriverPair]
     known_pairs = ["-".join(pair) for pair in PAIRS]
     for given, known in ((pairs, known_pairs), (drivers, list(DRIVERS))):
         if unknown := set(given) - set(known):
-            raise ConfigError(f"{min(unknown)!r} is not known here; choose from {', '.join(known)}")
+            raise ConfigError(f"{min(unknown)!r} is not a valid choice; choose from {', '.join(known)}")
     found = [
         pair
         for pair in driver_pairs()
@@ -158,7 +158,8 @@ def chosen(pairs: tuple[str, ...], drivers: tuple[str, ...]) -> list[DriverPair]
     ]
     if not found:
         raise ConfigError(
-            "no pair is left: name a driver for each of its two databases, all synchronous or all asynchronous"
+            "no database pair matches these drivers; specify a driver for each database of a pair. The drivers must "
+            "be all synchronous or all asynchronous"
         )
     return found
 

@@ -119,14 +119,15 @@ class Drill:
         has_nodes = options.nodes != DrillOptions().nodes
         if options.cluster is not None:
             if has_nodes:
-                raise ConfigError("the cluster runs already: leave out --nodes")
+                raise ConfigError("--nodes does not apply to a cluster that is already running; omit --nodes")
             if why := user_nodes.refusal(self.all_faults, options):
-                raise ConfigError(f"drill {self.name} cannot run on a cluster that runs already: {why}")
+                raise ConfigError(f"drill {self.name} cannot run on a cluster that is already running: {why}")
         if self.nodes is not None and has_nodes:
-            raise ConfigError(f"the file of drill {self.name} says that it has {self.nodes} nodes; leave out --nodes")
+            raise ConfigError(f"the file of drill {self.name} specifies {self.nodes} nodes; omit --nodes")
         if options.nodes < self.nodes_min:
             raise ConfigError(
-                f"drill {self.name} cannot run on {options.nodes} nodes; give 3, 5 or 7, so that one may be lost"
+                f"drill {self.name} cannot run on {options.nodes} nodes; use 3, 5 or 7, so that the cluster can lose "
+                "a node"
             )
         if unknown := sorted(options.given() - self.takes):
             known = ", ".join(FLAGS[name] for name in FLAGS if name in self.takes)
@@ -178,9 +179,13 @@ def load(path: Path) -> Drill:
         with path.open("rb") as file:
             raw = file.read(BYTES_MAX + 1)
     except OSError as error:
-        raise ConfigError(f"the drill {path} cannot be read: {error.strerror}; give the path of a YAML file") from None
+        raise ConfigError(
+            f"the drill {path} cannot be read: {error.strerror}; specify the path of a YAML file"
+        ) from None
     if len(raw) > BYTES_MAX:
-        raise ConfigError(f"{path} has more than {BYTES_MAX} bytes; a drill has a few hundred")
+        raise ConfigError(
+            f"{path} has more than {BYTES_MAX} bytes, which is too large for a drill file; check the path"
+        )
     return parse(decoded(raw, path), path)
 
 
@@ -191,10 +196,12 @@ def parse(text: str, path: Path) -> Drill:
     keys = strict_yaml.read(text, str(path), _EXAMPLES).mapping(["name", "steps"], ["claim", "nodes"])
     items = keys["steps"].sequence("step")
     if not 1 <= len(items) <= STEPS_MAX:
-        raise keys["steps"].error(f"{len(items)} steps; write 1 to {STEPS_MAX}")
+        raise keys["steps"].error(f"a drill must have 1 to {STEPS_MAX} steps, got {len(items)}")
     steps = tuple(map(_step, items))
     if steps[0].kind != "load":
-        raise items[0].error("the first step must be a load, such as '- load: 200': without one a drill proves nothing")
+        raise items[0].error(
+            "the first step must be a load, such as '- load: 200', so that the drill has transactions to check"
+        )
     nodes = keys["nodes"].integer(min(NODES), max(NODES), "nodes") if "nodes" in keys else 3
     if nodes not in NODES:
         raise keys["nodes"].error(f"a drill cannot run on {nodes} nodes; write 1, 3, 5 or 7")
@@ -222,7 +229,8 @@ def _step(item: Value) -> DrillStep:
     keys = item.mapping([], KINDS)
     if len(keys) != 1:
         raise item.error(
-            f"a step is one of {', '.join(KINDS)}, and this one has {len(keys)}; write each after its own '- '"
+            f"a step must have exactly one of {', '.join(KINDS)}, but this step has {len(keys)}; begin each step with "
+            "its own '- '"
         )
     ((key, value),) = keys.items()
     kind = cast("StepKind", key)
@@ -235,7 +243,8 @@ def _step(item: Value) -> DrillStep:
             expected = value.mapping([], EXPECTATIONS)
             if len(expected) != 1:
                 raise value.error(
-                    f"expect one thing in a step, such as 'commit_within_s: 5'; there are {', '.join(EXPECTATIONS)}"
+                    "a step must have exactly one expectation, such as 'commit_within_s: 5'; the expectations are "
+                    f"{', '.join(EXPECTATIONS)}"
                 )
             ((name, seconds),) = expected.items()
             return DrillStep(value.place, kind, name, seconds.number(0, WAIT_S_MAX, "seconds"))
@@ -243,7 +252,7 @@ def _step(item: Value) -> DrillStep:
             name, known = value.text(), (*FAULTS, *([ALL] if kind == "heal" else []))
             if name not in known:
                 raise value.error(
-                    f"there is no fault {name!r}; there are {', '.join(known)}{did_you_mean(name, known)}"
+                    f"there is no fault {name!r}; the faults are {', '.join(known)}{did_you_mean(name, known)}"
                 )
             return DrillStep(value.place, kind, name)
 
@@ -254,7 +263,9 @@ def _check_faults(items: list[Value], steps: tuple[DrillStep, ...], nodes: int) 
     for item, step in zip(items, steps, strict=True):
         if step.kind == "heal":
             if step.name != ALL and step.name not in active:
-                raise item.error(f"{step.name} is not active here; begin it in a step before, or remove this one")
+                raise item.error(
+                    f"{step.name} is not active at this step; start the fault in an earlier step, or remove this step"
+                )
             active = [name for name in active if step.name not in (ALL, name)]
         if step.kind == "fault":
             fault = FAULTS[step.name]

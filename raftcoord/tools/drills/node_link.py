@@ -80,10 +80,10 @@ class NodeLink:
             async with asyncio.timeout(timeout_s):
                 return await connection.request(method, list(params))
         except TimeoutError:
-            raise Unavailable(f"node {self.name} has not answered {method!r} within {timeout_s} s") from None
+            raise Unavailable(f"node {self.name} did not respond to {method!r} within {timeout_s} s") from None
         except RpcError as error:
             if error.code == codes.CONNECTION_LOST:
-                raise Unavailable(f"node {self.name} hung up; start it") from None
+                raise Unavailable(f"node {self.name} closed the connection; check that it is running") from None
             raise codes.to_error(error) from None
 
     async def rows(self, txids: Iterable[TxId], until_s: float) -> dict[TxId, LedgerRow]:
@@ -170,5 +170,5 @@ async def leader_among(links: Iterable[NodeLink]) -> Leader:
         return leading.leader_among(await shown_by(asked))
 
     if (found := await wait_until(leader, LEADER_TIMEOUT_S)) is None:
-        raise Unavailable(f"no node has led for {LEADER_TIMEOUT_S:g} s; start a majority of the nodes")
+        raise Unavailable(f"there has been no leader for {LEADER_TIMEOUT_S:g} s; start a majority of the nodes")
     return found

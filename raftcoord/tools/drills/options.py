@@ -79,7 +79,7 @@ class DrillOptions:
 
     def __post_init__(self) -> None:
         if self.nodes not in NODES:
-            raise ConfigError(f"a drill cannot run on {self.nodes} nodes; give 1, 3, 5 or 7")
+            raise ConfigError(f"a drill cannot run on {self.nodes} nodes; use 1, 3, 5 or 7")
         for what, value, least, most in (
             ("a duration of {:g} s", self.duration_s, 1, DURATION_S_MAX),
             ("{} rounds", self.rounds, 1, ROUNDS_MAX),
@@ -89,11 +89,13 @@ class DrillOptions:
             ("{} programs at a time", self.lanes, 1, LANES_MAX),
         ):
             if value is not None and not least <= value <= most:
-                raise ConfigError(f"{what.format(value)} is out of range; give {least} to {most:.0f}")
+                raise ConfigError(f"{what.format(value)} is out of range; use {least} to {most:.0f}")
         if self.hooks and self.cluster is None:
-            raise ConfigError("--hook is for the nodes of a running cluster: name its cluster.yaml with --cluster")
+            raise ConfigError(
+                "--hook applies only to a running cluster; pass that cluster's cluster.yaml with --cluster"
+            )
         if unknown := set(self.victims) - {PROGRAM, SERVER}:
-            raise ConfigError(f"{min(unknown)!r} cannot be killed; give program or server")
+            raise ConfigError(f"{min(unknown)!r} cannot be killed; use program or server")
 
     def only(self, takes: frozenset[str]) -> DrillOptions:
         """The same without the options that not every drill takes, except those in ``takes``."""

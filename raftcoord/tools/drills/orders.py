@@ -110,7 +110,7 @@ def load(path: Path) -> tuple[Order, ...]:
         raw = path.read_bytes()
     except OSError as error:
         raise ConfigError(
-            f"cannot read the orders in {path}: {error.strerror}; give the path of a CSV or TSV file"
+            f"cannot read the orders in {path}: {error.strerror}; specify the path of a CSV or TSV file"
         ) from None
     return parse(decoded(raw, path), str(path))
 
@@ -164,7 +164,7 @@ def _by_name(names: list[str], cells: list[str]) -> dict[str, str]:
     """The cells of a line by column name. Editors and spreadsheets drop and add empty cells at the end of a line."""
     cells = [cell.strip() for cell in cells]
     if any(cells[len(names) :]):
-        raise ValueError(f"{len(cells)} columns where the header has {len(names)}")
+        raise ValueError(f"the line has {len(cells)} columns, but the header has {len(names)}")
     return dict.fromkeys(names, "") | dict(zip(names, cells, strict=False))
 
 
@@ -226,7 +226,7 @@ class Generated:
     def __post_init__(self) -> None:
         if not 1 <= self.banks <= 26 or self.accounts < 1 or self.empty_every < 0:
             raise ConfigError(
-                f"cannot generate orders for {self.banks} banks with {self.accounts} accounts: 1 to 26 banks"
+                f"cannot generate orders for {self.banks} banks with {self.accounts} accounts; use 1 to 26 banks"
             )
 
     def orders(self) -> Iterator[Order]:

@@ -30,8 +30,8 @@ class ReportFile:
             self._file = path.open("r+" if not self._is_new else "x", encoding="utf-8")
         except OSError as error:
             raise ConfigError(
-                f"the report {path} cannot be written: {error.strerror}; nothing was begun; name a file in a "
-                "directory that you can write to"
+                f"the report {path} cannot be written: {error.strerror}. Nothing was started. Choose a file in a "
+                "writable directory"
             ) from None
 
     def write(self, text: str) -> None:
@@ -155,8 +155,8 @@ def _read(path: Path) -> dict[str, Any]:
         raise ConfigError(f"{path} cannot be read: {error.strerror}") from None
     except (ValueError, RecursionError, KeyError, TypeError, AttributeError):
         raise ConfigError(
-            f"{path} holds no result of a drill; make one with `raftcoord drill run NAME -o json > {path.stem}.json`, "
-            "or with --report"
+            f"{path} does not contain a drill result; create one with `raftcoord drill run NAME -o json > "
+            f"{path.stem}.json`, or with --report"
         ) from None
 
 

@@ -167,7 +167,7 @@ def planned(names: Iterable[str], options: DrillOptions, own: Iterable[Drill] = 
                 found.append(drill)
     found += own
     if not found:
-        raise ConfigError("no drill is named; `raftcoord drill ls` shows them, and --file takes one of your own")
+        raise ConfigError("no drill was specified; choose one from `raftcoord drill ls`, or pass your own with --file")
     if len(found) == 1:
         found[0].check(options)
         return SeriesPlan(((found[0], options),), tuple(left_out))

@@ -58,7 +58,9 @@ def hooks_of(given: Iterable[str]) -> dict[str, str]:
         if action in hooks:
             raise ConfigError(f"--hook {action} is given twice; keep one of the two")
         if unknown := [name for name in _PLACE.findall(command) if name not in ("node", "host")]:
-            raise ConfigError(f"--hook {action}: {{{unknown[0]}}} is not known; there are {{node}} and {{host}}")
+            raise ConfigError(
+                f"--hook {action}: {{{unknown[0]}}} is not a valid placeholder; use {{node}} and {{host}}"
+            )
         _words(command, action)
         hooks[action] = command
     return hooks
@@ -68,7 +70,7 @@ def _words(command: str, action: str) -> list[str]:
     try:
         return shlex.split(command)
     except ValueError as error:
-        raise ConfigError(f"--hook {action}: {command!r} is no command: {error}") from None
+        raise ConfigError(f"--hook {action}: {command!r} is not a valid command: {error}") from None
 
 
 def refusal(faults: Sequence[DrillFault], options: DrillOptions) -> str:
@@ -131,13 +133,13 @@ class UserNodes:
         with Client.from_config(nodes.config, name="drill") as client:
             for name, said in client.nodes().items():
                 if isinstance(said, RaftcoordError):
-                    raise Unavailable(f"node {name} does not answer ({said}); a drill begins with every node up")
+                    raise Unavailable(f"node {name} does not respond ({said}); start all nodes before the drill")
             taken = {row.name for row in client.participants()} & set(names)
         if taken:
             name = min(taken)
             raise ConfigError(
-                f"this cluster has a participant {name}, and the drill needs that name for its own; if an earlier "
-                f"drill was killed and left it: raftcoord participant forget {name} --as YOUR-NAME"
+                f"this cluster has a participant {name}, but the drill needs that name. If an interrupted drill left "
+                f"that participant behind, run: raftcoord participant forget {name} --as YOUR-NAME"
             )
         if clash := {node.name for node in nodes.config.nodes} & set(names):
             raise ConfigError(f"this cluster has a node {min(clash)}, and the drill needs that name for a participant")
@@ -169,7 +171,7 @@ class UserNodes:
         self._run(action, name)
         if not wait(lambda: not self._listens(name), _CHANGE_S):
             raise HookFailed(
-                f"the command to {action} {name} has returned, and after {_CHANGE_S:g} s {name} still listens"
+                f"the command to {action} {name} has returned, but {name} is still listening after {_CHANGE_S:g} s"
             )
         return True
 
@@ -178,7 +180,7 @@ class UserNodes:
         self._run(START, name)
         if wait_ready and not wait(lambda: self._listens(name), _CHANGE_S):
             raise RaftcoordError(
-                f"the command to start {name} has returned, and after {_CHANGE_S:g} s {name} does not listen"
+                f"the command to start {name} has returned, but {name} is not listening after {_CHANGE_S:g} s"
             )
         self._down.discard(name)
 
@@ -209,7 +211,7 @@ class UserNodes:
         except RaftcoordError as error:
             left.append(f"the drill's participants are not forgotten: {error}")
         if left:
-            raise RaftcoordError(f"the cluster is not as it was before the drill: {'; '.join(left)}")
+            raise RaftcoordError(f"the cluster was not restored to its state before the drill: {'; '.join(left)}")
 
     def _start_ended(self, name: str) -> None:
         """Unless it still runs, because the command to end it failed."""
@@ -236,7 +238,7 @@ class UserNodes:
             raise HookFailed(f"the command to {action} {name} has not ended within {_COMMAND_S:g} s: {shown}") from None
         if done.returncode:
             said = done.stdout.decode(errors="replace").strip()[-300:] or "it said nothing"
-            raise HookFailed(f"the command to {action} {name} ended with {done.returncode}: {shown}: {said}")
+            raise HookFailed(f"the command to {action} {name} exited with code {done.returncode}: {shown}: {said}")
 
     def _listens(self, name: str) -> bool:
         address = self.config.node(name).client

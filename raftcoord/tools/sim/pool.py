@@ -72,7 +72,7 @@ def run_seeds(
     """
     wanted = _cores() if workers is None else workers
     if not 1 <= wanted <= WORKERS_MAX:
-        raise ConfigError(f"there are 1 to {WORKERS_MAX} workers, not {wanted}")
+        raise ConfigError(f"the number of workers must be from 1 to {WORKERS_MAX}, got {wanted}")
     return _Pool(job, seeds, wanted, seed_s_max).results()
 
 
@@ -155,7 +155,7 @@ class _Pool:
         worker.end()
         self._workers.remove(worker)
         if not worker.todo:
-            raise RaftcoordError(f"a worker {why} while it had no seed; what it wrote to stderr says why")
+            raise RaftcoordError(f"a worker {why} while it was idle; see its error output for the reason")
         seed = worker.todo.popleft()
         self._again.extend(worker.todo)
         if self._again or self._next < len(self._seeds):

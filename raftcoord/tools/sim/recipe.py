@@ -51,11 +51,11 @@ class Recipe:
         given = {"nodes": self.nodes, "duration_s": self.duration_s, "kinds": self.kinds}
         made = replace(made, **{name: value for name, value in given.items() if value is not None})  # type: ignore[arg-type]
         if made.nodes not in NODES_ALLOWED:
-            raise ConfigError(f"a simulation has {' or '.join(map(str, NODES_ALLOWED))} nodes, not {made.nodes}")
+            raise ConfigError(f"a simulation must have {' or '.join(map(str, NODES_ALLOWED))} nodes, got {made.nodes}")
         shortest, longest = DURATION_S
         if not shortest <= made.duration_s <= longest:
             raise ConfigError(
-                f"the faults last from {shortest:g} to {longest:g} virtual seconds, not {made.duration_s:g}"
+                f"the duration must be from {shortest:g} to {longest:g} virtual seconds, got {made.duration_s:g}"
             )
         check_kinds(made.kinds)
         return made
@@ -89,7 +89,7 @@ def named(name: str) -> Any:
     """Import the object ``module:attribute``. Raises ConfigError."""
     module_name, colon, path = name.partition(":")
     if not (module_name and colon and path) or module_name.startswith("."):
-        raise ConfigError(f"{name!r} does not name anything; write module:attribute")
+        raise ConfigError(f"{name!r} must have the form module:attribute")
     try:
         found: Any = importlib.import_module(module_name)
     except Exception as error:  # the import runs code of the user
@@ -156,13 +156,14 @@ def read_plan(path: Path) -> Plan:
             faults = [_fault(f"{path}: fault {at}", row) for at, row in enumerate(rows, 1)]
             return Plan(seed, nodes, float(duration_s), tuple(sorted(faults)))
     raise ConfigError(
-        f"{path} is not a plan: it has the keys seed, nodes, duration_s and faults, as sim run writes them"
+        f"{path} is not a plan; expected a file from `raftcoord sim run`, with the keys seed, nodes, duration_s and "
+        "faults"
     )
 
 
 def _fault(where: str, row: Any) -> Fault:
     if not isinstance(row, dict) or not set(row) <= set(Fault._fields):
-        raise ConfigError(f"{where} has other keys than {', '.join(Fault._fields)}")
+        raise ConfigError(f"{where} has unknown keys; the valid keys are {', '.join(Fault._fields)}")
     match {"who": [], "value": 0.0, "label": "", **row}:
         case {
             "at": int() | float() as at,
@@ -193,9 +194,11 @@ def check_plan(faults: Sequence[Fault], settings: Settings) -> None:
         known = [name for whom in kind.who.names for name in groups.get(whom, [whom])]
         unknown = [name for name in fault.who if name not in known]
         if unknown:
-            raise ConfigError(f"{where} names {unknown[0]!r}; there are {', '.join(known)}")
+            raise ConfigError(f"{where} names {unknown[0]!r}, which does not exist; choose from {', '.join(known)}")
         if kind.who.how_many not in (None, len(fault.who)):
-            raise ConfigError(f"{where} names {len(fault.who)} machines; it happens to {kind.who.how_many}")
+            raise ConfigError(
+                f"{where} names {len(fault.who)} machines, but this kind of fault needs {kind.who.how_many}"
+            )
         if not kind.value.lowest <= fault.value <= kind.value.highest:
             raise ConfigError(f"{where} cannot have the value {fault.value}")
         labels = kind.labels_for(fault.who, settings.machines)

@@ -640,7 +640,7 @@ def test_after_a_recovery_there_is_no_advice_to_start_the_old_nodes(config: Conf
         made(config, node.name, entries=3)
     assert CliRunner().invoke(main, ["recover", "-c", str(config.path), "-y"]).exit_code == 0
     done = CliRunner().invoke(main, ["recover", "-c", str(config.path), "--check"])
-    assert "have their data on this machine: n1. If" in done.stderr
+    assert "have their data on this machine (n1), so" in done.stderr
 
 
 def test_a_disk_is_only_read(config: Config, tmp_path: Path) -> None:

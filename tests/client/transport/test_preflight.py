@@ -180,7 +180,7 @@ def test_a_program_whose_clock_is_behind_the_horizon_begins_nothing(on_nodes: On
             node.horizon_ms = time.time_ns() // 1_000_000 - HOUR_MS
             node.answers["status"] = [State.FORGOTTEN, "", "", 1, 1]
         old = TxId.new(time.time_ns() // 1_000_000 - HOUR_MS - 5_000)
-        with pytest.raises(ForgottenTxid, match="older than the horizon"):
+        with pytest.raises(ForgottenTxid, match="older than the retention period"):
             await client.admit(old, 5)
         assert await client.admit(TxId.new(), 5)
         for node in nodes:  # it has lagged, and the horizon was lowered

@@ -310,7 +310,7 @@ def test_a_connection_cannot_have_the_name_of_a_called_participant(cluster: OneN
 
     with (
         Client.from_addresses(cluster.addresses) as client,
-        pytest.raises(LocalProtocolError, match="was called as a participant"),
+        pytest.raises(LocalProtocolError, match="is already used for a participant"),
         client.transaction(timeout=PATIENCE_S) as tx,
     ):
         work(tx)

@@ -139,7 +139,7 @@ class SlowProgram(Program):
 
 def test_a_function_that_takes_longer_than_its_timeout_is_not_repeated(client_of: ClientOf, tmp_path: Path) -> None:
     program = SlowProgram(tmp_path)
-    with pytest.raises(Aborted, match="raise the limit with timeout=") as raised:
+    with pytest.raises(Aborted, match="pass a longer timeout") as raised:
         run(client_of, program, healthy)
     assert raised.value.cause is AbortCause.TIMEOUT
     assert len(program.txids) == 1

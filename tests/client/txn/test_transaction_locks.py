@@ -91,7 +91,7 @@ def test_a_holder_from_before_it_is_refused_by_the_fences_that_it_has_passed(cli
         late = [fence(lock.token), *ADD]
     ours = {"bank": [fence({"$lock": "token"}), *ADD]}
     assert client.submit(ours, locks=["order"])
-    assert "a later holder of the lock has used this fence" in client.submit({"bank": late}).reason
+    assert "a later holder has used token" in client.submit({"bank": late}).reason
     with client.lock("order") as lock:
         assert client.submit({"bank": [fence(lock.token), *ADD]})
     assert "is not an integer" in client.submit(ours).reason
@@ -109,7 +109,7 @@ def test_a_lock_that_is_not_free_aborts_it_and_names_the_holder(client: Client) 
 def test_lock_held_by_the_same_thread_is_an_immediate_deadlock(client: Client, shared: bool) -> None:
     with client.lock("order", shared=shared):
         outcome = client.submit({"bank": ADD}, locks=["order"], timeout=60)
-        assert "deadlock over order" in outcome.reason
+        assert "deadlock detected order" in outcome.reason
         assert "of worker waits for order, and holds it" in outcome.reason
         with pytest.raises(Deadlock, match="was not started"), client.transaction(locks=["order"], timeout=60):
             pass
@@ -135,7 +135,7 @@ def test_programs_and_transactions_find_their_deadlocks_together(client: Client)
 
     with ThreadPoolExecutor(2) as pool:
         told = [pool.submit(work) for work in (submits, locks)]
-        assert sorted("deadlock over" in each.result() for each in told) == [False, True]
+        assert sorted("deadlock detected" in each.result() for each in told) == [False, True]
 
 
 def test_an_absent_participant_keeps_no_lock(client: Client) -> None:
@@ -198,7 +198,7 @@ def test_one_of_many_that_wants_what_its_own_task_holds_is_aborted_at_once(
             many: Any = [(None, {"bank": ADD}, ["order"])] * 2
             return [each.reason async for each in client.submit_many(many, timeout=60) if isinstance(each, Outcome)]
 
-    assert ["deadlock over order" in reason for reason in asyncio.run(reasons())] == [True, True]
+    assert ["deadlock detected order" in reason for reason in asyncio.run(reasons())] == [True, True]
 
 
 def test_a_node_that_knows_no_locks_is_asked_nothing() -> None:

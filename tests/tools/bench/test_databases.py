@@ -75,7 +75,7 @@ def test_a_bank_whose_books_do_not_agree_is_no_rate(bank: Bank, spoil: list[str]
     with bank.banks.outside() as session:
         for sql in spoil:
             session.execute(Statement(sql, outside=True))
-        with pytest.raises(RaftcoordError, match="the payments moved"):
+        with pytest.raises(RaftcoordError, match="the payments total"):
             bank.count()
         session.execute(Statement(undo, outside=True))
 

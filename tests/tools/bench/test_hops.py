@@ -31,7 +31,7 @@ def test_every_step_of_a_decision_is_the_time_since_the_one_before() -> None:
 
 def test_steps_between_two_calls_belong_to_neither() -> None:
     late = [(at + 1, what) for at, what in NEARER]
-    with pytest.raises(Unavailable, match="no decision could be followed"):
+    with pytest.raises(Unavailable, match="no decision could be traced"):
         list(followed([(1.0, 1.009)], LEADER, [late]))
 
 

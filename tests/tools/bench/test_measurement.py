@@ -25,5 +25,7 @@ def test_a_fixed_rate_does_not_depend_on_how_fast_operations_end() -> None:
 
 
 def test_a_rate_that_is_too_high_ends_the_measurement() -> None:
-    with pytest.raises(Unavailable, match=r"this machine cannot do 100,000 per second; give a lower --rate"):
+    with pytest.raises(
+        Unavailable, match=r"this machine cannot run 100,000 transactions per second; use a lower --rate"
+    ):
         asyncio.run(measure("it", "nodes", lambda done: None, 0, 60.0, rate_per_s=100_000.0))

@@ -197,7 +197,7 @@ def test_without_drivers_it_says_what_to_install(monkeypatch: pytest.MonkeyPatch
 @pytest.mark.parametrize(
     ("options", "says"),
     [
-        ({"nodes": 2}, "give 1, 3, 5 or 7"),
+        ({"nodes": 2}, "use 1, 3, 5 or 7"),
         ({"count": 0}, "give 1 to 1000000"),
         ({"in_flight": 1}, "give 2 to 16"),
         ({"in_flight": 17}, "give 2 to 16"),

@@ -174,11 +174,11 @@ def test_a_program_uses_drivers_of_one_kind() -> None:
 
 
 def test_unknown_choice_is_refused_with_the_valid_ones() -> None:
-    with pytest.raises(ConfigError, match="'oracle' is not known here; choose from psycopg"):
+    with pytest.raises(ConfigError, match="'oracle' is not a valid choice; choose from psycopg"):
         chosen((), ("oracle",))
-    with pytest.raises(ConfigError, match="'a-b' is not known here; choose from postgresql-mariadb"):
+    with pytest.raises(ConfigError, match="'a-b' is not a valid choice; choose from postgresql-mariadb"):
         chosen(("a-b",), ())
-    with pytest.raises(ConfigError, match=r"no pair is left: .* all synchronous or all asynchronous"):
+    with pytest.raises(ConfigError, match=r"no database pair matches .* all synchronous or all asynchronous"):
         chosen(("postgresql-mariadb",), ("psycopg", "aiomysql"))
     for wrong in ({"lanes": 0}, {"lanes": 17}, {"nodes": 2}, {"victims": ("disk",)}):
         with pytest.raises(ConfigError):

@@ -32,7 +32,7 @@ def cli(*arguments: str) -> tuple[int, str]:
         ("", "mine.yaml:1: the file is empty; write 'name: my-drill'"),
         ("name: mine\n", "mine.yaml:1: the file lacks the key 'steps'"),
         ("name: Mine!\nsteps:\n  - load: 1\n", "mine.yaml:1: drill 'Mine!' is not a name"),
-        ("name: mine\nsteps: []\n", "mine.yaml:2: 0 steps; write 1 to 1000"),
+        ("name: mine\nsteps: []\n", "mine.yaml:2: a drill must have 1 to 1000 steps, got 0"),
         ("name: mine\nsteps:\n  - wait: 1\n", "mine.yaml:3: the first step must be a load"),
         ("name: mine\nnodes: 4\nsteps:\n  - load: 1\n", "mine.yaml:2: a drill cannot run on 4 nodes"),
         (HEAD + "  - wiat: 1\n", "mine.yaml:4: unknown key 'wiat' in step 2; did you mean 'wait'?"),
@@ -40,12 +40,12 @@ def cli(*arguments: str) -> tuple[int, str]:
         (HEAD + "  - load: 0\n", "mine.yaml:4: 'load' must be a number of orders per second from 0.1"),
         (
             HEAD + "  - {wait: 1, load: 5}\n",
-            "mine.yaml:4: a step is one of load, fault, wait, heal, expect, and this one has 2",
+            "mine.yaml:4: a step must have exactly one of load, fault, wait, heal, expect, but this step has 2",
         ),
         (HEAD + "  - fault: kill-laeder\n", "did you mean 'kill-leader'?"),
         (HEAD + "  - heal: kill-leader\n", "mine.yaml:4: kill-leader is not active here"),
         (HEAD + "  - expect: {commit_in: 1}\n", "mine.yaml:4: unknown key 'commit_in'"),
-        (HEAD + "  - expect: {}\n", "mine.yaml:4: expect one thing in a step"),
+        (HEAD + "  - expect: {}\n", "mine.yaml:4: a step must have exactly one expectation"),
         (
             HEAD + "  - fault: kill-all\n  - fault: kill-all\n",
             "mine.yaml:5: kill-all cannot begin here: it is active already",
@@ -112,7 +112,7 @@ def test_a_dry_run_shows_the_steps_and_begins_nothing(tmp_path: Path, monkeypatc
 @pytest.mark.parametrize(
     ("arguments", "says"),
     [
-        ((), "no drill is named"),
+        ((), "no drill was specified"),
         (("--file", "absent.yaml"), "the drill absent.yaml cannot be read: No such file or directory"),
         (
             ("--file", "mine.yaml", "--duration", "3"),

@@ -77,4 +77,4 @@ def test_the_joined_results_can_be_joined_again(files: list[Path], tmp_path: Pat
 def test_file_without_a_result_is_named_and_nothing_is_written(files: list[Path], tmp_path: Path, text: str) -> None:
     strange, html = written(tmp_path / "strange.json", text), tmp_path / "all.html"
     code, output = cli(*files, strange, "--html", html)
-    assert (code, f"{strange} holds no result of a drill" in output, html.exists()) == (2, True, False)
+    assert (code, f"{strange} does not contain a drill result" in output, html.exists()) == (2, True, False)

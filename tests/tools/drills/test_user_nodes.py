@@ -107,7 +107,7 @@ def test_a_command_that_fails_is_an_error_and_no_verdict(staging: Staging) -> No
     code, said = staging.run(
         "kill-leader", "--rounds", "1", hooks=["kill=sh -c 'echo no such unit; exit 5'", "start=true"]
     )
-    assert (code, "ended with 5" in said["error"]["message"], "no such unit" in said["error"]["message"]) == (
+    assert (code, "exited with code 5" in said["error"]["message"], "no such unit" in said["error"]["message"]) == (
         1,
         True,
         True,
@@ -146,7 +146,7 @@ def test_nothing_waits_for_the_participants_of_a_drill_that_was_ended_at_once(st
         (["bit-flip"], [], "it needs the files, the links or the databases of a throwaway cluster"),
         (["kill-leader"], [], "give the command to kill a node"),
         (["kill-leader"], ["kill=true"], "give the command to start a node"),
-        (["kill-leader", "--nodes", "5"], [], "leave out --nodes"),
+        (["kill-leader", "--nodes", "5"], [], "omit --nodes"),
         (["kill-leader"], ["slay=true"], "the actions are kill, start, stop, pause, resume"),
         (["kill-leader"], ["kill=ssh {machine}"], "{machine} is not known"),
         (["databases-transfers"], [], "it needs the files, the links or the databases of a throwaway cluster"),

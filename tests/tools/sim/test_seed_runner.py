@@ -145,13 +145,13 @@ def test_settings_may_be_the_users_own() -> None:
 @pytest.mark.parametrize(
     ("recipe", "says"),
     [
-        (Recipe(nodes=4), "a simulation has 3 or 5 nodes, not 4"),
-        (Recipe(duration_s=0.9), "from 1 to 600 virtual seconds, not 0.9"),
+        (Recipe(nodes=4), "a simulation must have 3 or 5 nodes, got 4"),
+        (Recipe(duration_s=0.9), "from 1 to 600 virtual seconds, got 0.9"),
         (Recipe(duration_s=600.1), "not 600.1"),
         (Recipe(duration_s=float("nan")), "not nan"),
         (Recipe(kinds=("kill", "kil")), "unknown fault 'kil'; choose from: clog-one-way, "),
-        (Recipe(around="nothing"), "'nothing' does not name anything; write module:attribute"),
-        (Recipe(around=":x"), "does not name anything"),
+        (Recipe(around="nothing"), "'nothing' must have the form module:attribute"),
+        (Recipe(around=":x"), "must have the form module:attribute"),
         (Recipe(around="no.such.module:x"), "module no.such.module cannot be imported: ModuleNotFoundError"),
         (
             Recipe(around="tests.tools.sim.seed_runner_hooks:absent"),
@@ -181,7 +181,7 @@ def test_invalid_recipe_is_refused_before_any_seed_runs(recipe: Recipe, says: st
 
 @pytest.mark.parametrize("workers", [0, -1, WORKERS_MAX + 1])
 def test_the_number_of_workers_has_bounds(workers: int) -> None:
-    with pytest.raises(ConfigError, match=f"1 to {WORKERS_MAX} workers, not {workers}"):
+    with pytest.raises(ConfigError, match=f"1 to {WORKERS_MAX}, got {workers}"):
         hunt(SHORT, range(4), workers=workers)
 
 

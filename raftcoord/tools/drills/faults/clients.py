@@ -103,7 +103,7 @@ class BusyClient:
         """Returns when it has begun its first transactions."""
         await asyncio.to_thread(self.process.start)
         if not await wait_until(self.journal.exists, BEGIN_TIMEOUT_S):
-            raise RaftcoordError(f"{self.process.what} did not begin; look at {self.process.log_path}")
+            raise RaftcoordError(f"{self.process.what} did not start; see {self.process.log_path}")
 
     async def kill(self, cluster: DrillCluster) -> Sequence[TxId]:
         """Returns the transactions that it had begun, and reports them to the audit."""

@@ -115,7 +115,7 @@ class PayingProgram:
         self.job.file("stop").touch()
         if (held_in := await wait_until(lambda: self.held_in, STOP_TIMEOUT_S)) is None:
             raise RaftcoordError(
-                f"{self.name} decided nothing for {STOP_TIMEOUT_S:g} s, so it was not killed; look at its log"
+                f"{self.name} decided nothing for {STOP_TIMEOUT_S:g} s, so it was not killed; check its log"
             )
         await asyncio.to_thread(self.kill)
         return held_in
@@ -251,7 +251,7 @@ async def kill_at(point: str, candidates: Sequence[PayingProgram], cluster: Dril
     program = ended[0]
     program.is_up = False
     if program.process.ended()[1] != -signal.SIGKILL:
-        raise PromiseBroken("program fell", f"{program.name} has ended by itself: {program.last_line()}")
+        raise PromiseBroken("program fell", f"{program.name} exited unexpectedly: {program.last_line()}")
     yield FaultStep(f"kill -9 of {program.name} {point}")
     await asyncio.to_thread(program.start)
     yield FaultStep(f"{program.name} started again")

@@ -46,7 +46,7 @@ _ALL: Final = (
     ),
     DrillFault(
         "restart-storm",
-        "kill -9 of one node after another, each started again at once",
+        "repeated kill -9 of one node at a time, with an immediate restart",
         nodes.crash_repeatedly,
         alone=True,
     ),
@@ -69,7 +69,7 @@ _ALL: Final = (
     DrillFault("pause-participant", "a bank is paused", nodes.pause_participant, (), needs_running_node=False),
     DrillFault(
         "busy-client",
-        "another client begins, and is killed when the fault is healed",
+        "another client starts, and is killed when the fault is healed",
         clients.kill_client,
         (),
         alone=True,
@@ -83,7 +83,7 @@ _ALL: Final = (
     ),
     DrillFault(
         "lock-holders",
-        "8 programs count under 20 locks, while they and nodes are paused and killed",
+        "8 programs increment counters under 20 locks while programs and nodes are paused and killed",
         clients.disturb_lock_holders,
         alone=True,
     ),
@@ -143,7 +143,13 @@ _ALL: Final = (
         alone=True,
         breaks_links=True,
     ),
-    DrillFault("partition-ring", "each node reaches just a majority", links.form_ring, alone=True, breaks_links=True),
+    DrillFault(
+        "partition-ring",
+        "each node can reach only a majority of the nodes",
+        links.form_ring,
+        alone=True,
+        breaks_links=True,
+    ),
     DrillFault(
         "slow-follower", "the link between the leader and a follower is slow", links.slow_follower, breaks_links=True
     ),
