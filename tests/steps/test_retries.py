@@ -93,6 +93,17 @@ def test_new_call_waits_until_the_old_one_is_undone(shop: Shop, provider: Provid
 
 
 @SQLITE
+def test_strict_step_is_not_called_again_while_its_undo_is_held(shop: Shop) -> None:
+    grant = raftcoord.step(name="grant-with-refused-undo", strict_order=True)(grant_access.function)
+    grant.undo(lambda key, what: throw(raftcoord.Refused("the account is locked")))
+    with pytest.raises(KeyError):
+        shop.client.run(lambda tx: (tx.step(grant, "a"), throw(KeyError)), key="k", timeout=60)
+    with pytest.raises(Unavailable, match="must be undone first"):
+        shop.client.run(lambda tx: tx.step(grant, "a"), key="k", attempts=1, timeout=60)
+    assert (events, shop.problems()) == (["+a"], [(grant.name, "held")])
+
+
+@SQLITE
 def test_undo_that_needs_the_callers_thread_runs_between_attempts(shop: Shop, provider: Provider) -> None:
     crash_after(shop, lambda tx: tx.step(charge, "visa", 1))
     caller = threading.current_thread()

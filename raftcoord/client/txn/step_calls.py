@@ -133,7 +133,7 @@ class StepCalls:
                     "reason"
                 )
             self._last_number = max((each.number for each in found), default=0)
-            self._earlier = {each.id: each for each in found if each.state in UNFINISHED or each.is_paused}
+            self._earlier = {each.id: each for each in found if each.state in UNFINISHED or _is_held_undo(each)}
             request.open_steps.update(self._earlier)
         self._has_read = True
         self._check_can_commit()  # the wait for the key may have used up the time
@@ -387,9 +387,14 @@ def _store_result(store: Store, step_id: str, result: str) -> None:
         store_result(store, step_id, result)
 
 
+def _is_held_undo(job: Job) -> bool:
+    """Whether ``job`` is held, and its undo must still precede a new call."""
+    return job.is_paused or (job.state is JobState.HELD and not job.owner and is_strict(job.source))
+
+
 def _may_have_effect(job: Job) -> bool:
     """Whether a new call should wait for the undo of ``job``."""
-    is_owed = job.state in (JobState.OPEN, JobState.UNDOING) or job.is_paused
+    is_owed = job.state in (JobState.OPEN, JobState.UNDOING) or _is_held_undo(job)
     return is_owed and (is_strict(job.source) or not job.has_only_failed)
 
 
