@@ -254,7 +254,7 @@ class Scheduler:
         return min(room, max(1, self._threads // 4) - own) if lane.is_failing else room
 
     def _must_wait(self, lane: Lane, now: float) -> bool:
-        is_too_late = bool(lane.started_at) and now + 2 * lane.duration_s > self.stop_at
+        is_too_late = bool(lane.started_at) and now + 1.25 * lane.duration_s > self.stop_at
         return is_too_late or now < (self._alone_until if lane.is_suspect else self._quiet_until)
 
     def _ahead(self, lane: Lane) -> int:

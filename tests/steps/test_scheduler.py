@@ -41,3 +41,12 @@ def test_last_try_delays_other_suspects_longer_but_not_permanently(scheduler: Sc
         with scheduler.alone() as is_allowed:
             assert is_allowed
     assert seen == [[0, 0], [8, 0], [8, 8]]
+
+
+@pytest.mark.parametrize(("left_s", "wanted"), [(4, 8), (3, 0)])
+def test_shutdown_starts_the_tasks_that_can_finish(
+    scheduler: Scheduler, clock: list[float], left_s: float, wanted: int
+) -> None:
+    lane = scheduler.lane("task", "mail")
+    lane.started_at, lane.duration_s, scheduler.stop_at = clock[0] - 3, 3, clock[0] + left_s
+    assert scheduler.wanted(lane, can_pause=False) == wanted
