@@ -228,10 +228,10 @@ class StepSql(NamedTuple):
     """Follows an ``insert_new`` with a wait, and has the effect of ``Dialect.limit_idle_time`` if that inserts."""
     both: str = ""
     """Joins two statements that each write at most one row. In its row count, the first counts 1 and the second 2."""
-    own_name: str = ""
-    """A query for the name of the session's database."""
+    own_id: str = ""
+    """A query for a text that identifies the session's database on its server, even after a rename."""
     other_database: str = ""
-    """Returns a row if the server has a database named ``{}``, and that is not the session's."""
+    """Returns a row if the server has a database with the id ``{}``, and that is not the session's."""
 
 
 class Seal(NamedTuple):

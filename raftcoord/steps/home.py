@@ -18,7 +18,7 @@ from raftcoord.databases import schema
 from raftcoord.databases.programs import ConnectionLost, Occupied, SqlError
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.errors import ConfigError, LocalProtocolError, RaftcoordError, Unavailable, did_you_mean
-from raftcoord.steps import journal, setup, tables
+from raftcoord.steps import journal, restores, setup, tables
 from raftcoord.steps.functions import STEPS, TASKS
 from raftcoord.steps.ledger import Ledger
 from raftcoord.steps.store import Store
@@ -139,6 +139,10 @@ class Home:
             if not self._has_logged_sql:
                 self._has_logged_sql = True
                 _log_sql(store, error)
+        else:
+            with suppress(SqlError, ConnectionLost):  # a worker also does this at its start
+                for jobs in (store.steps, store.tasks):
+                    restores.add_origins(store, jobs)
 
     def close(self) -> None:
         if self.opened is not None:

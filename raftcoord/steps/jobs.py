@@ -252,15 +252,15 @@ class Jobs:
     def admit(self, job: Job) -> bool:
         """Hold the row and return False if it came with a dump or copy."""
         if reason := self.why_copied(job):
-            self.hold(self.table.where(id=job.id, origin=job.origin), reason)
+            self.hold(self.table.where(id=job.id, origin=job.origin), reason, origin=RELEASED)
             self.may_have_copies = True
         elif job.origin == RELEASED and job.state is not JobState.OPEN:  # the release must not apply to the next copy
             self.update(self.table.where(id=job.id), origin=self._origin.text)
         return not reason
 
-    def hold(self, condition: str, reason: str) -> None:
+    def hold(self, condition: str, reason: str, **changes: Value) -> None:
         """Leave unfinished rows to an operator, and log that. ``condition`` must name their ids."""
-        changes: dict[str, Value] = {"state": JobState.HELD, "last_error": error_text(reason)}
+        changes |= {"state": JobState.HELD, "last_error": error_text(reason)}
         if self.update(f"{condition} AND {self._unfinished}", f"owner = {HELD_OWNER}", **changes):
             kind = "step" if self._is_step else "task"
             self._log.error(

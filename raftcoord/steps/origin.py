@@ -4,10 +4,10 @@ A server's identity cannot show that: a failover may change it, and a restore in
 row carries its own evidence, which is written and read with the row:
 
     seal      a value that storage and replication keep, but whose text in a dump is inexact (``SchemaSql.seal``)
-    origin    the writer's RAFTCOORD_COPY, and the name of its database or file
+    origin    the writer's RAFTCOORD_COPY, and the id of its database or file
 
-The seal is the column's default, so the rows of release 0.3.0 have it too. They have no origin. Another name shows a
-copy only while the original exists next to it, because a database can be renamed or moved.
+The seal is the column's default, so the rows of release 0.3.0 have it too. They get an origin when the tables are
+migrated or a worker starts. Another id shows a copy only while the original exists, because a database can be moved.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from raftcoord.steps.pool import SessionPool
 
 VARIABLE: Final = "RAFTCOORD_COPY"
 RELEASED: Final = "released"
-"""The origin of a job that an operator has released. A command does not have the environment of the workers."""
+"""The origin of a copied job from its hold until its next try. A command lacks the environment of the workers."""
 
 _ADVICE: Final = "If the original database takes care of it, use `raftcoord job give-up`, else `raftcoord job release`"
 DUMPED: Final = f"it was restored from a dump. {_ADVICE}"
@@ -39,8 +39,9 @@ class Origin:
         self._pool = pool
         self._file = file
         self._label = quote(os.fsencode(os.environ.get(VARIABLE, "")))
-        self._place = pool.run(_name) if file is None else _place_of(file)
+        self._place = pool.run(_database_id) if file is None else _place_of(file)
         self.text = f"{self._label}@{self._place}"
+        self.without_label = f"@{self._place}"
 
     def why_foreign(self, origin: str | None) -> str:
         """The reason to hold a job with this origin, or ""."""
@@ -67,10 +68,10 @@ def _place_of(file: Path) -> str:
     return ""
 
 
-def _name(session: DriverSession) -> str:
-    return text_of(execute(session, session.database.statements.steps.own_name, reads=True).rows[0][0])
+def _database_id(session: DriverSession) -> str:
+    return text_of(execute(session, session.database.statements.steps.own_id, reads=True).rows[0][0])
 
 
-def _is_another_database(session: DriverSession, name: str) -> bool:
+def _is_another_database(session: DriverSession, place: str) -> bool:
     sql = session.database.statements
-    return bool(execute(session, sql.steps.other_database.format(sql.literal(name)), reads=True).rows)
+    return bool(execute(session, sql.steps.other_database.format(sql.literal(place)), reads=True).rows)

@@ -135,10 +135,19 @@ def test_rows_of_version_1_are_held_after_a_dump_but_not_after_a_rewrite(
 
 @SQLITE
 @pytest.mark.parametrize("is_moved", [False, True])
+@pytest.mark.parametrize("stored", ["by this release", "before the migration", "by an old program after the migration"])
 def test_copied_file_holds_its_jobs_and_moved_file_runs_them(
-    shop: Shop, provider: Provider, tmp_path: Path, is_moved: bool
+    shop: Shop, provider: Provider, tmp_path: Path, is_moved: bool, stored: str
 ) -> None:
     leave_jobs(shop)
+    if stored == "before the migration":
+        make_old_tables(shop)
+        with shop.new_client() as migrating:
+            migrating._settings.home.open()
+    elif stored != "by this release":
+        for jobs in (shop.store.steps, shop.store.tasks):
+            jobs.update("1 = 1", origin=None)
+        restores.hold_copied(shop.store)  # as at the start of a worker
     shop.client.close()
     (folder := tmp_path / "elsewhere").mkdir()
     for path in list(tmp_path.glob("bank.db*")):
@@ -159,11 +168,10 @@ def test_database_from_a_template_holds_its_jobs_and_renamed_one_runs_them(
         with shop.new_client(resources={"orders": postgresql.url(original)}) as client, suppress(Crash):
             setup.create_missing_marks(client._settings.home.resources)
             client.run(charge_and_crash)
-        for name, sql, refunds in (
-            (copy, f"CREATE DATABASE {copy} TEMPLATE {original}", 0),
-            (renamed, f"ALTER DATABASE {original} RENAME TO {renamed}", 1),
-        ):
-            execute(admin, sql)
+        execute(admin, f"CREATE DATABASE {copy} TEMPLATE {original}")
+        execute(admin, f"ALTER DATABASE {original} RENAME TO {renamed}")
+        execute(admin, f"CREATE DATABASE {original} TEMPLATE {renamed}")
+        for name, refunds in ((copy, 0), (original, 0), (renamed, 1)):
             shop.client = shop.new_client(resources={"orders": postgresql.url(name)})
             assert effects(shop, provider) == (refunds, 0)
 
@@ -222,6 +230,17 @@ def test_variable_holds_the_jobs_of_a_physical_copy(
     assert effects(shop, provider) == (1, 2)
 
 
+@SQLITE
+def test_release_in_the_original_does_not_apply_to_a_later_copy(
+    shop: Shop, provider: Provider, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    buy(shop)
+    assert (operate(shop, job_changes.hold), operate(shop)) == (1, 1)
+    monkeypatch.setenv("RAFTCOORD_COPY", "staging")
+    shop.client = shop.new_client()
+    assert (effects(shop, provider), shop.problems()) == ((0, 0), HELD[1:])
+
+
 def lose_commit(shop: Shop) -> None:
     """Commit in two databases, and return the home to the moment of the charge, as a physical restore does."""
 
@@ -267,6 +286,30 @@ def test_worker_undoes_a_step_that_a_committed_transaction_took_back(
     assert (provider.paid, shop.client.status(shop.steps()[0].txid).state) == ([5], State.COMMITTED)
     shop.pass_time(3600)
     assert provider.paid == []
+
+
+@EACH
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_old_step_without_a_claim_is_undone_only_if_its_database_has_the_commit(
+    shop: Shop, provider: Provider, monkeypatch: pytest.MonkeyPatch, is_lost: bool
+) -> None:
+    def work(tx: Attempt) -> None:
+        shop.spend(tx)
+        shop.spend(tx, "stock")
+        with suppress(Crash), tx.savepoint():
+            charge_and_crash(tx)
+
+    monkeypatch.setattr("raftcoord.client.txn.request.Request.undo", lambda *_: None)
+    shop.client.run(work, key="k")
+    shop.store.steps.update("1 = 1", source=None)  # release 0.3.0 stores neither a source nor this claim
+    for name in (tables.CLAIMS, tables.KEYS) if is_lost else (tables.CLAIMS,):
+        shop.orders.sql(f"DELETE FROM {shop.store.prefix}{name}")
+    shop.pass_time(3600)
+    if is_lost or shop.orders.kind == "sqlite":
+        assert (provider.paid, shop.problems()) == ([5], HELD[:1])
+        assert "may have taken the step back" in shop.steps()[0].last_error
+    else:
+        assert (provider.paid, shop.problems()) == ([], [])
 
 
 @SQLITE

@@ -81,7 +81,7 @@ DATABASE: Final = Database(
             # With the keys in the WHERE clause, the server scans a small table despite the hint.
             by_primary_key="({keys}) AS chosen STRAIGHT_JOIN {table} FORCE INDEX (PRIMARY) ON {same}",
             for_update=" FOR UPDATE",
-            own_name="SELECT DATABASE()",
+            own_id="SELECT DATABASE()",
             other_database="SELECT 1 FROM information_schema.schemata WHERE HEX(schema_name) = HEX({}) "
             "AND HEX(schema_name) <> HEX(DATABASE())",
             due_index=" FORCE INDEX (state)",
