@@ -108,7 +108,7 @@ class AbortCause(enum.StrEnum):
     EXHAUSTED = "exhausted"
     """A database has reached a limit, such as its number of prepared transactions. An operator can raise the limit."""
     REFUSED = "refused"
-    """A database refused to commit the transaction, for example because of a constraint violation."""
+    """A database refused the commit, for example because of a constraint, or the application raised Refused."""
     OTHER = "other"
     """None of the other causes applies. See ``reason`` for details."""
 

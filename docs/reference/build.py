@@ -45,7 +45,7 @@ _MADE_FOR_YOU = frozenset(
     (
         *("Transaction", "AsyncTransaction", "Snapshot", "AsyncSnapshot", "Attempt", "AsyncAttempt"),
         *("Lock", "AsyncLock", "Admin", "AsyncAdmin"),
-        *("DataManager", "OneNodeCluster"),
+        *("DataManager", "OneNodeCluster", "Step", "Task"),
     )
 )
 """Classes whose objects come from a function. Programs never call their constructors."""

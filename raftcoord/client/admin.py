@@ -79,7 +79,8 @@ class AsyncAdmin:
     ) -> list[Row]:
         """List recorded transactions, newest first.
 
-        The list is read from one node, so it may lack the most recent changes.
+        The list is read from one node, so it may lack the most recent changes. A commit in a single PostgreSQL or
+        SQLite database is normally not recorded.
 
         Args:
             state: Select "committed", "aborted" or "open" transactions. A transaction is open until every branch has
@@ -87,6 +88,10 @@ class AsyncAdmin:
             limit: The maximum number of rows, from 1 to 1,000.
             before: List only transactions older than this txid. Use it to fetch the next page.
             timeout: The number of seconds to wait for each response.
+
+        Returns:
+            Dicts with the keys ``txid`` (a TxId), ``state`` (a State), ``branches``, ``outstanding``, ``reason``,
+            ``branch``, ``cause``, ``code``, ``at_ms``, ``term`` and ``index``. For JSON, convert the txid with ``str``.
         """
         wanted = operations.TRANSACTIONS.given(state, limit, before)
         rows, left, is_cut = list[Row](), wanted.limit, True
@@ -103,6 +108,9 @@ class AsyncAdmin:
 
     async def node_info(self, node_name: str | None = None, *, timeout: float = TIMEOUT_S) -> NodeStatus:
         """Return the status of the named node, or of any reachable node if no name is given.
+
+        Returns:
+            A dict whose keys include ``role``, ``leader``, ``open``, ``oldest_open_ms`` and ``damages``.
 
         Raises:
             LocalProtocolError: The node name is unknown.
@@ -135,7 +143,8 @@ class AsyncAdmin:
         """Explain what happened to a transaction, using the history stored on each node.
 
         Returns:
-            An explanation and a merged timeline. The ``unknown`` field reports nodes that did not respond in time.
+            A named tuple with ``txid``, ``state``, ``sentences`` (the explanation), ``timeline``, ``votes`` and
+            ``unknown``. The last field describes missing information, such as a node that did not respond.
 
         Raises:
             Unavailable: No node responded.
@@ -227,7 +236,8 @@ class AsyncAdmin:
             A dict with the keys ``was_ms``, ``horizon_ms``, ``who`` and ``at_ms``.
 
         Raises:
-            Unavailable: A node is down, a clock is still wrong, or the cluster has no leader.
+            Unavailable: A node is down, a clock is still wrong, or the cluster has no leader. Also raised if the
+                horizon is not in the future.
         """
         return await self._ask_leader(operations.LOWER_HORIZON, who, after_ms, why, timeout=timeout)
 
@@ -251,6 +261,9 @@ class AsyncAdmin:
         Args:
             limit: The maximum number of rows, from 1 to 1,000.
             before: To fetch the next page, pass the ``key`` of the last row.
+
+        Returns:
+            Named tuples with the fields ``key``, ``at_ms``, ``who``, ``what`` and ``why``.
         """
         return (await self.ask(operations.ACTS, limit, before, timeout=timeout)).rows
 
@@ -302,6 +315,10 @@ class AsyncAdmin:
         Args:
             txid: List only the branches of this transaction.
             limit: The maximum number of rows, from 1 to 500.
+
+        Returns:
+            A named tuple with the rows in ``shown``, the number of unacknowledged branches in ``pending``, and the
+            number of all damaged branches in ``total``.
         """
         return await self.ask(operations.DAMAGES, limit, txid, timeout=timeout)
 
@@ -398,6 +415,9 @@ class AsyncAdmin:
         """List lock holders and waiters, oldest first.
 
         Pass ``name`` to list only one lock. The list is read from one node, so it may be slightly out of date.
+
+        Returns:
+            A named tuple with the fields ``rows`` and ``is_cut``. The second is true if there are more rows.
         """
         return await self.ask(operations.LOCKS, limit, name, timeout=timeout)
 
@@ -445,10 +465,12 @@ class Admin:
     """The operator methods, available as ``client.admin``.
 
     Each method can also be called directly on the client: ``client.nodes()`` is the same as ``client.admin.nodes()``.
+    Overriding or patching one of the two does not affect the other.
 
     These parameters have the same meaning in every method:
 
-    - ``timeout`` is the number of seconds to wait. If no node responds in time, the method raises Unavailable.
+    - ``timeout`` is the number of seconds to wait. If no node responds in time, every method except ``nodes`` raises
+      Unavailable.
     - ``who`` and ``why`` are the operator's name and the reason for a change. They are recorded in the audit log.
 
     Example:

@@ -381,6 +381,8 @@ class AsyncClient(AsyncAdmin):
         from raftcoord.processes.supervisor import LocalSupervisor
         from raftcoord.steps.setup import create_missing_marks
 
+        if not isinstance(directory, str | os.PathLike):
+            raise LocalProtocolError("the first argument must be a directory, as in local('raftcoord-data', resources)")
         is_new = not os.access(Path(directory, FILE), os.F_OK)
         config = ensure_running(directory, resources)
         assert config.path is not None
@@ -729,9 +731,10 @@ class AsyncClient(AsyncAdmin):
             attempts: The maximum number of attempts.
             timeout: The time limit for each attempt, in seconds.
             wait: Either "decided" or "completed", as for ``transaction``.
-            key: An idempotency key of 1 to 255 characters. The work commits only once, and concurrent or later calls
-                with this key return the stored result, even after InDoubt. The result must have a type that ``tx.step``
-                can store. Reusing a key with a different function logs a warning.
+            key: An idempotency key of 1 to 255 printable characters, without leading or trailing spaces. The work
+                commits only once, and concurrent or later calls with this key return the stored result, even after
+                InDoubt. The result must have a type that ``tx.step`` can store.
+                Reusing a key with a different function logs a warning.
             scope: A namespace for the key, such as a user id.
             fingerprint: A value that describes the request, such as its parameters. It is used to detect a key that is
                 reused for a different request.

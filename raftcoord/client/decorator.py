@@ -88,6 +88,12 @@ def transactional(
     def decorate(work: Callable[..., Any]) -> Callable[..., Any]:
         @wraps(work)
         def begin(client: Any, /, *args: Any, **kwargs: Any) -> Any:
+            if not hasattr(client, "run"):
+                raise LocalProtocolError(
+                    f"the first argument of {name_of(work)} must be a Client or AsyncClient, got "
+                    f"{type(client).__name__}"
+                )
+
             def attempt(tx: Any) -> Any:
                 return work(tx, *args, **kwargs)
 

@@ -171,6 +171,8 @@ def _unsupported(connection: Any, branch: str, driver: Driver | None, rule: str)
 
 def _instead(connection: type) -> str:
     """The advice for a type that programs often enlist by mistake, or ""."""
+    if hasattr(connection, "fetchall") and not hasattr(connection, "commit"):
+        return "enlist the connection, not its cursor"
     name = f"{connection.__module__}.{connection.__qualname__}."
     known = {**_INSTEAD, **{begins: advice for each in registry.DATABASES for begins, advice in each.instead.items()}}
     return next((advice for begins, advice in known.items() if name.startswith(f"{begins}.")), "")

@@ -321,7 +321,9 @@ def step(
 
         @raftcoord.step
         def charge(key, card, cents):
-            return provider.charge(card, cents, idempotency_key=key)
+            if charge_id := provider.charge(card, cents, idempotency_key=key):
+                return charge_id
+            raise raftcoord.Refused("the card was declined")
 
         @charge.undo
         def refund(key, charge_id):

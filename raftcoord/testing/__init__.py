@@ -33,7 +33,7 @@ def cluster(resources: Mapping[str, str] = _NONE) -> Iterator[OneNodeCluster]:
 
     Args:
         resources: Database URLs by resource name. The cluster creates the marker table in each database, and runs a
-            resolver that finishes abandoned branches.
+            resolver that finishes abandoned branches. SQLite files must already exist.
 
     Raises:
         ConfigError: A database is not configured correctly for raftcoord.

@@ -34,6 +34,7 @@ from raftcoord.client.synchronous import Client
 from raftcoord.config import Address, Config, NodeConfig, Timing
 from raftcoord.consensus.consensus import Consensus
 from raftcoord.consensus.sync_thread import SyncThread
+from raftcoord.databases import registry
 from raftcoord.databases.postgresql.checks import PREPARE_DISABLED
 from raftcoord.databases.programs import SqlError
 from raftcoord.databases.resource_config import ResourceConfig
@@ -85,7 +86,7 @@ class OneNodeCluster:
     def __init__(self, directory: Path, resources: Mapping[str, str]) -> None:
         """``directory``: an empty directory. ``resources``: see ``cluster``."""
         self._directory = directory
-        self._resources = tuple(ResourceConfig(Branch(name), url) for name, url in resources.items())
+        self._resources = tuple(_resource(name, url) for name, url in resources.items())
         self._ready: Future[tuple[asyncio.AbstractEventLoop, Relay, int]] = Future()
         self._founded = asyncio.Event()
         self._stop = asyncio.Event()
@@ -142,7 +143,8 @@ class OneNodeCluster:
     def fail_next(self, when: str) -> None:
         """Make the next transaction fail when it requests its decision.
 
-        Each call affects one transaction. ``when`` selects the failure:
+        Each call affects one transaction. A commit in a single database is affected only if it has a key, step or task.
+        ``when`` selects the failure:
 
         - "before-decision": the node refuses the decision, and nothing is committed. ``submit`` raises Unavailable
           immediately, and a database transaction raises Aborted.
@@ -173,7 +175,7 @@ class OneNodeCluster:
 
     @property
     def messages(self) -> list[OutboxMessage]:
-        """Return the unsent outbox messages that were committed in any resource since the last ``reset``."""
+        """The unsent outbox messages that were committed in any resource since the last ``reset``."""
         return [message for message in self._all_messages() if message.id not in self._earlier_messages]
 
     def _all_messages(self) -> list[OutboxMessage]:
@@ -442,6 +444,13 @@ class OneNodeCluster:
                     await asyncio.sleep(0.001)
                 else:
                     await client.forget_participant(name, "the test")
+
+
+def _resource(name: str, url: str) -> ResourceConfig:
+    """A relative SQLite path refers to the working directory, and not to the cluster's temporary directory."""
+    resource = ResourceConfig(Branch(name), url, directory=Path.cwd())
+    kind = registry.of_url(url)
+    return resource if kind is None or kind.place.has_login else ResourceConfig.of_program(name, resource.url())
 
 
 def _has_prepared(resource: ResourceConfig) -> bool:

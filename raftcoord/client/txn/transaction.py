@@ -97,7 +97,7 @@ class Transaction(TransactionBlock):
 
         Raises:
             LocalProtocolError: The connection or the name cannot be used in this transaction.
-            ConfigError: The database is not set up for raftcoord.
+            ConfigError: The name is not a configured resource, or the database is not set up for raftcoord.
             Unavailable: The database or the cluster cannot be reached.
         """
         name = self._check_enlistment(connection, branch)

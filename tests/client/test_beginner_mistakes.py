@@ -1,0 +1,33 @@
+"""Common mistakes in a first program raise an error that names the correction."""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from raftcoord import Client, LocalProtocolError, testing, transactional
+
+
+def test_decorated_function_needs_a_client() -> None:
+    with pytest.raises(LocalProtocolError, match="must be a Client or AsyncClient, got str"):
+        transactional(lambda tx, item: item)("tea")
+
+
+def test_local_needs_a_directory_before_the_resources() -> None:
+    with pytest.raises(LocalProtocolError, match="must be a directory"):
+        Client.local({"orders": "sqlite:///orders.db"})
+
+
+def test_cursor_is_refused_and_its_connection_works_with_a_relative_url(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    with closing(sqlite3.connect("orders.db")) as orders, testing.cluster({"orders": "sqlite:///orders.db"}) as cluster:
+        orders.execute("CREATE TABLE orders (item)")
+        with pytest.raises(LocalProtocolError, match="not its cursor"):
+            cluster.client().run(lambda tx: tx.enlist(orders.cursor(), "orders"))
+        cluster.client().run(lambda tx: tx.enlist(orders, "orders").execute("INSERT INTO orders VALUES ('tea')"))
+        assert orders.execute("SELECT item FROM orders").fetchall() == [("tea",)]
