@@ -182,6 +182,7 @@ def test_all_damage_is_acknowledged_by_one_command(site: Site) -> None:
     for txid in txids:
         site.client.complete(txid)
         site.client.report_damage(txid, "bank-a", "the marks were dropped")
+    until(lambda: site.json("txn", "ls", "--heuristic")["pending"] == 3)
     assert "requires confirmation" in site.refusal("txn", "acknowledge", "--all", "--as", "ann")
     assert site.json("txn", "acknowledge", "--all", "--of", "bank-b", "--as", "ann", "-y") == {"acknowledged": 0}
     assert site.json("txn", "acknowledge", "--all", "--of", "bank-a", "--as", "ann", "-y") == {"acknowledged": 3}
