@@ -21,12 +21,14 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager, nullcontext
+from dataclasses import replace
 from multiprocessing import get_context
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from raftcoord.tools.sim.fault import Fault
 from raftcoord.tools.sim.simulation import Settings, Simulation
+from tests.tools.sim import resolver_bugs
 from tests.tools.sim.injected_bugs import NODES, PLANTS, Plant
 
 START_GAP: Final = 1_000_003
@@ -97,6 +99,8 @@ def hunt(name: str, start: int, limit: int, nodes: int | None = None, end: float
     """
     began = time.perf_counter()
     settings = Settings(nodes=nodes or NODES.get(name, 3))
+    if name in resolver_bugs.RESOLVING:
+        settings = replace(settings, databases=1.0)
     alarms: list[int] = []
     for seed in range(start, start + limit):
         if time.time() > end:
@@ -130,7 +134,7 @@ def show(made: dict[str, Any], limit: int) -> str:
     seeds = " ".join(f"{'-' if seeds is None else seeds:>5}" for seeds in made["seeds"])
     median = f"{made['median']:g}" if made["median"] <= limit else "not found"
     caught = ", ".join(f"{name} {count}x" if count > 1 else name for name, count in made["invariants"].items())
-    return f"{made['plant']:52} {seeds}  {median:>9}  {caught}"
+    return f"{made['plant']:52} {seeds}  {median:>9}  {caught}; seeds {made['found_by']}"
 
 
 def main() -> int:

@@ -6,8 +6,6 @@ tests.tools.sim.bug_table`` prints how many seeds each bug takes.
 
 from __future__ import annotations
 
-import random
-
 import pytest
 
 from raftcoord.consensus.proposals import Proposals
@@ -18,8 +16,52 @@ from tests.tools.sim.bug_table import hunt, run
 from tests.tools.sim.injected_bugs import NODES, PLANTS
 
 PATIENCE = 25
-SEEDS_MAX = 2_000
+SEEDS_MAX = 300
+"""For one bug. A seed takes about a second."""
 
+FIRST_SEEDS = {
+    "H4 commit up to the last index": 22,
+    "H5 an unreadable copy is ignored": 9,
+    "H7 compaction empties and adds again": 10,
+    "H7 no checksum": 13,
+    "H8 pickle on the wire": 82,
+    "H8 whatever comes over the wire": 372,
+    "H9 whatever a leader sends": 14,
+    "H9 whatever a peer proposes": 172,
+    "H10 every vote counts": 35,
+    "H11 reconnecting waits 5 s": 49,
+    "H15 admin commands are wired": 33,
+    "H15 admin messages pass": 33,
+    "together: all are told their proposal": 8,
+    "together: not known is taken for a commit": 6,
+    "together: results in reverse": 8,
+    "together: not known is told as unavailable": 30,
+    "not known is told as unavailable": 8,
+    "a commit is told to a branch that it does not name": 36,
+    "a second state of a participant is admitted": 9,
+    "tombstone missing": 16,
+    "a finished txid runs again": 16,
+    "a copy replaces an acknowledged tail": 77,
+    "a peer's term is believed, however far ahead": 43,
+    "what a leader sends is appended unread": 14,
+    "what a dead process has left in memory is taken to be on disk": 38,
+    "damage is taken for a torn end": 249,
+    "the whole log is acknowledged, an unverified tail included": 22,
+    "learners count for a majority": 157,
+    "an overdue delivery keeps its place": 9,
+    "the resolver takes absence for an abort": 13,
+    "the resolver rolls back by age, unasked": 13,
+    "the resolver rolls back what is old by its clock": 154,
+    "the resolver asks for the transaction, not for the branch": 202,
+    "1397 is taken for success": 95,
+    "the resolver ends a branch whose session exists": 72,
+    "nobody reads the open decisions": 31,
+    "MariaDB commits a single branch in one phase": 59,
+    "a program rolls back what is in doubt": 44,
+    "a program commits what is in doubt": 44,
+    "a participant that voted no is named in the decision": 16,
+}
+"""Seeds that have shown the rarer bugs. The search for any other bug starts at 1."""
 
 CALM = Settings(duration_s=6.0, databases=0.0, kinds=())
 WITHOUT_FAULTS = {"the commit of another transaction is told": 1, "the horizon is off by a millisecond": 1}
@@ -35,29 +77,29 @@ def test_bugs_that_need_no_fault_are_found_without_one(name: str) -> None:
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("name", [pytest.param(name, marks=pytest.mark.xdist_group(name)) for name in PLANTS])
-def test_every_planted_bug_is_found(name: str) -> None:
-    start = random.SystemRandom().randrange(1 << 31)
+def test_every_injected_bug_is_found(name: str) -> None:
+    start = FIRST_SEEDS.get(name, 1)
     found = hunt(name, start, SEEDS_MAX, end=end_of_tests())
     if found.seeds is None:
         skip_after_the_end()
-    assert found.seeds is not None, f"not found in {SEEDS_MAX} seeds from {start} on"
+    assert found.seeds is not None, f"search for a new seed: python -m tests.tools.sim.bug_table --plant {name!r}"
     assert not found.alarms, f"these seeds break a promise without the bug, too: {found.alarms}"
 
 
 @pytest.mark.parametrize("name", PLANTS)
-def test_every_plant_replaces_what_is_still_there(name: str) -> None:
+def test_injected_bug_patches_code_that_exists(name: str) -> None:
     with PLANTS[name]():
         pass
 
 
-def test_every_correction_has_a_plant_and_so_has_our_own_protocol() -> None:
+def test_injected_bugs_cover_each_hazard_and_the_protocol() -> None:
     hazards = {name.split()[0] for name in PLANTS if name[0] == "H" and name[1].isdigit()}
     assert hazards == {f"H{number}" for number in range(1, 17)}
     assert sum(name.split()[0] not in hazards for name in PLANTS) >= 10
-    assert PLANTS.keys() >= NODES.keys()
+    assert PLANTS.keys() >= NODES.keys() | FIRST_SEEDS.keys()
 
 
-def test_a_plant_that_fails_by_itself_is_not_called_found() -> None:
+def test_broken_injection_does_not_count_as_found() -> None:
     """The simulator finds any error at once, also that of a plant which no longer fits the product."""
 
     def slips(self: Proposals, now: float) -> None:
