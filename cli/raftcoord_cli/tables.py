@@ -59,7 +59,7 @@ class PrintedTable:
             for line in range(max(map(len, folded), default=0)):
                 texts = [each[line] if line < len(each) else "" for each in folded]
                 yield self._line(texts, shown, widths, style)
-        dropped = [column.name for number, column in enumerate(self.columns) if number not in shown]
+        dropped = [column.name or "remarks" for number, column in enumerate(self.columns) if number not in shown]
         if dropped:
             yield Text(
                 f"the terminal is only {options.max_width} characters wide, so these columns are not shown: "

@@ -54,7 +54,7 @@ def ensure_running(directory: str | Path, resources: Mapping[str, str]) -> Confi
     if not isinstance(resources, Mapping):
         raise LocalProtocolError('give the resources as a mapping of names to URLs: {"orders": "postgresql://..."}')
     if where.exists() and not where.is_dir():
-        raise ConfigError(f"{where} is a file; give a directory for raftcoord's data")
+        raise ConfigError(f"{where} is a file; use a directory for raftcoord's data")
     if why := data_directory.why_unusable(where):
         raise _unusable(where, why)
     try:
@@ -76,7 +76,7 @@ def ensure_running(directory: str | Path, resources: Mapping[str, str]) -> Confi
 
 def _unusable(directory: Path, why: str) -> ConfigError:
     return ConfigError(
-        f"the directory {directory} cannot be used for raftcoord's data: {why}; give one that this user can write to "
+        f"the directory {directory} cannot be used for raftcoord's data: {why}; use one that this user can write to "
         '(in Django, as RAFTCOORD["DIRECTORY"])'
     )
 

@@ -47,11 +47,14 @@ def add(amount: object, key: str = "anna") -> list[dict[str, object]]:
         ({"bank-z": add(1)}, "participant 'bank-z' is not connected to this node: start it, or correct the name"),
         ({"bank-a": add(1), "bank-z": add(1)}, "participant 'bank-z' is not connected to this node"),
         ({"bank-a": {"steal": 5}}, "must be a list of operations such as"),
-        ({"bank-a": [{"op": "steal", "key": "anna"}]}, "unknown op 'steal': use one of add, set, delete, expect"),
-        ({"bank-a": add(1, "carol")}, "account 'carol' does not exist: add needs an account"),
+        (
+            {"bank-a": [{"op": "steal", "key": "anna"}]},
+            "unknown op 'steal'; 'op' must be one of add, set, delete, expect",
+        ),
+        ({"bank-a": add(1, "carol")}, "account 'carol' does not exist; create it"),
         ({"bank-a": add(1.5)}, "amount 1.5 is not an integer: use whole cents"),
         ({"bank-a": add("1")}, "amount '1' is not an integer: use whole cents"),
-        ({"bank-a": add(2**63 - 1)}, "account 'anna' has 30: adding 9223372036854775807 exceeds"),
+        ({"bank-a": add(2**63 - 1)}, "account 'anna' has a balance of 30; adding 9223372036854775807"),
     ],
 )
 def test_impossible_work_is_aborted_with_its_reason(site: Site, branches: dict[str, Any], says: str) -> None:
@@ -159,7 +162,7 @@ def test_nodes_of_another_cluster_are_not_mistaken_for_ours(site: Site, tmp_path
     stdin = {"branches": {"bank-a": add(1)}}
     assert "nothing was changed" in stranger.refusal("submit", "-", "--timeout", "0.5", stdin=stdin, code=5)
     done = stranger.process("participant", "run", "--name", "till", "--db", str(tmp_path / "till.db"))
-    wrong = "is configured for cluster 'shop', but the node that it connected to is in cluster 'demo': correct"
+    wrong = "is configured for cluster 'shop', but the node that it connected to is in cluster 'demo'; correct"
     assert (done.code, wrong in done.stderr) == (2, True)
     assert "till" not in {row["name"] for row in site.json("participant", "ls")["participants"]}
 

@@ -40,7 +40,7 @@ def asked(monkeypatch: pytest.MonkeyPatch) -> list[GrowthOptions]:
 def test_a_delay_that_no_network_has_is_refused() -> None:
     for command in ("decide", "failover"):
         result = run(command, "--delay", "1001")
-        assert (result.exit_code, "give 0 to 1000" in result.output) == (2, True), result.output
+        assert (result.exit_code, "from 0 to 1000" in result.output) == (2, True), result.output
 
 
 def test_a_rate_and_a_number_in_flight_exclude_each_other() -> None:
@@ -62,7 +62,7 @@ def test_a_number_of_decisions_may_end_with_k_or_m(written: str, decisions: int,
     [
         *((("--decisions", wrong), "write it as 50000, 50k or 10M") for wrong in ("10X", "-1", "1e30", "", "1.5M")),
         *((("--decisions", wrong), "write it as 50000, 50k or 10M") for wrong in ("10m", "1_000", "٣k", "9" * 5000)),
-        *((("--decisions", wrong), "give 1,000 to 100,000,000") for wrong in ("0", "999", "101M", "9" * 18 + "M")),
+        *((("--decisions", wrong), "from 1,000 to 100,000,000") for wrong in ("0", "999", "101M", "9" * 18 + "M")),
         *((("--nodes", wrong), "needs 3, 5 or 7 nodes") for wrong in ("0", "1", "2", "-3")),
     ],
 )

@@ -33,7 +33,7 @@ def test_the_examples_in_the_banner_work_and_leave_nothing(tmp_path: Path) -> No
     said = [re.sub("^(>>> )+", "", line) for line in done.stdout.partition("Tab to complete")[2].splitlines()[2:]]
     assert said[0] == "<State.COMMITTED: 1>"
     assert said[1] == "{'bank-a': {'alice': 75, 'bob': 100}, 'bank-b': {'alice': 100, 'bob': 125}}"
-    assert "account 'alice' has 75" in said[2]
+    assert "account 'alice' has a balance of 75" in said[2]
     assert said[3] == "True"
     assert said[4] == "<State.COMMITTED: 1>"
     assert re.fullmatch(r"InDoubt: the outcome of transaction .*", done.stderr.strip())

@@ -210,15 +210,14 @@ def judge(table: PrintedTable, width: int, terminal: bool) -> None:
     shown = lines(table, width, terminal)
     assert max(map(len, shown)) <= width
     assert not any("…" in line for line in shown)
-    named = [line for line in shown if line.startswith(f"the terminal is only {width} ")]
     text = squeezed(" ".join(shown))
     stacked = squeezed(f"{table.columns[0].name}: {table.rows[0][0][0]}") in text
-    dropped = set(re.findall(r"not shown: (.*?) \(use -o json", " ".join(shown))) if named else set()
+    dropped = set(re.findall(r"not shown: (.*?) \(use -o json", " ".join(" ".join(shown).split())))
     names = {name for each in dropped for name in each.split(", ")}
-    assert names <= {column.name for column in table.columns if column.drop}
+    assert names <= {column.name or "remarks" for column in table.columns if column.drop}
     for number, column in enumerate(table.columns):
         for cells, _ in table.rows:
-            if column.name not in names and (stacked or not column.wrap):
+            if (column.name or "remarks") not in names and (stacked or not column.wrap):
                 assert squeezed(cells[number]) in text, (column.name, width)
 
 
@@ -339,7 +338,10 @@ def test_a_decision_that_waits_for_a_branch_is_shown_with_its_age() -> None:
     said = {"role": "leader", "term": 7, "commit_index": 9, "applied_index": 9, "open": 1, "running": 0}
     rest = {"uptime_s": 1.0, "participants": [], "peers": {}, "damages": 0, "wall_ms": 50_000}
     shown = lines(View("demo", {"n1": {**said, **rest, "oldest_open_ms": 9_000}, "n2": {**said, **rest}}).shown(), 200)
-    assert "a decided transaction has waited 41 s for a branch (raftcoord txn ls --state open)" in shown
+    assert (
+        "a decided transaction has waited 41 s for a branch; "
+        "list open transactions with `raftcoord txn ls --state open`" in shown
+    )
     for at_ms in (0, 49_000):  # none is open; it was decided just now
         shown = lines(View("demo", {"n1": {**said, **rest, "oldest_open_ms": at_ms}}).shown(), 200)
         assert not any("has waited" in line for line in shown)

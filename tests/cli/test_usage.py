@@ -208,7 +208,7 @@ def test_a_node_that_does_not_run_cannot_be_killed(config: str) -> None:
         assert says == f"node n1 is not running on this machine; start it with: raftcoord node start n1 -c {config}"
     assert run("node", "stop", "n1", "-c", config).stdout == "node n1 was not running\n"
     assert "there is no node 'n9'" in refusal("node", "kill", "n9", "-c", config)
-    assert "was never started here" in refusal("node", "logs", "n1", "-c", config)
+    assert "a log is created only when" in refusal("node", "logs", "n1", "-c", config)
 
 
 def test_the_last_lines_of_a_log_are_shown(config: str) -> None:
@@ -254,7 +254,7 @@ def test_an_invalid_participant_name_is_refused_and_creates_no_file(config: str,
         (("demo", "--nodes", "4"), "1, 3, 5 or 7"),
         (("demo", "--orders", "absent.tsv"), "absent.tsv"),
         (("bench", "decide", "--in-flight", "0"), "in flight"),
-        (("bench", "transfer", "--seconds", "0.01"), "out of range"),
+        (("bench", "transfer", "--seconds", "0.01"), "must be from 0.1"),
         (("bench", "databases", "--workers", "61"), "must be from 1 to 60"),
         (("bench", "databases", "--pairs", "oracle"), "postgresql, mariadb, mixed"),
         (("bench", "failover", "--nodes", "1"), "3, 5 or 7"),

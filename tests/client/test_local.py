@@ -154,7 +154,7 @@ def test_the_shop_of_the_readme_charges_once_for_a_repeated_order(tmp_path: Path
 @pytest.mark.skipif(os.getuid() == 0, reason="root may write everywhere")
 def test_a_directory_that_cannot_be_written_is_named(tmp_path: Path) -> None:
     tmp_path.chmod(0o500)
-    with pytest.raises(ConfigError, match="give one that this user can write to"):
+    with pytest.raises(ConfigError, match="use one that this user can write to"):
         Client.local(tmp_path / "raftcoord-data")
 
 

@@ -364,7 +364,7 @@ def test_a_paused_holder_overwrites_its_successor_unless_there_is_a_fence(
                 assert client.submit({"bank": [fence, {"op": "set", "key": "alice", "amount": 200}]})
             late.send_signal(signal.SIGCONT)
             said, error = late.communicate(timeout=60)
-        assert "the lock alice is lost" in error
+        assert "the lock alice was lost" in error
         assert ("a later holder has used token" in said) == bool(fenced), said
         assert bank.balance("alice") == left
 
@@ -484,7 +484,7 @@ def test_wrong_input_is_refused_before_anything_is_sent(client: Client) -> None:
         tx.fence("orders", "a")  # type: ignore[arg-type]
     with pytest.raises(LocalProtocolError, match="limit must be a number from 1 to 1000, got '1'"):
         client.held_locks(limit="1")  # type: ignore[arg-type]
-    with client.lock("used") as lock, pytest.raises(LocalProtocolError, match="in use"):
+    with client.lock("used") as lock, pytest.raises(LocalProtocolError, match="already holding"):
         lock.acquire()
 
 

@@ -256,7 +256,7 @@ def test_the_same_connection_or_name_cannot_be_enlisted_twice(world: World) -> N
         tx.enlist(world.pg, "ledger")
         with pytest.raises(LocalProtocolError, match="already enlisted as branch 'ledger'"):
             tx.enlist(world.pg, "other")
-        with pytest.raises(LocalProtocolError, match="a branch 'ledger' is already enlisted"):
+        with pytest.raises(LocalProtocolError, match="a branch named 'ledger' is already enlisted"):
             tx.enlist(world.my, "ledger")
 
 

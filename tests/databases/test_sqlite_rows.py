@@ -696,7 +696,7 @@ def test_a_dropped_table_is_reported_at_the_commit_and_nothing_is_committed(path
 def test_a_file_with_two_names_is_refused(path: Path) -> None:
     path.with_name("second.db").hardlink_to(path)
     session = drivers.session(sqlite3.connect(path), gid.make(CLUSTER, TxId.new(), "bank").branch)
-    with pytest.raises(CannotPrepare, match="2 names"):
+    with pytest.raises(CannotPrepare, match="2 hard links"):
         session.enter()
     session.close()
 

@@ -239,7 +239,7 @@ def test_asynchronous_blocks_nest_in_one_task_only(client: Client, site: Site) -
                 await add("undone", fail)
             first = asyncio.create_task(add("first", stay))
             await is_inside.wait()
-            with pytest.raises(LocalProtocolError, match="another task"):
+            with pytest.raises(LocalProtocolError, match="another asyncio task"):
                 await add("second")
             may_leave.set()
             await first
@@ -509,7 +509,7 @@ def test_a_pool_that_takes_back_what_is_closed_is_refused(
 
 
 def test_a_refused_second_alias_leaves_the_first_unchanged(client: Client, site: Site) -> None:
-    with pytest.raises(LocalProtocolError, match="a branch 'ledger' is already enlisted"):
+    with pytest.raises(LocalProtocolError, match="a branch named 'ledger' is already enlisted"):
         atomic(client, {"default": "ledger", "orders_db": "ledger"}).__enter__()
     site.pay()
     assert site.balances() == (90, 110)

@@ -228,7 +228,7 @@ def test_a_later_middleware_that_handles_exceptions_is_refused(site: Site, views
         assert visit("/pay", False).content == b"sorry"
     with (
         override_settings(MIDDLEWARE=names[::-1]),
-        pytest.raises(ImproperlyConfigured, match=r"list .*\.requests last"),
+        pytest.raises(ImproperlyConfigured, match=r"List .*\.requests last"),
     ):
         visit("/pay", False)
     assert site.balances() == (100, 100)

@@ -462,7 +462,7 @@ def test_one_engine_twice_is_refused(shop: Shop, client: Client) -> None:
     made: Any = sessionmaker(class_=Session, client=client, binds={User: engine, Address: again})
     with made() as session:
         session.scalars(select(User))
-        with pytest.raises(LocalProtocolError, match="a branch 'ledger' is already enlisted"):
+        with pytest.raises(LocalProtocolError, match="a branch named 'ledger' is already enlisted"):
             session.scalars(select(Address))
     engine.dispose()
 

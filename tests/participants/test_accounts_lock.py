@@ -105,7 +105,7 @@ def test_a_file_with_two_names_is_refused_and_not_changed(path: Path) -> None:
     second.hardlink_to(path)
     before = path.read_bytes()
     for name in (path, second):
-        with pytest.raises(ConfigError, match="2 names"):
+        with pytest.raises(ConfigError, match="2 hard links"):
             AccountsFile(name)
     assert path.read_bytes() == before
     second.unlink()

@@ -186,7 +186,7 @@ def test_a_payload_that_gets_a_no_is_reported(tmp_path: Path) -> None:
     command = shlex.join([sys.executable, str(EXAMPLES / "shop.py"), "stock"])
     result = check(f"{command} {{port}} {tmp_path}/state", '{"name": "coffee", "amount": 1}')
     assert (result.exit_code, result.stdout) == (2, "")
-    assert "the service voted NO on --payload (coffee has not got 1); use a payload" in result.stderr
+    assert "the service voted NO on --payload (coffee has not got 1). Use a payload" in result.stderr
 
 
 def test_a_service_that_takes_part_in_a_cluster_is_left_alone(tmp_path: Path) -> None:

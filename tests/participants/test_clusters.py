@@ -318,7 +318,9 @@ def test_branches_of_a_cluster_that_is_not_served_are_reported(
     warn_of_others(whole, "till", ["west", long])
     warn_of_others(whole, "till", ["east", "west"])
     first, second = (record.message for record in caplog.records)
-    assert first.startswith("not configured for cluster 'east', but still has prepared branches from that cluster (1)")
+    assert first.startswith(
+        "participant till is not configured for cluster 'east', but still has prepared branches from that cluster (1)"
+    )
     assert long in second or NORTH in second  # a database may not store long names
     whole.close()
 
@@ -409,7 +411,7 @@ def test_a_cluster_at_a_wrong_address_is_refused_and_the_other_is_served(tmp_pat
                 assert await line_of(running) == b"raftcoord participant bank-a of cluster east ready\n"
                 assert await east.prepare(TxId.new(), [{"op": "set", "key": "alice", "amount": 1}]) == [1, ""]
                 assert running.stderr is not None
-                while b"is refused" not in (line := await asyncio.to_thread(running.stderr.readline)):
+                while b"refused the connection" not in (line := await asyncio.to_thread(running.stderr.readline)):
                     assert line
                 assert b"participant west/bank-a: node n1" in line
                 assert f"belongs to cluster {NORTH}, but 'west' now refers to {WEST}".encode() in line

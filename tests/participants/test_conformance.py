@@ -122,7 +122,7 @@ def test_a_participant_without_an_identity_gets_a_recommendation(tmp_path: Path)
     """Participants that were written for 4e3fdea have no identity."""
     suite = TestToy()
     suite.kind = toy_participants.WithoutIdentity
-    with pytest.raises(unittest.SkipTest, match="recommended"):
+    with pytest.raises(unittest.SkipTest, match="has no identity"):
         suite.test_the_identity_stays_with_the_state(tmp_path)
 
 

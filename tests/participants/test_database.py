@@ -246,10 +246,10 @@ def test_returning_a_no_instead_of_raising_it_is_an_error(tmp_path: Path) -> Non
     for no in "vote", "false", "text":
         vote = returning.prepare(TxId.new(), no)
         assert vote.kind is VoteKind.NO
-        assert vote.reason.startswith("reserve of participant till returned ")
+        assert vote.reason.startswith("the reserve() method of participant till ")
         assert "must return a dict or None" in vote.reason
     assert returning.prepare(txid, "x") == Vote.yes()
-    with pytest.raises(ParticipantFailed, match="confirm of participant till returned False"):
+    with pytest.raises(ParticipantFailed, match=r"confirm\(\) .* returned False"):
         returning.commit(txid)
     assert returning.prepared() == (txid,)
     assert seat_participant.rows(url, "SELECT free, held, taken FROM money") == [(999, 1, 0)]
@@ -419,7 +419,7 @@ def test_a_confirm_that_fails_is_undone_and_called_again(tmp_path: Path) -> None
     deadline_ms = int(time.time() * 1000) + 10_000
     assert stubborn.run([Prepare(txid, 5, deadline_ms)])[0][1] == Vote.yes()
     assert "out of paper" in str(stubborn.run([Commit(txid)])[0][1])
-    assert "which only reserve may do" in str(stubborn.run([Commit(txid)])[0][1])
+    assert "only reserve() can vote no" in str(stubborn.run([Commit(txid)])[0][1])
     assert stubborn.prepared() == (txid,)
     assert stubborn.run([Commit(txid)])[0][1] is None
     assert seat_participant.rows(url, "SELECT free, held, taken, calls FROM money") == [(995, 0, 5, 2)]

@@ -53,7 +53,7 @@ def test_only_set_creates_an_account() -> None:
         refusal_of(add("carol", 5))
         == "account 'carol' does not exist; create it with the operation 'set' before you use 'add'"
     )
-    assert refusal_of({"op": "delete", "key": "carol"}).startswith("account 'carol' does not exist: delete needs")
+    assert refusal_of({"op": "delete", "key": "carol"}).startswith("account 'carol' does not exist; create it")
 
 
 def test_operations_on_one_key_see_those_before_them() -> None:
@@ -95,9 +95,9 @@ def test_amounts_are_limited_to_64_bits() -> None:
 
 def test_sums_are_limited_to_64_bits() -> None:
     assert run(add("alice", AMOUNT_MAX - 100)) == {"alice": AMOUNT_MAX}
-    assert "exceeds" in refusal_of(add("alice", AMOUNT_MAX - 99))
+    assert "outside the range" in refusal_of(add("alice", AMOUNT_MAX - 99))
     assert run(add("bob", AMOUNT_MIN)) == {"bob": AMOUNT_MIN}
-    assert "exceeds" in refusal_of(add("bob", AMOUNT_MIN), add("bob", -1))
+    assert "outside the range" in refusal_of(add("bob", AMOUNT_MIN), add("bob", -1))
 
 
 @pytest.mark.parametrize("payload", [None, 5, "add", b"add", {}, {"op": "add"}, True])
@@ -115,15 +115,21 @@ def test_an_empty_payload_is_refused() -> None:
     ("operation", "words"),
     [
         ("add", "operation 1 must be a map"),
-        ({}, "the key 'op' is missing: use one of add, set, delete, expect"),
-        ({"op": "move", "key": "alice"}, "unknown op 'move': use one of add"),
+        ({}, "the key 'op' is missing; 'op' must be one of add, set, delete, expect"),
+        ({"op": "move", "key": "alice"}, "unknown op 'move'; 'op' must be one of add"),
         ({"op": ["add"]}, "unknown op ['add']"),
         ({"op": "add", "key": "alice"}, "operation 1 (add): the key 'amount' is missing"),
         ({"op": "add", "amount": 1}, "operation 1 (add): the key 'key' is missing"),
         ({"op": "expect", "key": "alice"}, "operation 1 (expect): the key 'amount' is missing"),
-        ({"op": "delete", "key": "a", "amount": 1}, "unknown key 'amount': delete takes key, op"),
-        ({"op": "add", "key": "a", "amount": 1, "mni": 0}, "unknown key 'mni': add takes amount, key, min, op"),
-        ({"op": "set", "key": "a", "amount": 1, "min": 0}, "unknown key 'min': set takes amount, key, op"),
+        ({"op": "delete", "key": "a", "amount": 1}, "unknown key 'amount'; the valid keys for delete are key, op"),
+        (
+            {"op": "add", "key": "a", "amount": 1, "mni": 0},
+            "unknown key 'mni'; the valid keys for add are amount, key, min, op",
+        ),
+        (
+            {"op": "set", "key": "a", "amount": 1, "min": 0},
+            "unknown key 'min'; the valid keys for set are amount, key, op",
+        ),
         ({"op": "set", "key": 7, "amount": 1}, "7 is not an account key"),
         ({"op": "set", "key": "", "amount": 1}, "'' is not an account key"),
         ({"op": "set", "key": "a\nb", "amount": 1}, "is not an account key"),

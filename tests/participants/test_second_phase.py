@@ -159,7 +159,7 @@ def test_a_result_keeps_its_types(base: Any, result: Any, tmp_path: Path) -> Non
 def test_undo_gets_a_result_that_cannot_be_sent(tmp_path: Path) -> None:
     seen, txid, charge = list[Any](), TxId.new(), object()
     with closing(make(RemoteStep, tmp_path, seen, charge)) as step:
-        with pytest.raises(ParticipantFailed, match="do of participant shop returned a value that cannot be sent"):
+        with pytest.raises(ParticipantFailed, match=r"do\(\) .* returned a value that cannot be sent"):
             step.prepare(txid, {})
         assert step.prepared() == (txid,)
         step.abort(txid)

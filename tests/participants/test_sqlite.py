@@ -294,7 +294,7 @@ def test_a_branch_that_begins_and_ends_in_one_batch_leaves_nothing_prepared(
 def test_a_later_request_of_a_batch_sees_the_amounts_of_an_earlier_commit(bank: SqliteParticipant) -> None:
     first, second = txid(), txid()
     replies = answers(bank, prepare(first, add("alice", -60)), Commit(first), prepare(second, add("alice", -60)))
-    assert "account 'alice' has 40" in reason(replies[2][1])
+    assert "account 'alice' has a balance of 40" in reason(replies[2][1])
 
 
 # -- locks
@@ -308,7 +308,7 @@ def test_a_prepare_waits_for_a_lock_and_then_votes(bank: SqliteParticipant) -> N
     commit = Commit(first)
     replies = {id(request): reply for request, reply in answers(bank, commit)}
     assert replies[id(commit)] is None
-    assert "account 'alice' has 40" in reason(replies[id(waiting)])
+    assert "account 'alice' has a balance of 40" in reason(replies[id(waiting)])
     assert bank.due_ms() is None
 
 

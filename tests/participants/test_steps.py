@@ -269,8 +269,8 @@ def test_an_undo_that_fails_is_called_again_and_takes_effect_once(tmp_path: Path
     assert "out of paper" in str(step.run([Abort(txid)])[0][1])
     refused = step.run([Abort(txid)])[0][1]
     assert isinstance(refused, ParticipantFailed)
-    assert "undo of transaction" in str(refused)
-    assert "which only do may do" in str(refused)
+    assert "undo() raised VoteNo" in str(refused)
+    assert "only do() can vote no" in str(refused)
     assert step.prepared() == (txid,)
     assert step.run([Abort(txid)])[0][1] is None
     assert seat_participant.rows(url, "SELECT what FROM calls") == [("do",), ("undo",)]

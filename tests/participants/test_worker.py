@@ -343,7 +343,7 @@ def test_node_of_another_cluster_is_refused_once_and_the_others_are_served(
             assert await node.prepare(TxId.new(), ADD) == YES
 
     run(test)
-    refusals = [record.message for record in caplog.records if "is refused" in record.message]
+    refusals = [record.message for record in caplog.records if "refused the connection" in record.message]
     assert len(refusals) == 1
     assert "stranger" in refusals[0]
 

@@ -29,7 +29,7 @@ def test_home_stays_when_the_resources_are_reordered(shop: Shop) -> None:
 def test_two_homes_need_a_name(shop: Shop, caplog: pytest.LogCaptureFixture) -> None:
     shop.client.run(lambda tx: 1, key="k")
     assert shop.new_client(home="stock").run(lambda tx: 2, key="k") == 2
-    assert "in 'orders' are not moved" in caplog.text
+    assert "remain in 'orders'" in caplog.text
     with pytest.raises(ConfigError, match=r"orders, stock\. Pass home="):
         shop.new_client().run(lambda tx: 3, key="k")
 

@@ -88,7 +88,7 @@ def test_task_without_a_function_is_reported_and_kept(
     del TASKS["gone"]
     monkeypatch.setattr(limits, "JOB_UNSERVED_MS", 0)
     with shop.new_client(worker=True):
-        until(lambda: "the task gone is stored and kept" in caplog.text, "the report")
+        until(lambda: "the task gone stays in the queue" in caplog.text, "the report")
     assert (list(provider.mails.values()), "secret" in caplog.text) == ([2], False)
     assert [job.name for job in shop.run_worker()] == ["gone"]
 

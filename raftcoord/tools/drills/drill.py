@@ -131,7 +131,7 @@ class Drill:
             )
         if unknown := sorted(options.given() - self.takes):
             known = ", ".join(FLAGS[name] for name in FLAGS if name in self.takes)
-            instead = f"give some of {known}" if known else "leave it out"
+            instead = f"it takes {known}" if known else "omit that option"
             raise ConfigError(f"drill {self.name} does not take {FLAGS[unknown[0]]}; {instead}")
 
     def described(self, options: DrillOptions) -> tuple[str, ...]:

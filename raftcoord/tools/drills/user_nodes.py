@@ -79,7 +79,7 @@ def refusal(faults: Sequence[DrillFault], options: DrillOptions) -> str:
     if not faults or any(fault.hooks is None for fault in faults):
         return "it needs the files, the links or the databases of a throwaway cluster"
     if missing := [action for action in _needed(faults) if action not in hooks]:
-        return f"give the command to {missing[0]} a node, --hook '{missing[0]}=COMMAND'; it must {HOOKS[missing[0]]}"
+        return f"pass the command to {missing[0]} a node, --hook '{missing[0]}=COMMAND'; it must {HOOKS[missing[0]]}"
     return ""
 
 

@@ -109,7 +109,7 @@ def test_a_lock_that_is_not_free_aborts_it_and_names_the_holder(client: Client) 
 def test_lock_held_by_the_same_thread_is_an_immediate_deadlock(client: Client, shared: bool) -> None:
     with client.lock("order", shared=shared):
         outcome = client.submit({"bank": ADD}, locks=["order"], timeout=60)
-        assert "deadlock detected order" in outcome.reason
+        assert "deadlock over order" in outcome.reason
         assert "of worker waits for order, and holds it" in outcome.reason
         with pytest.raises(Deadlock, match="was not started"), client.transaction(locks=["order"], timeout=60):
             pass
@@ -198,7 +198,7 @@ def test_one_of_many_that_wants_what_its_own_task_holds_is_aborted_at_once(
             many: Any = [(None, {"bank": ADD}, ["order"])] * 2
             return [each.reason async for each in client.submit_many(many, timeout=60) if isinstance(each, Outcome)]
 
-    assert ["deadlock detected order" in reason for reason in asyncio.run(reasons())] == [True, True]
+    assert ["deadlock over order" in reason for reason in asyncio.run(reasons())] == [True, True]
 
 
 def test_a_node_that_knows_no_locks_is_asked_nothing() -> None:

@@ -115,7 +115,7 @@ def test_a_server_that_is_not_installed_is_said_with_what_to_install(monkeypatch
 )
 def test_the_options_hold_at_the_bound_and_not_past_it(good: dict[str, Any], bad: dict[str, Any]) -> None:
     BenchOptions(**good)
-    with pytest.raises(ConfigError, match="; give "):
+    with pytest.raises(ConfigError, match=r"must be|; use "):
         BenchOptions(**bad)
 
 

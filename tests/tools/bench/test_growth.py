@@ -159,7 +159,7 @@ def test_the_report_of_growth_is_json_with_units_in_its_names() -> None:
 )
 def test_the_options_of_growth_hold_at_the_bound_and_not_past_it(good: dict[str, int], bad: dict[str, int]) -> None:
     GrowthOptions(**good)
-    with pytest.raises(ConfigError, match=r"give "):
+    with pytest.raises(ConfigError, match=r"must be from|needs 3|; use "):
         GrowthOptions(**bad)
 
 

@@ -47,5 +47,5 @@ def test_decisions_are_followed_through_real_nodes(tmp_path: Path, monkeypatch: 
 
 @pytest.mark.parametrize("given", [{"seconds": 0.05}, {"seconds": 61}, {"nodes": 1}, {"nodes": 4}])
 def test_hops_refuses_invalid_options_before_starting(given: dict[str, float]) -> None:
-    with pytest.raises(ConfigError, match="give "):
+    with pytest.raises(ConfigError, match=r"must be from|needs 3|; use "):
         hops(**given)  # type: ignore[arg-type]

@@ -198,9 +198,9 @@ def test_without_drivers_it_says_what_to_install(monkeypatch: pytest.MonkeyPatch
     ("options", "says"),
     [
         ({"nodes": 2}, "use 1, 3, 5 or 7"),
-        ({"count": 0}, "give 1 to 1000000"),
-        ({"in_flight": 1}, "give 2 to 16"),
-        ({"in_flight": 17}, "give 2 to 16"),
+        ({"count": 0}, "from 1 to 1000000"),
+        ({"in_flight": 1}, "use 2 to 16"),
+        ({"in_flight": 17}, "use 2 to 16"),
     ],
 )
 def test_options_out_of_range_are_refused(options: dict[str, Any], says: str) -> None:

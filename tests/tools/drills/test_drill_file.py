@@ -43,7 +43,7 @@ def cli(*arguments: str) -> tuple[int, str]:
             "mine.yaml:4: a step must have exactly one of load, fault, wait, heal, expect, but this step has 2",
         ),
         (HEAD + "  - fault: kill-laeder\n", "did you mean 'kill-leader'?"),
-        (HEAD + "  - heal: kill-leader\n", "mine.yaml:4: kill-leader is not active here"),
+        (HEAD + "  - heal: kill-leader\n", "mine.yaml:4: kill-leader is not active at this step"),
         (HEAD + "  - expect: {commit_in: 1}\n", "mine.yaml:4: unknown key 'commit_in'"),
         (HEAD + "  - expect: {}\n", "mine.yaml:4: a step must have exactly one expectation"),
         (
@@ -118,7 +118,7 @@ def test_a_dry_run_shows_the_steps_and_begins_nothing(tmp_path: Path, monkeypatc
             ("--file", "mine.yaml", "--duration", "3"),
             "drill lost-majority does not take --duration; give some of",
         ),
-        (("--file", "mine.yaml", "--nodes", "5"), "the file of drill lost-majority says that it has 3 nodes"),
+        (("--file", "mine.yaml", "--nodes", "5"), "the file of drill lost-majority specifies 3 nodes"),
         (("mine.yaml",), "there is no drill 'mine.yaml'; to run a file, write --file mine.yaml"),
         (("kill-leader", "--dry-run", "--report", "absent/x.html"), "the report absent/x.html cannot be written"),
     ],

@@ -118,7 +118,7 @@ def test_the_leader_is_the_node_that_says_so() -> None:
 
 def test_a_node_that_does_not_answer_is_unavailable_and_not_waited_for() -> None:
     async def scene(link: NodeLink, node: Node) -> None:
-        with pytest.raises(Unavailable, match="has not answered 'silence'"):
+        with pytest.raises(Unavailable, match="did not respond to 'silence'"):
             await link.ask("silence", timeout_s=0.01)
 
     linked(scene)
@@ -179,5 +179,5 @@ def test_a_benchmark_that_loses_its_node_is_unavailable() -> None:
 
 
 def test_a_benchmark_of_refused_calls_is_an_error_and_no_rate() -> None:
-    with pytest.raises(RaftcoordError, match="not committed but ABORTED: no such thing"):
+    with pytest.raises(RaftcoordError, match=r"is ABORTED, not committed \(no such thing"):
         measured(4, refuses="no such thing")

@@ -212,7 +212,7 @@ def test_a_report_that_cannot_be_written_is_refused_before_the_drill(
 ) -> None:
     code, output = cli(option, str(tmp_path / "absent" / "r.html"))
     assert (code, begun) == (2, [])
-    assert "cannot be written: No such file or directory; nothing was begun" in output
+    assert "cannot be written: No such file or directory. Nothing was started" in output
 
 
 def test_a_drill_that_is_not_begun_leaves_no_report_and_keeps_the_old_one(begun: list[int], tmp_path: Path) -> None:

@@ -120,7 +120,7 @@ def test_figures_of_clients_that_were_told_nothing_are_not_numbers() -> None:
 )
 def test_drill_options_hold_at_the_bound_and_not_past_it(good: dict[str, Any], bad: dict[str, Any]) -> None:
     drill_named("kill-leader").check(DrillOptions(**good))
-    with pytest.raises(ConfigError, match="; give "):
+    with pytest.raises(ConfigError, match=r"must be from|needs 3|; use "):
         drill_named("kill-leader").check(DrillOptions(**bad))
 
 
@@ -138,7 +138,7 @@ def test_drill_options_hold_at_the_bound_and_not_past_it(good: dict[str, Any], b
 )
 def test_demo_options_hold_at_the_bound_and_not_past_it(good: dict[str, Any], bad: dict[str, Any]) -> None:
     DemoOptions(**good)
-    with pytest.raises(ConfigError, match="; give "):
+    with pytest.raises(ConfigError, match=r"must be from|needs 3|; use "):
         DemoOptions(**bad)
 
 
@@ -155,7 +155,7 @@ def test_demo_options_hold_at_the_bound_and_not_past_it(good: dict[str, Any], ba
 )
 def test_bench_options_hold_at_the_bound_and_not_past_it(good: dict[str, Any], bad: dict[str, Any]) -> None:
     BenchOptions(**good)
-    with pytest.raises(ConfigError, match="; give "):
+    with pytest.raises(ConfigError, match=r"must be from|needs 3|; use "):
         BenchOptions(**bad)
 
 

@@ -144,11 +144,11 @@ def test_nothing_waits_for_the_participants_of_a_drill_that_was_ended_at_once(st
     ("arguments", "hooks", "says"),
     [
         (["bit-flip"], [], "it needs the files, the links or the databases of a throwaway cluster"),
-        (["kill-leader"], [], "give the command to kill a node"),
-        (["kill-leader"], ["kill=true"], "give the command to start a node"),
+        (["kill-leader"], [], "pass the command to kill a node"),
+        (["kill-leader"], ["kill=true"], "pass the command to start a node"),
         (["kill-leader", "--nodes", "5"], [], "omit --nodes"),
         (["kill-leader"], ["slay=true"], "the actions are kill, start, stop, pause, resume"),
-        (["kill-leader"], ["kill=ssh {machine}"], "{machine} is not known"),
+        (["kill-leader"], ["kill=ssh {machine}"], "{machine} is not a valid placeholder"),
         (["databases-transfers"], [], "it needs the files, the links or the databases of a throwaway cluster"),
     ],
 )

@@ -147,8 +147,8 @@ def test_settings_may_be_the_users_own() -> None:
     [
         (Recipe(nodes=4), "a simulation must have 3 or 5 nodes, got 4"),
         (Recipe(duration_s=0.9), "from 1 to 600 virtual seconds, got 0.9"),
-        (Recipe(duration_s=600.1), "not 600.1"),
-        (Recipe(duration_s=float("nan")), "not nan"),
+        (Recipe(duration_s=600.1), "got 600.1"),
+        (Recipe(duration_s=float("nan")), "got nan"),
         (Recipe(kinds=("kill", "kil")), "unknown fault 'kil'; choose from: clog-one-way, "),
         (Recipe(around="nothing"), "'nothing' must have the form module:attribute"),
         (Recipe(around=":x"), "must have the form module:attribute"),

@@ -113,8 +113,11 @@ GOOD: dict[str, Any] = Fault(1.0, 1.5, "kill", ("n1",))._asdict()
     ("change", "says"),
     [
         ({"kind": "kil"}, "unknown fault 'kil'"),
-        ({"who": ["n4"]}, "fault 1 (kill) names 'n4'; there are n1, n2, n3, bank-a, bank-b, bank-c"),
-        ({"kind": "wipe", "who": ["bank-a"]}, "names 'bank-a'; there are n1, n2, n3"),
+        (
+            {"who": ["n4"]},
+            "fault 1 (kill) names 'n4', which does not exist; choose from n1, n2, n3, bank-a, bank-b, bank-c",
+        ),
+        ({"kind": "wipe", "who": ["bank-a"]}, "names 'bank-a', which does not exist; choose from n1, n2, n3"),
         ({"kind": "pause", "who": []}, "names 0 machines, but this kind of fault needs 1"),
         ({"kind": "clog-one-way"}, "names 1 machines, but this kind of fault needs 2"),
         ({"until": 0.5}, "lasts from 1.0 to 0.5 s"),
@@ -128,7 +131,7 @@ GOOD: dict[str, Any] = Fault(1.0, 1.5, "kill", ("n1",))._asdict()
         ({"who": "n1"}, "one of its values is of the wrong type"),
         ({"who": [1]}, "one of its values is of the wrong type"),
         ({"at": "1"}, "one of its values is of the wrong type"),
-        ({"when": 1}, "has other keys than at, until, kind, who, value, label"),
+        ({"when": 1}, "the valid keys are at, until, kind, who, value, label"),
     ],
 )
 def test_a_plan_that_no_world_can_carry_out_is_refused(change: dict[str, Any], says: str, tmp_path: Path) -> None:
