@@ -160,7 +160,7 @@ def test_a_directory_that_cannot_be_written_is_named(tmp_path: Path) -> None:
 
 def test_a_file_in_place_of_the_directory_is_named(tmp_path: Path) -> None:
     (tmp_path / "data").write_text("")
-    with pytest.raises(ConfigError, match="is a file; give a directory"):
+    with pytest.raises(ConfigError, match="is a file; use a directory"):
         Client.local(tmp_path / "data")
 
 

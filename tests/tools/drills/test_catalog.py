@@ -50,7 +50,7 @@ def test_one_entry_makes_a_drill_that_is_listed_and_run() -> None:
 @pytest.mark.usefixtures("added")
 def test_an_option_that_a_drill_does_not_take_is_refused_with_those_that_it_takes() -> None:
     code, output = cli("run", "throwaway", "--rate", "5")
-    assert (code, "drill throwaway does not take --rate; give some of --duration" in output) == (2, True)
+    assert (code, "drill throwaway does not take --rate; it takes --duration" in output) == (2, True)
     for drill in DRILLS.values():
         assert drill.takes <= FLAGS.keys()
         drill.check(DrillOptions())

@@ -116,7 +116,7 @@ def test_a_dry_run_shows_the_steps_and_begins_nothing(tmp_path: Path, monkeypatc
         (("--file", "absent.yaml"), "the drill absent.yaml cannot be read: No such file or directory"),
         (
             ("--file", "mine.yaml", "--duration", "3"),
-            "drill lost-majority does not take --duration; give some of",
+            "drill lost-majority does not take --duration; it takes",
         ),
         (("--file", "mine.yaml", "--nodes", "5"), "the file of drill lost-majority specifies 3 nodes"),
         (("mine.yaml",), "there is no drill 'mine.yaml'; to run a file, write --file mine.yaml"),
