@@ -97,7 +97,7 @@ CASES = (
         "take-slow-for-lost",
         "slow-link",
         "changed",
-        "was told ABORTED",
+        "received ABORTED",
         2,
         names_transaction=True,
         rate=50,
@@ -127,13 +127,13 @@ CASES = (
         nightly=True,
     ),
     InjectedBug(
-        "take-slow-for-lost", "greedy-client", "changed", "was told ABORTED", names_transaction=True, nightly=True
+        "take-slow-for-lost", "greedy-client", "changed", "received ABORTED", names_transaction=True, nightly=True
     ),
     InjectedBug(
         "take-slow-for-lost",
         "flaky-links",
         "changed",
-        "was told ABORTED",
+        "received ABORTED",
         names_transaction=True,
         rate=50,
         nightly=True,
@@ -148,7 +148,7 @@ CASES = (
         "take-slow-for-lost",
         "slow-disk",
         "changed",
-        "was told ABORTED",
+        "received ABORTED",
         module=failpoints.MODULE,
         names_transaction=True,
         rate=50,

@@ -135,7 +135,7 @@ BUGS: dict[str, InjectedBug] = {
         replacing((SideChannel, "start_heartbeats", lambda self, txid, seconds: None)),
         [Fault(0.6, 3.0, "database-silent", (SERVERS[0],), 4)],
         BLOCKS,
-        71,
+        121,
     ),
     "released": InjectedBug(replacing((Calls, "_release_later", lambda self, names: None)), settings=BLOCKS),
     "one holder": InjectedBug(

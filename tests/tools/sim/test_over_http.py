@@ -18,8 +18,6 @@ from raftcoord.types import Vote
 from tests.consensus.injected_bugs import Plant, replacing
 from tests.tools.sim.bug_table import run
 
-pytestmark = pytest.mark.nightly
-
 SEEDS = range(1, 8)
 FROM, PATIENCE = 8, 60
 """The seed from which on all are found soon, and how many are tried."""
@@ -38,10 +36,10 @@ def _voted_no(self: Any, request: Any) -> Any:
     return Vote.no(str(reply)) if isinstance(reply, ServiceFailed) and isinstance(request, Prepare) else reply
 
 
-def _not_noted(self: Any, request: Any, reply: Any, conn: Any) -> None:
+def _not_noted(self: Any, request: Any, reply: Any, conn: Any, is_call: bool) -> None:
     """A prepare that has failed is taken for one that has done nothing."""
     if isinstance(reply, Vote) or not isinstance(request, Prepare):
-        _note(self, request, reply, conn)
+        _note(self, request, reply, conn, is_call)
 
 
 PLANTS: dict[str, Plant] = {
@@ -52,6 +50,7 @@ PLANTS: dict[str, Plant] = {
 }
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("seed", SEEDS)
 def test_services_over_http_hold_whatever_fails(seed: int) -> None:
     report = Simulation(seed, settings).run()
@@ -59,6 +58,7 @@ def test_services_over_http_hold_whatever_fails(seed: int) -> None:
     assert report.outcomes.get("submit COMMITTED", 0) + report.outcomes.get("submit ABORTED", 0) > 0
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("name", PLANTS)
 def test_a_planted_mistake_is_found(name: str) -> None:
     for seed in range(FROM, FROM + PATIENCE):
@@ -66,3 +66,9 @@ def test_a_planted_mistake_is_found(name: str) -> None:
         if invariant and not run(nullcontext, seed, settings)[0]:
             return
     raise AssertionError(f"not found in {PATIENCE} seeds")
+
+
+@pytest.mark.parametrize("name", PLANTS)
+def test_injected_bug_patches_code_that_exists(name: str) -> None:
+    with PLANTS[name]():  # asserts that the parameters match
+        pass
