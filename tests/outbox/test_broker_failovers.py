@@ -121,7 +121,7 @@ def test_redis_follows_an_address_that_moves_to_the_new_primary(start: Start) ->
     with closing(Proxy(first.port)) as proxy, closing(broker_for(f"redis://127.0.0.1:{proxy.port}")) as adapter:
         deliver(adapter)
         command(first, "REPLICAOF", "127.0.0.1", second.port)
-        proxy._upstream = second.port
+        proxy.upstream = second.port
         assert deliver(adapter) in ids(second)
 
 

@@ -82,11 +82,11 @@ def test_a_bank_whose_books_do_not_agree_is_no_rate(bank: Bank, spoil: list[str]
 
 @pytest.mark.nightly
 @pytest.mark.cluster
-def test_a_transfer_that_fails_is_an_error_and_no_rate(
+def test_failed_transfer_ends_the_benchmark_with_an_error(
     postgresql: DatabaseServer, temp: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(bench_databases, "_CENTS", 0)
-    with pytest.raises(RaftcoordError, match=r"a transfer failed: OrderRefused: .* would be overdrawn"):
+    monkeypatch.setattr(bench_databases, "_CENTS", 2**63 - 1)
+    with pytest.raises(RaftcoordError, match="a transfer failed: NumericValueOutOfRange"):
         bench_databases.databases(BenchOptions(pairs=("postgresql",), workers=(1,), seconds=0.1, nodes=1))
 
 
