@@ -84,7 +84,8 @@ def test_a_list_that_is_cut_says_so(cluster: OneNodeCluster, shell: Shell) -> No
 )
 def test_a_command_that_is_interrupted_may_clean_up_under_the_lock(shell: Shell, asked: int) -> None:
     script = "trap 'sleep 0.2; echo cleaned; exit 9' INT TERM HUP; echo begun; while :; do sleep 0.1; done"
-    command = shell.command("lock", "tidy", "--", "sh", "-c", script)
+    # A run under nohup or in the background would pass on its ignored signals.
+    command = ["env", "--default-signal", *shell.command("lock", "tidy", "--", "sh", "-c", script)]
     with subprocess.Popen(
         command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True, start_new_session=True
     ) as holder:

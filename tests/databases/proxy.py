@@ -7,6 +7,8 @@ import copy
 import socket
 import threading
 from collections.abc import Iterator
+from multiprocessing import get_context
+from multiprocessing.managers import BaseManager
 from types import SimpleNamespace
 
 from tests.databases.banks import Bank, MariaDbBank, PostgreSqlBank
@@ -23,6 +25,10 @@ class Proxy:
         self._listening = socket.create_server(("127.0.0.1", 0))
         self.port: int = self._listening.getsockname()[1]
         threading.Thread(target=self._accept, daemon=True).start()
+
+    def get_port(self) -> int:
+        """For another process, which can only call methods."""
+        return self.port
 
     def silence(self) -> None:
         """Forward nothing from now on, in either direction. Connections stay open."""
@@ -56,18 +62,27 @@ class Proxy:
                 sink.shutdown(socket.SHUT_WR)
 
 
+class _ProxyProcess(BaseManager):
+    """Runs a Proxy in a child process."""
+
+
+_ProxyProcess.register("Proxy", Proxy)
+
+
 @contextlib.contextmanager
-def proxied(bank: Bank) -> Iterator[tuple[Bank, Proxy]]:
-    """The same bank, with a url that leads through the proxy."""
+def proxied(bank: Bank, *, holds_gil: bool = False) -> Iterator[tuple[Bank, Proxy]]:
+    """The same bank, with a url that leads through the proxy.
+
+    ``holds_gil``: the driver stops all threads while it waits for the server, so the proxy needs its own process.
+    """
     assert isinstance(bank, (PostgreSqlBank, MariaDbBank))
-    proxy = Proxy(bank.server.port)
-    behind = copy.copy(bank)
-    behind.server = SimpleNamespace(port=proxy.port)  # type: ignore[assignment]
-    behind.url = bank.url.replace(f":{bank.server.port}/", f":{proxy.port}/")
-    try:
+    with contextlib.ExitStack() as stack:
+        create = stack.enter_context(_ProxyProcess(ctx=get_context("spawn"))).Proxy if holds_gil else Proxy
+        proxy = stack.enter_context(contextlib.closing(create(bank.server.port)))
+        behind = copy.copy(bank)
+        behind.server = SimpleNamespace(port=proxy.get_port())  # type: ignore[assignment]
+        behind.url = bank.url.replace(f":{bank.server.port}/", f":{proxy.get_port()}/")
         yield behind, proxy
-    finally:
-        proxy.close()
 
 
 @contextlib.contextmanager

@@ -122,6 +122,11 @@ class TestOurOwnConnections:
         session.close()
 
 
+def holds_gil(driver: Made) -> bool:
+    """The C extension of mysql-connector keeps the GIL while it sets up a connection."""
+    return driver is SYNC["mysql-connector"]
+
+
 class TestTheCallersConnections:
     @pytest.fixture(params=sync_drivers(*SERVERS))
     def driver(self, request: pytest.FixtureRequest) -> Made:
@@ -130,7 +135,7 @@ class TestTheCallersConnections:
     def test_a_prepare_without_an_answer_aborts(
         self, impatient: None, client: Client, driver: Made, bank: Bank, other: SqliteBank
     ) -> None:
-        with proxied(bank) as (behind, proxy):
+        with proxied(bank, holds_gil=holds_gil(driver)) as (behind, proxy):
             connection = driver[1](behind)
 
             def block() -> None:
@@ -149,7 +154,7 @@ class TestTheCallersConnections:
     def test_an_enlist_without_an_answer_is_refused(
         self, impatient: None, client: Client, driver: Made, bank: Bank
     ) -> None:
-        with proxied(bank) as (behind, proxy):
+        with proxied(bank, holds_gil=holds_gil(driver)) as (behind, proxy):
             connection = driver[1](behind)
             proxy.silence()
 
@@ -172,7 +177,10 @@ class TestTheCallersConnections:
     def test_a_commit_without_an_answer_is_a_success_and_the_resolver_finishes(
         self, impatient: None, config: Config, driver: Made, bank: Bank, other: SqliteBank
     ) -> None:
-        with proxied(bank) as (behind, proxy), Silencing.from_config(config, grace=GRACE_S) as client:
+        with (
+            proxied(bank, holds_gil=holds_gil(driver)) as (behind, proxy),
+            Silencing.from_config(config, grace=GRACE_S) as client,
+        ):
             client.proxy = proxy
             connection = driver[1](behind)
 

@@ -405,7 +405,7 @@ def test_over_tls_ctrl_c_ends_the_connection_at_most(
 ) -> None:
     """Nobody hangs, and nobody gets the answer of another."""
     if not over:
-        pytest.skip("see above")
+        pytest.skip("this test applies only to TLS")
     lost = {codes.CONNECTION_LOST, codes.UNAVAILABLE}
     for number in range(times):
         with connected() as (conn, peer):
