@@ -413,7 +413,7 @@ def test_a_cluster_at_a_wrong_address_is_refused_and_the_other_is_served(tmp_pat
                 assert running.stderr is not None
                 while b"refused the connection" not in (line := await asyncio.to_thread(running.stderr.readline)):
                     assert line
-                assert b"participant west/bank-a: node n1" in line
+                assert b"participant west/bank-a refused the connection to node n1" in line
                 assert f"belongs to cluster {NORTH}, but 'west' now refers to {WEST}".encode() in line
                 assert west.hellos[0]["cluster"] == NORTH
 
@@ -430,7 +430,7 @@ def test_a_process_reports_the_branches_of_a_cluster_that_was_removed(tmp_path: 
         async with listening(east := FakeNode(cluster=EAST, cluster_name="east")):
             with process(file_of(tmp_path, east), tmp_path / "bank.db") as running:
                 assert running.stderr is not None
-                while b"has prepared branches of cluster 'west'" not in (
+                while b"is not configured for cluster 'west'" not in (
                     line := await asyncio.to_thread(running.stderr.readline)
                 ):
                     assert line
