@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from contextlib import closing
+from functools import partial
+from importlib import import_module
 
 import pytest
 
@@ -23,11 +25,18 @@ ROUND_TRIPS = {
 
 @pytest.mark.parametrize(("kind", "name"), [(kind, name) for kind, names in ROUND_TRIPS.items() for name in names])
 async def test_committed_branch_takes_few_round_trips_and_logs_no_warning(
-    kind: str, name: str, client: Client, config: Config, request: pytest.FixtureRequest
+    kind: str,
+    name: str,
+    client: Client,
+    config: Config,
+    request: pytest.FixtureRequest,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     driver = next(each for each in registry.named(kind).drivers if each.name == name)
     if not driver.installed:
         pytest.skip(f"NOT TESTED: the driver {driver.module}, which is not installed")
+    if name == "mysql-connector":  # its C extension keeps the GIL while it connects, which would stop the proxy
+        monkeypatch.setattr("mysql.connector.connect", partial(import_module(driver.module).connect, use_pure=True))
     server = request.getfixturevalue("own_postgresql" if kind == "postgresql" else kind)
     bank = (PostgreSqlBank if kind == "postgresql" else MariaDbBank)(server)
     bank.other.run(bank.dialect.add_owner(Owner(client.cluster_id(), "bank")))

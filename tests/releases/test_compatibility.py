@@ -29,6 +29,14 @@ from tests.releases.surface import MODULES, RECORDED, options, parameters
 from tests.support.until import until
 
 BEFORE: dict[str, dict[str, Any]] = json.loads(RECORDED.read_text())
+INHERITED = (
+    "Session.bind_mapper",
+    "Session.bind_table",
+    "Session.get_async_bind",
+    "Session.delete_all",
+    "Session.merge_all",
+)
+"""Recorded methods of SQLAlchemy's own classes, which its older releases lack."""
 
 
 def in_any_release(part: str) -> list[str]:
@@ -63,6 +71,8 @@ def test_every_public_name_is_still_there_with_its_parameters(release: str) -> N
     lost = {}
     for name, given in BEFORE[release]["names"].items():
         module, _, path = name.partition(":")
+        if path.endswith(INHERITED):
+            continue
         try:
             found = attrgetter(path)(importlib.import_module(module))
         except (ImportError, AttributeError):
