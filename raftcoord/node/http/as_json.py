@@ -8,7 +8,7 @@ from __future__ import annotations
 import enum
 import json
 from collections.abc import Iterable, Mapping
-from typing import Any, Final, get_origin, get_type_hints
+from typing import Any, Final, get_args, get_origin, get_type_hints
 
 from raftcoord import __version__, limits
 from raftcoord.api import fields, operations
@@ -123,11 +123,23 @@ def request_of(operation: Operation[Any, Any], arguments: Mapping[str, Any]) -> 
     if missing := [name for name in names if name not in values and name not in defaults]:
         raise LocalProtocolError(f"{operation.name} needs {', '.join(missing)}")
     hints = get_type_hints(operation.request)
-    for name, value in arguments.items():
-        if type(value) is float and value.is_integer() and hints[name] in _WHOLE:
-            values[name] = int(value)  # in JSON, 5.0 and 5 are the same number
+    values |= {name: _with_integers(value, hints[name]) for name, value in arguments.items()}
     count = max((names.index(name) + 1 for name in values), default=0)  # the parameters after these have defaults
     return operation.given(*(_value(name, values.get(name, defaults.get(name))) for name in names[:count]))
+
+
+def _with_integers(value: Any, hint: Any) -> Any:
+    """Convert 5.0 to 5 wherever ``hint`` has an integer, because they are the same number in JSON."""
+    if type(value) is float and value.is_integer() and hint in _WHOLE:
+        return int(value)
+    if type(value) is not list:
+        return value
+    if get_origin(hint) is tuple and get_args(hint)[1:] == (...,):
+        return [_with_integers(each, get_args(hint)[0]) for each in value]
+    if hasattr(hint, "_fields") and float in map(type, value):
+        hints = iter(get_type_hints(hint).values())
+        return [_with_integers(each, next(hints, None)) for each in value]
+    return value
 
 
 def _value(name: str, value: Any) -> Any:

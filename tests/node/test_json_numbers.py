@@ -1,0 +1,20 @@
+"""Over HTTP, 5.0 is accepted for an integer parameter, even inside a list."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftcoord import LocalProtocolError, TxId
+from raftcoord.api import operations
+from raftcoord.node.http.as_json import request_of
+
+
+def test_list_of_integers_accepts_only_whole_numbers() -> None:
+    assert list(request_of(operations.UNLOCK, {"lease": "ab" * 16, "numbers": [7.0, 8]}).numbers) == [7, 8]
+    with pytest.raises(LocalProtocolError, match="positive integer"):
+        request_of(operations.UNLOCK, {"lease": "ab" * 16, "numbers": [7.5]})
+
+
+def test_payload_keeps_its_floats() -> None:
+    request = request_of(operations.SAGA, {"txid": str(TxId.new()), "steps": [{"shop": [7.0]}]})
+    assert "[7.0]" in repr(request)
