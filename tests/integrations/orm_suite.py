@@ -58,11 +58,10 @@ def fetch(directory: Path) -> Path | None:
     """The unpacked source distribution, or None after a message on stderr."""
     wanted = f"SQLAlchemy=={sqlalchemy.__version__}"
     command = [sys.executable, "-m", "pip", "download", "--quiet", "--disable-pip-version-check", "--no-deps"]
-    command += [
-        "--no-build-isolation"
-    ]  # pip asks a distribution for its name, and would build setuptools from source for that
     try:
-        subprocess.run([*command, "--no-binary", ":all:", "-d", str(directory), wanted], timeout=FETCH_S, check=True)
+        subprocess.run(
+            [*command, "--no-binary", "sqlalchemy", "-d", str(directory), wanted], timeout=FETCH_S, check=True
+        )
     except (subprocess.CalledProcessError, subprocess.TimeoutExpired) as error:
         print(f"NOT TESTED: pip has not fetched the source distribution of {wanted}: {error}", file=sys.stderr)
         return None

@@ -60,7 +60,7 @@ class Provider:
         return [ProviderCall(*row) for row in self._execute("SELECT * FROM calls ORDER BY rowid")]
 
     def _execute(self, sql: str, values: Sequence[object] = ()) -> list[Any]:
-        with closing(sqlite3.connect(self._path, _LOCK_WAIT_S, isolation_level=None)) as connection:
+        with closing(sqlite3.connect(self._path, timeout=_LOCK_WAIT_S, isolation_level=None)) as connection:
             connection.execute("PRAGMA synchronous = OFF")  # only processes fail, not the machine
             return connection.execute(sql, values).fetchall()
 
