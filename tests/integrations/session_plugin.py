@@ -15,8 +15,8 @@ from sqlalchemy.orm import events as orm_events
 from sqlalchemy.orm import sessionmaker
 
 from raftcoord import testing
-from raftcoord.integrations import sqlalchemy as ours
 from raftcoord.integrations.sqlalchemy import Session, attach
+from raftcoord.integrations.sqlalchemy import session as ours
 from raftcoord.integrations.sqlalchemy.atomic import Attached
 
 _nodes = testing.cluster()
@@ -48,6 +48,7 @@ def clear_theirs() -> None:
     _clear()
     for name in ("after_begin", "after_transaction_create", "after_transaction_end"):
         event.listen(Session, name, getattr(ours, f"_{name}"), insert=True)
+    event.listen(Session, "after_commit", ours._after_savepoint_released, insert=True)
 
 
 orm_events.SessionEvents._clear = clear_theirs  # type: ignore[method-assign]

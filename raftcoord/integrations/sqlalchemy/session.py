@@ -109,7 +109,7 @@ class Session(orm.Session):
     ) -> None:
         binds = [*args[:1], options.get("bind"), *(options.get("binds") or {}).values()]
         binds += getattr(options.get("db"), "engines", {}).values()  # in a subclass for Flask-SQLAlchemy
-        if any(hasattr(bind, "sync_engine") for bind in binds):
+        if any(isinstance(getattr(bind, "sync_engine", None), Engine) for bind in binds):
             raise LocalProtocolError(
                 "Session cannot use an asynchronous engine or connection; use "
                 "raftcoord.integrations.sqlalchemy.AsyncSession"
