@@ -172,7 +172,8 @@ def test_nats_names_the_cause_of_a_lost_connection_at_once(tmp_path: Path) -> No
             sent(adapter)
 
 
-def test_nats_takes_a_password_with_special_characters(tmp_path: Path) -> None:
+@pytest.mark.parametrize("other_servers", ["", f",127.0.0.1:{CLOSED_PORT}"], ids=["one server", "second server down"])
+def test_nats_takes_a_password_with_special_characters(tmp_path: Path, other_servers: str) -> None:
     class WithLogin(Nats):
         login = ""
 
@@ -191,9 +192,28 @@ def test_nats_takes_a_password_with_special_characters(tmp_path: Path) -> None:
         pytest.skip(f"NOT TESTED: {missing} is not installed")
     with running(WithLogin, tmp_path) as broker:
         for login, why in (("bob:p%40ss%2Fw%23rd@", "no JetStream stream"), ("bob:wrong@", "uthorization")):
-            address = broker.url.replace("nats://", f"nats://{login}")
+            address = broker.url.replace("nats://", f"nats://{login}") + other_servers
             with closing(adapter_for(address, b"", CONFIG)) as adapter, pytest.raises(NotDelivered, match=why):
                 sent(adapter)
+
+
+def test_nats_error_mentions_the_login_if_a_reset_has_replaced_the_refusal() -> None:
+    """A real server causes this only when it closes the connection between the client's CONNECT and PING."""
+    pytest.importorskip("nats", reason="NOT TESTED: the Python package nats is not installed")
+
+    def reset_after_login() -> None:
+        for _ in range(2):  # the client tries twice
+            with server.accept()[0] as connection:
+                connection.sendall(b'INFO {"auth_required": true}\r\n')
+                connection.recv(1)  # closing with unread data sends a reset
+
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        threading.Thread(target=reset_after_login, daemon=True).start()
+        with (
+            closing(brokers.NatsSubject(f"nats://bob:wrong@127.0.0.1:{server.getsockname()[1]}")) as adapter,
+            pytest.raises(NotDelivered, match="when authorization fails, so check the login"),
+        ):
+            sent(adapter)
 
 
 def test_a_kafka_client_is_replaced_after_a_fatal_error(monkeypatch: pytest.MonkeyPatch) -> None:

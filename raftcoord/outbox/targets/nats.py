@@ -80,10 +80,14 @@ class NatsSubject(common.AsyncAdapter):
 
     async def _new_client(self) -> Any:
         client = self._client = self._nats.NATS()
+        connect_errors: list[Exception] = []
 
         async def on_error(error: Exception) -> None:
             if client is self._client:
                 self._trouble = common.text_of_error(error)
+                if not self._inbox:
+                    connect_errors.append(error)
+                    self._trouble = _causes(connect_errors)
 
         async def on_disconnect() -> None:
             if client is self._client:
@@ -158,6 +162,15 @@ class NatsSubject(common.AsyncAdapter):
             self._in_background(self._client.close())
             self._client, self._inbox = None, ""
             self._servers.append(self._servers.pop(0))  # a server that is cut off from its cluster still takes clients
+
+
+def _causes(connect_errors: Sequence[Exception]) -> str:
+    """All different errors, because one server may refuse the login while the next one is down."""
+    causes = "; ".join(dict.fromkeys(map(common.text_of_error, connect_errors)))
+    # The client writes PING before it reads the response to its login, so a reset can replace the refusal.
+    if any(isinstance(error, ConnectionResetError | BrokenPipeError) for error in connect_errors):
+        return f"{causes}. NATS can reset the connection when authorization fails, so check the login"
+    return causes
 
 
 def _refusal_in(answer: Any, subject: str) -> NotDelivered | None:
