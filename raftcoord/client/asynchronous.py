@@ -379,14 +379,17 @@ class AsyncClient(AsyncAdmin):
         from raftcoord.processes.autostart import FILE, ensure_running, not_stored
         from raftcoord.processes.sharing import Sharing
         from raftcoord.processes.supervisor import LocalSupervisor
+        from raftcoord.steps.home import Home
         from raftcoord.steps.setup import create_missing_marks
 
         if not isinstance(directory, str | os.PathLike):
             raise LocalProtocolError("the first argument must be a directory, as in local('raftcoord-data', resources)")
         is_new = not os.access(Path(directory, FILE), os.F_OK)
+        own = _with_urls((), resources)
+        # Check the options before a node starts. An existing cluster.yaml can list more resources.
+        Home(own, home if is_new else None, undo_after=undo_after, key_ttl=key_ttl)
         config = ensure_running(directory, resources)
         assert config.path is not None
-        own = _with_urls((), resources)
         urls = not_stored(config, {each.name: each.url() for each in own})
         create_missing_marks(own)
         credentials = local_credentials(config)

@@ -23,7 +23,7 @@ from raftcoord._internal import permissions, strict_yaml
 from raftcoord.config import Config
 from raftcoord.databases import drivers, registry
 from raftcoord.databases.resource_config import ResourceConfig
-from raftcoord.errors import ConfigError, LocalProtocolError
+from raftcoord.errors import ConfigError
 from raftcoord.processes import data_directory, logins
 from raftcoord.processes.certificates import prepare_resolvers
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
@@ -51,8 +51,6 @@ def ensure_running(directory: str | Path, resources: Mapping[str, str]) -> Confi
     message of the node if it does not start.
     """
     where = Path(directory).absolute()
-    if not isinstance(resources, Mapping):
-        raise LocalProtocolError('give the resources as a mapping of names to URLs: {"orders": "postgresql://..."}')
     if where.exists() and not where.is_dir():
         raise ConfigError(f"{where} is a file; use a directory for raftcoord's data")
     if why := data_directory.why_unusable(where):

@@ -10,6 +10,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -55,6 +56,13 @@ def changes(home: Path) -> list[list[str]]:
         with closing(sqlite3.connect(home / f"{name}.db")) as database:
             found.append(sorted(who for (who,) in database.execute("SELECT who FROM changes")))
     return found
+
+
+@pytest.mark.parametrize(("option", "value"), [("home", "ordres"), ("undo_after", -1), ("key_ttl", "7 days")])
+def test_invalid_option_is_refused_before_a_node_is_created(home: Path, option: str, value: Any) -> None:
+    with pytest.raises((ConfigError, LocalProtocolError), match=option):
+        Client.local(home / "raftcoord-data", {"orders": f"sqlite:///{home}/orders.db"}, **{option: value})
+    assert not (home / "raftcoord-data").exists()
 
 
 @pytest.mark.slow("it starts a node, a resolver and programs, as a new user does")
