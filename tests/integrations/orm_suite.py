@@ -44,8 +44,7 @@ TESTS: Final = (
 
 EXPLAINED: Final = {
     "test.orm.test_scoping.ScopedSessionTest::test_attributes": (
-        "a scoped_session forwards all that SQLAlchemy's Session has, and not the two attributes that ours has beside "
-        "it, txid and outcome"
+        "a scoped_session forwards only the attributes of SQLAlchemy's Session, and not txid, step or our others"
     ),
 }
 """Expected differences."""

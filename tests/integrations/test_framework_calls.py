@@ -9,6 +9,7 @@ import time
 import types
 from collections.abc import Callable, Iterator
 from typing import Any, ClassVar
+from unittest.mock import Mock
 
 import pytest
 import transaction as zope_transaction
@@ -323,6 +324,12 @@ def test_zope_retries_by_the_cause_and_never_meets_its_earlier_attempt(client: C
         manager.run(buy, 3)
     assert len(attempts) == count
     expect(slow="free")
+
+
+def test_session_accepts_the_mock_engine_of_an_application_test(client: Client) -> None:
+    engine = Mock()
+    with Session(engine, client=client) as session:
+        assert session.get_bind() is engine
 
 
 async def test_a_client_or_engine_of_the_wrong_kind_is_refused(cluster: OneNodeCluster, client: Client) -> None:
