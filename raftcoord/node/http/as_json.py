@@ -8,6 +8,7 @@ from __future__ import annotations
 import enum
 import json
 from collections.abc import Iterable, Mapping
+from functools import cache
 from typing import Any, Final, get_args, get_origin, get_type_hints
 
 from raftcoord import __version__, limits
@@ -128,6 +129,11 @@ def request_of(operation: Operation[Any, Any], arguments: Mapping[str, Any]) -> 
     return operation.given(*(_value(name, values.get(name, defaults.get(name))) for name in names[:count]))
 
 
+@cache
+def _hints_of(kind: Any) -> Mapping[str, Any]:
+    return get_type_hints(kind)
+
+
 def _with_integers(value: Any, hint: Any) -> Any:
     """Convert 5.0 to 5 wherever ``hint`` has an integer, because they are the same number in JSON."""
     if type(value) is float and value.is_integer() and hint in _WHOLE:
@@ -137,7 +143,7 @@ def _with_integers(value: Any, hint: Any) -> Any:
     if get_origin(hint) is tuple and get_args(hint)[1:] == (...,):
         return [_with_integers(each, get_args(hint)[0]) for each in value]
     if hasattr(hint, "_fields") and float in map(type, value):
-        hints = iter(get_type_hints(hint).values())
+        hints = iter(_hints_of(hint).values())
         return [_with_integers(each, next(hints, None)) for each in value]
     return value
 
