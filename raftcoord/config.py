@@ -257,8 +257,8 @@ class Config:
         except FileNotFoundError:
             where = "" if path.is_absolute() else f" in {Path.cwd()}"
             raise ConfigError(
-                f"there is no file {path}{where}. Specify your cluster.yaml with -c PATH. For Client.local or "
-                "Django, specify the data directory, such as -c raftcoord-data. To create a cluster here, run: "
+                f"there is no file {path}{where}. Specify your cluster.yaml, or the data directory of Client.local or "
+                "Django. Commands take it as an option, such as -c raftcoord-data. To create a cluster here, run: "
                 "raftcoord init"
             ) from None
         except OSError as error:

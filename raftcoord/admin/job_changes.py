@@ -21,7 +21,7 @@ from raftcoord.steps.jobs import (
     Jobs,
     error_text,
 )
-from raftcoord.steps.origin import RELEASED
+from raftcoord.steps.origin import ANY_ORIGIN
 from raftcoord.steps.store import Store
 from raftcoord.steps.tables import UNDO, UNFINISHED, JobState, has_state
 
@@ -85,7 +85,7 @@ def release(page: Page, changes: Changes, *, is_forced: bool = False) -> None:
     held, now_ms = jobs.table.where(id=ids, state=JobState.HELD), page.store.now_ms()
     state, due = JobState.UNDOING if is_step else JobState.WAITING, f"due_ms = {_spread(now_ms)}"
     error = "last_error = CASE WHEN failures > 0 THEN last_error END"
-    jobs.update(f"{held} AND {jobs.table.is_dumped}", *jobs.table.new_seal, origin=RELEASED)
+    jobs.update(f"{held} AND {jobs.table.is_dumped}", *jobs.table.new_seal, origin=ANY_ORIGIN)
     changes.count += (
         # A worker checks an open step against the ledger, and then claims it.
         jobs.update(

@@ -233,7 +233,7 @@ class Snapshots:
         if self._detail is Detail.COPY and not isinstance(value, memoryview):
             return _Copied(value)
         if self._detail is Detail.TYPES:
-            warn_once(f"a {type(value).__module__}.{type(value).__qualname__} is stored {how}")
+            warn_once(f"a value of type {type(value).__module__}.{type(value).__qualname__} is stored {how}")
         return snapshot
 
     def _of_time(self, value: datetime | time) -> Payload:
@@ -284,7 +284,7 @@ class Snapshots:
         if self._is_payload:
             return _UNSTORED
         kind = type(value)
-        raise LocalProtocolError(f"a {kind.__name__} cannot be stored{self._purpose}; {_fix(kind)}")
+        raise LocalProtocolError(f"a value of type {kind.__name__} cannot be stored{self._purpose}; {_fix(kind)}")
 
 
 def _with_members(name: str, value: Enum) -> str:

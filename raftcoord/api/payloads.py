@@ -246,8 +246,9 @@ def _check_leaf(item: Any, where: str) -> None:
             "convert it to a supported type",
         )
         raise _NotPlain(
-            f"{where} contains a {type(item).__name__}; {fix}. A payload can contain None, bool, int, float, str, "
-            "bytes, Decimal, UUID, dates and enums, as well as lists, str-keyed dicts, dataclasses and models of them"
+            f"{where} contains a value of type {type(item).__name__}; {fix}. A payload can contain None, bool, int, "
+            "float, str, bytes, Decimal, UUID, dates and enums, as well as lists, str-keyed dicts, dataclasses and "
+            "models of them"
         )
     elif not _INT_MIN <= item <= _INT_MAX:
         raise LocalProtocolError(f"{where} contains an integer of more than 64 bits; send it as text")

@@ -72,7 +72,9 @@ def _plain(value: Any, where: str, items: Iterator[int], depth: int, in_model: b
     try:
         dumped = _dumped(value)
     except (TypeError, ValueError) as error:
-        raise LocalProtocolError(f"{where} contains a {kind.__name__} that cannot be sent: {error}") from None
+        raise LocalProtocolError(
+            f"{where} contains a value of type {kind.__name__} that cannot be sent: {error}"
+        ) from None
     return _plain(dumped, where, items, depth, in_model or is_model(kind))
 
 

@@ -111,7 +111,7 @@ class ViewExchange(Exchange):
         response = self._place.as_response(self._view())
         if not isinstance(response, HttpResponseBase):
             raise LocalProtocolError(
-                f"this view must return an HttpResponse, not a {type(response).__name__}. Nothing was committed"
+                f"this view must return an HttpResponse, not {type(response).__name__}. Nothing was committed"
             )
         if self._options.key is None or response.streaming or self.rolls_back(response.status_code):
             return response

@@ -57,7 +57,7 @@ def synchronous_client(client: object, function: str) -> Client:
     """``client``, or LocalProtocolError if it is not a Client. ``function``: the name of the caller."""
     if isinstance(client, Client):
         return client
-    found = "an AsyncClient" if isinstance(client, AsyncClient) else f"a {type(client).__name__}"
+    found = "an AsyncClient" if isinstance(client, AsyncClient) else type(client).__name__
     raise LocalProtocolError(
         f"{function} needs a raftcoord.Client, even in asynchronous code, but got {found}. Nothing was changed"
     )

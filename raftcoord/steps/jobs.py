@@ -25,7 +25,7 @@ from raftcoord._internal.backoff import backoff
 from raftcoord._internal.env import monotonic
 from raftcoord._internal.sanitize import RateLimitedLogger, sanitize
 from raftcoord.databases.programs import SqlProgram
-from raftcoord.steps.origin import DUMPED, RELEASED, Origin
+from raftcoord.steps.origin import ANY_ORIGIN, DUMPED, Origin
 from raftcoord.steps.pool import SessionPool
 from raftcoord.steps.tables import FINISHED, UNFINISHED, JobState, RequestId, Table, Value, has_state
 
@@ -252,9 +252,9 @@ class Jobs:
     def admit(self, job: Job) -> bool:
         """Hold the row and return False if it came with a dump or copy."""
         if reason := self.why_copied(job):
-            self.hold(self.table.where(id=job.id, origin=job.origin), reason, origin=RELEASED)
+            self.hold(self.table.where(id=job.id, origin=job.origin), reason, origin=ANY_ORIGIN)
             self.may_have_copies = True
-        elif job.origin == RELEASED and job.state is not JobState.OPEN:  # the release must not apply to the next copy
+        elif job.origin == ANY_ORIGIN and job.state is not JobState.OPEN:  # the release must not apply to the next copy
             self.update(self.table.where(id=job.id), origin=self._origin.text)
         return not reason
 
@@ -263,9 +263,7 @@ class Jobs:
         changes |= {"state": JobState.HELD, "last_error": error_text(reason)}
         if self.update(f"{condition} AND {self._unfinished}", f"owner = {HELD_OWNER}", **changes):
             kind = "step" if self._is_step else "task"
-            self._log.error(
-                "at least one %s is held, because %s. To list the held jobs, run `raftcoord job ls`", kind, reason
-            )
+            self._log.error("at least one %s is held (see `raftcoord job ls`), because %s", kind, reason)
 
     def of_function(self, name: str, *sources: str | None) -> str:
         """The condition that a row has this name and one of these sources."""

@@ -23,8 +23,9 @@ from raftcoord.databases.session import DriverSession, execute
 from raftcoord.steps.pool import SessionPool
 
 VARIABLE: Final = "RAFTCOORD_COPY"
-RELEASED: Final = "released"
-"""The origin of a copied job from its hold until its next try. A command lacks the environment of the workers."""
+ANY_ORIGIN: Final = "released"
+"""An origin that every worker accepts. A copied job has it from its hold until its next try, because the command that
+releases the job lacks the environment of the workers."""
 
 _ADVICE: Final = "If the original database takes care of it, use `raftcoord job give-up`, else `raftcoord job release`"
 DUMPED: Final = f"it was restored from a dump. {_ADVICE}"
@@ -45,7 +46,7 @@ class Origin:
 
     def why_foreign(self, origin: str | None) -> str:
         """The reason to hold a job with this origin, or ""."""
-        if origin in (self.text, RELEASED):
+        if origin in (self.text, ANY_ORIGIN):
             return ""
         label, _, place = (origin or "").partition("@")
         if label != self._label:

@@ -12,7 +12,7 @@ from typing import Final
 
 from raftcoord import limits
 from raftcoord.steps.jobs import Job, Jobs
-from raftcoord.steps.origin import DUMPED, RELEASED
+from raftcoord.steps.origin import ANY_ORIGIN, DUMPED
 from raftcoord.steps.store import Store
 from raftcoord.steps.tables import UNFINISHED, JobState, RequestId
 from raftcoord.types import State
@@ -108,7 +108,7 @@ def add_origins(store: Store, jobs: Jobs) -> None:
 def _hold_all(store: Store, jobs: Jobs, condition: str, reason: str) -> None:
     for page in _pages(jobs, f"{jobs.table.where(state=UNFINISHED)} AND {condition}"):
         ids = page - store.committed_steps(page if jobs is store.steps else ())
-        jobs.hold(f"{jobs.table.where(id=ids)} AND {condition}", reason, origin=RELEASED)
+        jobs.hold(f"{jobs.table.where(id=ids)} AND {condition}", reason, origin=ANY_ORIGIN)
 
 
 def _pages(jobs: Jobs, condition: str) -> Iterator[set[str]]:

@@ -112,7 +112,7 @@ def test_an_instance_that_contains_itself_is_refused() -> None:
     [
         (timedelta(1), r"value\.total_seconds\(\)"),
         ({1, 2}, r"sorted\(value\)"),
-        (Login(password=pydantic.SecretStr("tea")), "contains a SecretStr"),
+        (Login(password=pydantic.SecretStr("tea")), "contains a value of type SecretStr"),
         (object(), "A payload can contain"),
     ],
 )

@@ -232,7 +232,7 @@ class Careless(Orders):
     ("returned", "why"),
     [
         ("vote", "not supported; raise VoteNo to vote no"),
-        ("object", "contains a object"),
+        ("object", "contains a value of type object"),
         ("much", "return a reference to the content instead"),
         ("key", "keys must be text"),
     ],

@@ -33,7 +33,7 @@ from raftcoord.errors import AbortCause, LocalProtocolError, Unavailable
 from raftcoord.steps import context, restores, values
 from raftcoord.steps.functions import STEPS, Step, is_strict, step_arguments
 from raftcoord.steps.jobs import IN_LINE, Job, error_text
-from raftcoord.steps.origin import RELEASED
+from raftcoord.steps.origin import ANY_ORIGIN
 from raftcoord.steps.store import Store
 from raftcoord.steps.tables import UNFINISHED, JobState
 from raftcoord.steps.undo import KnownStep, Undoer, may_repeat, settled_ms, store_result
@@ -171,7 +171,7 @@ class StepCalls:
     def _is_same(self, intent: Job, call: _Call) -> bool:
         if intent.state is not JobState.OPEN or intent.arguments is None:
             return False
-        if intent.origin == RELEASED:  # the original of a copy may have undone it
+        if intent.origin == ANY_ORIGIN:  # the original of a copy may have undone it
             return False
         if context.required_values(intent.context) != context.required_values(call.context):
             return False

@@ -288,7 +288,7 @@ def test_a_savepoint_of_the_package_transaction_takes_its_call_back(client: Clie
         (lambda tx: tx.call("warehouse", {1: 2}), "key"),
         (
             lambda tx: tx.call("warehouse", {"at": timedelta(1)}),
-            "the payload contains a timedelta; send value.total_seconds",
+            "the payload contains a value of type timedelta; send value.total_seconds",
         ),
         (lambda tx: tx.call("Ware House", {}), "is not a name"),
         (lambda tx: tx.call("warehouse", {"item": "tea"}, timeout="2"), "timeout must be a number"),
