@@ -268,6 +268,7 @@ def test_a_node_without_its_data_waits_until_it_is_replaced(site: Site, monkeypa
     assert "was wiped" not in site.run("status")[1]
 
 
+@pytest.mark.nightly
 def test_up_in_the_foreground_shows_who_leads_and_stops_its_node_at_ctrl_c(tmp_path: Path) -> None:
     shell = Shell(write_local_config(tmp_path, nodes=1))
     cluster = LocalCluster(shell.config)

@@ -40,6 +40,7 @@ def test_a_file_for_each_number_of_nodes_is_a_cluster(
     assert told["nodes"] == [{"name": n.name, "peer": str(n.peer), "client": str(n.client)} for n in config.nodes]
 
 
+@pytest.mark.nightly
 @pytest.mark.cluster
 def test_the_next_commands_that_init_prints_work() -> None:
     assert "raftcoord init" in raftcoord("up", "-d").stderr  # the error for the missing file names it

@@ -154,6 +154,7 @@ def test_a_custom_protocol_runs_next_to_the_others(monkeypatch: pytest.MonkeyPat
     assert shown in (EXAMPLES / "one_phase.py").read_text()
 
 
+@pytest.mark.nightly
 def test_a_failed_run_is_counted_and_the_others_continue() -> None:
     seeds = list(study.study(["2pc", "tests_that_are_absent:X"], range(2), (), workers=1))
     assert len(seeds) == 2

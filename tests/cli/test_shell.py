@@ -8,6 +8,8 @@ import re
 import subprocess
 from pathlib import Path
 
+import pytest
+
 from raftcoord import testing
 from tests.support.shell import PROGRAM, Ended, Terminal, process, raftcoord
 
@@ -16,6 +18,7 @@ def told(typed: str, directory: Path, *arguments: str) -> Ended:
     return process("shell", *arguments, stdin=typed, env={**os.environ, "TMPDIR": str(directory)})
 
 
+@pytest.mark.nightly
 def test_the_examples_in_the_banner_work_and_leave_nothing(tmp_path: Path) -> None:
     done = told(
         "rc.submit(pay(25)).state\n"

@@ -150,6 +150,7 @@ def test_violation_exits_with_6_and_prints_the_commands_to_replay_it(planted: st
         file.unlink()
 
 
+@pytest.mark.nightly
 def test_ctrl_c_prints_the_summary_so_far_and_leaves_no_worker() -> None:
     program = "from raftcoord_cli.main import main; main()"
     words = ["sim", "run", "--seeds", "0:1000000", "--duration", "1", "--workers", "1"]

@@ -133,6 +133,7 @@ def test_programs_that_were_given_only_the_first_node_survive_its_loss(
         until(lambda: list(client.nodes()) == ["n3", "n2"])
 
 
+@pytest.mark.nightly
 @pytest.mark.cluster
 def test_every_entry_point_reads_the_variables(
     stack: ExitStack, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -164,6 +165,7 @@ def test_every_entry_point_reads_the_variables(
         until(lambda: len(client.node_info()["reports"]) == 2)
 
 
+@pytest.mark.nightly
 @pytest.mark.cluster
 def test_local_client_follows_its_node_to_tls_but_not_to_another_cluster(stack: ExitStack, tmp_path: Path) -> None:
     client = stack.enter_context(Client.local("local"))

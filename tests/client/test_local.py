@@ -84,7 +84,7 @@ def test_programs_that_start_at_once_share_one_node(home: Path) -> None:
     assert changes(home)[0] == ["a", "b", "c", "d"]
 
 
-@pytest.mark.slow("it starts three nodes, one after another")
+@pytest.mark.nightly
 def test_the_node_gets_two_more_while_programs_run(home: Path) -> None:
     command = [sys.executable, "-c", PROGRAM]
     subprocess.run([*command, "before"], cwd=home, check=True)
@@ -99,7 +99,7 @@ def test_the_node_gets_two_more_while_programs_run(home: Path) -> None:
     assert changes(home) == [["after", "before"], ["after", "before"]]
 
 
-@pytest.mark.slow("it starts a node, a resolver and programs, as a new user does")
+@pytest.mark.nightly
 def test_the_service_and_the_program_of_the_page_run_as_written(tmp_path: Path) -> None:
     page = (ROOT / "docs" / "guides" / "transactions.md").read_text()
     for name, text in re.findall(r"```python\n# (\w+\.py)\n(.*?)```", page, re.S):

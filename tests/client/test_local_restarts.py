@@ -103,6 +103,7 @@ def check_later(watching: LocalSupervisor, stand_in: StandIn, now: float = 0.0) 
     watching.check(now)
 
 
+@pytest.mark.nightly
 def test_the_pause_between_failed_restarts_grows_and_is_reset(stand_in: StandIn) -> None:
     watching = LocalSupervisor(stand_in.file)
     stand_in.behave(FAILS)

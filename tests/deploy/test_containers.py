@@ -131,8 +131,8 @@ def test_kubernetes_leaves_restarts_to_the_script() -> None:
     assert OBJECTS["StatefulSet"]["spec"]["updateStrategy"] == {"type": "OnDelete"}
 
 
+@pytest.mark.nightly
 @pytest.mark.cluster
-@pytest.mark.slow("the health check waits for a node that is paused")
 def test_the_health_check_of_the_image_knows_a_node_that_answers(tmp_path: Path) -> None:
     made = with_certificates(tmp_path, 1)
     port, unused = free_ports(2)

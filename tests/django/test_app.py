@@ -18,12 +18,14 @@ from tests.support.pages import block
 pytestmark = pytest.mark.slow("it runs the tests of a Django project")
 
 
+@pytest.mark.nightly
 def test_shop_passes_its_tests_without_starting_a_node(tmp_path: Path) -> None:
     shop = Example(tmp_path)
     assert "Ran 6 tests" in shop.run("manage.py", "test")
     assert not (shop.path / "raftcoord-data").exists()
 
 
+@pytest.mark.nightly
 def test_mypy_accepts_atomic_without_parentheses() -> None:
     program = """
 from raftcoord.django import atomic

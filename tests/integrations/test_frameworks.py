@@ -234,6 +234,7 @@ def test_every_block_of_the_docs_is_an_example_that_is_run() -> None:
     assert DOCS.count("```python") == len(EXAMPLES) + 4
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("framework", BUYING)
 def test_the_example_of_the_docs_runs_as_written(banks: Banks, client: Client, tmp_path: Path, framework: str) -> None:
     told = visit(banks, tmp_path, framework, "COMMIT")

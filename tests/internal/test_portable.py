@@ -62,7 +62,7 @@ main()
 """
 
 
-@pytest.mark.slow("it imports the web frameworks in a new process")
+@pytest.mark.nightly
 def test_windows_client_commits_and_nodes_name_wsl(tmp_path: Path) -> None:
     for name in "ab":
         with closing(sqlite3.connect(tmp_path / name)) as connection:

@@ -31,6 +31,7 @@ async def test_it_says_what_needs_somebody_and_shows_every_text_as_text() -> Non
         assert (await world.http.get("/v1/damages")).json()["shown"][0]["acknowledged_by"] == "anna"
 
 
+@pytest.mark.nightly
 @pytest.mark.skipif(CHROMIUM is None, reason="the dashboard is tested in Chromium, and there is none here")
 async def test_it_shows_what_a_participant_has_reported_until_that_is_over() -> None:
     async with served_over_http() as world:

@@ -32,6 +32,7 @@ def bereft(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
         cluster.stop_all()
 
 
+@pytest.mark.nightly
 def test_after_the_loss_of_the_majority_no_lost_node_is_called_linked(bereft: LocalCluster) -> None:
     with Client.from_addresses([str(bereft.config.node("n3").client)]) as client:
         until(lambda: bool(client.node_info()["peers"]["n2"]["up"]))

@@ -61,6 +61,7 @@ def test_it_says_ready_once_and_stops_cleanly_on_sigterm_and_starts_again(config
             assert "Traceback" not in err
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("name", ["PROMETHEUS_MULTIPROC_DIR", "prometheus_multiproc_dir"])
 def test_a_folder_for_metrics_of_several_workers_is_not_its_concern(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -97,6 +98,7 @@ def test_a_wrong_name_or_key_is_one_sentence(
     assert_one_sentence(subprocess.CompletedProcess([], code, *capsys.readouterr()), said)
 
 
+@pytest.mark.nightly
 def test_a_port_in_use_is_one_sentence_and_changes_nothing_for_its_owner(tmp_path: Path) -> None:
     with socket.socket() as owner:
         owner.bind(("127.0.0.1", 0))

@@ -49,6 +49,7 @@ def texts(why: Why) -> list[str]:
     return [moment.text.partition(" in term")[0] for moment in why.timeline]
 
 
+@pytest.mark.nightly
 def test_why_reports_submitter_votes_and_decision_after_all_nodes_are_killed(
     cluster: LocalCluster,
 ) -> None:

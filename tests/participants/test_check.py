@@ -41,6 +41,7 @@ def must_pass(command: str, payload: str, monkeypatch: pytest.MonkeyPatch) -> No
     assert result.output.endswith(f"HELD: {len(OBLIGATIONS)} obligations\n")
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("role", "payload"),
     [

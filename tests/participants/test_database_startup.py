@@ -70,6 +70,7 @@ def started(url: str, directory: Path, port: int) -> Iterator[subprocess.Popen[b
         running.wait()
 
 
+@pytest.mark.nightly
 def test_it_waits_until_the_database_is_started(server: DatabaseServer, tmp_path: Path) -> None:
     url = server.url("" if server.database.name == "postgresql" else "mysql")
 
@@ -90,6 +91,7 @@ def test_it_waits_until_the_database_is_started(server: DatabaseServer, tmp_path
     assert "refused" in said.casefold() or "can't connect" in said.casefold()
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_a_signal_ends_it_while_it_waits(number: signal.Signals, refusing: int, tmp_path: Path) -> None:
     with started(f"postgresql://nobody@127.0.0.1:{refusing}/x", tmp_path, refusing) as running:
@@ -125,6 +127,7 @@ def _is_refused(url: str) -> bool:
     return False
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("login", "database", "says"),
     [

@@ -160,6 +160,7 @@ print(*checks.run_checks())
 """
 
 
+@pytest.mark.nightly
 def test_the_django_checks_name_a_read_only_directory() -> None:
     shown = subprocess.run([sys.executable, "-c", CHECK], capture_output=True, text=True, check=True).stdout
     assert "(raftcoord.W005) raftcoord cannot write to /usr/raftcoord-data" in shown

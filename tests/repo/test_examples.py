@@ -89,6 +89,7 @@ def test_the_balances_match_the_reported_commits(tmp_path: Path) -> None:
         assert [bank.total() for bank in banks.values()] == [50_000 - committed, 50_000 + committed]
 
 
+@pytest.mark.nightly
 def test_the_coordinator_of_the_status_tree_sees_every_vote(tmp_path: Path) -> None:
     with testing.cluster() as cluster:
         for votes, outcome in ((["ready"] * 3, "COMMITTED"), (["ready", "full", "ready"], "ABORTED")):

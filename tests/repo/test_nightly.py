@@ -76,6 +76,7 @@ def test_stories_are_counted_and_a_failed_one_is_named_with_its_command(
     assert (night.tested, night.failed) == ({"stories": 21}, ["python -m stories mysql --replay STORY"])
 
 
+@pytest.mark.nightly
 def test_tests_are_counted_and_each_failure_has_a_command_of_its_own(tmp_path: Path) -> None:
     (tmp_path / "test_it.py").write_text(
         "import pytest\n"

@@ -144,7 +144,7 @@ def shop(tmp_path: Path) -> Iterator[TroubledShop]:
         yield made
 
 
-@pytest.mark.slow("work is overdue after ten seconds")
+@pytest.mark.nightly
 def test_every_view_shows_failing_work_and_explains_a_killed_order(shop: TroubledShop) -> None:
     shop.check_views(BROKEN)
     assert shop.shell.run("doctor", "--strict").code == 2

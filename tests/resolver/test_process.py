@@ -164,6 +164,7 @@ def test_an_unset_variable_is_an_error_before_anything_is_started(shop: Shop, mo
         assert client.node_info()["node"] == "n1"
 
 
+@pytest.mark.nightly
 def test_resolver_run_prints_a_line_when_it_is_ready_and_ends_at_sigterm(shop: Shop, tmp_path: Path) -> None:
     program = "from raftcoord_cli.main import main; main()"
     (port,) = free_ports(1)

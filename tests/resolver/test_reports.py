@@ -21,6 +21,7 @@ from tests.support.shell import Shell
 from tests.support.until import until
 
 
+@pytest.mark.nightly
 def test_operators_see_a_database_that_is_down_and_a_resolver_that_is_gone(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -120,6 +120,7 @@ print(len(client.__enter__().nodes()), cluster.config.path)
 """
 
 
+@pytest.mark.nightly
 def test_an_unclosed_cluster_does_not_keep_the_process_alive(tmp_path: Path) -> None:
     """An interrupted test run leaves the thread running."""
     done = subprocess.run([sys.executable, "-c", LEFT_OPEN], capture_output=True, text=True, timeout=120, check=True)
@@ -325,6 +326,7 @@ def test_an_unsuitable_database_is_refused_at_once(tmp_path: Path) -> None:
     assert threading.active_count() == threads
 
 
+@pytest.mark.nightly
 def test_the_cluster_starts_although_the_process_pauses() -> None:
     """Every event counts as slow, as during a pause.
 

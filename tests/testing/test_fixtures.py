@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.support.pages import block
 
 ENVIRONMENT = {
@@ -24,6 +26,7 @@ def pytest_in(directory: Path, *arguments: str) -> subprocess.CompletedProcess[s
     )
 
 
+@pytest.mark.nightly
 def test_the_example_of_the_page_runs_as_written(tmp_path: Path) -> None:
     for name in ("shop.py", "test_shop.py"):
         (tmp_path / name).write_text(block(f"python {name}"))

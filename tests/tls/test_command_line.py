@@ -112,8 +112,8 @@ def test_issued_credentials_are_listed_and_invalid_principals_refused(
     assert "it has expired" in run("certs", "show", code=2).output
 
 
+@pytest.mark.nightly
 @pytest.mark.cluster
-@pytest.mark.slow("a node starts, and refuses a client until it gives up")
 def test_certificates_are_renewed_and_revoked_while_a_node_runs(
     directory: Path,
 ) -> None:

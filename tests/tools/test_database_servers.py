@@ -86,6 +86,7 @@ def test_python_package_supplies_postgresql_without_running_its_code(
     assert server.find() == bare / "debian/9.6/bin"
 
 
+@pytest.mark.nightly
 def test_skipped_servers_are_one_line_and_counted_in_the_summary(tmp_path: Path) -> None:
     shutil.copy(ROOT / "tests/conftest.py", tmp_path)
     (tmp_path / "test_it.py").write_text(WITHOUT_MARIADB)

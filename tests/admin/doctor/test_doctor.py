@@ -181,7 +181,7 @@ def test_nodes_that_never_answer_are_reported_in_time(tmp_path: Path, black_hole
     assert set(errors(doctor(Config.load(config.path), 5))) == {("node n1", REACHABLE), ("cluster", LEADER)}
 
 
-@pytest.mark.slow("the doctor says after 2 s what it waits for")
+@pytest.mark.nightly
 def test_a_slow_examination_reports_progress_and_ends_at_ctrl_c(
     cluster: LocalCluster, tmp_path: Path, black_hole: int
 ) -> None:
@@ -271,6 +271,7 @@ def test_hosts_that_are_not_found_are_rows(
     stopped.set()
 
 
+@pytest.mark.nightly
 def test_a_thread_that_hangs_does_not_keep_the_process() -> None:
     program = (
         "import asyncio, threading\n"

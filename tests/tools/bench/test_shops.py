@@ -25,6 +25,7 @@ def test_orders_are_compared_with_plain_sql(database: str) -> None:
     assert all(0 < found[kind]["rate_per_s"] <= 50 for kind in ("plain", "coordinated"))
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("database", ["sqlite", *NIGHTLY])
 def test_tasks_are_compared_with_a_plain_loop(database: str) -> None:
     result = run("tasks", "--database", database, "--backlog", "1k", "--pairs", "1", "--seconds", "0.1")

@@ -141,9 +141,9 @@ def test_the_cpu_time_of_the_warm_up_does_not_count(in_flight: int) -> None:
     assert measured.cpu_us_per_operation == {"leader": 1e6}
 
 
+@pytest.mark.nightly
 @ON_LINUX
 @pytest.mark.cluster
-@pytest.mark.slow("three nodes start, and are measured twice")
 def test_nodes_of_a_running_cluster_are_measured_if_this_user_owns_them(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

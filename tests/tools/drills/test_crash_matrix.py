@@ -63,8 +63,8 @@ def test_both_sides_are_equal_and_free_whatever_is_killed_wherever(
         record_property(name, value)
 
 
+@pytest.mark.nightly
 @pytest.mark.cluster
-@pytest.mark.slow("five programs are killed, one at each point")
 def test_the_command_prints_a_table_and_a_verdict() -> None:
     done = cli("crashes", "--pair", "sqlite-sqlite", "--driver", "sqlite3", "--nodes", "1", "--kill", "program")
     assert done.exit_code == 0, done.output

@@ -102,7 +102,7 @@ def test_ctrl_c_twice_leaves_no_node_down(staging: Staging) -> None:
     until(staging.is_as_before, "everything is as before")
 
 
-@pytest.mark.slow("a drill begins under load on a real cluster")
+@pytest.mark.nightly
 def test_a_command_that_fails_is_an_error_and_no_verdict(staging: Staging) -> None:
     code, said = staging.run(
         "kill-leader", "--rounds", "1", hooks=["kill=sh -c 'echo no such unit; exit 5'", "start=true"]

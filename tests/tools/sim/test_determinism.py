@@ -71,6 +71,7 @@ def test_same_seed_gives_the_same_trace_across_processes_and_hash_seeds(
     ]
 
 
+@pytest.mark.nightly
 def test_a_simulation_leaves_nothing_that_changes_the_next() -> None:
     settings = Settings(duration_s=1.5)
     first = told(Simulation(5, settings).run())
@@ -78,16 +79,19 @@ def test_a_simulation_leaves_nothing_that_changes_the_next() -> None:
     assert told(Simulation(5, settings).run()) == first
 
 
+@pytest.mark.nightly
 def test_another_seed_is_another_simulation() -> None:
     settings = Settings(duration_s=1.0)
     assert Simulation(1, settings).run().digest != Simulation(2, settings).run().digest
 
 
+@pytest.mark.nightly
 def test_a_traced_run_is_the_same_run() -> None:
     settings = Settings(duration_s=2.0)
     assert told(Traced(9, settings).report) == told(Simulation(9, settings).run())
 
 
+@pytest.mark.nightly
 def test_an_observer_sees_all_that_a_simulation_shows_and_changes_nothing() -> None:
     """Also one that fails: what it raises is its own."""
     settings, seen = Settings(duration_s=2.0, databases=1.0), Counter[str]()

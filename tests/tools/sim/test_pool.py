@@ -32,6 +32,7 @@ except KeyboardInterrupt:
 """
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("nth", [1, 2, 3], ids=["their tracker", "the first", "the second"])
 def test_ctrl_c_while_a_process_starts_is_heard_and_nothing_is_left(nth: int) -> None:
     done = subprocess.run(

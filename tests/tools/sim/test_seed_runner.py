@@ -32,7 +32,7 @@ def summary_of(results: Any) -> Summary:
     return summary
 
 
-@pytest.mark.slow("it starts two workers")
+@pytest.mark.nightly
 @pytest.mark.parametrize("workers", [pytest.param(1, marks=pytest.mark.nightly), 2])
 def test_the_summary_is_the_same_whatever_the_number_of_workers_and_the_order(workers: int) -> None:
     seeds = range(30, 32)
@@ -131,6 +131,7 @@ def test_ctrl_c_is_for_the_parent_alone() -> None:
     assert summary_of([first, *results]).held
 
 
+@pytest.mark.nightly
 def test_settings_may_be_the_users_own() -> None:
     assert Recipe(settings="tests.tools.sim.seed_runner_hooks:SHORT").made() == seed_runner_hooks.SHORT
     assert Recipe(settings="tests.tools.sim.seed_runner_hooks:five", duration_s=3.0, kinds=()).made() == replace(

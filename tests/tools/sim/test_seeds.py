@@ -32,6 +32,7 @@ def mixed(seed: int) -> Settings:
     return replace(settings, databases=float(has_databases), readers=readers, nodes=nodes, duration_s=5.0)
 
 
+@pytest.mark.slow("the seeds take 20 s together, so they must not start last")
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_mixed_seed_keeps_every_promise(seed: int) -> None:
     report = Simulation(seed, mixed(seed)).run()

@@ -82,12 +82,14 @@ def test_a_bound_on_the_runs_still_gives_a_plan_that_breaks_the_promise(case: Ca
     assert (shrunk.runs, len(shrunk.plan)) == (1, shrunk.drawn)
 
 
+@pytest.mark.nightly
 def test_a_seed_that_holds_cannot_be_shrunk() -> None:
     assert shrink(1, seed_runner_hooks.SHORT) is None
     with pytest.raises(RaftcoordError, match="seed 1 broke a promise in the first run but not in the second"):
         explain(1, Recipe(settings="tests.tools.sim.seed_runner_hooks:SHORT"))
 
 
+@pytest.mark.nightly
 def test_a_traced_run_is_the_same_run_and_tells_it_all() -> None:
     settings = replace(seed_runner_hooks.SHORT, duration_s=2.0)
     traced, plain = Traced(3, settings), Simulation(3, settings).run()
