@@ -46,8 +46,8 @@ def must_pass(command: str, payload: str, monkeypatch: pytest.MonkeyPatch) -> No
     ("role", "payload"),
     [
         ("stock", TEA),
-        pytest.param("order", '{"number": {n}, "customer": "alice"}', marks=pytest.mark.nightly),
-        pytest.param("payment", '{"name": "alice", "amount": 1}', marks=pytest.mark.nightly),
+        ("order", '{"number": {n}, "customer": "alice"}'),
+        ("payment", '{"name": "alice", "amount": 1}'),
     ],
 )
 def test_the_example_in_python_passes(role: str, payload: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -26,7 +26,7 @@ def test_no_order_is_lost_or_doubled_whatever_is_killed(tmp_path: Path) -> None:
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("languages", [1, pytest.param(3, marks=pytest.mark.nightly)])
+@pytest.mark.parametrize("languages", [1, 3])
 def test_the_order_of_the_page_is_committed_once(languages: int, tmp_path: Path) -> None:
     order = json.loads(written("json"))["branches"]
     try:

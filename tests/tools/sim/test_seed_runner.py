@@ -33,7 +33,7 @@ def summary_of(results: Any) -> Summary:
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("workers", [pytest.param(1, marks=pytest.mark.nightly), 2])
+@pytest.mark.parametrize("workers", [1, 2])
 def test_the_summary_is_the_same_whatever_the_number_of_workers_and_the_order(workers: int) -> None:
     seeds = range(30, 32)
     seed_runner_hooks = summary_of(hunt(SHORT, seeds, workers=workers)).to_json()
