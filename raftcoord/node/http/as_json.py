@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import enum
 import json
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import cache
 from typing import Any, Final, get_args, get_origin, get_type_hints
 
@@ -23,6 +23,8 @@ TIMEOUT_MS: Final = 10_000
 
 _WHOLE: Final = (int, int | None)
 """The types of parameters that are whole numbers."""
+
+_hints_of: Final[Callable[[Any], Mapping[str, Any]]] = cache(get_type_hints)
 
 _LEFT_OUT: Final[dict[type, dict[str, Any]]] = {
     operations.DecideRequest: {"branches": (), "reason": "", "timeout_ms": TIMEOUT_MS},
@@ -92,7 +94,7 @@ def _no_number(text: str) -> None:
 
 def of_text(operation: Operation[Any, Any], pairs: Iterable[tuple[str, str]]) -> dict[str, Any]:
     """The parameters of a query. A list is written as repeated parameters: ``?branches=a&branches=b``."""
-    hints = get_type_hints(operation.request)
+    hints = _hints_of(operation.request)
     lists: dict[str, list[str]] = {}
     others = []
     for name, text in pairs:
@@ -123,15 +125,10 @@ def request_of(operation: Operation[Any, Any], arguments: Mapping[str, Any]) -> 
     values = {**_LEFT_OUT.get(operation.request, {}), **arguments}
     if missing := [name for name in names if name not in values and name not in defaults]:
         raise LocalProtocolError(f"{operation.name} needs {', '.join(missing)}")
-    hints = get_type_hints(operation.request)
+    hints = _hints_of(operation.request)
     values |= {name: _with_integers(value, hints[name]) for name, value in arguments.items()}
     count = max((names.index(name) + 1 for name in values), default=0)  # the parameters after these have defaults
     return operation.given(*(_value(name, values.get(name, defaults.get(name))) for name in names[:count]))
-
-
-@cache
-def _hints_of(kind: Any) -> Mapping[str, Any]:
-    return get_type_hints(kind)
 
 
 def _with_integers(value: Any, hint: Any) -> Any:
