@@ -173,7 +173,7 @@ def test_in_doubt_leaves_both_prepared_and_closes_the_connections_for_the_resolv
     assert world.ledger.prepared() == [world.txid]
     assert world.orders.prepared() == [world.txid]
     assert world.client.resolve(world.txid).state is State.ABORTED
-    time.sleep(0.1)
+    world.orders.until_released(world.my.thread_id())
     assert world.finish(world.ledger, "ledger", Verdict.ABORT) is BranchStatus.ABSENT
     assert world.finish(world.orders, "orders", Verdict.ABORT) is BranchStatus.ABSENT
     assert world.balances() == (100, 100)
@@ -189,7 +189,7 @@ def test_ctrl_c_during_the_decision_leaves_both_prepared(world: World) -> None:
     assert world.pg.closed
     assert not world.my.open
     assert (world.ledger.prepared(), world.orders.prepared()) == ([world.txid], [world.txid])
-    time.sleep(0.1)
+    world.orders.until_released(world.my.thread_id())
     world.finish(world.ledger, "ledger", Verdict.ABORT)
     world.finish(world.orders, "orders", Verdict.ABORT)
 
