@@ -6,10 +6,12 @@ only on request.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Final
 
+from raftcoord._internal import permissions
 from raftcoord.config import Address, Config
 from raftcoord.errors import ConfigError, LocalProtocolError
 from raftcoord.processes.ports import free_ports
@@ -93,8 +95,10 @@ def write_new(path: Path, nodes: int, cluster: str = "", *, http: bool = False, 
     text = commented(name, [free[first : first + kinds] for first in range(0, len(free), kinds)])
     config = Config.parse(text, path)
     try:
-        _write(path, text, force)
-        list_path(path).unlink(missing_ok=True)
+        if not force and os.path.lexists(path):
+            raise FileExistsError
+        permissions.replace_file(path, text, 0o666)
+        permissions.remove_file(list_path(path))
     except FileExistsError:
         raise ConfigError(
             f"{path} exists and was not changed; use --force to replace it, or -c to write another file"
@@ -102,16 +106,6 @@ def write_new(path: Path, nodes: int, cluster: str = "", *, http: bool = False, 
     except OSError as error:
         raise ConfigError(f"{path} cannot be written: {error.strerror}; choose another file with -c") from None
     return config
-
-
-def _write(path: Path, text: str, force: bool) -> None:
-    if not force:
-        with path.open("x", encoding="utf-8") as file:
-            file.write(text)
-        return
-    whole = path.with_name(f"{path.name}.new")
-    whole.write_text(text, encoding="utf-8")
-    whole.replace(path)
 
 
 def _name_of(directory: Path) -> str:

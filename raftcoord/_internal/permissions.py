@@ -13,6 +13,7 @@ from __future__ import annotations
 import os
 import stat
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -30,8 +31,11 @@ def make_directory(directory: Path) -> None:
 
     An existing one stays as it is. Raises OSError.
     """
+    missing = [each for each in (directory, *directory.parents) if not each.exists()]
     directory.parent.mkdir(parents=True, exist_ok=True)
     directory.mkdir(mode=0o700, exist_ok=True)
+    for each in missing:
+        sync_name(each)
 
 
 def make_file(path: Path) -> None:
@@ -43,16 +47,43 @@ def make_file(path: Path) -> None:
             os.close(os.open(path, os.O_RDONLY | os.O_CREAT, 0o600))
 
 
-def replace_file(path: Path, text: str) -> None:
-    """Replace the content of ``path`` (0600) with ``text`` atomically. Raises OSError."""
+def replace_file(path: Path, text: str, mode: int = 0o600) -> None:
+    """Replace ``path`` with ``text`` atomically, and return when that survives a power failure. Raises OSError.
+
+    The file keeps its owner if root replaces it, so that a service can still read it.
+    """
     made = path.with_name(f".{path.name}.new")
     made.unlink(missing_ok=True)
-    descriptor = os.open(made, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    descriptor = os.open(made, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
     with os.fdopen(descriptor, "w", encoding="utf-8") as file:
+        if portable.IS_UNIX and os.geteuid() == 0:
+            with suppress(FileNotFoundError, PermissionError):
+                before = path.stat()
+                os.fchown(descriptor, before.st_uid, before.st_gid)
         file.write(text)
         file.flush()
         portable.sync(descriptor)
     made.replace(path)
+    sync_name(path)
+
+
+def remove_file(path: Path) -> None:
+    """Delete ``path`` if it exists, and return when that survives a power failure. Raises OSError."""
+    with suppress(FileNotFoundError):
+        path.unlink()
+        sync_name(path)
+
+
+def sync_name(path: Path) -> None:
+    """Sync the directory of ``path``, which was created, renamed or deleted. Raises OSError."""
+    try:
+        descriptor = os.open(path.parent, os.O_RDONLY)
+    except PermissionError:  # Windows, or a directory that this user can write but not read
+        return
+    try:
+        portable.sync(descriptor)
+    finally:
+        os.close(descriptor)
 
 
 def mode_for_others(path: Path) -> str:

@@ -99,12 +99,9 @@ def with_tls(config: Config) -> Config:
     text = path.read_text(encoding="utf-8").rstrip("\n") + "\n" + line
     try:
         made = Config.parse(text, path)
-        whole = path.with_name(f"{path.name}.new")
-        whole.unlink(missing_ok=True)
-        permissions.make_file(whole)  # a URL in it may contain a password
-        whole.write_text(text, encoding="utf-8")
-        whole.chmod(path.stat().st_mode & 0o777)
-        whole.replace(path)
+        mode = path.stat().st_mode & 0o777
+        permissions.replace_file(path, text, mode)
+        path.chmod(mode)  # the umask may have removed bits
     except (ConfigError, OSError) as error:
         raise ConfigError(f"{path} was not changed ({error}); write 'tls: {DIRECTORY}' into it yourself") from None
     return made

@@ -15,6 +15,7 @@ from raftcoord._internal import generated_config, permissions
 from raftcoord._internal.generated_config import DATA, has_ledger
 from raftcoord.config import Config
 from raftcoord.errors import ConfigError
+from raftcoord.storage.schema import sync_file
 
 
 def list_path(config_path: Path) -> Path:
@@ -31,6 +32,9 @@ def record(config: Config, names: Iterable[str]) -> None:
         permissions.make_file(list_path(config.path))
         with list_path(config.path).open("a", encoding="utf-8") as file:
             file.writelines(f"{line}\n" for line in sorted(missing))
+        if missing:  # appended and not replaced, because several nodes start at the same time
+            sync_file(list_path(config.path))
+            permissions.sync_name(list_path(config.path))
 
 
 def check_data(config: Config, *, starts_all: bool = False) -> None:

@@ -309,6 +309,7 @@ class Authority:
                 self._issue(coming, _principal_of(before), max(1, math.ceil(valid / datetime.timedelta(days=1))), hosts)
             )
         (self._directory / _NEXT).replace(self._directory / _SIGNER)
+        permissions.sync_name(self._directory / _SIGNER)
         self._signer = coming
         return written
 

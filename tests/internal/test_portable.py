@@ -91,7 +91,7 @@ def test_macos_syncs_reach_the_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPa
         patch.setattr(fcntl, "fcntl", lambda _, command: commands.append(command))
         patch.setattr(sys, "platform", "darwin")
         permissions.replace_file(tmp_path / "b", "")
-    assert commands == [51]
+    assert commands == [51, 51]  # the file and its directory
 
 
 def test_macos_gets_more_open_files(monkeypatch: pytest.MonkeyPatch) -> None:

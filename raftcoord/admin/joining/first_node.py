@@ -66,7 +66,7 @@ def move(config: Config, options: AddressOptions, members: int) -> Config:
         for resource in moved.resources:
             resource.url()  # raises if the resolver could not be restarted without a variable
         _issue(moved, cluster.participants())
-        permissions.make_file(config.data_dir / _MOVING)
+        permissions.replace_file(config.data_dir / _MOVING, "")
         cluster.resolver.stop()  # first, because it would wait for a node that has gone
         cluster.process(old.name).stop()  # before the file changes, so that a running node always matches the file
         try:

@@ -65,4 +65,4 @@ def store(directory: Path, invitation: Invitation) -> None:
 
 def close(directory: Path) -> None:
     """End the invitation. Its token is never accepted again."""
-    (directory / _FILE).unlink(missing_ok=True)
+    permissions.remove_file(directory / _FILE)
