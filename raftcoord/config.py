@@ -7,6 +7,7 @@ file, the line, the value and a suggested correction. Reading a file has no side
 from __future__ import annotations
 
 import ipaddress
+import os
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
@@ -255,6 +256,12 @@ class Config:
             with path.open("rb") as file:
                 raw = file.read(limits.CONFIG_BYTES_MAX + 1)
         except FileNotFoundError:
+            if os.access(path.with_name("certs") / "authority.pem", os.F_OK):
+                raise ConfigError(
+                    f"there is no file {path} next to the certificates. Copy the files cluster.yaml* from a node's "
+                    "directory. If all nodes are lost, run `raftcoord init --nodes 1 --name CLUSTER` there, and then "
+                    "`raftcoord restore FILE`"
+                ) from None
             where = "" if path.is_absolute() else f" in {Path.cwd()}"
             raise ConfigError(
                 f"there is no file {path}{where}. Specify your cluster.yaml, or the data directory of Client.local or "

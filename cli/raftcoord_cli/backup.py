@@ -15,10 +15,8 @@ if TYPE_CHECKING:
     from raftcoord.admin.backup.archive import Source
     from raftcoord.admin.backup.recovery import RecoveredCluster
     from raftcoord.admin.backup.survivors import Survivor
-    from raftcoord.config import Config
+    from raftcoord.config import Config, NodeConfig
     from raftcoord.core.tables.decisions import Decide
-
-_PERMANENT = "The old nodes must never be started again."
 
 
 @click.command()
@@ -111,8 +109,10 @@ _with_ahead = click.option(
 
 @click.command()
 @click.argument("file", type=FILE)
-@click.option("--node", help="The node that receives the data. [default: the first one in cluster.yaml]")
-@click.option("--check", is_flag=True, help="Check FILE and show its contents without restoring it.")
+@click.option(
+    "--node", help="The node that receives the data. [default: this directory's node, or the first one in cluster.yaml]"
+)
+@click.option("--check", is_flag=True, is_eager=True, help="Check FILE and show its contents without restoring it.")
 @_with_ahead
 @with_yes
 @with_cluster
@@ -124,7 +124,8 @@ def restore(file: Path, node: str | None, check: bool, ahead: float, yes: bool, 
     The backup is restored to one node; you then add the others. Decisions made after the backup are lost. The affected
     transactions have no outcome until an operator records one (raftcoord txn record).
     """
-    from raftcoord.admin.backup import archive, recovery
+    from raftcoord.admin.backup import archive, guard, recovery
+    from raftcoord.storage.snapshot import check_snapshot
 
     with archive.opened(file) as (manifest, copy):
         entry = f"up to entry {manifest.index} of term {manifest.term}"
@@ -135,20 +136,27 @@ def restore(file: Path, node: str | None, check: bool, ahead: float, yes: bool, 
             output.result({**manifest._asdict(), "newest_decision_ms": newest_ms}, f"{file} is complete: {what}")
             return
         _must_be_ours(manifest.cluster_name, config)
-        name = node or config.nodes[0].name
+        name = _own_node(config, node)
+        others = _other_nodes(config, name)
         output.progress(what)
-        if left := _directories_here(config):
+        empty = _is_empty_node(config.node(name).data_dir)
+        if left := [each for each in _directories_here(config) if not (empty and each.name == name)]:
             click.echo(
                 f"{left[0]} contains node data that may be more recent than the backup; inspect it with: raftcoord "
                 "recover --check",
                 err=True,
             )
-        confirm(f"start a new cluster from this backup on node {name}? Later decisions are lost. {_PERMANENT}", yes)
-        _must_be_down(config)
+        confirm(
+            f"start a new cluster from this backup on node {name}? Later decisions are lost. {_abandoned(others)}", yes
+        )
+        head = check_snapshot(copy, manifest.copy, cluster_name=manifest.cluster_name, cluster=manifest.cluster)
+        guard.check_down(config, name, head.fields["members"])  # a node may have started during the question
         now_ms = recovery.checked_now_ms(_now_ms(), copy)
         until_ms = recovery.latest_lost_ms(now_ms, round(ahead * 1000))
-        made = recovery.recover_cluster(config, name, copy, until_ms, now_ms=now_ms)
-        _tell(made, (), config, output)
+        made = recovery.recover_cluster(
+            config, name, copy, until_ms, _aside(config, name) if empty else None, now_ms=now_ms
+        )
+        _tell(made, (), others, config, output)
 
 
 @click.command()
@@ -169,7 +177,8 @@ def recover(
     Decisions stored only on the lost nodes cannot be recovered. The affected transactions have no outcome until an
     operator records one (raftcoord txn record).
     """
-    from raftcoord.admin.backup import recovery, survivors
+    from raftcoord.admin.backup import guard, recovery, survivors
+    from raftcoord.storage.known_members import local_nodes
 
     found = _surveyed(directories, config)
     best = survivors.latest(found)
@@ -189,24 +198,25 @@ def recover(
     for each in found:
         knows = f"node {each.node} in {each.directory} has entries up to {each.last.index} of term {each.last.term}"
         output.progress(f"{knows}{', the latest' if each is best else ''}")
-    name = best.node if best.node in [node.name for node in config.nodes] else config.nodes[0].name
+    name = best.node if best.node in [node.name for node in local_nodes(config)] else _own_node(config, None)
+    others = _other_nodes(config, name)
     lost = "Decisions stored only on the lost nodes cannot be recovered."
-    confirm(f"start a new cluster on node {name} with the data of node {best.node}? {lost} {_PERMANENT}", yes)
-    _must_be_down(config)
-    target = config.node(name).data_dir
-    moved = target.with_name(f"{target.name}.before-{_now_ms() // 1000}") if target.exists() else None
-    with survivors.scratch_for(target) as place:
+    confirm(f"start a new cluster on node {name} with the data of node {best.node}? {lost} {_abandoned(others)}", yes)
+    guard.check_down(config, name, best.members)  # a node may have started during the question
+    moved = _aside(config, name)
+    with survivors.scratch_for(config.node(name).data_dir) as place:
         copied = survivors.copy_ledger(best, found, place)
         now_ms = recovery.checked_now_ms(_now_ms(), copied.ledger)
         until_ms = recovery.latest_lost_ms(now_ms, round(ahead * 1000))
         made = recovery.recover_cluster(config, name, copied.ledger, until_ms, moved, now_ms=now_ms)
-    _tell(made, copied.uncertain, config, output)
+    _tell(made, copied.uncertain, others, config, output)
 
 
 def _surveyed(directories: tuple[Path, ...], config: Config) -> list[Survivor]:
     """Read each directory. Damaged ones, and those on an unreadable disk, are reported and left out."""
     from raftcoord.admin.backup import survivors
     from raftcoord.errors import ConfigError, CorruptionError, StorageError
+    from raftcoord.storage.known_members import is_grown, other_members
 
     found = []
     for directory in directories or _left_here(config):
@@ -214,6 +224,12 @@ def _surveyed(directories: tuple[Path, ...], config: Config) -> list[Survivor]:
             found.append(survivors.survey(directory))
         except (CorruptionError, StorageError) as error:
             click.echo(f"left out: {error}", err=True)  # on stderr, even with -o json
+    if is_grown(config) and (others := other_members(config)) and not any(each.members for each in found):
+        hosts = ", ".join(f"{node.name} on {node.peer.host}" for node in others)
+        raise ConfigError(
+            f"this machine has no data of the cluster, so nothing was changed. Run this command on a member that still "
+            f"has its data ({hosts}). Restore a backup only if none has"
+        )
     if not found:
         raise ConfigError(
             "no readable node data was found; specify the data directories, or restore a backup: raftcoord restore FILE"
@@ -231,20 +247,65 @@ def _must_be_ours(cluster_name: str, config: Config) -> None:
         )
 
 
-def _must_be_down(config: Config) -> None:
-    """Raise ConfigError if a node of the cluster runs, because two clusters with one id would give two outcomes.
-
-    Check this after the user has confirmed, because a supervisor may start a node while the command waits.
-    """
-    from raftcoord.admin.backup.recovery import running_nodes
+def _own_node(config: Config, given: str | None) -> str:
+    """The node that receives the data. It must be able to start in this directory."""
     from raftcoord.errors import ConfigError
+    from raftcoord.storage.known_members import joined_name, local_nodes
 
-    if running := running_nodes(config):
-        raise ConfigError(
-            f"the cluster is running (the ports of {', '.join(running)} are in use); nothing was changed. If a "
-            "majority of the nodes still have their data, start them; nothing will be lost. Otherwise, stop the "
-            "running nodes and try again"
-        )
+    own = local_nodes(config)[0].name
+    if given not in (None, own) and joined_name(config):
+        raise ConfigError(f"only node {own} can run from {config.path}. Nothing was changed. Omit --node")
+    return given or own
+
+
+def _other_nodes(config: Config, name: str) -> list[NodeConfig]:
+    """The nodes that the recovered cluster lacks."""
+    from raftcoord.storage.known_members import is_grown, members_of
+
+    return [node for node in (members_of(config) if is_grown(config) else config.nodes) if node.name != name]
+
+
+def _abandoned(others: list[NodeConfig]) -> str:
+    names = f", including {', '.join(f'{node.name} on {node.peer.host}' for node in others)}" if others else ""
+    return f"The old nodes must never be started again{names}."
+
+
+def _is_empty_node(directory: Path) -> bool:
+    """Whether a node was started here after its data was lost, as a service manager does."""
+    from raftcoord.admin.backup.survivors import survey
+    from raftcoord.errors import RaftcoordError
+
+    try:
+        found = survey(directory)
+    except RaftcoordError:
+        return False
+    return not (found.cluster or found.proposed or found.members)
+
+
+def _aside(config: Config, name: str) -> Path | None:
+    """Where the existing data of a node is moved to."""
+    target = config.node(name).data_dir
+    return target.with_name(f"{target.name}.before-{_now_ms() // 1000}") if target.exists() else None
+
+
+def _next_steps(name: str, others: list[NodeConfig], config: Config) -> list[str]:
+    from raftcoord.storage.known_members import is_grown, joined_name
+    from raftcoord.tls.listing import listed
+
+    if not is_grown(config):
+        lines = [f"  raftcoord node start {name}"]
+        lines += [f"  raftcoord node start {node.name}; raftcoord node add {node.name}" for node in others]
+        return lines + ["The data directories of the added nodes must be empty: move old files away."] * bool(others)
+    assert config.tls is not None
+    usable = [row.who for row in listed(config.tls) if not row.fault] if config.tls.is_dir() else []
+    lines = [] if f"node:{name}" in usable else [f"  raftcoord certs issue node:{name}"]
+    lines.append(f"  raftcoord node start {name}{' (or start its service)' if joined_name(config) else ''}")
+    if others:
+        lines.append("Then, in the directory of the authority:")
+        lines.append(f"  raftcoord certs revoke {' '.join(f'node:{node.name}' for node in others)}")
+        lines += [f"  raftcoord node invite (replaces {node.name} on {node.peer.host})" for node in others]
+        lines.append("Each new node needs an empty directory: move old files away.")
+    return lines
 
 
 def _now_ms() -> int:
@@ -253,7 +314,7 @@ def _now_ms() -> int:
 
 def _json(survivor: Survivor) -> dict[str, object]:
     told = {**survivor._asdict(), "directory": str(survivor.directory), "last": survivor.last._asdict()}
-    del told["terms"]
+    del told["terms"], told["members"]
     return told
 
 
@@ -265,8 +326,9 @@ def _table(found: list[Survivor], best: Survivor) -> PrintedTable:
     return table
 
 
-def _tell(made: RecoveredCluster, uncertain: tuple[Decide, ...], config: Config, output: Output) -> None:
-    others = [node.name for node in config.nodes if node.name != made.node]
+def _tell(
+    made: RecoveredCluster, uncertain: tuple[Decide, ...], others: list[NodeConfig], config: Config, output: Output
+) -> None:
     lines = []
     if uncertain:  # first, because there may be thousands after a power failure
         lines.append("These are the last proposed outcomes. The recorded outcomes may differ:")
@@ -274,10 +336,7 @@ def _tell(made: RecoveredCluster, uncertain: tuple[Decide, ...], config: Config,
     lines.append(f"Node {made.node} is now the only node of the cluster.")
     if made.moved is not None:
         lines.append(f"Its earlier data is in {made.moved}.")
-    lines += ["Next:", f"  raftcoord node start {made.node}"]
-    lines += [f"  raftcoord node start {name}; raftcoord node add {name}" for name in others]
-    if others:
-        lines.append("The data directories of the added nodes must be empty: move old files away.")
+    lines += ["Next:", *_next_steps(made.node, others, config)]
     lines.append(
         f"Transactions older than {when(made.gap.until_ms)} that have no outcome are not resolved automatically. "
         "Check their other branches, then record each outcome: raftcoord txn record"
@@ -296,7 +355,7 @@ def _tell(made: RecoveredCluster, uncertain: tuple[Decide, ...], config: Config,
         "directory": str(made.directory),
         "moved": None if made.moved is None else str(made.moved),
         "lost_until_ms": made.gap.until_ms,
-        "add": others,
+        "add": [node.name for node in others],
         "uncertain": [
             {"txid": str(each.txid), "outcome": _outcome(each), "branches": each.branches} for each in uncertain
         ],

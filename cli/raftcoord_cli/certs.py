@@ -6,7 +6,17 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from raftcoord_cli.options import Commands, Output, confirm, connect, counted, with_cluster, with_yes
+from raftcoord_cli.options import (
+    Commands,
+    Output,
+    confirm,
+    connect,
+    connect_async,
+    counted,
+    with_cluster,
+    with_days,
+    with_yes,
+)
 from raftcoord_cli.tables import Column, PrintedTable
 
 if TYPE_CHECKING:
@@ -19,7 +29,6 @@ if TYPE_CHECKING:
     from raftcoord.tls.listing import CredentialsRow
 
 _LOOK_S: Final = 3.0
-_RELOAD: Final = "reload the node with kill -HUP"
 
 
 @click.group(cls=Commands)
@@ -28,15 +37,29 @@ def certs() -> None:
 
 
 @certs.command()
+@click.option(
+    "--new-authority",
+    is_flag=True,
+    help="Replace an authority that is lost or has expired. Every node and program then needs its new file.",
+)
 @with_cluster
-def init(config: Config, output: Output) -> None:
+def init(new_authority: bool, config: Config, output: Output) -> None:
     """Create a certificate authority, and issue certificates for the nodes and for you.
 
     The line 'tls: certs' is added to cluster.yaml if it is missing. Existing certificates are kept, unless they expire
     within 30 days.
     """
-    from raftcoord.processes.certificates import authority_of, prepare, with_tls
+    from raftcoord.processes.certificates import authority_of, prepare, replace_lost_authority, with_tls
 
+    if new_authority:
+        files = [str(path) for path in replace_lost_authority(config)]
+        advice = (
+            "Copy each node's file into the certs folder of that node. Issue a new certificate for each program "
+            "(raftcoord certs issue client:NAME), and copy it too. Old and new certificates do not work together"
+        )
+        lines = [*(f"issued {path}" for path in files), advice]
+        output.result({"directory": str(config.tls), "issued": files}, "\n".join(lines))
+        return
     config = with_tls(config)
     issued = prepare(config)
     lists = authority_of(config).create_lists()  # a directory of an earlier release can lack them
@@ -62,7 +85,7 @@ def issue(who: tuple[str, ...], days: int, token: bool, config: Config, output: 
     """Issue new credentials for WHO, such as client:shop.
 
     \b
-    node:NAME              a node of cluster.yaml
+    node:NAME              a member, or a node of cluster.yaml
     client:NAME            a program that submits and decides transactions
     participant:NAME       a participant that votes under this name
     resolver:RESOURCE      the resolver of that database
@@ -71,12 +94,14 @@ def issue(who: tuple[str, ...], days: int, token: bool, config: Config, output: 
     """
     from raftcoord.errors import LocalProtocolError
     from raftcoord.processes.certificates import authority_of, hosts_of
+    from raftcoord.storage.known_members import members_of, other_members
     from raftcoord.tls.principals import Principal, Role
 
     wanted = [Principal.parse(each) for each in who]
     for each in wanted:
         if each.role is Role.NODE:
-            config.node(each.name)
+            if each.name not in [node.name for node in members_of(config)]:
+                config.node(each.name)
             if token:
                 raise LocalProtocolError(
                     f"{each} needs a certificate, because nodes do not accept tokens from each other; omit --token"
@@ -87,6 +112,10 @@ def issue(who: tuple[str, ...], days: int, token: bool, config: Config, output: 
     else:
         issued = [authority.issue(each, days=days, hosts=hosts_of(config, each)) for each in wanted]
     told = _reloaded(config) if token or any(each.role is Role.NODE for each in wanted) else ""
+    for node in other_members(config):
+        if token or Principal(Role.NODE, node.name) in wanted:
+            file = "tokens" if token else f"node.{node.name}.pem"
+            told += f"\ncopy {_directory(config) / file} into the certs folder of {node.name} on {node.peer.host}"
     written = "\n".join(f"issued {path}" for path in issued)
     output.result(
         {"issued": [str(path) for path in issued]},
@@ -97,37 +126,90 @@ def issue(who: tuple[str, ...], days: int, token: bool, config: Config, output: 
 
 
 @certs.command()
-@click.argument("who", nargs=-1, required=True)
-@click.option("--older", is_flag=True, help="Revoke only the older certificates of WHO, and keep the newest.")
+@click.option("--all", "every", is_flag=True, help="Also renew the certificates that do not expire within 30 days.")
+@with_days
 @with_cluster
-def revoke(who: tuple[str, ...], older: bool, config: Config, output: Output) -> None:
+def renew(every: bool, days: int, config: Config, output: Output) -> None:
+    """Renew the certificates that have expired or expire within 30 days.
+
+    Run it in the directory of the authority. It needs no running node. Revoked certificates are not renewed. Nodes that
+    joined with a token keep their keys, so the command prints an invitation command for each of them.
+    """
+    from raftcoord.processes.certificates import authority_of
+    from raftcoord.storage.known_members import members_of
+    from raftcoord.tls.expiry import expiring
+    from raftcoord.tls.listing import held_elsewhere
+
+    directory = _directory(config)
+    issued = authority_of(config).renew(days, only_due=not every)
+    names = [node.name for node in members_of(config) if not (directory / f"node.{node.name}.pem").exists()]
+    valid = [] if every else [row.who for row in held_elsewhere(directory, names) if not row.is_late]
+    due = [name for name in names if f"node:{name}" not in valid]
+    lines = [f"issued {path}" for path in issued]
+    if issued:
+        lines.append(f"If a file is used in another directory, copy it there{_reloaded(config)}")
+    lines += [f"next: raftcoord node invite {name} --renew" for name in due]
+    lines += [f"{each.what}; {each.fix}" for each in expiring(directory) if each.who == "authority"]
+    value = {"issued": [str(path) for path in issued], "invite": due}
+    output.result(value, "\n".join(lines) or "no certificate expires within 30 days; nothing was changed")
+
+
+@certs.command()
+@click.argument("who", nargs=-1)
+@click.option("--older", is_flag=True, help="Revoke only the older certificates of WHO, and keep the newest.")
+@click.option("--resend", is_flag=True, help="Without WHO: send the earlier revocations to nodes that missed them.")
+@with_cluster
+def revoke(who: tuple[str, ...], older: bool, resend: bool, config: Config, output: Output) -> None:
     """Revoke the certificates and the token of WHO, such as client:shop.
 
-    Each node closes connections that use the revoked credentials when it reloads its files.
+    The command sends the revocation to every node, and names the nodes that did not confirm it. A node closes the
+    affected connections within a second.
 
     To replace a certificate without downtime, issue a new one, install it, and then revoke the --older ones.
     """
+    import asyncio
+
     from raftcoord.processes.certificates import authority_of
     from raftcoord.tls.issued import REVOKED, TOKENS
     from raftcoord.tls.principals import Principal
 
+    if not who and (older or not resend):
+        raise click.UsageError("missing argument 'WHO'; write: raftcoord certs revoke client:NAME")
     wanted = [Principal.parse(each) for each in who]
     authority = authority_of(config)
     counts = {str(each): authority.revoke(each, older=older) for each in wanted}
     theirs = ", ".join(each for each, count in counts.items() if count)
     none = ", ".join(each for each, count in counts.items() if not count)
     told = [f"there was nothing to revoke for {none}; raftcoord certs show lists who has credentials"] if none else []
-    count = sum(counts.values())
-    if count:
-        copied = f"copy {REVOKED} and {TOKENS} from {config.tls} next to their certificates"
-        told += [
-            (
-                f"revoked {counted(count, 'certificate or token', 'certificates and tokens')} of "
-                f"{theirs}{_reloaded(config)}"
-            ),
-            f"for nodes on other machines {copied}; then {_RELOAD}",
-        ]
-    output.result({"revoked": count}, "\n".join(told))
+    if count := sum(counts.values()):
+        what = counted(count, "certificate or token", "certificates and tokens")
+        told.append(f"revoked {what} of {theirs}{_reloaded(config)}")
+    lacking = asyncio.run(_send_revocations(config, authority))
+    told += [f"node {name} has not confirmed the revocations: {why}" for name, why in lacking.items()]
+    told.append(
+        f"When these nodes are reachable, run `raftcoord certs revoke --resend`. Or copy {REVOKED} and {TOKENS} from "
+        f"{config.tls} next to their certificates"
+        if lacking
+        else "every node has all revocations"
+    )
+    output.result({"revoked": count, "lacking": list(lacking)}, "\n".join(told))
+
+
+async def _send_revocations(config: Config, authority: Authority) -> dict[str, str]:
+    """Returns the error of each node that may lack some. The nodes of this directory read its files."""
+    from raftcoord.admin import revocations
+    from raftcoord.errors import ConfigError
+    from raftcoord.storage.known_members import members_of
+    from raftcoord.storage.started import with_data
+
+    try:
+        async with connect_async(config, "certs") as client:
+            found = await revocations.compare(client, _directory(config))
+            authority.add_revoked(found.certificates)
+            lacking = await revocations.send(client, found)
+    except ConfigError as error:  # this operator's certificate may be among the revoked ones
+        lacking = {node.name: str(error) for node in members_of(config)}
+    return {name: why for name, why in lacking.items() if name not in with_data(config)}
 
 
 @certs.command()
@@ -137,9 +219,11 @@ def show(config: Config, output: Output) -> int:
 
     Exit code 2 if one cannot be used.
     """
-    from raftcoord.tls.listing import listed
+    from raftcoord.storage.known_members import members_of
+    from raftcoord.tls.listing import held_elsewhere, listed
 
     rows = listed(_directory(config))
+    rows += held_elsewhere(_directory(config), [node.name for node in members_of(config)])
     output.result({"credentials": [row.to_json() for row in rows]}, lambda: _shown(rows))
     return 2 if any(row.fault for row in rows) else 0
 
@@ -151,9 +235,10 @@ def rotate(yes: bool, config: Config, output: Output) -> None:
     """Replace the certificate authority in three steps.
 
     Each run performs the next step: (1) all processes trust both authorities, (2) the new one issues all certificates,
-    (3) the old one is no longer trusted. After each step, copy the files to their machines, and reload every node.
+    (3) the old one is no longer trusted. After each step, copy the files to their machines.
     """
     from raftcoord.processes.certificates import authority_of
+    from raftcoord.storage.known_members import members_of
 
     authority = authority_of(config)
     number = authority.next_step
@@ -168,13 +253,17 @@ def rotate(yes: bool, config: Config, output: Output) -> None:
             f"Step {number} of 3. Do all programs and participants have the files of step {number - 1}?{asked}", yes
         )
     step = authority.rotate()
+    invited = [
+        node for node in members_of(config) if f"node.{node.name}.pem" not in [each.name for each in step.written]
+    ]
     what = _STEPS[step.number - 1]
     files = "\n".join(f"  {path}" for path in step.written)
     output.result(
         {"step": step.number, "written": [str(path) for path in step.written]},
         f"step {step.number} of 3: {what}\n"
         f"{files}\n"
-        f"copy each file to the machine that uses it{_reloaded(config) or f'; then {_RELOAD}'}"
+        f"copy each file to the machine that uses it{_reloaded(config)}"
+        + "".join(f"\nnext: raftcoord node invite {node.name} --renew" for node in invited)
         + ("" if step.number == 3 else "\nthen: raftcoord certs rotate"),
     )
 
@@ -193,7 +282,7 @@ def _must_be_ready(config: Config, authority: Authority) -> list[str]:
         files = ", ".join(f"node.{name}.pem" for name in late)
         raise LocalProtocolError(
             f"nothing was changed, because {', '.join(late)} would be cut off from the cluster. Copy {files} to the "
-            f"corresponding nodes, and {_RELOAD}. Then run this command again. For a node that joined with a token, "
+            "corresponding nodes. Then run this command again. For a node that joined with a token, "
             "run `raftcoord node invite NAME --renew` instead"
         )
     return [name for name in told if name not in found]

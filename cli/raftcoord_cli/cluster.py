@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import signal
+from contextlib import nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import click
 
 from raftcoord_cli.errors import INTERRUPTED, UNAVAILABLE
-from raftcoord_cli.options import FILE, Number, Output, console, counted, with_cluster, with_output
+from raftcoord_cli.options import FILE, Number, Output, connect_async, console, counted, with_cluster, with_output
 from raftcoord_cli.reports import reading
 
 if TYPE_CHECKING:
@@ -71,8 +72,9 @@ def init(nodes: str, name: str, http: bool, force: bool, path: Path, output: Out
 @click.option(
     "--tls", is_flag=True, help="Encrypt every connection, and issue any certificates that are missing or expire soon."
 )
+@click.option("--restart", is_flag=True, help="Keep running, and restart processes that die. For service managers.")
 @with_cluster
-def up(detach: bool, tls: bool, config: Config, output: Output) -> int:
+def up(detach: bool, tls: bool, restart: bool, config: Config, output: Output) -> int:
     """Start the nodes in cluster.yaml on this machine.
 
     If the file names resources, a resolver is started too. A running resolver is replaced if it runs an older release,
@@ -81,26 +83,36 @@ def up(detach: bool, tls: bool, config: Config, output: Output) -> int:
     import asyncio
 
     from raftcoord._internal.permissions import check_access
+    from raftcoord.processes.autostart import locked_directory
     from raftcoord.processes.local_cluster import LocalCluster
+    from raftcoord.storage.known_members import local_nodes
 
+    if detach and restart:
+        raise click.UsageError("pass either --detach or --restart, not both")
     check_access(config.data_dir)
     if tls:
         config = _secured(config, output)
     cluster = LocalCluster(config)
     for resource in config.resources:
         resource.url()  # fails if a variable is not set, before anything is started
-    logs = [_Log(node.name, cluster.log_path(node.name)) for node in config.nodes]
+    names = [str(node.name) for node in local_nodes(config)]
+    logs = [_Log(name, cluster.log_path(name)) for name in names]
     if config.resources:
         logs.append(_Log(_RESOLVER, cluster.resolver.log_path))
-    output.progress(f"starting the nodes of {config.path}: {', '.join(node.name for node in config.nodes)}")
-    started = cluster.start_all(on_reading=reading(output))
-    try:
-        resolver_started = cluster.start_resolver()
-    except BaseException as error:  # including Ctrl-C
-        stopped = cluster.stop_nodes(started)
-        if isinstance(error, KeyboardInterrupt):
-            error.add_note(_ended(stopped))
-        raise
+    output.progress(f"starting the nodes of {config.path}: {', '.join(names)}")
+    assert config.path is not None
+    with locked_directory(config.path.parent) if restart else nullcontext():  # at boot, programs start them too
+        started = cluster.start_all(on_reading=reading(output))
+        try:
+            resolver_started = cluster.start_resolver()
+        except BaseException as error:  # including Ctrl-C
+            stopped = cluster.stop_nodes(started)
+            if isinstance(error, KeyboardInterrupt):
+                error.add_note(_ended(stopped))
+            raise
+    if restart:
+        _supervise(config.path, logs, output)
+        return 0
     if detach:
         try:
             _report(config, cluster, started, output)
@@ -108,8 +120,8 @@ def up(detach: bool, tls: bool, config: Config, output: Output) -> int:
             interrupt.add_note("the nodes keep running; raftcoord down stops them")
             raise
         return 0
-    others = len(config.nodes) - len(started)
-    stays = f"{others} of {len(config.nodes)} were already running and will keep running; " if others else ""
+    others = len(names) - len(started)
+    stays = f"{others} of {len(names)} were already running and will keep running; " if others else ""
     ending = [*([_RESOLVER] if resolver_started else []), *started]
     output.progress(f"{stays}Ctrl-C stops {', '.join(ending) or 'only this view'}")
     try:
@@ -158,16 +170,18 @@ def status(config: Config, output: Output) -> int:
     Exit code 5 if there is no leader.
     """
     import asyncio
+    from dataclasses import replace
 
-    from raftcoord.client.asynchronous import AsyncClient
-    from raftcoord.tls.keyring import node_credentials
+    from raftcoord.client.members import remember_answers
+    from raftcoord.tls.expiry import expiring
     from raftcoord_cli.view import look
 
     async def ask() -> View:
-        async with AsyncClient.from_config(config, name="status", credentials=node_credentials(config.tls)) as client:
+        async with connect_async(config, "status") as client:
             return await look(client, config)
 
-    view = asyncio.run(ask())
+    view = replace(asyncio.run(ask()), expiring=expiring(config.tls))
+    remember_answers(config, view.answers)
     output.result(view.to_json(), view.shown)
     return 0 if view.leader else UNAVAILABLE
 
@@ -192,15 +206,34 @@ def top(every: float, count: int | None, config: Config, output: Output) -> None
     asyncio.run(show_live(config, every, count) if is_live else print_views(config, every, count or 1, output))
 
 
+def _supervise(path: Path, logs: list[_Log], output: Output) -> None:
+    """Show the logs and restart dead processes until Ctrl-C or SIGTERM, whichever program has started them."""
+    from raftcoord._internal.env import monotonic
+    from raftcoord.config import Config
+    from raftcoord.processes import daemon
+    from raftcoord.processes.local_cluster import LocalCluster
+    from raftcoord.processes.supervisor import CHECK_EVERY_S, LocalSupervisor
+
+    stop, supervisor = daemon.stop_event(), LocalSupervisor(path.absolute())
+    output.progress("ready; processes that die are restarted")
+    while not stop.wait(CHECK_EVERY_S):
+        supervisor.check(monotonic())
+        for log in logs:
+            for line in log.new_lines():
+                output.line({"node": log.node, "line": line}, f"{log.node:>8} | {line}")
+    stopped = LocalCluster(Config.load(path)).stop_all()
+    output.line({"stopped": stopped}, _ended(stopped))
+
+
 def _secured(config: Config, output: Output) -> Config:
     """The cluster with TLS, after issuing the missing certificates."""
-    from raftcoord.processes.certificates import prepare, with_tls
+    from raftcoord.processes.certificates import is_authority_elsewhere, prepare, with_tls
     from raftcoord.processes.local_cluster import LocalCluster
     from raftcoord.tls.listing import listed
 
     config = with_tls(config)
     assert config.tls is not None
-    if issued := prepare(config):
+    if not is_authority_elsewhere(config) and (issued := prepare(config)):
         output.progress(f"issued {counted(len(issued), 'certificate')} in {config.tls}")
         LocalCluster(config).reload()  # nodes that are already running
     if late := [row.who for row in listed(config.tls) if row.fault or row.is_late]:
@@ -216,11 +249,11 @@ def _report(config: Config, cluster: LocalCluster, started: list[str], output: O
     import asyncio
 
     from raftcoord.api.leader import Leader, not_voting
-    from raftcoord.client.asynchronous import AsyncClient
+    from raftcoord.storage.known_members import local_nodes
     from raftcoord_cli.view import View, ended, wait_for_leader
 
     async def lead() -> tuple[Leader, View]:
-        async with AsyncClient.from_config(config, name="up") as client:
+        async with connect_async(config, "up") as client:
             leader = await wait_for_leader(client, config, cluster)
             until = asyncio.get_running_loop().time() + _VOTING_S
             while True:
@@ -230,14 +263,15 @@ def _report(config: Config, cluster: LocalCluster, started: list[str], output: O
                 await asyncio.sleep(_LOOK_S)
 
     leader, view = asyncio.run(lead())
-    pids = {node.name: cluster.pid(node.name) for node in config.nodes}
+    pids = {node.name: cluster.pid(node.name) for node in local_nodes(config)}
     value = {"cluster": config.cluster, "started": started, "leader": leader.name, "term": leader.term, "pids": pids}
     watched = ", ".join(resource.name for resource in config.resources)
     if watched:
         value["resolver"] = cluster.resolver.pid
     already = "" if len(started) == len(pids) else f" ({len(pids) - len(started)} ran already)"
     value["missing"] = missing = view.missing(ended(config, cluster))
-    voting = f"{len(pids) - len(missing)} of {len(pids)} nodes vote" if missing else counted(len(pids), "node")
+    count = len(view.answers)
+    voting = f"{count - len(missing)} of {count} nodes vote" if missing else counted(count, "node")
     scheme = "https" if config.tls else "http"
     page = next((f"{scheme}://{node.http}/" for node in config.nodes if node.http and node.name not in missing), None)
     if page:
@@ -269,7 +303,7 @@ class _Foreground:
         self._cluster = cluster
         self._logs = logs
         self._output = output
-        self._running: dict[str, bool] = {node.name: True for node in config.nodes}
+        self._running: dict[str, bool] = {log.node: True for log in logs if log.node != _RESOLVER}
         self._colours: dict[str, str] = {node.name: _COLOURS[number] for number, node in enumerate(config.nodes)}
         self._resolver_runs = bool(config.resources)
 
@@ -289,12 +323,11 @@ class _Foreground:
         import asyncio
 
         from raftcoord.api.leader import Leader
-        from raftcoord.client.asynchronous import AsyncClient
         from raftcoord.errors import RaftcoordError
         from raftcoord_cli.view import View
 
         leader: Leader | None = None
-        async with AsyncClient.from_config(self._config, name="up") as client:
+        async with connect_async(self._config, "up") as client:
             while True:
                 self._show_logs()
                 self._show_ends()

@@ -8,7 +8,7 @@ from typing import IO, TYPE_CHECKING, Any, Final
 
 import click
 
-from raftcoord_cli.options import Number, Output, with_cluster, with_output, with_why
+from raftcoord_cli.options import Number, Output, with_cluster, with_days, with_output, with_why
 
 if TYPE_CHECKING:
     from raftcoord.config import Config
@@ -24,6 +24,9 @@ _with_listen = click.option(
 )
 _with_peer_port = click.option("--peer-port", type=_PORT, help="The port that other nodes connect to. [default: 7401]")
 _with_client_port = click.option("--client-port", type=_PORT, help="The port that clients connect to. [default: 7501]")
+_with_http_port = click.option(
+    "--http-port", type=_PORT, help="The port for metrics and the dashboard. [default: none]"
+)
 
 
 @click.command()
@@ -38,21 +41,32 @@ _with_client_port = click.option("--client-port", type=_PORT, help="The port tha
     "--port", type=_PORT, default=7301, show_default=True, help="The port on which to wait for the joining node."
 )
 @click.option("--minutes", type=Number(0.01, 1440), default=15, show_default=True, help="How long the token is valid.")
-@click.option("--renew", is_flag=True, help="Renew the certificate of NAME, which is already a member.")
+@click.option("--renew", is_flag=True, help="Renew the certificate of the member NAME. This needs no quorum.")
+@with_days
 @_with_listen
 @_with_peer_port
 @_with_client_port
+@_with_http_port
 @with_why
 @with_cluster
 def invite(
-    name: str, port: int, minutes: float, renew: bool, why: str, config: Config, output: Output, **addresses: Any
+    name: str,
+    port: int,
+    minutes: float,
+    renew: bool,
+    days: int,
+    why: str,
+    config: Config,
+    output: Output,
+    **addresses: Any,
 ) -> None:
     """Print the command that adds a node on another machine, and wait until that node votes.
 
     Run it as an operator, on the machine that has the certificate authority. The token works for one node, which is
     called NAME, or else n2, n3 and so on. Ctrl-C cancels an unused token. After a crash, repeat the command.
 
-    A single local node is first restarted with TLS at --address, and keeps its data.
+    A single local node is first restarted with TLS at --address, and keeps its data. --peer-port, --client-port
+    and --http-port are those of that node.
     """
     from raftcoord.processes.certificates import check_installed
 
@@ -65,7 +79,7 @@ def invite(
         value = {"node": node, "token": token.text, "expires_ms": token.expires_s * 1000}
         output.line(value, f"{COMMAND} {token.text}")
 
-    options = inviter.InviteOptions(name, renew, minutes, port, why, AddressOptions(**addresses))
+    options = inviter.InviteOptions(name, renew, minutes, port, why, AddressOptions(**addresses), days)
     inviter.invite(config, options, show, lambda line: click.echo(line, err=True))
 
 
@@ -87,16 +101,18 @@ def invite(
 @click.option(
     "-d", "--detach", is_flag=True, help="Run the node in the background, and return when it becomes a voter."
 )
+@click.option("--no-start", is_flag=True, help="Only set up the directory, for a node that a service manager runs.")
 @_with_listen
 @_with_peer_port
 @_with_client_port
-@click.option("--http-port", type=_PORT, help="The port for metrics and the dashboard. [default: none]")
+@_with_http_port
 @with_output
 def join(
     token: tuple[str, ...],
     token_file: IO[bytes] | None,
     directory: Path,
     detach: bool,
+    no_start: bool,
     output: Output,
     **addresses: Any,
 ) -> None:
@@ -112,13 +128,23 @@ def join(
     from raftcoord.admin.joining.addresses import AddressOptions
     from raftcoord.admin.joining.tokens import JoinToken
     from raftcoord.processes.local_cluster import LocalCluster
+    from raftcoord.storage.directory import is_in_use
 
+    if detach and no_start:
+        raise click.UsageError("pass either --detach or --no-start, not both")
     parsed = JoinToken.parse(_token_text(token, token_file))
     config, name, renewed = joiner.join(parsed, directory, AddressOptions(**addresses))
     if renewed:
-        reloaded = name in LocalCluster(config).reload()
-        advice = "" if reloaded else "; start the node, or reload it with kill -HUP"
+        cluster, data = LocalCluster(config), config.node(name).data_dir
+        reloaded = name in cluster.reload()
+        is_down = not (data.exists() and is_in_use(data))
+        if is_down and detach:
+            cluster.start(name)
+        advice = f"; start its service, or run `raftcoord node start {name}`" if is_down and not detach else ""
         output.result({"node": name, "reloaded": reloaded}, f"node {name} has a new certificate{advice}")
+    elif no_start:
+        text = f"node {name} is set up in {directory}; start its service, and it becomes a voter"
+        output.result({"node": name, "directory": str(directory)}, text)
     elif detach:
         members = joiner.start_in_background(config, name)
         text = f"node {name} is a voting member; the members are {', '.join(members)}"

@@ -39,6 +39,7 @@ def node() -> None:
 @with_cluster
 def start(name: str, config: Config, output: Output) -> None:
     """Start node NAME in the background and wait until it is ready."""
+    _check_local(config, name)
     cluster = _cluster(config)
     cluster.start(name, on_reading=reading(output))
     output.result({"node": name, "pid": cluster.pid(name)}, f"node {name} is ready (pid {cluster.pid(name)})")
@@ -100,6 +101,7 @@ def logs(name: str, lines: int, follow: bool, config: Config, output: Output) ->
     from raftcoord._internal.logs import Follow, files, last_lines
     from raftcoord.errors import ConfigError
 
+    _check_local(config, name)
     path = _cluster(config).log_path(name)
     following = Follow(path)
     try:
@@ -119,16 +121,22 @@ def logs(name: str, lines: int, follow: bool, config: Config, output: Output) ->
 
 
 @node.command()
-@click.argument("name", shell_complete=complete_node)
+@click.argument("name", default="", shell_complete=complete_node)
 @with_cluster
 def run(name: str, config: Config, output: Output) -> None:
     """Run node NAME in the foreground until Ctrl-C or SIGTERM.
 
     Use this command under a service manager or in a container. The node logs to stderr, and prints one line on stdout
-    when it is ready.
+    when it is ready. You can omit NAME in a directory with one node, such as that of `raftcoord node join`.
     """
     from raftcoord.node.main import run
+    from raftcoord.storage.known_members import local_nodes
 
+    names = [str(each.name) for each in local_nodes(config)]
+    if not name and len(names) > 1:
+        raise click.UsageError(f"missing argument 'NAME'; the nodes are {', '.join(names)}")
+    name = name or names[0]
+    _check_local(config, name)
     run(config, name, lambda ready: output.line({"node": name, "ready": True}, ready))
 
 
@@ -173,16 +181,19 @@ def add(name: str, here: bool, why: str, config: Config, output: Output) -> None
 def remove(name: str, yes: bool, why: str, config: Config, output: Output) -> None:
     """Remove node NAME from the cluster.
 
-    The node can be offline. Stop it afterwards, and remove it from every cluster.yaml.
+    The node can be offline. Stop it afterwards. If you maintain cluster.yaml yourself, remove the node from it.
     """
+    from raftcoord.client.members import remember_answers
+    from raftcoord.storage.known_members import is_grown
+
     confirm(f"remove node {name} from the cluster permanently?", yes)
+    advice = "remove it from cluster.yaml"
     with connect(config, "remove") as client:
         done = client.remove_node(name, why=why, timeout=_TIMEOUT_S)
-    output.result(
-        done,
-        f"node {name} is no longer a member; the members are {_described(done)}. Stop it, and remove it "
-        "from cluster.yaml",
-    )
+        if is_grown(config):
+            remember_answers(config, client.nodes())
+            advice = f"run `raftcoord certs revoke node:{name}`"
+    output.result(done, f"node {name} is no longer a member; the members are {_described(done)}. Stop it, and {advice}")
 
 
 @node.command()
@@ -247,11 +258,21 @@ def _signalled(
 ) -> None:
     from raftcoord.errors import ConfigError
 
+    _check_local(config, name)
     if not action(_cluster(config), name):
         raise ConfigError(
             f"node {name} is not running on this machine; start it with: raftcoord node start {name} -c {config.path}"
         )
     output.result({"node": name, "done": done}, f"node {name} is {done}")
+
+
+def _check_local(config: Config, name: str) -> None:
+    from raftcoord.errors import ConfigError
+    from raftcoord.storage.known_members import is_grown, other_members
+
+    for each in other_members(config) if is_grown(config) else ():
+        if each.name == name and not each.data_dir.exists():
+            raise ConfigError(f"node {name} runs on {each.peer.host}; run this command there, in the node's directory")
 
 
 def _cluster(config: Config) -> LocalCluster:

@@ -11,7 +11,7 @@ import shlex
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 import click
 
@@ -20,6 +20,7 @@ from raftcoord_cli.errors import USAGE, give_up_stdout
 if TYPE_CHECKING:
     from rich.console import Console, RenderableType
 
+    from raftcoord.client.asynchronous import AsyncClient
     from raftcoord.client.synchronous import Client
     from raftcoord.config import Address, Config
 
@@ -102,8 +103,17 @@ class Output:
 def connect(config: Config, name: str, prefer: str = "leader") -> Client:
     """A client of the cluster. Importing it takes most of a command's start, so this happens only here."""
     from raftcoord.client.synchronous import Client
+    from raftcoord.tls.keyring import node_credentials
 
-    return Client.from_config(config, name=name, prefer=prefer)
+    return Client.from_config(config, name=name, prefer=prefer, credentials=node_credentials(config.tls))
+
+
+def connect_async(config: Config, name: str) -> AsyncClient:
+    """The same for asyncio. On a node's machine, both use the node's certificate, which allows reading."""
+    from raftcoord.client.asynchronous import AsyncClient
+    from raftcoord.tls.keyring import node_credentials
+
+    return AsyncClient.from_config(config, name=name, credentials=node_credentials(config.tls))
 
 
 def with_options(*options: Callable[[Function], Function]) -> Callable[[Function], Function]:
@@ -162,6 +172,8 @@ def _load(ctx: click.Context, parameter: click.Parameter, value: Path) -> Config
     is_given = ctx.get_parameter_source(parameter.name or "") is click.core.ParameterSource.COMMANDLINE
     if is_given and value.absolute() != Path("cluster.yaml").absolute():
         ctx.meta[_FILE] = value
+    if ctx.params.get("check") and _command_names(ctx) == ["restore"] and not is_given:
+        return cast("Config", None)  # a backup can be checked on any machine
     if is_given or ctx.resilient_parsing or _needs_file(ctx):
         return Config.load(value)
     return _from_environment(ctx, value)
@@ -292,13 +304,21 @@ with_who = click.option(
     "--as", "who", metavar="NAME", default=_login_name, help="Your name, for the audit log. [default: your login name]"
 )
 with_yes = click.option("-y", "--yes", is_flag=True, help="Skip the confirmation prompt.")
+with_days = click.option(
+    "--days",
+    type=click.IntRange(1, 3650),
+    default=3650,
+    help="How long the new certificates are valid. [default: as long as the authority]",
+)
 with_why = click.option("--why", default="", help="The reason, for the audit log.")
 
 
 def complete_node(ctx: click.Context, parameter: click.Parameter, incomplete: str) -> list[str]:
-    """Shell completion: the nodes in cluster.yaml."""
+    """Shell completion: the nodes of this machine."""
+    from raftcoord.storage.known_members import local_nodes
+
     config: Config | None = ctx.params.get("config")
-    return [] if config is None else [node.name for node in config.nodes if node.name.startswith(incomplete)]
+    return [] if config is None else [node.name for node in local_nodes(config) if node.name.startswith(incomplete)]
 
 
 def complete_resource(ctx: click.Context, parameter: click.Parameter, incomplete: str) -> list[str]:

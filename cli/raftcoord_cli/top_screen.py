@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftcoord._internal.sanitize import sanitize
 from raftcoord.api.times import span_text
-from raftcoord_cli.options import Output, console, when
+from raftcoord_cli.options import Output, connect_async, console, when
 
 if TYPE_CHECKING:
     from rich.console import Console, ConsoleOptions, RenderResult
@@ -201,9 +201,8 @@ class Keyboard:
 
 async def print_views(config: Config, every: float, count: int, output: Output) -> None:
     """Print ``count`` views below each other."""
-    from raftcoord.client.asynchronous import AsyncClient
 
-    async with AsyncClient.from_config(config, name="top") as client:
+    async with connect_async(config, "top") as client:
         views = _Views(client, config)
         for number in range(count):
             if number:
@@ -216,7 +215,6 @@ async def show_live(config: Config, every: float, count: int | None) -> None:
     """Show a live screen until q, Ctrl-C or ``count`` updates."""
     from rich.live import Live
 
-    from raftcoord.client.asynchronous import AsyncClient
     from raftcoord_cli.top_screen import Keyboard, TopScreen
 
     shown, changed, pressed = TopScreen(), asyncio.Event(), asyncio.Event()
@@ -239,7 +237,7 @@ async def show_live(config: Config, every: float, count: int | None) -> None:
                 async with asyncio.timeout(every):
                     await pressed.wait()
 
-    async with AsyncClient.from_config(config, name="top") as client:
+    async with connect_async(config, "top") as client:
         with Live(shown, console=console(), screen=True, auto_refresh=False) as live, Keyboard(press):
             looking = asyncio.create_task(keep_looking(client))
             looking.add_done_callback(lambda _: changed.set())

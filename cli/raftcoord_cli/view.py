@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftcoord._internal.sanitize import sanitize
+from raftcoord.admin import advice
 from raftcoord.api.leader import Leader, leader_among, not_voting, waiting
 from raftcoord.api.problems import ProblemKind, problems_of
 from raftcoord.api.times import quantile_ms, span_text
 from raftcoord.errors import ConfigError, RaftcoordError, Unavailable
+from raftcoord.storage.known_members import is_grown, local_nodes
 from raftcoord_cli.tables import Column, PrintedTable
 
 if TYPE_CHECKING:
@@ -23,6 +25,7 @@ if TYPE_CHECKING:
     from raftcoord.client.asynchronous import AsyncClient
     from raftcoord.config import Config
     from raftcoord.processes.local_cluster import LocalCluster
+    from raftcoord.tls.expiry import Expiring
 
 LEADER_TIMEOUT_S: Final = 30.0
 _LOOK_S: Final = 0.05
@@ -39,7 +42,8 @@ class View:
     """The cluster at one moment. ``held``: nodes of this machine that are stopped by SIGSTOP.
 
     ``resolver``: the pid of the resolver that was started here, 0 if it does not run, or None without resources.
-    ``pace``: the work since the previous view, or None.
+    ``pace``: the work since the previous view, or None. ``is_grown``: the nodes were invited. ``expiring``: the
+    credentials on this machine that need a renewal.
     """
 
     cluster: str
@@ -47,6 +51,8 @@ class View:
     held: frozenset[str] = frozenset()
     resolver: int | None = None
     pace: ClusterPace | None = None
+    is_grown: bool = False
+    expiring: Sequence[Expiring] = ()
 
     @property
     def leader(self) -> Leader | None:
@@ -69,6 +75,7 @@ class View:
             "term": leader.term if leader else None,
             "nodes": nodes,
             "problems": [problem.to_json() for problem in problems_of(self.answers)],
+            **({"expiring": [each._asdict() for each in self.expiring]} if self.expiring else {}),
             **({} if self.pace is None else {"pace": self.pace._asdict()}),
         }
         return value if self.resolver is None else {**value, "resolver": self.resolver or None}
@@ -87,15 +94,21 @@ class View:
         for name, why in [*self._refused(), *others]:
             names_of.setdefault(why, []).append(name)
         grouped = [(", ".join(names), why) for why, names in names_of.items()]
+        if self.is_grown and self.leader is None:
+            grouped = [(name, advice.NO_DATA) for name in waiting(self.answers)]
         lines = [
             Text(sanitize(f"{name}: {why}", _LINE_LENGTH_MAX), style="red")
             for name, why in [*unreachable, *grouped, *not_members.items()]
         ]
-        if unreachable:
+        down = [name for name, _ in unreachable if name not in self.held and self._is_member(name) is not False]
+        if self.is_grown:
+            lines += [Text(f"next: {advice.for_down_node(name, self.answers)}") for name in down]
+            if self.leader is None:
+                lines.append(Text(f"next: {advice.for_no_leader(self.answers)}"))
+        elif unreachable:
             if len(unreachable) == len(self.answers):
                 repair = "raftcoord up -d; if the data of all nodes is lost, raftcoord restore"
             else:
-                down = [name for name, _ in unreachable if name not in self.held and self._is_member(name) is not False]
                 start = f"raftcoord node start {down[0]} (on its machine); " if down else ""
                 repair = f"{start}raftcoord doctor"
             lines.append(Text(f"next: {repair}"))
@@ -114,7 +127,7 @@ class View:
 
         from raftcoord.api.answers import not_raised
         from raftcoord.client.overdue import LATE_MS
-        from raftcoord.tls.keyring import is_late
+        from raftcoord.tls.keyring import expiry_text, is_late, node_renewal
 
         statuses = dict(self._answering())
         if damages := max((status["damages"] for status in statuses.values()), default=0):
@@ -139,7 +152,14 @@ class View:
         expiring = {
             name: status["certificate"]["expires_s"] for name, status in statuses.items() if "certificate" in status
         }
-        if late := [name for name, expires_s in expiring.items() if is_late(expires_s)]:
+        yield from (Text(f"{each.what}; {each.fix}", "yellow") for each in self.expiring)
+        late = [name for name, expires_s in expiring.items() if is_late(expires_s)]
+        if self.is_grown:
+            for name in late:
+                if not any(each.who in (f"node:{name}", "authority") for each in self.expiring):
+                    what = f"the certificate of node:{name} {expiry_text(expiring[name])}"
+                    yield Text(f"{what}; {node_renewal(name)}", "yellow")
+        elif late:
             which = " ".join(f"node:{name}" for name in late)
             what = f"certificates expire within 30 days: {', '.join(late)}"
             yield Text(f"{what} (raftcoord certs issue {which})", "yellow")
@@ -187,6 +207,8 @@ class View:
         for name in self.answers:
             if self._is_member(name) is False:
                 fix = f"remove it from cluster.yaml, or add it: raftcoord node add {name}"
+                if self.is_grown:
+                    fix = advice.for_non_member(name)
                 yield name, f"is not a member; {fix if self.leader else 'keep it running until there is a leader'}"
 
     def _reported_ms(self) -> int | None:
@@ -236,7 +258,7 @@ class View:
             return f"{leader.name} leads in term {leader.term}"
         awaited = "; ".join(f"{name} {why}" for name, why in waiting(self.answers).items())
         reachable = f"no leader, {len(self._answering())} of {len(self.answers)} nodes reachable"
-        return f"{reachable}; {sanitize(awaited, _LINE_LENGTH_MAX)}" if awaited else reachable
+        return f"{reachable}; {sanitize(awaited, _LINE_LENGTH_MAX)}" if awaited and not self.is_grown else reachable
 
     def _why(self, name: str, error: object) -> str:
         return f"paused; to resume: raftcoord node resume {name}" if name in self.held else str(error)
@@ -248,18 +270,20 @@ async def look(client: AsyncClient, config: Config) -> View:
 
     if config.url:
         return View(config.cluster, await client.nodes())
-    local = LocalCluster(config)
+    local, grown = LocalCluster(config), is_grown(config)
     answers = await client.nodes()
     silent = [str(node.name) for node in config.nodes if not isinstance(answers.get(node.name), dict)]
     with contextlib.suppress(ConfigError):  # they belong to another user
         held = frozenset(name for name in silent if local.paused(name))
-        return View(config.cluster, answers, held, (local.resolver.pid or 0) if config.resources else None)
-    return View(config.cluster, answers, frozenset(), None)
+        return View(
+            config.cluster, answers, held, (local.resolver.pid or 0) if config.resources else None, is_grown=grown
+        )
+    return View(config.cluster, answers, is_grown=grown)
 
 
 def ended(config: Config, local: LocalCluster) -> list[str]:
     """The nodes that do not run on this machine."""
-    return [node.name for node in config.nodes if local.pid(node.name) is None]
+    return [node.name for node in local_nodes(config) if local.pid(node.name) is None]
 
 
 async def wait_for_leader(client: AsyncClient, config: Config, local: LocalCluster) -> Leader:
@@ -274,7 +298,7 @@ async def wait_for_leader(client: AsyncClient, config: Config, local: LocalClust
             missing = "; ".join(f"{name} {why}" for name, why in view.missing(ended(config, local)).items())
             look = (
                 "a majority of the nodes must be connected to each other; check: raftcoord status, raftcoord node "
-                f"logs {config.nodes[0].name}"
+                f"logs {local_nodes(config)[0].name}"
             )
             raise Unavailable(f"{view.sentence()} after {LEADER_TIMEOUT_S:g} s; {missing or look}")
         await asyncio.sleep(_LOOK_S)

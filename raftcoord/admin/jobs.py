@@ -23,6 +23,7 @@ from raftcoord.steps.home import homes_among
 from raftcoord.steps.jobs import Job, Jobs
 from raftcoord.steps.store import Store
 from raftcoord.steps.tables import UNFINISHED, JobState, RequestId, Value
+from raftcoord.storage.known_members import is_grown
 
 
 class Selection(NamedTuple):
@@ -154,8 +155,11 @@ class Homes:
 @contextmanager
 def homes_of(config: Config) -> Iterator[Homes]:
     """Raises ConfigError or Unavailable if no home is found while a resource cannot be reached."""
-    if config.url and not config.resources:
-        raise ConfigError("keys, steps and tasks are stored in a database; name it with RAFTCOORD_RESOURCES=NAME=URL")
+    if not config.resources and (config.url or is_grown(config)):
+        raise ConfigError(
+            "keys, steps and tasks are stored in a database, so run this command where the application runs. With "
+            "Django, put `python manage.py` before it. Otherwise, set RAFTCOORD_URL and RAFTCOORD_RESOURCES=NAME=URL"
+        )
     if not config.resources:
         raise ConfigError(
             f"keys, steps and tasks are stored in a database, but {config.path} lists no resources. For Client.local "

@@ -366,6 +366,17 @@ ERROR: Final = checked_by(_read_reason, {"type": "string"})
 WHAT: Final = WireField(_what, _read_what, {"type": "string", "minLength": 1, "maxLength": limits.REASON_LENGTH_MAX})
 """What happened to a branch."""
 
+
+def _credentials(value: object) -> tuple[str, ...]:
+    if isinstance(value, list | tuple) and len(value) <= limits.ISSUED_MAX and all(type(each) is str for each in value):
+        return tuple(value)
+    raise LocalProtocolError(f"credentials must be a list of at most {limits.ISSUED_MAX} strings, got {_short(value)}")
+
+
+CREDENTIALS: Final = checked_by(
+    _credentials, {"type": "array", "items": {"type": "string"}, "maxItems": limits.ISSUED_MAX}
+)
+
 # -- names, numbers, times ----------------------------------------------------------------------------------------
 
 

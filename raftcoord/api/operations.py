@@ -449,6 +449,13 @@ class RecordInvitationRequest(NamedTuple):
     why: _Why = ""
 
 
+class RevokeRequest(NamedTuple):
+    """Make one node refuse credentials. ``certificates``: lines of the file ``revoked``. ``tokens``: their ids."""
+
+    certificates: Annotated[tuple[str, ...], fields.CREDENTIALS]
+    tokens: Annotated[tuple[str, ...], fields.CREDENTIALS]
+
+
 class RaiseVersionRequest(NamedTuple):
     """Raise the cluster to the newest version of the leader's release."""
 
@@ -561,6 +568,10 @@ CHANGE_MEMBERS: Final = Operation(
 RECORD_INVITATION: Final = Operation(
     "record_invitation", RecordInvitationRequest, answers.DONE, _named("record_invitation", _OPERATOR)
 )
+REVOCATIONS: Final = Operation(
+    "revocations", EmptyRequest, answers.RECORD, _named("revocations", _OBSERVER), any_cluster=True, reads=True
+)
+REVOKE: Final = Operation("revoke", RevokeRequest, answers.DONE, _named("revoke", _OPERATOR), any_cluster=True)
 LOWER_HORIZON: Final = Operation(
     "lower_horizon", LowerHorizonRequest, answers.RECORD, _named("lower_horizon", _OPERATOR)
 )
@@ -623,6 +634,8 @@ OPERATIONS: Final[tuple[Operation[Any, Any], ...]] = (
     RECORD_OUTCOME,
     CHANGE_MEMBERS,
     RECORD_INVITATION,
+    REVOCATIONS,
+    REVOKE,
     LOWER_HORIZON,
     RAISE_VERSION,
     PARTICIPANTS,

@@ -13,12 +13,15 @@ from __future__ import annotations
 import threading
 from collections.abc import Collection, Iterable
 from contextlib import suppress
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftcoord import limits
 from raftcoord._internal.signal_safe import holding
 from raftcoord.errors import ConfigError, LocalProtocolError
 from raftcoord.types import checked_name
+
+if TYPE_CHECKING:
+    from raftcoord.config import Config
 
 ROSTER: Final = "roster"
 """The key in both hellos, and the name of the notification."""
@@ -50,14 +53,36 @@ class LearnedMembers:
         self.stamp = object()
         self._version = (0, 0)
         self._members: dict[str, NodeAddress] = {}
+        self._names: Collection[object] = ()  # includes the members whose addresses are not usable
+        self._droppable: Collection[str] = ()
         self._changing = threading.RLock()
+
+    def start_from(self, config: Config) -> None:
+        """Use the members that this machine has recorded, until a node reports them."""
+        from raftcoord.storage.known_members import is_grown, members_of
+        from raftcoord.storage.started import with_data
+
+        self.allow_remote = config.allows_remote_nodes
+        members = members_of(config)
+        usable = [node for node in members if self.allow_remote or node.client.loopback]
+        rows = [(NodeAddress(node.client.host, node.client.port, node.name), False) for node in usable]
+        if members is not config.nodes:
+            holding(self._changing, lambda: self._store((0, 0), rows, [node.name for node in members]))
+        if is_grown(config):  # nobody edits its files when a node leaves
+            self._droppable = {str(node.name) for node in config.nodes}.difference(with_data(config))
+        self.stamp = object()
+
+    def has_left(self, name: str) -> bool:
+        """Whether this node is only an outdated line in cluster.yaml."""
+        return bool(self._members) and name in self._droppable and name not in self._names
 
     def update(self, roster: object, host: str) -> None:
         """Store a roster from the node at ``host``, which must belong to our cluster. An invalid one is ignored."""
         match roster:
             case [int(recovery), int(epoch), list(rows), *_] if len(rows) <= limits.MEMBERS_MAX:
                 usable = [each for row in rows if (each := self._usable(row, host)) is not None]
-                holding(self._changing, lambda: self._store((recovery, epoch), usable))
+                names = [row[0] for row in rows if isinstance(row, list) and row]
+                holding(self._changing, lambda: self._store((recovery, epoch), usable, names))
         self.stamp = object()
 
     def besides(self, configured: Iterable[NodeAddress]) -> list[NodeAddress]:
@@ -69,7 +94,7 @@ class LearnedMembers:
         """The name of the member that is reported at ``address``, or ""."""
         return next((each.node for each in self._members.values() if each[:2] == address[:2]), "")
 
-    def _store(self, version: tuple[int, int], rows: Collection[tuple[NodeAddress, bool]]) -> None:
+    def _store(self, version: tuple[int, int], rows: Collection[tuple[NodeAddress, bool]], names: list[object]) -> None:
         if version < self._version:
             return
         members = dict(self._members) if version == self._version else {}
@@ -77,7 +102,7 @@ class LearnedMembers:
             # A node that has just started may still have the former address of a member that has moved.
             if is_confirmed or address.node not in members:
                 members[address.node] = address
-        self._version, self._members = version, members
+        self._version, self._members, self._names = version, members, names
 
     def _usable(self, row: Any, host: str) -> tuple[NodeAddress, bool] | None:
         from raftcoord.config import Address  # it brings PyYAML, which `import raftcoord` does not need

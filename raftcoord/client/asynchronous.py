@@ -249,7 +249,7 @@ class AsyncClient(AsyncAdmin):
             prefer=prefer,
             keyring=keyring_for(read.tls, credentials),
         )
-        client._settings.learned.allow_remote = read.allows_remote_nodes
+        client._settings.learned.start_from(read)
         return client._with_home(databases, home, worker, undo_after, key_ttl)
 
     @classmethod
@@ -375,7 +375,7 @@ class AsyncClient(AsyncAdmin):
         Starting the node blocks for up to a few seconds, so call this method before you start the event loop.
         """
         portable.require_unix("the node that Client.local starts")
-        from raftcoord.client.local_file import LocalFile, local_credentials
+        from raftcoord.client.local_file import LocalFile, local_credentials, warn_of_expiry
         from raftcoord.processes.autostart import FILE, ensure_running, not_stored
         from raftcoord.processes.sharing import Sharing
         from raftcoord.processes.supervisor import LocalSupervisor
@@ -393,6 +393,7 @@ class AsyncClient(AsyncAdmin):
         urls = not_stored(config, {each.name: each.url() for each in own})
         create_missing_marks(own)
         credentials = local_credentials(config)
+        warn_of_expiry(config)
         sharing = Sharing(config, own or config.resources, lambda: _cluster_id_of(config, credentials))
         sharing.look(is_new=is_new)
         client = cls.from_config(

@@ -8,13 +8,21 @@ from pathlib import Path
 from raftcoord.client.transport.settings import ClientSettings, NodeAddress
 from raftcoord.config import Config
 from raftcoord.errors import ConfigError
-from raftcoord.tls.keyring import keyring_for
+from raftcoord.storage.known_members import LOCAL_CLIENT
+from raftcoord.tls.expiry import expiring
+from raftcoord.tls.keyring import keyring_for, log
 
 
 def local_credentials(config: Config) -> Path | None:
     """The certificate that was issued for the programs of a local node, if there is one."""
-    path = None if config.tls is None else config.tls / "client.local.pem"
+    path = None if config.tls is None else config.tls / LOCAL_CLIENT
     return path if path is not None and path.exists() else None
+
+
+def warn_of_expiry(config: Config) -> None:
+    """Log the certificates in the local node's directory that expire soon, such as those of its resolver."""
+    for each in expiring(config.tls):
+        log.warning("%s; %s", each.what, each.fix)
 
 
 class LocalFile:
@@ -36,6 +44,5 @@ class LocalFile:
             if config.tls not in (None, self._tls):
                 settings.keyring = keyring_for(config.tls, local_credentials(config))
             settings.endpoints = [NodeAddress(*endpoint) for endpoint in config.endpoints]
-            settings.learned.allow_remote = config.allows_remote_nodes
-            settings.learned.stamp = object()
+            settings.learned.start_from(config)
             self._tls, self._seen = config.tls, seen

@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple, cast
 
 from raftcoord import limits
 from raftcoord._internal.env import Env
-from raftcoord.config import Config
+from raftcoord.config import Config, NodeConfig
 from raftcoord.consensus.engine import EngineTiming, Message
 from raftcoord.consensus.entries import commands_in
 from raftcoord.consensus.group import Group, MembersDone, log_of, start_of
@@ -76,7 +76,8 @@ class Consensus:
     """A node's part in the cluster.
 
     ``on_halt(error)`` is called once if the node must stop. The error is meant for the operator. ``keyring``: the
-    node's certificates, or None if nodes communicate in plain text.
+    node's certificates, or None if nodes communicate in plain text. ``known``: the members of a cluster that exists.
+    A node without data then dials them instead of the nodes in cluster.yaml, and does not found a cluster.
     """
 
     def __init__(
@@ -90,6 +91,7 @@ class Consensus:
         runner: Runner | None = None,
         bounds: NodeBounds = NodeBounds(),
         keyring: Keyring | None = None,
+        known: Sequence[NodeConfig] = (),
     ) -> None:
         self._loop = asyncio.get_running_loop()
         self._name = name
@@ -108,15 +110,18 @@ class Consensus:
         )
         boot = env.rng.getrandbits(63)
         self._group = self._group_of(stored)
+        nodes = {*known, config.node(name)} if known and self._group.members is None else config.nodes
+        ids = {each: number for number, each in enumerate(sorted(node.name for node in nodes), 1)}
         self._identities = Identities(
             stored.node_uuid.hex(),
             name,
-            {n.name: PlaceInFile(config.node_id(n.name), str(n.peer), str(n.client)) for n in config.nodes},
+            {n.name: PlaceInFile(ids[n.name], str(n.peer), str(n.client)) for n in nodes},
             {**stored.peers, **stored.enrolled},
             self._group.members,
             stored.joined,
             on_change=self._identities_changed,
             now=self._loop.time,
+            may_found=not known,
         )
         self._news = asyncio.Event()
         self._peers = Peers(config, name, env, boot, self, lambda: self.ledger, self._identities, keyring)

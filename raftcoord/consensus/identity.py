@@ -145,7 +145,8 @@ class Identities:
     ``own``, ``name``: this node's identity (32 hex digits) and name. ``file``: the nodes in its cluster.yaml, including
     itself. ``known``: the identities in its node.db. ``members``: the latest set in its log, or the one that it joined
     with; None if there is none. ``joined``: the set that it joined with, whatever its log has reached since.
-    ``on_change``: called when something must be stored, or when another peer was met.
+    ``on_change``: called when something must be stored, or when another peer was met. ``may_found``: False if the
+    cluster is known to exist, so that nodes which have all lost their data do not found a second one.
     """
 
     def __init__(
@@ -159,7 +160,9 @@ class Identities:
         *,
         on_change: Callable[[], None],
         now: Callable[[], float] = lambda: 0.0,
+        may_found: bool = True,
     ) -> None:
+        self._may_found: Final = may_found
         self.own: Final = own
         self.name: Final = name
         self._file: Final = dict(file)
@@ -353,6 +356,8 @@ class Identities:
                     self.reported = said.members
                     self._on_change()
                 return
+        if not self._may_found:
+            raise ConfigError(f"neither node {name} nor node {self.name} has the data of the cluster")
         if set(said.names) != set(self._file) or name not in self._others:
             raise ConfigError(
                 f"node {name} was started for the nodes {', '.join(said.names)}, and node {self.name} for "

@@ -54,9 +54,10 @@ def refusal(operations: Iterable[Operation[Any, Any]], method: str, principal: P
     if not wanted:
         return LocalProtocolError(str(unknown_method(method)))
     roles = " or ".join(role.value for role in Role if wanted.intersection(INCLUDED[role]))
+    elsewhere = ". Run the command in the directory of the authority" if principal.role is Role.NODE else ""
     return LocalProtocolError(
         f"{principal} may not ask for {method!r}, and nothing was done. This needs the role {roles}, from a "
-        "certificate or a token (raftcoord certs issue)"
+        f"certificate or a token (raftcoord certs issue){elsewhere}"
     )
 
 

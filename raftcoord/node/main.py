@@ -31,12 +31,15 @@ from raftcoord.node.preflight import check_machine
 from raftcoord.node.trust import Trust
 from raftcoord.processes import daemon
 from raftcoord.processes.readiness import ProgressReporter
-from raftcoord.storage import started
+from raftcoord.storage import known_members, started
+from raftcoord.storage.files import stored_members
 from raftcoord.storage.journal import JOURNAL_DISK, JournalDisk
+from raftcoord.storage.known_members import MemberRecord
 from raftcoord.storage.node_db import NodeDb
 from raftcoord.storage.trace_store import TraceStore
 from raftcoord.telemetry.events import Observer
-from raftcoord.tls.keyring import Keyring
+from raftcoord.tls.keyring import Keyring, credentials_of
+from raftcoord.tls.principals import Principal, Role
 
 if TYPE_CHECKING:
     from raftcoord.node.http.port import HttpPort
@@ -57,7 +60,7 @@ a sync takes.
 """
 
 _CHECK_S: Final = 1.0
-"""How often to check whether open connections still have valid credentials (s). Certificates and tokens expire."""
+"""How often to look for new certificates, and for open connections whose credentials have expired (s)."""
 
 _GC_THRESHOLD: Final = 50_000
 """Allocations between two collections of the youngest generation.
@@ -187,6 +190,8 @@ def run(config: Config, name: str, on_ready: Callable[[str], None], overrides: O
     give_memory_back()
     if config.tls is None:
         warn_of_open_ports(node)
+    if known_members.is_grown(config) and stored_members([node.data_dir]) is None:
+        _ask_for_members(config, name)
     manager = Supervisor.of(os.environ, os.getpid())
     with ProgressReporter(manager.starting) as progress:
         db = NodeDb.open(
@@ -205,6 +210,33 @@ def run(config: Config, name: str, on_ready: Callable[[str], None], overrides: O
             on_ready(line)
 
         loops.run(_serve(config, node.name, db, ready, overrides, manager))
+
+
+def _ask_for_members(config: Config, name: str) -> None:
+    """Only a leader that an empty node has dialed can add it, and the members may have changed while it was down."""
+    from raftcoord.client.members import refresh
+
+    assert config.tls is not None
+    refresh(config, credentials_of(config.tls, Principal(Role.NODE, name)))
+
+
+def _check_ledger(config: Config, name: str, consensus: Consensus) -> None:
+    """Raise ConfigError if the node would serve a second ledger with the certificate of a grown cluster."""
+    record, cluster = known_members.recorded(config), consensus.ledger.cluster
+    if record is not None and cluster not in ("", record.cluster):
+        raise ConfigError(
+            f"the ledger in {config.node(name).data_dir} has the cluster id {cluster}, but {config.path} belongs to "
+            f"{record.cluster}. The node was not started. Move that data directory away, and start the node again"
+        )
+    if consensus.members is None and known_members.members_of(config) == (config.node(name),):
+        raise started.missing_data(config)
+
+
+def _remember_members(config: Config, consensus: Consensus) -> None:
+    ledger = consensus.ledger
+    if ledger.members is not None and ledger.cluster and known_members.is_grown(config):
+        rows = [(str(each.name), *consensus.addresses_of(each)[:2]) for each in ledger.members.members]
+        known_members.remember(config, MemberRecord(ledger.cluster, consensus.position().applied_index, rows))
 
 
 def _stop_early() -> None:
@@ -260,9 +292,13 @@ async def _serve(
 
     trust = None if config.tls is None else Trust(config.tls, config, name)
     keyring = None if trust is None else trust.keyring
+    known = known_members.members_of(config) if known_members.is_grown(config) else ()
     consensus = Consensus(
-        config, config.node(name).name, db, env, on_halt=halt, bounds=overrides.bounds, keyring=keyring
+        config, config.node(name).name, db, env, on_halt=halt, bounds=overrides.bounds, keyring=keyring, known=known
     )
+    if known:
+        _check_ledger(config, name, consensus)
+    consensus.on_members_change.append(lambda: _remember_members(config, consensus))
     past = TraceStore(db.directory, config.past_mib << 20, env.wall_ms()) if config.past_mib else None
     node = Node(config, name, consensus, db, env, on_halt=halt, bounds=overrides.bounds, trust=trust, past=past)
 
@@ -271,6 +307,10 @@ async def _serve(
         consensus.check_proven()
 
     def check_now_and_then() -> None:
+        assert trust is not None
+        if trust.has_new_files():
+            reload()
+        trust.keyring.warn_daily()
         check_proven()
         loop.call_later(_CHECK_S, check_now_and_then)
 

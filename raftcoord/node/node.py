@@ -33,6 +33,7 @@ from raftcoord.node.port_rpc import ClientPort
 from raftcoord.node.recovery import Recovery
 from raftcoord.node.replication import ReplicatedLedger
 from raftcoord.node.retention import ClusterIdProposer, HorizonAdvancer
+from raftcoord.node.revocations import RevocationHandlers
 from raftcoord.node.routes import add_routes
 from raftcoord.node.sessions import Sessions
 from raftcoord.node.timers import TimerQueue
@@ -119,7 +120,9 @@ class Node:
         )
         locks = LockHandlers(self.consensus, queue, self._timers, env, bounds)
         look_ups = LookUps(self._timers, self.sessions.resources)
-        add_routes(self.handlers, self._pauses, watchers, decisions, self._calls, locks, look_ups)
+        add_routes(
+            self.handlers, self._pauses, watchers, decisions, self._calls, locks, look_ups, RevocationHandlers(trust)
+        )
         LeaseExpiry(self.consensus, self._timers, env, bounds).start()
         leader_hints = LeaderHints(self.consensus, self._timers, env, bounds)
         tenants = FairQueue(self._timers, bounds, lambda: len(watchers) + len(queue))

@@ -9,6 +9,7 @@ from raftcoord.node.decisions import DecideHandler
 from raftcoord.node.handlers import RequestHandlers
 from raftcoord.node.locks import LockHandlers
 from raftcoord.node.lookups import LookUps
+from raftcoord.node.revocations import RevocationHandlers
 from raftcoord.node.watches import OutcomeWatchers
 
 
@@ -20,6 +21,7 @@ def add_routes(
     calls: ParticipantCalls,
     locks: LockHandlers,
     look_ups: LookUps,
+    revocations: RevocationHandlers,
 ) -> None:
     """Register a handler for every operation in ``handlers``."""
     add, add_local_read = handlers.add, handlers.add_local_read
@@ -75,3 +77,6 @@ def add_routes(
     add(operations.RENEW, locks.renew)
     add_local_read(operations.LOCKS, locks.list_locks)
     add(operations.BREAK_LOCK, locks.break_lock)
+
+    add(operations.REVOCATIONS, revocations.describe)
+    add(operations.REVOKE, revocations.revoke)

@@ -5,6 +5,8 @@ With TLS, every caller must prove its identity. The table of operations defines 
 
 from __future__ import annotations
 
+from collections.abc import Collection, Iterable
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -13,7 +15,7 @@ from raftcoord.config import Config
 from raftcoord.errors import ConfigError, NotTrusted
 from raftcoord.tls import issued
 from raftcoord.tls.issued import Tokens
-from raftcoord.tls.keyring import Keyring, credentials_of
+from raftcoord.tls.keyring import Keyring, credentials_of, stamp
 from raftcoord.tls.principals import Principal, Proof, Role
 
 
@@ -30,13 +32,39 @@ class Trust:
             raise ConfigError(f"{self.keyring.path} is for cluster {held.cluster!r}, but this is {config.cluster!r}")
         self._cluster = config.cluster
         self._directory: Final = directory
+        self._loaded = self._polled = self._stamps()
         self._tokens = self._read()
+
+    def has_new_files(self) -> bool:
+        """Whether the files have changed. Only a change that the previous call saw too counts, as a copy takes time."""
+        before, self._polled = self._polled, self._stamps()
+        return before == self._polled != self._loaded
+
+    def _stamps(self) -> list[object]:
+        found: list[object] = []
+        for path in (self.keyring.path, self._directory / issued.REVOKED, self._directory / issued.TOKENS):
+            with suppress(ConfigError):
+                found.append(stamp(path))
+        return found
+
+    def lists(self) -> dict[str, list[str]]:
+        """The lines of the revoked certificates, and the ids of the accepted tokens."""
+        return {"revoked": [str(each) for each in self.keyring.revoked.values()], "tokens": self._tokens.ids}
+
+    def revoke(self, certificates: Iterable[str], tokens: Collection[str]) -> None:
+        """Store and apply revocations, in the form of ``lists``. Raises ConfigError if the files are read-only."""
+        issued.add_revoked(self._directory, issued.parse(certificates, issued.REVOKED, "the request"))
+        known = issued.read(self._directory, issued.TOKENS)
+        if (left := [each for each in known if each.id not in tokens]) != known:
+            issued.write(self._directory, issued.TOKENS, left)
+        self.reload()
 
     def _read(self) -> Tokens:
         return Tokens(self._cluster, issued.read(self._directory, issued.TOKENS))
 
     def reload(self) -> None:
         """Reload certificates and tokens. If one is invalid, raises ConfigError and continues to use the old ones."""
+        self._loaded = self._stamps()
         tokens = self._read()
         self.keyring.reload()
         self._tokens = tokens

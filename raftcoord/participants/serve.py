@@ -39,6 +39,7 @@ from raftcoord.participants.interface import Participant
 from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.participants.worker import Worker
 from raftcoord.processes import daemon
+from raftcoord.storage.known_members import is_grown, members_of
 from raftcoord.tls.keyring import Keyring, keyring_for
 from raftcoord.tls.principals import Principal, Role
 from raftcoord.types import checked_name
@@ -277,7 +278,7 @@ async def _serve(
             Worker(
                 part,
                 name,
-                [NodeAddress(*endpoint) for endpoint in each.endpoints],
+                _addresses(each),
                 Env.real(),
                 cluster_name=each.cluster,
                 executor=executor,
@@ -315,3 +316,9 @@ async def _serve(
         for error in ended:
             if isinstance(error, BaseException):
                 raise error
+
+
+def _addresses(config: Config) -> list[NodeAddress]:
+    if is_grown(config):
+        return [NodeAddress(node.client.host, node.client.port, node.name) for node in members_of(config)]
+    return [NodeAddress(*endpoint) for endpoint in config.endpoints]

@@ -28,6 +28,7 @@ from raftcoord.processes import data_directory, logins
 from raftcoord.processes.certificates import prepare_resolvers
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.processes.ports import free_ports
+from raftcoord.storage.started import check_no_leftovers
 from raftcoord.types import Branch
 
 FILE: Final = "cluster.yaml"
@@ -166,6 +167,7 @@ def _write_config(
     """The cluster.yaml in ``directory``, after adding ``resources``. A URL replaces another only if it ``works``."""
     path = directory / FILE
     if not path.exists():
+        check_no_leftovers(path)
         name = re.sub("[^a-z0-9]+", "-", directory.name.lower()).strip("-")[:32].strip("-")
         write_local_config(directory, 1, name or "local")
     config = Config.load(path)

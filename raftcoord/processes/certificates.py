@@ -11,9 +11,15 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from raftcoord._internal import permissions
-from raftcoord.config import Config
+from raftcoord.config import Config, NodeConfig
 from raftcoord.errors import ConfigError, LocalProtocolError
 from raftcoord.processes.local_cluster import LocalCluster
+from raftcoord.storage.files import founded_in
+from raftcoord.storage.known_members import is_grown, joined_name, leftovers, members_of, recorded
+from raftcoord.storage.started import leftovers_error
+from raftcoord.tls import issued
+from raftcoord.tls.issued import DAYS, LONGEST_DAYS
+from raftcoord.tls.keyring import NEW_AUTHORITY
 from raftcoord.tls.principals import Principal, Role, this_user
 
 if TYPE_CHECKING:
@@ -40,39 +46,74 @@ def authority_of(config: Config, *, may_found: bool = False) -> Authority:
     """The certificate authority of the cluster. ``may_found``: create it if it does not exist. Raises ConfigError."""
     authorities = _authorities()
     directory = _directory(config)
-    if may_found and not (directory / "authority.pem").exists():
+    if is_authority_elsewhere(config):
+        raise ConfigError(
+            f"{directory} has no authority, and the cluster already has one. Nothing was changed. Run this command in "
+            f"the directory of the authority, or restore that directory from a backup. If it is lost, {NEW_AUTHORITY}"
+        )
+    if may_found and not (directory / issued.AUTHORITY).exists():
         return authorities.init(directory, config.cluster)
     return authorities.load(directory, config.cluster)
 
 
-def prepare(config: Config, participants: Iterable[str] = ()) -> list[Path]:
+def is_authority_elsewhere(config: Config) -> bool:
+    """Whether the cluster has an authority whose key is not in this directory."""
+    directory = _directory(config)
+    has_one = is_grown(config) or any(directory.glob(f"{Role.NODE.value}.*.pem"))
+    return has_one and not (directory / issued.AUTHORITY).exists()
+
+
+def replace_lost_authority(config: Config) -> list[Path]:
+    """Create an authority for an existing cluster, and issue certificates for all members. Returns the new files."""
+    authorities = _authorities()
+    if joined_name(config):
+        raise ConfigError(f"the authority must not be in a node's directory. Nothing was changed; {NEW_AUTHORITY}")
+    authority = authorities.init(_directory(config), config.cluster)
+    return [
+        *authority.renew(LONGEST_DAYS, only_due=False),
+        *prepare(config, days=LONGEST_DAYS, nodes=members_of(config)),
+    ]
+
+
+def prepare(
+    config: Config, participants: Iterable[str] = (), *, days: int = DAYS, nodes: Iterable[NodeConfig] | None = None
+) -> list[Path]:
     """Issue certificates for the nodes, resolvers, ``participants``, and this user as operator. Returns the new files.
 
     A certificate is issued if there is none, or if it has expired, expires soon or was revoked.
     """
     authority = authority_of(config, may_found=True)
     wanted = [
-        *(Principal(Role.NODE, node.name) for node in config.nodes),
+        *(Principal(Role.NODE, node.name) for node in nodes or config.nodes),
         *(Principal(Role.RESOLVER, resource.name) for resource in config.resources),
         *(Principal(Role.PARTICIPANT, name) for name in participants),
         Principal(Role.OPERATOR, this_user()),
     ]
-    return [authority.issue(each, hosts=hosts_of(config, each)) for each in wanted if authority.is_due(each)]
+    return [authority.issue(each, days=days, hosts=hosts_of(config, each)) for each in wanted if authority.is_due(each)]
 
 
 def prepare_resolvers(config: Config) -> None:
     """Issue certificates for the resolvers of new resources, if the cluster has TLS and its authority is here."""
-    if config.tls is not None and (config.tls / "authority.pem").exists():
+    if config.tls is not None and (config.tls / issued.AUTHORITY).exists():
         for resource in config.resources:
             if not any(config.tls.glob(f"{Role.RESOLVER.value}.{resource.name}.*")):
-                authority_of(config).issue(Principal(Role.RESOLVER, resource.name))
+                authority_of(config).issue(Principal(Role.RESOLVER, resource.name), days=LONGEST_DAYS)
+
+
+def check_own_authority(config: Config) -> None:
+    """Before a cluster gets TLS: raise ConfigError if the certificates of another ledger were put next to it."""
+    assert config.path is not None
+    if config.tls is None and (found := leftovers(config.path)):
+        record = recorded(config)  # a restore writes it
+        if record is None or record.cluster != founded_in(node.data_dir for node in config.nodes)[0]:
+            raise leftovers_error(found)
 
 
 def hosts_of(config: Config, principal: Principal) -> list[str]:
     """The names and addresses at which browsers and scrapers reach a node; [] for other principals."""
     if principal.role is not Role.NODE:
         return []
-    found = [node for node in config.nodes if node.name == principal.name]
+    found = [node for node in (*config.nodes, *members_of(config)) if node.name == principal.name]
     there = [address.host for node in found for address in (node.client, node.http) if address is not None]
     return list(dict.fromkeys((*there, *_HERE)))
 
@@ -92,6 +133,7 @@ def with_tls(config: Config) -> Config:
     path = config.path
     if path is None:
         raise ConfigError("the nodes read cluster.yaml themselves: write the configuration to a file first")
+    check_own_authority(config)
     line = (
         "\n# Certificates and tokens, relative to this file. With them every connection is encrypted.\ntls: "
         f"{DIRECTORY}\n"

@@ -24,6 +24,7 @@ from raftcoord.processes import commands, logins, readiness
 from raftcoord.processes.local_process import STOP_TIMEOUT_S, LocalProcess
 from raftcoord.processes.ports import free_ports
 from raftcoord.processes.readiness import OnReading, ignore_progress
+from raftcoord.storage.known_members import is_grown, local_nodes
 from raftcoord.storage.started import check_data, list_path
 from raftcoord.tls.keyring import VARIABLE
 from raftcoord.types import NodeName, checked_name
@@ -84,9 +85,9 @@ class LocalCluster:
         If one fails, all nodes that this call started are stopped.
         """
         check_data(replace(self.config, path=self._file), starts_all=True)
-        if not any(node.data_dir.exists() for node in self.config.nodes):
+        if not is_grown(self.config) and not any(node.data_dir.exists() for node in self.config.nodes):
             self.config.check_founding()
-        started = [name for name, process in self._nodes.items() if process.pid is None]
+        started = [str(node.name) for node in local_nodes(self.config) if self.pid(node.name) is None]
         try:
             for name in started:
                 self._nodes[name].start()

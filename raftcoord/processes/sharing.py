@@ -34,7 +34,8 @@ class Sharing:
         self.needs_ledger = len(resources) > 1
         """Whether the program has several databases or one that always prepares, or has used a lock."""
         self._other: tuple[str, str, int] | None = None  # resource, cluster, and when it was found
-        self._has_warned = False
+        self._former = ""  # the warning for a new ledger, which waits until the program needs one
+        self._warned: set[bool] = set()  # each of the two warnings is logged once
 
     def look(self, *, is_new: bool = False) -> None:
         """Register in each database, and look for other local nodes. ``is_new``: the ledger was just created.
@@ -49,6 +50,8 @@ class Sharing:
         """Note that the program uses a lock. It does not block."""
         self.needs_ledger = True
         self._warn_of_other()
+        if self._former:
+            self._warn(self._former)
 
     def _look_in(self, session: DriverSession, resource: ResourceConfig, is_new: bool) -> None:
         owners = session.run(session.dialect.owners())
@@ -67,7 +70,10 @@ class Sharing:
             self._other = (resource.name, min(others), wall_ms())
             self._warn_of_other()
         elif is_new and (former := {each.cluster for each in owners} - {cluster}):
-            self._warn(f"is new, but the database {resource.name!r} was used with another one (cluster {min(former)})")
+            self._former = (
+                f"is new, but the database {resource.name!r} was used with another one (cluster {min(former)})"
+            )
+            self._warn(self._former)
 
     def _warn_of_other(self) -> None:
         if self._other is not None:
@@ -76,7 +82,7 @@ class Sharing:
                 self._warn(f"shares the database {name!r} with another local node (cluster {cluster})")
 
     def _warn(self, what: str) -> None:
-        if self.needs_ledger and not self._has_warned:
-            self._has_warned = True
+        if self.needs_ledger and (kind := what == self._former) not in self._warned:
+            self._warned.add(kind)
             where = self._config.data_dir
             log.warning("the ledger in %s %s. %s. To fix it, %s", where, what, local_ledgers.RISK, local_ledgers.FIX)

@@ -132,3 +132,12 @@ class Reading:
 
     def __str__(self) -> str:
         return f"{self.what}: {self.done:,} of {self.total:,}" if self.total else self.what
+
+
+def is_in_use(directory: Path) -> bool:
+    """Whether a node runs in this data directory."""
+    try:
+        DirectoryLock(directory).release()
+    except ConfigError:
+        return True
+    return False

@@ -16,10 +16,11 @@ from __future__ import annotations
 
 import contextlib
 import sqlite3
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import closing
+from functools import partial
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
 from raftcoord._internal import permissions
 from raftcoord.core.tables.members import Members
@@ -52,6 +53,7 @@ from raftcoord.storage.records import (
     epoch_of,
     identity_row,
     meta_crc,
+    read_field,
     read_hard_state,
     read_identity,
     read_state,
@@ -69,6 +71,8 @@ from raftcoord.storage.schema import (
 from raftcoord.storage.segment import BrokenJournal
 from raftcoord.storage.watermark import MARK_FILE, NOTHING, UNFINISHED_MARK, Reach, Watermark, create_mark, read_mark
 from raftcoord.storage.write import Extent
+
+_T = TypeVar("_T")
 
 DB_FILE: Final = "node.db"
 _COPIES: Final = "copy-*.tmp"
@@ -347,17 +351,23 @@ def founded_in(directories: Iterable[Path]) -> tuple[str, Path]:
     lock and without node.db-wal, so it may miss a cluster that was founded a moment ago.
     """
     for directory in directories:
-        cluster = _cluster_in(directory / DB_FILE)
-        if cluster:
-            return cluster, directory
+        state = _peek(directory / DB_FILE, "state", read_state)
+        if state is not None and state.cluster:
+            return state.cluster, directory
     return "", Path()
 
 
-def _cluster_in(db: Path) -> str:
+def stored_members(directories: Iterable[Path]) -> Members | None:
+    """The latest members in these data directories. It reads them as ``founded_in`` does."""
+    found = (_peek(each / DB_FILE, "members", partial(read_field, "members")) for each in directories)
+    return max(filter(None, found), key=lambda members: members.epoch, default=None)
+
+
+def _peek(db: Path, key: str, read: Callable[[bytes], _T]) -> _T | None:
     with contextlib.suppress(sqlite3.Error, OSError, *UNREADABLE):
         if db.is_file():
             with closing(connect(db, "mode=ro&immutable=1")) as connection:
-                [(value, crc)] = connection.execute("SELECT value, crc FROM meta WHERE key = 'state'").fetchall()
-            if meta_crc("state", value) == crc:
-                return read_state(value).cluster
-    return ""
+                [(value, crc)] = connection.execute("SELECT value, crc FROM meta WHERE key = ?", [key]).fetchall()
+            if meta_crc(key, value) == crc:
+                return read(value)
+    return None

@@ -7,15 +7,22 @@ node among others may start: it cannot found a cluster, and it must run in order
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import Final
 
 from raftcoord._internal import generated_config, permissions
 from raftcoord._internal.generated_config import DATA, has_ledger
 from raftcoord.config import Config
 from raftcoord.errors import ConfigError
+from raftcoord.storage import known_members
 from raftcoord.storage.schema import sync_file
+
+_USE_THE_CLUSTER: Final = (
+    "If other nodes of the cluster still run, connect the application with RAFTCOORD_URL. To manage them from this "
+    "directory, copy the files cluster.yaml* from a node's directory into it, and run `raftcoord status`."
+)
 
 
 def list_path(config_path: Path) -> Path:
@@ -44,6 +51,10 @@ def check_data(config: Config, *, starts_all: bool = False) -> None:
     """
     if (path := config.path) is None or with_data(config):
         return
+    if known_members.is_grown(config):
+        _check_can_rejoin(config, starts_all)
+        return
+    check_no_leftovers(path)
     beside, listed = path.parent / DATA, _listed(path)
     with suppress(OSError):  # release 0.3 wrote an absolute data_dir, and an edited file is not corrected
         is_moved = path.name == "cluster.yaml" and config.data_dir.name == DATA and not config.data_dir.exists()
@@ -59,6 +70,33 @@ def check_data(config: Config, *, starts_all: bool = False) -> None:
         raise missing_data(config, list_path(path), *[path] * is_generated)
 
 
+def _check_can_rejoin(config: Config, starts_all: bool) -> None:
+    """An empty node of a grown cluster never founds one. It waits for the other members, so there must be some."""
+    members, others = known_members.members_of(config), known_members.other_members(config)
+    if len(members) == len(others) and starts_all:
+        url = ",".join(str(node.client) for node in members)
+        raise ConfigError(
+            f"no member of the cluster runs from {config.path}, so no node was started. Connect the application with "
+            f"RAFTCOORD_URL=raftcoord://{url} and RAFTCOORD_CREDENTIALS. To check the members, run `raftcoord status`"
+        )
+    if not others and (starts_all or len(members) == 1):
+        raise missing_data(config)
+
+
+def check_no_leftovers(config_path: Path) -> None:
+    """Raise ConfigError if a new ledger in this directory could be mistaken for that of a grown cluster."""
+    if found := known_members.leftovers(config_path):
+        raise leftovers_error(found)
+
+
+def leftovers_error(found: Sequence[Path]) -> ConfigError:
+    """The error for a new ledger next to the files ``found``."""
+    return ConfigError(
+        f"{found[0]} belongs to a cluster with nodes on other machines, and a second ledger must not use it. Nothing "
+        f"was changed. {_USE_THE_CLUSTER} To create an unrelated cluster, move {' and '.join(map(str, found))} away"
+    )
+
+
 def with_data(config: Config) -> list[str]:
     """The nodes that may have data. A node reports a damaged or unreadable directory itself."""
     return [node.name for node in config.nodes if not _is_empty(node.data_dir)]
@@ -66,6 +104,12 @@ def with_data(config: Config) -> list[str]:
 
 def missing_data(config: Config, *to_delete: Path) -> ConfigError:
     """The error for a cluster without its data. Deleting the files ``to_delete`` allows a new cluster."""
+    if known_members.is_grown(config):
+        return ConfigError(
+            f"the cluster of {config.path} has run before, but its data is missing from {config.data_dir}. No node was "
+            f"started. Mount the data or move it back. {_USE_THE_CLUSTER} If all nodes have lost their data, run "
+            "`raftcoord restore FILE`"
+        )
     return ConfigError(
         f"the cluster of {config.path} has run before, but its data is missing from {config.data_dir}. No node was "
         "started, because an empty ledger cannot finish the earlier transactions. Mount the data or move it back, "

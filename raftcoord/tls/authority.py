@@ -26,7 +26,7 @@ import ipaddress
 import math
 import os
 import ssl
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Self
@@ -40,24 +40,17 @@ from raftcoord._internal import permissions
 from raftcoord._internal.text_files import plain_lines
 from raftcoord.errors import ConfigError
 from raftcoord.tls import issued
-from raftcoord.tls.issued import IssuedCredential
-from raftcoord.tls.keyring import is_late
+from raftcoord.tls.issued import DAYS, LONGEST_DAYS, IssuedCredential
+from raftcoord.tls.keyring import NEW_AUTHORITY, is_late
 from raftcoord.tls.principals import Principal, Role, named_in
-
-DAYS: Final = 365
-"""How long a certificate or a token is valid by default."""
 
 INVITER: Final = "urn:raftcoord:inviter"
 """The name in the certificate of ``raftcoord node invite``. It is not a principal, so nodes refuse it."""
 
-_AUTHORITY_DAYS: Final = 3650
 _EARLY: Final = datetime.timedelta(days=1)
 """Certificates start this long before their issue, because the clocks of other machines can be hours behind."""
 
-_LISTED: Final = datetime.timedelta(days=30)
-"""How long an expired certificate or token stays in the lists, so that its owner gets the reason why it is refused."""
-
-_SIGNER, _NEXT, _TRUSTED = "authority.pem", "authority.next.pem", "authorities.crt"
+_SIGNER, _NEXT, _TRUSTED = issued.AUTHORITY, "authority.next.pem", "authorities.crt"
 
 
 class RotationStep(NamedTuple):
@@ -127,9 +120,9 @@ class Authority:
         """
         return self._issue(self._signer, principal, days, hosts)
 
-    def sign(self, principal: Principal, request: str, hosts: Iterable[str]) -> str:
+    def sign(self, principal: Principal, request: str, hosts: Iterable[str], days: int = LONGEST_DAYS) -> str:
         """Issue a certificate for the key of a ``certificate_request``. Returns it with the trusted authorities."""
-        return _pem(self._certify(self._signer, principal, _requested_key(request), DAYS, hosts)) + self._trusted_pem()
+        return _pem(self._certify(self._signer, principal, _requested_key(request), days, hosts)) + self._trusted_pem()
 
     @property
     def certificate(self) -> str:
@@ -177,7 +170,7 @@ class Authority:
         token, made = issued.new_token(principal, self._cluster, int(expires.timestamp()))
         with self._locked():
             known = [each for each in issued.read(self._directory, issued.TOKENS) if each.principal != principal]
-            self._write_issued(issued.TOKENS, [*known, made])
+            issued.write(self._directory, issued.TOKENS, [*known, made])
         return self._write(_stem(principal) + ".token", f"{token}\n{self._trusted_pem()}")
 
     def revoke(self, principal: Principal, *, older: bool = False) -> int:
@@ -191,12 +184,31 @@ class Authority:
             gone = theirs[:-1] if older else theirs
             revoked = issued.read(self._directory, issued.REVOKED)
             new = [each for each in gone if each not in revoked]
-            self._write_issued(issued.REVOKED, [*revoked, *new])
+            issued.write(self._directory, issued.REVOKED, [*revoked, *new])
             tokens = issued.read(self._directory, issued.TOKENS)
             left = [each for each in tokens if older or each.principal != principal]
             if len(left) < len(tokens):
-                self._write_issued(issued.TOKENS, left)
+                issued.write(self._directory, issued.TOKENS, left)
         return len(new) + len(tokens) - len(left)
+
+    def add_revoked(self, credentials: Sequence[IssuedCredential]) -> None:
+        """Add revocations that the nodes have, which are missing here after a restore of this directory."""
+        with self._locked():
+            issued.add_revoked(self._directory, credentials)
+
+    def renew(self, days: int, *, only_due: bool) -> list[Path]:
+        """Issue the certificates in this directory again, except revoked ones. Returns their files."""
+        return [
+            self.issue(_principal_of(each), days=days, hosts=_hosts_in(each))
+            for each in list(self._unrevoked())
+            if not only_due or is_late(each.not_valid_after_utc.timestamp())
+        ]
+
+    def _unrevoked(self) -> Iterator[x509.Certificate]:
+        revoked = {each.id for each in issued.read(self._directory, issued.REVOKED)}
+        for certificate in map(_own_certificate, self._all(".pem")):
+            if issued.serial_id(certificate.serial_number) not in revoked:
+                yield certificate
 
     def is_due(self, principal: Principal) -> bool:
         """Whether ``principal`` needs a new certificate: it has none here, or it was revoked, has expired or
@@ -216,11 +228,6 @@ class Authority:
         found = map(_own_certificate, self._all(".pem"))
         return [_entry(_principal_of(each), each) for each in found]
 
-    def _write_issued(self, name: str, credentials: Iterable[IssuedCredential]) -> None:
-        """Write a list without the credentials that expired long ago."""
-        since_s = (_now() - _LISTED).timestamp()
-        self._write(name, "".join(f"{each}\n" for each in credentials if each.expires_s > since_s))
-
     def _issue(self, signer: _Issuer, principal: Principal, days: int, hosts: Iterable[str]) -> Path:
         key = ec.generate_private_key(ec.SECP256R1())
         made = self._certify(signer, principal, key.public_key(), days, hosts)
@@ -238,7 +245,7 @@ class Authority:
             purposes.append(ExtendedKeyUsageOID.SERVER_AUTH)
         made = self._leaf(signer, str(principal), key, days, names, purposes)
         with self._locked():  # before the certificate is written, so that it can be revoked in any case
-            self._write_issued(issued.ISSUED, [*self._issued(), _entry(principal, made)])
+            issued.write(self._directory, issued.ISSUED, [*self._issued(), _entry(principal, made)])
         return made
 
     def _leaf(
@@ -251,7 +258,7 @@ class Authority:
         purposes: Iterable[x509.ObjectIdentifier],
     ) -> x509.Certificate:
         if signer.certificate.not_valid_after_utc <= _now():
-            raise ConfigError(f"the authority in {self._directory} has expired; replace it: raftcoord certs rotate")
+            raise ConfigError(f"the authority in {self._directory} has expired; {NEW_AUTHORITY}")
         until = min(_now() + datetime.timedelta(days=days), signer.certificate.not_valid_after_utc)
         made: x509.Certificate = (
             _builder(_common_name(subject), signer.certificate.subject, key, until)
@@ -297,13 +304,8 @@ class Authority:
         """Issue every certificate again, for the same number of days as before."""
         coming = _read_issuer(self._directory / _NEXT)
         written = []
-        revoked = {each.id for each in issued.read(self._directory, issued.REVOKED)}
-        for path in self._all(".pem"):
-            before = _own_certificate(path)
-            if issued.serial_id(before.serial_number) in revoked:
-                continue
-            names = before.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-            hosts = [*names.get_values_for_type(x509.DNSName), *map(str, names.get_values_for_type(x509.IPAddress))]
+        for before in self._unrevoked():
+            hosts = _hosts_in(before)
             valid = before.not_valid_after_utc - before.not_valid_before_utc - _EARLY
             written.append(
                 self._issue(coming, _principal_of(before), max(1, math.ceil(valid / datetime.timedelta(days=1))), hosts)
@@ -405,6 +407,11 @@ def _principal_of(certificate: x509.Certificate) -> Principal:
     return named_in({"subjectAltName": uris})[0]
 
 
+def _hosts_in(certificate: x509.Certificate) -> list[str]:
+    names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    return [*names.get_values_for_type(x509.DNSName), *map(str, names.get_values_for_type(x509.IPAddress))]
+
+
 def _entry(principal: Principal, certificate: x509.Certificate) -> IssuedCredential:
     expires_s = int(certificate.not_valid_after_utc.timestamp())
     return IssuedCredential(principal, expires_s, issued.serial_id(certificate.serial_number))
@@ -417,7 +424,7 @@ def _create_issuer(cluster: str) -> _Issuer:
         ("digital_signature", "content_commitment", "key_encipherment", "data_encipherment", "key_agreement"), False
     )
     made = (
-        _builder(name, name, key.public_key(), _now() + datetime.timedelta(days=_AUTHORITY_DAYS))
+        _builder(name, name, key.public_key(), _now() + datetime.timedelta(days=LONGEST_DAYS))
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(
             x509.KeyUsage(key_cert_sign=True, crl_sign=True, encipher_only=False, decipher_only=False, **usage),

@@ -17,22 +17,32 @@ from __future__ import annotations
 import hashlib
 import hmac
 import secrets
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from raftcoord import limits
 from raftcoord._internal import permissions
+from raftcoord._internal.env import wall_ms
 from raftcoord._internal.text_files import decoded
 from raftcoord.errors import ConfigError, LocalProtocolError, NotTrusted
 from raftcoord.tls.principals import Principal
 
+DAYS: Final = 365
+"""How long a certificate or a token is valid by default, if an operator asks for it."""
+
+LONGEST_DAYS: Final = 3650
+"""How long an authority is valid. A certificate for this many days expires with its authority."""
+
+AUTHORITY: Final = "authority.pem"
 TOKENS: Final = "tokens"
 ISSUED: Final = "issued"
 REVOKED: Final = "revoked"
 
 _ID_DIGITS: Final = {TOKENS: 64, ISSUED: 40, REVOKED: 40}
 """The length of an id, to detect a line that was cut off."""
+_LISTED_S: Final = 30 * 86_400
+"""How long an expired certificate or token stays in the lists, so that its owner gets the reason why it is refused."""
 _NEW_TOKEN: Final = "issue a new one: raftcoord certs issue --token"
 
 
@@ -69,7 +79,31 @@ def read(directory: Path, name: str) -> list[IssuedCredential]:
         raise ConfigError(
             f"{path} has {len(lines)} lines, at most {limits.ISSUED_MAX} are allowed: delete those that have expired"
         )
-    return [_parse(line, _ID_DIGITS[name], f"{path}:{number}") for number, line in enumerate(lines, 1) if line.strip()]
+    return parse(lines, name, str(path))
+
+
+def parse(lines: Iterable[str], name: str, source: str) -> list[IssuedCredential]:
+    """Parse lines of the list ``name``. Raises ConfigError, which names their ``source``."""
+    return [_parse(line, _ID_DIGITS[name], f"{source}:{at}") for at, line in enumerate(lines, 1) if line.strip()]
+
+
+def write(directory: Path, name: str, credentials: Iterable[IssuedCredential]) -> None:
+    """Replace a list, without duplicates and the credentials that expired long ago. Raises ConfigError."""
+    since_s = wall_ms() / 1000 - _LISTED_S
+    text = "".join(f"{each}\n" for each in dict.fromkeys(credentials) if each.expires_s > since_s)
+    try:
+        permissions.replace_file(directory / name, text)
+    except OSError as error:
+        raise ConfigError(f"{directory / name} cannot be written: {error.strerror}") from None
+
+
+def add_revoked(directory: Path, credentials: Sequence[IssuedCredential]) -> None:
+    """Add to the revoked certificates. None is removed, because the sender's list may come from an old backup."""
+    known = read(directory, REVOKED)
+    if len({*known, *credentials}) > limits.ISSUED_MAX:
+        raise ConfigError(f"{directory / REVOKED} is at its limit of {limits.ISSUED_MAX} lines; replace the authority")
+    if not {*credentials} <= {*known} or not (directory / REVOKED).exists():
+        write(directory, REVOKED, [*known, *credentials])
 
 
 def _parse(line: str, digits: int, place: str) -> IssuedCredential:
@@ -117,6 +151,11 @@ class Tokens:
         self._cluster = cluster
         self._tokens = tuple(tokens)
         self._expiries = {each.id: each.expires_s for each in tokens}
+
+    @property
+    def ids(self) -> list[str]:
+        """The SHA-256 of each token."""
+        return list(self._expiries)
 
     def check(self, credential_id: str, now_s: float) -> None:
         """Raise NotTrusted if a token that was accepted earlier has expired or was revoked."""

@@ -12,11 +12,13 @@ their certificate.
 from __future__ import annotations
 
 import logging
+import math
 import os
 import re
 import ssl
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final
 
@@ -27,7 +29,7 @@ from raftcoord._internal.text_files import plain_lines
 from raftcoord.errors import ConfigError, NotTrusted
 from raftcoord.tls import issued
 from raftcoord.tls.principals import Principal, Proof, Role, named_in, this_user
-from raftcoord.tls.session import TlsSession
+from raftcoord.tls.session import TlsSession, is_expiry
 
 CREDENTIALS_BYTES_MAX: Final = 64 << 10
 """Bytes of a file with a key, a certificate and the trusted authorities, which has about 3 KiB."""
@@ -41,6 +43,13 @@ VARIABLE: Final = "RAFTCOORD_CREDENTIALS"
 _BLOCK: Final = re.compile(r"-----BEGIN ([A-Z ]+)-----\n.*?\n-----END \1-----", re.DOTALL)
 _PROGRAM_ROLES: Final = (Role.OPERATOR, Role.CLIENT, Role.OBSERVER)
 _RENEW: Final = "issue a new one: raftcoord certs issue"
+_DAY_MS: Final = 86_400_000
+
+ROTATE: Final = "replace the authority before that date: run `raftcoord certs rotate` in its directory"
+NEW_AUTHORITY: Final = (
+    "copy the files cluster.yaml* from a node's directory to a new one, and run `raftcoord certs init --new-authority` "
+    "there"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,18 +73,44 @@ class Credentials:
     serial: str = ""
     token: str = field(default="", repr=False)
 
+    @property
+    def authority_expires_s(self) -> float:
+        """When the last of the trusted authorities expires (Unix time)."""
+        return _last_expiry_s(self.dialing)
+
 
 class Keyring:
-    """The credentials in the file ``path``. Raises ConfigError if they cannot be used."""
+    """The credentials in the file ``path``. Raises ConfigError if they cannot be used.
 
-    def __init__(self, path: Path) -> None:
+    ``warns``: log a warning if they expire soon.
+    """
+
+    def __init__(self, path: Path, *, warns: bool = True) -> None:
         self.path: Final = path
         self._seen = self._stamps()
         self.held = _read(path)
-        self._revoked = self._read_revoked()
-        if self.held.serial in self._revoked:
+        self.revoked = self._read_revoked()
+        if self.held.serial in self.revoked:
             raise ConfigError(f"{path} cannot be used: it was revoked; {_RENEW} {self.held.principal}")
         self._trouble = ""
+        self._nodes: dict[Principal, float] = {}  # the expiry of the certificate that each node presented last
+        self._warn_at_ms = 0
+        if warns:
+            self.warn_daily()
+
+    def warn_daily(self) -> None:
+        """Log the certificates that expire soon, unless that was done in the last day. Processes run for years."""
+        if wall_ms() < self._warn_at_ms:
+            return
+        self._warn_at_ms = wall_ms() + _DAY_MS
+        self.refresh()
+        held = self.held
+        if is_late(held.authority_expires_s):
+            log.warning("the certificate authority %s; %s", expiry_text(held.authority_expires_s), ROTATE)
+        if held.expires_s and is_late(held.expires_s):
+            log.warning("the certificate of %s %s; %s", held.principal, expiry_text(held.expires_s), renewal(self.path))
+        for node, expires_s in self._nodes.copy().items():
+            _warn_of_node(node, expires_s)
 
     @property
     def introduction(self) -> dict[str, str]:
@@ -93,13 +128,13 @@ class Keyring:
                 f"{self.path} is for {made.principal} in cluster {made.cluster} now, and was for {self.held.principal} "
                 f"in {self.held.cluster}: put the earlier file back"
             )
-        self.held, self._revoked, self._seen = made, revoked, seen
+        self.held, self.revoked, self._seen = made, revoked, seen
 
     def check(self, proof: Proof) -> None:
         """Raise NotTrusted if a certificate that was accepted earlier is not accepted any more."""
         if proof.issuer not in self.held.authorities:
             raise NotTrusted(f"its certificate was issued by {proof.issuer!r}, which is not trusted any more; {_RENEW}")
-        if proof.serial in self._revoked:
+        if proof.serial in self.revoked:
             raise NotTrusted(f"its certificate was revoked; {_RENEW} {proof.principal}")
         if proof.expires_s * 1000 <= wall_ms():
             raise NotTrusted(f"its certificate has expired; {_RENEW} {proof.principal}")
@@ -107,10 +142,10 @@ class Keyring:
     def _stamps(self) -> tuple[object, object]:
         """Values that change when a file is replaced."""
         revoked = self.path.with_name(issued.REVOKED)
-        return _stamp(self.path), _stamp(revoked) if revoked.exists() else None
+        return stamp(self.path), stamp(revoked) if revoked.exists() else None
 
-    def _read_revoked(self) -> frozenset[str]:
-        return frozenset(each.id for each in issued.read(self.path.parent, issued.REVOKED))
+    def _read_revoked(self) -> dict[str, issued.IssuedCredential]:
+        return {each.id: each for each in issued.read(self.path.parent, issued.REVOKED)}
 
     def refresh(self) -> None:
         """Like ``reload``, but log an error, once. For processes that are not signalled when there is a new file."""
@@ -144,7 +179,11 @@ class Keyring:
                 raise NotTrusted(
                     f"its certificate is for {principal}, and not for {wanted}; check the addresses in cluster.yaml"
                 )
-            return self._proof(principal, certificate)
+            proof = self._proof(principal, certificate)
+            if self._nodes.get(principal) != proof.expires_s:
+                self._nodes[principal] = proof.expires_s
+                _warn_of_node(principal, proof.expires_s)
+            return proof
 
         return TlsSession(self.held.dialing, prove, accepts=False)
 
@@ -191,10 +230,39 @@ def is_late(expires_s: float) -> bool:
     return expires_s * 1000 - wall_ms() < limits.CERTIFICATE_WARN_MS
 
 
+def expiry_text(expires_s: float) -> str:
+    """``expires on 2027-01-31``, or the same in the past tense."""
+    return f"{'expires' if expires_s * 1000 > wall_ms() else 'expired'} on {datetime.fromtimestamp(expires_s, UTC):%F}"
+
+
+def node_renewal(name: str) -> str:
+    """How to renew the certificate of a node that has joined."""
+    return f"run `raftcoord node invite {name} --renew` in the directory of the authority"
+
+
+def renewal(path: Path) -> str:
+    """How to renew the certificate in ``path``."""
+    role, _, name = path.stem.partition(".")
+    if os.access(path.with_name(issued.AUTHORITY), os.F_OK):
+        return "run `raftcoord certs renew`"
+    if role == Role.NODE.value and os.access(path.parent.parent / "joined", os.F_OK):
+        return node_renewal(name)
+    return f"run `raftcoord certs renew` in the directory of the authority, and copy the new file to {path}"
+
+
+def _warn_of_node(node: Principal, expires_s: float) -> None:
+    if is_late(expires_s) and expires_s * 1000 > wall_ms():  # otherwise it has left, or its connection fails
+        log.warning(
+            "%s connected with a certificate that %s; `raftcoord status` shows whether it still needs a renewal",
+            *(node, expiry_text(expires_s)),
+        )
+
+
 # -- reading ------------------------------------------------------------------------------------------------------
 
 
-def _stamp(path: Path) -> tuple[int, int, int]:
+def stamp(path: Path) -> tuple[int, int, int]:
+    """A value that changes with the file. Raises ConfigError."""
     try:
         status = path.stat()
     except OSError as error:
@@ -234,7 +302,12 @@ def _read(path: Path) -> Credentials:
             ) from None
         raise ConfigError(f"{path} contains no key with its certificate ({error.reason or error}); {_RENEW}") from None
     except NotTrusted as error:
-        raise ConfigError(f"{path} cannot be used: {_add_principal(str(error), path)}") from None
+        why = _add_principal(str(error), path)
+        if is_expiry(error):
+            why = f"its certificate has expired; {renewal(path)}"
+            if _last_expiry_s(_context(ssl.PROTOCOL_TLS_CLIENT, certificates[1:])) * 1000 <= wall_ms():
+                why = f"its authority has expired; {NEW_AUTHORITY}"
+        raise ConfigError(f"{path} cannot be used: {why}") from None
 
 
 def _is_reformatted(raw: bytes) -> bool:
@@ -266,8 +339,6 @@ def _with_certificate(path: Path, certificates: list[str]) -> Credentials:
     own = _test_certificate(path, nodes)
     principal, cluster = named_in(own)
     proof = _proof(principal, own)
-    if is_late(proof.expires_s):
-        log.warning("the certificate of %s expires on %s; %s %s", principal, own["notAfter"], _RENEW, principal)
     return Credentials(
         principal, cluster, proof.expires_s, _names(dialing), dialing, nodes, clients, proof.issuer, proof.serial
     )
@@ -286,6 +357,10 @@ def _context(protocol: int, authorities: list[str], own: Path | None = None) -> 
     if own is not None:
         made.load_cert_chain(own, password="")  # without a password, OpenSSL would ask for one at the terminal
     return made
+
+
+def _last_expiry_s(context: ssl.SSLContext) -> float:
+    return max((ssl.cert_time_to_seconds(str(each["notAfter"])) for each in context.get_ca_certs()), default=math.inf)
 
 
 def _names(context: ssl.SSLContext) -> tuple[str, ...]:

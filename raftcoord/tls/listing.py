@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -11,7 +12,7 @@ from raftcoord.errors import ConfigError
 from raftcoord.tls import issued
 from raftcoord.tls.issued import IssuedCredential
 from raftcoord.tls.keyring import Keyring, is_late
-from raftcoord.tls.principals import Role
+from raftcoord.tls.principals import Principal, Role
 
 
 class CredentialsRow(NamedTuple):
@@ -39,19 +40,31 @@ class CredentialsRow(NamedTuple):
 def listed(directory: Path) -> list[CredentialsRow]:
     """All credentials in ``directory``. Raises ConfigError if it cannot be read."""
     try:
-        paths = sorted(path for path in directory.iterdir() if path.is_file())  # Kubernetes mounts files as links
+        paths = certificate_files(directory)
         known = issued.read(directory, issued.TOKENS)
     except OSError as error:
         raise ConfigError(f"{directory} cannot be read: {error.strerror}; create it: raftcoord certs init") from None
+    return [*map(_row, paths), *map(_row_of, known)]
+
+
+def certificate_files(directory: Path) -> list[Path]:
+    """The files in ``directory`` that have a principal's certificate. Raises OSError."""
     roles = {role.value for role in Role}
-    found = [_row(path) for path in paths if path.suffix == ".pem" and path.name.partition(".")[0] in roles]
-    return found + [_row_of(each) for each in known]
+    paths = sorted(path for path in directory.iterdir() if path.is_file())  # Kubernetes mounts files as links
+    return [path for path in paths if path.suffix == ".pem" and path.name.partition(".")[0] in roles]
+
+
+def held_elsewhere(directory: Path, nodes: Iterable[str]) -> list[CredentialsRow]:
+    """The newest certificate of each of these nodes, if its key is only on the node's machine."""
+    newest = {each.principal: each for each in issued.read(directory, issued.ISSUED)}
+    absent = [Principal(Role.NODE, name) for name in nodes if not (directory / f"node.{name}.pem").exists()]
+    return [_row_of(newest[each])._replace(file="(on its machine)") for each in absent if each in newest]
 
 
 def _row(path: Path) -> CredentialsRow:
     who = path.stem.replace(".", ":", 1)
     try:
-        held = Keyring(path).held
+        held = Keyring(path, warns=False).held
     except ConfigError as error:
         return CredentialsRow(who, 0.0, path.name, str(error).removeprefix(f"{path} cannot be used: "))
     return CredentialsRow(str(held.principal), held.expires_s, path.name, "")

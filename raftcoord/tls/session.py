@@ -214,9 +214,10 @@ _UNKNOWN_AUTHORITY: Final = (
 )
 _NO_TLS: Final = "it does not use TLS; use the same cluster.yaml, with 'tls:', on both ends"
 
+_EXPIRED: Final = 10
 _VERIFY_ERRORS: Final = {
     9: "its certificate is not valid yet; compare the clocks of the two machines",
-    10: f"its certificate has expired; {_ISSUE}",
+    _EXPIRED: f"its certificate has expired; {_ISSUE}",
     18: f"its certificate is self-signed; {_ISSUE}",
     26: f"its certificate is for another purpose; {_ISSUE}",
     **dict.fromkeys((2, 19, 20, 21), f"its certificate {_UNKNOWN_AUTHORITY.format('this end', _ISSUE)}"),
@@ -254,3 +255,10 @@ def _explain(error: ssl.SSLError) -> str:
         return _VERIFY_ERRORS.get(error.verify_code, f"its certificate is wrong: {error.verify_message}")
     reason = error.reason or ""
     return next((text for part, text in _ERRORS if part in reason), f"TLS failed ({reason or error})")
+
+
+def is_expiry(error: BaseException | None) -> bool:
+    """Whether ``error`` was raised because this end found a certificate expired."""
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return error.verify_code == _EXPIRED
+    return error is not None and is_expiry(error.__context__)

@@ -74,6 +74,7 @@ def test_containers_share_one_database_and_warn_only_of_locks(
         assert not doctor_warns(url)
         assert "the ledger in" not in caplog.text
         with one.lock("payout"), two.lock("payout"):
+            assert "is new, but the database 'a' was used with another one" in caplog.text
             until(lambda: "with another local node" in caplog.text, "a program warns")
         assert doctor_warns(url)
 

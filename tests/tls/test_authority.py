@@ -87,7 +87,7 @@ def test_a_certificate_that_expires_soon_is_logged(tmp_path: Path, caplog: pytes
     assert not caplog.records
     Keyring(made.issue(Principal.parse("client:a"), days=29))
     assert "the certificate of client:a expires on" in caplog.text
-    assert caplog.text.strip().endswith("issue a new one: raftcoord certs issue client:a")
+    assert caplog.text.strip().endswith("run `raftcoord certs renew`")
 
 
 @pytest.mark.parametrize("port", ["accept", "accept_node"])
@@ -139,5 +139,5 @@ def test_the_error_for_an_expired_certificate_has_the_whole_command(
     issuing = Authority.init(tmp_path, "demo")
     before = datetime.datetime.now(datetime.UTC) - datetime.timedelta(days=5)
     monkeypatch.setattr(authority, "_now", lambda: before)
-    with pytest.raises(ConfigError, match=r"has expired; issue a new one: raftcoord certs issue node:n1$"):
+    with pytest.raises(ConfigError, match=r"has expired; run `raftcoord certs renew`$"):
         Keyring(issuing.issue(Principal.parse("node:n1"), days=2))

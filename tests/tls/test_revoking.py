@@ -112,7 +112,7 @@ def test_an_incomplete_line_is_refused_and_the_earlier_list_stays_in_use(tmp_pat
     file.write_text(str(entry)[:-1])
     with pytest.raises(ConfigError, match="revoked:1: this line is not ROLE:NAME, a time and 40 hex digits"):
         node.reload()
-    assert node._revoked == {entry.id}
+    assert node.revoked.keys() == {entry.id}
 
 
 def test_certificates_of_a_directory_without_a_list_can_be_revoked(tmp_path: Path, authority: Authority) -> None:

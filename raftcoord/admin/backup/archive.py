@@ -28,7 +28,7 @@ from raftcoord.admin.backup.survivors import LastEntry
 from raftcoord.consensus.group import STORE_DELAY
 from raftcoord.errors import ConfigError, CorruptionError, StorageError
 from raftcoord.storage import files
-from raftcoord.storage.directory import DirectoryLock, check_room
+from raftcoord.storage.directory import check_room, is_in_use
 from raftcoord.storage.errors import NO_SPACE, opening
 from raftcoord.storage.schema import sync_file
 from raftcoord.storage.snapshot import SnapshotInfo, check_snapshot, write_snapshot
@@ -78,7 +78,7 @@ def write(directory: Path, target: Path) -> tuple[Manifest, int]:
             "all nodes, copy their data directories, start them with this release, and then make the backup"
         )
     owner = files.owner(directory)
-    if _is_in_use(directory):  # let the node store the decisions that it has already reported
+    if is_in_use(directory):  # let the node store the decisions that it has already reported
         time.sleep(2 * STORE_DELAY)
     try:
         _leave_room(directory / files.DB_FILE, target.absolute().parent)
@@ -208,12 +208,4 @@ def inspect_node(directory: Path) -> Source:
     must_have_node(directory)
     with opening(directory / files.DB_FILE):
         node, last = files.owner(directory).node, LastEntry(*files.applied(directory))
-        return Source(last, _is_in_use(directory), node, directory)
-
-
-def _is_in_use(directory: Path) -> bool:
-    try:
-        DirectoryLock(directory).release()
-    except ConfigError:
-        return True
-    return False
+        return Source(last, is_in_use(directory), node, directory)

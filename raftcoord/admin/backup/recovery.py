@@ -16,6 +16,7 @@ import asyncio
 import os
 import shutil
 import statistics
+from collections.abc import Iterable
 from contextlib import closing
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -23,7 +24,7 @@ from typing import Final, NamedTuple
 from raftcoord import limits
 from raftcoord._internal import permissions
 from raftcoord.api.times import clock_text
-from raftcoord.config import Address, Config
+from raftcoord.config import Address, Config, NodeConfig
 from raftcoord.core.tables.decision import ROWS, decisions_in
 from raftcoord.core.tables.lost_range import LostRange, extend_range
 from raftcoord.core.tables.members import Member, Members
@@ -33,6 +34,7 @@ from raftcoord.errors import ConfigError, StorageError
 from raftcoord.limits import ClockBounds
 from raftcoord.storage.directory import DirectoryLock
 from raftcoord.storage.errors import opening
+from raftcoord.storage.known_members import MemberRecord, is_grown, leftovers, members_of, remember, rows_of
 from raftcoord.storage.node_db import NodeDb
 from raftcoord.storage.records import SnapshotHead
 from raftcoord.storage.schema import connect, sync_file
@@ -116,6 +118,8 @@ def recover_cluster(
         sync_file(target.parent)
     except OSError as error:
         raise StorageError(f"the data of node {name} cannot be created in {target}: {error}") from None
+    if config.path is not None and (is_grown(config) or leftovers(config.path)):
+        remember(config, MemberRecord(head.cluster, head.index, rows_of(head.fields["members"])), is_recovery=True)
     return RecoveredCluster(node.name, target, head.fields["members"], head.fields["gap"], moved)
 
 
@@ -214,18 +218,21 @@ def _since_ms(horizon_ms: int, until_ms: int) -> int:
     return horizon_ms if horizon_ms <= until_ms - limits.RETENTION_MS_MIN else 0
 
 
-def running_nodes(config: Config) -> list[str]:
-    """The names of the nodes that are running. Blocks.
+def running_nodes(config: Config, more: Iterable[NodeConfig] = ()) -> list[str]:
+    """The names of the running nodes, among the members, those in cluster.yaml and ``more``. Blocks.
 
     Recreating a cluster while old nodes run would give two clusters with one id, and two outcomes. A node counts as
     running if one of its ports keeps a connection open. No answer is needed, because a node gives none without valid
     certificates or while it is stopped by SIGSTOP.
     """
-    return asyncio.run(_running(config))
+    nodes: dict[Address, NodeConfig] = {}
+    for node in (*members_of(config), *more, *config.nodes):
+        nodes.setdefault(node.peer, node)  # a member may have the address of a former one
+    return asyncio.run(_running(nodes.values()))
 
 
-async def _running(config: Config) -> list[str]:
-    places = [(node.name, address) for node in config.nodes for address in (node.client, node.peer)]
+async def _running(nodes: Iterable[NodeConfig]) -> list[str]:
+    places = [(node.name, address) for node in nodes for address in (node.client, node.peer)]
     held = await asyncio.gather(*(_is_held(address) for _, address in places))
     return list(dict.fromkeys(name for (name, _), is_held in zip(places, held, strict=True) if is_held))
 

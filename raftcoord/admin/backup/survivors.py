@@ -60,6 +60,7 @@ class Survivor(NamedTuple):
     voters: tuple[str, ...]
     proposed: str
     terms: tuple[LastEntry, ...]
+    members: Members | None = None
 
     def term_at(self, index: int) -> int | None:
         """The term of an entry, or None if the log does not show it."""
@@ -106,6 +107,7 @@ def survey(directory: Path) -> Survivor:
         () if members is None else tuple(each.identity for each in members.members if each.voter),
         proposed,
         tuple(LastEntry(term, first) for term, first in {row.term: row.index for row in reversed(log)}.items()),
+        members,
     )
 
 

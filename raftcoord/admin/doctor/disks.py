@@ -24,6 +24,7 @@ from raftcoord.config import Config, NodeConfig
 from raftcoord.errors import ConfigError
 from raftcoord.processes.local_cluster import LocalCluster
 from raftcoord.storage.directory import CONTAINER_LAYER, IN_MEMORY, NETWORK, OF_THE_HOST, kind_of
+from raftcoord.storage.known_members import is_grown, members_of
 
 FREE_BYTES_ERROR: Final = 128 << 20
 """Free bytes below which a node may stop within minutes. Its log keeps up to 64 MiB, and the write-ahead log of
@@ -216,7 +217,7 @@ def directories(config: Config) -> list[Row]:
     rows: list[Row] = []
     measured_devices: set[int] = set()
     local = LocalCluster(config)
-    for node in config.nodes:
+    for node in members_of(config) if is_grown(config) else config.nodes:
         try:
             rows += _directory(node, local, measured_devices)
         except (OSError, ConfigError) as error:
@@ -230,7 +231,7 @@ def directories(config: Config) -> list[Row]:
 def _directory(node: NodeConfig, local: LocalCluster, measured_devices: set[int]) -> list[Row]:
     """``measured_devices``: devices whose fsync has been measured."""
     subject, directory = f"node {node.name}", node.data_dir
-    pid = local.pid(node.name)
+    pid = local.pid(node.name) if node in local.config.nodes else None
     there = directory.exists()
     if not there and pid is None:
         what = f"{directory} is not on this machine, or the node was never started here; it was not checked"

@@ -9,21 +9,23 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator, Mapping
 from datetime import UTC, datetime
+from pathlib import Path
 from typing import Final
 
 from raftcoord import __version__
 from raftcoord._internal.env import wall_ms
+from raftcoord.admin import advice, revocations
 from raftcoord.admin.doctor.clocks import ClockOffset, measured
 from raftcoord.admin.doctor.findings import CLUSTER, LEADER, REACHABLE, Row, Severity
 from raftcoord.api.answers import NodeStatus, not_raised
-from raftcoord.api.leader import leader_among, not_voting, voters
+from raftcoord.api.leader import leader_among, not_voting, voters, waiting
 from raftcoord.api.problems import WORK_PROBLEMS, ProblemKind, problems_of
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.config import Config
 from raftcoord.errors import ConfigError, RaftcoordError
 from raftcoord.node.main import OPEN_TO_ALL
 from raftcoord.processes.local_cluster import LocalCluster
-from raftcoord.tls.keyring import is_late
+from raftcoord.tls.keyring import is_late, node_renewal
 
 ASK_S: Final = 3.0
 """How long a node may take to answer (s)."""
@@ -66,8 +68,8 @@ async def clocks(client: AsyncClient, answers: NodeAnswers, now_ms: Callable[[],
     return found
 
 
-def judge(answers: NodeAnswers) -> list[Row]:
-    """The rows that follow from the nodes' answers."""
+def judge(answers: NodeAnswers, is_grown: bool = False) -> list[Row]:
+    """The rows that follow from the nodes' answers. ``is_grown``: the nodes were invited."""
     answering = {name: info for name, info in answers.items() if isinstance(info, dict)}
     leads = leader_among(answering)
     leader = None if leads is None else leads.name
@@ -75,11 +77,14 @@ def judge(answers: NodeAnswers) -> list[Row]:
     removed = {
         name for name in answers.keys() - answering.keys() if known and name not in known
     }  # judge_members has a row for them
-    rows = [_reachable(name, info) for name, info in answers.items() if name not in removed]
-    rows.append(_led(leader, answers))
-    rows += judge_members(answering, tuple(answers), leader)
-    rows += _waiting(answering)
-    rows += _links(answering)
+    rows = [_reachable(name, answers, is_grown) for name in answers if name not in removed]
+    rows.append(_led(leader, answers, is_grown))
+    rows += judge_members(answering, tuple(answers), leader, is_grown)
+    if is_grown and leader is None and (empty := waiting(answering)):
+        fix = "put its data directory back, if you have it"
+        rows += [Row(f"node {name}", "takes part", Severity.ERROR, advice.NO_DATA, fix) for name in empty]
+    else:
+        rows += [*_waiting(answering), *_links(answering)]
     rows += _participants(answering)
     rows += _problems(answering)
     if leader is not None:
@@ -88,17 +93,19 @@ def judge(answers: NodeAnswers) -> list[Row]:
     return rows
 
 
-def _reachable(name: str, info: NodeStatus | RaftcoordError) -> Row:
-    subject = f"node {name}"
+def _reachable(name: str, answers: NodeAnswers, is_grown: bool) -> Row:
+    subject, info = f"node {name}", answers[name]
     if isinstance(info, dict):
         return Row(subject, REACHABLE, Severity.OK, f"{info['role']} in term {info['term']}, release {info['version']}")
     fix = f"raftcoord node start {name} on its machine; to see why it stopped: raftcoord node logs {name}"
+    if is_grown:
+        fix = advice.for_down_node(name, answers)
     if isinstance(info, ConfigError):
         fix = f"correct the addresses of {name} in cluster.yaml, or stop the process that uses them"
     return Row(subject, REACHABLE, Severity.ERROR, str(info), fix)
 
 
-def _led(leader: str | None, answers: NodeAnswers) -> Row:
+def _led(leader: str | None, answers: NodeAnswers, is_grown: bool) -> Row:
     answering, idle = sum(isinstance(info, dict) for info in answers.values()), len(not_voting(answers))
     votes = f", {answering - idle} of them vote" if idle else ""
     if leader is not None:
@@ -117,6 +124,8 @@ def _led(leader: str | None, answers: NodeAnswers) -> Row:
         if answering
         else "start the nodes on each machine: raftcoord up -d"
     )
+    if is_grown:
+        fix = f"start the unreachable nodes; {advice.for_no_leader(answers)}"
     return Row(CLUSTER, LEADER, Severity.ERROR, what, fix)
 
 
@@ -239,7 +248,9 @@ def judge_resolver(config: Config) -> list[Row]:
     return [Row(*RESOLVER, Severity.WARNING, what, "raftcoord up, or raftcoord resolver run on its machine")]
 
 
-def judge_members(answering: Mapping[str, NodeStatus], file: tuple[str, ...], leader: str | None) -> Iterator[Row]:
+def judge_members(
+    answering: Mapping[str, NodeStatus], file: tuple[str, ...], leader: str | None, is_grown: bool = False
+) -> Iterator[Row]:
     """Compare the members that the leader knows with ``file``, the nodes in cluster.yaml."""
     if leader is None or not answering[leader].get("members"):
         return
@@ -251,6 +262,7 @@ def judge_members(answering: Mapping[str, NodeStatus], file: tuple[str, ...], le
         yield Row(CLUSTER, "members", Severity.WARNING, f"node {learner} is catching up and does not vote yet", fix)
     for name in sorted(set(file) - set(names)):
         fix = f"add it with raftcoord node add {name}, or remove it from cluster.yaml"
+        fix = advice.for_non_member(name) if is_grown else fix
         yield Row(CLUSTER, "members", Severity.WARNING, f"cluster.yaml lists {name}, which is not a member", fix)
     for name in sorted(set(names) - set(file)):
         fix = f"add it to cluster.yaml, or remove it with raftcoord node remove {name}"
@@ -259,23 +271,23 @@ def judge_members(answering: Mapping[str, NodeStatus], file: tuple[str, ...], le
         )
     if len(voters) % 2 == 0:
         fix = "change to an odd number of nodes with raftcoord node add or raftcoord node remove"
+        fix = "run `raftcoord node invite` in the directory of the authority" if is_grown else fix
         what = f"{len(voters)} voters tolerate no more failures than {len(voters) - 1}"
         yield Row(CLUSTER, "members", Severity.WARNING, what, fix)
     if names == sorted(file) == sorted(voters) and len(voters) % 2:
         yield Row(CLUSTER, "members", Severity.OK, f"epoch {epoch}: {', '.join(names)}")
 
 
-def judge_certificates(answers: Mapping[str, NodeStatus]) -> Iterator[Row]:
+def judge_certificates(answers: Mapping[str, NodeStatus], is_grown: bool = False) -> Iterator[Row]:
     """A row for the certificate of each node that answers, if the cluster uses TLS."""
     for name, status in answers.items():
         if "certificate" in status:
             expires_s = status["certificate"]["expires_s"]
             what = f"the certificate is valid until {datetime.fromtimestamp(expires_s, UTC):%Y-%m-%d}"
+            fix = node_renewal(name) if is_grown else f"raftcoord certs issue node:{name}; then copy the file there"
             if expires_s * 1000 <= wall_ms():
-                fix = f"raftcoord certs issue node:{name}; then copy the file there, and restart the node"
                 yield Row(f"node {name}", "certificate", Severity.ERROR, f"{what}, so it is no longer accepted", fix)
             elif is_late(expires_s):
-                fix = f"raftcoord certs issue node:{name}; then copy the file there, and reload the node with kill -HUP"
                 yield Row(
                     f"node {name}",
                     "certificate",
@@ -285,6 +297,17 @@ def judge_certificates(answers: Mapping[str, NodeStatus]) -> Iterator[Row]:
                 )
             else:
                 yield Row(f"node {name}", "certificate", Severity.OK, what)
+
+
+async def judge_revocations(client: AsyncClient, directory: Path | None) -> list[Row]:
+    """A row for each node that accepts credentials which the authority or another node has revoked."""
+    try:
+        lacking = [] if directory is None else (await revocations.compare(client, directory)).lacking
+    except ConfigError as error:
+        return [Row(CLUSTER, "revocations", Severity.NOTE, f"not checked: {error}")]
+    fix = "run `raftcoord certs revoke --resend` in the directory of the authority"
+    what = "the node still accepts revoked credentials"
+    return [Row(f"node {name}", "revocations", Severity.WARNING, what, fix) for name in lacking]
 
 
 def judge_ports(config: Config) -> Iterator[Row]:

@@ -19,11 +19,14 @@ from raftcoord.admin.doctor.databases import DatabaseLook
 from raftcoord.admin.doctor.findings import CLUSTER, DoctorReport, Row, Severity
 from raftcoord.api.answers import DamagePage
 from raftcoord.client.asynchronous import AsyncClient
+from raftcoord.client.members import remember_answers
 from raftcoord.config import Config, NodeConfig
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.errors import ConfigError, RaftcoordError, Unavailable
 from raftcoord.node.preflight import LISTEN, why_local_only
 from raftcoord.rpc.destination import LOOKUP_S_MAX
+from raftcoord.storage.known_members import is_grown, local_nodes, members_of
+from raftcoord.tls.expiry import expiring
 from raftcoord.tls.keyring import VARIABLE, keyring_for, node_credentials
 from raftcoord.tls.principals import Role
 from raftcoord.types import State, TxId
@@ -110,7 +113,9 @@ class _Examination:
             times = await nodes.clocks(client, answers, self._now_ms)
             answering = {name: info for name, info in answers.items() if isinstance(info, dict)}
             rows += clocks.judge_clocks(times, self._config.retention_ms)
-            rows += nodes.judge_certificates(answering)
+            remember_answers(self._config, answers)
+            rows += nodes.judge_certificates(answering, is_grown(self._config))
+            rows += await nodes.judge_revocations(client, self._config.tls) if answering else []
             rows += clocks.judge_horizon(answering, times, self._now_ms(), self._config.retention_ms)
             found = await self._damages(client) if ids else found
             rows += await self._unfinished(client, found) if ids else []
@@ -121,7 +126,7 @@ class _Examination:
             rows += each.rows
             if each.found is not None:
                 rows += branches.judge_prepared(resource.name, named, each.found, cluster, states)
-        return [*nodes.judge(answers), *branches.judge_damages(found), *rows]
+        return [*nodes.judge(answers, is_grown(self._config)), *branches.judge_damages(found), *rows]
 
     async def _damages(self, client: AsyncClient) -> DamagePage | RaftcoordError:
         try:
@@ -183,9 +188,9 @@ class _Examination:
             return [Row(clocks.HERE, "directory", Severity.WARNING, what, "run this as the user that runs the nodes")]
 
     def _here(self) -> list[Row]:
-        if self._config.url:
-            return list(nodes.judge_ports(self._config))
-        here = [*disks.directories(self._config), *nodes.judge_resolver(self._config)]
+        here = [Row(who, "certificate", Severity.WARNING, what, fix) for who, what, fix in expiring(self._config.tls)]
+        if not self._config.url:
+            here += [*disks.directories(self._config), *nodes.judge_resolver(self._config)]
         return [*here, *nodes.judge_ports(self._config)]
 
     # -- progress --------------------------------------------------------------------------------------------------
@@ -205,12 +210,13 @@ class _Examination:
 
 
 def _read(config: Config) -> Row:
+    count = len(members_of(config) if is_grown(config) else config.nodes)
     resources = f", {len(config.resources)} resources" if config.resources else ", no resources"
     return Row(
         CLUSTER,
         "URL" if config.url else "cluster.yaml",
         Severity.OK,
-        f"{config.path or config.url}: {len(config.nodes)} nodes{resources}",
+        f"{config.path or config.url}: {count} nodes{resources}",
     )
 
 
@@ -256,4 +262,4 @@ async def listening(config: Config) -> list[Row]:
         fix = f"add {LISTEN} to node {node.name} in cluster.yaml"
         return [Row(f"node {node.name}", "address", Severity.WARNING, what, fix)] if what else []
 
-    return [row for rows in await asyncio.gather(*map(judge, config.nodes)) for row in rows]
+    return [row for rows in await asyncio.gather(*map(judge, local_nodes(config))) for row in rows]

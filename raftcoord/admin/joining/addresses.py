@@ -52,16 +52,20 @@ class AddressOptions(NamedTuple):
         http = self.at(self.http_port) if self.http_port else None
         return NodeConfig(NodeName(name), peer, client, data_dir / name, http, self.bind_host())
 
+    def differences(self, node: NodeConfig) -> list[str]:
+        """The names of the options that contradict the existing ``node``."""
+        stored = (node.peer.host, node.listen, node.peer.port, node.client.port, node.http and node.http.port)
+        options = zip(self._fields, self, stored, strict=True)
+        return [name for name, given, value in options if given is not None and str(given).strip("[]") != str(value)]
+
     def check_unchanged(self, node: NodeConfig, path: Path | None) -> None:
         """Raise ConfigError if an option contradicts the existing ``node``."""
-        stored = (node.peer.host, node.listen, node.peer.port, node.client.port, node.http and node.http.port)
-        for name, given, value in zip(self._fields, self, stored, strict=True):
-            if given is not None and str(given).strip("[]") != str(value):
-                raise ConfigError(
-                    f"node {node.name} is already set up, and its configuration does not match "
-                    f"--{name.replace('_', '-')} {given}. Nothing was changed. Omit the option, or change the node's "
-                    f"addresses in {path}"
-                )
+        for name in self.differences(node):
+            raise ConfigError(
+                f"node {node.name} is already set up, and its configuration does not match "
+                f"--{name.replace('_', '-')} {getattr(self, name)}. Nothing was changed. Omit the option, or change "
+                f"the node's addresses in {path}"
+            )
 
 
 def _address(option: str, host: str, port: int) -> Address:
@@ -82,6 +86,15 @@ def listen_on(address: Address, option: str) -> socket.socket:
         else:
             why = "it is not an address of this machine. Nothing was changed. Correct --address, or add --listen"
         raise ConfigError(f"cannot listen on {address}: {why}") from None
+
+
+def is_own_address(address: Address) -> bool:
+    """Whether this machine can listen on the host of ``address``."""
+    try:
+        listen_on(Address(address.host, 0), "").close()
+    except ConfigError:
+        return False
+    return True
 
 
 def check_ports(node: NodeConfig, own: Collection[int] = ()) -> None:

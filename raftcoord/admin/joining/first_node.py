@@ -16,6 +16,7 @@ from raftcoord.errors import ConfigError, RaftcoordError
 from raftcoord.processes import certificates
 from raftcoord.processes.autostart import _NODES, locked_directory
 from raftcoord.processes.local_cluster import LocalCluster
+from raftcoord.storage.known_members import is_grown, members_of, other_members
 from raftcoord.tls.principals import Principal, Role
 
 _LOCAL_CLIENT: Final = Principal(Role.CLIENT, "local")
@@ -25,7 +26,19 @@ _MOVING: Final = "moving"
 
 def must_move(config: Config, options: AddressOptions) -> bool:
     """Whether the cluster needs TLS or another address before a node can join at ``options``."""
-    return config.tls is None or (config.nodes[0].peer.loopback and not options.at(1).loopback)
+    return config.tls is None or all(node.peer.loopback and not options.at(1).loopback for node in members_of(config))
+
+
+def is_corrected(config: Config, options: AddressOptions) -> bool:
+    """Whether ``options`` change the first node, and this command can restart it with them.
+
+    Once other nodes have its addresses in their files, only its HTTP port can change.
+    """
+    node, *others = config.nodes
+    if others or LocalCluster(config).pid(node.name) is None:
+        return False
+    changed = options.differences(node)
+    return changed == ["http_port"] or (bool(changed) and not other_members(config))
 
 
 def resume(config: Config) -> None:
@@ -37,11 +50,13 @@ def resume(config: Config) -> None:
             _start(config)
 
 
-def move(config: Config, options: AddressOptions, members: int) -> Config:
+def move(config: Config, options: AddressOptions, members: int, days: int) -> Config:
     """Restart the only node with TLS at its new addresses. If it does not start there, it is put back."""
     path = config.path
     assert path is not None
-    if max(members, len(config.nodes)) > 1:
+    certificates.check_own_authority(config)
+    stays = config.tls is not None and options.differences(config.nodes[0]) == ["http_port"]
+    if max(members, len(config.nodes)) > 1 and not stays:
         raise ConfigError(
             "joining requires TLS and addresses that the new machine can reach, and only a single-node cluster is "
             "reconfigured automatically. Nothing was changed. Remove the other nodes with `raftcoord node remove` and "
@@ -58,14 +73,21 @@ def move(config: Config, options: AddressOptions, members: int) -> Config:
                 f"Nothing was changed. Stop the node, run `raftcoord up -d -c {path}` on its machine, and run "
                 "`raftcoord node invite` on that machine"
             )
-        new = dataclasses.replace(options.node(old.name, config.data_dir), http=old.http)
+        if is_grown(config):  # keep the ports that an earlier invitation has selected
+            options = options._replace(
+                peer_port=options.peer_port or old.peer.port, client_port=options.client_port or old.client.port
+            )
+            if old.http is not None and old.http.host == old.peer.host:
+                options = options._replace(http_port=options.http_port or old.http.port)
+        new = options.node(old.name, config.data_dir)
+        new = dataclasses.replace(new, http=new.http or old.http)
         check_ports(new, [each.port for each in (old.peer, old.client, old.http) if each])
         text = _NODES.sub(lambda _: f"nodes:\n{yaml_item(new)}", before.rstrip("\n") + "\n")
         text += "" if config.tls else f"tls: {certificates.DIRECTORY}\n"
         moved = Config.parse(text, path)
         for resource in moved.resources:
             resource.url()  # raises if the resolver could not be restarted without a variable
-        _issue(moved, cluster.participants())
+        _issue(moved, cluster.participants(), days)
         permissions.replace_file(config.data_dir / _MOVING, "")
         cluster.resolver.stop()  # first, because it would wait for a node that has gone
         cluster.process(old.name).stop()  # before the file changes, so that a running node always matches the file
@@ -80,13 +102,13 @@ def move(config: Config, options: AddressOptions, members: int) -> Config:
     return moved
 
 
-def _issue(config: Config, participants: list[str]) -> None:
+def _issue(config: Config, participants: list[str], days: int) -> None:
     authority = certificates.authority_of(config, may_found=True)
     node = Principal(Role.NODE, config.nodes[0].name)
-    authority.issue(node, hosts=certificates.hosts_of(config, node))
+    authority.issue(node, days=days, hosts=certificates.hosts_of(config, node))
     if authority.is_due(_LOCAL_CLIENT):
-        authority.issue(_LOCAL_CLIENT)
-    certificates.prepare(config, participants)
+        authority.issue(_LOCAL_CLIENT, days=days)
+    certificates.prepare(config, participants, days=days)
 
 
 def _start(config: Config) -> None:

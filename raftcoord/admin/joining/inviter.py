@@ -17,15 +17,20 @@ from typing import Any, Final, NamedTuple
 
 from raftcoord import limits
 from raftcoord._internal.env import wall_ms
+from raftcoord.admin import revocations
 from raftcoord.admin.joining import first_node, invitation
-from raftcoord.admin.joining.addresses import AddressOptions, listen_on
+from raftcoord.admin.joining.addresses import AddressOptions, is_own_address, listen_on
 from raftcoord.admin.joining.invitation import Invitation
 from raftcoord.admin.joining.tokens import SECRET_BYTES, JoinToken
 from raftcoord.api import fields, operations
+from raftcoord.api.leader import leader_among
 from raftcoord.client.asynchronous import AsyncClient
+from raftcoord.client.members import remember_answers, remember_status
 from raftcoord.config import Address, Config, NodeConfig
-from raftcoord.errors import ConfigError, LocalProtocolError, NotTrusted, RaftcoordError, Unavailable
+from raftcoord.errors import ConfigError, InDoubt, LocalProtocolError, NotTrusted, RaftcoordError, Unavailable
 from raftcoord.processes.certificates import authority_of, hosts_of
+from raftcoord.storage.known_members import joined_name, members_of
+from raftcoord.storage.started import with_data
 from raftcoord.tls import issued
 from raftcoord.tls.authority import has_same_key, serial_of
 from raftcoord.tls.keyring import VARIABLE, keyring_for
@@ -51,6 +56,7 @@ class InviteOptions(NamedTuple):
     port: int
     why: str
     addresses: AddressOptions
+    days: int = issued.LONGEST_DAYS
 
 
 def invite(
@@ -68,19 +74,37 @@ def invite(
     own = addresses.at(options.port)
     with listen_on(Address(addresses.bind_host() or own.host, own.port), "--port") as listener:
         first_node.resume(config)
-        if first_node.must_move(config, addresses):
+        if first_node.must_move(config, addresses) or first_node.is_corrected(config, addresses):
             members = asyncio.run(_members_of(config))
             _check_name(options, members)
-            config = first_node.move(config, addresses, len(members))
+            config = first_node.move(config, addresses, len(members), options.days)
             report(
                 f"node {config.nodes[0].name} restarted with TLS at {config.nodes[0].client}. Django and Client.local "
                 "reconnect automatically; restart other programs and participants"
             )
         else:
-            addresses._replace(address=None, listen=None).check_unchanged(config.nodes[0], config.path)
+            _check_addresses(config, addresses, report)
         assert config.tls is not None
         with invitation.locked(config.tls):
             asyncio.run(_Inviter(config, options, own, report).run(listener, on_token))
+
+
+def _check_addresses(config: Config, addresses: AddressOptions, report: Callable[[str], None]) -> None:
+    """The options cannot change a node of this directory, so they apply only to this command."""
+    ports = addresses._replace(address=None, listen=None)
+    here = [node for node in members_of(config) if node.data_dir.exists()]
+    if not here and ports.differences(config.nodes[0]):
+        raise ConfigError(
+            f"no node runs from {config.path}, so --peer-port, --client-port and --http-port do not apply. Nothing was "
+            "changed. To select the ports of the new node, pass them to `raftcoord node join`"
+        )
+    if here:
+        ports.check_unchanged(here[0], config.path)
+        if all(addresses.differences(node) for node in here):
+            report(
+                f"--address and --listen apply only to this invitation. Node {here[0].name} stays at {here[0].peer}; "
+                f"to move it, change its addresses in {config.path} and in the files of the other nodes"
+            )
 
 
 def _check_operator(config: Config) -> None:
@@ -102,6 +126,7 @@ def _check_operator(config: Config) -> None:
 
 def _own_host(config: Config) -> str:
     here = [node for node in config.nodes if node.data_dir.exists()]
+    here = here or [node for node in members_of(config) if is_own_address(node.peer)]
     if config.tls is None or not here:
         raise ConfigError(
             "this machine's address is not known; pass the address at which the new machine can reach this one: "
@@ -160,6 +185,7 @@ class _Inviter:
         self._authority = authority_of(config)
         self._context = self._authority.inviter_context()
         self._delivered = False
+        self._has_leader = True
 
     @property
     def _token(self) -> JoinToken:
@@ -167,7 +193,8 @@ class _Inviter:
 
     async def run(self, listener: socket.socket, on_token: Callable[[str, JoinToken], None]) -> None:
         async with AsyncClient.from_config(self._config, name="invite") as self._client:
-            self._open = self._interrupted() or self._create((await _status(self._client))["members"])
+            self._open = self._interrupted() or self._create(await self._members())
+            self._authority.add_revoked((await revocations.compare(self._client, self._directory)).certificates)
             await self._record("invited to renew its certificate" if self._open.renews else "invited")
             invitation.store(self._directory, self._open)
             try:
@@ -179,6 +206,22 @@ class _Inviter:
             finally:
                 if not self._open.certificate:  # Ctrl-C cancels an unused token
                     invitation.close(self._directory)
+
+    async def _members(self) -> list[dict[str, Any]]:
+        """A renewal uses the recorded members, because the nodes may be down until they have their certificates."""
+        if not self._options.renew:
+            return list((await self._status())["members"])
+        answers = await self._client.nodes()
+        remember_answers(self._config, answers)
+        self._has_leader = leader_among(answers) is not None
+        nodes = members_of(self._config)
+        return [{"name": each.name, "peer": str(each.peer), "client": str(each.client)} for each in nodes]
+
+    async def _status(self) -> dict[str, Any]:
+        status = await _status(self._client)
+        if status["cluster"]:
+            remember_status(self._config, status)
+        return status
 
     def _next_step(self) -> str:
         name = self._open.node
@@ -205,6 +248,10 @@ class _Inviter:
     def _create(self, members: list[dict[str, Any]]) -> Invitation:
         options = self._options
         _check_name(options, members)
+        if options.renew and options.name in with_data(self._config) and not joined_name(self._config):
+            raise LocalProtocolError(
+                f"node {options.name} uses the certificates in this directory; run `raftcoord certs renew --all`"
+            )
         # The name of a former member may still have its old address in some cluster.yaml.
         principals = [each.principal for each in issued.read(self._directory, issued.ISSUED)]
         taken = {each.name for each in principals if each.role is Role.NODE}
@@ -221,9 +268,14 @@ class _Inviter:
 
     async def _record(self, what: str) -> None:
         number = hashlib.sha256(self._token.secret).hexdigest()[:8]
-        await self._client.ask(
-            operations.RECORD_INVITATION, self._open.node, f"{what} (invitation {number})", self._options.why
-        )
+        entry = self._open.node, f"{what} (invitation {number})", self._options.why
+        try:
+            if self._has_leader:
+                await self._client.ask(operations.RECORD_INVITATION, *entry)
+        except (Unavailable, InDoubt):
+            if not self._open.renews:
+                raise
+            self._has_leader = False
 
     async def _wait_until_used(self) -> None:
         while not (self._delivered if self._open.renews else self._open.certificate):
@@ -234,6 +286,8 @@ class _Inviter:
     async def _finish(self) -> None:
         name = self._open.node
         self._report(f"node {name} at {self._open.peer} has received its certificate")
+        if not self._has_leader:
+            self._report("the cluster has no quorum, so this renewal is not in the audit log")
         if not self._open.renews:
             try:
                 async with asyncio.timeout(_CATCH_UP_S):
@@ -254,7 +308,7 @@ class _Inviter:
         added_epoch, polls_down = 0, 0
         while True:
             with suppress(Unavailable):
-                status = await _status(self._client)
+                status = await self._status()
                 votes = {member["name"]: member["voter"] for member in status["members"]}
                 if votes.get(name):
                     return sorted(each for each in votes if votes[each])
@@ -311,13 +365,13 @@ class _Inviter:
             raise ConfigError(
                 f"the token is for node {name}, and must be used with {wanted}; pass that directory with --directory"
             )
-        config = self._config_for(_node(name, peer, client), (await _status(self._client))["members"])
+        config = self._config_for(_node(name, peer, client), await self._members())
         if dry_run:
             return {"node": name}
         self._check_token(secret, csr)  # another request may have used it during the await
         if not self._open.certificate:
             principal = Principal(Role.NODE, name)
-            certificate = self._authority.sign(principal, csr, hosts_of(config, principal))
+            certificate = self._authority.sign(principal, csr, hosts_of(config, principal), self._options.days)
             used = dataclasses.replace(self._open, certificate=certificate, peer=peer)
             invitation.store(self._directory, used)
             self._open = used

@@ -28,14 +28,14 @@ from raftcoord.errors import ConfigError, NotTrusted, Unavailable
 from raftcoord.processes.autostart import _NODES, FILE, locked_directory
 from raftcoord.processes.certificates import DIRECTORY
 from raftcoord.processes.local_cluster import LocalCluster
-from raftcoord.storage.started import with_data
+from raftcoord.storage.directory import is_in_use
+from raftcoord.storage.known_members import JOINED
 from raftcoord.tls import authority, issued
 from raftcoord.tls.keyring import credentials_of
 from raftcoord.tls.principals import Principal, Role
 from raftcoord.types import checked_name
 
 _KEY: Final = "join.key"
-_JOINED: Final = "joined"
 _TIMEOUT_S: Final = 30.0
 _ADDED_S: Final = 60.0
 """How long a running node waits for the inviter to add it (s)."""
@@ -64,15 +64,16 @@ def join(token: JoinToken, directory: Path, options: AddressOptions) -> Joined:
 
 
 def _join(token: JoinToken, directory: Path, options: AddressOptions) -> Joined:
-    existing, *used = _read(directory / _JOINED).split() or [""]
+    existing, *used = _read(directory / JOINED).split() or [""]
     stored_key = _read(directory / _KEY)
     if existing:
         config = Config.load(directory)
         node = config.node(existing)
-        options.check_unchanged(node, config.path)
         if issued.token_id(token.text) in used:
+            options._replace(http_port=None).check_unchanged(node, config.path)
             (directory / _KEY).unlink(missing_ok=True)
-            return Joined(config if existing in with_data(config) else _with_later_members(config, existing), existing)
+            return Joined(_with_http_port(config, node, options) if options.differences(node) else config, existing)
+        options.check_unchanged(node, config.path)
         if token.fingerprint not in authority.fingerprints_in(_credentials(config, existing)):
             raise NotTrusted(
                 f"the token is for another cluster, not for the cluster of node {existing} in {directory}. Nothing "
@@ -98,7 +99,7 @@ def _join(token: JoinToken, directory: Path, options: AddressOptions) -> Joined:
     name = checked_name(_exchange(token, request | {"dry_run": True}).get("node"), "node")
     permissions.make_directory(directory)
     with locked_directory(directory):
-        if _read(directory / _KEY) != stored_key or _read(directory / _JOINED).split()[1:] != used:
+        if _read(directory / _KEY) != stored_key or _read(directory / JOINED).split()[1:] != used:
             raise ConfigError(f"another `raftcoord node join` has just changed {directory}; repeat this command")
         permissions.replace_file(directory / _KEY, key)
         response = _exchange(token, request | {"dry_run": False})
@@ -107,35 +108,30 @@ def _join(token: JoinToken, directory: Path, options: AddressOptions) -> Joined:
         config = Config.load(directory)
         assert config.tls is not None
         permissions.make_directory(config.tls)
-        for each in (issued.REVOKED, issued.TOKENS):
-            permissions.replace_file(config.tls / each, response[each])
+        issued.add_revoked(config.tls, issued.parse(response[issued.REVOKED].splitlines(), issued.REVOKED, "inviter"))
+        permissions.replace_file(config.tls / issued.TOKENS, response[issued.TOKENS])
         permissions.replace_file(config.tls / f"node.{name}.pem", key + response["certificate"])
-        permissions.replace_file(directory / _JOINED, "\n".join([name, *used, issued.token_id(token.text), ""]))
+        permissions.replace_file(directory / JOINED, "\n".join([name, *used, issued.token_id(token.text), ""]))
         (directory / _KEY).unlink(missing_ok=True)
     return Joined(config, name, renewed=bool(existing))
 
 
-def _with_later_members(config: Config, name: str) -> Config:
-    """Add the members that joined later to cluster.yaml, if a listed node responds.
-
-    A node without data dials only the nodes in its file, and only a leader that it has dialed can replace it. No node
-    is removed from the file, so that empty nodes cannot found a second cluster among themselves.
-    """
+def _with_http_port(config: Config, node: NodeConfig, options: AddressOptions) -> Config:
+    """Write the HTTP port of ``options`` into cluster.yaml. A node reads that file only when it starts."""
     path = config.path
     assert path is not None
-    with Client.from_config(config, name="join", credentials=_credentials(config, name)) as client:
-        rows = [row for each in client.nodes().values() if isinstance(each, dict) for row in each["members"]]
-    nodes = {str(each.name): each for each in config.nodes}
-    for row in rows:
-        member = NodeConfig(row["name"], Address.parse(row["peer"]), Address.parse(row["client"]), config.data_dir)
-        if all(each.peer != member.peer for each in nodes.values()):  # a former member may have had its address
-            nodes.setdefault(member.name, member)
-    if len(nodes) == len(config.nodes):
-        return config
-    text = _NODES.sub(lambda _: "nodes:\n" + "".join(map(yaml_item, nodes.values())), _read(path))
-    grown = Config.parse(text, path)
+    if node.data_dir.exists() and is_in_use(node.data_dir):
+        raise ConfigError(
+            f"--http-port cannot change while node {node.name} runs. Nothing was changed. Stop the node, and repeat "
+            "this command"
+        )
+    changed = dataclasses.replace(node, http=Address(node.client.host, options.http_port or 0))
+    check_ports(changed)
+    lines = "".join(yaml_item(changed if each is node else each) for each in config.nodes)
+    text = _NODES.sub(lambda _: f"nodes:\n{lines}", _read(path))
+    config = Config.parse(text, path)
     permissions.replace_file(path, text)
-    return grown
+    return config
 
 
 def _read(path: Path) -> str:

@@ -7,6 +7,7 @@ has committed could be resolved at another one, which would record an abort.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable
 from typing import Any, Final, Protocol
 
 from raftcoord import limits
@@ -85,6 +86,22 @@ class Link(ABC):
         self._settings = settings
         self._early_roster: tuple[Any, object] | None = None
         """A connection, and a roster that arrived before its node was known to belong to our cluster."""
+        self._offer: tuple[Any, dict[str, Any], float] | None = None
+        """The arguments of ``greeted``, while the client has not chosen its cluster."""
+        self.choose_cluster: Callable[[], Callable[[float], Awaitable[None]] | None] = lambda: None
+        """A weak reference to the function that asks the client's other addresses for their cluster id."""
+
+    @property
+    def offered(self) -> str:
+        """The cluster id in a hello that is neither accepted nor rejected yet, or ""."""
+        offer = self._offer
+        return str(offer[1]["cluster"]) if offer is not None and not offer[0].closed else ""
+
+    def reject(self, why: str) -> None:
+        """Close the connection, because its node may belong to another cluster."""
+        if (conn := self.conn) is not None:
+            self.ended(conn, why)
+            conn.close(why)
 
     def __str__(self) -> str:
         return str(self.endpoint)
@@ -110,6 +127,11 @@ class Link(ABC):
                 f"this address belongs to node {node!r}, not {self.endpoint.node!r}; check the addresses in "
                 "cluster.yaml"
             )
+        if not self._cluster.id and hello.get("cluster") and isinstance(hello["cluster"], str):
+            self._cluster.check(hello.get("cluster_name"), "")
+            if not conn.closed:
+                self._offer, self.conn = (conn, hello, now), conn
+            return
         self._cluster.check(hello.get("cluster_name"), hello.get("cluster"))
         if conn.closed:
             return
@@ -151,10 +173,10 @@ class Link(ABC):
             return
         if method != leader.LEADING or self._listener is None:
             raise codes.unknown_method(method)
-        if conn is self.conn:
-            self._listener.leader_reported(self, params)
-        elif self.conn is None:  # it arrived together with the answer to our hello, and is not repeated
+        if self.conn is None or self.offered:  # it arrived before the hello was accepted, and is not repeated
             self._early = conn, params
+        elif conn is self.conn:
+            self._listener.leader_reported(self, params)
 
     def ended(self, conn: Any, why: str) -> None:
         """``conn`` is closed. The next request dials again."""
@@ -217,11 +239,28 @@ class Link(ABC):
                     if self.destination.is_looking_up
                     else "the connection attempt timed out"
                 )
+        if self._keyring is not None:
+            self._keyring.warn_daily()
+        if (offer := self._offer) is not None:
+            await self._settle(offer, until)
         conn = self.conn
+        if self.offered and not self._cluster.id:  # another request has connected again
+            return None
         if conn is not None and self.ready is None and not any_cluster:
             self._learn_cluster(conn, await self.put(conn, NODE.method, (), until))
             return self.ready
         return conn
+
+    async def _settle(self, offer: tuple[Any, dict[str, Any], float], until: float) -> None:
+        """Accept or reject a hello that arrived before the client had chosen its cluster."""
+        if self.offered and not self._cluster.id and (choose := self.choose_cluster()) is not None:
+            await choose(until)
+        if self._cluster.id and self._offer is offer:
+            self._offer = None
+            try:
+                self.greeted(*offer)
+            except ConfigError as error:
+                self.reject(str(error))
 
     def _learn_cluster(self, conn: Any, reply: Any) -> None:
         """Evaluate the answer to NODE, which was sent because the hello had no cluster id."""

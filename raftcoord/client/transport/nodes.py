@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import random
 import threading
+import weakref
+from collections import Counter
 from collections.abc import Callable, Sequence
 
 from raftcoord._internal.signal_safe import holding
 from raftcoord.api.roster import NodeAddress
-from raftcoord.client.transport.link import Link
+from raftcoord.client.transport.link import CONNECT_S_MAX, Link
 from raftcoord.client.transport.runtime import Runtime
 from raftcoord.client.transport.settings import ClientSettings
 
@@ -66,7 +68,7 @@ class Nodes:
         """A link that is dropped here stays open, because requests may still wait for its answers."""
         settings = self._settings
         stamp = settings.learned.stamp
-        configured = [self._link(each) for each in settings.endpoints]
+        configured = [self._link(each) for each in settings.endpoints if not settings.learned.has_left(each.node)]
         others = settings.learned.besides(link.endpoint._replace(node=link.node) for link in configured)
         self._learned = [self._link(each) for each in others]
         links = [*configured, *self._learned]
@@ -81,9 +83,36 @@ class Nodes:
         key = endpoint, self._settings.keyring
         if key not in self._created:
             link = self._created[key] = self._new_link(endpoint)
+            link.choose_cluster = weakref.WeakMethod(self._choose_cluster)
             if self.is_closed:  # by another thread, which may have missed this link
                 link.closed = True
         return self._created[key]
+
+    async def _choose_cluster(self, until: float) -> None:
+        """Set the cluster id to the one that a majority of the addresses reports, or else to the only one.
+
+        If neither exists, the connections are closed, and the next attempt asks again.
+        """
+        links, now = self.links, self.runtime.time()
+
+        def majority() -> list[str]:
+            counts = Counter(link.offered for link in links)
+            return [each for each, count in counts.items() if each and count * 2 > len(links)]
+
+        if not majority():
+            until = now + min(CONNECT_S_MAX, (until - now) / 2)  # the request needs time too
+            await self.runtime.gather_until([link.dial(until) for link in links], lambda _: bool(majority()))
+        offers = {link: offered for link in links if (offered := link.offered)}
+        ids = majority() or sorted(set(offers.values()))
+        if len(ids) == 1:
+            self.cluster.choose(ids[0])
+        elif not self.cluster.id:
+            found = ", ".join(f"{link} in {offered}" for link, offered in offers.items())
+            for link in offers:
+                link.reject(
+                    f"the addresses lead to different clusters ({found}); stop the node of the wrong cluster, or "
+                    "remove its address"
+                )
 
     def use(self, link: Link) -> None:
         """``link`` has just answered: use it."""

@@ -25,7 +25,7 @@ _OURS: Final = "ours"
 class ClusterIdentity:
     """The cluster of this client: its name, if the caller has given it, and its id.
 
-    ``cluster_id``: the id in ``source``, the data of this machine. "": the id comes from the first node that answers.
+    ``cluster_id``: the id in ``source``, the data of this machine. "": the id comes from the nodes.
     """
 
     def __init__(self, name: str, cluster_id: str = "", source: str = "") -> None:
@@ -37,6 +37,10 @@ class ClusterIdentity:
     def id(self) -> str:
         """16 hex digits; "": not known yet."""
         return self._ids.get(_OURS, "")
+
+    def choose(self, cluster_id: str) -> None:
+        """Set the id, unless another thread has done so."""
+        self._ids.setdefault(_OURS, cluster_id)
 
     def check(self, name: object, cluster_id: object) -> None:
         """Raise ConfigError for a node of another cluster.
@@ -109,6 +113,8 @@ class ClientSettings:
         """A new txid. In a simulation it depends only on the seed."""
         if self.is_simulated:
             return TxId.new(self.env.wall_ms(), self.env.rng.randbytes(10))
+        if self.keyring is not None:
+            self.keyring.warn_daily()
         return TxId.new()
 
     def advice(self) -> str:

@@ -75,13 +75,14 @@ class ClusterNodes(NamedTuple):
     pages: Mapping[str, str]
     resources: Sequence[str] = ()
     keyring: Keyring | None = None
+    config: Config | None = None
 
 
 def nodes_of(config: Config, keyring: Keyring | None = None) -> ClusterNodes:
     """The nodes in cluster.yaml."""
     endpoints = [NodeAddress(node.client.host, node.client.port, node.name) for node in config.nodes]
     pages = {str(node.name): str(node.http) for node in config.nodes if node.http}
-    return ClusterNodes(config.cluster, endpoints, pages, [each.name for each in config.resources], keyring)
+    return ClusterNodes(config.cluster, endpoints, pages, [each.name for each in config.resources], keyring, config)
 
 
 class ClusterHandlers:
@@ -92,6 +93,8 @@ class ClusterHandlers:
         self.client: Final = AsyncClient(
             nodes.endpoints, cluster_name=nodes.name, name="http", prefer="any", keyring=nodes.keyring
         )
+        if nodes.config is not None:
+            self.client._settings.learned.start_from(nodes.config)
         self.served: Final[dict[Operation[Any, Any], Callable[[Any], Coroutine[Any, Any, dict[str, Any]]]]] = {
             CLUSTER: self._look,
             WHY: self._why,

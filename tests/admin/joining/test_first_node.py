@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import socket
+import time
 from pathlib import Path
 
 import psycopg
@@ -11,8 +13,10 @@ from raftcoord import COMMIT, Client, State, TxId
 from raftcoord.admin.joining import first_node
 from raftcoord.config import Config
 from raftcoord.processes.local_cluster import LocalCluster
+from raftcoord.processes.ports import free_ports
+from raftcoord.tls.keyring import Keyring
 from raftcoord.tools.database_servers import DatabaseServer
-from tests.admin.joining.site import run, running
+from tests.admin.joining.site import run, running, token_of
 from tests.support.until import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow("it restarts a node")]
@@ -46,3 +50,26 @@ def test_a_node_that_does_not_start_is_put_back(tmp_path: Path, monkeypatch: pyt
         assert (site.first / "cluster.yaml").read_text() == before
         with Client.from_config(site.first) as client:
             assert client.resolve(site.txid).state is State.COMMITTED
+
+
+def test_corrected_options_are_obeyed(tmp_path: Path) -> None:
+    first_http, second_http = map(str, free_ports(2))
+    with running(tmp_path) as site:
+        run(*site.invite("--address", "127.0.0.9", "--minutes", "0.01"), ok=False)
+        certificates = [Keyring(path).held for path in site.first.glob("certs/*.*.pem")]
+        assert {each.expires_s for each in certificates} == {certificates[0].authority_expires_s}
+
+        inviter = site.start(site.invite("--days", "40"))
+        join = site.join("second", "-d", token_of(inviter))
+        run(*join)
+        assert inviter.wait() == 0
+        assert Config.load(tmp_path / "second").node("n1").peer.host == "127.0.0.1"
+        assert round((Keyring(tmp_path / "second/certs/node.n2.pem").held.expires_s - time.time()) / 86_400) == 40
+
+        assert "Stop the node" in run(*join, "--http-port", second_http, ok=False)
+        run("down", "-c", str(tmp_path / "second"))
+        run(*join, "--http-port", second_http)
+        run(*site.invite("--http-port", first_http, "--minutes", "0.01"), ok=False)
+        for port in (first_http, second_http):
+            socket.create_connection(("127.0.0.1", int(port))).close()
+        assert "n1 stays at 127.0.0.1" in run(*site.invite("--address", "127.0.0.9", "--minutes", "0.01"), ok=False)

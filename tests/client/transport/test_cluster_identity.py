@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
 
-from raftcoord import Client
+from raftcoord import AsyncClient, Client
 from raftcoord.config import Config
 from raftcoord.errors import Unavailable
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.storage.files import founded_in
 from raftcoord.storage.node_db import NodeDb
+from tests.support.ports import CLOSED_PORT
+from tests.support.until import until
 
 
 @pytest.fixture(scope="module")
@@ -114,3 +118,33 @@ def test_reading_which_cluster_it_is_leaves_no_file(
     before = sorted(path.name for path in copy.iterdir())
     assert founded_in([copy])[0]
     assert sorted(path.name for path in copy.iterdir()) == before
+
+
+@pytest.mark.slow("it starts three nodes")
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_client_does_not_choose_between_two_clusters_by_chance(
+    clusters: tuple[LocalCluster, LocalCluster], tmp_path: Path, is_async: bool
+) -> None:
+    async def ask(addresses: list[str]) -> str:
+        async with AsyncClient.from_addresses(addresses) as client:
+            return await client.cluster_id(timeout=2)
+
+    def chosen(*addresses: str) -> str:
+        if is_async:
+            return asyncio.run(ask(list(addresses)))
+        with Client.from_addresses(addresses) as client:
+            return client.cluster_id(timeout=2)
+
+    stray = str(clusters[1].config.nodes[0].client)
+    cluster = LocalCluster(write_local_config(tmp_path))
+    cluster.start_all()
+    try:
+        one, two, _ = (str(node.client) for node in cluster.config.nodes)
+        [ours] = {until(partial(chosen, each)) for each in (one, two)}
+        assert {chosen(stray, one, two) for _ in range(20)} == {ours}
+        with pytest.raises(Unavailable, match=f"different clusters.*{ours}"):
+            chosen(stray, one)
+        cluster.pause("n2")
+        assert until(lambda: chosen(one, two, f"127.0.0.1:{CLOSED_PORT}")) == ours
+    finally:
+        cluster.stop_all()

@@ -142,7 +142,7 @@ def test_one_connection_is_used_as_long_as_it_serves(client_of: ClientOf) -> Non
         async with client_of(nodes) as client:
             await asyncio.gather(*(client.decide(TxId.new(), COMMIT) for _ in range(50)))
             assert sorted(len(node.asked) for node in nodes) == [0, 0, 50]
-            assert sorted(len(node.conns) for node in nodes) == [0, 0, 1]
+            assert max(len(node.conns) for node in nodes) == 1  # the others only reported their cluster id
 
     on_cluster(script)
 
@@ -570,9 +570,9 @@ def test_a_node_of_another_cluster_is_never_asked(client_of: ClientOf) -> None:
     """It would presume abort for what our cluster has committed."""
 
     async def script(nodes: list[ScriptedNode]) -> None:
-        ours, foreign = nodes
+        ours, foreign, _ = nodes
         foreign.cluster = "00000000000000bb"
-        ours.answers["submit"] = HANG_UP
+        nodes[2].answers["resolve"] = ours.answers["submit"] = HANG_UP
         foreign.answers["resolve"] = aborted("presumed abort")
         async with client_of(nodes, ours) as client:
             waiting = asyncio.ensure_future(caught(client.submit({"bank-a": []}, timeout=0.5)))
@@ -581,7 +581,7 @@ def test_a_node_of_another_cluster_is_never_asked(client_of: ClientOf) -> None:
             assert "cluster id 00000000000000bb" in str(error)
         assert "resolve" not in foreign.methods
 
-    on_cluster(script, 2)
+    on_cluster(script)
 
 
 def test_not_yet_is_reported_early_with_only_its_own_message(

@@ -1,0 +1,35 @@
+"""The repairs that ``status``, ``doctor`` and the recovery commands recommend for a cluster of invited nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+from raftcoord.api.leader import leader_among
+
+NO_DATA: Final = "the node has no data, and cannot be added or replaced until there is a leader"
+
+
+def for_down_node(name: str, answers: Mapping[str, Any]) -> str:
+    """What to do about a member that does not respond. ``answers``: each node's status or error."""
+    start = f"on the machine of {name}, start its service or run `raftcoord node start {name}`"
+    if leader_among(answers) is None:
+        return start
+    return (
+        f"{start}. If that machine is lost, run `raftcoord node remove {name}` and `raftcoord node invite` in the "
+        "directory of the authority"
+    )
+
+
+def for_no_leader(answers: Mapping[str, Any]) -> str:
+    """What to do if starting the nodes does not bring a leader back."""
+    left = [name for name, each in answers.items() if isinstance(each, dict) and each["cluster"]]
+    recover = "if most nodes have lost their data, stop all nodes and run `raftcoord recover` on"
+    if left:
+        return f"{recover} the machine of {max(left, key=lambda name: answers[name]['applied_index'])}"
+    return f"{recover} one that still has its data. If all nodes have lost their data, run `raftcoord restore FILE`"
+
+
+def for_non_member(name: str) -> str:
+    """What to do about a node of this machine that is not a member."""
+    return f"if {name} was removed, stop it and delete data/{name}. If it is new, run `raftcoord node add {name}`"

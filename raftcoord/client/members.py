@@ -1,0 +1,37 @@
+"""Updates this machine's record of the members from the nodes that respond."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from raftcoord.client.synchronous import Client
+from raftcoord.config import Config
+from raftcoord.errors import ConfigError
+from raftcoord.storage.known_members import MemberRecord, is_grown, remember
+from raftcoord.tls.keyring import node_credentials
+
+
+def refresh(config: Config, credentials: Path | None = None) -> Mapping[str, Any]:
+    """Ask all nodes, and return their statuses or errors by name. Without valid credentials, there are none."""
+    credentials = credentials or node_credentials(config.tls)
+    with suppress(ConfigError), Client.from_config(config, name="members", credentials=credentials) as client:
+        answers = client.nodes()
+        remember_answers(config, answers)
+        return answers
+    return {}
+
+
+def remember_answers(config: Config, answers: Mapping[str, Any]) -> None:
+    """Store the members that the most advanced node reports, if the cluster has grown by invitations."""
+    found = [each for each in answers.values() if isinstance(each, dict) and each.get("members") and each["cluster"]]
+    if found and is_grown(config):
+        remember_status(config, max(found, key=lambda each: each["applied_index"]))
+
+
+def remember_status(config: Config, status: Mapping[str, Any]) -> None:
+    """Store the members in the status of one node."""
+    rows = [(each["name"], each["peer"], each["client"]) for each in status["members"]]
+    remember(config, MemberRecord(status["cluster"], status["applied_index"], rows))

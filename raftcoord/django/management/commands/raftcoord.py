@@ -1,0 +1,48 @@
+"""``manage.py raftcoord``: the command line, with the cluster and the databases of the project."""
+
+from __future__ import annotations
+
+import os
+import re
+from argparse import ArgumentParser
+from importlib.metadata import entry_points
+from typing import Any
+from urllib.parse import quote
+
+from django.core.management import BaseCommand, CommandError
+
+from raftcoord.client import environment
+from raftcoord.django import conf
+from raftcoord.errors import ConfigError
+from raftcoord.tls.keyring import VARIABLE
+
+
+class Command(BaseCommand):  # type: ignore[misc]
+    help = "Runs a raftcoord command, such as `job ls`, with this project's cluster and databases."
+
+    def run_from_argv(self, argv: list[str]) -> None:
+        """Pass the arguments on, except those that Django has already applied."""
+        applied = ArgumentParser(add_help=False, allow_abbrev=False)
+        applied.add_argument("--settings")
+        applied.add_argument("--pythonpath")
+        try:
+            os.environ.update(_variables(conf.load()))
+        except ConfigError as error:
+            self.stderr.write(f"error: {error}")
+            raise SystemExit(2) from None
+        # The command line is a higher layer, so it is loaded as its script loads it.
+        main = entry_points(group="console_scripts")["raftcoord"].load()
+        main(applied.parse_known_args(argv[2:])[1], "manage.py raftcoord")
+
+    def handle(self, *_: Any, **__: Any) -> None:
+        raise CommandError("call_command is not supported; in Python, use raftcoord.django.client()")
+
+
+def _variables(options: conf.AppSettings) -> dict[str, str]:
+    urls = {name: re.sub(r"\s", lambda found: quote(found[0]), url) for name, url in options.urls().items()}
+    return {
+        environment.URL: options.cluster_url,
+        environment.CONFIG: "" if options.cluster_url else str(options.config or options.directory),
+        environment.RESOURCES: " ".join(f"{name}={url}" for name, url in urls.items()),
+        **({VARIABLE: str(options.credentials)} if options.credentials else {}),
+    }

@@ -1,0 +1,64 @@
+"""The health check of the container image: ``python -m raftcoord.node.health`` fails unless its node responds.
+
+A container that runs another command is healthy, unless RAFTCOORD_LIVEZ names a URL that fails.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import ssl
+import urllib.request
+from argparse import ArgumentParser
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from raftcoord.config import Address, Config, NodeConfig
+from raftcoord.storage.known_members import local_nodes
+
+_TIMEOUT_S: Final = 4.0
+
+
+def check_node(arguments: Sequence[str]) -> None:
+    """Raise OSError unless the node responds that ``raftcoord node run`` has started with these arguments."""
+    parser = ArgumentParser()
+    parser.add_argument("name", nargs="?")
+    parser.add_argument("-c", "--config", default=os.environ.get("RAFTCOORD_CONFIG") or "cluster.yaml")
+    parser.add_argument("-o", "--output")
+    given = parser.parse_args(arguments)
+    config = Config.load(given.config)
+    node = config.node(given.name) if given.name else local_nodes(config)[0]
+    if node.http is None:
+        address = _local(node, node.client)
+        socket.create_connection((address.host, address.port), _TIMEOUT_S).close()
+    else:
+        _get(f"{'https' if config.tls else 'http'}://{_local(node, node.http)}/livez")
+
+
+def _local(node: NodeConfig, address: Address) -> Address:
+    bound = node.listens_at(address)
+    return Address("::1" if ":" in bound.host else "127.0.0.1", bound.port) if bound.everywhere else bound
+
+
+def _get(url: str) -> None:
+    https = urllib.request.HTTPSHandler(context=ssl._create_unverified_context())  # it sends and trusts nothing
+    urllib.request.build_opener(urllib.request.ProxyHandler({}), https).open(url, timeout=_TIMEOUT_S).close()
+
+
+def _running_nodes() -> Iterator[list[str]]:
+    """The arguments of each ``node run`` in this container."""
+    for path in Path("/proc").glob("[0-9]*/cmdline"):
+        with suppress(OSError):
+            _, is_node, arguments = os.fsdecode(path.read_bytes()).partition("\0node\0run\0")
+            if is_node:
+                yield arguments.split("\0")[:-1]
+
+
+if __name__ == "__main__":
+    if livez := os.environ.get("RAFTCOORD_LIVEZ"):
+        _get(livez)
+    else:
+        for each in _running_nodes():
+            check_node(each)

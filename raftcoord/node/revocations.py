@@ -1,0 +1,33 @@
+"""Handles the requests of ``raftcoord certs revoke``. They concern only this node, so they need no quorum."""
+
+from __future__ import annotations
+
+import logging
+from typing import Final
+
+from raftcoord.api.operations import EmptyRequest, RevokeRequest
+from raftcoord.errors import ConfigError, LocalProtocolError
+from raftcoord.node.callers import Caller, OnAnswer
+from raftcoord.node.trust import Trust
+
+log: Final = logging.getLogger("raftcoord.node")
+
+
+class RevocationHandlers:
+    """``trust``: None without TLS."""
+
+    def __init__(self, trust: Trust | None) -> None:
+        self._trust = trust
+
+    def describe(self, request: EmptyRequest, caller: Caller, answer: OnAnswer) -> None:
+        answer({"revoked": [], "tokens": []} if self._trust is None else self._trust.lists())
+
+    def revoke(self, request: RevokeRequest, caller: Caller, answer: OnAnswer) -> None:
+        if self._trust is None:
+            raise LocalProtocolError("this node does not use TLS, so it has no credentials to revoke")
+        try:
+            self._trust.revoke(request.certificates, frozenset(request.tokens))
+        except ConfigError as error:
+            raise LocalProtocolError(str(error)) from None
+        log.info("%s has sent the revoked certificates and tokens", caller.principal)
+        answer(None)

@@ -1,0 +1,145 @@
+"""Which nodes exist, as far as the files on this machine show it.
+
+The members are those of the ledger. In a cluster that has grown by invitations, no cluster.yaml lists them: each file
+has the nodes of the day on which it was written. Nodes and commands therefore keep a copy of the members next to it, in
+``cluster.yaml.members``. That copy remains when the node is down or has lost its data.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from raftcoord._internal import permissions
+from raftcoord.config import Address, Config, NodeConfig
+from raftcoord.core.tables.members import Members
+from raftcoord.errors import ConfigError, LocalProtocolError
+from raftcoord.storage.files import stored_members
+from raftcoord.tls import issued
+from raftcoord.tls.principals import Role
+from raftcoord.types import NodeName, checked_name
+
+JOINED: Final = "joined"
+"""The file that ``node join`` writes next to cluster.yaml. Its first line is the node's name."""
+
+LOCAL_CLIENT: Final = "client.local.pem"
+"""The certificate that the first ``node invite`` issues for the programs of the local node."""
+
+MemberRow = tuple[str, str, str]
+"""A node's name, peer address and client address."""
+
+
+class MemberRecord(NamedTuple):
+    """The members of the cluster with the id ``cluster``, after the log entry ``applied``."""
+
+    cluster: str
+    applied: int
+    members: list[MemberRow]
+
+
+def members_of(config: Config) -> tuple[NodeConfig, ...]:
+    """The members of the cluster, or the nodes in cluster.yaml if this machine has no record of them."""
+    record = recorded(config)
+    rows = record.members if record else rows_of(stored_members(node.data_dir for node in config.nodes))
+    return as_nodes(config, rows) or config.nodes
+
+
+def local_nodes(config: Config) -> tuple[NodeConfig, ...]:
+    """The nodes that can run from this directory. A joined node's file also lists nodes of other machines."""
+    name = joined_name(config)
+    return tuple(node for node in config.nodes if node.name == name) or config.nodes
+
+
+def other_members(config: Config) -> list[NodeConfig]:
+    """The members that do not run from this directory."""
+    local = local_nodes(config)
+    return [node for node in members_of(config) if node not in local]
+
+
+def joined_name(config: Config) -> str:
+    """The name of the node that ``node join`` has set up in this directory, or ""."""
+    if config.path is not None and config.tls is not None:
+        with suppress(OSError, ValueError, IndexError):
+            return config.path.with_name(JOINED).read_text(encoding="utf-8").split()[0]
+    return ""
+
+
+def is_grown(config: Config) -> bool:
+    """Whether this directory belongs to a cluster whose nodes are invited."""
+    if config.path is None or config.tls is None:
+        return False
+    return bool(joined_name(config)) or _exists(record_path(config.path)) or _is_of_first_node(config.tls)
+
+
+def leftovers(config_path: Path) -> list[Path]:
+    """The files of a grown cluster next to ``config_path``, which need not exist."""
+    certs, record = config_path.with_name("certs"), record_path(config_path)
+    has_joined = _exists(certs) and _exists(config_path.with_name(JOINED))
+    return [certs] * (has_joined or _is_of_first_node(certs)) + [record] * _exists(record)
+
+
+def _is_of_first_node(certs: Path) -> bool:
+    """An operator can issue ``client:local`` too, so look for a trace of an invitation."""
+    if not _exists(certs / LOCAL_CLIENT):
+        return False
+    with suppress(ConfigError):
+        nodes = {each.principal.name for each in issued.read(certs, issued.ISSUED) if each.principal.role is Role.NODE}
+        if not all(_exists(certs / f"node.{name}.pem") for name in nodes):
+            return True
+    return _exists(certs / ".invitation.lock")
+
+
+def _exists(path: Path) -> bool:
+    return os.access(path, os.F_OK)  # false in a directory of another user, where Path.exists raises
+
+
+def rows_of(members: Members | None) -> list[MemberRow]:
+    """The members with the addresses with which they joined."""
+    return [] if members is None else [(each.name, each.peer, each.client) for each in members.members]
+
+
+def as_nodes(config: Config, rows: Iterable[MemberRow]) -> tuple[NodeConfig, ...]:
+    """The nodes of ``rows``. The addresses in cluster.yaml take precedence, and invalid rows are left out."""
+    listed = {str(node.name): node for node in config.nodes}
+    nodes = []
+    for name, peer, client in rows:
+        with suppress(ConfigError):
+            nodes.append(
+                listed.get(name)
+                or NodeConfig(NodeName(name), Address.parse(peer), Address.parse(client), config.data_dir / name)
+            )
+    return tuple(nodes)
+
+
+def record_path(config_path: Path) -> Path:
+    """The record of the cluster.yaml ``config_path``. It may not exist."""
+    return config_path.with_name(f"{config_path.name}.members")
+
+
+def recorded(config: Config) -> MemberRecord | None:
+    """The record in this directory. None if it is missing or damaged; a running node then writes it again."""
+    if config.path is not None:
+        with suppress(OSError, ValueError, KeyError, TypeError, LocalProtocolError):
+            found = json.loads(record_path(config.path).read_bytes())
+            rows = [(checked_name(name, "node"), str(peer), str(client)) for name, peer, client in found["members"]]
+            return MemberRecord(str(found["cluster"]), int(found["applied"]), rows)
+    return None
+
+
+def remember(config: Config, record: MemberRecord, *, is_recovery: bool = False) -> None:
+    """Store ``record``, unless the stored one is later or from another cluster. A read-only directory gets none."""
+    import fcntl  # clients import this module on Windows too
+
+    assert config.path is not None
+    with suppress(OSError), config.path.open() as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        before = None if is_recovery else recorded(config)
+        if before is None or (
+            before.cluster == record.cluster and before.applied <= record.applied and before.members != record.members
+        ):
+            # It has no secret, and the node must be able to read one that root has created.
+            permissions.replace_file(record_path(config.path), json.dumps(record._asdict()) + "\n", 0o644)

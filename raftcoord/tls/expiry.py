@@ -1,0 +1,62 @@
+"""Finds the credentials on this machine that have expired or expire within 30 days."""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from raftcoord.errors import ConfigError
+from raftcoord.tls import issued
+from raftcoord.tls.keyring import ROTATE, VARIABLE, Keyring, expiry_text, is_late, renewal
+from raftcoord.tls.listing import certificate_files
+from raftcoord.tls.session import is_expiry
+
+
+class Expiring(NamedTuple):
+    """``who``: a principal, or "authority"."""
+
+    who: str
+    what: str
+    fix: str
+
+
+def expiring(directory: Path | None) -> list[Expiring]:
+    """Check the credentials in ``directory`` and in RAFTCOORD_CREDENTIALS, and their authority.
+
+    Revoked credentials, and those that this user cannot read, are left out.
+    """
+    if directory is None:
+        return []
+    paths = [Path(named)] if (named := os.environ.get(VARIABLE)) else []
+    found: dict[str, Expiring] = {}
+    with suppress(OSError, ConfigError):
+        paths += certificate_files(directory)
+        for token in issued.read(directory, issued.TOKENS):
+            if is_late(token.expires_s):
+                who = str(token.principal)
+                fix = f"run `raftcoord certs issue --token {who}` in the directory of the authority"
+                found[token.id] = Expiring(who, f"the token of {who} {expiry_text(token.expires_s)}", fix)
+    for path in paths:
+        if each := _check(path):
+            found.setdefault(each.who, each)
+    return list(found.values())
+
+
+def _check(path: Path) -> Expiring | None:
+    try:
+        held = Keyring(path, warns=False).held
+    except ConfigError as error:
+        if not is_expiry(error):
+            return None
+        who = path.stem.replace(".", ":", 1)
+        return Expiring(
+            who, f"the certificate of {who} has expired", f"{renewal(path)}; if it is unused, delete {path}"
+        )
+    if is_late(held.authority_expires_s):  # a renewal would not help
+        return Expiring("authority", f"the certificate authority {expiry_text(held.authority_expires_s)}", ROTATE)
+    if held.expires_s and is_late(held.expires_s):
+        who = str(held.principal)
+        return Expiring(who, f"the certificate of {who} {expiry_text(held.expires_s)}", renewal(path))
+    return None
