@@ -84,7 +84,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
-          description: "The limit is 30 days. After that nothing can connect to the node. Run `raftcoord certs issue node:NAME`: it makes a new certificate."
+          description: "The limit is 30 days. After that nothing can connect to the node. Run `raftcoord certs renew` in the directory of the authority."
       - alert: RaftcoordPreparedTooLong
         expr: max by (job, branch) (raftcoord_prepared_oldest_age_seconds) > 60
         for: 1m

@@ -26,9 +26,10 @@ IMAGE_ENVIRONMENT: Final = dict(each.split("=", 1) for each in _instruction("ENV
 
 
 def documented_commands(heading: str) -> list[str]:
-    """The shell commands in a section of the page on deployment."""
-    page = (ROOT / "docs" / "operations" / "deploy.md").read_text()
-    section = page.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+    """The shell commands under this heading in the pages on deployment."""
+    names = ("reference/setups.md", "operations/deploy.md", "operations/containers.md")
+    pages = [(ROOT / "docs" / name).read_text() for name in names]
+    section = "".join(page.partition(f"\n## {heading}\n")[2].partition("\n## ")[0] for page in pages)
     return "".join(re.findall(r"^```sh\n(.*?)^```$", section, re.MULTILINE | re.DOTALL)).splitlines()
 
 

@@ -15,9 +15,11 @@ import pytest
 import yaml
 
 from raftcoord.config import Address, Config
+from raftcoord.node.health import check_node
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.processes.ports import free_ports
 from tests.deploy.files import CONTAINERFILE, HEALTH_CHECK, IMAGE_ENVIRONMENT, MANIFESTS
+from tests.support.shell import raftcoord
 from tests.tls.world import with_certificates
 
 OBJECTS: dict[str, Any] = {
@@ -144,7 +146,12 @@ def test_the_health_check_of_the_image_knows_a_node_that_answers(tmp_path: Path)
 
     def is_healthy() -> bool:
         environment = {**os.environ, "RAFTCOORD_LIVEZ": f"https://127.0.0.1:{port}/livez", "https_proxy": proxy}
-        return subprocess.run(HEALTH_CHECK, env=environment, capture_output=True, check=False).returncode == 0
+        return (
+            subprocess.run(
+                [sys.executable, *HEALTH_CHECK[1:]], env=environment, capture_output=True, check=False
+            ).returncode
+            == 0
+        )
 
     cluster = LocalCluster(config, throwaway=True)
     cluster.start("n1")
@@ -154,6 +161,21 @@ def test_the_health_check_of_the_image_knows_a_node_that_answers(tmp_path: Path)
         assert not is_healthy()
     finally:
         cluster.kill("n1")
+
+
+@pytest.mark.cluster
+@pytest.mark.parametrize("options", [[], ["--http"]], ids=["client port", "http port"])
+def test_the_health_check_uses_the_ports_of_init(options: list[str], tmp_path: Path) -> None:
+    file = ["-c", str(tmp_path / "cluster.yaml")]
+    assert raftcoord("init", "--nodes", "1", *options, *file).code == 0
+    cluster = LocalCluster(Config.load(tmp_path), throwaway=True)
+    cluster.start("n1")
+    try:
+        check_node(["n1", *file])
+    finally:
+        cluster.kill("n1")
+    with pytest.raises(OSError, match="refused"):
+        check_node(["n1", *file])
 
 
 STARTING = """

@@ -76,7 +76,7 @@ def test_a_crashed_order_is_finished(site: Site, application: Application, datab
     (site.directory / "cluster.yaml").write_text(config)
     installs = "\n".join(line for line in documented_commands("systemd") if line.startswith("install "))
     installs = re.sub(r"(?<=-o )\w+", lambda found: str(users[found[0]]), installs)
-    installs = installs.replace(" /", f" {site.volume('root')}/")
+    installs = installs.replace(" client.", " certs/client.").replace(" /", f" {site.volume('root')}/")
     output_of(["sh", "-ec", f"raftcoord certs init; raftcoord certs issue client:shop; {installs}"], site.directory)
 
     units = ("raftcoord-node@", "raftcoord-resolver", "raftcoord-worker", "shop")

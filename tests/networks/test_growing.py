@@ -1,4 +1,4 @@
-"""The commands of docs/operations/grow.md move the tutorial's shop to three machines, under load.
+"""The tutorial's shop grows to three machines with separate networks, under load, and then loses the first one.
 
 The databases and the web servers use Unix sockets, which every network namespace can reach. The buyers do the work of
 a load balancer. A shell function stands in for scp.
@@ -6,21 +6,16 @@ a load balancer. A shell function stands in for scp.
 
 from __future__ import annotations
 
-import http.client
-import itertools
 import json
 import os
-import random
 import re
 import shutil
 import signal
-import socket
 import subprocess
 import sys
-import threading
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
@@ -32,8 +27,9 @@ from raftcoord.config import Config
 from raftcoord.processes.local_cluster import LocalCluster
 from raftcoord.tools.database_servers import DatabaseServer, children_of
 from tests.networks.machines import Machines, skip_without_machines
+from tests.operations.buyers import Buyers, is_healthy
 from tests.support.paths import ROOT
-from tests.support.until import stalled_s, until
+from tests.support.until import until
 
 pytestmark = [pytest.mark.nightly, pytest.mark.cluster]
 
@@ -43,10 +39,15 @@ STOCK = 1_000_000
 PAUSE_S_MAX = 3.0
 SCP = 'scp() { cp "$1" "$2" "../${3%:}"; }'
 
-
-def commands_of_page() -> list[tuple[str, str]]:
-    blocks = re.findall(r"^```sh ?(\w*)\n(.*?)^```", (ROOT / "docs/operations/grow.md").read_text(), re.M | re.S)
-    return [(host, line) for host, text in blocks for line in text.splitlines()]
+COMMANDS = (
+    ("host1", "raftcoord node invite --address host1 -c raftcoord-data"),
+    ("host2", "raftcoord node join TOKEN --address host2 -d"),
+    ("host1", "raftcoord node invite -c raftcoord-data"),
+    ("host3", "raftcoord node join TOKEN --address host3 -d"),
+    ("host1", "raftcoord certs issue client:shop -c raftcoord-data"),
+    ("host1", "scp -p raftcoord-data/certs/client.shop.pem host2:"),
+    ("host2", "RAFTCOORD_URL=raftcoord://host1,host2,host3 RAFTCOORD_CREDENTIALS=~/client.shop.pem gunicorn shop.wsgi"),
+)
 
 
 class Hosts:
@@ -91,55 +92,6 @@ class Hosts:
         return sorted(row[field] for row in rows if row["action"] == action)
 
 
-class Buyers:
-    """Each buyer repeats its request with the same key until it gets an order."""
-
-    def __init__(self, server: Path) -> None:
-        self.servers = [server]
-        self.orders: list[int] = []
-        self.times: list[tuple[float, float]] = []
-        self.statuses: set[int] = set()
-        self.ending = self.abandoned = False
-        self.threads = [threading.Thread(target=self._buy, args=(number,)) for number in range(3)]
-        for thread in self.threads:
-            thread.start()
-
-    def _buy(self, buyer: int) -> None:
-        for number in itertools.takewhile(lambda _: not self.ending, itertools.count()):
-            while not self.abandoned and not self._post(f"{buyer}-{number}"):
-                time.sleep(0.05)
-
-    def _post(self, key: str) -> bool:
-        headers = {"Idempotency-Key": key, "Content-Type": "application/x-www-form-urlencoded"}
-        with suppress(OSError, http.client.HTTPException), closing(http.client.HTTPConnection("localhost")) as web:
-            web.sock = socket.socket(socket.AF_UNIX)
-            web.sock.settimeout(30)
-            web.sock.connect(str(random.choice(self.servers)))
-            web.request("POST", "/orders", "item=tea&card=visa", headers)
-            with web.getresponse() as response:
-                self.statuses.add(response.status)
-                if response.status == 201:
-                    self.orders.append(json.load(response)["order"])
-                    self.times.append((time.monotonic(), stalled_s()))
-                    return True
-        return False
-
-    def wait_for(self, more: int) -> None:
-        count = len(self.orders) + more
-        until(lambda: len(self.orders) >= count, "orders continue")
-
-    def longest_pause_s(self) -> tuple[float, float]:
-        """Since the last call: in real time, and without the time spent waiting for a processor or a disk."""
-        times, self.times = sorted(self.times), self.times[-1:]
-        pauses = [(b[0] - a[0], b[1] - a[1]) for a, b in itertools.pairwise(times)]
-        return max(real for real, _ in pauses), max(real - stalled for real, stalled in pauses)
-
-    def close(self) -> None:
-        self.ending = self.abandoned = True
-        for thread in self.threads:
-            thread.join()
-
-
 @pytest.fixture
 def hosts(tmp_path: Path) -> Iterator[Hosts]:
     skip_without_machines(["ip"])
@@ -162,20 +114,10 @@ def hosts(tmp_path: Path) -> Iterator[Hosts]:
         yield made
 
 
-def is_healthy(server: Path) -> bool:
-    with socket.socket(socket.AF_UNIX) as connection:
-        connection.settimeout(30)
-        connection.connect(str(server))
-        connection.sendall(b"GET / HTTP/1.0\r\nHost: localhost\r\n\r\n")
-        return bool(connection.recv(4096))
-
-
-def follow_page(hosts: Hosts, buyers: Buyers) -> None:
-    commands = commands_of_page()
-    assert len(commands) <= 7
+def grow(hosts: Hosts, buyers: Buyers) -> None:
     is_busy = os.getloadavg()[0] > 2 * (os.cpu_count() or 1)
     token, inviter = "", None
-    for host, line in commands:
+    for host, line in COMMANDS:
         print(f"{host}$ {line}")
         if "node invite" in line:
             inviter = hosts.start(host, line)
@@ -213,7 +155,7 @@ def test_the_shop_grows_to_three_hosts_and_survives_the_first(hosts: Hosts) -> N
     with closing(Buyers(hosts.web("host1"))) as buyers:
         buyers.wait_for(30)
         buyers.longest_pause_s()
-        follow_page(hosts, buyers)
+        grow(hosts, buyers)
         assert "postgres" not in (hosts.home("host2") / "raftcoord-node/cluster.yaml").read_text()
         assert not (hosts.home("host2") / "raftcoord-data").exists()
 
@@ -233,11 +175,10 @@ def test_the_shop_grows_to_three_hosts_and_survives_the_first(hosts: Hosts) -> N
         print(f"host1 destroyed: {len(left)} prepared branches finished after {time.monotonic() - began:.2f} s")
         buyers.wait_for(100)
         print(f"100 more orders, longest pause {buyers.longest_pause_s()[0]:.2f} s")
-        buyers.ending = True
-        until(lambda: not any(each.is_alive() for each in buyers.threads), "every buyer has its order", 120)
+        buyers.finish()
 
     orders = sorted(buyers.orders)
-    assert buyers.statuses <= {201, 409, 503}
+    assert set(buyers.statuses) <= {201, 409, 503}
     assert hosts.column("orders", "SELECT id FROM shop_order ORDER BY id") == orders
     assert hosts.column("stock", "SELECT amount FROM shop_item") == [STOCK - len(orders)]
     assert hosts.provided("charge", "id") == sorted(hosts.column("orders", "SELECT charge FROM shop_order"))

@@ -10,9 +10,9 @@ import pytest
 ROOT = Path(__file__).parents[2]
 
 
-def unpack(revision: str, directory: Path) -> Path:
-    """Put the package of that commit into ``directory``, and return that. Skips the test if the commit is missing."""
-    command = ["git", "-C", str(ROOT), "archive", revision, "raftcoord"]
+def unpack(revision: str, directory: Path, *more: str) -> Path:
+    """Put that commit's package and ``more`` folders into ``directory``. Skips the test if the commit is missing."""
+    command = ["git", "-C", str(ROOT), "archive", revision, "raftcoord", *more]
     try:
         packed = subprocess.run(command, capture_output=True, check=True).stdout
     except (OSError, subprocess.CalledProcessError):

@@ -1,4 +1,4 @@
-# Three nodes, each with its own volume, on three machines. docs/operations/deploy.md has the steps.
+# Three nodes, each with its own volume, on three machines. docs/operations/containers.md has the steps.
 apiVersion: v1
 kind: Service
 metadata:

@@ -1,0 +1,115 @@
+"""After each mishap, the recommended commands lead to a healthy cluster."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from tests.operations.hosts import HOSTS, Hosts, age, with_shop
+from tests.operations.operator import Operator
+from tests.releases.sources import unpack
+from tests.support.until import until
+
+pytestmark = pytest.mark.slow("it repairs a cluster of real processes")
+
+Mishap = Callable[[Hosts, Operator, str], str]
+"""Damages a host. Returns the first error that the operator sees."""
+
+
+def stopped(hosts: Hosts, operator: Operator, host: str) -> str:
+    hosts.power_off(host)
+    return ""
+
+
+def wiped(hosts: Hosts, operator: Operator, host: str) -> str:
+    hosts.power_off(host)
+    shutil.rmtree(hosts.directory(host) / "data")
+    return hosts.start_local_node().output() if host == "host1" else ""
+
+
+def rebuilt_with_old_certificates(hosts: Hosts, operator: Operator, host: str) -> str:
+    hosts.power_off(host)
+    directory = hosts.directory(host)
+    shutil.copytree(directory.rename(hosts.root / host / "old") / "certs", directory / "certs")
+    if host == "host1":
+        return hosts.start_local_node().output()
+    operator.lost.append(host)
+    return ""
+
+
+def expired(hosts: Hosts, operator: Operator, host: str) -> str:
+    hosts.power_off(host)
+    for path in hosts.directory(host).glob("certs/*.*.pem"):
+        age(path, operator.admin / "certs", -40)  # so long ago that the authority's list drops it
+    return ""
+
+
+def all_expired(hosts: Hosts, operator: Operator, host: str) -> str:
+    for each in HOSTS:
+        expired(hosts, operator, each)
+    hosts.install_client(operator.admin)
+    return ""
+
+
+def only_survivor(hosts: Hosts, operator: Operator, host: str) -> str:
+    for each in HOSTS:
+        if each != host:
+            hosts.power_off(each)
+            shutil.rmtree(hosts.directory(each) / "data")
+    operator.has_majority = False
+    until(lambda: hosts.call(hosts.directory("host3"), "status").code, "the leader steps down")
+    return ""
+
+
+def all_wiped(hosts: Hosts, operator: Operator, host: str) -> str:
+    return only_survivor(hosts, operator, "")
+
+
+def authority_lost(hosts: Hosts, operator: Operator, host: str) -> str:
+    hosts.power_off(host)
+    for path in operator.admin.glob("certs/*"):
+        path.unlink()
+    return hosts.call(hosts.directory("host2"), "certs issue client:new").stderr
+
+
+OF_ONE_HOST = (stopped, wiped, rebuilt_with_old_certificates, expired, only_survivor)
+MISHAPS = [
+    *((mishap, host) for mishap in OF_ONE_HOST for host in ("host1", "host2")),
+    (all_wiped, "host2"),
+    (authority_lost, "host1"),
+]
+
+
+def repair(hosts: Hosts, mishap: Mishap, host: str) -> None:
+    operator, commits = Operator(hosts), hosts.commits()
+    assert commits
+    error = mishap(hosts, operator, host)
+    operator.repair(host, error)
+    if mishap is not all_wiped:
+        until(lambda: commits <= hosts.commits(), "the ledger has every acknowledged commit", 5)
+    hosts.buy()
+    assert hosts.call(operator.admin, "certs issue client:new").code == 0
+    with hosts.client(operator.admin / "certs/client.new.pem") as client:
+        assert client.cluster_id()
+
+
+@pytest.mark.parametrize(("mishap", "host"), MISHAPS)
+def test_the_advice_repairs_the_cluster(grown: Hosts, mishap: Mishap, host: str) -> None:
+    repair(grown, mishap, host)
+
+
+def test_an_expired_cluster_of_0_4_serves_after_the_upgrade(tmp_path: Path) -> None:
+    release = unpack("0701c22b", tmp_path, "cli")
+    with with_shop(tmp_path / "hosts", PYTHONPATH=f"{release}:{release}/cli") as hosts:
+        hosts.start_local_node().succeed()
+        hosts.grow()
+        hosts.buy()
+        for host in HOSTS:  # a node that has run for a year has written its members to node.db
+            hosts.start(host, "raftcoord down", hosts.directory(host)).succeed()
+            hosts.start(host, f"raftcoord node start n{host[-1]}", hosts.directory(host)).succeed()
+        assert not list(hosts.root.rglob("*.members"))
+        del hosts.variables["PYTHONPATH"]
+        repair(hosts, all_expired, "host1")
