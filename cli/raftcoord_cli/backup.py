@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from raftcoord.admin.backup.survivors import Survivor
     from raftcoord.config import Config, NodeConfig
     from raftcoord.core.tables.decisions import Decide
+    from raftcoord.core.tables.members import Members
 
 
 @click.command()
@@ -137,7 +138,8 @@ def restore(file: Path, node: str | None, check: bool, ahead: float, yes: bool, 
             return
         _must_be_ours(manifest.cluster_name, config)
         name = _own_node(config, node)
-        others = _other_nodes(config, name)
+        head = check_snapshot(copy, manifest.copy, cluster_name=manifest.cluster_name, cluster=manifest.cluster)
+        others = _other_nodes(config, name, head.fields["members"], head.index)
         output.progress(what)
         empty = _is_empty_node(config.node(name).data_dir)
         if left := [each for each in _directories_here(config) if not (empty and each.name == name)]:
@@ -149,8 +151,7 @@ def restore(file: Path, node: str | None, check: bool, ahead: float, yes: bool, 
         confirm(
             f"start a new cluster from this backup on node {name}? Later decisions are lost. {_abandoned(others)}", yes
         )
-        head = check_snapshot(copy, manifest.copy, cluster_name=manifest.cluster_name, cluster=manifest.cluster)
-        guard.check_down(config, name, head.fields["members"])  # a node may have started during the question
+        guard.check_down(config, name, head.fields["members"], _warn)  # a node may have started during the question
         now_ms = recovery.checked_now_ms(_now_ms(), copy)
         until_ms = recovery.latest_lost_ms(now_ms, round(ahead * 1000))
         made = recovery.recover_cluster(
@@ -199,10 +200,10 @@ def recover(
         knows = f"node {each.node} in {each.directory} has entries up to {each.last.index} of term {each.last.term}"
         output.progress(f"{knows}{', the latest' if each is best else ''}")
     name = best.node if best.node in [node.name for node in local_nodes(config)] else _own_node(config, None)
-    others = _other_nodes(config, name)
+    others = _other_nodes(config, name, best.members, best.applied)
     lost = "Decisions stored only on the lost nodes cannot be recovered."
     confirm(f"start a new cluster on node {name} with the data of node {best.node}? {lost} {_abandoned(others)}", yes)
-    guard.check_down(config, name, best.members)  # a node may have started during the question
+    guard.check_down(config, name, best.members, _warn)  # a node may have started during the question
     moved = _aside(config, name)
     with survivors.scratch_for(config.node(name).data_dir) as place:
         copied = survivors.copy_ledger(best, found, place)
@@ -247,6 +248,10 @@ def _must_be_ours(cluster_name: str, config: Config) -> None:
         )
 
 
+def _warn(text: str) -> None:
+    click.echo(text, err=True)
+
+
 def _own_node(config: Config, given: str | None) -> str:
     """The node that receives the data. It must be able to start in this directory."""
     from raftcoord.errors import ConfigError
@@ -258,11 +263,13 @@ def _own_node(config: Config, given: str | None) -> str:
     return given or own
 
 
-def _other_nodes(config: Config, name: str) -> list[NodeConfig]:
-    """The nodes that the recovered cluster lacks."""
-    from raftcoord.storage.known_members import is_grown, members_of
+def _other_nodes(config: Config, name: str, members: Members | None, applied: int) -> list[NodeConfig]:
+    """The nodes that the recovered cluster lacks. ``members``: those of the ledger after the entry ``applied``."""
+    from raftcoord.storage.known_members import as_nodes, is_grown, members_of, recorded, rows_of
 
-    return [node for node in (members_of(config) if is_grown(config) else config.nodes) if node.name != name]
+    record = recorded(config)
+    known = members_of(config) if record and record.applied > applied else as_nodes(config, rows_of(members))
+    return [node for node in (known if is_grown(config) else config.nodes) if node.name != name]
 
 
 def _abandoned(others: list[NodeConfig]) -> str:

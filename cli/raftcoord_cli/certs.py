@@ -135,13 +135,17 @@ def renew(every: bool, days: int, config: Config, output: Output) -> None:
     Run it in the directory of the authority. It needs no running node. Revoked certificates are not renewed. Nodes that
     joined with a token keep their keys, so the command prints an invitation command for each of them.
     """
+    import asyncio
+
     from raftcoord.processes.certificates import authority_of
     from raftcoord.storage.known_members import members_of
     from raftcoord.tls.expiry import expiring
     from raftcoord.tls.listing import held_elsewhere
 
     directory = _directory(config)
-    issued = authority_of(config).renew(days, only_due=not every)
+    authority = authority_of(config)
+    asyncio.run(_send_revocations(config, authority))  # a restored directory may lack some
+    issued = authority.renew(days, only_due=not every)
     names = [node.name for node in members_of(config) if not (directory / f"node.{node.name}.pem").exists()]
     valid = [] if every else [row.who for row in held_elsewhere(directory, names) if not row.is_late]
     due = [name for name in names if f"node:{name}" not in valid]
@@ -170,7 +174,7 @@ def revoke(who: tuple[str, ...], older: bool, resend: bool, config: Config, outp
     import asyncio
 
     from raftcoord.processes.certificates import authority_of
-    from raftcoord.tls.issued import REVOKED, TOKENS
+    from raftcoord.tls.issued import ISSUED, REVOKED, TOKENS, read
     from raftcoord.tls.principals import Principal
 
     if not who and (older or not resend):
@@ -181,6 +185,8 @@ def revoke(who: tuple[str, ...], older: bool, resend: bool, config: Config, outp
     theirs = ", ".join(each for each, count in counts.items() if count)
     none = ", ".join(each for each, count in counts.items() if not count)
     told = [f"there was nothing to revoke for {none}; raftcoord certs show lists who has credentials"] if none else []
+    if {*wanted} - {each.principal for name in (ISSUED, REVOKED) for each in read(_directory(config), name)}:
+        told.append("If a later copy of this directory issued them, only `raftcoord certs rotate` invalidates them")
     if count := sum(counts.values()):
         what = counted(count, "certificate or token", "certificates and tokens")
         told.append(f"revoked {what} of {theirs}{_reloaded(config)}")
@@ -188,7 +194,7 @@ def revoke(who: tuple[str, ...], older: bool, resend: bool, config: Config, outp
     told += [f"node {name} has not confirmed the revocations: {why}" for name, why in lacking.items()]
     told.append(
         f"When these nodes are reachable, run `raftcoord certs revoke --resend`. Or copy {REVOKED} and {TOKENS} from "
-        f"{config.tls} next to their certificates"
+        f"{config.tls} next to their certificates; a node of release 0.4 then needs kill -HUP"
         if lacking
         else "every node has all revocations"
     )
@@ -205,11 +211,12 @@ async def _send_revocations(config: Config, authority: Authority) -> dict[str, s
     try:
         async with connect_async(config, "certs") as client:
             found = await revocations.compare(client, _directory(config))
-            authority.add_revoked(found.certificates)
+            authority.add_revoked(found.revoked)
             lacking = await revocations.send(client, found)
     except ConfigError as error:  # this operator's certificate may be among the revoked ones
         lacking = {node.name: str(error) for node in members_of(config)}
-    return {name: why for name, why in lacking.items() if name not in with_data(config)}
+    here = with_data(config) if config.data_dir.parent == _directory(config).parent else []
+    return {name: why for name, why in lacking.items() if name not in here}
 
 
 @certs.command()
@@ -283,7 +290,7 @@ def _must_be_ready(config: Config, authority: Authority) -> list[str]:
         raise LocalProtocolError(
             f"nothing was changed, because {', '.join(late)} would be cut off from the cluster. Copy {files} to the "
             "corresponding nodes. Then run this command again. For a node that joined with a token, "
-            "run `raftcoord node invite NAME --renew` instead"
+            "run `raftcoord node invite NAME --renew` instead. A node takes a few seconds to read a new file"
         )
     return [name for name in told if name not in found]
 

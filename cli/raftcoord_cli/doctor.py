@@ -168,6 +168,12 @@ def _audited(config: Config, files: dict[str, Path], output: Output) -> int:
         )
         output.line(found.to_json(), text)
 
+    if not config.resources and not files:
+        click.echo(
+            "warning: no database is configured here, so none is compared. Run the audit where the application runs, "
+            "or set RAFTCOORD_RESOURCES",
+            err=True,
+        )
     report = audit.audit(config, files, tell)
     for name, why in report.unheard.items():
         output.progress(f"{name} was not compared: {why}")

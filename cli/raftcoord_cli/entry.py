@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 
-def main(arguments: list[str] | None = None, name: str | None = None) -> None:
+def main(arguments: list[str] | None = None, program: str | None = None) -> None:
     """Run the command line. The imports are in here, so that Ctrl-C prints one line instead of a traceback."""
     for name in ("stdout", "stderr"):
         if getattr(sys, name) is None:  # the caller has closed it (`>&-`)
@@ -17,4 +17,4 @@ def main(arguments: list[str] | None = None, name: str | None = None) -> None:
     except KeyboardInterrupt:
         sys.stderr.write("interrupted\n")
         sys.exit(130)
-    run(arguments, name)
+    run(arguments, program)

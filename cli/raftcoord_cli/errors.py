@@ -84,6 +84,9 @@ def report(error: BaseException, as_json: bool) -> int:
         kind, message = "NoRoom", f"{error.strerror}: free up disk space for the output and the temporary directory"
     elif isinstance(error, RaftcoordError):
         kind, message = type(error).__name__, _one_line(f"{error}{notes}")
+    elif isinstance(error, PermissionError) and error.filename:
+        kind, code = "ConfigError", USAGE
+        message = _one_line(f"this user cannot access {error.filename}; run the command as the owner of that directory")
     elif _is_nowhere():
         kind, code = "Usage", USAGE
         message = "the current directory was deleted: change to another directory and try again"

@@ -163,7 +163,8 @@ def _name_file(text: str) -> None:
     context = click.get_current_context(silent=True)
     path = None if context is None else context.meta.get(_FILE)
     if path is not None and re.search(r"\braftcoord [a-z]", text):
-        click.echo(f"add -c {shlex.quote(str(path))} when you run the suggested commands", err=True)
+        where = " on this node" if any((each / "joined").exists() for each in (path, path.parent)) else ""
+        click.echo(f"add -c {shlex.quote(str(path))} when you run the suggested commands{where}", err=True)
 
 
 def _load(ctx: click.Context, parameter: click.Parameter, value: Path) -> Config:

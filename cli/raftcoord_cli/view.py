@@ -206,9 +206,7 @@ class View:
         """
         for name in self.answers:
             if self._is_member(name) is False:
-                fix = f"remove it from cluster.yaml, or add it: raftcoord node add {name}"
-                if self.is_grown:
-                    fix = advice.for_non_member(name)
+                fix = advice.for_non_member(name, self.is_grown)
                 yield name, f"is not a member; {fix if self.leader else 'keep it running until there is a leader'}"
 
     def _reported_ms(self) -> int | None:

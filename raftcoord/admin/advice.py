@@ -27,9 +27,16 @@ def for_no_leader(answers: Mapping[str, Any]) -> str:
     recover = "if most nodes have lost their data, stop all nodes and run `raftcoord recover` on"
     if left:
         return f"{recover} the machine of {max(left, key=lambda name: answers[name]['applied_index'])}"
-    return f"{recover} one that still has its data. If all nodes have lost their data, run `raftcoord restore FILE`"
+    return (
+        f"check the status on a node's machine, because this directory may be outdated; {recover} one that still has "
+        "its data. If all nodes have lost their data, run `raftcoord restore FILE`"
+    )
 
 
-def for_non_member(name: str) -> str:
-    """What to do about a node of this machine that is not a member."""
-    return f"if {name} was removed, stop it and delete data/{name}. If it is new, run `raftcoord node add {name}`"
+def for_non_member(name: str, is_grown: bool) -> str:
+    """What to do about a configured node that is not a member. ``name`` is an address if it comes from a URL."""
+    if ":" in name:
+        return "remove it from RAFTCOORD_URL"
+    if is_grown:
+        return f"if {name} was removed, stop it and delete data/{name}. If it is new, run `raftcoord node add {name}`"
+    return f"remove it from cluster.yaml, or add it: raftcoord node add {name}"

@@ -14,14 +14,12 @@ from raftcoord.tls.issued import IssuedCredential
 
 
 class Revocations(NamedTuple):
-    """``certificates``: those that any node or this machine has revoked.
+    """``revoked``: the credentials that any node or this machine has revoked.
 
-    ``tokens``: the ids of those that a node accepts and the authority does not. ``lacking``: the nodes that accept some
-    of either. ``silent``: the error of each node that did not report its lists.
+    ``lacking``: the nodes that have not revoked all of them. ``silent``: the error of each node that did not respond.
     """
 
-    certificates: list[IssuedCredential]
-    tokens: list[str]
+    revoked: list[IssuedCredential]
     lacking: list[str]
     silent: dict[str, str]
 
@@ -32,18 +30,14 @@ async def compare(client: AsyncClient, directory: Path) -> Revocations:
     lists = {name: each for name, each in answers.items() if isinstance(each, dict)}
     revoked = {name: set(issued.parse(each["revoked"], issued.REVOKED, name)) for name, each in lists.items()}
     known = set(issued.read(directory, issued.REVOKED)).union(*revoked.values())
-    certificates = {each for each in known if each.expires_s * 1000 > wall_ms()}
-    tokens: set[str] = set()
-    if (directory / issued.AUTHORITY).exists():  # elsewhere, an unknown token may be a new one
-        tokens = tokens.union(*(each["tokens"] for each in lists.values()))
-        tokens -= {each.id for each in issued.read(directory, issued.TOKENS)}
-    lacking = [name for name, each in lists.items() if certificates - revoked[name] or tokens & {*each["tokens"]}]
+    current = {each for each in known if each.expires_s * 1000 > wall_ms()}
+    lacking = [name for name, its in revoked.items() if current - its]
     silent = {name: str(each) for name, each in answers.items() if name not in lists}
-    return Revocations(sorted(certificates, key=str), sorted(tokens), lacking, silent)
+    return Revocations(sorted(current, key=str), lacking, silent)
 
 
 async def send(client: AsyncClient, found: Revocations) -> dict[str, str]:
     """Send the revocations to all nodes. Returns the error of each node that may still lack some."""
-    answers = await client.ask_each(operations.REVOKE, [str(each) for each in found.certificates], found.tokens)
+    answers = await client.ask_each(operations.REVOKE, [str(each) for each in found.revoked])
     failed = {name: str(each) for name, each in answers.items() if isinstance(each, RaftcoordError)}
     return found.silent | {name: why for name, why in failed.items() if name in found.lacking}

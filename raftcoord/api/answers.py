@@ -146,6 +146,7 @@ class NodeStatus(TypedDict, total=False):
     durations: list[int]
     peers: dict[str, PeerStatus]
     epoch: int
+    former_members: list[str]
     members: list[dict[str, Any]]
     wall_ms: int
     uptime_s: float

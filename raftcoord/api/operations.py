@@ -450,10 +450,9 @@ class RecordInvitationRequest(NamedTuple):
 
 
 class RevokeRequest(NamedTuple):
-    """Make one node refuse credentials. ``certificates``: lines of the file ``revoked``. ``tokens``: their ids."""
+    """Make one node refuse credentials. ``revoked``: lines of the file with that name."""
 
-    certificates: Annotated[tuple[str, ...], fields.CREDENTIALS]
-    tokens: Annotated[tuple[str, ...], fields.CREDENTIALS]
+    revoked: Annotated[tuple[str, ...], fields.CREDENTIALS]
 
 
 class RaiseVersionRequest(NamedTuple):

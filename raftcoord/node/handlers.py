@@ -521,7 +521,8 @@ def _members_status(replica: ReplicatedLedger, members: Members | None) -> dict[
         return {"epoch": 0, "members": []}
     found = [(member, replica.addresses_of(member)) for member in members.members]
     rows = [member._replace(peer=at.peer, client=at.client)._asdict() for member, at in found]
-    return {"epoch": members.epoch, "members": rows}
+    former = sorted({name for names in members.past for name in names}.difference(members.names))
+    return {"epoch": members.epoch, "members": rows, **({"former_members": former} if former else {})}
 
 
 def _check_may_complete(caller: Caller, branches: tuple[str, ...] | None) -> None:

@@ -20,13 +20,13 @@ class RevocationHandlers:
         self._trust = trust
 
     def describe(self, request: EmptyRequest, caller: Caller, answer: OnAnswer) -> None:
-        answer({"revoked": [], "tokens": []} if self._trust is None else self._trust.lists())
+        answer({"revoked": [] if self._trust is None else [*map(str, self._trust.keyring.revoked.values())]})
 
     def revoke(self, request: RevokeRequest, caller: Caller, answer: OnAnswer) -> None:
         if self._trust is None:
             raise LocalProtocolError("this node does not use TLS, so it has no credentials to revoke")
         try:
-            self._trust.revoke(request.certificates, frozenset(request.tokens))
+            self._trust.revoke(request.revoked)
         except ConfigError as error:
             raise LocalProtocolError(str(error)) from None
         log.info("%s has sent the revoked certificates and tokens", caller.principal)

@@ -5,7 +5,7 @@ With TLS, every caller must prove its identity. The table of operations defines 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -47,20 +47,13 @@ class Trust:
                 found.append(stamp(path))
         return found
 
-    def lists(self) -> dict[str, list[str]]:
-        """The lines of the revoked certificates, and the ids of the accepted tokens."""
-        return {"revoked": [str(each) for each in self.keyring.revoked.values()], "tokens": self._tokens.ids}
-
-    def revoke(self, certificates: Iterable[str], tokens: Collection[str]) -> None:
-        """Store and apply revocations, in the form of ``lists``. Raises ConfigError if the files are read-only."""
-        issued.add_revoked(self._directory, issued.parse(certificates, issued.REVOKED, "the request"))
-        known = issued.read(self._directory, issued.TOKENS)
-        if (left := [each for each in known if each.id not in tokens]) != known:
-            issued.write(self._directory, issued.TOKENS, left)
+    def revoke(self, lines: Iterable[str]) -> None:
+        """Add lines to the file ``revoked``, and apply them. Raises ConfigError if it is read-only."""
+        issued.add_revoked(self._directory, issued.parse(lines, issued.REVOKED, "the request"))
         self.reload()
 
     def _read(self) -> Tokens:
-        return Tokens(self._cluster, issued.read(self._directory, issued.TOKENS))
+        return Tokens(self._cluster, issued.valid_tokens(self._directory))
 
     def reload(self) -> None:
         """Reload certificates and tokens. If one is invalid, raises ConfigError and continues to use the old ones."""

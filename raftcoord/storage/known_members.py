@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -72,7 +72,13 @@ def is_grown(config: Config) -> bool:
     """Whether this directory belongs to a cluster whose nodes are invited."""
     if config.path is None or config.tls is None:
         return False
-    return bool(joined_name(config)) or _exists(record_path(config.path)) or _is_of_first_node(config.tls)
+    listed = [node.name for node in config.nodes]
+    return bool(joined_name(config)) or _exists(record_path(config.path)) or _is_of_first_node(config.tls, listed)
+
+
+def has_grown_files(config: Config) -> bool:
+    """Whether this directory belongs to a grown cluster, or has its ``leftovers`` next to a new cluster.yaml."""
+    return is_grown(config) or (config.path is not None and config.tls is None and bool(leftovers(config.path)))
 
 
 def leftovers(config_path: Path) -> list[Path]:
@@ -82,13 +88,13 @@ def leftovers(config_path: Path) -> list[Path]:
     return [certs] * (has_joined or _is_of_first_node(certs)) + [record] * _exists(record)
 
 
-def _is_of_first_node(certs: Path) -> bool:
+def _is_of_first_node(certs: Path, listed: Collection[str] = ()) -> bool:
     """An operator can issue ``client:local`` too, so look for a trace of an invitation."""
     if not _exists(certs / LOCAL_CLIENT):
         return False
     with suppress(ConfigError):
         nodes = {each.principal.name for each in issued.read(certs, issued.ISSUED) if each.principal.role is Role.NODE}
-        if not all(_exists(certs / f"node.{name}.pem") for name in nodes):
+        if not all(_exists(certs / f"node.{name}.pem") for name in nodes.difference(listed)):
             return True
     return _exists(certs / ".invitation.lock")
 

@@ -54,7 +54,8 @@ def check_data(config: Config, *, starts_all: bool = False) -> None:
     if known_members.is_grown(config):
         _check_can_rejoin(config, starts_all)
         return
-    check_no_leftovers(path)
+    if config.tls is None:
+        check_no_leftovers(path)
     beside, listed = path.parent / DATA, _listed(path)
     with suppress(OSError):  # release 0.3 wrote an absolute data_dir, and an edited file is not corrected
         is_moved = path.name == "cluster.yaml" and config.data_dir.name == DATA and not config.data_dir.exists()

@@ -169,8 +169,7 @@ class Authority:
         expires = _now() + datetime.timedelta(days=days)
         token, made = issued.new_token(principal, self._cluster, int(expires.timestamp()))
         with self._locked():
-            known = [each for each in issued.read(self._directory, issued.TOKENS) if each.principal != principal]
-            issued.write(self._directory, issued.TOKENS, [*known, made])
+            self._replace_token(principal, made)
         return self._write(_stem(principal) + ".token", f"{token}\n{self._trusted_pem()}")
 
     def revoke(self, principal: Principal, *, older: bool = False) -> int:
@@ -185,11 +184,16 @@ class Authority:
             revoked = issued.read(self._directory, issued.REVOKED)
             new = [each for each in gone if each not in revoked]
             issued.write(self._directory, issued.REVOKED, [*revoked, *new])
-            tokens = issued.read(self._directory, issued.TOKENS)
-            left = [each for each in tokens if older or each.principal != principal]
-            if len(left) < len(tokens):
-                issued.write(self._directory, issued.TOKENS, left)
-        return len(new) + len(tokens) - len(left)
+            return len(new) + (0 if older else self._replace_token(principal))
+
+    def _replace_token(self, principal: Principal, *new: IssuedCredential) -> int:
+        """Revoke the token of ``principal``, and list ``new`` instead. Returns the number of revoked ones."""
+        tokens = issued.read(self._directory, issued.TOKENS)
+        theirs = [each for each in tokens if each.principal == principal]
+        if theirs or new:
+            issued.add_revoked(self._directory, [*map(issued.as_revoked, theirs)])
+            issued.write(self._directory, issued.TOKENS, [*(each for each in tokens if each not in theirs), *new])
+        return len(theirs)
 
     def add_revoked(self, credentials: Sequence[IssuedCredential]) -> None:
         """Add revocations that the nodes have, which are missing here after a restore of this directory."""

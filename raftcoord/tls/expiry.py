@@ -33,7 +33,7 @@ def expiring(directory: Path | None) -> list[Expiring]:
     found: dict[str, Expiring] = {}
     with suppress(OSError, ConfigError):
         paths += certificate_files(directory)
-        for token in issued.read(directory, issued.TOKENS):
+        for token in issued.valid_tokens(directory):
             if is_late(token.expires_s):
                 who = str(token.principal)
                 fix = f"run `raftcoord certs issue --token {who}` in the directory of the authority"
@@ -48,9 +48,9 @@ def _check(path: Path) -> Expiring | None:
     try:
         held = Keyring(path, warns=False).held
     except ConfigError as error:
-        if not is_expiry(error):
-            return None
         who = path.stem.replace(".", ":", 1)
+        if not is_expiry(error) or _is_revoked(path.parent, who):
+            return None
         return Expiring(
             who, f"the certificate of {who} has expired", f"{renewal(path)}; if it is unused, delete {path}"
         )
@@ -60,3 +60,11 @@ def _check(path: Path) -> Expiring | None:
         who = str(held.principal)
         return Expiring(who, f"the certificate of {who} {expiry_text(held.expires_s)}", renewal(path))
     return None
+
+
+def _is_revoked(directory: Path, who: str) -> bool:
+    """Whether the newest certificate of ``who`` is revoked. ``ssl`` cannot read the serial number of an expired one."""
+    with suppress(ConfigError):
+        newest = {str(each.principal): each for each in issued.read(directory, issued.ISSUED)}
+        return newest.get(who) in issued.read(directory, issued.REVOKED)
+    return False

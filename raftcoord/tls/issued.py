@@ -9,7 +9,7 @@ the serial number of a certificate. Such a line cannot be used to connect.
 
     tokens     the tokens that the nodes accept
     issued     all issued certificates, so that they can be revoked. It stays with the authority
-    revoked    the revoked certificates. It is next to the credentials of each process that must refuse them
+    revoked    the revoked certificates and tokens. It is next to the credentials of each process that must refuse them
 """
 
 from __future__ import annotations
@@ -90,7 +90,12 @@ def parse(lines: Iterable[str], name: str, source: str) -> list[IssuedCredential
 def write(directory: Path, name: str, credentials: Iterable[IssuedCredential]) -> None:
     """Replace a list, without duplicates and the credentials that expired long ago. Raises ConfigError."""
     since_s = wall_ms() / 1000 - _LISTED_S
-    text = "".join(f"{each}\n" for each in dict.fromkeys(credentials) if each.expires_s > since_s)
+
+    def is_needed(each: IssuedCredential) -> bool:
+        file = directory / f"{each.principal.role.value}.{each.principal.name}.pem"
+        return each.expires_s > since_s or (name != TOKENS and file.exists())  # a renewal must skip a revoked file
+
+    text = "".join(f"{each}\n" for each in dict.fromkeys(credentials) if is_needed(each))
     try:
         permissions.replace_file(directory / name, text)
     except OSError as error:
@@ -133,6 +138,17 @@ def token_id(token: str) -> str:
     return hashlib.sha256(token.encode("utf-8", "replace")).hexdigest()
 
 
+def as_revoked(token: IssuedCredential) -> IssuedCredential:
+    """The line of a token in ``revoked``, where an id has the length of a serial number."""
+    return token._replace(id=token.id[: _ID_DIGITS[REVOKED]].upper())
+
+
+def valid_tokens(directory: Path) -> list[IssuedCredential]:
+    """The tokens that are not revoked. An old copy of ``tokens`` can contain others."""
+    revoked = set(read(directory, REVOKED))
+    return [each for each in read(directory, TOKENS) if as_revoked(each) not in revoked]
+
+
 def owner_of(token: str) -> tuple[Principal, str]:
     """The principal and the cluster that a token claims. Raises NotTrusted if the text is not a token."""
     parts = token.split(".")
@@ -151,11 +167,6 @@ class Tokens:
         self._cluster = cluster
         self._tokens = tuple(tokens)
         self._expiries = {each.id: each.expires_s for each in tokens}
-
-    @property
-    def ids(self) -> list[str]:
-        """The SHA-256 of each token."""
-        return list(self._expiries)
 
     def check(self, credential_id: str, now_s: float) -> None:
         """Raise NotTrusted if a token that was accepted earlier has expired or was revoked."""

@@ -41,7 +41,7 @@ def listed(directory: Path) -> list[CredentialsRow]:
     """All credentials in ``directory``. Raises ConfigError if it cannot be read."""
     try:
         paths = certificate_files(directory)
-        known = issued.read(directory, issued.TOKENS)
+        known = issued.valid_tokens(directory)
     except OSError as error:
         raise ConfigError(f"{directory} cannot be read: {error.strerror}; create it: raftcoord certs init") from None
     return [*map(_row, paths), *map(_row_of, known)]

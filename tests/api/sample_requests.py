@@ -54,7 +54,7 @@ GIVEN: dict[str, tuple[tuple[Any, ...], list[Any]]] = {
         [bytes(TXID), 0, ["a"], "ann", "it is in no database"],
     ),
     "revocations": ((), []),
-    "revoke": (([], ["0f"]), [[], ["0f"]]),
+    "revoke": (([],), [[]]),
     "record_invitation": (("n4", "invited"), ["n4", "invited"]),
     "change_members": (("add", "n4"), ["add", "n4"]),
     "lower_horizon": (("ann", 0), ["ann", 0]),

@@ -17,6 +17,7 @@ from tests.support.until import until
 def _saved(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Hosts]:
     with with_shop(tmp_path_factory.mktemp("grown")) as hosts:
         hosts.start_local_node().succeed()
+        assert hosts.call(hosts.directory("host1"), f"backup {hosts.root}/before-growth").code == 0
         hosts.grow()
         assert hosts.call(hosts.directory("host1"), f"backup {hosts.root}/ledger").code == 0
         hosts.buy()

@@ -10,7 +10,7 @@ import pytest
 from raftcoord import COMMIT, Client, TxId
 from raftcoord.errors import ConfigError, Unavailable
 from raftcoord.tls import keyring
-from tests.operations.hosts import HOSTS, Hosts, age
+from tests.operations.hosts import HOSTS, WITH_URL, Hosts, age
 from tests.support.until import until
 
 pytestmark = pytest.mark.slow("it starts three nodes")
@@ -31,11 +31,15 @@ def test_restore_and_recover_refuse_while_a_majority_serves(grown: Hosts) -> Non
     assert "a member that still has its data (n2 on" in grown.call(first, "recover -y").stderr
     (first / "cluster.yaml.members").unlink()  # release 0.4 did not write it
     assert "n2, n3 are in use" in grown.call(first, restore).stderr
+    assert "may still run (node:n2 node:n3)" in grown.call(first, f"restore {grown.root}/before-growth -y").stderr
+    grown.call(first, "init --force --name raftcoord-data")  # its n2 and n3 have other addresses
+    assert "n2, n3 are in use" in grown.call(first, restore).stderr
     assert not (first / "data/n1").exists()
 
     rehearsal = grown.app("host3")
     grown.call(rehearsal, "init --nodes 1 --name raftcoord-data")
-    assert grown.call(rehearsal, restore).code == 0
+    ended = grown.call(rehearsal, restore)
+    assert (ended.code, "only for a test" in ended.stderr) == (0, True)
 
 
 def test_empty_nodes_found_no_ledger(grown: Hosts) -> None:
@@ -98,6 +102,7 @@ def test_every_expiry_is_announced(grown: Hosts) -> None:
     assert all(f"{who} expires" in status for who in late)
     assert "resolver:stock expires" in grown.start_local_node().succeed()
 
+    age(certs / "client.shop.pem", certs, -40)
     grown.call(first, "certs revoke client:shop")
     assert len(json.loads(grown.call(first, "certs renew -o json").stdout)["issued"]) == 2
     assert not warnings(grown, "host1", "certificate")
@@ -141,6 +146,24 @@ def test_a_revocation_reaches_or_names_every_node(grown: Hosts) -> None:
         assert warnings(grown, "host2", "revocations") == {"node n3"}
 
         (first / "certs/revoked").write_text("")  # as in an older backup of the authority
+        shutil.copy(grown.directory("host3") / "certs/tokens", first / "certs")
+        assert "client.shop" not in grown.call(first, "certs renew --all").stdout
         assert "every node has all" in grown.call(first, "certs revoke --resend").stdout
         until(lambda: accepted() == [[], []], "all nodes refuse both")
     assert "client:shop" in (grown.directory("host3") / "certs/revoked").read_text()
+
+
+def test_an_invitation_does_not_reuse_a_name(grown: Hosts) -> None:
+    first = grown.directory("host1")
+    assert grown.call(first, "node remove n3 -y").code == 0
+    grown.power_off("host3")
+    assert "remove it from RAFTCOORD_URL" in grown.start("host2", f"{WITH_URL} raftcoord status").output()
+    (first / "certs/issued").write_text("")  # as with an older copy
+    assert "raftcoord certs rotate" in grown.call(first, "certs revoke node:n3").stdout
+    assert "waiting for node n4" in grown.call(first, "node invite --minutes 0.01").stderr
+
+
+def test_usage_errors_name_the_program(grown: Hosts) -> None:
+    assert "see raftcoord status" in grown.start("host2", "raftcoord status --bogus").output()
+    assert "see manage.py raftcoord job" in grown.start("host2", "python manage.py raftcoord job --bogus").output()
+    assert "none is compared" in grown.call(grown.directory("host2"), "doctor --audit").stderr

@@ -2,21 +2,32 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+
 from raftcoord.admin import advice
 from raftcoord.admin.backup.recovery import running_nodes
 from raftcoord.api.leader import leader_among
 from raftcoord.client.members import refresh
-from raftcoord.config import Config, NodeConfig
+from raftcoord.config import Address, Config, NodeConfig
 from raftcoord.core.tables.members import Members
 from raftcoord.errors import ConfigError
-from raftcoord.storage.known_members import as_nodes, is_grown, leftovers, rows_of
+from raftcoord.storage.known_members import has_grown_files, is_grown, recorded
+from raftcoord.tls import issued
+from raftcoord.tls.principals import Role
 
 
-def check_down(config: Config, name: str, members: Members | None) -> None:
+def check_down(config: Config, name: str, members: Members | None, warn: Callable[[str], None]) -> None:
     """Raise ConfigError if a node runs. ``name``: the node to recover. ``members``: those in the recovered ledger."""
-    in_ledger = as_nodes(config, rows_of(members))
-    running = running_nodes(config, () if _is_rehearsal(config, in_ledger) else in_ledger)
+    running = running_nodes(config, _in_ledger(config, members))
     if not running:
+        _check_all_asked(config, members)
+        return
+    if _is_rehearsal(config, members) and not running_nodes(config):
+        warn(
+            f"warning: {', '.join(running)} of the original cluster still run. This copy is only for a test: do not "
+            "give it databases, programs or nodes. To replace a lost host, invite it to the original cluster instead"
+        )
         return
     what = f"the cluster is running (the ports of {', '.join(running)} are in use); nothing was changed"
     answers = refresh(config) if is_grown(config) else {}
@@ -33,9 +44,36 @@ def check_down(config: Config, name: str, members: Members | None) -> None:
     )
 
 
-def _is_rehearsal(config: Config, in_ledger: tuple[NodeConfig, ...]) -> bool:
-    """Whether the copy shares no database, certificate or address with the original, which may then keep running."""
+def _in_ledger(config: Config, members: Members | None) -> Iterator[NodeConfig]:
+    """The members at the addresses with which they joined. A new cluster.yaml may use their names for other nodes."""
+    listed = {node.name for node in config.nodes}
+    for each in members.members if members else ():
+        with suppress(ConfigError):
+            peer, client = Address.parse(each.peer), Address.parse(each.client)
+            if each.name not in listed or peer.host != "127.0.0.1":  # the first node has left its random local port
+                yield NodeConfig(each.name, peer, client, config.data_dir / each.name)
+
+
+def _is_rehearsal(config: Config, members: Members | None) -> bool:
+    """Whether the copy is separate from the original, which may then keep running."""
+    is_listed = members is None or set(members.names) <= {node.name for node in config.nodes}
+    has_address = not {node.peer for node in _in_ledger(config, members)}.isdisjoint(n.peer for n in config.nodes)
+    return not (has_grown_files(config) or has_address) and (is_listed or not config.resources)
+
+
+def _check_all_asked(config: Config, members: Members | None) -> None:
+    """Raise ConfigError if the ledger is older than the first invitation, and no file has the other addresses."""
+    if not has_grown_files(config) or recorded(config) or (members and members.past):
+        return
     assert config.path is not None
-    others = {node.peer for node in in_ledger if node not in config.nodes}
-    has_address = any(node.peer in others for node in config.nodes)
-    return not (config.resources or config.tls or config.allow_remote or leftovers(config.path) or has_address)
+    certs = config.tls or config.path.with_name("certs")
+    valid = set(issued.read(certs, issued.ISSUED)).difference(issued.read(certs, issued.REVOKED))
+    asked = {*(members.names if members else ()), *(node.name for node in config.nodes if config.tls)}
+    nodes = {each.principal for each in valid if each.principal.role is Role.NODE}
+    if unknown := " ".join(sorted(str(each) for each in nodes if each.name not in asked)):
+        give_up = f"run `raftcoord certs revoke {unknown}`" if config.tls else f"move {certs} away"
+        raise ConfigError(
+            f"the cluster has grown since this ledger was saved, and its other nodes may still run ({unknown}). "
+            f"Nothing was changed. Copy the files cluster.yaml* from one of them, and run `raftcoord status`. If they "
+            f"are all lost, {give_up} and try again"
+        )

@@ -34,7 +34,13 @@ from raftcoord.errors import ConfigError, StorageError
 from raftcoord.limits import ClockBounds
 from raftcoord.storage.directory import DirectoryLock
 from raftcoord.storage.errors import opening
-from raftcoord.storage.known_members import MemberRecord, is_grown, leftovers, members_of, remember, rows_of
+from raftcoord.storage.known_members import (
+    MemberRecord,
+    has_grown_files,
+    members_of,
+    remember,
+    rows_of,
+)
 from raftcoord.storage.node_db import NodeDb
 from raftcoord.storage.records import SnapshotHead
 from raftcoord.storage.schema import connect, sync_file
@@ -118,7 +124,7 @@ def recover_cluster(
         sync_file(target.parent)
     except OSError as error:
         raise StorageError(f"the data of node {name} cannot be created in {target}: {error}") from None
-    if config.path is not None and (is_grown(config) or leftovers(config.path)):
+    if has_grown_files(config):
         remember(config, MemberRecord(head.cluster, head.index, rows_of(head.fields["members"])), is_recovery=True)
     return RecoveredCluster(node.name, target, head.fields["members"], head.fields["gap"], moved)
 

@@ -32,6 +32,7 @@ from raftcoord.client.synchronous import Client
 from raftcoord.config import Config
 from raftcoord.databases.programs import BranchStatus
 from raftcoord.errors import RaftcoordError
+from raftcoord.tls.keyring import node_credentials
 from raftcoord.types import State, TxId
 
 _FIRST: Final = bytes(16)
@@ -95,7 +96,10 @@ def audit(config: Config, files: Mapping[str, Path], tell: Callable[[AuditFindin
     ``files``: by the name of the participant. ``tell``: receives each finding. Raises Unavailable if the nodes
     do not answer.
     """
-    with Client.from_config(config, name="audit") as client, ExitStack() as stack:
+    with (
+        Client.from_config(config, name="audit", credentials=node_credentials(config.tls)) as client,
+        ExitStack() as stack,
+    ):
         cluster, report = client.cluster_id(), AuditReport()
         identities = {row.name: row.identity for row in client.participants()} if files else {}
         opening: dict[str, Callable[[], BranchReader]] = {

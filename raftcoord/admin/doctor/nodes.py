@@ -261,9 +261,8 @@ def judge_members(
         fix = f"wait; if it does not catch up: raftcoord node logs {learner}, or raftcoord node remove {learner}"
         yield Row(CLUSTER, "members", Severity.WARNING, f"node {learner} is catching up and does not vote yet", fix)
     for name in sorted(set(file) - set(names)):
-        fix = f"add it with raftcoord node add {name}, or remove it from cluster.yaml"
-        fix = advice.for_non_member(name) if is_grown else fix
-        yield Row(CLUSTER, "members", Severity.WARNING, f"cluster.yaml lists {name}, which is not a member", fix)
+        what = f"{'the URL' if ':' in name else 'cluster.yaml'} lists {name}, which is not a member"
+        yield Row(CLUSTER, "members", Severity.WARNING, what, advice.for_non_member(name, is_grown))
     for name in sorted(set(names) - set(file)):
         fix = f"add it to cluster.yaml, or remove it with raftcoord node remove {name}"
         yield Row(

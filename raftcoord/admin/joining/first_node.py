@@ -38,7 +38,7 @@ def is_corrected(config: Config, options: AddressOptions) -> bool:
     if others or LocalCluster(config).pid(node.name) is None:
         return False
     changed = options.differences(node)
-    return changed == ["http_port"] or (bool(changed) and not other_members(config))
+    return changed == ["http_port"] or (bool(changed) and is_grown(config) and not other_members(config))
 
 
 def resume(config: Config) -> None:
@@ -73,7 +73,7 @@ def move(config: Config, options: AddressOptions, members: int, days: int) -> Co
                 f"Nothing was changed. Stop the node, run `raftcoord up -d -c {path}` on its machine, and run "
                 "`raftcoord node invite` on that machine"
             )
-        if is_grown(config):  # keep the ports that an earlier invitation has selected
+        if config.tls is not None and not must_move(config, options):  # a correction keeps the other ports
             options = options._replace(
                 peer_port=options.peer_port or old.peer.port, client_port=options.client_port or old.client.port
             )

@@ -6,8 +6,8 @@ import asyncio
 import dataclasses
 import hashlib
 import hmac
-import itertools
 import json
+import re
 import secrets
 import socket
 from collections.abc import Callable
@@ -186,6 +186,7 @@ class _Inviter:
         self._context = self._authority.inviter_context()
         self._delivered = False
         self._has_leader = True
+        self._former: list[str] = []
 
     @property
     def _token(self) -> JoinToken:
@@ -194,7 +195,7 @@ class _Inviter:
     async def run(self, listener: socket.socket, on_token: Callable[[str, JoinToken], None]) -> None:
         async with AsyncClient.from_config(self._config, name="invite") as self._client:
             self._open = self._interrupted() or self._create(await self._members())
-            self._authority.add_revoked((await revocations.compare(self._client, self._directory)).certificates)
+            self._authority.add_revoked((await revocations.compare(self._client, self._directory)).revoked)
             await self._record("invited to renew its certificate" if self._open.renews else "invited")
             invitation.store(self._directory, self._open)
             try:
@@ -219,6 +220,7 @@ class _Inviter:
 
     async def _status(self) -> dict[str, Any]:
         status = await _status(self._client)
+        self._former = status.get("former_members", [])
         if status["cluster"]:
             remember_status(self._config, status)
         return status
@@ -256,12 +258,15 @@ class _Inviter:
         principals = [each.principal for each in issued.read(self._directory, issued.ISSUED)]
         taken = {each.name for each in principals if each.role is Role.NODE}
         taken |= {member["name"] for member in members} | {node.name for node in self._config.nodes}
+        taken.update(self._former)
         if options.name in taken and not options.renew:
             raise LocalProtocolError(
                 f"the name {options.name} was used before, and other nodes may still connect to the address of the "
                 "former node. Choose another name, or omit the name"
             )
-        name = options.name or next(f"n{number}" for number in itertools.count(1) if f"n{number}" not in taken)
+        # A gap in the numbers may be a former member that a new or restored authority has no record of.
+        numbers = [int(each[1:]) for each in taken if re.fullmatch(r"n\d{1,9}", each)]
+        name = options.name or f"n{max(numbers, default=0) + 1}"
         expires_s = round(wall_ms() / 1000 + options.minutes * 60)
         token = JoinToken(self._authority.fingerprint, secrets.token_bytes(SECRET_BYTES), expires_s, self._own)
         return Invitation(token.text, name, options.renew, options.minutes)

@@ -97,6 +97,14 @@ class Link(ABC):
         offer = self._offer
         return str(offer[1]["cluster"]) if offer is not None and not offer[0].closed else ""
 
+    @property
+    def offered_members(self) -> int:
+        """The number of members in that hello, or the largest possible number if it lists none."""
+        match self._offer:
+            case (_, {"roster": [_, _, list(rows), *_]}, _):
+                return len(rows)
+        return limits.MEMBERS_MAX
+
     def reject(self, why: str) -> None:
         """Close the connection, because its node may belong to another cluster."""
         if (conn := self.conn) is not None:
@@ -244,10 +252,15 @@ class Link(ABC):
         if (offer := self._offer) is not None:
             await self._settle(offer, until)
         conn = self.conn
-        if self.offered and not self._cluster.id:  # another request has connected again
+        if self.offered and not self._cluster.id and not any_cluster:
+            self.why = "the client waits for its other addresses, which may belong to a larger cluster"
             return None
         if conn is not None and self.ready is None and not any_cluster:
-            self._learn_cluster(conn, await self.put(conn, NODE.method, (), until))
+            reply = await self.put(conn, NODE.method, (), until)
+            if not self._cluster.id and isinstance(reply, dict) and reply.get("cluster"):
+                self.reject("the cluster has just formed")  # the next hello has the id, which is then compared
+                return None
+            self._learn_cluster(conn, reply)
             return self.ready
         return conn
 
@@ -256,11 +269,11 @@ class Link(ABC):
         if self.offered and not self._cluster.id and (choose := self.choose_cluster()) is not None:
             await choose(until)
         if self._cluster.id and self._offer is offer:
-            self._offer = None
             try:
                 self.greeted(*offer)
             except ConfigError as error:
                 self.reject(str(error))
+            self._offer = None
 
     def _learn_cluster(self, conn: Any, reply: Any) -> None:
         """Evaluate the answer to NODE, which was sent because the hello had no cluster id."""

@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+import math
 import random
 import threading
 import weakref
 from collections import Counter
 from collections.abc import Callable, Sequence
+from typing import Final
 
 from raftcoord._internal.signal_safe import holding
 from raftcoord.api.roster import NodeAddress
 from raftcoord.client.transport.link import CONNECT_S_MAX, Link
 from raftcoord.client.transport.runtime import Runtime
 from raftcoord.client.transport.settings import ClientSettings
+
+SILENT_S: Final = 3.0
+"""How long to wait for silent addresses if the cluster that responded is too small to include them (s)."""
 
 
 def _ignore_change() -> None:
@@ -40,6 +45,7 @@ class Nodes:
         self._created: dict[tuple[NodeAddress, object], Link] = {}
         self._stamp: object = None
         self._changing = threading.RLock()
+        self._asking_since = math.inf
         self.is_closed = False
         self.failing = False
         self.is_round_robin = False
@@ -105,6 +111,11 @@ class Nodes:
         offers = {link: offered for link in links if (offered := link.offered)}
         ids = majority() or sorted(set(offers.values()))
         if len(ids) == 1:
+            is_small = not majority() and all(link.offered_members * 2 <= len(links) for link in offers)
+            has_timed_out = self.runtime.time() - now >= 0.9 * (until - now)
+            self._asking_since = min(self._asking_since, now)
+            if is_small and has_timed_out and self.runtime.time() < self._asking_since + SILENT_S:
+                return
             self.cluster.choose(ids[0])
         elif not self.cluster.id:
             found = ", ".join(f"{link} in {offered}" for link, offered in offers.items())

@@ -144,7 +144,11 @@ def test_a_client_does_not_choose_between_two_clusters_by_chance(
         assert {chosen(stray, one, two) for _ in range(20)} == {ours}
         with pytest.raises(Unavailable, match=f"different clusters.*{ours}"):
             chosen(stray, one)
+        cluster.pause("n1")
         cluster.pause("n2")
+        with pytest.raises(Unavailable):
+            chosen(stray, one, two)
+        cluster.resume("n1")
         assert until(lambda: chosen(one, two, f"127.0.0.1:{CLOSED_PORT}")) == ours
     finally:
         cluster.stop_all()

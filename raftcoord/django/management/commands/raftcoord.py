@@ -13,7 +13,7 @@ from django.core.management import BaseCommand, CommandError
 
 from raftcoord.client import environment
 from raftcoord.django import conf
-from raftcoord.errors import ConfigError
+from raftcoord.errors import RaftcoordError, Unavailable
 from raftcoord.tls.keyring import VARIABLE
 
 
@@ -27,9 +27,9 @@ class Command(BaseCommand):  # type: ignore[misc]
         applied.add_argument("--pythonpath")
         try:
             os.environ.update(_variables(conf.load()))
-        except ConfigError as error:
+        except RaftcoordError as error:
             self.stderr.write(f"error: {error}")
-            raise SystemExit(2) from None
+            raise SystemExit(5 if isinstance(error, Unavailable) else 2) from None
         # The command line is a higher layer, so it is loaded as its script loads it.
         main = entry_points(group="console_scripts")["raftcoord"].load()
         main(applied.parse_known_args(argv[2:])[1], "manage.py raftcoord")
