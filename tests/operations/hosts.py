@@ -70,6 +70,7 @@ class Hosts:
         [port] = free_ports(1)
         self.variables = {
             "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+            "COLUMNS": "1000",
             "PGHOST": "127.0.0.1",
             "PGPORT": str(urlsplit(server.url()).port),
             "PGUSER": "postgres",

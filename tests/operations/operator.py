@@ -116,6 +116,7 @@ class Operator:
         ended = self.hosts.call(directory, command)
         if ended.code == 0 and not self.has_majority:
             self.has_majority = True
+            self._done.clear()
             self.lost = [host for host in HOSTS if self.hosts.directory(host) != directory]
         self.follow(directory, ended.stdout + ended.stderr)
 

@@ -20,7 +20,7 @@ from tests.operations.hosts import HOSTS, WITH_URL, Hosts, Started, age, with_sh
 from tests.support.paths import ROOT
 from tests.support.until import until
 
-pytestmark = pytest.mark.slow("it builds a cluster twice")
+pytestmark = pytest.mark.nightly
 
 
 def commands(page: str, heading: str) -> list[tuple[str, str]]:
