@@ -100,6 +100,7 @@ class Nodes:
         If neither exists, the connections are closed, and the next attempt asks again.
         """
         links, now = self.links, self.runtime.time()
+        self._asking_since = min(self._asking_since, now)
 
         def majority() -> list[str]:
             counts = Counter(link.offered for link in links)
@@ -112,9 +113,8 @@ class Nodes:
         ids = majority() or sorted(set(offers.values()))
         if len(ids) == 1:
             is_small = not majority() and all(link.offered_members * 2 <= len(links) for link in offers)
-            has_timed_out = self.runtime.time() - now >= 0.9 * (until - now)
-            self._asking_since = min(self._asking_since, now)
-            if is_small and has_timed_out and self.runtime.time() < self._asking_since + SILENT_S:
+            # Addresses that refuse the connection do so at once.
+            if is_small and 0.9 * (until - now) <= self.runtime.time() - self._asking_since < SILENT_S:
                 return
             self.cluster.choose(ids[0])
         elif not self.cluster.id:
