@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Final, NamedTuple, TypeVar
 
+from raftcoord._internal import versions
 from raftcoord._internal.env import Env
 from raftcoord.admin.doctor import branches, clocks, databases, disks, nodes
 from raftcoord.admin.doctor.databases import DatabaseLook
@@ -188,7 +189,9 @@ class _Examination:
             return [Row(clocks.HERE, "directory", Severity.WARNING, what, "run this as the user that runs the nodes")]
 
     def _here(self) -> list[Row]:
-        here = [Row(who, "certificate", Severity.WARNING, what, fix) for who, what, fix in expiring(self._config.tls)]
+        here = [Row(who, "certificate", Severity.WARNING, *rest) for who, *rest in expiring(self._config.tls)]
+        fix = "install a tested version, upgrade raftcoord, or run your crash tests with this version"
+        here += [Row(clocks.HERE, "packages", Severity.WARNING, what, fix) for what in versions.untested()]
         if not self._config.url:
             here += [*disks.directories(self._config), *nodes.judge_resolver(self._config)]
         return [*here, *nodes.judge_ports(self._config)]

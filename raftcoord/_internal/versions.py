@@ -1,0 +1,32 @@
+"""The tested versions of the packages whose private names raftcoord uses."""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from importlib import metadata
+from typing import Final
+
+TESTED: Final = {
+    "Django": ("4.2", "6.2"),
+    "fastapi": ("0.121", "0.170"),
+    "SQLAlchemy": ("2.0", "2.2"),
+    "psycopg": ("3.1.8", "3.4"),
+}
+"""For each package, the first tested version and the first later one that is untested."""
+
+
+def untested(*names: str) -> list[str]:
+    """One sentence for each installed package outside its range. ``names``: the packages to check (default: all)."""
+    found = []
+    for name in names or TESTED:
+        first, end = TESTED[name]
+        with suppress(metadata.PackageNotFoundError):
+            installed = metadata.version(name)
+            if not _numbers(first) <= _numbers(installed) < _numbers(end):
+                found.append(f"{name} {installed} is installed, but raftcoord is tested with {name}>={first},<{end}")
+    return found
+
+
+def _numbers(version: str) -> list[int]:
+    return [int(each) for each in re.findall(r"\d+", version)]
