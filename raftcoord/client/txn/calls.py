@@ -24,6 +24,7 @@ from raftcoord.client.transport.cluster_requests import bounded
 from raftcoord.client.transport.requests import RequestExecutor
 from raftcoord.client.txn.abort_reason import AbortReason
 from raftcoord.client.txn.io import BlockIO
+from raftcoord.client.txn.operations import Operations
 from raftcoord.client.txn.rollback_only import RollbackOnly
 from raftcoord.client.txn.services import ClientServices
 from raftcoord.errors import (
@@ -53,7 +54,10 @@ class Calls:
     ``prepared``: participants that have voted yes. ``unsure``: those that may be prepared.
     """
 
-    def __init__(self, io: BlockIO, services: ClientServices, txid: TxId, rollback_only: RollbackOnly) -> None:
+    def __init__(
+        self, io: BlockIO, services: ClientServices, txid: TxId, rollback_only: RollbackOnly, work: Operations
+    ) -> None:
+        self._work = work
         self._io = io
         self._requests = services.requests
         self._side_channel = services.side_channel
@@ -66,6 +70,8 @@ class Calls:
         """The block has ended. A call can no longer be taken back, because a COMMIT may name it."""
         self.are_named = False
         """The recorded decision is the proposed one, so the nodes deliver it to ``names``."""
+        self._started: list[str] = []
+        """The participant of each call, in the order of their starts."""
         self._taken_back: list[str] = []
         self._finished: set[str] = set()
 
@@ -119,6 +125,8 @@ class Calls:
                 self._txid, "the transaction timed out before the participant was called", name, AbortCause.TIMEOUT
             )
         patience_s = left if timeout is None else min(left, seconds(timeout))
+        self._started.append(name)
+        self._work.check_scopes()  # again, because another thread may have set a savepoint since the caller's check
         self.called.add(name)
         self.unsure.append(name)
         try:
@@ -194,15 +202,21 @@ class Calls:
     # -- releasing ------------------------------------------------------------------------------------------------
 
     def mark(self) -> Callable[[], None]:
-        """A function that undoes the calls made from here on. It does not block."""
-        kept = len(self.prepared)
+        """A function that undoes the calls that start from here on. It does not block.
+
+        A call that is already running stays in the transaction, whenever its vote arrives.
+        """
+        position = len(self._started)
 
         def take_back() -> None:
             if self.is_closed or self._io.is_child():
                 return
-            self.note_unfinished()  # otherwise a yes that arrives later would count, although the call was undone
-            undone = self.prepared[kept:]
-            del self.prepared[kept:]  # first: a participant must not be released while a COMMIT could name it
+            own = self._started[position:]
+            if any(name in self.unsure for name in own):
+                self.note_unfinished()  # otherwise a yes that arrives later would count, although the call was undone
+            undone = [name for name in self.prepared if name in own]
+            for name in undone:  # first: a participant must not be released while a COMMIT could name it
+                self.prepared.remove(name)
             if undone:
                 self._release_later(undone)
 

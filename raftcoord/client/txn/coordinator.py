@@ -211,7 +211,7 @@ class ClientCoordinator:
         self._readers: list[Enlisted] = []
         """The branches that were found to have only read."""
         self._rollback_only = RollbackOnly()
-        self._calls = Calls(io, services, txid, self._rollback_only)
+        self._calls = Calls(io, services, txid, self._rollback_only, self.operations)
         self._why = _INTERRUPTED
         """The reason to record if it is aborted."""
         self._left_to_resolver: tuple[str, ...] = ()

@@ -111,7 +111,7 @@ class Transaction(TransactionBlock):
 
         When the call returns, the participant is prepared, and receives the outcome even if this program crashes. Each
         participant can be called only once per transaction. Rolling back to a savepoint immediately aborts the calls
-        made after it.
+        that started after it.
 
         Args:
             timeout: The number of seconds to wait for the vote. The default is the transaction's remaining time.
@@ -172,8 +172,8 @@ class Transaction(TransactionBlock):
         savepoints, operations = self._coordinator.savepoints, self._operations
         self._check_open()
         with operations.turn:
+            scope = operations.savepoint_set()  # first, because another thread's call does not wait for the lock
             name = self._io.drive(savepoints.set())
-            scope = operations.savepoint_set()
         try:
             scope.enter()
             yield

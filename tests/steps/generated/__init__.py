@@ -3,6 +3,7 @@
 stories.py       defines, generates and reduces stories
 examples.py      fixed stories
 provider.py      the payment provider, with its faults and its books
+services.py      the participants
 process.py       crashes and other interruptions
 application.py   the steps, undos and tasks, and the interpreter for programs
 entries.py       the entry points

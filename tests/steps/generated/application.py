@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import raftcoord
 from tests.databases.connections import finished
-from tests.steps.generated import stories
+from tests.steps.generated import services, stories
 from tests.steps.generated.process import process
 from tests.steps.generated.provider import Call, ProviderError
-from tests.steps.generated.stories import HOUR, Interrupt, Request, Step, Task, Write, find
+from tests.steps.generated.stories import HOUR, Interrupt, Publish, Request, Reserve, Step, Task, Write, find
 
 if TYPE_CHECKING:
     from tests.steps.generated.world import Play
@@ -46,7 +46,7 @@ class CardError(Exception):
     """A refusal in the provider's own library."""
 
 
-OWN_ERRORS = (Bug, Refusal, Conflict, CardError, ProviderError)
+OWN_ERRORS = (Bug, Refusal, Conflict, CardError, ProviderError, raftcoord.Declined)
 
 
 def lifetime(account: str) -> int:
@@ -130,6 +130,8 @@ class Operations(NamedTuple):
 
     step: Callable[..., Any]
     task: Callable[..., Any]
+    call: Callable[..., Any]
+    publish: Callable[..., Any]
     savepoint: Callable[[], Any]
     write: Callable[[str, str], Any]
     on_commit: Callable[[Callable[[], None]], Any] | None = None
@@ -137,7 +139,7 @@ class Operations(NamedTuple):
 
 @dataclass(eq=False)
 class Work:
-    """A Step, Task or Write that an attempt has begun."""
+    """A Step, Task, Write, Reserve or Publish that an attempt has begun."""
 
     statement: Any
     savepoints: tuple[object, ...]
@@ -145,7 +147,7 @@ class Work:
     """The effects that the attempt held at the start."""
     call: Call | None = None
     value: Any = None
-    """Once it has returned: the id of the effect, the task's arguments, or the row."""
+    """Once it has returned: the id of the effect, the task's arguments, or a label."""
     is_forgotten: bool = False
     is_taken_back: bool = False
     is_undecided: bool = False
@@ -200,6 +202,7 @@ class Attempt:
         self.work: list[Work] = []
         self.errors: list[Exception] = []
         """The exceptions that raftcoord has raised inside the function."""
+        self._unused_services = list(services.NAMES)
         self.hooks: list[None] = []
         self.has_returned = self.is_late = False
         play.attempts.append(self)
@@ -229,7 +232,7 @@ class Attempt:
 
     async def execute(self, statement: Any, savepoints: tuple[object, ...]) -> None:
         match statement:
-            case Step() | Task() | Write():
+            case Step() | Task() | Write() | Reserve() | Publish():
                 self.work.append(work := Work(statement, savepoints, [each.value for each in self.kept(Step)]))
                 work.value = await getattr(self, type(statement).__name__.lower())(work)
                 play.note(f"  attempt {self.number}: {statement} returns {work.value}")
@@ -284,6 +287,19 @@ class Attempt:
         row = f"row {self.number}.{self.work.index(work)}"
         await finished(self.tx.write(work.statement.database, row))
         return row
+
+    async def reserve(self, work: Work) -> str | None:
+        if not self._unused_services:
+            return None
+        label, reserve = f"call {self.number}.{self.work.index(work)}", work.statement
+        payload = {"label": label, "seconds": reserve.pauses * PAUSE_S, "is_declined": reserve.is_declined}
+        await finished(self.tx.call(self._unused_services.pop(), payload))
+        return label
+
+    async def publish(self, work: Work) -> str:
+        label = f"message {self.number}.{self.work.index(work)}"
+        await finished(self.tx.publish("orders", label, None))
+        return label
 
     async def savepoint(self, body: list[Any], savepoints: tuple[object, ...]) -> None:
         def inside() -> list[Work]:

@@ -104,7 +104,7 @@ class Entries(ExitStack):
                     enlisted[name] = await enlisting if is_async else enlisting
                 await say(enlisted[name], f"INSERT INTO accounts VALUES ('{row}', 0)")
 
-            return Operations(tx.step, tx.after_commit, tx.savepoint, write)
+            return Operations(tx.step, tx.after_commit, tx.call, tx.publish, tx.savepoint, write)
 
         client: Any = self.async_client if is_async else self.sync_client
         if style == "block":
@@ -129,7 +129,9 @@ class Entries(ExitStack):
                 bind = engines[name].sync_engine if is_async else engines[name]
                 return session.execute(insert(Account).values(name=row), bind_arguments={"bind": bind})
 
-            return Operations(session.step, session.after_commit, session.begin_nested, write)
+            return Operations(
+                session.step, session.after_commit, session.call, session.publish, session.begin_nested, write
+            )
 
         work = _function(run, operations, is_async)
         if style == "run":
@@ -154,10 +156,15 @@ class Entries(ExitStack):
         def operations(_: object) -> Operations:
             if is_async:
                 return Operations(
-                    tx.astep, tx.aafter_commit, atomic, *map(sync_to_async, (write, transaction.on_commit))
+                    tx.astep,
+                    tx.aafter_commit,
+                    tx.acall,
+                    tx.apublish,
+                    atomic,
+                    *map(sync_to_async, (write, transaction.on_commit)),
                 )
             savepoint = transaction.atomic if len(run.databases) == 1 else atomic
-            return Operations(tx.step, tx.after_commit, savepoint, write, transaction.on_commit)
+            return Operations(tx.step, tx.after_commit, tx.call, tx.publish, savepoint, write, transaction.on_commit)
 
         if style == "block":
             return await _in_block(run, atomic(), operations, is_async)

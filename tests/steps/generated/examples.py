@@ -7,8 +7,10 @@ from tests.steps.generated.stories import (
     Gather,
     Interrupt,
     Part,
+    Publish,
     Raise,
     Request,
+    Reserve,
     Savepoint,
     Step,
     Story,
@@ -40,6 +42,10 @@ EXAMPLES = [
     requests("django-view-async", [Try([Timeout([Step()])]), Try([Timeout([Task()], 0)])]),
     requests("client-run-async", [Gather([Step(), rolled_back(Step(amount=2))])]),
     requests("django-block-async", [rolled_back(Step()), Step(amount=2)]),
+    *(
+        requests(f"{kind}-block-async", [Gather([Reserve(2), rolled_back(Reserve(8), Publish())]), Publish()])
+        for kind in ("client", "sqlalchemy", "django")
+    ),
     # The order of calls and undos
     requests("client-run", [Step("grant"), CRASH], [Step("grant", 2)]),
     requests("client-run", [rolled_back(Step("grant"), Step("grant", 2)), Step("grant", 2)]),

@@ -15,7 +15,20 @@ from raftcoord.steps.history import JobRow
 from tests.steps.generated.application import OWN_ERRORS, Attempt, Bug, Refusal, Run, lifetime
 from tests.steps.generated.entries import ErrorStatus
 from tests.steps.generated.provider import STORED_ERRORS, Key
-from tests.steps.generated.stories import HOUR, Gather, Interrupt, Raise, Savepoint, Step, Task, Timeout, Write, find
+from tests.steps.generated.stories import (
+    HOUR,
+    Gather,
+    Interrupt,
+    Publish,
+    Raise,
+    Reserve,
+    Savepoint,
+    Step,
+    Task,
+    Timeout,
+    Write,
+    find,
+)
 
 if TYPE_CHECKING:
     from tests.steps.generated.world import Play
@@ -36,6 +49,7 @@ class Audit:
             yield from self.commit(attempt)
         yield from self.effects()
         yield from self.tasks()
+        yield from self.calls_and_messages()
         yield from self.unfinished_jobs()
         for run in self.play.runs:
             yield from self.response(run)
@@ -89,6 +103,16 @@ class Audit:
         for call, work in wanted.items():
             if call not in done and not work.is_undecided:
                 yield f"a committed task does not run: {call}"
+
+    def calls_and_messages(self) -> Iterator[str]:
+        found = [] if self.play.in_testcase else self.play.world.labels()
+        wanted = {work.value: work for each in self.committed for work in each.kept(Reserve | Publish)}
+        for label in found:
+            if label not in wanted or found.count(label) > 1:
+                yield f"a call or message takes effect without its commit, or twice: {label}"
+        for label, work in wanted.items():
+            if label not in found and not work.is_undecided:
+                yield f"a transaction commits without a call or message that succeeded: {label}"
 
     def unfinished_jobs(self) -> Iterator[str]:
         for job in self.jobs.values():

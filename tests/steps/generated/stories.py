@@ -53,6 +53,19 @@ class Write(Part):
 
 
 @part
+class Reserve(Part):
+    """``tx.call`` of the next unused participant, which votes after this many short ``pauses``."""
+
+    pauses: int = 0
+    is_declined: bool = False
+
+
+@part
+class Publish(Part):
+    pass
+
+
+@part
 class Raise(Part):
     """A "bug", a "refusal", or a "conflict", which is retryable and happens only in the first attempt."""
 
@@ -227,7 +240,12 @@ class Author:
     def statement(self, depth: int, *, may_write: bool) -> Part:
         """Drivers do not allow concurrent or cancelled statements, so Gather and Timeout contain no Write."""
         blocks = [Try, Savepoint, Savepoint, *[Gather, Gather, Gather, Timeout] * self.is_async] if depth else []
-        kind = self.pick(*[Step] * (10 - 2 * depth), Task, Task, *[Write] * may_write, *blocks)
+        others = [Reserve, Reserve, Publish] * self.has_worker
+        kind = self.pick(*[Step] * (10 - 2 * depth), Task, Task, *[Write] * may_write, *others, *blocks)
+        if kind is Reserve:
+            return Try([Reserve(is_declined=True)]) if self.one_in(6) else Reserve(self.pick(0, 1, 3))
+        if kind is Publish:
+            return Publish()
         if kind is Write:
             return Write(self.pick("second", "second", "default"))
         if kind is Step:
@@ -243,6 +261,8 @@ class Author:
             return Try([Savepoint([*body, Raise()])])
         if kind is Gather and self.one_in(3):
             body[0] = self.pick(Raise("refusal"), Block([Interrupt("pause"), body[0], Raise("refusal")]))
+        elif kind is Gather and self.one_in(3):  # work that runs while an unrelated savepoint is rolled back
+            body[-1] = Try([Savepoint([Reserve(5) if self.has_worker else self.step(), Raise()])])
         return kind(body)
 
     def step(self) -> Step:

@@ -11,7 +11,7 @@ from tests.databases.connections import nightly
 from tests.support.paths import ROOT, program_environment
 
 
-@pytest.mark.slow("plays 80 stories")
+@pytest.mark.slow("plays 90 stories")
 @pytest.mark.parametrize("database", ["postgresql", "mariadb", "sqlite", *nightly("mysql")])
 def test_each_effect_is_committed_undone_once_or_listed(database: str, request: pytest.FixtureRequest) -> None:
     command = [sys.executable, "-m", "tests.steps.generated", database]

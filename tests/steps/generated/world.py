@@ -19,9 +19,11 @@ from sqlalchemy import make_url, orm, text
 
 from raftcoord import Unavailable, limits, testing
 from raftcoord.admin.jobs import Homes
+from raftcoord.api import operations
 from raftcoord.databases import drivers
 from raftcoord.databases.session import execute
 from raftcoord.django import runtime
+from raftcoord.outbox import messages
 from raftcoord.steps.history import JobRow
 from raftcoord.steps.worker import StepWorker
 from tests.databases.banks import Bank
@@ -32,6 +34,7 @@ from tests.steps.generated.application import PAUSE_S, Attempt, Run
 from tests.steps.generated.entries import Entries
 from tests.steps.generated.process import Crash, process
 from tests.steps.generated.provider import Call, Provider
+from tests.steps.generated.services import NAMES, Service
 from tests.steps.generated.stories import HOUR, Request, Step, Story, Wait, Worker
 from tests.support.until import until
 
@@ -66,6 +69,11 @@ class World(ExitStack):
             for table, column in execute(session, _TIME_COLUMNS[self.kind], reads=True).rows:
                 if table.rpartition(".")[2].startswith("rc_") and column.endswith("_ms"):
                     self.tables.setdefault((session, table), []).append(column)
+        self.outbox = self.enter_context(closing(drivers.connect(banks["default"].url)))
+        messages.ensure_tables(self.outbox)
+        self.services = {name: Service() for name in NAMES}
+        for name, service in self.services.items():
+            self.cluster.serve(service, name)
         self.enter_context(process.installed())
 
     def jobs(self, *, only_problems: bool = False) -> dict[str, JobRow]:
@@ -82,11 +90,22 @@ class World(ExitStack):
             for txid in bank.prepared():
                 self.entries.sync_client.resolve(txid)
                 until(lambda bank=bank, txid=txid: txid not in bank.prepared(), "the branch is resolved")
+        for name, service in self.services.items():
+            for txid in service.prepared():
+                self.entries.sync_client.ask(operations.FINISH, txid, [name], timeout=30)
+
+    def labels(self) -> list[str]:
+        """Those of the committed calls and messages."""
+        confirmed = [label for each in self.services.values() for label in each.confirmed]
+        return confirmed + [each.key for each in messages.all_messages(self.outbox)]
 
     def reset(self) -> None:
         process.restart()
         self.resolve()
         self.store.delete_all()
+        execute(self.outbox, f"DELETE FROM {messages.table_in(self.outbox)}")
+        for service in self.services.values():
+            service.confirmed.clear()
         for bank in self.banks.values():
             bank.sql("DELETE FROM accounts")
 
