@@ -198,3 +198,17 @@ def test_abort_is_not_recorded_against_a_marker(order: Order, client: Client) ->
     order.commit_half()
     ended = order.run("txn", "record", str(order.txid), "aborted", "--as", "ann", "--why", "a guess")
     assert (ended.code, "is committed in orders" in ended.stderr) == (2, True)
+
+
+@on("pymysql")  # it has no time of the prepare, so the txid gives a branch its age
+def test_a_fresh_marker_alone_shows_a_live_cluster(order: Order, monkeypatch: Any) -> None:
+    leave(order.orders, order.gid("orders"))
+    order.orders.commit_by_hand(order.gid("orders"))
+    order.txid = TxId.new(order.txid.ms - 3_600_000)
+    order.prepare()
+    monkeypatch.setattr(lost, "QUIET_S", 600)
+    order.choose("--roll-back")
+    assert order.state == (90, 100, 2)
+    monkeypatch.setattr(lost, "QUIET_S", -1)
+    order.choose("--roll-back")
+    assert order.state == (90, 100, 0)

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import dataclasses
+import json
 import shutil
 import signal
 import socket
 import sqlite3
+import ssl
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -18,8 +22,9 @@ from raftcoord.admin.joining.addresses import AddressOptions
 from raftcoord.admin.joining.tokens import JoinToken
 from raftcoord.config import Address, Config
 from raftcoord.errors import ConfigError
+from raftcoord.tls.authority import Authority
 from raftcoord.tls.keyring import Keyring
-from raftcoord.tls.principals import this_user
+from raftcoord.tls.principals import Principal, this_user
 from tests.admin.joining.site import Site, run, running, token_of
 from tests.support.ports import CLOSED_PORT
 from tests.support.until import until
@@ -164,3 +169,23 @@ def test_a_joined_node_follows_a_rotation_of_the_authority(site: Site) -> None:
     assert len(Keyring(site.root / "second/certs/node.n2.pem").held.authorities) == 1
     with Client.from_config(site.first) as client:
         assert client.decide(TxId.new(), COMMIT).committed
+
+
+def test_a_node_certificate_does_not_pass_as_the_inviter(tmp_path: Path) -> None:
+    authority = Authority.init(tmp_path / "certs", "demo")
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(authority.issue(Principal.parse("node:n1")))
+
+    def serve() -> bytes:
+        with listener.accept()[0] as plain, suppress(OSError):
+            plain.sendall(json.dumps({"authority": authority.certificate}).encode() + b"\n")
+            with context.wrap_socket(plain, server_side=True) as connection:
+                return connection.recv(4096)
+        return b""
+
+    with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor() as thread:
+        listener.settimeout(30)
+        received = thread.submit(serve)
+        token = dataclasses.replace(TOKEN, fingerprint=authority.fingerprint, inviter=Address(*listener.getsockname()))
+        assert "for another cluster" in run(*Site(tmp_path).join("new", token.text, "--address", "127.0.0.1"), ok=False)
+    assert received.result() == b""

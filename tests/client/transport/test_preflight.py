@@ -114,12 +114,11 @@ def test_the_clock_is_compared_to_the_bound(on_nodes: OnNodes, ahead_ms: int) ->
 
 def test_a_txid_from_just_before_the_end_of_a_recovery_is_retryable(on_nodes: OnNodes) -> None:
     async def script(nodes: list[Clocked], client: AsyncClient) -> None:
-        await client.nodes()
         now_ms = time.time_ns() // 1_000_000
-        for link in client._requests.nodes.links:
-            link.lost_until_ms = now_ms - 100
+        for node in nodes:
+            node.lost_until_ms = now_ms - 1
         with pytest.raises(Unavailable, match="just recovered"):
-            await client.admit(TxId.new(now_ms - 500), 1)
+            await client.admit(TxId.new(now_ms - 2), 1)
 
     on_nodes(script)
 
