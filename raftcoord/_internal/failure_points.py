@@ -12,7 +12,7 @@ from typing import Any, Literal, NamedTuple
 from raftcoord.errors import LocalProtocolError
 
 When = Literal["before", "after", "after failed"]
-Kind = Literal["step", "call", "prepare", "decision", "commit", "lookup", "undo", "task"]
+Kind = Literal["step", "call", "prepare", "decision", "commit", "lookup", "undo", "task", "provider"]
 
 
 class Point(NamedTuple):
@@ -45,6 +45,10 @@ class Hook:
 
     def in_job(self, point: Point) -> None:
         """Called in the thread that runs an undo or task."""
+
+    def times_out(self, point: Point) -> bool:
+        """Whether the call of a fake provider must fail at this point. It does not block."""
+        return False
 
 
 hook: Hook | None = None

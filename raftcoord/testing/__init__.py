@@ -17,12 +17,13 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final
 
 from raftcoord._internal.portable import require_unix
+from raftcoord.testing.faults import with_faults
 from raftcoord.testing.provider import FakeProvider
 
 if TYPE_CHECKING:
     from raftcoord.testing.one_node import OneNodeCluster
 
-__all__ = ["FakeProvider", "OneNodeCluster", "cluster"]
+__all__ = ["FakeProvider", "OneNodeCluster", "cluster", "with_faults"]
 
 _NONE: Final[Mapping[str, str]] = MappingProxyType({})
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 import uuid
+import warnings
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from functools import partial
@@ -17,21 +18,25 @@ from raftcoord._internal import failure_points, user_code
 from raftcoord.errors import LocalProtocolError
 from raftcoord.steps.jobs import Job
 from raftcoord.steps.tables import JobState
-from raftcoord.testing.deaths import Process, Processes, Visit
+from raftcoord.testing.deaths import FUNCTIONS, Process, Processes, Visit
 from raftcoord.testing.recovery import Recovery
 
 __tracebackhide__ = True
 
 _NO_FAULT: Final = "no fault"
-_RUN: Final = re.compile(r"(no fault|(death|timeout) [^;]+)(; (settle|worker death [^;]+))?(; retry)?")
-_FUNCTIONS: Final = ("step", "lookup", "undo", "task")
+_RUN: Final = re.compile(r"(no fault|(death|timeout) [^;]+)(; (settle|worker (death|timeout) [^;]+))?(; retry)?")
 _PROTOCOL: Final = ("prepare", "decision", "commit")
 _PHRASES: Final = {
     "call": "the call of `{}`",
+    "provider": "the provider's `{}` took effect",
     "prepare": "`{}` was prepared",
     "decision": "the decision",
     "commit": "`{}` was committed",
 }
+_NEVER_COMMITTED: Final = (
+    "a step completed, but no run of this crash test committed, so the commit and the tasks were not tested. Check "
+    "that the setup creates all the data that the action needs, and assert the response's status in the action"
+)
 
 
 class CrashTest:
@@ -56,7 +61,8 @@ class CrashTest:
         self._history: list[tuple[str, Process]] = []
         """The processes of the present run, each with its role: "program", "retry" or "worker"."""
         self._worker_faults: dict[str, str] = {}
-        """For each death of a worker, the first fault of the program that leads to it."""
+        """For each fault of a worker, the first fault of the program that leads to it."""
+        self._has_committed = False
 
     def run(self, only: str | None) -> list[str]:
         if only is not None and not (isinstance(only, str) and _RUN.fullmatch(only)):
@@ -66,11 +72,15 @@ class CrashTest:
             if only is not None:
                 self._play(only)
             else:
-                for fault in _faults(self._explore(_NO_FAULT), with_timeouts=True):
+                program = self._explore(_NO_FAULT)
+                for fault in _faults(program, is_program=True):
                     self._explore(fault)
-                for death, fault in self._worker_faults.items():  # last, so that the simplest failure is reported
-                    self._play(f"{fault}; worker {death}")
-                    self._play(f"{fault}; worker {death}; retry")
+                for second, fault in self._worker_faults.items():  # last, so that the simplest failure is reported
+                    self._play(f"{fault}; worker {second}")
+                    if second.startswith("death"):  # after a failed undo, a retry may rightly be told to wait
+                        self._play(f"{fault}; worker {second}; retry")
+                if not self._has_committed and any(each.point[:2] == ("after", "step") for each in program.visits):
+                    warnings.warn(_NEVER_COMMITTED, RuntimeWarning, stacklevel=3)
         return self._runs
 
     def _explore(self, fault: str) -> Process:
@@ -80,8 +90,8 @@ class CrashTest:
         self._play(f"{fault}; retry")
         if worker.visits:
             self._play(f"{fault}; settle; retry")
-        for death in _faults(worker, with_timeouts=False):
-            self._worker_faults.setdefault(death, fault)
+        for second in _faults(worker, is_program=False):
+            self._worker_faults.setdefault(second, fault)
         return program
 
     def _play(self, run: str) -> None:
@@ -120,6 +130,7 @@ class CrashTest:
             raise self._failure(role, stuck) from stuck
         self._recovery.check_clients(process)
         self._recovery.after(process)
+        self._has_committed |= any(each.has_committed for each in process.transactions)
         if process.failed_at is not None:
             return
         if (error := process.ended.exception()) is not None:
@@ -177,7 +188,7 @@ def _reason(job: Job) -> str:
     return text
 
 
-def _faults(process: Process, *, with_timeouts: bool) -> Iterator[str]:
+def _faults(process: Process, *, is_program: bool) -> Iterator[str]:
     """The faults for the points that a process has passed."""
     committing = None
     for point, place, can_die, txid in process.visits:
@@ -185,7 +196,9 @@ def _faults(process: Process, *, with_timeouts: bool) -> Iterator[str]:
         is_same = point.when == "before" and point.kind in _PROTOCOL and txid == committing
         if can_die and not is_same:
             yield f"death {place}"
-        if can_die and with_timeouts and point.kind == "step" and point.when != "after failed":
+        if can_die and is_program and point.kind == "step" and point.when != "after failed":
+            yield f"timeout {place}"
+        if point.kind == "provider" and (txid or not is_program):  # the program's undos also run in a worker
             yield f"timeout {place}"
         committing = txid if point.kind in _PROTOCOL else None
 
@@ -201,7 +214,7 @@ def _story(history: list[tuple[str, Process]]) -> Iterator[str]:
         is_told = role != "program" or process.failed_at is None
         for visit in process.visits:
             when, kind, name, key = visit.point
-            if when == "after" and kind in _FUNCTIONS:
+            if when == "after" and kind in FUNCTIONS:
                 earlier = keys.setdefault((kind, name), set())
                 again = f" again with {'the same' if key in earlier else 'a new'} key" if earlier else ""
                 earlier.add(key)

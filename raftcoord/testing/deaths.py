@@ -24,6 +24,9 @@ from raftcoord.client.txn.home_branch import HomeBranch
 from raftcoord.errors import LocalProtocolError
 from raftcoord.types import TxId
 
+FUNCTIONS: Final = ("step", "lookup", "undo", "task")
+"""The kinds of points that surround a function of the application."""
+
 _STUCK_S: Final = 60.0
 _CHECK_S: Final = 60.0
 
@@ -117,13 +120,30 @@ class Process:
         else:
             await self._die(_blocking, is_first=not was_dead)
 
-    def _visit(self, point: Point, coordinator: ClientCoordinator | None) -> None:
-        self._check_clients(self)
+    def times_out(self, point: Point) -> bool:
+        """Record a provider call of a step, lookup, undo or task, and return whether it is the chosen one."""
+        with self._lock:
+            # A job that has failed has no point at its end. Only the steps of a transaction run concurrently.
+            around = [each for each in self.visits if each.point.kind in FUNCTIONS]
+            steps = Counter(each.point.when == "before" for each in around if each.txid is not None)
+            is_inside = steps[True] > steps[False] or (bool(around) and around[-1].point.when == "before")
+            if self.is_dead or not is_inside:
+                return False
+            self.visits.append(visit := Visit(point, self._place(point), False, around[-1].txid))
+            if self.fault == f"timeout {visit.place}":
+                self.failed_at = visit
+            return self.failed_at is visit
+
+    def _place(self, point: Point) -> str:
         self._counts[str(point)] += 1
         count = self._counts[str(point)]
+        return f"{point} #{count}" if count > 1 else str(point)
+
+    def _visit(self, point: Point, coordinator: ClientCoordinator | None) -> None:
+        self._check_clients(self)
         # An open transaction waits for its undos in another thread, and would continue without them.
         can_die = coordinator is not None or all(each.is_over or each.home is None for each in self.transactions)
-        place = f"{point} #{count}" if count > 1 else str(point)
+        place = self._place(point)
         self.visits.append(visit := Visit(point, place, can_die, coordinator.minted if coordinator else None))
         if self.fault == f"death {visit.place}":
             self.failed_at, self.is_dead = visit, True
@@ -282,3 +302,6 @@ class Processes(Hook):
     def in_job(self, point: Point) -> None:
         if (process := self._current) is not None:
             run_now(process.reach(point, None))
+
+    def times_out(self, point: Point) -> bool:
+        return (process := self._current) is not None and process.times_out(point)

@@ -5,13 +5,15 @@ from __future__ import annotations
 import threading
 from typing import Any
 
+from raftcoord.testing.faults import can_time_out
+
 
 class FakeProvider:
     """A payment and mail provider that honours idempotency keys, and keeps its records in memory.
 
     A call with a known key returns the first call's result and has no effect. If its arguments differ, it raises
     ValueError. A call without a key is always a new request. An amount must be a positive int, and a key a str of 1
-    to 255 characters.
+    to 255 characters. In a crash test, each call also raises TimeoutError before and after its effect.
 
     Attributes:
         charges: The card and the amount of each charge, by its id. Refunded charges are included.
@@ -33,6 +35,7 @@ class FakeProvider:
         self._charge_ids: dict[str | None, str] = {}
         self._lock = threading.Lock()
 
+    @can_time_out
     def charge(self, card: str, cents: int, idempotency_key: str | None = None) -> str | None:
         """Charge a card and return the charge's id. The card "declined" is not charged, and the result is None."""
         if type(cents) is not int or cents <= 0:
@@ -46,11 +49,13 @@ class FakeProvider:
                 self.charges[charge_id] = card, cents
             return self._charge_ids[idempotency_key]
 
+    @can_time_out
     def find_charge(self, idempotency_key: str) -> str | None:
         """Return the id of the charge that was made with a key, or None. Use it in a step's lookup."""
         with self._lock:
             return self._charge_ids.get(idempotency_key)
 
+    @can_time_out
     def refund(self, charge_id: str, idempotency_key: str | None = None) -> None:
         """Refund a charge. An unknown id raises ValueError, and so does a second refund with a new key or none."""
         with self._lock:
@@ -61,6 +66,7 @@ class FakeProvider:
             if self._is_new(idempotency_key, "refund", charge_id):
                 self.refunds.append(charge_id)
 
+    @can_time_out
     def mail(self, message: Any, idempotency_key: str | None = None) -> None:
         """Send a message, which can be any value."""
         with self._lock:

@@ -105,3 +105,8 @@ async def test_failure_after_the_charge_is_refunded(site: Site, fault: str | Non
     site.stripe.faults = [None, None, fault]
     assert [(await site.buy(key)).status_code for key in "ab"] == [201, 409]
     site.check_books(["pi_1"], ["pi_2"])
+
+
+async def test_invalid_payment_method_is_a_refusal(site: Site) -> None:
+    assert (await site.buy(card="pm_invented")).status_code == 402
+    site.check_books([], [])

@@ -103,6 +103,7 @@ def test_a_failing_task_fails_the_test(shop: Shop, monkeypatch: pytest.MonkeyPat
         shop.crash(shop.buy)
 
 
+@pytest.mark.filterwarnings("ignore:a step completed, but no run")
 @pytest.mark.parametrize("only", ["death after undo pay_back; retry", *nightly(None)])
 def test_the_program_can_die_in_its_own_undo(shop: Shop, only: str | None) -> None:
     def action(key: str) -> None:

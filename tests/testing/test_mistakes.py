@@ -1,4 +1,4 @@
-"""The tutorial's crash test passes for its shop, and fails for nine typical mistakes."""
+"""The tutorial's crash test passes for its shop, and fails for typical mistakes."""
 
 from __future__ import annotations
 
@@ -22,6 +22,28 @@ MISTAKES = {
     "mail-in-on-commit": (TASK, "from django.db.transaction import on_commit; on_commit(lambda: provider.mail(0))"),
     "charge-outside-step": ("tx.step(charge, card, 950)", "provider.charge(card, 950)"),
     "view-without-key": ('@atomic(key="Idempotency-Key")', "@atomic"),
+    "key-from-card-and-amount": ("cents, idempotency_key=key", "cents, idempotency_key=f'{card}-{cents}'"),
+    "amount-computed-in-step": ("card, cents, idem", "card, 900 + Item.objects.using('stock').get().amount, idem"),
+    "lookup-in-own-orders": (
+        "@charge.undo",
+        "@charge.lookup\ndef find(key, card, cents):\n"
+        "    return Order.objects.values_list('charge', flat=True).first()\n@charge.undo",
+    ),
+    "task-appends-a-record": ("provider.mail(order, idempotency_key=key)", "provider.mails.append(order)"),
+    "mail-in-post-save": (
+        "@atomic(",
+        "from django.db.models.signals import post_save\n"
+        "post_save.connect(lambda **_: provider.mail(0), sender=Order, weak=False)\n"
+        "@task(name='nothing')\ndef confirm(key, order): pass\n@atomic(",
+    ),
+    "every-error-is-a-refusal": (
+        "    charge_id = provider.charge(card, cents, idempotency_key=key)",
+        "    try: charge_id = provider.charge(card, cents, idempotency_key=key)\n    except Exception: charge_id = None",
+    ),
+    "undo-swallows-errors": (
+        "    provider.refund(charge_id, idempotency_key=key)",
+        "    try: provider.refund(charge_id, idempotency_key=key)\n    except Exception: pass",
+    ),
     "unenlisted-database": ("", ""),
     "clean-up-in-finally": (
         "@atomic(",
@@ -91,7 +113,10 @@ def test_a_mistake_is_found(shop: Example, mistake: str) -> None:
         shop.append("settings", 'RAFTCOORD = {"DATABASES": ["default"]}')
     with pytest.raises(AssertionError) as failure:
         crash(shop)
-    end = "worker failed: .* already refunded" if mistake == "refund-without-key" else "check failed: orders="
+    end = {
+        "refund-without-key": "worker failed: .* already refunded",
+        "amount-computed-in-step": "worker failed: .* was used for",
+    }.get(mistake, "check failed: orders=")
     message = re.search(rf"The program .*\n *Then the {end}.*\n.*only='(.*)'", str(failure.value))
     assert message, failure.value
     print(mistake, message[0])

@@ -6,8 +6,8 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 from urllib.parse import parse_qsl, urlsplit
 
 
-def error(status, kind, code, message):
-    return status, {"error": {"type": kind, "code": code, "message": message}}
+def error(status, kind, code, message, **more):
+    return status, {"error": {"type": kind, "code": code, "message": message, **more}}
 
 
 SERVER_ERROR = error(500, "api_error", None, "An unknown error occurred.")
@@ -37,6 +37,10 @@ class MockStripe(HTTPServer):
         return None if fault == "lost response" else self.responses[key]
 
     def charge(self, form):
+        if not form["payment_method"].startswith("pm_card_"):
+            return error(
+                400, "invalid_request_error", "resource_missing", "No such PaymentMethod", param="payment_method"
+            )
         is_declined = "Declined" in form["payment_method"]
         intent = {
             "object": "payment_intent",

@@ -27,6 +27,10 @@ def charge(key, payment_method, cents):
         )
     except stripe.CardError as error:
         raise CardDeclined(error.user_message) from error
+    except stripe.InvalidRequestError as error:
+        if error.param != "payment_method":
+            raise
+        raise CardDeclined("this payment method is not valid") from error
     except (stripe.RateLimitError, stripe.APIConnectionError, stripe.APIError) as error:
         raise raftcoord.Unavailable(f"Stripe has not confirmed the payment: {error}") from error
     if intent.status != "succeeded":

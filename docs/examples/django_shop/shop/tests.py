@@ -31,7 +31,10 @@ class ShopTest(TransactionTestCase):
         self.check_books()
 
     def test_checkout_survives_crashes(self):
-        self.cluster.crash_test(self.buy, self.check_books, setup=self.reset_shop)
+        def order(key):
+            assert self.buy(key).status_code == 201
+
+        self.cluster.crash_test(order, self.check_books, setup=self.reset_shop)
 
     def test_abandoned_order_is_refunded(self):
         self.cluster.fail_next("before-decision")

@@ -1,0 +1,91 @@
+"""Lets ``crash_test`` raise timeouts inside the calls of a fake provider, where the real ones arise."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Any, Final, ParamSpec, TypeVar, cast
+
+from raftcoord._internal import failure_points
+from raftcoord._internal.failure_points import Point, When
+
+_P = ParamSpec("_P")
+_T = TypeVar("_T")
+
+_is_in_call: Final = ContextVar("raftcoord_provider_call", default=False)
+"""Only the outermost wrapper injects faults, so that its kind of error is the one raised."""
+
+
+def with_faults(provider: _T, *, error: Callable[[str], Exception] = TimeoutError) -> _T:
+    """Wrap a fake provider, so that ``crash_test`` makes each of its calls fail before and after its effect.
+
+    The faults run the ``except`` clauses of your steps, undos, lookups and tasks. Outside of a crash test, the wrapper
+    only forwards the calls.
+
+    Args:
+        provider: A function, or an object or module whose public functions are the provider's calls. They can be
+            asynchronous. Other attributes are returned as they are, so wrap a nested object separately.
+        error: The exception class that the real client raises after a timeout, or a function that creates the exception
+            from a message.
+
+    Example:
+        gateway = raftcoord.testing.with_faults(MyFakeGateway(), error=requests.Timeout)
+    """
+    return cast("_T", _Proxy(provider, getattr(provider, "__name__", "call"), error))
+
+
+def can_time_out(method: Callable[_P, _T]) -> Callable[_P, _T]:
+    """Decorate a method of ``FakeProvider``."""
+    proxy = with_faults(method)
+    return functools.wraps(method)(lambda *args, **kwargs: proxy(*args, **kwargs))
+
+
+class _Proxy:
+    def __init__(self, target: Any, name: str, error: Callable[[str], Exception]) -> None:
+        vars(self).update(_target=target, _name=name, _error=error)
+
+    def __getattr__(self, name: str) -> Any:
+        found = getattr(object.__getattribute__(self, "_target"), name)
+        is_exception = isinstance(found, type) and issubclass(found, BaseException)
+        return _Proxy(found, name, self._error) if callable(found) and not (is_exception or name[0] == "_") else found
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        setattr(self._target, name, value)
+
+    def __delattr__(self, name: str) -> None:
+        delattr(self._target, name)
+
+    def __repr__(self) -> str:
+        return repr(self._target)
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        self._reach("before")
+        with _in_call():
+            result = self._target(*args, **kwargs)
+        if inspect.iscoroutine(result):
+            return self._finish(result)
+        self._reach("after")
+        return result
+
+    async def _finish(self, call: Awaitable[Any]) -> Any:
+        with _in_call():
+            result = await call
+        self._reach("after")
+        return result
+
+    def _reach(self, when: When) -> None:
+        point, hook = Point(when, "provider", self._name), failure_points.hook
+        if hook is not None and not _is_in_call.get() and hook.times_out(point):
+            raise self._error(f"crash_test simulates a timeout {point}")
+
+
+@contextmanager
+def _in_call() -> Iterator[None]:
+    token = _is_in_call.set(True)
+    try:
+        yield
+    finally:
+        _is_in_call.reset(token)
