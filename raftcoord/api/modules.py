@@ -44,6 +44,15 @@ def path_of(module: str) -> Path | None:
         return None
 
 
+def loaded_from(path: Path) -> list[str]:
+    """The importable names under which this process has loaded the file at ``path``."""
+    real = path.resolve()
+    files = {name: str(namespace(each).get("__file__")) for name, each in sys.modules.copy().items()}
+    return [
+        importable(name) for name, file in files.items() if file.endswith(path.name) and Path(file).resolve() == real
+    ]
+
+
 def may_define(path: Path, name: str) -> bool:
     """False if the module at ``path`` has no function, class or assigned call named ``name``."""
     if path.is_dir():

@@ -410,9 +410,17 @@ class Restorer:
         kind = self._class_of(name, fallback, None)
         try:
             by_value = kind(value)  # a number that is gone may have been an amount, so the name is not enough
-            return reduce(or_, (kind[each] for each in members)) if members else by_value
+            if not members:
+                return by_value
+            if _is_respelled(by_value, value, members):
+                warn_once(f"the enum {kind.__name__} lacks a stored name, so the member with the same value is used")
+                return by_value
+            return reduce(or_, (kind[each] for each in members))
         except (KeyError, TypeError, ValueError):
-            raise DoesNotFit(f"the enum {kind.__name__} lacks the stored value; keep its old members") from None
+            raise DoesNotFit(
+                f"the enum {kind.__name__} lacks the stored value; keep its old members. After a rename, add the old "
+                "name as an alias: OLD = NEW"
+            ) from None
 
     def _new_struct(self, kind: Any, attributes: dict[str, Any], snapshots: dict[str, Payload]) -> Any:
         """An instance whose fields the caller replaces. ``__post_init__`` gets copies, because it can change them."""
@@ -464,6 +472,18 @@ class Restorer:
         return self._moved[name]
 
 
+def _is_respelled(found: Enum, number: int, names: list[str]) -> bool:
+    """Whether one of the stored ``names`` is gone, and ``found``, which has their ``number``, can replace them."""
+    known = type(found).__members__
+    members: list[Enum] = list(found) if isinstance(found, Flag) else [found]
+    kept = [known[each] for each in names if each in known]
+    if found.value != number or not len(kept) < len(names) == len(members) or not set(kept) <= set(members):
+        return False
+    # auto() gives the number of a removed member to the next one. An IntEnum declares that its numbers have a meaning.
+    may_be_automatic = isinstance(found, Flag) or number - 1 in (0, *(each.value for each in known.values()))
+    return isinstance(found, int) or not may_be_automatic
+
+
 def _part(fallback: _Fallback | None, get: Callable[[Any, Any], Any], key: Any) -> _Fallback | None:
     return fallback and (lambda: get(fallback(), key))
 
@@ -510,7 +530,8 @@ def _check_not_renamed(kind: type, new: str, state: list[Any]) -> None:
     for old in stored:
         if old in state[0] and old not in fields and not hasattr(kind, old):
             raise DoesNotFit(
-                f"the field {old!r} of {kind.__name__} may have been renamed to {new!r}; keep the old field"
+                f"the field {old!r} of {kind.__name__} may have been renamed to {new!r}; keep the old field, with a "
+                "default, until the jobs that use it have finished"
             )
 
 
@@ -548,7 +569,9 @@ def _moved_class(name: str, near: str, fits: Callable[[type], bool]) -> type | N
     module, _, path = name.partition(":")
     file = None if modules.is_loaded(module) else modules.path_of(module)
     if file and modules.may_define(file, path.partition(".")[0]):
-        return None  # it has not moved, so any other class with its name is a different one
+        # It has not moved, so only the same file under another import name can have it.
+        same = (_class_named(f"{each}:{path}") for each in modules.loaded_from(file))
+        return next((kind for kind in same if kind and fits(kind)), None)
     if (nearest := _class_named(f"{near}:{path}")) and fits(nearest):
         return nearest
     kinds = {kind for each in list(sys.modules) if (kind := _class_named(f"{each}:{path}"))}

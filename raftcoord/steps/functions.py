@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import inspect
+import logging
 import math
 import re
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from functools import wraps
+from functools import lru_cache, wraps
 from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, Protocol, Self, TypeVar, overload
 
 from raftcoord import limits
@@ -14,8 +15,9 @@ from raftcoord._internal.user_code import check_signature
 from raftcoord.api.object_snapshots import DoesNotFit
 from raftcoord.errors import LocalProtocolError, Refused
 from raftcoord.steps import values
-from raftcoord.steps.identity import Captures, Decorated, Source
-from raftcoord.steps.registry import Registry, check_schedulable, source_of, update
+from raftcoord.steps.captures import Captures, Decorated, check_schedulable, source_of, update
+from raftcoord.steps.identity import Source
+from raftcoord.steps.registry import Registry
 
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
@@ -24,6 +26,10 @@ _R = TypeVar("_R")
 _NAME: Final = re.compile(rf"[^\W\d][\w.-]{{0,{limits.FUNCTION_NAME_LENGTH_MAX - 1}}}")
 _FORMER_NAME: Final = re.compile(r"\w[\w.-]*")
 _KEY_LIFETIME_S_MAX: Final = 100 * 365 * 24 * 3600
+_LOST_RESPONSE: Final = re.compile(r"(?<!Connect)(?<!Pool)Timeout|Connection(?!Refused)|^(URL|Read|Network)Error$")
+"""HTTP libraries share no base class for these errors, so only the name suggests one. urllib wraps them in URLError."""
+
+_log: Final = logging.getLogger("raftcoord.steps")
 
 _Names = str | Iterable[str]
 _Refusals = type[Exception] | Iterable[type[Exception]]
@@ -123,7 +129,8 @@ class _Registered(Decorated):
         except TypeError as error:
             raise DoesNotFit(
                 f"the stored arguments do not match the {self._KIND} {self.name}: {error}. Keep the old parameters "
-                "until the jobs that use them have finished, and give new parameters a default"
+                "until the jobs that use them have finished, and give new parameters a default. After a rename, accept "
+                "both names, as in (key, new=None, old=None)"
             ) from None
         return bound.args[1:], bound.kwargs
 
@@ -253,7 +260,24 @@ def _checked_refusal(kind: object) -> type[Exception]:
                 f"refused={kind.__name__} includes {unknown.__name__}, which can be raised even if the provider has "
                 "processed the request; list only exceptions that guarantee that the request had no effect"
             )
+    _warn_of_timeouts(kind)
     return kind
+
+
+@lru_cache
+def _warn_of_timeouts(kind: type[Exception]) -> None:
+    included = [kind]
+    for each in included:
+        if issubclass(each, TimeoutError) or _LOST_RESPONSE.search(each.__name__):
+            _log.warning(
+                "refused=%s includes %s, which appears to cover timeouts or lost connections. The provider may have "
+                "processed such a request, but a refused step is not undone. List only exceptions that guarantee that "
+                "the request had no effect",
+                kind.__name__,
+                each.__name__,
+            )
+            return
+        included += each.__subclasses__()
 
 
 def is_strict(source: str | None) -> bool:

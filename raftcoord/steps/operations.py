@@ -13,7 +13,7 @@ from types import FunctionType
 from typing import Any
 
 from raftcoord.api import modules
-from raftcoord.steps.identity import used_hash, wrapped_names
+from raftcoord.steps.captures import used_hash, wrapped_names
 
 
 def variant_of(function: Callable[..., Any]) -> str:

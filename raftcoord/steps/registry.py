@@ -3,24 +3,21 @@
 from __future__ import annotations
 
 import gc
-import inspect
 import sys
 import weakref
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
-from raftcoord._internal.user_code import name_of
 from raftcoord.api.object_snapshots import DoesNotFit
 from raftcoord.errors import LocalProtocolError
-from raftcoord.steps.identity import Source, are_interchangeable
+from raftcoord.steps import captures
+from raftcoord.steps.captures import location
+from raftcoord.steps.identity import Source
 
 if TYPE_CHECKING:
     from raftcoord.steps.functions import _Registered
 
 _F = TypeVar("_F", bound="_Registered")
-
-DEFINITIONS_MAX: Final = 1_024
-"""The definitions that are kept for one name. A program may call a factory in every request."""
 
 
 class Registry(dict[str, _F]):
@@ -32,19 +29,19 @@ class Registry(dict[str, _F]):
 
     def add(self, new: _F) -> _F:
         """Raises LocalProtocolError if a function from another line has the same name and is still in use."""
-        if new.name in self and _location(self[new.name].function) != _location(new.function):
+        if new.name in self and location(self[new.name].function) != location(new.function):
             reference = weakref.ref(self.pop(new.name))
             gc.collect()  # the earlier one may be a local function of a test that has ended
             if (old := reference()) is not None and not _is_interactive(new.function):
                 self[new.name] = old
                 raise LocalProtocolError(
-                    f"two {new._KIND}s are named {new.name!r}: {_location(old.function)} and "
-                    f"{_location(new.function)}. A worker finds functions by name, so rename one, or pass a `name` "
+                    f"two {new._KIND}s are named {new.name!r}: {location(old.function)} and "
+                    f"{location(new.function)}. A worker finds functions by name, so rename one, or pass a `name` "
                     f"argument to @{new._KIND}"
                 )
         new._definitions = self.setdefault(new.name, new)._definitions
-        _read_assigned(new)
-        _keep(new)
+        captures.read_assigned(new)
+        captures.keep(new)
         self[new.name] = new
         return new
 
@@ -77,7 +74,7 @@ class Registry(dict[str, _F]):
         job = Source.parse(source) if source else None
         current = self.get(name)
         if current:
-            _read_assigned(current)
+            captures.read_assigned(current)
         if job and current and (exact := current._definitions.get((job.module, job.captured))):
             return exact
         renamed = [each for each in self.copy().values() if name in _aliases(each)]
@@ -104,91 +101,10 @@ class Registry(dict[str, _F]):
         return _choose(name, job, named if current in fitting else fitting)
 
 
-def check_schedulable(function: _Registered) -> None:
-    """Raise LocalProtocolError if a worker would run another definition instead of ``function``."""
-    function._captures.read_assigned()
-    update(function)  # even if another thread has just read the variables
-    _read_assigned(function)
-    kept = function._definitions.get((function._identity.module, function._identity.captured))
-    if kept is None:  # newer definitions have displaced it
-        _keep(function)
-    elif kept is not function and not all(map(are_interchangeable, function._callables(), kept._callables())):
-        raise LocalProtocolError(
-            f"the {function._KIND} {function.name} at {_location(function.function)} was defined again, and the new "
-            "definition refers to different objects. A worker cannot distinguish the two definitions, so nothing was "
-            f"called. Pass a different `name` argument to @{function._KIND} for each definition"
-        )
-
-
-def update(function: _Registered) -> None:
-    """Register ``function`` again after its captured values were extended."""
-    definitions, earlier = function._definitions, (function._identity.module, function._identity.captured)
-    function._identity = function._captures.added_to(function._identity)
-    if function._identity.captured == earlier[1]:
-        return
-    if definitions.get(earlier) is function:
-        replaced = function._replaced
-        if replaced is not None and replaced._identity.captured == earlier[1]:
-            definitions[earlier] = replaced
-        else:
-            definitions.pop(earlier, None)
-    _keep(function)
-
-
-def source_of(function: _Registered) -> Source:
-    """The source for a new job, which records whether the name has other definitions."""
-    own = function._identity
-    others = [
-        each._identity for each in function._definitions.copy().values() if each._identity.captured != own.captured
-    ]
-    return own._replace(has_others=bool(others), has_twin=any(each.used == own.used for each in others))
-
-
-def _read_assigned(function: _Registered) -> None:
-    for each in function._definitions.copy().values():
-        if each._captures.read_assigned():
-            update(each)
-
-
-def _keep(new: _Registered) -> None:
-    definitions, key = new._definitions, (new._identity.module, new._identity.captured)
-    new._replaced = replaced = definitions.get(key)
-    if replaced is not None:
-        replaced._replaced = None  # a chain would keep every definition in memory
-    definitions[key] = new
-    for oldest in list(definitions)[:-DEFINITIONS_MAX]:
-        definitions.pop(oldest, None)
-
-
 def _choose(name: str, job: Source | None, functions: list[_F]) -> _F | str:
-    """The definition that has captured the values of ``job``, or the reason why there is none."""
     if len(functions) > 1:
         return f"{' and '.join(each.name for each in functions)} have the former name {name}; keep it on only one"
-    _read_assigned(functions[0])
-    definitions = {each._identity.captured: each for each in functions[0]._definitions.copy().values()}
-    if job and job.captured in definitions:
-        return definitions[job.captured]
-    if len(definitions) == 1 and (
-        job is None or (job.is_named and functions[0]._identity.is_named and not job.has_others)
-    ):
-        return functions[0]
-    if job and not job.has_twin:
-        unchanged = [each for each in definitions.values() if not job.changed_in(each._identity)]
-        if len(unchanged) == 1:
-            return unchanged[0]
-    if job is None or len(definitions) > 1:
-        return (
-            f"this program defines {name} {len(definitions)} times with different captured values, and the job "
-            f"identifies none of them; give each definition its own name=..., add former_names=[{name!r}] to the "
-            "right one, and use `raftcoord job retry ID --by-name`"
-        )
-    changed = ", ".join(job.changed_in(functions[0]._identity))
-    return (
-        f"the job was scheduled with a definition of {name} that had captured other values"
-        f"{changed and f' ({changed})'}; run a worker that has that definition, or use "
-        "`raftcoord job retry ID --by-name` to run "
-        "the job with this one"
-    )
+    return captures.choose(name, job, functions[0])
 
 
 def _aliases(function: _Registered) -> list[str]:
@@ -199,8 +115,3 @@ def _aliases(function: _Registered) -> list[str]:
 def _is_interactive(function: Callable[..., Any]) -> bool:
     module = sys.modules.get(getattr(function, "__module__", ""))
     return module is not None and not hasattr(module, "__file__") and hasattr(sys, "ps1")
-
-
-def _location(function: Callable[..., Any]) -> str:
-    code = getattr(inspect.unwrap(function), "__code__", None)
-    return name_of(function) if code is None else f"{code.co_filename}:{code.co_firstlineno}"

@@ -11,7 +11,7 @@ import msgpack
 from raftcoord.api import modules
 from raftcoord.api.object_snapshots import Detail, DoesNotFit, Restorer, Snapshots, TooLarge, warn_once
 from raftcoord.errors import LocalProtocolError
-from raftcoord.steps.identity import innermost
+from raftcoord.steps.captures import innermost
 from raftcoord.types import Payload
 
 _FINGERPRINT_BYTES_MAX: Final = 1 << 30

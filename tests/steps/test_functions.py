@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import pkgutil
 import sys
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -14,7 +15,7 @@ import pytest
 
 import raftcoord
 from raftcoord.errors import LocalProtocolError
-from raftcoord.steps import functions, registry, values
+from raftcoord.steps import captures, functions, registry, values
 from raftcoord.steps.functions import Step, Task, step_arguments, task_arguments
 
 NOTIFY = "@task\ndef notify(key, order): return 'billing'\n"
@@ -117,7 +118,7 @@ def test_captured_values_may_change_under_an_explicit_name(first_name: str | Non
     before = by_closure("old key", first_name)
     functions.TASKS.clear()
     after = by_closure("new key", "pay")
-    assert found(before) is (after if first_name else None)
+    assert found(before) is after
 
 
 def test_replaced_definition_is_refused_unless_it_is_interchangeable() -> None:
@@ -143,7 +144,7 @@ def test_step_that_was_replaced_with_another_undo_is_refused() -> None:
 
 
 def test_definitions_are_bounded_and_return_when_scheduled(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(registry, "DEFINITIONS_MAX", 2)
+    monkeypatch.setattr(captures, "DEFINITIONS_MAX", 2)
     first, *_ = map(by_closure, range(3))
     assert found(first) is None
     task_arguments(first, (), {})
@@ -286,3 +287,51 @@ def test_definitions_differ_by_a_captured_frozenset() -> None:
 
 def test_deeply_nested_values_do_not_change_the_source() -> None:
     assert by_closure([[[[[[1]]]]]])._source == by_closure([[[[[[2]]]]]])._source
+
+
+def test_file_under_two_import_names_is_one_program(deploy: Deploy, monkeypatch: pytest.MonkeyPatch) -> None:
+    web = deploy(src__billing=RECEIPT + NOTIFY, billing="")
+    stored = task_arguments(web.notify, (web.Receipt("ch_1"),), {})
+    del sys.modules["src.billing"]
+    (link := Path(sys.path[0], "current")).symlink_to("src")
+    monkeypatch.syspath_prepend(link)
+    worker = importlib.import_module("billing")
+    del worker.notify._definitions["src.billing", ""]
+    assert found(web.notify) is worker.notify
+    assert worker.notify._load_arguments(stored) == ((worker.Receipt("ch_1"),), {})
+
+
+def test_job_with_a_renamed_parameter_runs_if_both_names_are_accepted(deploy: Deploy) -> None:
+    old = deploy(billing=NOTIFY).notify
+    stored = task_arguments(old, (7,), {})
+    deploy(billing=NOTIFY.replace("order", "order_id"))
+    assert "(key, new=None, old=None)" in why_not(old, stored)
+    new = deploy(billing=NOTIFY.replace("order", "order_id=None, order=None")).notify
+    assert (why_not(old, stored), new._load_arguments(stored)) == ("", ((), {"order": 7}))
+
+
+def test_replaced_definition_can_be_scheduled_under_its_own_name() -> None:
+    first, newest = by_closure(object()), by_closure(object())
+    with pytest.raises(LocalProtocolError, match="Use the newest definition, or pass a different `name`"):
+        task_arguments(first, (), {})
+    for task in (newest, by_closure(object(), "first"), by_closure(object(), "second")):
+        assert (why_not(task, task_arguments(task, (), {})), found(task)) == ("", task)
+
+
+@pytest.mark.parametrize(
+    ("names", "warnings"),
+    [
+        ("httpx:HTTPError httpx:TimeoutException httpx:ReadError urllib.error:URLError", 1),
+        ("requests:RequestException requests:Timeout stripe:StripeError", 1),
+        ("httpx:HTTPStatusError httpx:ConnectTimeout urllib.error:HTTPError stripe:CardError", 0),
+    ],
+)
+def test_refusal_that_includes_timeouts_logs_one_warning(
+    names: str, warnings: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    functions._warn_of_timeouts.cache_clear()
+    for kind in map(pkgutil.resolve_name, names.split()):
+        caplog.clear()
+        for _ in range(2):
+            raftcoord.step(refused=kind)(Gateway("").pay)
+        assert caplog.text.count(f"refused={kind.__name__} includes") == warnings, kind

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass, make_dataclass
-from enum import Enum, Flag
+from enum import Enum, Flag, IntEnum, IntFlag
 from functools import reduce
 from typing import Any
 from uuid import UUID
@@ -182,8 +182,26 @@ def test_renamed_field_is_reported_and_added_field_is_not(define: Factory, names
     stored = dump(payout("cents")(950))
     assert payout("cents", "tip")(950, 0) == values.load(stored)
     payout("amount")
-    with pytest.raises(DoesNotFit, match="renamed to 'amount'"):
+    with pytest.raises(DoesNotFit, match="renamed to 'amount'; keep the old field, with a default"):
         values.load(stored)
+    assert payout("amount", "cents")(0, 950) == values.load(stored)
+
+
+@pytest.mark.parametrize(("base", "number"), [(IntEnum, 2), (IntFlag, 2), (Enum, 20), (Enum, "c")])
+def test_respelled_enum_member_is_restored_by_its_value(define: Factory, base: type, number: object) -> None:
+    stored = dump(define(base, "State", {"PAID": 1, "CANCELED": number}).CANCELED)
+    assert define(base, "State", {"PAID": 1, "CANCELLED": number}).CANCELLED is values.load(stored)
+    define(base, "State", {"PAID": 1})
+    with pytest.raises(DoesNotFit):
+        values.load(stored)
+
+
+def test_respelled_member_that_may_be_renumbered_needs_an_alias(define: Factory) -> None:
+    stored = dump(define(Enum, "State", "PAID CANCELED").CANCELED)
+    define(Enum, "State", "PAID CANCELLED")
+    with pytest.raises(DoesNotFit, match="OLD = NEW"):
+        values.load(stored)
+    assert define(Enum, "State", {"PAID": 1, "CANCELLED": 2, "CANCELED": 2}).CANCELLED is values.load(stored)
 
 
 class Bill(msgspec.Struct):

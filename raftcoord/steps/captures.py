@@ -1,0 +1,493 @@
+"""Distinguishes the definitions of one step or task by the values that they have captured.
+
+This is a guess from closures and bytecode. It exists because a captured value may be another merchant's account.
+
+The module is frozen. Jobs store its hashes, so a change to what is read or hashed strands them. Add no further rules:
+a program that the guess does not fit declares its functions with ``name=``.
+"""
+
+from __future__ import annotations
+
+import inspect
+import os
+import re
+import sys
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from datetime import date, timedelta
+from decimal import Decimal
+from enum import Enum
+from functools import cached_property, partial
+from hashlib import blake2b
+from itertools import islice
+from logging import Logger, getLogger
+from pathlib import PurePath
+from types import CellType, CodeType, FunctionType, MethodType, ModuleType
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+from uuid import UUID
+
+from raftcoord._internal.user_code import name_of
+from raftcoord.api import modules
+from raftcoord.api.subclasses import attributes_of, base_of, content_of
+from raftcoord.errors import LocalProtocolError
+
+if TYPE_CHECKING:
+    from raftcoord.steps.functions import _Registered
+    from raftcoord.steps.identity import Source
+
+_F = TypeVar("_F", bound="_Registered")
+
+_log: Final = getLogger("raftcoord.steps")
+_warned: Final[set[tuple[str, str]]] = set()
+
+DEFINITIONS_MAX: Final = 1_024
+"""The definitions that are kept for one name. A program may call a factory in every request."""
+_DEPTH_MAX: Final = 6
+_HELPER_DEPTH_MAX: Final = 2
+_VALUES_MAX: Final = 2_000
+"""A captured object can refer to the whole application. Only the nearest values are read."""
+_USED_MAX: Final = 16
+_CREDENTIAL: Final = re.compile(
+    r"(api|access|private|signing|\b)_?keys?\b|secret|token|passw|credential", re.IGNORECASE
+)
+"""The names of values that a deploy may rotate."""
+_COOKIE_SECRET: Final = "SECRET_KEY"
+"""Flask signs cookies with this setting. Any other secret may select an account at a provider."""
+
+
+class Decorated:
+    """A step or task. If a function captures one, only its ``function`` is compared."""
+
+    function: Callable[..., Any]
+
+
+class Captures:
+    """The values that a function, its undo and its lookup have captured. Each is read once, because objects change."""
+
+    def __init__(self) -> None:
+        self._hashes: set[str] = set()
+        self._used: dict[str, str] = {}
+        self._measures: set[str] = set()
+        self._flask_configs: list[dict[str, Any]] = []
+        self._hashes_without_secret: set[str] = set()
+        self._unassigned: dict[tuple[str, str], tuple[CellType, Callable[..., Any]]] = {}
+
+    def add(self, function: Callable[..., Any], role: str = "") -> None:
+        """``role``: "undo", "lookup", or "" for the function itself."""
+        used = {name: each if _CREDENTIAL.search(name) else _frozen(each) for name, each in _used(function).items()}
+        self._read(function, role, _parts(function), used)
+        if type(inner := _python_function(function)) is FunctionType:
+            assigned = _parts(inner)
+            for name, cell in zip(inner.__code__.co_freevars, inner.__closure__ or (), strict=True):
+                if name not in assigned:
+                    self._unassigned[role, name] = cell, function
+
+    def read_assigned(self) -> bool:
+        """Read the variables that had no value when the decorator ran. Returns whether there was a new one."""
+        has_read = False
+        for (role, name), (cell, function) in self._unassigned.copy().items():
+            try:
+                roots = {name: cell.cell_contents}
+            except ValueError:
+                continue
+            self._read(function, role or "later", roots, roots)
+            self._unassigned.pop((role, name), None)
+            has_read = True
+        return has_read
+
+    def added_to(self, source: Source) -> Source:
+        captured = _hash(sorted(self._hashes), 8) if self._hashes else ""
+        return source._replace(
+            captured=captured, used=self._used.copy() or None, measures=sorted(self._measures) or None
+        )
+
+    def is_same_application(self, other: Captures) -> bool:
+        """Whether both have captured Flask applications, and differ only in the secret for cookies."""
+        if not self._flask_configs or self._hashes_without_secret != other._hashes_without_secret:
+            return False
+        # The current settings are compared too, because an account can be configured after the decorator has run.
+        ours, theirs = ([{**config, _COOKIE_SECRET: None} for config in each._flask_configs] for each in (self, other))
+        return ours == theirs
+
+    def _read(self, function: Callable[..., Any], role: str, parts: dict[str, Any], used: dict[str, Any]) -> None:
+        visited: dict[str, Any] = {}
+        named = {} if role else dict(_plain_values(used, _words_of(function), visited))
+        for path, text in _plain_values(used, _words_with_helpers(function), visited, with_properties=True):
+            if not _CREDENTIAL.search(path.rpartition(".")[2]):
+                named.setdefault(path, text)
+        nearest = list(islice(named.items(), _USED_MAX))
+        for path, text in nearest:
+            short = _hash(text, 3)
+            name = path if self._used.get(path, short) == short else f"{role}.{path}"
+            self._used[name] = short
+            if _is_measure(visited[path]):
+                self._measures.add(name)
+        reachable = list(_plain_values(parts, None, visited))
+        config_class = getattr(sys.modules.get("flask"), "Config", ())
+        configs = {path: each for path, each in visited.items() if issubclass(type(each), config_class)}
+        secrets = {f"{path}.{_COOKIE_SECRET}" for path in configs}
+        self._flask_configs += configs.values()
+        self._hashes_without_secret.add(_hash([*(each for each in reachable if each[0] not in secrets), *nearest], 8))
+        # One hash for each variable, so that a new lookup with the step's variables changes nothing.
+        by_variable: dict[str, set[tuple[str, str]]] = {}
+        for path, text in (*reachable, *nearest):
+            by_variable.setdefault(path.partition(".")[0], set()).add((path, text))
+        self._hashes.update([_hash(sorted(each), 8) for each in by_variable.values()])
+
+
+# -- the definitions of one name
+
+
+def check_schedulable(function: _Registered) -> None:
+    """Raise LocalProtocolError if a worker would run another definition instead of ``function``."""
+    function._captures.read_assigned()
+    update(function)  # even if another thread has just read the variables
+    read_assigned(function)
+    kept = function._definitions.get((function._identity.module, function._identity.captured))
+    if kept is None:  # newer definitions have displaced it
+        keep(function)
+    elif kept is not function and not all(map(_are_interchangeable, function._callables(), kept._callables())):
+        raise LocalProtocolError(
+            f"the {function._KIND} {function.name} at {location(function.function)} was defined again, and the new "
+            "definition refers to different objects. A worker cannot distinguish the two definitions, so nothing was "
+            f"called. Use the newest definition, or pass a different `name` argument to @{function._KIND} for each one"
+        )
+    _warn_if_unnamed(function)
+
+
+def update(function: _Registered) -> None:
+    """Register ``function`` again after its captured values were extended."""
+    definitions, earlier = function._definitions, (function._identity.module, function._identity.captured)
+    function._identity = function._captures.added_to(function._identity)
+    if function._identity.captured == earlier[1]:
+        return
+    if definitions.get(earlier) is function:
+        replaced = function._replaced
+        if replaced is not None and replaced._identity.captured == earlier[1]:
+            definitions[earlier] = replaced
+        else:
+            definitions.pop(earlier, None)
+    keep(function)
+
+
+def source_of(function: _Registered) -> Source:
+    """The source for a new job, which records whether the name has other definitions."""
+    own, others = function._identity, _others(function)
+    return own._replace(has_others=bool(others), has_twin=any(each.used == own.used for each in others))
+
+
+def read_assigned(function: _Registered) -> None:
+    for each in function._definitions.copy().values():
+        if each._captures.read_assigned():
+            update(each)
+
+
+def keep(new: _Registered) -> None:
+    definitions, key = new._definitions, (new._identity.module, new._identity.captured)
+    new._replaced = replaced = definitions.get(key)
+    if replaced is not None:
+        replaced._replaced = None  # a chain would keep every definition in memory
+    definitions[key] = new
+    for oldest in list(definitions)[:-DEFINITIONS_MAX]:
+        definitions.pop(oldest, None)
+
+
+def choose(name: str, job: Source | None, newest: _F) -> _F | str:
+    """The definition that can run ``job``, which is stored under ``name``, or the reason why there is none."""
+    read_assigned(newest)
+    definitions = {each._identity.captured: each for each in newest._definitions.copy().values()}
+    if job and job.captured in definitions:
+        return definitions[job.captured]
+    is_sole = not _others(newest)
+    if is_sole and job is None:
+        return newest
+    changed = job.changed_in(newest._identity) if job else []
+    advice = ""
+    if is_sole and job and not job.has_others:
+        # With name=f"pay_{account}" and former_names="pay", the values still decide whose job it is.
+        if newest._identity.is_named and (job.is_named or newest.name == name):
+            return newest
+        measures = [*(job.measures or ()), *(newest._identity.measures or ())]
+        if not (changed := [each for each in changed if each not in measures]):
+            return newest
+        if newest.name == name:
+            advice = f". If these values are only settings, add name={name!r} to @{newest._KIND} to run all such jobs"
+    if job and not job.has_twin:
+        unchanged = [each for each in definitions.values() if not job.changed_in(each._identity)]
+        if len(unchanged) == 1:
+            return unchanged[0]
+    if not is_sole:
+        return (
+            f"this program defines {name} {len(definitions)} times with different captured values, and the job "
+            f"identifies none of them; give each definition its own name=..., add former_names=[{name!r}] to the "
+            "right one, and use `raftcoord job retry ID --by-name`"
+        )
+    listed = f" ({', '.join(changed)})" if changed else ""
+    return (
+        f"the job was scheduled with a definition of {name} that had captured other values{listed}; run a worker that "
+        f"has that definition, or use `raftcoord job retry ID --by-name` to run the job with this one{advice}"
+    )
+
+
+def _others(function: _Registered) -> list[Source]:
+    """The other definitions of the name that may belong to another account."""
+    own = function._identity
+    return [
+        each._identity
+        for each in function._definitions.copy().values()
+        if each._identity.captured != own.captured
+        and not (own.is_named and function._captures.is_same_application(each._captures))
+    ]
+
+
+def _warn_if_unnamed(function: _Registered) -> None:
+    own, key = function._identity, (function._KIND, function.name)
+    if own.is_named or key in _warned:
+        return
+    names = [each for each in own.used or () if each not in (own.measures or ())]
+    if names or _others(function):
+        _warned.add(key)
+        _log.warning(
+            "the %s %s at %s has captured values%s. Its pending jobs will not run in a process where these values "
+            "differ, for example after a deploy. If they are only settings, add name=%r to the decorator. If they "
+            "select an account, pass a different name= for each account",
+            *key,
+            location(function.function),
+            f" ({', '.join(names)})" if names else "",
+            function.name,
+        )
+
+
+def location(function: Callable[..., Any]) -> str:
+    code = getattr(inspect.unwrap(function), "__code__", None)
+    return name_of(function) if code is None else f"{os.path.realpath(code.co_filename)}:{code.co_firstlineno}"
+
+
+# -- reading functions and values
+
+
+def code_hash(function: Callable[..., Any]) -> str:
+    """A hash of the names and constants in the code of ``function``."""
+    return _hash(sorted(map(repr, _words_of(function))), 4)
+
+
+def used_hash(function: Callable[..., Any]) -> str:
+    """A hash of the captured values that the code of ``function`` names."""
+    return _hash(sorted(_plain_values(_used(function), _words_of(function))), 4)
+
+
+def wrapped_names(function: Any, depth: int = 0) -> set[str]:
+    """The top-level functions and methods that a local function has captured, directly or through other wrappers."""
+    if type(function) is not FunctionType or depth == _DEPTH_MAX:
+        return set()
+    if "<locals>" not in function.__qualname__:
+        return {function.__qualname__}
+    return {name for each in _parts(function).values() for name in wrapped_names(each, depth + 1)}
+
+
+def innermost(function: Any) -> Any:
+    """The function inside any partials, or the class of a callable object."""
+    while isinstance(function, partial):
+        function = function.func
+    return function if hasattr(function, "__qualname__") else type(function)
+
+
+def _are_interchangeable(one: Any, other: Any, depth: int = 0) -> bool:
+    """Whether two functions have the same code, and have captured the same objects or equal plain values."""
+    if one is other:
+        return True
+    if depth == 0 and _globals_of(one) is not _globals_of(other):  # the module was imported twice
+        return True
+    kind = type(one)
+    if kind is not type(other) or issubclass(kind, type):
+        return False
+    if (text := _plain_text(one)) is not None:
+        return text == _plain_text(other)
+    if kind is FunctionType and one.__code__ != other.__code__:
+        return False
+    if depth == _DEPTH_MAX or not (_is_frozen(kind) or kind in (FunctionType, MethodType, partial, tuple)):
+        return False
+    ours, theirs = _parts(one), _parts(other)
+    return ours.keys() == theirs.keys() and all(_are_interchangeable(ours[at], theirs[at], depth + 1) for at in ours)
+
+
+def _is_measure(value: Any) -> bool:
+    """Whether a plain value consists of floats, times or durations, which do not identify an account."""
+    kinds = list(map(type, value)) if type(value) in (tuple, frozenset) and value else [type(value)]
+    return all(issubclass(each, float | date | timedelta) and not issubclass(each, Enum) for each in kinds)
+
+
+def _is_frozen(kind: type) -> bool:
+    return getattr(getattr(kind, "__dataclass_params__", None), "frozen", False)
+
+
+def _frozen(value: Any) -> Any:
+    """A list or set as a value that can be plain."""
+    if type(value) in (list, set) and len(value) <= _VALUES_MAX:
+        return tuple(value) if type(value) is list else frozenset(value)
+    return value
+
+
+def _python_function(function: Any) -> Any:
+    inner = innermost(function)
+    return inspect.unwrap(inner.__call__ if isinstance(inner, type) else inner)
+
+
+def _code_of(function: Any) -> CodeType | None:
+    return getattr(_python_function(function), "__code__", None)
+
+
+def _globals_of(function: Any) -> object:
+    return getattr(_python_function(function), "__globals__", None)
+
+
+def _words_of(function: Any) -> set[object]:
+    code = _code_of(function)
+    return set(_words(code)) - {innermost(function).__doc__} if code else set()
+
+
+def _words_with_helpers(function: Any) -> set[object]:
+    """Also the words of the application's functions that it names, to which it can pass a whole object."""
+    words: set[object] = set()
+    level = {_python_function(function)} if _code_of(function) else set()
+    package = str(getattr(innermost(function), "__module__", ""))
+    for _ in range(_HELPER_DEPTH_MAX + 1):
+        found: list[Any] = []
+        for each in level:
+            words |= (own := _words_of(each))
+            names = [word for word in own if type(word) is str]
+            near = [*map(getattr(each, "__globals__", {}).get, names), *_parts(each).values()]
+            found += near
+            found += [modules.namespace(one).get(name) for one in near if type(one) is ModuleType for name in names]
+        helpers = {each for each in found if type(each) is FunctionType}
+        level = {inspect.unwrap(each) for each in helpers if modules.is_of_application(str(each.__module__), package)}
+    return words
+
+
+def _words_with_properties(kind: type, words: set[object]) -> set[object]:
+    """Also the words of the named properties. Methods count only in a frozen class: others use state that changes."""
+    for _ in range(_HELPER_DEPTH_MAX):
+        for member in [each for base in kind.__mro__ for name, each in list(vars(base).items()) if name in words]:
+            if type(member) in (property, cached_property):
+                words = words | _words_of(member.fget if type(member) is property else member.func)
+            elif type(member) is FunctionType and _is_frozen(kind):
+                words = words | _words_of(member)
+    return words
+
+
+def _words(code: CodeType) -> Iterator[object]:
+    """The names and constants in ``code``. Its bytecode would differ between versions of Python."""
+    yield from code.co_names
+    for each in code.co_consts:
+        if isinstance(each, CodeType):
+            yield from _words(each)
+        elif each is not None and not isinstance(each, frozenset | slice):  # these have no stable text, or no hash
+            yield each
+
+
+def _used(function: Any) -> dict[str, Any]:
+    """The values that a factory gave to ``function``.
+
+    Settings of decorators and defaults of top-level functions are left out, because deploys change them.
+    """
+    if isinstance(function, partial):
+        return _used(function.func) | {str(at): each for at, each in enumerate(function.args)} | function.keywords
+    if isinstance(function, MethodType):
+        return _used(function.__func__) | {"self": function.__self__}
+    if hasattr(function, "__wrapped__"):
+        return _used(function.__wrapped__)
+    if isinstance(function, FunctionType):
+        return _parts(function) if "<locals>" in function.__code__.co_qualname else {}
+    return {"self": function}
+
+
+def _parts(value: Any) -> dict[str, Any]:
+    """The values that ``value`` refers to. It avoids ``isinstance`` and ``getattr``, which would load a lazy proxy."""
+    kind = type(value)
+    if kind is FunctionType:
+        code = value.__code__
+        names = reversed(code.co_varnames[: code.co_argcount])
+        parts = dict(zip(names, reversed(value.__defaults__ or ()), strict=False)) | (value.__kwdefaults__ or {})
+        for name, cell in zip(code.co_freevars, value.__closure__ or (), strict=True):
+            with suppress(ValueError):  # the variable is assigned later
+                parts[name] = cell.cell_contents
+        return parts
+    if kind is MethodType:
+        return {"self": value.__self__, "function": value.__func__}
+    if issubclass(kind, partial):
+        return {"<function>": value.func, "<args>": value.args, **value.keywords}
+    if issubclass(kind, Decorated):
+        return {"function": value.function}
+    if kind in (set, frozenset) and len(value) <= _VALUES_MAX:
+        return {"<items>": frozenset(map(_item_text, list(value)))}
+    if issubclass(kind, dict):
+        items = list(islice(dict.items(value), _VALUES_MAX))
+        return {key if type(key) is str else str(_plain_text(key)): each for key, each in items}
+    if issubclass(kind, list | tuple) and base_of(kind):
+        names = getattr(kind, "_fields", map(str, range(_VALUES_MAX)))
+        return dict(zip(names, content_of(value), strict=False))
+    return {} if issubclass(kind, Logger) else attributes_of(value)
+
+
+def _item_text(item: Any) -> str:
+    """A text for an item of a set, which has no position to use as its path."""
+    if (text := _plain_text(item)) is not None:
+        return text
+    return repr([_plain_text(each) for each in _parts(item).values()])
+
+
+def _plain_values(
+    roots: dict[str, Any],
+    words: set[object] | None,
+    visited: dict[str, Any] | None = None,
+    *,
+    with_properties: bool = False,
+) -> Iterator[tuple[str, str]]:
+    """The path and text of each plain value, nearest first.
+
+    ``words``: follow only these attributes and keys. ``visited`` receives every value, by path.
+    """
+    queue = deque((name, each, 1) for name, each in roots.items())
+    seen: dict[int, object] = {}
+    room = _VALUES_MAX
+    while queue:
+        path, value, depth = queue.popleft()
+        if visited is not None:
+            visited[path] = value
+        if (text := _plain_text(value)) is not None:
+            yield path, text
+            if words is None and issubclass(type(value), type):  # not a used value, because a class can move
+                yield path, modules.importable(str(value.__module__))
+        elif id(value) not in seen:
+            seen[id(value)] = value
+            if words is None:
+                yield path, (value if type(value) is FunctionType else type(value)).__qualname__
+            if depth < _DEPTH_MAX and room:
+                names = _words_with_properties(type(value), words) if words and with_properties else words
+                parts = [each for each in _parts(value).items() if names is None or each[0] in names][:room]
+                room -= len(parts)
+                queue.extend((f"{path}.{name}", each, depth + 1) for name, each in parts)
+
+
+def _plain_text(value: Any, *, is_item: bool = False) -> str | None:
+    """A text for a plain value that is the same in every process; None for other values."""
+    kind = type(value)
+    if value is None or issubclass(kind, bool | UUID | PurePath | date | timedelta):
+        return str(value)
+    if issubclass(kind, Enum):
+        return f"{kind.__name__}.{value.name}"
+    if issubclass(kind, str | bytes | int | float | Decimal) and base_of(kind):
+        return hex(value) if issubclass(kind, int) else repr(content_of(value))
+    if issubclass(kind, type):
+        return str(value.__qualname__)
+    if issubclass(kind, ModuleType):
+        return str(modules.namespace(value).get("__name__"))
+    if kind in (tuple, frozenset) and not is_item:
+        texts = [_plain_text(each, is_item=True) for each in value]
+        return None if None in texts else repr(texts if kind is tuple else sorted(map(str, texts)))
+    return None
+
+
+def _hash(value: object, size: int) -> str:
+    return blake2b(ascii(value).encode(), digest_size=size).hexdigest()
