@@ -109,7 +109,7 @@ class BlockConnection:
         if self._atomic is None:
             atomic = transaction.atomic(using=wrapper.alias)
             # It is entered last and sends nothing, so it cannot fail after a cache has noted the new transaction.
-            with _replaced(wrapper, get_autocommit=lambda: True, set_autocommit=_do_nothing):
+            with replaced(wrapper, get_autocommit=lambda: True, set_autocommit=_do_nothing):
                 atomic.__enter__()
                 self._atomic = atomic
         wrapper.close = self._refuse_to_close
@@ -120,7 +120,7 @@ class BlockConnection:
     def _enlist_begun(self, tx: Transaction) -> Any:
         session = drivers.session(self.raw, self.branch)
         session.joined = True
-        with _replaced(session, check_fit=_do_nothing):  # it refuses an open transaction
+        with replaced(session, check_fit=_do_nothing):  # it refuses an open transaction
             tx.enlist_session(session)
         return self.raw
 
@@ -214,7 +214,7 @@ class BlockConnection:
             if run_hooks:
                 self.run_hooks()
 
-        with _replaced(wrapper, commit=_do_nothing, rollback=_do_nothing, set_autocommit=after_end):
+        with replaced(wrapper, commit=_do_nothing, rollback=_do_nothing, set_autocommit=after_end):
             self._atomic.__exit__(None if error is None else type(error), error, None)
 
     def run_hooks(self) -> None:
@@ -244,7 +244,8 @@ def _to_its_end(hook: Callable[[], object]) -> Callable[[], object]:
 
 
 @contextlib.contextmanager
-def _replaced(wrapper: Any, **methods: Callable[..., object]) -> Iterator[None]:
+def replaced(wrapper: Any, **methods: Callable[..., object]) -> Iterator[None]:
+    """Replace methods of one object during the block."""
     try:
         vars(wrapper).update(methods)
         yield

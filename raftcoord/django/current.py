@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final, ParamSpec, TypeVar
 
 from raftcoord.client.txn.operations import ENDED, Operations, Turn, current_task, tracked
 from raftcoord.client.txn.transaction import Transaction
+from raftcoord.django import tasks
 from raftcoord.django.block import entered, in_thread, open_transactions
 from raftcoord.django.rehearsal import Rehearsal
 from raftcoord.django.runtime import awaiting_like_django
@@ -39,8 +40,15 @@ class CurrentTransaction:
             return _current("step").step(step, *args, **kwargs)
 
     def after_commit(self, task: Task[_P], /, *args: _P.args, **kwargs: _P.kwargs) -> None:
-        """Schedule a task, which a worker runs if the transaction commits."""
-        _current("after_commit").after_commit(task, *args, **kwargs)
+        """Schedule a task, which a worker runs if the transaction commits.
+
+        Outside of ``atomic``, the task commits with Django's transaction on the home database, or at once if no
+        transaction is open.
+        """
+        if entered.get() is None and asyncio._get_running_loop() is None and not open_transactions():
+            tasks.schedule(task, args, kwargs)
+        else:
+            _current("after_commit").after_commit(task, *args, **kwargs)
 
     def publish(self, topic: str, key: str, message: Payload) -> None:
         """Write a message to the outbox."""
@@ -97,8 +105,8 @@ def _current(method: str) -> Transaction | Rehearsal:
     if len(found) != 1:
         raise LocalProtocolError(
             f"tx.{method} works only inside a raftcoord.django.atomic block, in that block's thread. The outermost "
-            "block must not be Django's transaction.atomic. With ATOMIC_REQUESTS, decorate the view function or the "
-            "dispatch() method. Nothing was called"
+            "block must not be Django's transaction.atomic, which the admin and get_or_create also use. With "
+            "ATOMIC_REQUESTS, decorate the view function or the dispatch() method. Nothing was called"
         )
     if (own := entered.get()) is not None and own._operations.is_closed:  # a task of an earlier block
         raise LocalProtocolError(ENDED)

@@ -22,7 +22,7 @@ from raftcoord.api import fields
 from raftcoord.client.transport.deadlines import TIMEOUT_S
 from raftcoord.client.txn.operations import current_task
 from raftcoord.client.txn.request import KeyOptions, Request, function_key
-from raftcoord.django import bodies, conf, handover, placement, rehearsal, runtime, views
+from raftcoord.django import bodies, conf, handover, placement, rehearsal, runtime, tasks, views
 from raftcoord.django.block import Block, entered, in_thread, open_transactions
 from raftcoord.django.connections import BlockConnection
 from raftcoord.django.current import CurrentTransaction, tx
@@ -169,19 +169,19 @@ class atomic(_Arguments):
 
     def _inside_django(self) -> Any:
         """Django's own block, if this one is only a savepoint in a transaction that Django commits. Otherwise None."""
-        if not self._can_be_savepoint() or open_transactions():
+        if self._options.key is not None or self._attempts != 1 or open_transactions():
             return None
-        (alias,) = conf.load().branches(self._aliases)
-        wrapper = connections[alias]
-        is_manual = wrapper.connection is not None and not wrapper.autocommit and not wrapper.in_atomic_block
-        if not (is_manual or placement.open_blocks(alias)):
+        alias, *others = conf.load().branches(self._aliases or (conf.load().home,))
+        if others or not placement.is_in_transaction(alias):
             return None
         if self._timeout != TIMEOUT_S:
             warn_once(
                 f"atomic(timeout={self._timeout:g}) is a savepoint in a transaction that Django started, so the "
                 "timeout does not apply. Use raftcoord's atomic for the outermost block"
             )
-        return transaction.atomic(alias, self._savepoint)
+        if self._can_be_savepoint():
+            return transaction.atomic(alias, self._savepoint)
+        return tasks.savepoint_in_home(savepoint=self._savepoint)
 
     def _check_block(self) -> None:
         if self._options.key is not None or self._attempts != 1 or self._needs_view:
@@ -199,6 +199,7 @@ class atomic(_Arguments):
         """Whether the caller is inside a block. Raises LocalProtocolError if this one cannot be a part of it."""
         if self._durable and any(map(placement.open_blocks, conf.load().branches(self._aliases))):
             raise RuntimeError("A durable atomic block cannot be nested within another atomic block.")  # as in Django
+        tasks.check_not_excluded(self._aliases)
         if not open_transactions():
             return False
         if not any(connections[alias].in_atomic_block for alias in conf.load().branches(self._aliases)):

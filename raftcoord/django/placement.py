@@ -95,6 +95,13 @@ def open_blocks(alias: str) -> list[Any]:
     return [block for block in connections[alias].atomic_blocks if not (block._from_testcase or is_offered(block))]
 
 
+def is_in_transaction(alias: str) -> bool:
+    """Whether the alias has one of the ``open_blocks``, or a transaction after ``set_autocommit(False)``."""
+    wrapper = connections[alias]
+    is_manual = wrapper.connection is not None and not wrapper.autocommit and not wrapper.in_atomic_block
+    return is_manual or bool(open_blocks(alias))
+
+
 def join_ninja(view: Any) -> None:
     """If ``view`` becomes a handler of django-ninja, make its Operation available in each request."""
     view._ninja_contribute_to_operation = [_contribute, *getattr(view, "_ninja_contribute_to_operation", ())]

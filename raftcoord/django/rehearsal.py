@@ -61,9 +61,8 @@ class _Work:
         """Do nothing."""
 
     def run(self) -> None:
-        args, kwargs = self.function._load_arguments(self.arguments)
-        with context.restoring(self.context):
-            user_code.call(self.function.function, self.key, *args, **kwargs)
+        assert isinstance(self.function, Task)
+        run_task(self.function, self.key, self.arguments, self.context)
 
     def undo(self, step: Step[..., Any]) -> bool:
         """Returns whether nothing is left at the provider."""
@@ -224,6 +223,13 @@ class Rehearsal:
         for work in kept:
             if isinstance(work.function, Task):
                 transaction.on_commit(work.run, using=alias)
+
+
+def run_task(task: Task[...], key: str, arguments: str, saved: str | None) -> None:
+    """Call a task with its stored arguments and context, as a worker does."""
+    args, kwargs = task._load_arguments(arguments)
+    with context.restoring(saved):
+        user_code.call(task.function, key, *args, **kwargs)
 
 
 def run_once(

@@ -104,7 +104,7 @@ def test_block_over_one_database_is_a_savepoint_in_a_transaction_of_django() -> 
         atomic("default")(Order.objects.create)(item="kept")
         with pytest.raises(LocalProtocolError, match="outermost"), atomic("default"):
             tx.step(charge, Order.objects.create(item="visa").item, 1)
-        with pytest.raises(LocalProtocolError, match="already in a Django transaction"), atomic():
+        with pytest.raises(LocalProtocolError, match="already in a Django transaction"), atomic("default", "stock"):
             pass
     assert (items(), providers.current.calls) == (["kept"], [])
 

@@ -58,11 +58,61 @@ def test_app_passes_its_suite(kind: str, tmp_path: Path, request: pytest.Fixture
         shop.append("settings", f"import pymysql\npymysql.install_as_MySQLdb()\nDATABASES = {databases!r}")
     shutil.copy(Path(__file__).with_name("suite.py"), shop.path / "test_suite.py")
     shutil.copy(Path(__file__).with_name("adoption_suite.py"), shop.path / "test_adoption.py")
+    shutil.copy(Path(__file__).with_name("tasks_suite.py"), shop.path / "test_tasks.py")
     with (shop.path / "test_suite.py").open("a") as file:
         file.write(block("python", "@pytest.mark.django_db").replace("/orders", "/plain") + "FORM = {'card': 'visa'}")
     warnings = "error:Error when trying to teardown"  # a connection was left open
     output = shop.run("-m", "pytest", "-q", "--ds", "shop.settings", "--tb=short", "-W", warnings)
     assert " passed" in output
+
+
+FIRST_USE = """
+import os
+from contextlib import suppress
+import django
+os.environ["DJANGO_SETTINGS_MODULE"] = "shop.settings"
+django.setup()
+from django.db import connection, transaction
+from raftcoord.django import task, tx
+from shop.models import Order
+from tests.support.until import until
+
+@task
+def note(key, text):
+    Order.objects.create(item=text)
+
+with connection.schema_editor() as editor:
+    editor.create_model(Order)
+if connection.vendor == "sqlite":
+    connection.transaction_mode = "EXCLUSIVE"
+with transaction.atomic():
+    Order.objects.get_or_create(item="tea")
+    with suppress(KeyError), transaction.atomic():
+        raise KeyError(tx.after_commit(note, "rolled back"))
+    tx.after_commit(note, "100% kept")
+until(Order.objects.filter(item="100% kept").exists)
+with connection.cursor() as cursor:
+    cursor.execute(f"SELECT count(*) FROM {'raftcoord.' * (connection.vendor == 'postgresql')}rc_tasks")
+    assert cursor.fetchone() == (1,)
+"""
+
+
+@pytest.mark.parametrize("kind", ["sqlite", "mariadb", pytest.param("postgresql", marks=pytest.mark.nightly)])
+def test_task_in_a_django_transaction_can_be_the_first_use(
+    kind: str, tmp_path: Path, request: pytest.FixtureRequest
+) -> None:
+    """Neither the node nor raftcoord's tables exist yet."""
+    shop = Example(tmp_path, RAFTCOORD={"DATABASES": ["default"]})
+    if kind != "sqlite":
+        server: DatabaseServer = request.getfixturevalue(kind)
+        server.make(name := f"shop_{secrets.token_hex(4)}")
+        shop.append("settings", "import pymysql\npymysql.install_as_MySQLdb()")
+        shop.append("settings", f"DATABASES['default'] = {entry(server, name)!r}")
+    (shop.path / "first_use.py").write_text(FIRST_USE)
+    try:
+        assert "Traceback" not in shop.run("first_use.py")
+    finally:
+        shop.run("manage.py", "raftcoord", "down")
 
 
 @pytest.mark.nightly

@@ -1,0 +1,171 @@
+"""Stores a task outside of raftcoord's blocks, wherever Django accepts an ``on_commit`` hook.
+
+The task's row is inserted through Django's connection to the home database. So it shares the outcome of Django's
+transaction and savepoints, and commits at once in autocommit mode. The ledger takes no part.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from typing import Any, Final, NoReturn, TypeVar
+
+from django.db import OperationalError, connections, transaction
+
+from raftcoord.databases import drivers, programs, schema
+from raftcoord.databases.programs import Result, SqlProgram, Statement
+from raftcoord.databases.resource_config import ResourceConfig
+from raftcoord.django import conf, rehearsal, runtime
+from raftcoord.django.connections import replaced
+from raftcoord.django.placement import is_in_transaction
+from raftcoord.errors import ConfigError, LocalProtocolError
+from raftcoord.integrations.exchange import warn_once
+from raftcoord.steps import context, setup, tables
+from raftcoord.steps.functions import Task, task_arguments
+from raftcoord.steps.jobs import Job
+from raftcoord.steps.origin import Origin
+from raftcoord.steps.pool import SessionPool
+from raftcoord.steps.store import Store, identity_of
+from raftcoord.steps.tables import JobState, Table
+from raftcoord.types import TxId
+
+_T = TypeVar("_T")
+
+_VERIFIED: Final = "_raftcoord_verified"
+"""The attribute of Django's connection that holds the last driver connection and Store that were compared."""
+_EXCLUDED: Final = "_raftcoord_refuse"
+"""The attribute of Django's connection while ``savepoint_in_home`` refuses its queries."""
+_USE_OUTERMOST: Final = "Use raftcoord's atomic for the outermost block; with ATOMIC_REQUESTS, decorate the view"
+
+
+def schedule(task: Task[...], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> None:
+    """Store a task. Raises LocalProtocolError, ConfigError, Unavailable or Django's DatabaseError."""
+    options, arguments, saved = conf.load(), task_arguments(task, args, kwargs), context.saved()
+    _check_other_transactions(options.home)
+    wrapper = connections[options.home]
+    wrapper.validate_no_broken_transaction()
+    if any(block._from_testcase for block in wrapper.atomic_blocks):
+        wrapper.on_commit(partial(rehearsal.run_task, task, str(TxId.new()), arguments, saved))
+        return
+    if runtime.is_testing():
+        runtime.client()  # it raises an error unless the test has a cluster that can run the task
+    is_file = wrapper.vendor == "sqlite"
+    table, now_ms = _table_in_file(wrapper, options.resource(options.home)) if is_file else _table_on_server(wrapper)
+    if not table.has("context") and context.required_values(saved):
+        raise ConfigError("a job context cannot be stored until raftcoord's tables are migrated; run `migrate`")
+    key, scope, txid = str(TxId.new()), secrets.token_hex(16), str(TxId.new())
+    job = Job(key, "", scope, task.name, arguments, JobState.WAITING, "", txid, now_ms, now_ms, 0, None)
+    _run(wrapper, table.insert_new(job._replace(source=task._source, context=saved).row(is_step=False)))
+    if wrapper.in_atomic_block or wrapper.get_autocommit():  # a manual transaction has no hooks, but workers poll
+        wrapper.on_commit(_wake_worker, robust=True)
+
+
+def _check_other_transactions(home: str) -> None:
+    for alias in connections:
+        if alias == home or not is_in_transaction(alias):
+            continue
+        if not is_in_transaction(home):
+            raise LocalProtocolError(
+                f"the task was not stored, because it would run even if Django's transaction on {alias!r} rolled "
+                f"back: tasks are stored in {home!r}. {_USE_OUTERMOST}"
+            )
+        warn_once(
+            f"a task commits with Django's transaction on {home!r}, so it may run before the separate transaction on "
+            f"{alias!r} commits, or even if that one rolls back. {_USE_OUTERMOST}"
+        )
+
+
+def _table_on_server(wrapper: Any) -> tuple[Table, int]:
+    """Return the task table and the database's time (ms)."""
+    store = _store()
+    if getattr(wrapper, _VERIFIED, None) != (wrapper.connection, store):
+        with store.reporting():
+            if store.database.django != wrapper.vendor or not store.has_identity(_run(wrapper, identity_of(store))):
+                raise ConfigError(
+                    f'the task was not stored, because DATABASES["{wrapper.alias}"] and the URL that workers use '
+                    f'({store.resource.shown()}) point to different databases. Correct RAFTCOORD["URLS"]'
+                )
+        changed_path = store.database.statements.steps.changed_path
+        if changed_path and not context.has_required_hook() and _query(wrapper, changed_path):
+            warn_once(
+                "a task was scheduled on a connection whose search_path was changed, so it may use tables in the "
+                "wrong schema. Use raftcoord.job_context to set the same search_path in the worker"
+            )
+        setattr(wrapper, _VERIFIED, (wrapper.connection, store))
+    return store.in_branch(tables.TASKS), store.now_ms()
+
+
+def _table_in_file(wrapper: Any, resource: ResourceConfig) -> tuple[Table, int]:
+    """The same for SQLite, without a second connection, which could wait for the lock of Django's transaction."""
+    database, url = resource.database(), resource.url()
+    # Write first: a transaction that has read fails at once, instead of waiting, if another one has the write lock.
+    try:
+        with wrapper.cursor() as cursor:
+            cursor.execute(f"DELETE FROM {tables.TASKS} WHERE 1 = 0")
+    except OperationalError:
+        if tables.TASKS in wrapper.introspection.table_names():
+            raise
+        for sql in setup.home_sql(database):
+            _execute(wrapper, Statement(sql))
+    columns = {name for (name,) in _query(wrapper, database.statements.schema.columns.format(table=tables.TASKS))}
+    missing = {each.name for each in schema.MIGRATIONS if each.table == tables.TASKS} - columns
+    origin = Origin(SessionPool(partial(drivers.connect, url), is_file=True), database.place.file(url))
+    ((now_ms,),) = _query(wrapper, f"SELECT {database.statements.steps.now_ms}")
+    return Table(database, tables.TASKS, in_branch=True, missing=missing, origin=origin.text), int(now_ms)
+
+
+def _store() -> Store:
+    home = runtime.client()._settings.home
+    assert home is not None
+    return home.open()
+
+
+def _wake_worker() -> None:
+    worker = runtime.client()._settings.worker
+    if not (worker and worker.wake()):
+        _store().wakeups.send()
+
+
+def _run(wrapper: Any, program: SqlProgram[_T]) -> _T:
+    return programs.run(program, partial(_execute, wrapper))
+
+
+def _query(wrapper: Any, sql: str) -> list[tuple[Any, ...]]:
+    return _execute(wrapper, Statement(sql, reads=True)).rows
+
+
+def _execute(wrapper: Any, statement: Statement) -> Result:
+    with transaction.mark_for_rollback_on_error(wrapper.alias), wrapper.cursor() as cursor:
+        cursor.execute(statement.sql, statement.values or None)
+        return Result(list(cursor.fetchall()) if statement.reads else [], None, cursor.rowcount)
+
+
+@contextmanager
+def savepoint_in_home(*, savepoint: bool) -> Iterator[None]:
+    """``atomic()`` inside Django's transaction on the home. The other databases refuse queries, as they cannot join."""
+    options = conf.load()
+    with ExitStack() as stack:
+        for alias in options.resources:
+            if alias != options.home and not hasattr(wrapper := connections[alias], _EXCLUDED):
+                refuse = partial(_refuse, alias)
+                stack.enter_context(wrapper.execute_wrapper(refuse))
+                # COPY and callproc do not pass through the execute wrappers.
+                stack.enter_context(replaced(wrapper, create_cursor=refuse, **{_EXCLUDED: refuse}))
+        with transaction.atomic(options.home, savepoint):
+            yield
+
+
+def check_not_excluded(aliases: tuple[str, ...]) -> None:
+    """Raise LocalProtocolError if a surrounding ``savepoint_in_home`` excludes one of these databases."""
+    for alias in aliases:
+        if alias in connections and hasattr(connections[alias], _EXCLUDED):
+            _refuse(alias)
+
+
+def _refuse(alias: str, *_: object, **__: object) -> NoReturn:
+    raise LocalProtocolError(
+        f"this atomic() block cannot use {alias!r}, because {conf.load().home!r} is already in a Django transaction, "
+        f"which cannot commit together with another database. Nothing was sent. {_USE_OUTERMOST}"
+    )
