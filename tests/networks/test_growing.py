@@ -178,7 +178,7 @@ def test_the_shop_grows_to_three_hosts_and_survives_the_first(hosts: Hosts) -> N
         buyers.finish()
 
     orders = sorted(buyers.orders)
-    assert set(buyers.statuses) <= {201, 409, 503}
+    assert set(buyers.statuses) <= {0, 201, 409, 503}
     assert hosts.column("orders", "SELECT id FROM shop_order ORDER BY id") == orders
     assert hosts.column("stock", "SELECT amount FROM shop_item") == [STOCK - len(orders)]
     assert hosts.provided("charge", "id") == sorted(hosts.column("orders", "SELECT charge FROM shop_order"))

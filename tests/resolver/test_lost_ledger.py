@@ -200,15 +200,14 @@ def test_abort_is_not_recorded_against_a_marker(order: Order, client: Client) ->
     assert (ended.code, "is committed in orders" in ended.stderr) == (2, True)
 
 
-@on("pymysql")  # it has no time of the prepare, so the txid gives a branch its age
+@on("psycopg")
 def test_a_fresh_marker_alone_shows_a_live_cluster(order: Order, monkeypatch: Any) -> None:
-    leave(order.orders, order.gid("orders"))
-    order.orders.commit_by_hand(order.gid("orders"))
-    order.txid = TxId.new(order.txid.ms - 3_600_000)
+    # QUIET_S is negative here, so the prepared branches are old, and only a txid from the future is fresh.
+    fresh = gids.make(order.cluster, TxId.new(order.txid.ms + 600_000), "orders")
+    order.orders.commit_by_hand(leave(order.orders, fresh))
     order.prepare()
-    monkeypatch.setattr(lost, "QUIET_S", 600)
     order.choose("--roll-back")
     assert order.state == (90, 100, 2)
-    monkeypatch.setattr(lost, "QUIET_S", -1)
+    monkeypatch.setattr(lost, "QUIET_S", -601)
     order.choose("--roll-back")
     assert order.state == (90, 100, 0)

@@ -38,7 +38,8 @@ MISTAKES = {
     ),
     "every-error-is-a-refusal": (
         "    charge_id = provider.charge(card, cents, idempotency_key=key)",
-        "    try: charge_id = provider.charge(card, cents, idempotency_key=key)\n    except Exception: charge_id = None",
+        "    try: charge_id = provider.charge(card, cents, idempotency_key=key)\n"
+        "    except Exception: charge_id = None",
     ),
     "undo-swallows-errors": (
         "    provider.refund(charge_id, idempotency_key=key)",
@@ -115,6 +116,7 @@ def test_a_mistake_is_found(shop: Example, mistake: str) -> None:
         crash(shop)
     end = {
         "refund-without-key": "worker failed: .* already refunded",
+        "lookup-in-own-orders": "worker failed: .*lookup",
         "amount-computed-in-step": "worker failed: .* was used for",
     }.get(mistake, "check failed: orders=")
     message = re.search(rf"The program .*\n *Then the {end}.*\n.*only='(.*)'", str(failure.value))

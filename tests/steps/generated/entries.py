@@ -35,6 +35,7 @@ _STYLES = {
     "django": ("decorator", "block", "view", "decorator-testcase", "block-testcase"),
 }
 ENTRIES = [f"{kind}-{style}{mode}" for kind in _STYLES for style in _STYLES[kind] for mode in ("", "-async")]
+ENTRIES.append("django-native")  # a transaction that Django starts, which can have tasks only
 
 _ASYNC = {"postgresql": "postgresql+asyncpg", "mariadb": "mysql+aiomysql", "sqlite": "sqlite+aiosqlite"}
 _HEADER = "Idempotency-Key"
@@ -166,6 +167,8 @@ class Entries(ExitStack):
             savepoint = transaction.atomic if len(run.databases) == 1 else atomic
             return Operations(tx.step, tx.after_commit, tx.call, tx.publish, savepoint, write, transaction.on_commit)
 
+        if style == "native":
+            return await _in_block(run, transaction.atomic(), operations, is_async)
         if style == "block":
             return await _in_block(run, atomic(), operations, is_async)
         if style == "decorator":

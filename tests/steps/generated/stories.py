@@ -180,6 +180,9 @@ class Author:
         return self.draw(st.integers(1, odds)) == odds
 
     def story(self) -> Story:
+        if "native" in self.entry:
+            first, second = (Request(self.native(2), order=self.pick("first", "last")) for _ in range(2))
+            return Story([first, *self.interval(), second], self.entry)
         events: list[Part] = [request := self.request()]
         if self.has_worker and "block" not in self.entry and self.one_in(3):  # a retry that meets open steps
             body = [each for each in request.body if type(each) not in (Raise, Interrupt)]
@@ -189,6 +192,16 @@ class Author:
             events += self.interval()
             events.append(request := self.request() if self.one_in(5) else self.retry(request))
         return Story(events + self.interval(), self.entry)
+
+    def native(self, depth: int) -> list[Part]:
+        """The statements of a transaction or savepoint that Django starts."""
+        body: list[Part] = []
+        for _ in range(self.pick(1, 2, 3)):
+            if depth and self.one_in(2):
+                body.append(Try([Savepoint(self.native(depth - 1))]))
+            else:
+                body.append(Write() if self.one_in(4) else self.task())
+        return body + [Raise()] * self.one_in(3)
 
     def interval(self) -> list[Part]:
         if not self.has_worker or self.one_in(2):
@@ -251,8 +264,7 @@ class Author:
         if kind is Step:
             return self.step()
         if kind is Task:
-            call = self.faults((("down",), ("lost",))) if self.has_worker else ()
-            return Task(self.pick("mail", "async_mail", "eu", "us"), call, not (self.is_async and self.one_in(8)))
+            return self.task()
         count = self.pick(1, 2) + (kind is Gather)
         body = self.statements(count, depth - 1, may_write=may_write and kind in (Try, Savepoint))
         if kind is Timeout:
@@ -264,6 +276,10 @@ class Author:
         elif kind is Gather and self.one_in(3):  # work that runs while an unrelated savepoint is rolled back
             body[-1] = Try([Savepoint([Reserve(5) if self.has_worker else self.step(), Raise()])])
         return kind(body)
+
+    def task(self) -> Task:
+        call = self.faults((("down",), ("lost",))) if self.has_worker else ()
+        return Task(self.pick("mail", "async_mail", "eu", "us"), call, not (self.is_async and self.one_in(8)))
 
     def step(self) -> Step:
         step = Step(self.pick(*self.functions), self.pick(1, 2, 3), uses_last_result=self.one_in(6))
