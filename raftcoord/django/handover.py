@@ -7,44 +7,30 @@ the handler's block continues it. Only PostgreSQL can prepare a transaction that
 
 from __future__ import annotations
 
-import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from typing import Any, Final
 
 from django.db import connections
 
 from raftcoord.databases import registry
+from raftcoord.django import effects
 from raftcoord.errors import LocalProtocolError
 
-_HAS_WORK: Final = "_raftcoord_has_work"
 _IS_OFFERED: Final = "_raftcoord_is_offered"
-"""Attributes of Django's Atomic, which is a new object for each request."""
+"""An attribute of Django's Atomic, which is a new object for each request."""
 
-_READS: Final = re.compile(
-    r"[\s(]*(SELECT\b.*\bFROM\b|SELECT VERSION\(|(RELEASE |ROLLBACK TO )?SAVEPOINT\b|SET search_path\b)", re.I | re.S
-)
-_LOCKS_OR_SETS: Final = re.compile(r"\bFOR\s+(UPDATE|SHARE|NO|KEY)\b|\bLOCK\s+IN\b|advisory_xact|set_config", re.I)
+
+def _has_work(wrapper: Any, block: Any) -> bool:
+    savepoints = set(wrapper.savepoint_ids)  # a TestCase keeps the hooks of earlier requests
+    return any(savepoints <= sids for sids, *_ in wrapper.run_on_commit) or effects.has_effects(wrapper, block)
 
 
 def watch_requests(**_: Any) -> None:
     """For the signal ``request_started``: detect the statements that do more than read."""
     for alias, entry in connections.settings.items():
-        if entry["ATOMIC_REQUESTS"] and _watch not in connections[alias].execute_wrappers:
-            connections[alias].execute_wrappers.insert(0, _watch)  # Django's execute_wrapper removes the last one
-
-
-def _watch(execute: Callable[..., Any], sql: object, params: Any, many: bool, context: Any) -> Any:
-    if not (isinstance(sql, str) and _READS.match(sql)) or _LOCKS_OR_SETS.search(sql):
-        for block in context["connection"].atomic_blocks:
-            setattr(block, _HAS_WORK, True)
-    return execute(sql, params, many, context)
-
-
-def _has_work(wrapper: Any, block: Any) -> bool:
-    savepoints = set(wrapper.savepoint_ids)  # a TestCase keeps the hooks of earlier requests
-    has_hooks = any(savepoints <= sids for sids, *_ in wrapper.run_on_commit)
-    return has_hooks or hasattr(block, _HAS_WORK) or _watch not in wrapper.execute_wrappers
+        if entry["ATOMIC_REQUESTS"]:
+            effects.watch(connections[alias])
 
 
 @contextmanager
@@ -74,6 +60,7 @@ def handing_over(blocks: Mapping[str, Any], *, can_be_savepoint: bool) -> Iterat
                 stack.callback(_roll_back_unless_taken, connections[alias])
             else:
                 block.__exit__(None, None, None)
+            stack.callback(effects.forget, block)
         yield bool(used)
 
 

@@ -1,0 +1,93 @@
+"""Detects whether one of Django's transactions has done more than read.
+
+    database      it reports               judged by the statement's text
+    SQLite        changed rows             nothing
+    PostgreSQL    writes and row locks     local settings, notifications, table locks and advisory locks
+    MySQL         a missing result set     row locks, and writes that return rows
+
+PostgreSQL does not list custom settings or pending notifications, and pg_locks does not distinguish a session's locks
+from a transaction's. MySQL shows a transaction's writes and locks only to users with the PROCESS privilege. A statement
+that is not recognised counts as an effect, so that it stays in one transaction with the later work.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, Final
+
+_SEEN: Final = "_raftcoord_seen"
+"""The attribute of Django's Atomic after its first statement."""
+
+_START: Final = r"(?:[\s(]|/\*(?!M?!).*?\*/|--[^\n]*)*+"
+_QUERY: Final = re.compile(_START + r"((SELECT|WITH)\b.*\bFROM\b|SELECT VERSION\()", re.I | re.S)
+"""A query without a table usually calls a function for its effect."""
+_HARMLESS: Final = re.compile(_START + r"((RELEASE |ROLLBACK TO )?SAVEPOINT|SET search_path)\b", re.I | re.S)
+_POSTGRESQL_CALLS: Final = re.compile(r'\b(set_config|pg_notify|pg_\w*advisory_xact_lock\w*)"?\s*\(', re.I)
+_MYSQL_LOCKS: Final = re.compile(r"\b(FOR\s+(UPDATE|SHARE)|LOCK\s+IN\s+SHARE)\b", re.I)
+
+
+@dataclass
+class _Seen:
+    total_changes: int
+    """SQLite's counter before the first statement."""
+    has_effect: bool = False
+
+
+def watch(wrapper: Any) -> None:
+    """Observe all later statements on Django's connection."""
+    if _execute not in wrapper.execute_wrappers:
+        wrapper.execute_wrappers.insert(0, _execute)  # Django's execute_wrapper removes the last one
+
+
+def _execute(execute: Callable[..., Any], sql: object, params: Any, many: bool, context: Any) -> Any:
+    wrapper = context["connection"]
+    changes = getattr(wrapper.connection, "total_changes", 0) if wrapper.atomic_blocks else 0
+    seen = [vars(block).setdefault(_SEEN, _Seen(changes)) for block in wrapper.atomic_blocks]
+    try:
+        result = execute(sql, params, many, context)
+    except Exception:
+        if wrapper.vendor == "mysql" and not _QUERY.match(str(sql)):  # a failed procedure keeps its earlier writes
+            _mark(seen)
+        raise
+    if seen and _has_effect(wrapper.vendor, sql, context["cursor"]):
+        _mark(seen)
+    return result
+
+
+def _mark(seen: list[_Seen]) -> None:
+    for each in seen:
+        each.has_effect = True
+
+
+def _has_effect(vendor: str, sql: object, cursor: Any) -> bool:
+    """Whether an executed statement may have an effect that the database does not report later."""
+    if vendor == "sqlite":
+        return bool(cursor.rowcount >= 0)  # a write that finds no row still locks the file
+    if not isinstance(sql, str):
+        return True
+    if not _QUERY.match(sql):
+        return not _HARMLESS.match(sql)
+    if vendor == "postgresql":
+        return bool(_POSTGRESQL_CALLS.search(sql))
+    return cursor.description is None or bool(_MYSQL_LOCKS.search(sql))
+
+
+def has_effects(wrapper: Any, block: Any) -> bool:
+    """Whether the open Atomic ``block`` may have done more than read."""
+    if _execute not in wrapper.execute_wrappers:
+        return True
+    seen: _Seen | None = getattr(block, _SEEN, None)
+    if seen is None or seen.has_effect:
+        return seen is not None
+    if wrapper.vendor == "postgresql":
+        with wrapper.wrap_database_errors, wrapper.connection.cursor() as cursor:
+            cursor.execute("SELECT txid_current_if_assigned()")
+            return cursor.fetchone()[0] is not None
+    return bool(getattr(wrapper.connection, "total_changes", 0) != seen.total_changes)
+
+
+def forget(block: Any) -> None:
+    """Reset an Atomic that is about to begin another transaction."""
+    vars(block).pop(_SEEN, None)
