@@ -14,6 +14,7 @@ from django.core.exceptions import RequestDataTooBig
 from django.core.files import File
 from django.http import HttpRequest, RawPostDataException
 
+from raftcoord.django import private
 from raftcoord.integrations import fingerprints
 
 _CSRF_FIELD: Final = "csrfmiddlewaretoken"
@@ -21,26 +22,26 @@ _CSRF_FIELD: Final = "csrfmiddlewaretoken"
 
 def keep(request: Any) -> None:
     """Copy an unread body to a file, because the server's stream can be read only once."""
-    raw = getattr(request, "_request", request)
-    if not getattr(raw, "_read_started", True):
+    raw = private.http_request(request)
+    if private.is_unread(raw):
         file = SpooledTemporaryFile(max(1, settings.FILE_UPLOAD_MAX_MEMORY_SIZE))  # noqa: SIM115
         weakref.finalize(raw, file.close)
         shutil.copyfileobj(raw, file)
-        raw._stream = raw._raftcoord_body = file
+        raw._raftcoord_body = file
+        private.set_stream(raw, file)
         rewind(request)
 
 
 def rewind(request: Any) -> None:
     """Let the view, or its next attempt, read the body and the files from their start."""
-    raw = getattr(request, "_request", request)
-    if hasattr(raw, "_body"):
-        raw._stream = io.BytesIO(raw._body)
+    raw = private.http_request(request)
+    if private.has_cached_body(raw):
+        private.set_stream(raw, io.BytesIO(raw.body))
     elif hasattr(raw, "_raftcoord_body"):
         raw._raftcoord_body.seek(0)
-        raw._read_started = False
-    if isinstance(stream := vars(request).get("_stream"), io.BytesIO):  # REST framework may have its own
-        stream.seek(0)
-    parsed: Any = getattr(request, "_files", None)  # request.FILES would consume a body that the view reads itself
+        private.mark_unread(raw)
+    private.rewind_own_stream(request)
+    parsed = private.parsed_files(request)
     for _, file in _fields(parsed) if isinstance(parsed, dict) else ():
         file.seek(0)
 
@@ -65,7 +66,7 @@ def released(request: Any) -> object:
 
 def canonical(request: Any) -> str:
     """The hash of the body, after ``keep`` and ``released``."""
-    raw, parsed = getattr(request, "_request", request), vars(request).get("_full_data")
+    raw, parsed = private.http_request(request), private.parsed_data(request)
     # A middleware may have consumed a multipart body, and a large one is too expensive to parse twice.
     if getattr(raw, "content_type", "") == fingerprints.MULTIPART:
         if hasattr(parsed, "lists"):
@@ -73,7 +74,7 @@ def canonical(request: Any) -> str:
         if raw is request and raw.method == "POST":
             return _of_form(_fields(raw.POST) + _fields(raw.FILES))
     try:
-        body = raw._raftcoord_body if hasattr(raw, "_raftcoord_body") and not hasattr(raw, "_body") else raw.body
+        body = raw._raftcoord_body if hasattr(raw, "_raftcoord_body") and not private.has_cached_body(raw) else raw.body
     except RawPostDataException:
         if raw is request:
             raise

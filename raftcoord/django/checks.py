@@ -9,7 +9,7 @@ from typing import Any, Final
 from django.core import checks
 from django.db import DatabaseError, connections
 
-from raftcoord._internal import portable
+from raftcoord._internal import portable, versions
 from raftcoord.config import Config
 from raftcoord.databases import drivers
 from raftcoord.databases.postgresql.dialect import MAX_PREPARED
@@ -28,14 +28,14 @@ _IS_READ_ONLY: Final = {
 
 
 def check_settings(**_: Any) -> list[Any]:
-    """The mistakes in the settings, the decorators and the steps."""
+    """The mistakes in the settings, the decorators and the steps, and untested versions of packages."""
     runtime.import_views()
     try:
         options = conf.load()
         Home((), undo_after=options.undo_after, key_ttl=options.key_ttl)
         for aliases in decorator.DECORATED:
             options.branches(aliases)
-        found = [*_databases(options), *_cluster(options), *_directory(options)]
+        found = [*_databases(options), *_cluster(options), *_directory(options), *_versions()]
     except RaftcoordError as error:
         return [checks.Error(str(error), id="raftcoord.E001")]
     return found + [
@@ -45,6 +45,12 @@ def check_settings(**_: Any) -> list[Any]:
         for name, step in STEPS.items()
         if step._undo is None
     ]
+
+
+def _versions() -> Iterator[Any]:
+    hint = "raftcoord uses private names of this package. Install a tested version, or upgrade raftcoord."
+    for message in versions.untested():
+        yield checks.Warning(message, hint=hint, id="raftcoord.W006")
 
 
 def _databases(options: conf.AppSettings) -> Iterator[Any]:

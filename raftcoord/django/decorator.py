@@ -22,7 +22,7 @@ from raftcoord.api import fields
 from raftcoord.client.transport.deadlines import TIMEOUT_S
 from raftcoord.client.txn.operations import current_task
 from raftcoord.client.txn.request import KeyOptions, Request, function_key
-from raftcoord.django import bodies, conf, handover, placement, rehearsal, runtime, tasks, views
+from raftcoord.django import bodies, conf, handover, placement, private, rehearsal, runtime, tasks, views
 from raftcoord.django.block import Block, entered, in_thread, open_transactions
 from raftcoord.django.connections import BlockConnection
 from raftcoord.django.current import CurrentTransaction, tx
@@ -266,10 +266,10 @@ class atomic(_Arguments):
 
         wrapper: Any = functools.wraps(function)(asynchronous if iscoroutinefunction(function) else plain)
         # For these aliases, this transaction replaces that of ATOMIC_REQUESTS.
-        exempt = set(getattr(function, "_non_atomic_requests", ()))
+        exempt = private.non_atomic_aliases(function)
         with suppress(ConfigError):  # the system check reports it, and so does each call
             wrapper._raftcoord_aliases = set(self._aliases or conf.load().resources) - exempt
-            wrapper._non_atomic_requests = exempt | wrapper._raftcoord_aliases
+            private.set_non_atomic_aliases(wrapper, exempt | wrapper._raftcoord_aliases)
         placement.join_ninja(wrapper)
         return cast("Callable[_P, _T]", wrapper)
 

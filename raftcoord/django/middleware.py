@@ -19,6 +19,7 @@ from django.utils.module_loading import import_string
 
 from raftcoord.api import fields
 from raftcoord.client.synchronous import Client
+from raftcoord.django import private
 from raftcoord.django.block import Block, in_thread
 from raftcoord.errors import Aborted, InDoubt, Refused, Unavailable
 from raftcoord.integrations.common import synchronous_client
@@ -78,7 +79,7 @@ class AtomicRequests:
     def begin(self, view: Any) -> _RequestTransaction | None:
         """Start the transaction for a call of ``view``, or return None if the view is exempt."""
         aliases, its_own = self._branches.keys(), getattr(view, "_raftcoord_aliases", set[str]())
-        if aliases <= its_own or aliases & (getattr(view, "_non_atomic_requests", set()) - its_own):
+        if aliases <= its_own or aliases & (private.non_atomic_aliases(view) - its_own):
             return None
         block = Block(self._client, self._branches, timeout=self._timeout, wait=self._wait)
         return _RequestTransaction(block, [connections[alias] for alias in self._branches])

@@ -12,6 +12,7 @@ from django.db import connections
 from django.http import HttpRequest, HttpResponse
 
 from raftcoord._internal import user_code
+from raftcoord.django import private
 from raftcoord.django.block import open_transactions
 from raftcoord.django.handover import is_offered
 
@@ -54,7 +55,7 @@ class Placement:
 
     def request_blocks(self, aliases: Iterable[str]) -> dict[str, Any]:
         """By alias: the Atomic of ATOMIC_REQUESTS. It is empty unless the function is a handler directly inside it."""
-        exempt = getattr(self._view, "_non_atomic_requests", ())
+        exempt = private.non_atomic_aliases(self._view)
         found = {alias: blocks for alias in aliases if (blocks := open_blocks(alias))}
         are_of_request = all(
             connections.settings[alias]["ATOMIC_REQUESTS"]
@@ -73,12 +74,12 @@ class Placement:
             return result
         given = self._kwargs.get(self.operation.signature.response_arg)
         response = given or self.operation.api.create_temporal_response(self.request)
-        return self.operation._result_to_response(self.request, result, response)
+        return private.result_to_response(self.operation, self.request, result, response)
 
     def authenticate(self) -> Any:
         """If ``precedes_authentication``: run the framework's checks without the view. Returns its refusal, or None."""
         if self._is_around_ninja:
-            return user_code.call(self.operation._run_checks, self.request)
+            return user_code.call(private.run_checks, self.operation, self.request)
         from rest_framework.views import APIView
 
         args, kwargs = ((), self._kwargs) if self._match is None else (self._match.args, self._match.kwargs)
@@ -92,7 +93,11 @@ class Placement:
 
 def open_blocks(alias: str) -> list[Any]:
     """Django's open Atomic objects, without those of a TestCase and those that the next block continues."""
-    return [block for block in connections[alias].atomic_blocks if not (block._from_testcase or is_offered(block))]
+    return [
+        block
+        for block in connections[alias].atomic_blocks
+        if not (private.is_from_testcase(block) or is_offered(block))
+    ]
 
 
 def is_in_transaction(alias: str) -> bool:
@@ -104,13 +109,7 @@ def is_in_transaction(alias: str) -> bool:
 
 def join_ninja(view: Any) -> None:
     """If ``view`` becomes a handler of django-ninja, make its Operation available in each request."""
-    view._ninja_contribute_to_operation = [_contribute, *getattr(view, "_ninja_contribute_to_operation", ())]
-
-
-def _contribute(operation: Any) -> None:
-    from ninja.decorators import _apply_decorators
-
-    _apply_decorators((_noting_operation,), operation)  # it is applied again to the copy of each mounted router
+    private.decorate_operation(view, _noting_operation)
 
 
 def _noting_operation(run: Any) -> Any:

@@ -19,7 +19,7 @@ from raftcoord import limits
 from raftcoord._internal import user_code
 from raftcoord.client.txn.operations import Operation, Operations, Turn
 from raftcoord.client.txn.request import KeyOptions, checked_id, fingerprint_digests, key_reused
-from raftcoord.django import handover
+from raftcoord.django import handover, private
 from raftcoord.django.connections import NEEDS_ROLLBACK
 from raftcoord.django.transaction import around_step
 from raftcoord.errors import Aborted, LocalProtocolError
@@ -100,7 +100,11 @@ class Rehearsal:
     def is_on(branches: Mapping[str, str]) -> bool:
         """Whether all these aliases are in transactions that only a TestCase has started."""
         return bool(branches) and all(
-            {each._from_testcase for each in connections[alias].atomic_blocks if not handover.is_offered(each)}
+            {
+                private.is_from_testcase(each)
+                for each in connections[alias].atomic_blocks
+                if not handover.is_offered(each)
+            }
             == {True}
             for alias in branches
         )
@@ -236,7 +240,7 @@ def run_once(
     alias: str, options: KeyOptions, block: contextlib.AbstractContextManager[Any], work: Callable[[], Any]
 ) -> Any:
     """Call ``work`` in ``block``, unless this test has a result for the key already."""
-    of_test = [each for each in connections[alias].atomic_blocks if each._from_testcase]
+    of_test = [each for each in connections[alias].atomic_blocks if private.is_from_testcase(each)]
     results = vars(of_test[-1]).setdefault("_raftcoord_results", {})
     request, fingerprint = checked_id(options.key, options.scope), fingerprint_digests(options.fingerprint)[0]
     if request not in results:

@@ -3,26 +3,22 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
-from contextlib import suppress
 from typing import Any, Final
 
 from asgiref.sync import iscoroutinefunction
-from django.conf import settings
-from django.core.exceptions import MiddlewareNotUsed
-from django.core.handlers.base import BaseHandler
-from django.http import HttpResponse
-from django.utils.module_loading import import_string
 
 from raftcoord._internal import user_code
+from raftcoord.django import private
 
+_HOOKS: Final = "_raftcoord_template_hooks"
+"""The attribute of a request that holds the ``process_template_response`` hooks of its middleware."""
 _RENDERED: Final = "_raftcoord_rendered"
 """The attribute of a request whose middleware has processed the TemplateResponse."""
 
 
 def rendered(request: Any, response: Any) -> Any:
     """The final response, after each middleware's ``process_template_response``."""
-    for hook in _hooks(tuple(settings.MIDDLEWARE)) if request.resolver_match else ():
+    for hook in vars(request).get(_HOOKS, ()):
         response = user_code.call(hook, request, response)
     response = response.render()
     setattr(request, _RENDERED, True)
@@ -30,27 +26,9 @@ def rendered(request: Any, response: Any) -> Any:
 
 
 @functools.cache
-def _hooks(names: tuple[str, ...]) -> list[Callable[..., Any]]:
-    """A view cannot reach the handler's middleware objects, so these are separate ones."""
-    hooks = []
-    for middleware in map(import_string, reversed(names)):
-        if hasattr(middleware, "process_template_response"):
-            with suppress(MiddlewareNotUsed):
-                hooks.append(middleware(lambda _: HttpResponse()).process_template_response)
-    return hooks
-
-
-@functools.cache
 def skip_repeated_hooks() -> None:
-    """Keep Django from calling the hooks again. It calls them for every response that has a ``render`` method."""
-    load = BaseHandler.load_middleware
-
-    @functools.wraps(load)
-    def load_middleware(handler: Any, *args: Any, **kwargs: Any) -> None:
-        load(handler, *args, **kwargs)
-        handler._template_response_middleware = list(map(_unless_rendered, handler._template_response_middleware))
-
-    BaseHandler.load_middleware = load_middleware
+    """Give each request its handler's hooks, and keep Django from calling them again after ``rendered``."""
+    private.intercept_template_hooks(_unless_rendered, lambda request, hooks: setattr(request, _HOOKS, hooks))
 
 
 def _unless_rendered(hook: Any) -> Any:

@@ -17,7 +17,7 @@ from django.db import OperationalError, connections, transaction
 from raftcoord.databases import drivers, programs, schema
 from raftcoord.databases.programs import Result, SqlProgram, Statement
 from raftcoord.databases.resource_config import ResourceConfig
-from raftcoord.django import conf, rehearsal, runtime
+from raftcoord.django import conf, private, rehearsal, runtime
 from raftcoord.django.connections import replaced
 from raftcoord.django.placement import is_in_transaction
 from raftcoord.errors import ConfigError, LocalProtocolError
@@ -46,7 +46,7 @@ def schedule(task: Task[...], args: tuple[Any, ...], kwargs: Mapping[str, Any]) 
     _check_other_transactions(options.home)
     wrapper = connections[options.home]
     wrapper.validate_no_broken_transaction()
-    if any(block._from_testcase for block in wrapper.atomic_blocks):
+    if any(map(private.is_from_testcase, wrapper.atomic_blocks)):
         wrapper.on_commit(partial(rehearsal.run_task, task, str(TxId.new()), arguments, saved))
         return
     if runtime.is_testing():

@@ -13,7 +13,7 @@ from django.http import HttpRequest, HttpResponse, JsonResponse
 from django.http.response import HttpResponseBase
 
 from raftcoord.client.txn.request import KeyOptions, id_text
-from raftcoord.django import bodies, callers, conf, rendering
+from raftcoord.django import bodies, callers, conf, private, rendering
 from raftcoord.django.placement import Placement
 from raftcoord.errors import KeyReused, LocalProtocolError
 from raftcoord.integrations import fingerprints, idempotency
@@ -43,7 +43,7 @@ def form_key(*args: Any, **_: Any) -> str | None:
 
 def request_among(args: tuple[Any, ...]) -> Any:
     """The request in the arguments of a view function or method, or None."""
-    return next((each for each in reversed(args[:2]) if isinstance(getattr(each, "_request", each), HttpRequest)), None)
+    return next((each for each in reversed(args[:2]) if isinstance(private.http_request(each), HttpRequest)), None)
 
 
 class Options(NamedTuple):
@@ -66,7 +66,7 @@ class ViewExchange(Exchange):
     def __init__(self, place: Placement, options: Options, view: Callable[[], Any], run: Callable[..., Any]) -> None:
         super().__init__(place.request, options.rules, is_plain=options.key is None)
         self._place, self._given, self._view, self._run = place, options, view, run
-        raw = getattr(self.request, "_request", self.request)
+        raw = private.http_request(self.request)
         self._is_form = callable(options.key) and getattr(raw, "content_type", "") in fingerprints.FORMS
 
     def respond_within(self, timeout: float) -> Any:
@@ -120,7 +120,7 @@ class ViewExchange(Exchange):
             request.parser_context["view"].finalize_response(request, response)
         if getattr(response, "is_rendered", True):
             return response
-        return rendering.rendered(getattr(request, "_request", request), response)
+        return rendering.rendered(private.http_request(request), response)
 
     def parts(self, response: Any) -> tuple[int, list[tuple[str, str]], bytes | None]:
         request = self.request

@@ -7,6 +7,7 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
@@ -194,6 +195,28 @@ def test_write_before_the_handler_commits_only_with_it(atomic_requests: None) ->
     assert items().count("voucher") == 2
 
 
+def run_sql(sql: str) -> None:
+    with connection.cursor() as cursor:
+        cursor.execute(sql)
+
+
+@COMMITS
+def test_write_that_looks_like_a_query_rolls_back_with_the_handler(
+    raftcoord_django: Any, atomic_requests: None
+) -> None:
+    Order.objects.create(item="voucher")
+    writes = ["WITH used AS (SELECT 1) DELETE FROM shop_order"]
+    if connection.vendor == "postgresql":
+        run_sql("CREATE FUNCTION spend() RETURNS void LANGUAGE sql AS 'DELETE FROM shop_order'")
+        writes.append("SELECT 1 FROM spend()")
+    elif getattr(connection, "mysql_is_mariadb", False):
+        writes = ["/* SELECT */ DELETE FROM shop_order RETURNING id"]
+    for sql in writes:
+        with pytest.raises((ZeroDivisionError, LocalProtocolError)):
+            serve(after(partial(run_sql, sql), atomic(key=KEY), lambda: 1 / 0))()
+        assert items() == ["voucher"], sql
+
+
 @COMMITS
 def test_handler_is_retried_only_if_the_request_has_only_read(raftcoord_django: Any, atomic_requests: None) -> None:
     def fails_once() -> None:
@@ -202,9 +225,19 @@ def test_handler_is_retried_only_if_the_request_has_only_read(raftcoord_django: 
 
     errors, keyed = [Unavailable("try again")], atomic(key=KEY, attempts=2, timeout=60)
     assert serve(after(items, keyed, fails_once))().status_code == 200
+    reads = [
+        "SELECT asset_config.id FROM shop_order AS asset_config",
+        "WITH RECURSIVE tree AS (SELECT id FROM shop_order) SELECT id FROM tree",
+        "/* permission check */ -- for the cart\nSELECT id FROM shop_order",
+    ]
+    for key, sql in enumerate(reads):
+        errors.append(Unavailable("try again"))
+        assert serve(after(partial(run_sql, sql), keyed, fails_once))(str(key)).status_code == 200, sql
     if connection.vendor == "postgresql":
         errors.append(Unavailable("try again"))
+        locked = Order.objects.create()
         assert serve(after(Order.objects.select_for_update().first, keyed, fails_once))("lock").status_code == 503
+        locked.delete()
         raftcoord_django.fail_next("before-decision")
         assert (serve(after(Order.objects.create, keyed, lambda: order("visa")))("abort").status_code, items()) == (
             503,
@@ -315,17 +348,30 @@ def test_application_renders_errors() -> None:
 
 
 class AddTotal(MiddlewareMixin):
+    def process_request(self, request: Any) -> None:
+        self.amount = 12
+
     def process_template_response(self, request: Any, response: Any) -> Any:
-        response.context_data["total"] += 12
+        response.context_data["total"] += self.amount
         return response
+
+
+def double_total(get_response: Any) -> Any:
+    def double(request: Any, response: Any) -> Any:
+        response.context_data["total"] *= 2
+        return response
+
+    middleware: Any = partial(get_response)
+    middleware.process_template_response = double
+    return middleware
 
 
 @ROLLS_BACK
 def test_stored_page_has_the_context_of_middleware(settings: Any) -> None:
-    settings.TEMPLATES, settings.MIDDLEWARE = TEMPLATES, [f"{__name__}.AddTotal"]
+    settings.TEMPLATES, settings.MIDDLEWARE = TEMPLATES, [f"{__name__}.double_total", f"{__name__}.AddTotal"]
     page = engines["django"].from_string("{{ total }}")
     send = serve(atomic(key=KEY)(lambda request: TemplateResponse(request, page, {"total": 0})))
-    assert send().content == send().content == b"12"
+    assert send().content == send().content == b"24"
 
 
 class Frame(MiddlewareMixin):

@@ -1,0 +1,129 @@
+"""Every use of a private name of Django, Django REST framework and django-ninja.
+
+Any release of these packages may change such a name. A test reports the missing ones, and also checks the
+undocumented attributes without an underscore that the other modules use.
+"""
+
+from __future__ import annotations
+
+import functools
+import io
+import sys
+from collections.abc import Callable
+from typing import IO, Any
+
+from django.core.handlers.base import BaseHandler
+from django.utils import timezone
+
+# -- Django -----------------------------------------------------------------------------------------------------------
+
+
+def is_from_testcase(block: Any) -> bool:
+    """Whether a TestCase has opened this Atomic."""
+    return bool(block._from_testcase)
+
+
+def has_test_environment() -> bool:
+    """Whether ``setup_test_environment`` is in effect."""
+    return hasattr(getattr(sys.modules.get("django.test.utils"), "_TestState", None), "saved_data")
+
+
+def activated_time_zone() -> Any:
+    """The argument of ``timezone.activate``, or None. ``get_current_timezone`` fails with TIME_ZONE = None."""
+    return getattr(timezone._active, "value", None)
+
+
+def non_atomic_aliases(view: Any) -> set[str]:
+    """The aliases for which ``view`` is exempt from ATOMIC_REQUESTS."""
+    return set(getattr(view, "_non_atomic_requests", ()))
+
+
+def set_non_atomic_aliases(view: Any, aliases: set[str]) -> None:
+    view._non_atomic_requests = aliases
+
+
+def intercept_template_hooks(wrap: Callable[[Any], Any], before_view: Callable[[Any, list[Any]], None]) -> None:
+    """Apply ``wrap`` to the ``process_template_response`` hooks of each handler that is created later.
+
+    ``before_view`` receives each request, and the hooks of its handler in the order of their calls.
+    """
+    load, resolve = BaseHandler.load_middleware, BaseHandler.resolve_request
+
+    @functools.wraps(load)
+    def load_middleware(handler: Any, *args: Any, **kwargs: Any) -> None:
+        load(handler, *args, **kwargs)
+        handler._template_response_middleware = list(map(wrap, handler._template_response_middleware))
+
+    @functools.wraps(resolve)
+    def resolve_request(handler: Any, request: Any) -> Any:
+        before_view(request, handler._template_response_middleware or [])
+        return resolve(handler, request)
+
+    BaseHandler.load_middleware, BaseHandler.resolve_request = load_middleware, resolve_request
+
+
+def is_unread(request: Any) -> bool:
+    """Whether nothing has read from the stream of an HttpRequest."""
+    return not getattr(request, "_read_started", True)
+
+
+def has_cached_body(request: Any) -> bool:
+    """Whether ``request.body`` is in memory."""
+    return hasattr(request, "_body")
+
+
+def set_stream(request: Any, stream: IO[bytes]) -> None:
+    """Make an HttpRequest read its body from ``stream``."""
+    request._stream = stream
+
+
+def mark_unread(request: Any) -> None:
+    request._read_started = False
+
+
+def parsed_files(request: Any) -> Any:
+    """The uploads, if they are parsed. ``request.FILES`` would consume a body that the view reads itself."""
+    return getattr(request, "_files", None)
+
+
+# -- Django REST framework --------------------------------------------------------------------------------------------
+
+
+def http_request(request: Any) -> Any:
+    """The HttpRequest inside REST framework's Request. Any other object is returned unchanged."""
+    return getattr(request, "_request", request)
+
+
+def parsed_data(request: Any) -> Any:
+    """``request.data`` if it is parsed, and otherwise a placeholder."""
+    return vars(request).get("_full_data")
+
+
+def rewind_own_stream(request: Any) -> None:
+    """Rewind the copy of the body that REST framework's Request may have."""
+    if isinstance(stream := vars(request).get("_stream"), io.BytesIO):
+        stream.seek(0)
+
+
+# -- django-ninja -----------------------------------------------------------------------------------------------------
+
+
+def result_to_response(operation: Any, request: Any, result: Any, response: Any) -> Any:
+    """Serialise a handler's result into ``response``."""
+    return operation._result_to_response(request, result, response)
+
+
+def run_checks(operation: Any, request: Any) -> Any:
+    """Run authentication and throttling. Returns a refusal or None, as an awaitable for an asynchronous handler."""
+    return operation._run_checks(request)
+
+
+def decorate_operation(view: Any, decorator: Callable[[Any], Any]) -> None:
+    """If ``view`` becomes a handler, apply ``decorator`` to the ``run`` method of its Operation."""
+
+    def contribute(operation: Any) -> None:
+        from ninja.decorators import _apply_decorators
+
+        _apply_decorators((decorator,), operation)  # it is applied again to the copy of each mounted router
+
+    view._ninja_contribute_to_operation = [contribute, *getattr(view, "_ninja_contribute_to_operation", ())]

@@ -1,0 +1,83 @@
+"""The private and undocumented names that raftcoord needs from the frameworks. It runs like suite.py."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Any
+
+import ninja
+import ninja.decorators
+from django.core import checks
+from django.core.handlers.base import BaseHandler
+from django.db import connections, transaction
+from django.db.backends.sqlite3.base import SQLiteCursorWrapper
+from django.test import RequestFactory, utils
+from django.utils import timezone
+from ninja.operation import Operation
+from rest_framework import viewsets
+from rest_framework.request import Request
+
+from raftcoord._internal import versions
+from raftcoord.django import private
+
+
+def needed() -> dict[str, tuple[Any, str]]:
+    """By description: an object that only its framework has set up, and the names that it must have."""
+    request = RequestFactory().post("/", {"a": "1"})
+    _ = request.body, request.FILES
+    operation = Operation("/", ["POST"], lambda request: None)
+    return {
+        "Django's Atomic": (transaction.atomic(), "_from_testcase"),
+        "Django's connection": (
+            connections.create_connection("default"),
+            "atomic_blocks autocommit close commit connection create_cursor ensure_connection execute_wrappers "
+            "get_autocommit get_connection_params in_atomic_block needs_rollback on_commit rollback rollback_exc "
+            "run_and_clear_commit_hooks run_on_commit savepoint savepoint_commit savepoint_ids savepoint_rollback "
+            "set_autocommit set_rollback settings_dict validate_no_broken_transaction wrap_database_errors",
+        ),
+        "django.db.transaction": (transaction, "mark_for_rollback_on_error"),
+        "Django's SQLiteCursorWrapper": (SQLiteCursorWrapper, "convert_query"),
+        "Django's exempt view": (transaction.non_atomic_requests(lambda: None), "_non_atomic_requests"),
+        "Django's BaseHandler": (BaseHandler, "_template_response_middleware load_middleware resolve_request"),
+        "Django's HttpRequest": (request, "_body _files _read_started _stream"),
+        "django.test.utils": (utils, "_TestState"),
+        "Django's _TestState": (getattr(utils, "_TestState", None), "saved_data"),
+        "django.utils.timezone": (timezone, "_active"),
+        "REST framework's Request": (Request(request), "_files _full_data _request _stream parser_context"),
+        "REST framework's view": (viewsets.ViewSet.as_view({"post": "create"}), "actions cls initkwargs"),
+        "django-ninja's Operation": (operation, "_result_to_response _run_checks api auth_callbacks view_func"),
+        "django-ninja's signature": (getattr(operation, "signature", None), "response_arg"),
+        "django-ninja's NinjaAPI": (ninja.NinjaAPI, "create_temporal_response"),
+        "django-ninja's handler": (ninja.decorators.decorate_view()(lambda: None), "_ninja_contribute_to_operation"),
+        "ninja.decorators": (ninja.decorators, "_apply_decorators"),
+    }
+
+
+def private_names_in(path: Path) -> set[str]:
+    return set(re.findall(r'(?:(?<!self)\.|"|import )(_[A-Za-z]\w*)', path.read_text()))
+
+
+def test_frameworks_have_the_names_that_raftcoord_uses() -> None:
+    missing = [
+        f"{what} has no attribute {name}"
+        for what, (owner, names) in needed().items()
+        for name in names.split()
+        if name not in dir(owner)
+    ]
+    assert not missing, "\n".join(missing)
+
+
+def test_private_names_are_listed_and_used_in_one_file() -> None:
+    listed = {name for _, names in needed().values() for name in names.split() if name.startswith("_")}
+    home = Path(private.__file__)
+    assert private_names_in(home) == listed
+    listed.remove("_request")  # raftcoord's Transaction has an attribute with the same name
+    others = {path.name: private_names_in(path) & listed for path in home.parent.rglob("*.py") if path != home}
+    assert {name for name, used in others.items() if used} <= {"apps.py", "runtime.py"}, others
+
+
+def test_check_warns_about_an_untested_version(monkeypatch: Any) -> None:
+    monkeypatch.setattr(versions, "TESTED", {"Django": ("1.0", "2.0")})
+    (found,) = checks.run_checks(tags=["raftcoord"])
+    assert (found.id, found.level, "Django>=1.0,<2.0" in found.msg) == ("raftcoord.W006", checks.WARNING, True)
