@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 import anyio
 from fastapi import BackgroundTasks, Depends, Request, Response
-from sqlalchemy.util import await_only
 
 from raftcoord._internal.user_code import await_result, call_blocking
 from raftcoord.client.asynchronous import AsyncClient
@@ -32,7 +31,8 @@ from raftcoord.integrations import sqlalchemy
 from raftcoord.integrations.exchange import Rules
 from raftcoord.integrations.http import Failure
 from raftcoord.integrations.sqlalchemy import Session, attach
-from raftcoord.integrations.sqlalchemy.atomic import Atomic
+from raftcoord.integrations.sqlalchemy.atomic import REQUEST_HAS_KEY
+from raftcoord.integrations.sqlalchemy.internals import await_only
 from raftcoord.integrations.sqlalchemy.shared import SharedSession
 from raftcoord.steps.functions import step, task
 
@@ -42,6 +42,7 @@ if TYPE_CHECKING:
 __all__ = ["AsyncClient", "AsyncSession", "Client", "Refused", "Session", "atomic", "attach", "step", "task"]
 
 _PARAMETER: Final = "raftcoord_call"
+_FIRST_PARAMETER: Final = "raftcoord_has_key"
 
 
 def atomic(
@@ -100,7 +101,6 @@ def atomic(
     if scope is not None and not callable(scope):
         raise LocalProtocolError("scope must be a dependency function that returns the user's id")
 
-    Atomic.expects_keys |= key is not None
     of_context = Depends(_context_dependency(keys.dependency(key, scope, fingerprint, check_host=check_host)))
 
     def decorate(endpoint: Callable[..., Any]) -> Callable[..., Any]:
@@ -108,6 +108,7 @@ def atomic(
 
         def prepare(arguments: dict[str, Any], invoke: Callable[[Any], Any]) -> tuple[Any, Callable[[], Any]]:
             context: Context = arguments.pop(_PARAMETER)
+            arguments.pop(_FIRST_PARAMETER, None)
             session, is_new = source.choose(arguments)
             if is_new:
                 context.to_close.append(session)
@@ -134,8 +135,9 @@ def atomic(
         wrapper: Any = asynchronous if inspect.iscoroutinefunction(endpoint) else plain
         functools.update_wrapper(wrapper, endpoint)
         last = inspect.Parameter(_PARAMETER, inspect.Parameter.KEYWORD_ONLY, default=of_context)
+        first = [] if key is None else [last.replace(name=_FIRST_PARAMETER, default=Depends(_announce_key))]
         signature = inspect.signature(endpoint, eval_str=True)
-        wrapper.__signature__ = signature.replace(parameters=[*source.parameters(), last])
+        wrapper.__signature__ = signature.replace(parameters=[*first, *source.parameters(), last])
         decorated: Callable[..., Any] = wrapper
         return decorated
 
@@ -151,6 +153,14 @@ def _context_dependency(identify: Callable[..., Any]) -> Callable[..., Any]:
         return Context(request, response, tasks, key, to_close)
 
     return context
+
+
+async def _announce_key() -> AsyncIterator[None]:
+    REQUEST_HAS_KEY.set(True)
+    try:
+        yield
+    finally:
+        REQUEST_HAS_KEY.set(False)
 
 
 async def _closing() -> AsyncIterator[list[Any]]:

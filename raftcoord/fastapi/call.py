@@ -12,7 +12,7 @@ from fastapi.responses import JSONResponse
 from pydantic import TypeAdapter
 
 from raftcoord.client.txn.request import KeyOptions
-from raftcoord.fastapi.keys import route_of
+from raftcoord.fastapi.internals import parsed_form, response_class_of, route_of
 from raftcoord.fastapi.other_sessions import OtherSessions
 from raftcoord.integrations.exchange import Exchange, Rules
 from raftcoord.integrations.http import Failure
@@ -66,12 +66,14 @@ class Call(Exchange):
     def run(self, work: Callable[[], Any], options: KeyOptions) -> Any:
         self.running = self._shared.session._new_request(options, None)
         try:
-            return self._shared.run(self.running, work, self._attempts)
+            result = self._shared.run(self.running, work, self._attempts)
         except Exception as error:
             self._forget_attempt()
             if not isinstance(error, ErrorResponse):
                 self._others.roll_back()
             raise
+        self._others.expect_commits()
+        return result
 
     def call_view(self) -> Response:
         self._forget_attempt()
@@ -106,7 +108,8 @@ class Call(Exchange):
         del self._background.tasks[self._earlier_tasks :]
         self._settings.raw_headers[:] = self._earlier_headers
         self._settings.status_code = self._earlier_status
-        for _, field in self.request._form.multi_items() if self.request._form else ():
+        form = parsed_form(self.request)
+        for _, field in form.multi_items() if form else ():
             if not isinstance(field, str) and not field.file.closed:
                 field.file.seek(0)
 
@@ -118,7 +121,7 @@ class Call(Exchange):
             model = _adapter(route.response_model)
             options = {name: getattr(route, f"response_model_{name}") for name in _DUMP_OPTIONS}
             content = model.dump_python(model.validate_python(result, from_attributes=True), mode="json", **options)
-        kind = getattr(route.response_class, "value", route.response_class)  # the default is in a placeholder
+        kind = response_class_of(route)
         response: Response = kind(content, status_code=status) if status else kind(content)
         if response.status_code in _WITHOUT_BODY:
             response = Response(status_code=response.status_code)

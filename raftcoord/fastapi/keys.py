@@ -10,6 +10,7 @@ from fastapi.security import APIKeyCookie, APIKeyHeader, APIKeyQuery
 
 from raftcoord.client.txn.request import KeyOptions
 from raftcoord.errors import LocalProtocolError
+from raftcoord.fastapi.internals import dependencies_of, parsed_form
 from raftcoord.integrations import fingerprints, idempotency
 
 _DESCRIPTION: Final = "Required. A new random value for each request, and the same value for its retries."
@@ -35,7 +36,7 @@ def dependency(
         if fingerprint is None:
             content = [fingerprints.of_query(request.scope["query_string"]), _body_hash(request, body)]
         released = await _released_fingerprint(request, body, is_anonymous=user is None)
-        credentials = [*idempotency.credentials(request.headers), *_api_keys(request, route_of(request).dependant)]
+        credentials = [*idempotency.credentials(request.headers), *_api_keys(request)]
         host = request.headers.get("host", "") if check_host else ""
         caller = idempotency.Caller(host, user, credentials=credentials)
         # Release 0.3.0 does not store API keys, so its rows may belong to another caller.
@@ -51,16 +52,10 @@ def dependency(
     return identify
 
 
-def route_of(request: Request) -> Any:
-    """In newer releases of FastAPI, the route itself does not have the defaults from include_router."""
-    return request.scope.get("fastapi", {}).get("effective_route_context") or request.scope["route"]
-
-
-def _api_keys(request: Request, dependant: Any) -> Iterator[str | None]:
+def _api_keys(request: Request) -> Iterator[str | None]:
     places = (APIKeyHeader, request.headers), (APIKeyCookie, request.cookies), (APIKeyQuery, request.query_params)
-    for each in dependant.dependencies:
-        yield from (sent.get(each.call.model.name) for kind, sent in places if issubclass(type(each.call), kind))
-        yield from _api_keys(request, each)
+    for each in dependencies_of(request):
+        yield from (sent.get(each.model.name) for kind, sent in places if issubclass(type(each), kind))
 
 
 async def _body(request: Request) -> bytes | None:
@@ -74,7 +69,7 @@ async def _body(request: Request) -> bytes | None:
 def _body_hash(request: Request, body: bytes | None) -> str:
     if body is not None:
         return fingerprints.of_body(request.headers, body)
-    if request._form is None:
+    if (form := parsed_form(request)) is None:
         raise LocalProtocolError(
             "the endpoint did not run, because a dependency has consumed the request stream. raftcoord needs the body "
             "to check that a retry matches the original request. Read the body with request.body(), or pass a "
@@ -82,14 +77,14 @@ def _body_hash(request: Request, body: bytes | None) -> str:
         )
     return fingerprints.of_form(
         (name, each if isinstance(each, str) else fingerprints.Upload(each.filename or "", each.file))
-        for name, each in request._form.multi_items()
+        for name, each in form.multi_items()
     )
 
 
 async def _released_fingerprint(request: Request, body: bytes | None, *, is_anonymous: bool) -> object:
     """The fingerprint of release 0.3.0."""
     if body is None:
-        content = fingerprints.released_form(request._form.multi_items() if request._form else ())
+        content = fingerprints.released_form(form.multi_items() if (form := parsed_form(request)) else ())
     elif request.headers.get("content-type", "").lower().startswith(fingerprints.MULTIPART):
         content = fingerprints.released_form((await request.form()).multi_items())
     else:

@@ -1,14 +1,20 @@
 """Detects an endpoint's changes in sessions that are not part of its transaction.
 
 Such changes are lost unless the application commits them, so the request fails instead of reporting success.
+
+A dependency or middleware commits after the response, too late to observe it. So this module guesses from the names in
+their code, and logs an error if the changes are discarded after all. The guess is frozen; add no further rules.
 """
 
 from __future__ import annotations
 
 import inspect
+import logging
 import re
+import weakref
 from collections.abc import Callable
 from contextlib import ExitStack
+from functools import partial
 from typing import Any, Final, Self
 
 import anyio
@@ -17,10 +23,16 @@ from sqlalchemy import event, orm
 from sqlalchemy.exc import UnboundExecutionError
 
 from raftcoord.errors import LocalProtocolError, Unavailable
-from raftcoord.fastapi.keys import route_of
+from raftcoord.fastapi.internals import dependencies_of, middleware_of
 from raftcoord.fastapi.sessions import synchronous
 from raftcoord.integrations.exchange import warn_once
+from raftcoord.integrations.sqlalchemy import internals
 
+_log: Final = logging.getLogger("raftcoord.http")
+
+_REPORTS: Final = "raftcoord reports"
+"""The key in ``Session.info`` of the errors that are logged unless the session commits."""
+_EXITS: Final = ("__exit__", "__aexit__")
 _WRITES: Final = re.compile(r"\s*(INSERT|UPDATE|DELETE|MERGE|REPLACE)\b", re.IGNORECASE)
 _ADVICE: Final = (
     "Give the endpoint and its dependencies one session dependency that yields raftcoord's Session or AsyncSession, "
@@ -36,6 +48,7 @@ class OtherSessions(ExitStack):
         self._name, self._request, self._background, self._own = name, request, background, own
         self._others = [each for each in sessions if synchronous(each) is not synchronous(own)]
         self._written: set[orm.Session] = set()
+        self._accepted: list[orm.Session] = []
         self._has_run = False
 
     def __enter__(self) -> Self:
@@ -45,7 +58,7 @@ class OtherSessions(ExitStack):
             "after_transaction_end": self._note_end,
         }
         for other in set(map(synchronous, self._others)):
-            if (begun := other.get_transaction()) and (begun._new or begun._dirty or begun._deleted):
+            if (begun := other.get_transaction()) and internals.has_flushed_changes(begun):
                 self._written.add(other)  # a dependency has flushed
             for name, listener in listeners.items():
                 event.listen(other, name, listener)
@@ -86,10 +99,24 @@ class OtherSessions(ExitStack):
                     f"{self._name} has left uncommitted changes in a second session, so the request was rolled back. "
                     f"{_ADVICE}. To keep two sessions, commit the second one in the endpoint or in its dependency"
                 )
+            self._accepted.append(synchronous(other))
             warn_once(
-                f"{self._name} has changed objects in a second session, which commits separately, so a crash can lose "
-                f"these changes. {_ADVICE}"
+                f"{self._name} has changed objects in a second session, which must commit separately, so a crash can "
+                f"lose these changes. {_ADVICE}"
             )
+
+    def expect_commits(self) -> None:
+        """After the commit: log an error if the changes that ``check`` has accepted are discarded later."""
+        message = (
+            f"{self._name} has committed, but its changes in a second session were discarded without a commit. "
+            f"These changes are lost. {_ADVICE}"
+        )
+        for other in filter(self._has_changes, self._accepted):
+            if _REPORTS not in other.info:  # a listener cannot remove itself, and a session can be reused
+                event.listen(other, "after_commit", _cancel_reports)
+                event.listen(other, "after_transaction_end", _log_reports)
+            # A finalizer also covers a session that is dropped without being closed.
+            other.info.setdefault(_REPORTS, []).append(weakref.finalize(other, _log.error, "%s", message))
 
     def roll_back(self) -> None:
         """An error that becomes a response does not reach the dependencies, which would then commit."""
@@ -116,23 +143,58 @@ class OtherSessions(ExitStack):
 
     def _is_committed_later(self, other: Any) -> bool:
         given = [each for task in self._background.tasks for each in (*task.args, *task.kwargs.values())]
-        is_in_block = synchronous(other)._trans_context_manager is not None
-        return is_in_block or any(each is other for each in given) or _commits(route_of(self._request).dependant)
+        given += self._request.scope.get("state", {}).values()  # a middleware owns these
+        if internals.block_of(synchronous(other)) is not None or any(each is other for each in given):
+            return True
+        return any(map(_dependency_commits, dependencies_of(self._request))) or any(
+            map(_middleware_commits, middleware_of(self._request))
+        )
 
 
-def _commits(dependant: Any) -> bool:
-    """Whether a dependency with ``yield`` calls ``commit``. It does so after the response, too late to observe it."""
-    call = inspect.unwrap(dependant.call)
-    has_yield = inspect.isgeneratorfunction(call) or inspect.isasyncgenfunction(call)
-    return (has_yield and _calls_commit(call, depth=2)) or any(map(_commits, dependant.dependencies))
+def _cancel_reports(session: orm.Session) -> None:
+    while not session.in_nested_transaction() and session.info.get(_REPORTS):
+        session.info[_REPORTS].pop().detach()
 
 
-def _calls_commit(function: Any, depth: int) -> bool:
-    """This also follows helpers, as in ``with session_scope()`` and ``with database.session()``."""
+def _log_reports(session: orm.Session, transaction: orm.SessionTransaction) -> None:
+    while transaction.parent is None and session.info.get(_REPORTS):
+        session.info[_REPORTS].pop()()
+
+
+def _dependency_commits(call: Any) -> bool:
+    """Whether it has a ``yield`` and calls ``commit``, or is a unit of work that another dependency can enter."""
+    while isinstance(call, partial):
+        call = call.func
+    if inspect.isclass(call):
+        return _method_commits(call, _EXITS, depth=1)
+    if not inspect.isroutine(inspect.unwrap(call)):
+        call = call.__call__
+    inner = inspect.unwrap(call)
+    has_yield = inspect.isgeneratorfunction(inner) or inspect.isasyncgenfunction(inner)
+    return has_yield and _calls_commit(call, depth=2)
+
+
+def _middleware_commits(middleware: Any) -> bool:
+    return _calls_commit(middleware, depth=2) or _method_commits(middleware, ("dispatch", "__call__"), depth=2)
+
+
+def _method_commits(owner: Any, names: tuple[str, ...], depth: int) -> bool:
+    return any(_calls_commit(inspect.getattr_static(owner, name, None), depth, owner) for name in names)
+
+
+def _calls_commit(function: Any, depth: int, owner: Any = None) -> bool:
+    """This also follows helpers, as in ``with session_scope()``, ``with self.session()`` and ``with UnitOfWork()``."""
+    if inspect.ismethod(function):
+        owner = function.__self__
     function = getattr(function, "__func__", function)
     if not inspect.isfunction(function) or not inspect.isfunction(function := inspect.unwrap(function)):
         return False
-    names, variables = function.__code__.co_names, inspect.getclosurevars(function)
-    used = [*variables.nonlocals.values(), *variables.globals.values()] if depth else []
+    names = function.__code__.co_names
+    if "commit" in names or not depth:
+        return "commit" in names
+    variables = inspect.getclosurevars(function)
+    used = [owner, *variables.nonlocals.values(), *variables.globals.values()]
     used += [inspect.getattr_static(each, name, None) for each in used for name in names]
-    return "commit" in names or any(_calls_commit(each, depth - 1) for each in used)
+    return any(
+        _calls_commit(each, depth - 1) or _method_commits(each, _EXITS, depth - 1) for each in used if each is not None
+    )

@@ -2,7 +2,7 @@
 
 This is a guess from closures and bytecode. It exists because a captured value may be another merchant's account.
 
-The module is frozen. Jobs store its hashes, so a change to what is read or hashed strands them. Add no further rules:
+The module is frozen. Jobs store its hashes, so reading or hashing other values strands them. Add no further rules:
 a program that the guess does not fit declares its functions with ``name=``.
 """
 

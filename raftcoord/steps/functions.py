@@ -260,7 +260,7 @@ def _checked_refusal(kind: object) -> type[Exception]:
                 f"refused={kind.__name__} includes {unknown.__name__}, which can be raised even if the provider has "
                 "processed the request; list only exceptions that guarantee that the request had no effect"
             )
-    _warn_of_timeouts(kind)
+    _warn_of_timeouts(kind)  # type: ignore[arg-type]  # a class is hashable
     return kind
 
 

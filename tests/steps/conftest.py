@@ -11,7 +11,6 @@ from click.testing import CliRunner
 
 from raftcoord.config import Config
 from raftcoord.databases.resource_config import ResourceConfig
-from raftcoord.integrations.sqlalchemy.atomic import Atomic
 from raftcoord_cli.main import main
 from tests.databases.banks import Bank, SqliteBank
 from tests.databases.conftest import bank, config, driver, my, other, pg, pytest_pyfunc_call
@@ -20,12 +19,6 @@ from tests.steps import provider as providers
 from tests.steps.shop import Cli, Shop
 
 __all__ = ["bank", "config", "driver", "my", "other", "pg", "pytest_pyfunc_call"]
-
-
-@pytest.fixture(autouse=True)
-def _forget_endpoints() -> Iterator[None]:
-    yield
-    Atomic.expects_keys = False
 
 
 @pytest.fixture

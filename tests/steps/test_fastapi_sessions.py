@@ -1,6 +1,7 @@
 """An endpoint shares one session with its dependencies. Annotations are evaluated at once, for the local aliases."""
 
 import asyncio
+import gc
 import importlib
 import logging
 from collections.abc import AsyncIterator, Iterator
@@ -8,12 +9,13 @@ from contextlib import contextmanager
 from typing import Annotated, Any
 
 import pytest
-from fastapi import BackgroundTasks, Depends, FastAPI, Header, HTTPException
+from fastapi import BackgroundTasks, Depends, FastAPI, Header, HTTPException, Request
 from sqlalchemy import create_engine, orm, select, text, update
 
 from raftcoord import LocalProtocolError, Refused, Unavailable
 from raftcoord.fastapi import AsyncSession, Session, atomic, attach
 from raftcoord.integrations.exchange import warn_once
+from raftcoord.steps.home import homes_among
 from tests.steps.engines import Account, async_sessions_of, engine_of, sessions_of, web_client
 from tests.steps.provider import Provider, charge, confirm
 from tests.steps.shop import Shop
@@ -140,7 +142,7 @@ async def test_work_of_a_dependency_is_not_dropped_by_a_second_attempt(
 async def test_block_of_a_dependency_commits_its_later_writes(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftcoord.steps.home.STEPS", ())  # only the key needs the tables
     monkeypatch.setattr("raftcoord.steps.home.TASKS", ())
-    site.sessions.configure(client=site.shop.new_client())
+    site.sessions.configure(client=site.shop.new_client(home="orders"))
     site.open = site.sessions.begin
 
     def count(user: Account = site.user) -> Iterator[None]:
@@ -364,3 +366,130 @@ async def test_sqlmodel_stores_30_simultaneous_requests_on_the_default_pool(shop
             got = await asyncio.gather(*(web.post("/", headers={KEY: "k", "User": str(n)}) for n in range(30)))
             assert [each.json() for each in got] == [{"id": n, "credits": 100} for n in range(30)]
     assert [each for (each,) in shop.orders.sql("SELECT credits FROM member")] == provider.paid == [100] * 30
+
+
+class UnitOfWork:
+    session: orm.Session
+
+    def __enter__(self) -> orm.Session:
+        return self.session
+
+    def __exit__(self, *_: object) -> None:
+        self.finish()
+
+    def finish(self) -> None:
+        self.session.commit()
+
+
+@on_postgresql
+async def test_second_session_that_is_committed_later_is_accepted(site: Site, caplog: pytest.LogCaptureFixture) -> None:
+    second = UnitOfWork.session = site.shop.enter_context(orm.Session(engine_of(site.shop.orders, "orders")))
+
+    def unit() -> Iterator[orm.Session]:
+        with UnitOfWork() as session:
+            yield session
+
+    def injected_unit(work: Annotated[UnitOfWork, Depends()]) -> Iterator[orm.Session]:
+        with work as session:
+            yield session
+
+    class Database:
+        def __call__(self) -> Iterator[orm.Session]:
+            yield second
+            second.commit()
+
+    async def with_state(request: Request, call_next: Any, finish: Any = second.commit) -> Any:
+        request.state.db = second
+        return (await call_next(request), finish())[0]
+
+    async def without_state(request: Request, call_next: Any) -> Any:
+        with UnitOfWork():
+            return await call_next(request)
+
+    owners: list[Any] = [unit, injected_unit, Database(), with_state, without_state]
+    for count, owner in enumerate(owners, 1):
+        site.app, dependency = FastAPI(), Depends(owner)
+        if owner in (with_state, without_state):
+            site.app.middleware("http")(owner)
+            dependency = Depends(lambda: second)
+
+        @site.app.post("/")
+        @atomic(site.sessions)
+        def top_up(session: Session, other: orm.Session = dependency) -> None:
+            other.get_one(Account, "me").amount += 1
+
+        assert (await site.post(), site.amount()) == (200, count)
+    second.close()
+    assert "are lost" not in caplog.text
+
+
+@on_postgresql
+async def test_block_that_only_closes_a_second_session_is_refused(site: Site) -> None:
+    engine = engine_of(site.shop.orders, "orders")
+
+    def closing() -> Iterator[orm.Session]:
+        assert (Session, AsyncSession) != ()  # their exits do not count either
+        with orm.Session(engine) as session:
+            yield session
+
+    @site.app.post("/")
+    @atomic(site.sessions)
+    def top_up(session: Session, other: Annotated[orm.Session, Depends(closing)]) -> None:
+        other.get_one(Account, "me").amount += 1
+
+    with pytest.raises(LocalProtocolError, match="second session"):
+        await site.post()
+
+
+@on_postgresql
+@pytest.mark.parametrize("end", ["close", "savepoint", "drop"])
+async def test_accepted_changes_that_are_discarded_log_an_error(
+    site: Site, end: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    connection = site.shop.enter_context(engine_of(site.shop.orders, "orders").connect())
+
+    async def first() -> AsyncIterator[Session]:
+        with site.sessions() as session:
+            yield session
+            session.commit()
+
+    async def second() -> AsyncIterator[orm.Session]:
+        yield (session := orm.Session(connection))
+        if end == "savepoint":
+            session.begin_nested().commit()
+        if end != "drop":
+            session.close()
+
+    @site.app.post("/")
+    @atomic()
+    def top_up(session: Annotated[Session, Depends(first)], other: Annotated[orm.Session, Depends(second)]) -> None:
+        other.get_one(Account, "me").amount += 1
+
+    assert (await site.post(), site.amount()) == (200, 0)
+    if end == "drop":
+        gc.collect()
+    assert [each.levelname for each in caplog.records if "are lost" in each.message] == ["ERROR"]
+
+
+@on_all
+@pytest.mark.parametrize("is_in_router", [False, pytest.param(True, marks=pytest.mark.nightly)])
+async def test_tables_for_keys_are_created_only_for_a_request_with_a_key(
+    site: Site, is_in_router: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftcoord.steps.home.STEPS", ())
+    monkeypatch.setattr("raftcoord.steps.home.TASKS", ())
+    site.sessions.configure(client=(client := site.shop.new_client()))
+
+    @site.app.post("/", dependencies=[site.user] * is_in_router)
+    @atomic(key=KEY, scope=None)
+    def top_up(user: Account = site.user) -> None:
+        user.amount += 100
+
+    with site.sessions.begin() as session:
+        session.get(Account, "me")
+    assert client._settings.home is not None
+    assert homes_among(client._settings.home.resources) == ({}, {})
+    assert await site.post() in ((200, 503) if is_in_router else (200,))
+    assert (await site.post(), site.amount()) == (200, 100)
+    site.sessions.configure(client=site.shop.new_client())
+    assert (await site.post("after a restart"), site.amount()) == (200, 200)

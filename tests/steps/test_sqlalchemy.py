@@ -10,7 +10,7 @@ from sqlalchemy.exc import IntegrityError
 
 from raftcoord import LocalProtocolError, Unavailable
 from raftcoord.fastapi import AsyncSession, Session
-from raftcoord.integrations.sqlalchemy.atomic import Atomic
+from raftcoord.integrations.sqlalchemy.atomic import REQUEST_HAS_KEY
 from tests.steps.engines import Account, async_sessions_of, engine_of, sessions_of
 from tests.steps.provider import Provider, async_charge, charge, confirm, fail_once
 from tests.steps.shop import SPEND, Shop
@@ -107,7 +107,7 @@ def test_step_that_queries_its_session_gets_a_warning(shop: Shop, provider: Prov
 
 @pytest.mark.parametrize("driver", ["asyncpg"], indirect=True)
 async def test_txid_can_be_read_first_in_a_program_that_has_endpoints_with_keys(shop: Shop) -> None:
-    Atomic.expects_keys = True
+    REQUEST_HAS_KEY.set(True)  # in this task only
     async with shop.async_client() as client, async_sessions_of(shop, client)() as session, session.begin():
         await session.execute(text(SPEND))
         assert session.txid is not None

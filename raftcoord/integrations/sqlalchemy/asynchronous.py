@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeVar
 from uuid import UUID
 
 from sqlalchemy.ext import asyncio as sa_asyncio
-from sqlalchemy.util import await_only
 
 from raftcoord._internal.user_code import await_result, check_signature
 from raftcoord.client.asynchronous import AsyncClient
@@ -17,6 +16,7 @@ from raftcoord.client.txn.operations import Operations, Scope, tracked
 from raftcoord.client.txn.request import KeyOptions
 from raftcoord.client.txn.retry import started
 from raftcoord.errors import LocalProtocolError
+from raftcoord.integrations.sqlalchemy.internals import await_only
 from raftcoord.integrations.sqlalchemy.session import Session
 from raftcoord.steps.functions import Step, Task
 from raftcoord.types import Outcome, Payload, TxId

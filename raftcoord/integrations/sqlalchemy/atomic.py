@@ -18,12 +18,12 @@ import contextlib
 import enum
 import sys
 from collections.abc import Callable, Iterator
+from contextvars import ContextVar
 from typing import Any, Final, NamedTuple, TypeVar
 
-from sqlalchemy.engine import Connection, Dialect, RootTransaction, TwoPhaseTransaction
+from sqlalchemy.engine import Connection, Dialect, TwoPhaseTransaction
 from sqlalchemy.exc import MissingGreenlet
 from sqlalchemy.orm.session import SessionTransaction
-from sqlalchemy.util import await_only
 
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.synchronous import Client
@@ -36,13 +36,17 @@ from raftcoord.client.txn.transaction import Transaction
 from raftcoord.databases.session import DriverSession
 from raftcoord.errors import LocalProtocolError
 from raftcoord.integrations.common import CallLog, roll_back
-from raftcoord.integrations.sqlalchemy import branches
+from raftcoord.integrations.sqlalchemy import branches, internals
+from raftcoord.integrations.sqlalchemy.internals import await_only
 from raftcoord.types import Branch, Outcome, Payload, TxId
 
 _T = TypeVar("_T")
 
 _ATTACHED: Final = "raftcoord_attached"
 """The attribute of a dialect that holds the Attached of its engine."""
+
+REQUEST_HAS_KEY: Final = ContextVar("raftcoord_request_has_key", default=False)
+"""True in the dependencies of an endpoint with a key, which can begin its transaction."""
 
 
 class Attached(NamedTuple):
@@ -92,7 +96,7 @@ class _SessionConnection:
     """
 
     def __init__(self, transaction: SessionTransaction, connection: Connection) -> None:
-        _, begun, is_committed, is_fresh = transaction._connections[connection]
+        _, begun, is_committed, is_fresh = internals.connections_of(transaction)[connection]
         self.connection = connection
         self.begun = begun
         self.attached = Attached.of(connection.dialect)
@@ -149,12 +153,6 @@ class Atomic:
 
     ``has_several``: the session has several engines, so each is checked at its first use, not only when the
     second is used.
-    """
-
-    expects_keys = False
-    """The program has endpoints with keys, whose tables must exist before a dependency begins the transaction.
-
-    After that, SQLite cannot create them, and MariaDB cannot use them.
     """
 
     def __init__(self, client: Client | AsyncClient, timeout: float, wait: str, has_several: bool) -> None:
@@ -237,10 +235,25 @@ class Atomic:
         self._taken.append(taken)
         if self._has_several and taken.is_own and taken.is_fresh:
             branches.session(connection, self._checked(taken)).check_fit()
+        if taken.is_branch_at_once and taken.attached and not taken.attached.joins:
+            self._create_tables_first(taken.attached.branch)
         are_several = len(self._taken) > 1 and any(each.is_own for each in self._taken)
         if taken.is_branch_at_once or are_several or self.uses_home:
             self._enlist(transaction)
         self._must_end = False
+
+    def _create_tables_first(self, branch: Branch) -> None:
+        """Open the home if this transaction may need it.
+
+        Once the branch has begun, SQLite cannot create the tables, and MariaDB cannot use new ones.
+        """
+        home = self.client._services().settings.home
+        if home is None or home.opened is not None:
+            return
+        if REQUEST_HAS_KEY.get() or home.is_named(branch):
+            home.is_eager = True
+        if home.wants_tables and (not isinstance(self.client, AsyncClient) or _is_in_greenlet()):
+            run_now(txn_request.Request(self.blocking_client._services()).call(home.try_open))
 
     def fence(self, transaction: SessionTransaction, name: str, lock: Any) -> None:
         """Pass the fence of ``lock`` in the branch ``name``. A single engine then becomes a branch."""
@@ -451,7 +464,7 @@ class Atomic:
 
     def _enlist_one(self, transaction: SessionTransaction, taken: _SessionConnection, branch: Branch) -> None:
         if taken.two_phase is None:
-            taken.two_phase = _in_two_phases(transaction, taken.connection)
+            taken.two_phase = internals.make_two_phase(transaction, taken.connection, _Xid())
         xid = taken.two_phase.xid
         if not isinstance(xid, _Xid):
             raise LocalProtocolError(
@@ -465,11 +478,6 @@ class Atomic:
         self._xids.append(xid)
 
     def _begin(self) -> Transaction:
-        if self.expects_keys and (home := self.client._services().settings.home) is not None:
-            home.is_eager = True
-            # AsyncSession.txid is a property, which cannot wait. Its transaction has begun anyway.
-            if home.wants_tables and (not isinstance(self.client, AsyncClient) or _is_in_greenlet()):
-                run_now(txn_request.Request(self.blocking_client._services()).call(home.try_open))
         # Not client.transaction(), which warns inside another block: a program may use several sessions at a time.
         transaction = Transaction(
             self.blocking_client, self._timeout, wait=self._wait, request=self.request, _operations=self.operations
@@ -493,24 +501,6 @@ def _is_in_greenlet() -> bool:
 
 def _is_branch(taken: _SessionConnection) -> bool:
     return taken.two_phase is not None and getattr(taken.two_phase.xid, "atomic", None) is not None
-
-
-def _in_two_phases(transaction: SessionTransaction, connection: Connection) -> TwoPhaseTransaction:
-    """Replace the plain transaction of the session on ``connection`` with a two-phase one. Nothing is sent."""
-    _, begun, is_committed, is_fresh = transaction._connections[connection]
-    assert isinstance(begun, RootTransaction)
-    connection._transaction = None
-    try:
-        made = TwoPhaseTransaction(connection, _Xid())
-    except BaseException:
-        # A listener may fail, or Ctrl-C interrupt it. Without its transaction, the session could not release
-        # the connection.
-        connection._transaction = begun
-        raise
-    begun.is_active = False  # so that nobody can commit with the old object
-    entry = (connection, made, is_committed, is_fresh)
-    transaction._connections[connection] = transaction._connections[connection.engine] = entry
-    return made
 
 
 class _InGreenlet(ClusterRequests):

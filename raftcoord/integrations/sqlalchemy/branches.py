@@ -13,13 +13,13 @@ from typing import Any, Final, TypeVar
 
 from sqlalchemy.engine import Connection
 from sqlalchemy.pool import ManagesConnection, PoolResetState
-from sqlalchemy.util import await_only
 
 from raftcoord.databases import drivers
 from raftcoord.databases.postgresql.drivers import forget_ended_transaction
 from raftcoord.databases.programs import ConnectionLost, Result, SqlError, SqlProgram, Statement
 from raftcoord.databases.session import AsyncDriverSession, DriverSession, OverlappingSession
 from raftcoord.errors import LocalProtocolError
+from raftcoord.integrations.sqlalchemy.internals import await_only, forget_asyncpg_transaction
 from raftcoord.types import Branch
 
 _T = TypeVar("_T")
@@ -239,10 +239,7 @@ class _PooledAsyncpg(_PooledAsync):
 
     def _clean(self) -> None:
         adapted = self._adapted
-        if hasattr(adapted, "_transaction") and forget_ended_transaction(self.connection):
-            adapted._transaction = None
-            if hasattr(adapted, "_started"):  # SQLAlchemy 2.0
-                adapted._started = False
+        forget_asyncpg_transaction(adapted, lambda: forget_ended_transaction(self.connection))
         adapted.rollback()
 
     @property

@@ -23,7 +23,7 @@ from uuid import UUID
 from sqlalchemy import Select, event, orm
 from sqlalchemy.engine import Connection, Engine, ExceptionContext, RootTransaction
 from sqlalchemy.exc import DBAPIError
-from sqlalchemy.orm.session import SessionTransaction, SessionTransactionOrigin, SessionTransactionState
+from sqlalchemy.orm.session import SessionTransaction, SessionTransactionOrigin
 
 from raftcoord import limits
 from raftcoord._internal.user_code import call_blocking, check_signature
@@ -39,7 +39,7 @@ from raftcoord.databases.failures import cannot_connect, unavailable
 from raftcoord.errors import Aborted, LocalProtocolError, Unavailable
 from raftcoord.integrations.common import run_in_blocks
 from raftcoord.integrations.http import NOT_COMMITTED, after_commit
-from raftcoord.integrations.sqlalchemy import branches
+from raftcoord.integrations.sqlalchemy import branches, internals
 from raftcoord.integrations.sqlalchemy.atomic import Atomic, Attached, replace_steps
 from raftcoord.steps.functions import Step, Task
 from raftcoord.types import Outcome, Payload, TxId, checked_branch
@@ -167,7 +167,7 @@ class Session(orm.Session):
     def step(self, step: Step[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
         """Flush, and then run a step in this session's transaction. See Transaction.step."""
         with self._atomic.in_turn():
-            self._autoflush()  # a violated constraint should fail before the card is charged
+            internals.autoflush(self)  # a violated constraint should fail before the card is charged
             tx = self._for_home("step")
         return tx.step(step, *args, **kwargs)
 
@@ -220,29 +220,24 @@ class Session(orm.Session):
         self._atomic.check_can_wait("run")
         return Request(self._atomic.blocking_client._services(), *options, function=function, is_http=function is None)
 
-    def _execute_internal(self, statement: Any, *args: Any, **options: Any) -> Any:
-        is_unlocked = isinstance(statement, Select) and statement._for_update_arg is None
-        if not (is_unlocked and statement._propagate_attrs.get("plugin_subject") and not statement._independent_ctes):
+    def _before_execute(self, statement: Any) -> Any:
+        is_unlocked = internals.is_unlocked_select(statement)
+        if not (is_unlocked and internals.entity_of(statement) and not internals.has_added_ctes(statement)):
             self._atomic.has_only_loaded = False
         if (
             self._atomic.reloads_locked_rows
             and isinstance(statement, Select)
             and not is_unlocked
-            and not self._flushing
+            and not internals.is_flushing(self)
         ):
             self.flush()
             statement = statement.execution_options(populate_existing=True)
         elif self._atomic.before_load and is_unlocked:
-            is_refresh = getattr(statement._compile_options, "_for_refresh_state", False)
-            self._before_load(None if is_refresh else statement._propagate_attrs.get("plugin_subject"))
-        return super()._execute_internal(statement, *args, **options)
-
-    def _get_impl(self, entity: Any, *args: Any, **options: Any) -> Any:
-        self._before_load(entity)
-        return super()._get_impl(entity, *args, **options)
+            self._before_load(None if internals.is_refresh(statement) else internals.entity_of(statement))
+        return statement
 
     def _before_load(self, entity: Any) -> None:
-        if entity is not None and self._atomic.before_load and not self._flushing:
+        if entity is not None and self._atomic.before_load and not internals.is_flushing(self):
             self._atomic.before_load(entity)
 
     @contextmanager
@@ -268,7 +263,10 @@ class Session(orm.Session):
         return {found.branch: each for each in self._engines.values() if (found := Attached.of(each.dialect))}
 
 
-def _in_turn(name: str) -> None:
+internals.intercept_loads(Session, Session._before_execute, Session._before_load)
+
+
+def _wrap_with_session_lock(name: str) -> None:
     """Make a method of Session wait for the statements of steps in other tasks."""
 
     @wraps(getattr(orm.Session, name))
@@ -285,7 +283,7 @@ def _in_turn(name: str) -> None:
 
 _ENDS: Final = ("commit", "rollback", "close")
 for _name in ("execute", "scalar", "scalars", "get", "flush", "connection", "begin_nested", *_ENDS):
-    _in_turn(_name)
+    _wrap_with_session_lock(_name)
 
 
 def _ending(session: Session, end: Callable[..., None], /, *args: Any, **options: Any) -> None:
@@ -302,11 +300,12 @@ def _ending(session: Session, end: Callable[..., None], /, *args: Any, **options
     finally:
         if (tx := atomic.to_undo) is not None and tx.is_over and not atomic.operations.turn.is_own:
             # An undo may use this session, for example through scoped_session, before `with session.begin()` has ended.
-            block, session._trans_context_manager, atomic.to_undo = session._trans_context_manager, None, None
+            block, atomic.to_undo = internals.block_of(session), None
+            internals.set_block(session, None)
             try:
                 run_now(tx._undo())
             finally:
-                session._trans_context_manager = block
+                internals.set_block(session, block)
 
 
 @event.listens_for(orm.Session, "after_commit")
@@ -339,7 +338,7 @@ def _binds_of(transaction: SessionTransaction) -> set[Engine]:
 
     A session that is bound to a Connection may only release a savepoint.
     """
-    begun = transaction._connections.values()
+    begun = internals.connections_of(transaction).values()
     return {each.engine for each, its, commits, _ in begun if commits and isinstance(its, RootTransaction)}
 
 
@@ -368,7 +367,7 @@ def _after_transaction_create(session: Session, transaction: SessionTransaction)
         transaction.commit = commit  # type: ignore[method-assign]
         for name in _ENDS:
             setattr(transaction, name, partial(_ending, session, getattr(transaction, name)))
-        setattr(transaction, "_connection_for_bind", _connecting(transaction._connection_for_bind))  # noqa: B010
+        internals.wrap_connecting(transaction, _connecting)
         setattr(transaction, "__exit__", _noting_failure(session, transaction.__exit__))  # noqa: B010
         return
     session._atomic.has_only_loaded = False  # a flush or a savepoint
@@ -419,8 +418,8 @@ def _commit(
             )
         is_committed = False
         if transaction.is_active:
-            transaction._prepare_impl()  # flushes; if that fails, SQLAlchemy has rolled back
-        if transaction._state is SessionTransactionState.PREPARED:
+            internals.prepare(transaction)
+        if internals.is_prepared(transaction):
             try:
                 session._atomic.make_ready(transaction)
             except BaseException as error:
@@ -434,7 +433,7 @@ def _commit(
         try:
             tell_sqlalchemy(*args, **options)
         except NOT_COMMITTED as error:
-            if is_committed or transaction._state is not SessionTransactionState.PREPARED:  # a listener has raised it
+            if is_committed or not internals.is_prepared(transaction):  # a listener has raised it
                 raise after_commit(error) from error
             raise
 
@@ -483,7 +482,7 @@ def _watched(session: Session, transaction: SessionTransaction, name: str) -> Ca
             with session._atomic.operations.turn:
                 end(*args, **options)
         except BaseException:
-            if name != "commit" or transaction._state is SessionTransactionState.PREPARED:  # flushed
+            if name != "commit" or internals.is_prepared(transaction):  # flushed
                 session._atomic.savepoint_failed()
             raise
 

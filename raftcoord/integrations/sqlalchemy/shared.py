@@ -18,6 +18,7 @@ from raftcoord.client.txn.request import Request
 from raftcoord.client.txn.transaction import Transaction
 from raftcoord.integrations.common import run_in_blocks
 from raftcoord.integrations.exchange import warn_once
+from raftcoord.integrations.sqlalchemy import internals
 from raftcoord.integrations.sqlalchemy.session import Session
 
 _T = TypeVar("_T")
@@ -30,7 +31,7 @@ class SharedSession:
         self.session = session
         self._name = name
         self._earlier = session.get_transaction()
-        self._block = session._trans_context_manager
+        self._block = internals.block_of(session)
         self._expires = session.expire_on_commit
         self._has_work = not session._atomic.has_only_loaded or bool(session.new or session.dirty or session.deleted)
         self._loaded: list[Any] = []
@@ -38,7 +39,7 @@ class SharedSession:
         self._has_deferred_commit = False
 
     def __enter__(self) -> Self:
-        self.session._trans_context_manager = None
+        internals.set_block(self.session, None)
         self.session._atomic.instead_of_commit = self._defer_commit
         self.session._atomic.reloads_locked_rows = bool(self.session.identity_map)
         self.session.expire_on_commit = False  # background tasks read the objects, perhaps after the session's end
@@ -54,9 +55,7 @@ class SharedSession:
             session._atomic.reloads_locked_rows, session._atomic.before_load = False, None
             if isinstance(self._block, SessionTransaction):
                 # A dependency's `with sessions.begin()` must still commit the writes that follow the endpoint.
-                vars(self._block).update(
-                    _transaction_is_active=session.in_transaction, commit=session.commit, rollback=session.rollback
-                )
+                internals.redirect_block(self._block, session)
         if self._has_deferred_commit and not self._is_committed:
             warn_once(
                 f"{self._name} called session.commit() and then failed, so even the changes made before that call "
@@ -110,6 +109,8 @@ class SharedSession:
     def run(self, request: Request, work: Callable[[], _T], attempts: int) -> _T:
         """Like ``Session.run``."""
         session, last = self.session, None
+        if request.has_key:  # if the tables come too late for this transaction, the next one creates them first
+            request.home.is_eager = True
         if self._has_work and attempts > 1:
             attempts = 1
             warn_once(

@@ -1,0 +1,128 @@
+"""Every use of SQLAlchemy's private or undocumented names. Check this file for each new release of SQLAlchemy."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from sqlalchemy import Select, orm
+from sqlalchemy.engine import Connection, Engine, RootTransaction, Transaction, TwoPhaseTransaction
+from sqlalchemy.orm.session import SessionTransaction, SessionTransactionState
+from sqlalchemy.util import await_only as await_only
+from sqlalchemy.util import greenlet_spawn as greenlet_spawn
+
+# -- sessions
+
+
+def intercept_loads(
+    kind: Any, before_execute: Callable[[Any, Any], Any], before_get: Callable[[Any, Any], None]
+) -> None:
+    """Add hooks to a subclass of Session. ``before_execute`` returns the statement; ``before_get`` gets the entity."""
+
+    def execute(session: Any, statement: Any, *args: Any, **options: Any) -> Any:
+        return super(kind, session)._execute_internal(before_execute(session, statement), *args, **options)
+
+    def get(session: Any, entity: Any, *args: Any, **options: Any) -> Any:
+        before_get(session, entity)
+        return super(kind, session)._get_impl(entity, *args, **options)
+
+    kind._execute_internal, kind._get_impl = execute, get
+
+
+def autoflush(session: orm.Session) -> None:
+    session._autoflush()
+
+
+def is_flushing(session: orm.Session) -> bool:
+    return session._flushing
+
+
+def block_of(session: orm.Session) -> Any:
+    """The transaction of the innermost ``with session.begin()``, or None."""
+    return session._trans_context_manager
+
+
+def set_block(session: orm.Session, block: Any) -> None:
+    session._trans_context_manager = block
+
+
+def redirect_block(block: Any, session: orm.Session) -> None:
+    """Make ``block`` end the transaction that ``session`` has at its exit, instead of its own."""
+    block._transaction_is_active = session.in_transaction
+    block.commit, block.rollback = session.commit, session.rollback
+
+
+# -- statements
+
+
+def is_unlocked_select(statement: Any) -> bool:
+    return isinstance(statement, Select) and statement._for_update_arg is None
+
+
+def entity_of(select: Any) -> Any:
+    """The mapper that an ORM query loads, or None."""
+    return select._propagate_attrs.get("plugin_subject")
+
+
+def has_added_ctes(select: Any) -> bool:
+    return bool(select._independent_ctes)
+
+
+def is_refresh(select: Any) -> bool:
+    return getattr(select._compile_options, "_for_refresh_state", False)
+
+
+# -- transactions
+
+
+def connections_of(
+    transaction: SessionTransaction,
+) -> dict[Engine | Connection, tuple[Connection, Transaction, bool, bool]]:
+    """Each connection with its transaction, whether the session commits that, and whether the session has opened it."""
+    return transaction._connections
+
+
+def wrap_connecting(transaction: Any, wrap: Callable[[Callable[..., Connection]], Callable[..., Connection]]) -> None:
+    transaction._connection_for_bind = wrap(transaction._connection_for_bind)
+
+
+def has_flushed_changes(transaction: SessionTransaction) -> bool:
+    return bool(transaction._new or transaction._dirty or transaction._deleted)
+
+
+def prepare(transaction: SessionTransaction) -> None:
+    """Flush for the commit. If that fails, SQLAlchemy rolls back."""
+    transaction._prepare_impl()
+
+
+def is_prepared(transaction: SessionTransaction) -> bool:
+    return transaction._state is SessionTransactionState.PREPARED
+
+
+def make_two_phase(transaction: SessionTransaction, connection: Connection, xid: object) -> TwoPhaseTransaction:
+    """Replace the plain transaction of the session on ``connection`` with a two-phase one. Nothing is sent."""
+    _, begun, is_committed, is_fresh = transaction._connections[connection]
+    assert isinstance(begun, RootTransaction)
+    connection._transaction = None
+    try:
+        made = TwoPhaseTransaction(connection, xid)
+    except BaseException:
+        # A listener may fail, or Ctrl-C interrupt it. Without its transaction, the session could not release
+        # the connection.
+        connection._transaction = begun
+        raise
+    begun.is_active = False  # so that the old object cannot commit
+    entry = (connection, made, is_committed, is_fresh)
+    transaction._connections[connection] = transaction._connections[connection.engine] = entry
+    return made
+
+
+# -- adapters of asynchronous drivers
+
+
+def forget_asyncpg_transaction(adapted: Any, has_ended: Callable[[], bool]) -> None:
+    """Reset the adapter of asyncpg if its transaction has ended. Other adapters keep no such state."""
+    if hasattr(adapted, "_transaction") and has_ended():
+        adapted._transaction = None
+        if hasattr(adapted, "_started"):  # SQLAlchemy 2.0
+            adapted._started = False

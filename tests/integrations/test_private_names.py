@@ -1,0 +1,95 @@
+"""The private names of SQLAlchemy and FastAPI exist, and one file uses those of each."""
+
+from __future__ import annotations
+
+import re
+from operator import attrgetter
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+import pytest
+import sqlalchemy
+from fastapi import APIRouter, Depends, FastAPI, Request
+from fastapi.responses import JSONResponse
+from sqlalchemy import orm
+from sqlalchemy.dialects.postgresql.asyncpg import AsyncAdapt_asyncpg_connection
+
+from raftcoord.fastapi import internals as of_fastapi
+from raftcoord.integrations.sqlalchemy import internals as of_sqlalchemy
+from tests.steps.engines import Account, web_client
+
+SQLALCHEMY = {
+    "Session": "_execute_internal _get_impl _autoflush _flushing _trans_context_manager",
+    "SessionTransaction": "_connections _connection_for_bind _new _dirty _deleted _prepare_impl _state "
+    "_transaction_is_active",
+    "Connection": "_transaction",
+    "Select": "_for_update_arg _propagate_attrs _independent_ctes _compile_options._for_refresh_state",
+    "asyncpg": "_transaction _started",
+}
+FASTAPI = {
+    "Request": "_form app.user_middleware",
+    "APIRoute": "dependant.dependencies dependant.call response_class.value",
+}
+
+
+def missing(names: dict[str, str], **objects: object) -> list[str]:
+    found = []
+    for owner, paths in names.items():
+        for path in paths.split():
+            try:
+                attrgetter(path)(objects[owner])
+            except AttributeError:
+                found.append(f"{owner}.{path}")
+    return found
+
+
+def test_sqlalchemy_has_its_private_names() -> None:
+    engine, selects = sqlalchemy.create_engine("sqlite://", poolclass=sqlalchemy.NullPool), []
+    with orm.Session(engine) as session, session.begin() as transaction:
+        Account.metadata.create_all(session.connection())
+        session.add(account := Account(name="me"))
+        session.flush()
+        sqlalchemy.event.listen(session, "do_orm_execute", lambda state: selects.append(state.statement))
+        session.refresh(account)
+        assert missing(
+            SQLALCHEMY,
+            Session=session,
+            SessionTransaction=transaction,
+            Connection=session.connection(),
+            Select=selects[0],
+            asyncpg=AsyncAdapt_asyncpg_connection,
+        ) == ([] if sqlalchemy.__version__.startswith("2.0.") else ["asyncpg._started"])
+    assert of_sqlalchemy.entity_of(sqlalchemy.select(Account)) is Account.__mapper__, "plugin_subject"
+
+
+async def test_fastapi_has_its_private_names() -> None:
+    app, router, requests = FastAPI(), APIRouter(), []
+
+    def note(request: Request) -> None:
+        requests.append(request)
+
+    @app.middleware("http")
+    async def middleware(request: Request, call_next: Any) -> Any:
+        return await call_next(request)
+
+    router.get("/")(lambda: None)
+    app.include_router(router, dependencies=[Depends(note)])
+    async with web_client(app) as web:
+        await web.get("/")
+    route = of_fastapi.route_of(requests[0])
+    assert missing(FASTAPI, Request=requests[0], APIRoute=route) == []
+    assert list(of_fastapi.dependencies_of(requests[0])) == [note], "effective_route_context"
+    assert list(of_fastapi.middleware_of(requests[0])) == [middleware], "user_middleware"
+    assert of_fastapi.response_class_of(route) is JSONResponse
+
+
+@pytest.mark.parametrize(("module", "names"), [(of_sqlalchemy, SQLALCHEMY), (of_fastapi, FASTAPI)])
+def test_private_names_are_listed_and_used_in_one_file(module: ModuleType, names: dict[str, str]) -> None:
+    def used_in(path: Path) -> set[str]:
+        return set(re.findall(r'(?<!self)[."](_[a-z]\w*)', path.read_text()))
+
+    listed, own = set(re.findall(r"\b_\w+", " ".join(names.values()))), Path(str(module.__file__))
+    assert used_in(own) == listed
+    files = {path for each in (of_fastapi, of_sqlalchemy) for path in Path(str(each.__file__)).parent.glob("*.py")}
+    assert {path: found for path in files - {own} if (found := used_in(path) & listed)} == {}
