@@ -9,21 +9,11 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from raftcoord.steps.jobs import (
-    BY_OPERATOR,
-    HAS_LEASE,
-    HELD_OWNER,
-    IN_LINE,
-    PAUSED_OPEN,
-    PAUSED_RECHECK,
-    UNTRIED,
-    Job,
-    Jobs,
-    error_text,
-)
+from raftcoord.steps.jobs import Jobs, error_text
 from raftcoord.steps.origin import ANY_ORIGIN
+from raftcoord.steps.states import UNFINISHED, Job, JobState, Transition, releases
 from raftcoord.steps.store import Store
-from raftcoord.steps.tables import UNDO, UNFINISHED, JobState, has_state
+from raftcoord.steps.tables import UNDO
 
 CAN_COMMIT: Final = "does not need an undo yet, because its transaction or a retry can still commit it"
 _MAY_BE_COMMITTED: Final = "may have been committed; check its request, and use `raftcoord job retry ID` or give it up"
@@ -52,21 +42,13 @@ class Changes:
 
 def retry(page: Page, changes: Changes) -> None:
     """End the backoff of failed rows."""
-    is_idle = page.jobs.table.where(id=page.ids, state=UNFINISHED, owner="")
-    has_backoff = f"{is_idle} AND (failures > 0 OR {has_state(JobState.RECHECK)})"
-    due = f"due_ms = CASE WHEN failures > 0 THEN changed_ms ELSE {_spread(page.store.now_ms())} END"  # see Stage.FIRST
-    changes.count += page.jobs.update(has_backoff, due)
+    changes.count += page.jobs.apply(Transition.RETRY, page.jobs.table.where(id=page.ids))
 
 
 def hold(page: Page, changes: Changes) -> None:
     """Keep workers from leasing the rows."""
     ids = [job.id for job in page.read() if job.state in UNFINISHED and _can_hold(page, job, changes)]
-    changes.count += page.jobs.update(
-        page.jobs.table.where(id=ids, state=UNFINISHED),
-        f"owner = CASE WHEN {HAS_LEASE} THEN owner ELSE {HELD_OWNER} END",
-        "last_error = COALESCE(last_error, 'an operator has held it')",
-        state=JobState.HELD,
-    )
+    changes.count += page.jobs.apply(Transition.HOLD, page.jobs.table.where(id=ids))
     for job in page.read():
         if not job.is_pending:
             changes.skipped[job.id] = _FINISHED
@@ -78,41 +60,29 @@ def release(page: Page, changes: Changes, *, is_forced: bool = False) -> None:
     """Return held rows to the workers. ``is_forced``: an undo that was tried gets one try, even with an expired key."""
     jobs, is_step, ids = page.jobs, page.jobs is page.store.steps, []
     for job in (each for each in page.read() if each.state is JobState.HELD):
-        if is_step and not (job.owner or job.failures or is_forced):  # see steps/journal.py
+        if is_step and job.is_unproven and not is_forced:
             changes.skipped[job.id] = _MAY_BE_COMMITTED
         elif job.was_held_open or _cannot_commit(page, job, changes):
             ids.append(job.id)
-    held, now_ms = jobs.table.where(id=ids, state=JobState.HELD), page.store.now_ms()
-    state, due = JobState.UNDOING if is_step else JobState.WAITING, f"due_ms = {_spread(now_ms)}"
-    error = "last_error = CASE WHEN failures > 0 THEN last_error END"
+    held = jobs.table.where(id=ids, state=JobState.HELD)
     jobs.update(f"{held} AND {jobs.table.is_dumped}", *jobs.table.new_seal, origin=ANY_ORIGIN)
-    changes.count += (
-        # A worker checks an open step against the ledger, and then claims it.
-        jobs.update(
-            f"{held} AND owner = '{PAUSED_OPEN}'", error, due, "owner = txid", state=JobState.OPEN, changed_ms=0
-        )
-        + jobs.update(f"{held} AND ({HAS_LEASE} OR {UNTRIED}) AND due_ms > {now_ms}", error, state=state)
-        + jobs.update(f"{held} AND {UNTRIED}", error, due, state=state)
-        + jobs.update(f"{held} AND owner = '{PAUSED_RECHECK}'", error, due, state=JobState.RECHECK, owner="")
-        + jobs.update(held, error, due, state=state, owner=BY_OPERATOR if is_forced and is_step else "")
-    )
+    changes.count += sum(jobs.apply(each, held) for each in releases(is_forced=is_forced and is_step))
 
 
 def give_up(page: Page, changes: Changes, *, who: str, why: str) -> None:
     """Finish the rows without running them."""
-    pending = has_state(*UNFINISHED, JobState.HELD)
 
-    def finish(rows: list[Job], only: str, remark: str) -> None:
+    def finish(rows: list[Job], transition: Transition, remark: str) -> None:
         for error in {job.last_error for job in rows}:
             note = f"given up by {who}{remark}: {why}" + f" (last error: {error})" * bool(error)
             ids = [job.id for job in rows if job.last_error == error]
-            page.jobs.finish(ids, JobState.GIVEN_UP, only, last_error=error_text(note))
+            page.jobs.apply(transition, page.jobs.table.where(id=ids), last_error=error_text(note))
 
     rows = [job for job in page.read() if _cannot_commit(page, job, changes)]
     page = page._replace(ids=[job.id for job in rows])
-    finish(rows, f"{pending} AND NOT ({HAS_LEASE})", "")
+    finish(rows, Transition.GIVE_UP_IDLE, "")
     leased = {job.id: job for job in page.read() if job.is_pending}
-    finish(list(leased.values()), pending, " during a try")
+    finish(list(leased.values()), Transition.GIVE_UP, " during a try")
     for job in page.read():
         if job.state is not JobState.GIVEN_UP:
             changes.skipped[job.id] = _FINISHED
@@ -123,7 +93,7 @@ def give_up(page: Page, changes: Changes, *, who: str, why: str) -> None:
 
 
 def _has_grace(store: Store, job: Job) -> bool:
-    return job.state is JobState.OPEN and job.due_ms > store.now_ms() and job.owner != IN_LINE
+    return job.state is JobState.OPEN and job.has_grace(store.now_ms())
 
 
 def _can_hold(page: Page, job: Job, changes: Changes) -> bool:
@@ -144,8 +114,3 @@ def _cannot_commit(page: Page, job: Job, changes: Changes) -> bool:
     if _has_grace(store, job) or store.claim_for_undo(job.id) != UNDO:
         changes.skipped[job.id] = CAN_COMMIT
     return job.id not in changes.skipped
-
-
-def _spread(now_ms: int) -> str:
-    """SQL for a time in the last second. Workers are slower to read many rows that have the same ``due_ms``."""
-    return f"{now_ms} - (at_ms & 1023)"

@@ -20,9 +20,9 @@ from raftcoord.errors import ConfigError, LocalProtocolError
 from raftcoord.steps import overdue, restores
 from raftcoord.steps.history import KEPT_MS, JobRow, RequestHistory, histories, row_of
 from raftcoord.steps.home import homes_among
-from raftcoord.steps.jobs import Job, Jobs
+from raftcoord.steps.jobs import Jobs
+from raftcoord.steps.states import PENDING, Job, RequestId, Value
 from raftcoord.steps.store import Store
-from raftcoord.steps.tables import UNFINISHED, JobState, RequestId, Value
 from raftcoord.storage.known_members import is_grown
 
 
@@ -59,7 +59,7 @@ class Homes:
             with store.reporting():
                 _settle(store)
             for kind, jobs in (("step", store.steps), ("task", store.tasks)):
-                parts = [jobs.table.where(state=selection.states or (*UNFINISHED, JobState.HELD))]
+                parts = [jobs.table.where(state=selection.states or PENDING)]
                 if selection.functions:
                     parts.append(jobs.table.where(name=selection.functions))
                 if selection.only_problems:
@@ -102,7 +102,7 @@ class Homes:
         return pages
 
     def retry(self, ids: Collection[str] | None, *, by_name: bool = False) -> int:
-        """End the pause of these failed rows, or of all. Returns their number.
+        """Retry the given failed jobs now (default: all). Returns their number.
 
         A held row gets one try, but only if ``ids`` names it. ``by_name``: any function with the job's name may run it.
         """

@@ -20,8 +20,9 @@ from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.session import DriverSession
 from raftcoord.outbox import last_errors, messages
 from raftcoord.steps import history, overdue, setup, tables
-from raftcoord.steps.jobs import Job, Jobs
+from raftcoord.steps.jobs import Jobs
 from raftcoord.steps.pool import SessionPool
+from raftcoord.steps.states import Job
 from raftcoord.steps.store import Store, connect_with_lock_limit
 
 log: Final = logging.getLogger("raftcoord.resolver")

@@ -14,8 +14,8 @@ from typing import Final
 
 from raftcoord import limits
 from raftcoord._internal.env import monotonic
-from raftcoord.steps.jobs import DueRows, Function, Job, Jobs, Stage
-from raftcoord.steps.tables import JobState
+from raftcoord.steps.jobs import DueRows, Function, Jobs
+from raftcoord.steps.states import Job, JobState, Stage
 
 _SWEEP_ROWS: Final = 2_000
 _SWEEP_PAGE_S: Final = 0.1

@@ -21,11 +21,11 @@ from raftcoord.errors import RaftcoordError
 from raftcoord.steps import context
 from raftcoord.steps.backlog import Backlog
 from raftcoord.steps.functions import STEPS, TASKS
-from raftcoord.steps.jobs import Job, Jobs, Stage
+from raftcoord.steps.jobs import Jobs
 from raftcoord.steps.scheduler import Kind, Lane, Scheduler
 from raftcoord.steps.siblings import Siblings
+from raftcoord.steps.states import Job, JobState, RequestId, Stage
 from raftcoord.steps.store import Store
-from raftcoord.steps.tables import JobState, RequestId, Value
 from raftcoord.steps.tries import Tries
 from raftcoord.steps.undo import Undoer
 
@@ -166,7 +166,7 @@ class Dispatcher(Tries):
     def is_stalled(self, job: Job) -> bool:
         return self._scheduler.lane("step", job.name).is_stalled
 
-    def run(self, jobs: Jobs, job: Job, call: Callable[[Job], bool], **changes: Value) -> None:
+    def run(self, jobs: Jobs, job: Job, call: Callable[[Job], bool]) -> None:
         kind: Kind = "step" if jobs is self._store.steps else "task"
 
         def call_with_lease(leased: Job) -> bool:
@@ -182,7 +182,7 @@ class Dispatcher(Tries):
         is_last_try = jobs.deaths_of(job) == limits.JOB_DEATHS_MAX - 1
         with self._scheduler.alone() if is_last_try else nullcontext(True) as may_run:
             if may_run:
-                super().run(jobs, job, call_with_lease, **changes)
+                super().run(jobs, job, call_with_lease)
 
 
 def _unit(job: Job) -> RequestId | str:

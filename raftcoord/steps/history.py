@@ -13,9 +13,9 @@ from raftcoord import limits
 from raftcoord._internal.sanitize import error_for_observers, is_printable
 from raftcoord.api.lookups import ROWS_MAX, HomeRow, RowKind
 from raftcoord.errors import LocalProtocolError
-from raftcoord.steps.jobs import Job, Jobs
+from raftcoord.steps.jobs import Jobs
+from raftcoord.steps.states import UNFINISHED, Job, JobState, Value
 from raftcoord.steps.store import Store
-from raftcoord.steps.tables import UNFINISHED, JobState, Value
 from raftcoord.types import TxId
 
 _NOT_COMMITTED: Final = (

@@ -18,7 +18,7 @@ from raftcoord.databases import schema
 from raftcoord.databases.programs import ConnectionLost, Occupied, SqlError
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.errors import ConfigError, LocalProtocolError, RaftcoordError, Unavailable, did_you_mean
-from raftcoord.steps import journal, restores, setup, tables
+from raftcoord.steps import journal, legacy, setup, tables
 from raftcoord.steps.functions import STEPS, TASKS
 from raftcoord.steps.ledger import Ledger
 from raftcoord.steps.store import Store
@@ -142,7 +142,7 @@ class Home:
         else:
             with suppress(SqlError, ConnectionLost):  # a worker also does this at its start
                 for jobs in (store.steps, store.tasks):
-                    restores.add_origins(store, jobs)
+                    legacy.add_origins(store, jobs)
 
     def close(self) -> None:
         if self.opened is not None:

@@ -1,22 +1,15 @@
 """The rows of steps and tasks, outside of the transactions that created them.
 
-A worker leases a row before it calls its function: it writes a random ``owner``, and moves ``due_ms`` to the end of the
-lease. A lease only avoids needless repeats. Undos and tasks have stable keys, so a repeat is harmless. A lease that
-has expired counts as a failed try. The next owner then ends with one "!" for each such try in a row.
-
-A row that an operator has held keeps its lease, or the owner that shows that it was never tried. Otherwise its owner is
-PAUSED or PAUSED_RECHECK. The same applies to a row that came with a copy, except for its lease. A step that was open
-has the owner PAUSED_OPEN until it has a claim. A row that raftcoord has held after a try has no owner.
+states.py defines the rows and their transitions. A worker leases a row before it calls its function. A lease only
+avoids needless repeats: undos and tasks have stable keys, so a repeat is harmless.
 
 Every statement can be repeated, because the pool does that after a lost connection.
 """
 
 from __future__ import annotations
 
-import enum
 import logging
 import random
-import secrets
 from collections.abc import Callable, Collection
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -27,65 +20,37 @@ from raftcoord._internal.sanitize import RateLimitedLogger, sanitize
 from raftcoord.databases.programs import SqlProgram
 from raftcoord.steps.origin import ANY_ORIGIN, DUMPED, Origin
 from raftcoord.steps.pool import SessionPool
-from raftcoord.steps.tables import FINISHED, UNFINISHED, JobState, RequestId, Table, Value, has_state
+from raftcoord.steps.states import (
+    FINISHED,
+    HAS_LEASE,
+    IS_DUMPED,
+    PENDING,
+    STAGE,
+    STEP_COLUMNS,
+    TASK_COLUMNS,
+    UNFINISHED,
+    WITHOUT_VALUES,
+    Job,
+    JobState,
+    RequestId,
+    Stage,
+    Transition,
+    Value,
+    has_state,
+    new_lease,
+)
+from raftcoord.steps.tables import Table
+
+__all__ = ["HAS_LEASE", "Job", "Jobs"]
 
 _T = TypeVar("_T")
-
-_COMMON: Final = (
-    "id, request_key, scope, name, arguments, state, owner, txid, at_ms, due_ms, failures, last_error, changed_ms, "
-    "source"
-)
-_WITHOUT_VALUES: Final = _COMMON.replace("arguments", "NULL")
-_IS_DUMPED: Final = "is_dumped"
-_TASK_COLUMNS: Final = f"{_COMMON}, origin, {_IS_DUMPED}, context, branches"
-_STEP_COLUMNS: Final = (
-    f"{_COMMON}, origin, {_IS_DUMPED}, context, NULL, number, digest, result, settled_ms, follows, undo_ms"
-)
-
-IN_LINE: Final = "in-line"
-"""The owner of a step whose undo has its first try as soon as the later steps allow it."""
-BY_OPERATOR: Final = "operator"
-"""The owner of a held step that an operator has released for one try."""
-PAUSED: Final = "paused"
-PAUSED_RECHECK: Final = "paused-recheck"
-PAUSED_OPEN: Final = "paused-open"
-UNTRIED: Final = f"owner IN (txid, '{IN_LINE}')"
-HELD_OWNER: Final = (
-    f"CASE WHEN state = '{JobState.OPEN}' THEN '{PAUSED_OPEN}' WHEN {UNTRIED} THEN owner "
-    f"WHEN state = '{JobState.RECHECK}' THEN '{PAUSED_RECHECK}' ELSE '{PAUSED}' END"
-)
-"""The owner from which a release restores the row's state."""
 
 Function = tuple[str, str | None]
 """The name and source of a job."""
 
-_LEASE_LENGTHS: Final = range(16, 32)
-"""The lengths of the owner of a lease. A txid is longer, and the other owners are shorter."""
-HAS_LEASE: Final = f"LENGTH(owner) BETWEEN {_LEASE_LENGTHS[0]} AND {_LEASE_LENGTHS[-1]}"
-_END_LEASE: Final = f"owner = CASE WHEN state = '{JobState.HELD}' THEN '{PAUSED}' ELSE '' END"
-_CAN_END: Final = f"({has_state(*UNFINISHED)} OR ({has_state(JobState.HELD)} AND owner <> ''))"
-"""The condition that the end of a try is recorded."""
 _DIED: Final = "its process ended or lost the database while the job was leased"
 
 
-class Stage(enum.IntEnum):
-    """Why a row is due."""
-
-    FIRST = 0
-    """It has not failed, or an operator has removed its pause."""
-    REPEAT = 1
-    EXPIRED = 2
-    """Its lease has expired."""
-
-    @property
-    def condition(self) -> str:
-        return f"{_STAGE} = {self}"
-
-
-_STAGE: Final = (
-    f"CASE WHEN {HAS_LEASE} THEN {Stage.EXPIRED} "
-    f"WHEN failures > 0 AND due_ms > changed_ms THEN {Stage.REPEAT} ELSE {Stage.FIRST} END"
-)
 _GROUPS: Final = (
     "SELECT name, source, stage, MIN(due_ms), MAX(due_ms), COUNT(*) FROM ({}) AS page GROUP BY name, source, stage"
 )
@@ -100,98 +65,6 @@ class DueRows(NamedTuple):
     first_ms: int
     last_ms: int
     rows: int
-
-
-class Job(NamedTuple):
-    """A step or a task. ``id`` is also its idempotency key, and ``txid`` the last attempt that ran or scheduled it.
-
-    ``arguments`` and ``result`` are erased when it is finished. Only steps have the fields from ``number`` on.
-    """
-
-    id: str
-    request_key: str
-    scope: str
-    name: str
-    arguments: str | None
-    state: JobState
-    owner: str
-    txid: str
-    at_ms: int
-    due_ms: int
-    failures: int
-    last_error: str | None
-    changed_ms: int = 0
-    """When it last failed or was finished, or when the first try of its undo began."""
-    source: str | None = None
-    """Identifies its function among those with the same name."""
-    origin: str | None = None
-    is_dumped: int = 0
-    """See origin.py for both."""
-    context: str | None = None
-    """The values of ``job_context``."""
-    branches: str | None = None
-    """The other databases of a task's transaction, separated by spaces."""
-    number: int = 0
-    """The order within the request."""
-    digest: str = ""
-    """A hash of the arguments, by which release 0.3.0 compares them."""
-    result: str | None = None
-    settled_ms: int = 0
-    """An empty lookup is final after this time and after the lifetime of the key."""
-    follows: int | None = None
-    """The highest number among the steps that had ended when this one began, or 0."""
-    undo_ms: int | None = None
-    """When the key of its undo was first used."""
-
-    @property
-    def request(self) -> RequestId:
-        return RequestId(self.request_key, self.scope)
-
-    @property
-    def was_tried(self) -> bool:
-        """Whether the undo of this step was ever leased."""
-        return self.owner not in (self.txid, IN_LINE)
-
-    @property
-    def has_only_failed(self) -> bool:
-        """Whether neither the step nor its repeats have returned a result."""
-        return self.result is None and self.undo_ms is None and self.failures > self.deaths
-
-    @property
-    def deaths(self) -> int:
-        """How many leases in a row had expired before the present one."""
-        return self.owner.count("!")
-
-    @property
-    def is_pending(self) -> bool:
-        return self.state not in FINISHED
-
-    @property
-    def is_paused(self) -> bool:
-        """Whether it would run, if an operator had not held it."""
-        return self.state is JobState.HELD and self.owner not in ("", PAUSED_RECHECK)
-
-    @property
-    def was_held_open(self) -> bool:
-        """Whether it is held, and no claim has shown the outcome of its transaction."""
-        return self.state is JobState.HELD and self.owner == PAUSED_OPEN
-
-    @property
-    def has_lease(self) -> bool:
-        """Whether the end of a try is not recorded. It may be running even if the lease has expired."""
-        return len(self.owner) in _LEASE_LENGTHS
-
-    def is_leased(self, now_ms: int) -> bool:
-        return self.has_lease and self.due_ms > now_ms
-
-    def came_after(self, other: Job) -> bool:
-        """Whether this step may depend on ``other``."""
-        return other.number < self.number if self.follows is None else other.number <= self.follows
-
-    def row(self, *, is_step: bool) -> dict[str, Value]:
-        """The columns for an INSERT."""
-        names = (_STEP_COLUMNS if is_step else _TASK_COLUMNS).split(", ")
-        return {name: getattr(self, name) for name in names if name not in ("NULL", _IS_DUMPED)}
 
 
 class Jobs:
@@ -220,15 +93,29 @@ class Jobs:
 
     def select(self, condition: str, *, has_values: bool = True) -> list[Job]:
         """``has_values``: False omits the arguments and the fields that only steps have."""
-        columns = _STEP_COLUMNS if self._is_step else _TASK_COLUMNS
-        columns = columns.replace(_IS_DUMPED, f"CASE WHEN {self.table.is_dumped} THEN 1 ELSE 0 END")
-        return _jobs(self._run(self.table.select, columns if has_values else _WITHOUT_VALUES, condition))
+        columns = STEP_COLUMNS if self._is_step else TASK_COLUMNS
+        columns = columns.replace(IS_DUMPED, f"CASE WHEN {self.table.is_dumped} THEN 1 ELSE 0 END")
+        return _jobs(self._run(self.table.select, columns if has_values else WITHOUT_VALUES, condition))
 
     def columns(self, columns: str, condition: str) -> list[Any]:
         return self._run(self.table.select, columns, condition)
 
+    def pages(self, condition: str) -> list[set[str]]:
+        """The ids of the rows that meet ``condition``, in sets that fit into one statement."""
+        ids, size = [each for (each,) in self.columns("id", condition)], limits.JOB_PAGE_ROWS
+        return [set(ids[first : first + size]) for first in range(0, len(ids), size)]
+
     def update(self, condition: str, *expressions: str, **columns: Value) -> int:
         return self._run(self.table.update, condition, *expressions, **columns)
+
+    def apply(self, transition: Transition, rows: str, **columns: Value) -> int:
+        """Change those of ``rows`` that allow ``transition``, and count them. ``rows`` must name ids or a request."""
+        now_ms, after = self._now_ms(), columns.get("state", transition.value.after)
+        if after in FINISHED:
+            columns["due_ms"] = now_ms + self._kept_ms
+            columns |= {"result": None} if self._is_step else {}
+            columns |= {} if after is JobState.NOT_CALLED else {"context": None}  # a late result revives that row
+        return self.update(*transition.sql(rows, now_ms, is_step=self._is_step), **columns)
 
     def insert(self, job: Job) -> None:
         self._run(self.table.insert_new, job.row(is_step=self._is_step))
@@ -238,12 +125,21 @@ class Jobs:
 
     def unfinished_of(self, request: RequestId) -> list[Job]:
         """The unfinished and held rows of a request, oldest first."""
-        rows = self.select(self.table.where(**request.columns(), state=(*UNFINISHED, JobState.HELD)))
+        rows = self.select(self.table.where(**request.columns(), state=PENDING))
         return sorted(rows, key=lambda job: (job.number, job.id))
 
     def unchanged(self, job: Job) -> str:
         """The condition that the row was not leased, taken over or finished since it was read."""
         return f"{self.table.where(id=job.id, owner=job.owner)} AND {self._unfinished}"
+
+    def untouched_since(self, ids: Collection[str], attempts: Collection[str]) -> str:
+        """The condition that no worker or other transaction has taken these steps from the txids ``attempts``."""
+        return self.table.where(id=ids, owner=attempts, state=UNFINISHED)
+
+    def take_over(self, step: Job, txid: str, due_ms: int, settled_ms: int) -> None:
+        """Give an open step to a retry, and restart the grace period of all steps of its request."""
+        self.apply(Transition.RESTART_GRACE, self.table.where(**step.request.columns()), due_ms=due_ms)
+        self.apply(Transition.TAKE_OVER, self.table.where(id=step.id), owner=txid, txid=txid, settled_ms=settled_ms)
 
     def why_copied(self, job: Job) -> str:
         """The reason to hold a row that came with a dump or copy, or "". It must have been read with its values."""
@@ -260,8 +156,7 @@ class Jobs:
 
     def hold(self, condition: str, reason: str, **changes: Value) -> None:
         """Leave unfinished rows to an operator, and log that. ``condition`` must name their ids."""
-        changes |= {"state": JobState.HELD, "last_error": error_text(reason)}
-        if self.update(f"{condition} AND {self._unfinished}", f"owner = {HELD_OWNER}", **changes):
+        if self.apply(Transition.HOLD_RESTORED, condition, last_error=error_text(reason), **changes):
             kind = "step" if self._is_step else "task"
             self._log.error("at least one %s is held (see `raftcoord job ls`), because %s", kind, reason)
 
@@ -282,17 +177,17 @@ class Jobs:
         self, state: JobState, first_ms: int, last_ms: int, count: int | None, *, newest: bool = False
     ) -> list[DueRows]:
         """Group the oldest or newest ``count`` rows of a range by function and stage."""
-        columns, due = f"name, source, {_STAGE} AS stage, due_ms", self.due_between(state, first_ms, last_ms)
+        columns, due = f"name, source, {STAGE} AS stage, due_ms", self.due_between(state, first_ms, last_ms)
         rows: list[Any] = self._run(self.table.select_due, columns, due, count, newest=newest, around=_GROUPS)
         return [DueRows(name, source, Stage(stage), *rest) for name, source, stage, *rest in rows]
 
     def oldest(self, condition: str, count: int) -> list[Job]:
         """The rows that are due first, without their values. ``condition`` must include ``due_between``."""
-        return _jobs(self._run(self.table.select_due, _WITHOUT_VALUES, condition, count))
+        return _jobs(self._run(self.table.select_due, WITHOUT_VALUES, condition, count))
 
     def lease_oldest(self, condition: str, count: int) -> list[Job]:
         """Lease the tasks of ``oldest``, except those that another worker is leasing."""
-        owner, until_ms = secrets.token_hex(8), self._now_ms() + limits.JOB_LEASE_MS
+        owner, until_ms = new_lease(), self._now_ms() + limits.JOB_LEASE_MS
         self._run(self.table.update_due, condition, count, owner=owner, due_ms=until_ms)
         leased = self.select(self.table.where(state=JobState.WAITING, due_ms=until_ms, owner=owner))
         return sorted(leased, key=lambda job: job.at_ms)
@@ -301,60 +196,54 @@ class Jobs:
         """How many leases of the row have expired in a row, or 0 if the present one has not."""
         return job.deaths + 1 if job.has_lease and job.due_ms <= self._now_ms() else 0
 
-    def lease(self, job: Job, **changes: Value) -> Job | None:
+    def lease(self, job: Job) -> Job | None:
         """Lease the row, unless it was leased or taken over since it was read. Returns the new row."""
         deaths, now_ms = self.deaths_of(job), self._now_ms()
-        owner, unchanged = secrets.token_hex(8) + "!" * deaths, self.unchanged(job)
+        owner, unchanged = new_lease(deaths), self.unchanged(job)
+        changes: dict[str, Value] = {}
         if deaths:
             changes |= {"failures": job.failures + 1, "last_error": _DIED, "changed_ms": now_ms}
             unchanged += f" AND due_ms <= {now_ms}"  # its worker may have renewed it
-        self.update(unchanged, owner=owner, due_ms=now_ms + limits.JOB_LEASE_MS, **changes)
+        transition = Transition.LEASE_FIRST_UNDO if self._is_step and not job.was_tried else Transition.LEASE
+        self.apply(transition, unchanged, owner=owner, due_ms=now_ms + limits.JOB_LEASE_MS, **changes)
         return next(iter(self.select(self.unchanged(job._replace(owner=owner)))), None)
 
     def renew(self, jobs: Collection[Job]) -> None:
         """Extend the leases."""
-        self.update(self._still_leased(jobs), due_ms=self._now_ms() + limits.JOB_LEASE_MS)
+        self.apply(Transition.RENEW, self._still_leased(jobs), due_ms=self._now_ms() + limits.JOB_LEASE_MS)
 
     def give_back(self, jobs: Collection[Job]) -> None:
         """End the leases of tasks that were not started. They return to the front of the queue."""
-        self.update(self._still_leased(jobs), "due_ms = at_ms", _END_LEASE)
+        self.apply(Transition.GIVE_BACK, self._still_leased(jobs))
+
+    def end_leases(self, jobs: Collection[Job], **columns: Value) -> int:
+        """End the leases without counting a failure. By default, the rows are due when they would have expired."""
+        return self.apply(Transition.END_TRY, self._still_leased(jobs), **columns)
 
     def end_held_lease(self, job: Job) -> None:
         """Record the end of a try that has sent no undo, if an operator has held the row during it."""
-        self.update(self.table.where(id=job.id, owner=job.owner, state=JobState.HELD), _END_LEASE)
+        self.apply(Transition.END_TRY, f"{self._still_leased([job])} AND {has_state(JobState.HELD)}")
 
     def _still_leased(self, jobs: Collection[Job]) -> str:
-        return f"{self.table.where(id=[job.id for job in jobs], owner={job.owner for job in jobs})} AND {_CAN_END}"
+        return self.table.where(id=[job.id for job in jobs], owner={job.owner for job in jobs})
 
-    def fail(self, job: Job, error: str, **columns: Value) -> None:
+    def fail(self, job: Job, error: str, transition: Transition = Transition.END_TRY) -> None:
         """Record a failure of a leased row, and end its lease."""
         pause_ms = backoff(job.failures, limits.JOB_RETRY_MS_MIN, limits.JOB_RETRY_MS_MAX)
         # The attempts of a retry skip the pauses, so many failures do not prove a long outage.
         pause_ms = min(pause_ms, limits.JOB_RETRY_MS_MIN + max(0, self._now_ms() - job.at_ms))
-        self.update(
+        self.apply(
+            transition,
             self._still_leased([job]),
-            "owner = ''" if "state" in columns else _END_LEASE,
             due_ms=self._now_ms() + round(pause_ms * random.uniform(0.5, 1.0)),
             failures=job.failures + 1,
             last_error=error_text(error),
             changed_ms=self._now_ms(),
-            **columns,
         )
 
-    def finish(self, ids: Collection[str], state: JobState, only: str = "", **columns: Value) -> int:
-        """Finish the rows that are unfinished and meet the condition ``only``, and erase their values."""
-        columns |= {"result": None} if self._is_step else {}
-        columns |= {} if state is JobState.NOT_CALLED else {"context": None}  # a late result revives that row
-        condition = f"{self.table.where(id=ids)} AND {only or _CAN_END}"
-        return self.update(
-            condition,
-            state=state,
-            owner="",
-            arguments=None,
-            due_ms=self._now_ms() + self._kept_ms,
-            changed_ms=self._now_ms(),
-            **columns,
-        )
+    def finish(self, ids: Collection[str], state: JobState, **columns: Value) -> int:
+        """Record the final state after a try, and erase the values."""
+        return self.apply(Transition.FINISH, self.table.where(id=ids), state=state, **columns)
 
     def delete_expired(self) -> bool:
         """Delete a page of old finished rows. Returns whether there may be more."""

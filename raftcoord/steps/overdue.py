@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from raftcoord import limits
-from raftcoord.steps.jobs import HAS_LEASE, Job, Jobs
+from raftcoord.steps.jobs import Jobs
+from raftcoord.steps.states import HAS_LEASE, IS_ACTIVE, Job, JobState
 from raftcoord.steps.store import Store
-from raftcoord.steps.tables import JobState
 
 _CLAIMED: Final = (JobState.UNDOING, JobState.RECHECK, JobState.WAITING, JobState.HELD)
 """The unfinished states that do not depend on a claim."""
@@ -33,10 +33,9 @@ class Tally(NamedTuple):
 def is_overdue(now_ms: int) -> str:
     """The condition that an unfinished row is held, was not taken in time, keeps failing or waiting, or may hang."""
     late_ms = now_ms - limits.OVERDUE_MS
-    is_active = f"state <> '{JobState.OPEN}' AND (state <> '{JobState.RECHECK}' OR owner <> '')"
     return (
         f"(state = '{JobState.HELD}' OR due_ms < {late_ms} OR (last_error IS NOT NULL AND at_ms < {late_ms}) "
-        f"OR (at_ms < {now_ms - limits.JOB_RUNNING_MS_MAX} AND {is_active}))"
+        f"OR (at_ms < {now_ms - limits.JOB_RUNNING_MS_MAX} AND {IS_ACTIVE}))"
     )
 
 

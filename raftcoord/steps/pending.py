@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from typing import Final
 
 from raftcoord.steps.functions import STEPS, TASKS
+from raftcoord.steps.states import PENDING, JobState
 from raftcoord.steps.store import Store
-from raftcoord.steps.tables import UNFINISHED, JobState
 
 _SAMPLE_ROWS: Final = 200
 """How many of the oldest jobs of each function are tried against the code."""
@@ -16,7 +16,7 @@ _SAMPLE_ROWS: Final = 200
 def unrunnable(store: Store) -> Iterator[str]:
     """Yield one message for each function and cause. It changes no row. Raises SqlError or ConnectionLost."""
     for jobs, registry, kind in ((store.steps, STEPS, "undo of step"), (store.tasks, TASKS, "task")):
-        pending, seen = jobs.table.where(state=(*UNFINISHED, JobState.HELD)), set()
+        pending, seen = jobs.table.where(state=PENDING), set()
         for function in jobs.functions(pending):
             rows = jobs.select(f"{pending} AND {jobs.of_function(*function)} ORDER BY at_ms LIMIT {_SAMPLE_ROWS}")
             committed = store.committed_steps([job.id for job in rows if job.state is JobState.OPEN])

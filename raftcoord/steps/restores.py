@@ -7,23 +7,18 @@ claim, the database has lost that commit. The functions raise SqlError or Connec
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import Final
 
-from raftcoord import limits
-from raftcoord.steps.jobs import Job, Jobs
+from raftcoord.steps import legacy
+from raftcoord.steps.jobs import Jobs
 from raftcoord.steps.origin import ANY_ORIGIN, DUMPED
+from raftcoord.steps.states import UNFINISHED, Job, JobState, RequestId
 from raftcoord.steps.store import Store
-from raftcoord.steps.tables import UNFINISHED, JobState, RequestId
 from raftcoord.types import State
 
 _LOST: Final = (
     "the ledger records its transaction as committed, but this database lacks the commit. Enter the lost changes or "
     "undo the call by hand, and use `raftcoord job give-up`"
-)
-_LOST_OR_TAKEN_BACK: Final = (
-    "the ledger records its transaction as committed, but this database has no commit of the step. A program of "
-    "release 0.3 may have taken the step back. Undo the call by hand if it is unused, and use `raftcoord job give-up`"
 )
 _WAITS: Final = "waits for the cluster, to check that its transaction was not committed"
 
@@ -47,18 +42,13 @@ def may_continue(store: Store, step: Job, *, is_own: bool, has_key: bool = False
     # Clean-up changes the state before it deletes a claim.
     unchanged = store.steps.table.where(id=step.id, state=JobState.OPEN, txid=step.txid)
     if state is State.COMMITTED:
-        if step.source is None and _has_commit(store, step):  # release 0.3.0 leaves no claim if it takes a step back
+        if legacy.was_taken_back(store, step):
             return True
         if has_key or store.is_unclaimed(step.id):
-            store.steps.hold(unchanged, _LOST if step.source else _LOST_OR_TAKEN_BACK)
+            store.steps.hold(unchanged, _LOST if step.source else legacy.LOST_OR_TAKEN_BACK)
         return False
     store.steps.update(unchanged, last_error=_WAITS)
     return False
-
-
-def _has_commit(store: Store, step: Job) -> bool:
-    """Whether the key proves that nothing was lost. In SQLite, the step's file may be older than the key's."""
-    return store.file is None and bool(store.keys(**step.request.columns(), txid=step.txid))
 
 
 def earlier_steps(store: Store, request: RequestId, own: set[str]) -> tuple[list[Job], Job | None]:
@@ -88,7 +78,7 @@ def hold_copied(store: Store) -> None:
                 if reason := store.origin.why_foreign(origin):
                     _hold_all(store, jobs, jobs.table.where(origin=origin), reason)
                 elif origin is None:
-                    add_origins(store, jobs)
+                    legacy.add_origins(store, jobs)
             jobs.may_have_copies = False
 
 
@@ -98,20 +88,7 @@ def hold_dumped(store: Store) -> None:
         _hold_all(store, jobs, jobs.table.is_dumped, DUMPED)
 
 
-def add_origins(store: Store, jobs: Jobs) -> None:
-    """Give the pending jobs of release 0.3.0 an origin, so that a later copy holds them."""
-    if jobs.table.has("origin"):
-        for page in _pages(jobs, jobs.table.where(state=(*UNFINISHED, JobState.HELD), origin=None)):
-            jobs.update(jobs.table.where(id=page, origin=None), origin=store.origin.without_label)
-
-
 def _hold_all(store: Store, jobs: Jobs, condition: str, reason: str) -> None:
-    for page in _pages(jobs, f"{jobs.table.where(state=UNFINISHED)} AND {condition}"):
+    for page in jobs.pages(f"{jobs.table.where(state=UNFINISHED)} AND {condition}"):
         ids = page - store.committed_steps(page if jobs is store.steps else ())
         jobs.hold(f"{jobs.table.where(id=ids)} AND {condition}", reason, origin=ANY_ORIGIN)
-
-
-def _pages(jobs: Jobs, condition: str) -> Iterator[set[str]]:
-    ids = [each for (each,) in jobs.columns("id", condition)]
-    for first in range(0, len(ids), limits.JOB_PAGE_ROWS):
-        yield set(ids[first : first + limits.JOB_PAGE_ROWS])

@@ -21,7 +21,7 @@ from typing import Final, Literal
 from raftcoord import limits
 from raftcoord._internal.backoff import backoff
 from raftcoord._internal.env import monotonic
-from raftcoord.steps.jobs import Job
+from raftcoord.steps.states import Job
 
 Kind = Literal["step", "task"]
 

@@ -16,8 +16,9 @@ from raftcoord.databases import drivers
 from raftcoord.databases.programs import ConnectionLost, SqlError
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.errors import ConfigError
-from raftcoord.steps.jobs import Job, error_text
+from raftcoord.steps.jobs import error_text
 from raftcoord.steps.pool import SessionPool
+from raftcoord.steps.states import Job
 from raftcoord.steps.store import Store
 
 _log: Final = logging.getLogger("raftcoord.steps")
@@ -47,7 +48,7 @@ class Siblings:
         now_ms = store.now_ms()
         due_ms = now_ms + min(max((now_ms - task.at_ms) // 4, _PAUSE_MS_MIN), limits.JOB_LEASE_MS)
         listed = error_text(reason) if now_ms - task.at_ms >= limits.OVERDUE_MS else task.last_error
-        store.tasks.update(store.tasks.unchanged(task), owner="", due_ms=due_ms, last_error=listed)
+        store.tasks.end_leases([task], due_ms=due_ms, last_error=listed)
         return False
 
     def _why_not_yet(self, task: Job, read_at: float) -> str:

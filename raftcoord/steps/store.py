@@ -19,11 +19,12 @@ from raftcoord.errors import ConfigError, Unavailable
 from raftcoord.steps import journal, tables
 from raftcoord.steps.clock import DatabaseClock
 from raftcoord.steps.durations import StepDurations
-from raftcoord.steps.jobs import IN_LINE, PAUSED_OPEN, Jobs, delete_due, error_text
+from raftcoord.steps.jobs import Jobs, delete_due, error_text
 from raftcoord.steps.ledger import Ledger
 from raftcoord.steps.origin import Origin
 from raftcoord.steps.pool import SessionPool
-from raftcoord.steps.tables import UNDO, JobState, RequestId, Table, Value, has_state, is_locked
+from raftcoord.steps.states import JobState, RequestId, Transition, Value
+from raftcoord.steps.tables import UNDO, Table, is_locked
 from raftcoord.steps.wakeups import Wakeups
 from raftcoord.types import TxId
 
@@ -313,13 +314,9 @@ class Store:
         if committed:
             committed = [str(each) for (each,) in self._in_journal(self.steps.table.select, "id", where(id=committed))]
         if committed:
-            self.steps.finish(committed, JobState.COMMITTED, has_state(JobState.OPEN, JobState.HELD), last_error=None)
+            self.steps.apply(Transition.COMMIT, where(id=committed))
         if undone := [str(step_id) for step_id, owner in claims if owner == UNDO]:
-            self.steps.update(
-                where(id=undone, state=(JobState.OPEN, JobState.HELD)),
-                f"owner = CASE WHEN owner = '{PAUSED_OPEN}' THEN '{IN_LINE}' ELSE owner END",
-                f"state = CASE WHEN state = '{JobState.OPEN}' THEN '{JobState.UNDOING}' ELSE state END",
-            )
+            self.steps.apply(Transition.ABORT, where(id=undone))
         if settled := [*committed, *undone]:
             self._in_home(self._claims.delete, self._claims.where(id=settled))
         return bool(settled)

@@ -14,15 +14,17 @@ it. The names do not begin with raftcoord_, because a SQLite branch does not rec
 
 from __future__ import annotations
 
-import enum
 from collections.abc import Collection, Iterable, Mapping
 from types import MappingProxyType
-from typing import Final, NamedTuple
+from typing import Final
 
 from raftcoord import limits
 from raftcoord.databases import schema
 from raftcoord.databases.database import Database
 from raftcoord.databases.programs import Result, SqlError, SqlProgram, Statement, text_of
+from raftcoord.steps.states import FINISHED, UNFINISHED, UNINDEXED_STATE, JobState, RequestId, Value, has_state
+
+__all__ = ["FINISHED", "UNFINISHED", "JobState", "RequestId", "Table", "Value", "has_state"]
 
 KEYS: Final = "rc_keys"
 CLAIMS: Final = "rc_claims"
@@ -37,58 +39,9 @@ _BRANCH_KEYS: Final = {KEYS: ("request_key", "scope"), CLAIMS: ("id",), TASKS: (
 UNDO: Final = "undo"
 """The owner of a claim that was committed in order to undo the step."""
 
-Value = str | int | None
 Conditions = Mapping[str, Value | Iterable[str]]
 
 _NO_CONDITIONS: Final[Conditions] = MappingProxyType({})
-
-_UNINDEXED_STATE: Final = "LOWER(state)"
-"""When an outage begins, the statistics show no unfinished rows. A query for one row could then use the index on the
-state, and read the whole backlog.
-"""
-
-
-class JobState(enum.StrEnum):
-    """The state of a step or a task. The values are stored: never change them."""
-
-    OPEN = "open"
-    """The step's transaction is running or has died, or its commit was not noted yet. A retry can take it over."""
-    UNDOING = "undoing"
-    """The step must be undone."""
-    RECHECK = "recheck"
-    """The step's look-up found no call. It is repeated later, because the call may still arrive at the provider."""
-    WAITING = "waiting"
-    """The task must run."""
-    HELD = "held"
-    """Only an operator continues it."""
-    COMMITTED = "committed"
-    UNDONE = "undone"
-    REFUSED = "refused"
-    """The step or task raised Refused."""
-    NOT_CALLED = "not-called"
-    DONE = "done"
-    GIVEN_UP = "given-up"
-    """An operator has decided that it is not tried again."""
-
-
-UNFINISHED: Final = (JobState.OPEN, JobState.UNDOING, JobState.RECHECK, JobState.WAITING)
-FINISHED: Final = tuple(state for state in JobState if state not in (*UNFINISHED, JobState.HELD))
-
-
-def has_state(*states: JobState) -> str:
-    """The condition that a row, which is found by its id, has one of these states."""
-    listed = ", ".join(f"'{each}'" for each in states)
-    return f"{_UNINDEXED_STATE} IN ({listed})"
-
-
-class RequestId(NamedTuple):
-    """Names a request across its attempts. Without a key, ``key`` is "" and ``scope`` is random."""
-
-    key: str
-    scope: str
-
-    def columns(self) -> dict[str, Value]:
-        return {"request_key": self.key, "scope": self.scope}
 
 
 def home_tables(database: Database, prefix: str) -> list[str]:
@@ -228,7 +181,7 @@ class Table:
     def _where(self, conditions: Conditions, bound: list[Value] | None) -> str:
         columns = dict(conditions)
         if "state" in columns and ("id" in columns or "request_key" in columns):
-            columns[_UNINDEXED_STATE] = columns.pop("state")
+            columns[UNINDEXED_STATE] = columns.pop("state")
         return " AND ".join(self._condition(name, value, "", bound) for name, value in columns.items())
 
     def _condition(self, name: str, value: Value | Iterable[str], alias: str, bound: list[Value] | None) -> str:

@@ -14,10 +14,10 @@ from raftcoord._internal.sanitize import RateLimitedLogger
 from raftcoord.errors import RaftcoordError, Refused
 from raftcoord.steps import context
 from raftcoord.steps.functions import TASKS
-from raftcoord.steps.jobs import Job, Jobs, error_text
+from raftcoord.steps.jobs import Jobs, error_text
 from raftcoord.steps.siblings import Siblings
+from raftcoord.steps.states import Job, JobState, Transition
 from raftcoord.steps.store import Store
-from raftcoord.steps.tables import JobState, Value
 
 _log: Final = logging.getLogger("raftcoord.steps")
 
@@ -44,11 +44,11 @@ class Tries:
         """Whether the undo's function keeps failing or hangs, so that its first try may be far away."""
         return False
 
-    def run(self, jobs: Jobs, job: Job, call: Callable[[Job], bool], **changes: Value) -> None:
+    def run(self, jobs: Jobs, job: Job, call: Callable[[Job], bool]) -> None:
         """Lease the row, and pass it to ``call``, which returns False after a failure."""
         if jobs.deaths_of(job) >= limits.JOB_DEATHS_MAX:
             self.hold(jobs, job, _KILLS_WORKERS)
-        elif (leased := jobs.lease(job, **changes)) is not None:
+        elif (leased := jobs.lease(job)) is not None:
             if leased.deaths:
                 self._log_failure(jobs, job, leased.last_error, None)
             call(leased)
@@ -59,7 +59,7 @@ class Tries:
 
     def hold(self, jobs: Jobs, job: Job, reason: str) -> None:
         _log.error("the %s %s (%s) requires manual action: %s", jobs.noun, job.name, job.id, reason)
-        jobs.fail(job, reason, state=JobState.HELD)
+        jobs.fail(job, reason, Transition.HOLD_UNSAFE)
 
     def finish_task(self, store: Store, siblings: Siblings, job: Job) -> bool:
         """Run a leased task, and record its end. Returns False after a failure."""

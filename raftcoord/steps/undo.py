@@ -24,11 +24,12 @@ from raftcoord import limits
 from raftcoord._internal import failure_points, user_code
 from raftcoord._internal.failure_points import Point
 from raftcoord.errors import LocalProtocolError, Refused
-from raftcoord.steps import context, restores, values
+from raftcoord.steps import context, legacy, restores, values
 from raftcoord.steps.functions import STEPS, Step, is_strict
-from raftcoord.steps.jobs import BY_OPERATOR, IN_LINE, PAUSED_RECHECK, Job, error_text
+from raftcoord.steps.jobs import error_text
+from raftcoord.steps.states import UNFINISHED, Job, JobState, RequestId, Transition, Value
 from raftcoord.steps.store import Store
-from raftcoord.steps.tables import UNDO, UNFINISHED, JobState, RequestId, Value, has_state
+from raftcoord.steps.tables import UNDO
 from raftcoord.steps.tries import Tries
 
 UNKNOWN: Final = object()
@@ -37,8 +38,6 @@ UNKNOWN: Final = object()
 _BLOCKED: Final = "its transaction is still open or prepared; see raftcoord resource ls"
 _ORDER_TRIES: Final = 3
 """After this number of failures, an undo no longer holds up earlier steps."""
-_NEVER_SETTLED: Final = 0
-"""The ``settled_ms`` of a step that was repeated after its key had expired."""
 _LOOKUP_PAUSE_MS_MAX: Final = 3_600_000
 _MARGIN_MS_MAX: Final = 600_000
 """Repeats stop before the end of the key's lifetime, because a call takes time to arrive."""
@@ -87,7 +86,7 @@ class Undoer:
         """Undo the request's steps that are due by ``until_ms``."""
         jobs = self._steps.unfinished_of(request)
         self._seen = {job.id for job in jobs}
-        for job in self._in_order(jobs, lambda job: job.due_ms <= until_ms or job.owner == IN_LINE, until_ms):
+        for job in self._in_order(jobs, lambda job: job.due_ms <= until_ms or job.is_in_line, until_ms):
             if job.id in self._deferred:
                 continue
             if job.state is JobState.OPEN and self._step_of(job) is not None:  # a transaction may hold its claim
@@ -105,10 +104,10 @@ class Undoer:
         if len(jobs) > 1:  # one undo may hang, and a worker must then continue with the others
             idle = [job.id for job in jobs if not self._is_running(job)]
             soon_ms = self._store.now_ms() + limits.JOB_LEASE_MS
-            ours = self._steps.table.where(id=idle, owner=attempts, state=UNFINISHED)
+            ours = self._steps.untouched_since(idle, attempts)
             self._steps.update(f"{ours} AND due_ms > {soon_ms}", due_ms=soon_ms)
         if left := [job.id for job in self._in_order(jobs, lambda job: not job.was_tried) if not self._is_running(job)]:
-            ours = self._steps.table.where(id=left, owner=attempts, state=UNFINISHED)
+            ours = self._steps.untouched_since(left, attempts)
             self._steps.update(ours, due_ms=self._store.now_ms())
 
     def undo_before_call(self, request: RequestId, ids: Collection[str]) -> None:
@@ -148,8 +147,8 @@ class Undoer:
             return later.failures < _ORDER_TRIES and now_ms < later.changed_ms + limits.UNDO_ORDER_WAIT_MS
         if later.was_tried:  # its first try is running
             return now_ms < later.changed_ms + limits.JOB_LEASE_MS
-        if later.owner != IN_LINE and later.due_ms > now_ms:  # it is in its grace period
-            return job.owner != IN_LINE
+        if later.has_grace(now_ms):
+            return not job.is_in_line
         is_served = self._step_of(later) is not None and not self._tries.is_stalled(later)
         return is_served or now_ms < later.due_ms + limits.JOB_UNSERVED_MS
 
@@ -157,17 +156,19 @@ class Undoer:
         """Postpone ``job``. It is listed for operators if it waits for a step that has a problem."""
         failing = next((each for each in blockers if each.last_error and not self._may_commit(each)), None)
         is_queued = any(each.id in self._deferred for each in blockers)  # the thread that undoes those continues here
-        if failing is None and job.owner != IN_LINE and not is_queued and not any(each.was_tried for each in blockers):
+        if failing is None and not job.is_in_line and not is_queued and not any(each.was_tried for each in blockers):
             return  # a transaction may still commit them all
         now_ms, pause_ms = self._store.now_ms(), limits.JOB_RETRY_MS_MIN
         if is_queued or (failing is not None and any(map(self._is_strict, (job, *blockers)))):
             pause_ms = min(max(pause_ms, (now_ms - job.at_ms) // 10), limits.JOB_LEASE_MS)
         reason = None if failing is None else f"waits for the undo of step {failing.name} ({failing.id})"
-        self._steps.update(self._steps.unchanged(job), owner=IN_LINE, due_ms=now_ms + pause_ms, last_error=reason)
+        self._steps.apply(
+            Transition.WAIT_IN_LINE, self._steps.unchanged(job), due_ms=now_ms + pause_ms, last_error=reason
+        )
 
     def _may_commit(self, job: Job) -> bool:
         """Whether its undo waits only for the end of a transaction."""
-        return job.state is JobState.OPEN and job.owner != IN_LINE and self._step_of(job) is not None
+        return job.state is JobState.OPEN and not job.is_in_line and self._step_of(job) is not None
 
     def _step_of(self, job: Job) -> Step[..., Any] | None:
         return self._known[job.id].step if job.id in self._known else STEPS.find(job.name, job.source)
@@ -191,16 +192,15 @@ class Undoer:
             if owner is None:
                 self._blocked.add(job.id)
             else:
-                self._steps.finish([job.id], JobState.COMMITTED, has_state(JobState.OPEN), last_error=None)
+                self._steps.apply(Transition.COMMIT, self._steps.table.where(id=job.id))
             return
         if job.state is JobState.OPEN and self._has_new_steps(job.request):
             self._deferred.add(job.id)
             return
-        first: dict[str, Value] = {"state": JobState.UNDOING, "changed_ms": self._store.now_ms(), "last_error": None}
 
         def call(leased: Job) -> bool:
             try:
-                self._call_undo(leased, step, was_tried=job.was_tried, is_forced=job.owner == BY_OPERATOR)
+                self._call_undo(leased, step, was_tried=job.was_tried, is_forced=job.is_forced)
             except _NeedsOperator as reason:
                 self._tries.hold(self._steps, leased, str(reason))
             except Exception as error:
@@ -208,7 +208,7 @@ class Undoer:
                 return False
             return True
 
-        self._tries.run(self._steps, job, call, **({} if job.was_tried else first))
+        self._tries.run(self._steps, job, call)
 
     def _has_new_steps(self, request: RequestId) -> bool:
         """A transaction can add steps while the worker waits for its claim."""
@@ -247,7 +247,7 @@ class Undoer:
             raise _NeedsOperator(f"the undo was refused: {error_text(refusal)}") from None
         if hook := failure_points.hook:
             hook.in_job(Point("after", "undo", _short_name(step._undo), key))
-        if current.settled_ms == _NEVER_SETTLED:
+        if current.was_called_twice:
             raise _NeedsOperator(
                 "the step was called a second time after its key had expired. The second call was undone, but the "
                 f"first call may still be in effect. Look for the key {job.id} in the provider's records, and then "
@@ -262,12 +262,9 @@ class Undoer:
         stored = job.result
         with suppress(LocalProtocolError):  # a result that cannot be stored can still be undone
             stored = stored or values.dump(result, "the result", limits.STEP_VALUE_BYTES_MAX)
-        # Version 1 of the tables has no undo_ms. But no undo is sent before its result is stored, if it can be stored.
-        earlier_ms = job.at_ms if was_tried and stored == job.result else None
-        unfinished = self._steps.table.where(id=job.id, state=UNFINISHED)
-        self._steps.update(
-            unfinished, state=JobState.UNDOING, result=stored, undo_ms=earlier_ms or self._store.now_ms()
-        )
+        earlier_ms = legacy.first_undo_ms(job, stored) if was_tried else None
+        row = self._steps.table.where(id=job.id)
+        self._steps.apply(Transition.SEND_UNDO, row, result=stored, undo_ms=earlier_ms or self._store.now_ms())
         return earlier_ms
 
     def _find_result(self, job: Job, step: Step[..., Any], *, is_forced: bool) -> Any:
@@ -280,7 +277,7 @@ class Undoer:
                     f"the result of the step's call is unknown, and its key has expired. Look for the key {job.id} in "
                     "the provider's records, undo the call by hand, and use `raftcoord job give-up`"
                 )
-            self._steps.update(self._steps.table.where(id=job.id), settled_ms=_NEVER_SETTLED)
+            self._steps.apply(Transition.REPEAT_EXPIRED_KEY, self._steps.table.where(id=job.id))
         if hook := failure_points.hook:
             hook.in_job(_asking("before", step, job))
         try:
@@ -320,19 +317,12 @@ class Undoer:
 
     def _not_found(self, job: Job, asked_ms: int, last_ms: int) -> None:
         """A program that was only paused can store a result at any moment. Then the row must stay."""
-        still_unknown = self._steps.table.where(id=job.id, state=UNFINISHED, result=None)
+        row = self._steps.table.where(id=job.id)
         if asked_ms >= last_ms:
-            self._steps.finish([job.id], JobState.NOT_CALLED, still_unknown)
+            self._steps.apply(Transition.END_LOOKUPS, row)
             return
         pause_ms = min(max((asked_ms - job.at_ms) // 2, limits.JOB_RETRY_MS_MIN), _LOOKUP_PAUSE_MS_MAX)
-        self._steps.update(
-            still_unknown,
-            state=JobState.RECHECK,
-            owner="",
-            due_ms=min(asked_ms + pause_ms, last_ms),
-            failures=0,
-            last_error=None,
-        )
+        self._steps.apply(Transition.FIND_NOTHING, row, due_ms=min(asked_ms + pause_ms, last_ms))
 
 
 def _asking(when: failure_points.When, step: Step[..., Any], job: Job) -> Point:
@@ -352,11 +342,6 @@ def ask_provider(step: Step[..., Any], key: str, arguments: str) -> Any:
     return UNKNOWN if result is None and step._lookup is not None else result
 
 
-def settled_ms(step: Step[..., Any], due_ms: int) -> int:
-    """The earliest final lookup for a call before ``due_ms``. A worker of release 0.3.0 pauses until then."""
-    return due_ms + min(step._key_lifetime_ms, _LOOKUP_PAUSE_MS_MAX)
-
-
 def may_repeat(step: Step[..., Any], age_ms: int) -> bool:
     """Whether the provider still has a key that was first used ``age_ms`` ago."""
     return age_ms < step._key_lifetime_ms - min(step._key_lifetime_ms // 10, _MARGIN_MS_MAX)
@@ -364,15 +349,5 @@ def may_repeat(step: Step[..., Any], age_ms: int) -> bool:
 
 def store_result(store: Store, step_id: str, result: str) -> None:
     """Store the result of a call. If a worker has stopped waiting for it, the step must be undone after all."""
-    where, now_ms = store.steps.table.where, store.now_ms()
-    stopped = (JobState.RECHECK, JobState.NOT_CALLED, JobState.HELD)
-    resumes = f"{where(state=stopped)} AND (state <> '{JobState.HELD}' OR owner = '')"  # an operator's hold stays
-    store.steps.update(
-        where(id=step_id, state=(*UNFINISHED, *stopped), result=None),
-        f"due_ms = CASE WHEN {resumes} THEN {now_ms} ELSE due_ms END",
-        f"owner = CASE WHEN {resumes} THEN '{IN_LINE}' WHEN owner = '{PAUSED_RECHECK}' THEN txid ELSE owner END",
-        # MariaDB has already assigned due_ms and owner here.
-        f"state = CASE WHEN {resumes} OR ({where(state=stopped)} AND owner = '{IN_LINE}' AND due_ms = {now_ms}) "
-        f"THEN '{JobState.UNDOING}' ELSE state END",
-        result=result,
-    )
+    if not store.store_open_result(step_id, result):
+        store.steps.apply(Transition.STORE_LATE_RESULT, store.steps.table.where(id=step_id), result=result)

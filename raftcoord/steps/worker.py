@@ -26,13 +26,14 @@ from raftcoord.errors import RaftcoordError
 from raftcoord.steps.dispatcher import Dispatcher
 from raftcoord.steps.functions import STEPS, TASKS
 from raftcoord.steps.home import Home
-from raftcoord.steps.jobs import Job, error_text
+from raftcoord.steps.jobs import error_text
 from raftcoord.steps.pending import unrunnable
 from raftcoord.steps.restores import hold_copied
 from raftcoord.steps.scheduler import Kind, Scheduler
 from raftcoord.steps.siblings import Siblings
+from raftcoord.steps.states import PENDING, UNFINISHED, Job, JobState
 from raftcoord.steps.store import Store
-from raftcoord.steps.tables import UNFINISHED, JobState, is_locked
+from raftcoord.steps.tables import is_locked
 from raftcoord.steps.tries import Tries
 from raftcoord.steps.undo import Undoer
 from raftcoord.steps.wakeups import Pace
@@ -135,8 +136,7 @@ class StepWorker:
             return [job for job in self._unfinished(store) if job.state is not JobState.RECHECK or job.failures]
 
     def _unfinished(self, store: Store) -> list[Job]:
-        states = (*UNFINISHED, JobState.HELD)
-        return [job for jobs in (store.steps, store.tasks) for job in jobs.select(jobs.table.where(state=states))]
+        return [job for jobs in (store.steps, store.tasks) for job in jobs.select(jobs.table.where(state=PENDING))]
 
     def _try(self, work: Callable[..., bool | None], *args: Any) -> bool:
         """Return whether ``work`` has more to do at once. A failure is logged, and stops no other work."""

@@ -130,7 +130,7 @@ def test_a_backlog_that_a_worker_is_trying_needs_no_new_worker(
     steps = shop.store.steps
     steps.update("1 = 1", "at_ms = at_ms - 60000", due_ms=0)
     assert overdue(owed) == [("undos", 4, False)]
-    leased = steps.lease(shop.steps()[0], state=JobState.UNDOING)
+    leased = steps.lease(shop.steps()[0])
     assert leased is not None
     assert overdue(owed) == [("undos", 3, True)]
     steps.fail(leased, "503")

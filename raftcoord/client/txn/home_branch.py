@@ -31,17 +31,15 @@ from raftcoord.errors import AbortCause, ConfigError, RaftcoordError, Unavailabl
 from raftcoord.outbox.messages import PendingMessage, schemas_with_outbox
 from raftcoord.steps import context, tables, values
 from raftcoord.steps.functions import Step, Task, task_arguments
-from raftcoord.steps.jobs import Job, Jobs
+from raftcoord.steps.jobs import Jobs
+from raftcoord.steps.states import CANCELLED, Job, JobState, first_owner
 from raftcoord.steps.store import Store, identity_of
-from raftcoord.steps.tables import UNDO, JobState, Value, is_locked
+from raftcoord.steps.tables import UNDO, is_locked
 from raftcoord.types import Payload, TxId
 
 _FIRST_SAMPLES: Final = 16
 _SAMPLE_EVERY: Final = 251
 """The search_path is read for a connection's first jobs and then rarely, because the query is slow."""
-
-_CANCELLED: Final[Mapping[str, Value]] = {"state": JobState.NOT_CALLED, "arguments": None, "due_ms": 0}
-"""The columns of a task that was taken back. A worker deletes it."""
 
 
 @dataclass(eq=False)
@@ -132,7 +130,7 @@ class HomeBranch:
     def new_job(self, function: Step[..., Any] | Task[...], arguments: str, saved: str | None, state: JobState) -> Job:
         """A row without its times, which need the database's clock."""
         job = Job(str(TxId.new()), *self.request.id, function.name, arguments, state, "", self._txid, 0, 0, 0, None)
-        return job._replace(source=function._source, context=saved)
+        return job._replace(owner=first_owner(state, self._txid), source=function._source, context=saved)
 
     async def check_context(self, branch: Enlisted, jobs: Jobs, saved: str | None) -> None:
         """Refuse a job whose context cannot be stored, and warn if it would lose its ``search_path``."""
@@ -428,8 +426,8 @@ class HomeBranch:
         elif isinstance(row, _Task):
             tasks, branches = self._store.in_branch(tables.TASKS), self._other_branches()
             if row.is_taken_back or (row.job.branches != branches and tasks.has("branches")):
-                changes = _CANCELLED if row.is_taken_back else {"branches": branches}
-                yield from tasks.put({**row.job.row(is_step=False), **_CANCELLED}, ("id",), changes)
+                changes = CANCELLED if row.is_taken_back else {"branches": branches}
+                yield from tasks.put({**row.job.row(is_step=False), **CANCELLED}, ("id",), changes)
 
     def _other_branches(self) -> str:
         return " ".join(name for name in self._coordinator.branch_names if name != self._store.resource.name)

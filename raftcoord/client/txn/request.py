@@ -22,8 +22,8 @@ from raftcoord.databases.programs import ConnectionLost, SqlError
 from raftcoord.errors import ConfigError, InDoubt, KeyReused, LocalProtocolError, RequestInProgress, Unavailable
 from raftcoord.steps import operations, values
 from raftcoord.steps.home import Home
+from raftcoord.steps.states import RequestId
 from raftcoord.steps.store import Store, StoredKey
-from raftcoord.steps.tables import RequestId
 from raftcoord.steps.undo import KnownStep, Undoer
 from raftcoord.types import TxId
 

@@ -30,13 +30,13 @@ from raftcoord.client.txn.home_branch import Claim, HomeBranch
 from raftcoord.client.txn.operations import ENDED
 from raftcoord.databases.programs import ConnectionLost, SqlError
 from raftcoord.errors import AbortCause, LocalProtocolError, Unavailable
-from raftcoord.steps import context, restores, values
+from raftcoord.steps import context, legacy, restores, values
 from raftcoord.steps.functions import STEPS, Step, is_strict, step_arguments
-from raftcoord.steps.jobs import IN_LINE, Job, error_text
+from raftcoord.steps.jobs import error_text
 from raftcoord.steps.origin import ANY_ORIGIN
+from raftcoord.steps.states import UNFINISHED, Job, JobState, Transition
 from raftcoord.steps.store import Store
-from raftcoord.steps.tables import UNFINISHED, JobState
-from raftcoord.steps.undo import KnownStep, Undoer, may_repeat, settled_ms, store_result
+from raftcoord.steps.undo import KnownStep, Undoer, may_repeat, store_result
 from raftcoord.types import TxId
 
 _log: Final = logging.getLogger("raftcoord.steps")
@@ -193,11 +193,8 @@ class StepCalls:
 
     def _take_over(self, store: Store, found: Job, step: Step[..., Any]) -> Job | None:
         """Restart the grace period of the request's steps. Returns the intent, unless it cannot be used any more."""
-        where, due_ms = store.steps.table.where, self._due_ms(store)
-        is_open = where(**self._request.id.columns(), state=JobState.OPEN)
-        store.steps.update(is_open, "owner = txid", due_ms=due_ms, last_error=None, changed_ms=0)
-        last_ms = settled_ms(step, due_ms)
-        store.steps.update(f"{is_open} AND {where(id=found.id)}", owner=self._txid, txid=self._txid, settled_ms=last_ms)
+        due_ms = self._due_ms(store)
+        store.steps.take_over(found, self._txid, due_ms, legacy.settled_ms(step._key_lifetime_ms, due_ms))
         intent = store.steps.get(found.id)
         if intent is None or intent.state is not JobState.OPEN:
             return None
@@ -215,13 +212,12 @@ class StepCalls:
         self._last_number += 1
         due_ms = self._due_ms(store)
         intent = self._home.new_job(step, call.stored, call.context, JobState.OPEN)._replace(
-            owner=self._txid,
             number=self._last_number,
             follows=follows,
             digest=step._digest(call.args, call.kwargs),
             at_ms=store.now_ms(),
             due_ms=due_ms,
-            settled_ms=settled_ms(step, due_ms),
+            settled_ms=legacy.settled_ms(step._key_lifetime_ms, due_ms),
         )
         claim = await self._home.claim(intent.id)
         assert claim is not None  # the id is new
@@ -306,10 +302,9 @@ class StepCalls:
         chosen = set(ids) - store.committed_steps(ids)
         running = {each for each in chosen if each in request.known and request.known[each].is_running}
         where, soon_ms = store.steps.table.where, store.now_ms() + limits.JOB_RETRY_MS_MIN
-        is_idle = where(id=chosen - running, state=JobState.OPEN)
-        store.steps.update(is_idle, state=JobState.UNDOING, owner=IN_LINE, due_ms=soon_ms)
-        if running:  # they keep their grace period, because a repeat would meet the first call
-            store.steps.update(where(id=running, state=JobState.OPEN), state=JobState.UNDOING)
+        store.steps.apply(Transition.SUPERSEDE, where(id=chosen - running), due_ms=soon_ms)
+        if running:
+            store.steps.apply(Transition.SUPERSEDE_RUNNING, where(id=running))
 
         def undo() -> None:
             request.wait_for_calls(running, until)
@@ -369,27 +364,22 @@ class StepCalls:
             known.result = values.copy_of(result, stored)  # the program may change its own copy
             self._request.repeated_steps.discard(intent.id)
             with suppress(SqlError, ConnectionLost):  # a commit does not need it, and a worker can ask the provider
-                await run(_store_result, store, intent.id, stored)
+                await run(store_result, store, intent.id, stored)
             return values.copy_of(result, stored)
         finally:
             ended.set()
 
     def _record_refusal(self, store: Store, intent: Job, refusal: BaseException) -> None:
         """If this fails, or a retry or a worker has the step by now, its result stays unknown."""
-        untouched = store.steps.table.where(state=UNFINISHED, owner=self._txid, result=None)
+        untouched = store.steps.untouched_since([intent.id], [self._txid])
         with suppress(SqlError, ConnectionLost):
-            if store.steps.finish([intent.id], JobState.REFUSED, untouched, last_error=error_text(refusal)):
+            if store.steps.apply(Transition.REFUSE, untouched, last_error=error_text(refusal)):
                 self._request.open_steps.discard(intent.id)
-
-
-def _store_result(store: Store, step_id: str, result: str) -> None:
-    if not store.store_open_result(step_id, result):
-        store_result(store, step_id, result)
 
 
 def _is_held_undo(job: Job) -> bool:
     """Whether ``job`` is held, and its undo must still precede a new call."""
-    return job.is_paused or (job.state is JobState.HELD and not job.owner and is_strict(job.source))
+    return job.is_paused or (job.needs_operator and is_strict(job.source))
 
 
 def _may_have_effect(job: Job) -> bool:

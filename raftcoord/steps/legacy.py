@@ -1,0 +1,127 @@
+"""Reads the jobs and files of release 0.3, and supplies the values that its workers need.
+
+Its tables have version 1. ``Table`` reads the columns that they lack as NULL, and a migration leaves them NULL.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from raftcoord import limits
+from raftcoord.databases import schema
+from raftcoord.databases.programs import ConnectionLost, SqlError
+from raftcoord.databases.session import DriverSession, execute
+from raftcoord.steps import tables
+from raftcoord.steps.jobs import Jobs
+from raftcoord.steps.states import PENDING, Job, JobState, Transition
+from raftcoord.steps.tables import UNDO, Table
+
+if TYPE_CHECKING:
+    from raftcoord.steps.store import Store
+
+LOST_OR_TAKEN_BACK: Final = (
+    "the ledger records its transaction as committed, but this database has no commit of the step. A program of "
+    "release 0.3 may have taken the step back. Undo the call by hand if it is unused, and use `raftcoord job give-up`"
+)
+_UNKNOWN: Final = (
+    "raftcoord 0.3 used this database through a symbolic link, and may have lost the record of this step's commit. "
+    "Retry the undo only if its request has failed, and otherwise give it up"
+)
+_SETTLE_MS_MAX: Final = 3_600_000
+
+
+def settled_ms(key_lifetime_ms: int, due_ms: int) -> int:
+    """The earliest final lookup for a call before ``due_ms``. A worker of release 0.3 pauses until then."""
+    return due_ms + min(key_lifetime_ms, _SETTLE_MS_MAX)
+
+
+def first_undo_ms(step: Job, result: str | None) -> int | None:
+    """When the undo of a step that was tried but has no ``undo_ms`` may have been sent, or None.
+
+    No undo is sent before its ``result`` is stored, if that can be stored.
+    """
+    return step.at_ms if result == step.result else None
+
+
+def was_taken_back(store: Store, step: Job) -> bool:
+    """Whether a committed transaction of release 0.3 has rolled this step back, which left no claim.
+
+    The key proves that no commit was lost, except in SQLite, where the step's file may be older than the key's.
+    """
+    return step.source is None and store.file is None and bool(store.keys(**step.request.columns(), txid=step.txid))
+
+
+def add_origins(store: Store, jobs: Jobs) -> None:
+    """Give the pending jobs of release 0.3.0 an origin, so that a later copy holds them."""
+    if jobs.table.has("origin"):
+        for page in jobs.pages(jobs.table.where(state=PENDING, origin=None)):
+            jobs.update(jobs.table.where(id=page, origin=None), origin=store.origin.without_label)
+
+
+def link_journal(connect: Callable[[Path], DriverSession], home: Path, former: Path, path: Path) -> None:
+    """Make ``former`` a link to ``path``, the second file of a SQLite home.
+
+    If ``home`` is a symbolic link, release 0.3 keeps that file next to it. Its running processes follow the new link.
+    """
+    if not former.exists():
+        with suppress(OSError):  # only those processes need it
+            former.symlink_to(path)
+    elif former.resolve() != path:
+        _merge(connect, home, former, path)
+
+
+def _merge(connect: Callable[[Path], DriverSession], home: Path, former: Path, path: Path) -> None:
+    """Copy the rows of ``former`` to ``path``, and replace it while it is locked. It can be repeated after a crash."""
+    link = Path(f"{former}.{secrets.token_hex(8)}")
+    link.symlink_to(path)
+    try:
+        with (
+            closing(connect(home)) as session,
+            closing(connect(former)) as source,
+            closing(connect(path)) as target,
+        ):
+            schema.create(target, "", tables.journal_tables(target.database, ""))
+            try:
+                execute(session, "BEGIN IMMEDIATE")  # a step of release 0.3 would fail if it wrote its intent now
+            except SqlError:  # the caller may have that lock itself
+                execute(session, "BEGIN")
+            execute(source, "BEGIN IMMEDIATE")
+            if former.resolve() == path:
+                return
+            execute(target, "BEGIN IMMEDIATE")
+            for name in (tables.STEPS, tables.ATTEMPTS):
+                table = Table(target.database, name)
+                columns = [each for each in schema.columns_of(source, "", name) if each != "seal"]
+                for row in source.run(table.select(", ".join(columns), "1 = 1")) if columns else ():
+                    target.run(table.insert_new(dict(zip(columns, row, strict=True))))
+            _check_open_steps(target, session)
+            execute(target, "COMMIT")
+            link.replace(former)
+    except ConnectionLost:
+        if former.resolve() != path:  # otherwise another process has merged it
+            raise
+    finally:
+        link.unlink(missing_ok=True)
+
+
+def _check_open_steps(journal: DriverSession, home: DriverSession) -> None:
+    """A worker with another second file may have deleted their claims, so a missing claim does not prove an abort."""
+    steps, claims, keys = (Table(home.database, name) for name in (tables.STEPS, tables.CLAIMS, tables.KEYS))
+    now_ms = int(execute(journal, f"SELECT {home.database.statements.steps.now_ms}", reads=True).rows[0][0])
+    ((shortest_ms,),) = home.run(keys.select("min(due_ms - at_ms)", "1 = 1"))
+    kept_ms = int(shortest_ms or limits.REQUEST_KEY_S_DEFAULT * 1000)  # after that, a missing key proves nothing
+    columns = f"id, request_key, scope, request_key <> '' AND at_ms > {now_ms - kept_ms}"
+    is_called = f"{steps.where(state=JobState.OPEN)} AND (result IS NOT NULL OR due_ms <= {now_ms})"
+    for step_id, key, scope, has_key in journal.run(steps.select(columns, is_called)):
+        same = steps.where(id=step_id)
+        owners = home.run(claims.select("owner", same))
+        if owners and owners != [(UNDO,)]:
+            commit = Transition.COMMIT.sql(same, now_ms, is_step=True)
+            journal.run(steps.update(*commit, result=None, due_ms=now_ms + kept_ms))
+        elif not has_key or home.run(keys.select("1", keys.where(request_key=key, scope=scope))):
+            hold = Transition.HOLD_UNSAFE.sql(same, now_ms, is_step=True)
+            journal.run(steps.update(*hold, last_error=_UNKNOWN, changed_ms=now_ms))

@@ -1,0 +1,408 @@
+"""The state machine of steps and tasks. This module performs no I/O.
+
+    a step    open -> committed, or refused
+              open -> undoing -> undone
+                      undoing -> recheck -> undoing, or not-called
+    a task    waiting -> done, or refused
+    both      unfinished -> held -> unfinished
+              unfinished or held -> given-up
+
+The column ``owner`` refines the state:
+
+    the row's txid    the undo was never tried, and waits until ``due_ms`` for the transaction or a retry
+    in-line           the undo was never tried, and waits only for the later steps
+    a lease           a try runs until ``due_ms``: 16 hex digits, and one "!" for each expired lease in a row
+    (empty)           the job waits for its next try; in a held row, no automatic action is safe
+    operator          an operator has allowed one try, even with an expired key
+    paused            held; a release makes it undoing or waiting
+    paused-recheck    held; a release makes it recheck
+    paused-open       held; a release makes it open, because no claim has shown its outcome
+
+Two timestamps are also flags. ``settled_ms`` is 0 after a repeat with an expired key. A failed row whose ``due_ms``
+equals its ``changed_ms`` was retried by an operator.
+
+Workers of earlier releases share these rows, so the encoding is permanent. Other modules read it through the properties
+of ``Job`` and the SQL conditions here, and change it through the table ``Transition``.
+"""
+
+from __future__ import annotations
+
+import enum
+import secrets
+from collections.abc import Mapping
+from typing import Final, NamedTuple
+
+Value = str | int | None
+
+UNINDEXED_STATE: Final = "LOWER(state)"
+"""When an outage begins, the statistics show no unfinished rows. A query for one row could then use the index on the
+state, and read the whole backlog.
+"""
+
+
+class JobState(enum.StrEnum):
+    """The state of a step or a task. The values are stored: never change them."""
+
+    OPEN = "open"
+    """The step's transaction is running or has died, or its commit was not noted yet. A retry can take it over."""
+    UNDOING = "undoing"
+    """The step must be undone."""
+    RECHECK = "recheck"
+    """The step's look-up found no call. It is repeated later, because the call may still arrive at the provider."""
+    WAITING = "waiting"
+    """The task must run."""
+    HELD = "held"
+    """Only an operator continues it."""
+    COMMITTED = "committed"
+    UNDONE = "undone"
+    REFUSED = "refused"
+    """The step or task raised Refused."""
+    NOT_CALLED = "not-called"
+    DONE = "done"
+    GIVEN_UP = "given-up"
+    """An operator has decided that it is not tried again."""
+
+
+UNFINISHED: Final = (JobState.OPEN, JobState.UNDOING, JobState.RECHECK, JobState.WAITING)
+PENDING: Final = (*UNFINISHED, JobState.HELD)
+FINISHED: Final = tuple(state for state in JobState if state not in PENDING)
+
+
+def has_state(*states: JobState) -> str:
+    """The condition that a row, which is found by its id, has one of these states."""
+    listed = ", ".join(f"'{each}'" for each in states)
+    return f"{UNINDEXED_STATE} IN ({listed})"
+
+
+# -- the encoding ------------------------------------------------------------------------------------------------------
+
+_IN_LINE: Final = "in-line"
+_FORCED: Final = "operator"
+_PAUSED: Final = "paused"
+_PAUSED_RECHECK: Final = "paused-recheck"
+_PAUSED_OPEN: Final = "paused-open"
+_LEASE_LENGTHS: Final = range(16, 32)
+"""A txid is longer than a lease, and every other owner must be shorter."""
+_CALLED_TWICE: Final = 0
+
+HAS_LEASE: Final = f"LENGTH(owner) BETWEEN {_LEASE_LENGTHS[0]} AND {_LEASE_LENGTHS[-1]}"
+IS_ACTIVE: Final = "state <> 'open' AND (state <> 'recheck' OR owner <> '')"
+"""The condition that a pending row waits neither for its transaction nor for its next lookup."""
+_UNTRIED: Final = f"owner IN (txid, '{_IN_LINE}')"
+_CAN_END: Final = "state <> 'held' OR owner <> ''"
+"""The end of a try is recorded even if an operator has held the row during it."""
+_RESUMES: Final = "state IN ('recheck', 'not-called') OR (state = 'held' AND owner = '')"
+"""A late result resumes these rows. An operator's hold stays."""
+
+_HELD_OWNER: Final = (
+    f"CASE WHEN state = 'open' THEN '{_PAUSED_OPEN}' WHEN {_UNTRIED} THEN owner "
+    f"WHEN state = 'recheck' THEN '{_PAUSED_RECHECK}' ELSE '{_PAUSED}' END"
+)
+_LAST_SECOND: Final = "{now} - (at_ms & 1023)"
+"""Workers are slower to read many rows that have the same ``due_ms``."""
+_NO_OWNER: Final = "owner = ''"
+_END_LEASE: Final = f"owner = CASE WHEN state = 'held' THEN '{_PAUSED}' ELSE '' END"
+_CLEAR_HOLD: Final = "last_error = CASE WHEN failures > 0 THEN last_error END"
+_RELEASE: Final = (_CLEAR_HOLD, f"due_ms = {_LAST_SECOND}")
+_ERASE: Final = (_NO_OWNER, "arguments = NULL", "changed_ms = {now}")
+
+CANCELLED: Final[Mapping[str, Value]] = {"state": JobState.NOT_CALLED, "arguments": None, "due_ms": 0}
+"""The columns of a task that was rolled back inside its transaction. A worker deletes it."""
+
+
+def first_owner(state: JobState, txid: str) -> str:
+    """The owner of a row that the transaction ``txid`` creates."""
+    return txid if state is JobState.OPEN else ""
+
+
+def new_lease(deaths: int = 0) -> str:
+    """The owner for a try that follows ``deaths`` expired leases."""
+    return secrets.token_hex(8) + "!" * deaths
+
+
+class Stage(enum.IntEnum):
+    """Why a row is due."""
+
+    FIRST = 0
+    """It has not failed, or an operator has removed its pause."""
+    REPEAT = 1
+    EXPIRED = 2
+    """Its lease has expired."""
+
+    @property
+    def condition(self) -> str:
+        return f"{STAGE} = {self}"
+
+
+STAGE: Final = (
+    f"CASE WHEN {HAS_LEASE} THEN {Stage.EXPIRED} "
+    f"WHEN failures > 0 AND due_ms > changed_ms THEN {Stage.REPEAT} ELSE {Stage.FIRST} END"
+)
+
+# -- the transitions ---------------------------------------------------------------------------------------------------
+
+
+class Rule(NamedTuple):
+    """One UPDATE. In its SQL, ``{now}`` stands for the database's time."""
+
+    before: tuple[JobState, ...]
+    after: JobState | None = None
+    """None keeps the state. For a step, WAITING stands for UNDOING."""
+    sets: tuple[str, ...] = ()
+    only: str = "1 = 1"
+    """A further condition for the whole change."""
+    when: str = ""
+    """A further condition for the change of the state alone."""
+
+
+_OPEN: Final = (JobState.OPEN,)
+_HELD: Final = (JobState.HELD,)
+
+
+@enum.unique
+class Transition(enum.Enum):
+    """The changes of a stored job. The caller selects the rows, and supplies values such as a time or an error."""
+
+    # By the step's request
+    RESTART_GRACE = Rule(_OPEN, sets=("owner = txid", "last_error = NULL", "changed_ms = 0"))
+    TAKE_OVER = Rule(_OPEN)
+    """The caller supplies the retry's txid, which is also the owner."""
+    SUPERSEDE = Rule(_OPEN, JobState.UNDOING, (f"owner = '{_IN_LINE}'",))
+    SUPERSEDE_RUNNING = Rule(_OPEN, JobState.UNDOING)
+    """The step keeps its grace period, because a repeat would meet the first call."""
+    REFUSE = Rule(UNFINISHED, JobState.REFUSED, _ERASE, only="result IS NULL")
+    STORE_LATE_RESULT = Rule(
+        (*PENDING, JobState.NOT_CALLED),
+        JobState.UNDOING,
+        (
+            f"due_ms = CASE WHEN {_RESUMES} THEN {{now}} ELSE due_ms END",
+            f"owner = CASE WHEN {_RESUMES} THEN '{_IN_LINE}' WHEN owner = '{_PAUSED_RECHECK}' THEN txid ELSE owner END",
+        ),
+        only="result IS NULL",
+        # MariaDB has already assigned due_ms and owner when it evaluates this.
+        when=f"{_RESUMES} OR (state = 'held' AND owner = '{_IN_LINE}' AND due_ms = {{now}})",
+    )
+
+    # After the step's claim has shown the outcome
+    COMMIT = Rule(_OPEN + _HELD, JobState.COMMITTED, (*_ERASE, "last_error = NULL"))
+    ABORT = Rule(
+        _OPEN + _HELD,
+        JobState.UNDOING,
+        (f"owner = CASE WHEN owner = '{_PAUSED_OPEN}' THEN '{_IN_LINE}' ELSE owner END",),
+        when="state = 'open'",
+    )
+
+    # By the worker or program that tries the job
+    WAIT_IN_LINE = Rule(UNFINISHED, sets=(f"owner = '{_IN_LINE}'",))
+    LEASE = Rule(UNFINISHED)
+    LEASE_FIRST_UNDO = Rule(UNFINISHED, JobState.UNDOING, ("changed_ms = {now}", "last_error = NULL"))
+    """For both, the caller supplies ``new_lease``."""
+    RENEW = Rule(PENDING, only=_CAN_END)
+    REPEAT_EXPIRED_KEY = Rule(PENDING, sets=(f"settled_ms = {_CALLED_TWICE}",))
+    SEND_UNDO = Rule(UNFINISHED, JobState.UNDOING)
+    FIND_NOTHING = Rule(
+        UNFINISHED, JobState.RECHECK, (_NO_OWNER, "failures = 0", "last_error = NULL"), only="result IS NULL"
+    )
+    END_LOOKUPS = Rule(UNFINISHED, JobState.NOT_CALLED, _ERASE, only="result IS NULL")
+    GIVE_BACK = Rule(PENDING, sets=("due_ms = at_ms", _END_LEASE), only=_CAN_END)
+    END_TRY = Rule(PENDING, sets=(_END_LEASE,), only=_CAN_END)
+    FINISH = Rule(PENDING, sets=_ERASE, only=_CAN_END)
+    """The caller supplies the final state."""
+    HOLD_UNSAFE = Rule(PENDING, JobState.HELD, (_NO_OWNER,), only=_CAN_END)
+    HOLD_RESTORED = Rule(UNFINISHED, JobState.HELD, (f"owner = {_HELD_OWNER}",))
+
+    # By an operator
+    RETRY = Rule(
+        UNFINISHED,
+        sets=(f"due_ms = CASE WHEN failures > 0 THEN changed_ms ELSE {_LAST_SECOND} END",),
+        only="owner = '' AND (failures > 0 OR state = 'recheck')",
+    )
+    HOLD = Rule(
+        UNFINISHED,
+        JobState.HELD,
+        (
+            f"owner = CASE WHEN {HAS_LEASE} THEN owner ELSE {_HELD_OWNER} END",
+            "last_error = COALESCE(last_error, 'an operator has held it')",
+        ),
+    )
+    RELEASE_OPEN = Rule(
+        _HELD, JobState.OPEN, (*_RELEASE, "owner = txid", "changed_ms = 0"), only=f"owner = '{_PAUSED_OPEN}'"
+    )
+    """A worker checks the step against the ledger, and then claims it."""
+    RELEASE_NOT_DUE = Rule(
+        _HELD, JobState.WAITING, (_CLEAR_HOLD,), only=f"({HAS_LEASE} OR {_UNTRIED}) AND due_ms > {{now}}"
+    )
+    RELEASE_UNTRIED = Rule(_HELD, JobState.WAITING, _RELEASE, only=_UNTRIED)
+    RELEASE_RECHECK = Rule(_HELD, JobState.RECHECK, (*_RELEASE, _NO_OWNER), only=f"owner = '{_PAUSED_RECHECK}'")
+    RELEASE = Rule(_HELD, JobState.WAITING, (*_RELEASE, _NO_OWNER))
+    RELEASE_FORCED = Rule(_HELD, JobState.UNDOING, (*_RELEASE, f"owner = '{_FORCED}'"))
+    GIVE_UP_IDLE = Rule(PENDING, JobState.GIVEN_UP, _ERASE, only=f"NOT ({HAS_LEASE})")
+    GIVE_UP = Rule(PENDING, JobState.GIVEN_UP, _ERASE)
+
+    def sql(self, rows: str, now_ms: int, *, is_step: bool) -> list[str]:
+        """The condition, followed by the assignments. ``rows``: a condition that names ids or a request."""
+        rule: Rule = self.value
+        sets = list(rule.sets)
+        if after := JobState.UNDOING if is_step and rule.after is JobState.WAITING else rule.after:
+            # It comes last, because MariaDB's other assignments would read the new state.
+            sets.append(
+                f"state = CASE WHEN {rule.when} THEN '{after}' ELSE state END" if rule.when else f"state = '{after}'"
+            )
+        only, *sets = (each.format(now=now_ms) for each in (rule.only, *sets))
+        return [f"{rows} AND {has_state(*rule.before)} AND ({only})", *sets]
+
+
+def releases(*, is_forced: bool) -> tuple[Transition, ...]:
+    """The transitions that together release any held row. They must be applied in this order."""
+    return (
+        Transition.RELEASE_OPEN,
+        Transition.RELEASE_NOT_DUE,
+        Transition.RELEASE_UNTRIED,
+        Transition.RELEASE_RECHECK,
+        Transition.RELEASE_FORCED if is_forced else Transition.RELEASE,
+    )
+
+
+# -- the row -----------------------------------------------------------------------------------------------------------
+
+_COMMON: Final = (
+    "id, request_key, scope, name, arguments, state, owner, txid, at_ms, due_ms, failures, last_error, changed_ms, "
+    "source"
+)
+WITHOUT_VALUES: Final = _COMMON.replace("arguments", "NULL")
+IS_DUMPED: Final = "is_dumped"
+TASK_COLUMNS: Final = f"{_COMMON}, origin, {IS_DUMPED}, context, branches"
+STEP_COLUMNS: Final = (
+    f"{_COMMON}, origin, {IS_DUMPED}, context, NULL, number, digest, result, settled_ms, follows, undo_ms"
+)
+
+
+class RequestId(NamedTuple):
+    """Names a request across its attempts. Without a key, ``key`` is "" and ``scope`` is random."""
+
+    key: str
+    scope: str
+
+    def columns(self) -> dict[str, Value]:
+        return {"request_key": self.key, "scope": self.scope}
+
+
+class Job(NamedTuple):
+    """A step or a task. ``id`` is also its idempotency key, and ``txid`` the last attempt that ran or scheduled it.
+
+    ``arguments`` and ``result`` are erased when it is finished. Only steps have the fields from ``number`` on.
+    """
+
+    id: str
+    request_key: str
+    scope: str
+    name: str
+    arguments: str | None
+    state: JobState
+    owner: str
+    txid: str
+    at_ms: int
+    due_ms: int
+    failures: int
+    last_error: str | None
+    changed_ms: int = 0
+    """When it last failed or was finished, or when the first try of its undo began."""
+    source: str | None = None
+    """Identifies its function among those with the same name."""
+    origin: str | None = None
+    is_dumped: int = 0
+    """See origin.py for both."""
+    context: str | None = None
+    """The values of ``job_context``."""
+    branches: str | None = None
+    """The other databases of a task's transaction, separated by spaces."""
+    number: int = 0
+    """The order within the request."""
+    digest: str = ""
+    """A hash of the arguments, by which release 0.3.0 compares them."""
+    result: str | None = None
+    settled_ms: int = 0
+    """An empty lookup is final after this time and after the lifetime of the key."""
+    follows: int | None = None
+    """The highest number among the steps that had ended when this one began, or 0."""
+    undo_ms: int | None = None
+    """When the key of its undo was first used."""
+
+    @property
+    def request(self) -> RequestId:
+        return RequestId(self.request_key, self.scope)
+
+    @property
+    def was_tried(self) -> bool:
+        """Whether the undo of this step was ever leased."""
+        return self.owner not in (self.txid, _IN_LINE)
+
+    @property
+    def has_only_failed(self) -> bool:
+        """Whether neither the step nor its repeats have returned a result."""
+        return self.result is None and self.undo_ms is None and self.failures > self.deaths
+
+    @property
+    def deaths(self) -> int:
+        """How many leases in a row had expired before the present one."""
+        return self.owner.count("!")
+
+    @property
+    def is_pending(self) -> bool:
+        return self.state not in FINISHED
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether it would run, if an operator had not held it."""
+        return self.state is JobState.HELD and self.owner not in ("", _PAUSED_RECHECK)
+
+    @property
+    def was_held_open(self) -> bool:
+        """Whether it is held, and no claim has shown the outcome of its transaction."""
+        return self.state is JobState.HELD and self.owner == _PAUSED_OPEN
+
+    @property
+    def has_lease(self) -> bool:
+        """Whether the end of a try is not recorded. It may be running even if the lease has expired."""
+        return len(self.owner) in _LEASE_LENGTHS
+
+    @property
+    def is_in_line(self) -> bool:
+        """Whether its undo has its first try as soon as the later steps allow it."""
+        return self.owner == _IN_LINE
+
+    @property
+    def is_forced(self) -> bool:
+        """Whether an operator has allowed its next try, whatever the age of its keys."""
+        return self.owner == _FORCED
+
+    @property
+    def needs_operator(self) -> bool:
+        """Whether raftcoord has held it because no automatic action is safe."""
+        return self.state is JobState.HELD and not self.owner
+
+    @property
+    def is_unproven(self) -> bool:
+        """Whether it is held because the proof of its commit may be lost."""
+        return self.needs_operator and not self.failures
+
+    @property
+    def was_called_twice(self) -> bool:
+        """Whether the step was repeated after its key had expired. It must have been read with its values."""
+        return self.settled_ms == _CALLED_TWICE
+
+    def has_grace(self, now_ms: int) -> bool:
+        """Whether the undo of an untried step still waits for its transaction or a retry."""
+        return not self.is_in_line and self.due_ms > now_ms
+
+    def is_leased(self, now_ms: int) -> bool:
+        return self.has_lease and self.due_ms > now_ms
+
+    def came_after(self, other: Job) -> bool:
+        """Whether this step may depend on ``other``."""
+        return other.number < self.number if self.follows is None else other.number <= self.follows
+
+    def row(self, *, is_step: bool) -> dict[str, Value]:
+        """The columns for an INSERT."""
+        names = (STEP_COLUMNS if is_step else TASK_COLUMNS).split(", ")
+        return {name: getattr(self, name) for name in names if name not in ("NULL", IS_DUMPED)}
