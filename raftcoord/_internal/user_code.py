@@ -20,7 +20,6 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-import dis
 import inspect
 import threading
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
@@ -170,16 +169,6 @@ def check_signature(function: object, parameters: Sequence[str], keywords: Seque
             f"raftcoord calls {name} with ({expected}), which does not match its parameters "
             f"({', '.join(signature.parameters)}): {error}"
         ) from None
-
-
-def ignores_first_argument(function: Callable[..., Any]) -> bool:
-    """Whether the code of ``function`` certainly never reads its first parameter."""
-    code = getattr(inspect.unwrap(function), "__code__", None)
-    if not inspect.iscode(code) or code.co_argcount <= (position := int(inspect.ismethod(function))):
-        return False
-    name = code.co_varnames[position]
-    used = (each.argval for each in dis.get_instructions(code))
-    return not any(name in each if isinstance(each, tuple) else each == name for each in used)
 
 
 def name_of(function: object) -> str:

@@ -7,6 +7,7 @@ An undo needs the step's result. If that is unknown, the provider is asked:
 
     the lookup finds nothing         it is repeated until the key's lifetime ends, because searches lag
     the repeat fails or is refused   it is repeated and listed: a 429 shows nothing about the first call
+    the lookup finds another's call  the step is held, because the undo could refund a committed order
     the key's lifetime has ended     the step is held, because the provider would treat a repeat as a new call
 
 The undo's own key has the same lifetime, from its first use.
@@ -31,6 +32,7 @@ from raftcoord.steps.states import UNFINISHED, Job, JobState, RequestId, Transit
 from raftcoord.steps.store import Store
 from raftcoord.steps.tables import UNDO
 from raftcoord.steps.tries import Tries
+from raftcoord.types import TxId
 
 UNKNOWN: Final = object()
 """Stands for the result of a call whose response was not received."""
@@ -269,7 +271,6 @@ class Undoer:
 
     def _find_result(self, job: Job, step: Step[..., Any], *, is_forced: bool) -> Any:
         """Ask the provider for the result. UNKNOWN: the lookup has found nothing, and the row was updated."""
-        assert job.arguments is not None
         now_ms = self._store.now_ms()
         if step._lookup is None and not may_repeat(step, now_ms - job.at_ms):
             if not is_forced:
@@ -280,40 +281,37 @@ class Undoer:
             self._steps.apply(Transition.REPEAT_EXPIRED_KEY, self._steps.table.where(id=job.id))
         if hook := failure_points.hook:
             hook.in_job(_asking("before", step, job))
-        try:
-            with context.restoring(job.context):
-                result = ask_provider(step, job.id, job.arguments)
-        except Exception as error:
-            asked = "repeat" if step._lookup is None else "lookup"
-            raise UnknownResult(
-                f"the step may have had an effect, but its result is unknown because the {asked} raised "
-                f"{error_text(error)}"
-            ) from error
+        result = _ask(step, job, job.id)
         if hook := failure_points.hook:
             hook.in_job(_asking("after", step, job))
         if result is UNKNOWN:
             self._not_found(job, now_ms, max(job.settled_ms, job.at_ms + step._key_lifetime_ms))
-        elif step._lookup is not None and not is_forced and user_code.ignores_first_argument(step._lookup):
-            self._check_only_call(job)
+        elif step._lookup is not None and not is_forced:
+            self._check_own_result(job, step, result)
         return result
 
-    def _check_only_call(self, job: Job) -> None:
+    def _check_own_result(self, job: Job, step: Step[..., Any], result: Any) -> None:
         """A lookup that searches by an order's number also finds the effect of the customer's retry."""
-        where = self._steps.table.where
         if self._store.now_ms() - job.at_ms >= self._store.kept_ms:
+            others, whose = [], "a later retry, whose records have expired"
+        elif (other := self._similar_step(job)) is not None:
+            others, whose = [other.id], f"step {other.id}"
+        else:
+            return
+        if not _belongs_to_key(step, job, result, others):
             raise _NeedsOperator(
-                "the step's lookup does not use the key, so it may have found the result of a later retry of the "
-                "request. raftcoord no longer has the records needed to check this. Check the provider's records, "
-                "then run `raftcoord job give-up` or `raftcoord job retry`"
+                f"the lookup also finds a result for other keys, so it may belong to {whose}. Make the lookup search "
+                "by key and use `raftcoord job retry`, or check the provider's records and use `raftcoord job give-up`"
             )
+
+    def _similar_step(self, job: Job) -> Job | None:
+        """A call of the same function that is or may be committed: in the same request, or with the same arguments."""
+        where = self._steps.table.where
         standing = where(name=job.name, state=(JobState.OPEN, JobState.COMMITTED))
         for similar in (where(**job.request.columns()), f"id > '{job.id}' AND {where(digest=job.digest)}"):
             for other in self._steps.select(f"{similar} AND {standing} LIMIT 1", has_values=False):
-                raise _NeedsOperator(
-                    f"the step's lookup does not use the key, so its result may belong to step {other.id}. Make the "
-                    "lookup search by key and use `raftcoord job retry`, or check the provider's records and use "
-                    "`raftcoord job give-up`"
-                )
+                return other
+        return None
 
     def _not_found(self, job: Job, asked_ms: int, last_ms: int) -> None:
         """A program that was only paused can store a result at any moment. Then the row must stay."""
@@ -323,6 +321,45 @@ class Undoer:
             return
         pause_ms = min(max((asked_ms - job.at_ms) // 2, limits.JOB_RETRY_MS_MIN), _LOOKUP_PAUSE_MS_MAX)
         self._steps.apply(Transition.FIND_NOTHING, row, due_ms=min(asked_ms + pause_ms, last_ms))
+
+
+def _belongs_to_key(step: Step[..., Any], job: Job, result: Any, others: list[str]) -> bool:
+    """Whether the lookup finds a different result for another step's key, or nothing for a key that was never used.
+
+    The other step's result comes from the lookup too: its stored one is erased, and may have had another form. Equal
+    results alone prove nothing, because two reservations can both return the same item and quantity.
+    """
+    own = _comparable(result)
+    for key in (*others, unused := str(TxId.new())):
+        found = _ask(step, job, key)
+        differs = (key == unused) if found is UNKNOWN else (_comparable(found) != own)
+        if differs:
+            # The key must be the cause, and not a timestamp in the result or a search that has stopped working.
+            if (again := _ask(step, job, job.id)) is UNKNOWN:
+                raise UnknownResult("the lookup found the step's result, but found nothing when it was repeated")
+            if found is UNKNOWN or _comparable(again) == own:
+                return True
+    return False
+
+
+def _comparable(result: Any) -> str | None:
+    """A hash of ``result``, or None if it cannot be stored."""
+    with suppress(LocalProtocolError):
+        return values.typed_digest(result)
+    return None
+
+
+def _ask(step: Step[..., Any], job: Job, key: str) -> Any:
+    """``ask_provider`` with the job's arguments and context. Raises UnknownResult."""
+    assert job.arguments is not None
+    try:
+        with context.restoring(job.context):
+            return ask_provider(step, key, job.arguments)
+    except Exception as error:
+        asked = "repeat" if step._lookup is None else "lookup"
+        raise UnknownResult(
+            f"the step may have had an effect, but its result is unknown because the {asked} raised {error_text(error)}"
+        ) from error
 
 
 def _asking(when: failure_points.When, step: Step[..., Any], job: Job) -> Point:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import logging
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Any
@@ -33,6 +35,38 @@ def test_lookup_that_ignores_the_key_does_not_refund_the_retry(shop: Shop, provi
     shop.store.delete_expired()
     shop.store.steps.update("state = 'held'", state="undoing", at_ms=1)
     assert len(shop.run_worker()) == len(provider.paid) == bool(retry), "the same after the retry's row has expired"
+
+
+@SQLITE
+def test_lookup_is_judged_by_its_results(shop: Shop) -> None:
+    def outcome(name: str, lookup: Any, *, has_arrived: bool) -> tuple[str, int]:
+        """The first call times out, and the retry commits. Returns the first call's state and the number of undos."""
+        keys, visible, undone = [], {}, []
+        debit = raftcoord.step(name=name)(lambda key: keys.append(key) or keys[1])
+        debit.undo(lambda key, result: undone.append(result))
+        debit.lookup(lambda key: lookup(key, visible) if visible else None)
+        for _ in range(2):
+            with suppress(IndexError):
+                shop.client.run(lambda tx: tx.step(debit), key=name, timeout=60)
+        visible.update({key: key for key in (keys if has_arrived else keys[1:])}, order=keys[1])
+        shop.run_worker()
+        return shop.store.steps.get(keys[0]).state, len(undone)
+
+    for name, lookup in {
+        "logs-its-key": lambda key, charges: logging.getLogger("shop").debug(key) or charges["order"],
+        "falls-back-to-order": lambda key, charges: charges.get(key, charges["order"]),
+        "by-order-with-time": lambda key, charges: (charges["order"], time.monotonic_ns()),
+        "by-order-unstorable": lambda key, charges: object(),
+    }.items():
+        assert outcome(name, lookup, has_arrived=False) == ("held", 0), name
+    for name, lookup in {
+        "by-key": lambda key, charges: charges.get(key),
+        "by-key-or-error": lambda key, charges: charges[key],
+        "by-key-with-time": lambda key, charges: charges.get(key) and time.monotonic_ns(),
+        "by-key-with-equal-results": lambda key, charges: charges.get(key) and ("book", 1),
+    }.items():
+        assert outcome(name, lookup, has_arrived=True) == ("undone", 1), name
+    assert outcome("stops-finding", lambda key, charges: charges.pop("order", None), has_arrived=False)[1] == 0
 
 
 @SQLITE

@@ -364,13 +364,15 @@ def test_step_is_not_called_after_another_branch_has_failed(shop: Shop, provider
 
 
 @SQLITE
-def test_step_that_uses_an_enlisted_connection_gets_a_warning(shop: Shop) -> None:
-    with shop.client.transaction() as tx:
-        orders = shop.spend(tx)
-        reading = raftcoord.step(name="reading")(lambda key: orders.execute("SELECT 1").fetchone())
-        reading.undo(lambda key, result: None)
-        with pytest.warns(RuntimeWarning, match="the step reading uses the database connection"):
-            tx.step(reading)
+@pytest.mark.filterwarnings("error::RuntimeWarning")
+def test_step_that_only_names_an_enlisted_connection_gets_no_warning(
+    shop: Shop, provider: Provider, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with shop.client.transaction(timeout=60) as tx:
+        monkeypatch.setitem(globals(), "charges", shop.spend(tx))
+        counting = raftcoord.step(name="counting")(lambda key: len(provider.charges))
+        counting.undo(lambda key, result: None)
+        assert tx.step(counting) == 0
 
 
 @pytest.mark.parametrize("driver", ["psycopg"], indirect=True)

@@ -350,8 +350,6 @@ class StepCalls:
                 await hook.in_transaction(Point("before", "step", step.name, intent.id), self._coordinator)
             try:
                 with self._operations.in_step(step.name):
-                    if self._coordinator.has_connection(_named_objects(step.function)):
-                        self._operations.warn_in_step()
                     result = await run(step.function, intent.id, *call.args, **call.kwargs)
             except step._refusals as refusal:
                 if is_first:  # a refused repeat shows nothing about the first call
@@ -390,16 +388,3 @@ def _may_have_effect(job: Job) -> bool:
 
 async def _call_here(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     return user_code.call(function, *args, **kwargs)
-
-
-def _named_objects(function: Callable[..., Any]) -> list[object]:
-    """The objects that the code of ``function`` names. A driver's connection has no hook that shows its use."""
-    inner = inspect.unwrap(function)
-    if (code := getattr(inner, "__code__", None)) is None or not inspect.iscode(code):
-        return []
-    places = inner.__globals__, getattr(getattr(function, "__self__", None), "__dict__", {})
-    found = [place[name] for place in places for name in code.co_names if name in place]
-    for cell in inner.__closure__ or ():
-        with suppress(ValueError):  # the variable has no value yet
-            found.append(cell.cell_contents)
-    return found
