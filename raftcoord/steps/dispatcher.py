@@ -2,6 +2,9 @@
 
 Tasks are leased in batches. An undo is leased by the thread that runs it, after it has checked the claim and the order
 of the steps. So is a job whose earlier lease has expired, because that counts as a try.
+
+A lease also runs out while the database is locked or down. So before a worker takes an expired lease, it writes to the
+table, and then gives the owner time to renew it.
 """
 
 from __future__ import annotations
@@ -12,6 +15,7 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
+from time import sleep
 from typing import Final
 
 from raftcoord import limits
@@ -37,10 +41,13 @@ _DELAY_MS_MAX: Final = 60_000
 """How late the pauses of a failing function may make a repeat. The cause may be in some of its jobs alone (ms)."""
 _RECORD_S: Final = 0.05
 """How long a busy worker collects finished tasks for one statement (s)."""
+_GRACE_SHARE: Final = 0.1
+"""The share of a lease's length for which an expired lease can still be renewed once the table is writable."""
+_STOPPED: Final = "its worker was stopped during a try"
 
 
 class Dispatcher(Tries):
-    """One thread calls ``fetch``, ``record`` and ``renew``. They raise SqlError or ConnectionLost."""
+    """One thread calls ``fetch``, ``record``, ``renew`` and ``abandon``. They raise SqlError or ConnectionLost."""
 
     def __init__(
         self,
@@ -67,6 +74,8 @@ class Dispatcher(Tries):
         self._unstarted: list[Job] = []
         """The leased tasks to give back."""
         self._record_at = 0.0
+        self._writable_ms: dict[Kind, int] = {"task": -1, "step": -1}
+        """When this worker last checked that it can write to each table."""
 
     @property
     def is_busy(self) -> bool:
@@ -132,6 +141,16 @@ class Dispatcher(Tries):
         if jobs := list(self._leased[kind].copy().values()):
             self.backlogs[kind].jobs.renew(jobs)
 
+    def abandon(self, kind: Kind) -> None:
+        """End the leases at an orderly stop, so that they do not count as deaths.
+
+        The jobs may run until the process exits, so their rows are not due before the leases would have expired.
+        """
+        jobs, running = self.backlogs[kind].jobs, list(self._leased[kind].copy().values())
+        if running and jobs.end_leases(running, last_error=_STOPPED):
+            for name in {job.name for job in running}:
+                _log.warning("the worker stopped while the %s %s was running; it will be retried", jobs.noun, name)
+
     def _forget(self, kind: Kind, job: Job) -> None:
         if self._leased[kind].get(job.id) is job:  # it may have been leased again already
             self._leased[kind].pop(job.id, None)
@@ -179,10 +198,23 @@ class Dispatcher(Tries):
             self._scheduler.lane(kind, job.name).record(has_failed=not has_worked)
             return has_worked
 
+        if jobs.deaths_of(job) and not self._stays_expired(kind, job):
+            return
         is_last_try = jobs.deaths_of(job) == limits.JOB_DEATHS_MAX - 1
         with self._scheduler.alone() if is_last_try else nullcontext(True) as may_run:
             if may_run:
                 super().run(jobs, job, call_with_lease)
+
+    def _stays_expired(self, kind: Kind, job: Job) -> bool:
+        """Wait until the owner could have renewed an expired lease. Returns whether this worker may take it."""
+        jobs, grace_ms = self.backlogs[kind].jobs, limits.JOB_LEASE_MS * _GRACE_SHARE
+        if self._writable_ms[kind] < job.due_ms:  # one wait serves all leases of a dead worker
+            jobs.touch(job)
+            self._writable_ms[kind] = self._store.now_ms()
+        passed_ms = max(0, self._store.now_ms() - self._writable_ms[kind])
+        sleep(max(0, grace_ms - passed_ms) / 1000)
+        is_expired = f"{jobs.unchanged(job)} AND due_ms <= {job.due_ms}"
+        return monotonic() < self._scheduler.stop_at and bool(jobs.columns("1", is_expired))
 
 
 def _unit(job: Job) -> RequestId | str:

@@ -208,6 +208,10 @@ class Jobs:
         self.apply(transition, unchanged, owner=owner, due_ms=now_ms + limits.JOB_LEASE_MS, **changes)
         return next(iter(self.select(self.unchanged(job._replace(owner=owner)))), None)
 
+    def touch(self, job: Job) -> None:
+        """Write the row without changing it. This waits or fails whenever a renewal would."""
+        self.update(self.table.where(id=job.id), "due_ms = due_ms")
+
     def renew(self, jobs: Collection[Job]) -> None:
         """Extend the leases."""
         self.apply(Transition.RENEW, self._still_leased(jobs), due_ms=self._now_ms() + limits.JOB_LEASE_MS)

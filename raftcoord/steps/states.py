@@ -152,7 +152,7 @@ class Rule(NamedTuple):
     only: str = "1 = 1"
     """A further condition for the whole change."""
     when: str = ""
-    """A further condition for the change of the state alone."""
+    """A further condition that applies only to the change of the state."""
 
 
 _OPEN: Final = (JobState.OPEN,)

@@ -327,7 +327,7 @@ def _belongs_to_key(step: Step[..., Any], job: Job, result: Any, others: list[st
     """Whether the lookup finds a different result for another step's key, or nothing for a key that was never used.
 
     The other step's result comes from the lookup too: its stored one is erased, and may have had another form. Equal
-    results alone prove nothing, because two reservations can both return the same item and quantity.
+    results prove nothing, because two reservations can both return the same item and quantity.
     """
     own = _comparable(result)
     for key in (*others, unused := str(TxId.new())):

@@ -44,6 +44,8 @@ _POLL_S: Final = 0.4
 _BUSY_POLL_S: Final = 0.05
 """The longest pause while jobs are running or waiting (s)."""
 _RENEW_S: Final = limits.JOB_LEASE_MS / 3000
+_RENEW_RETRY_S: Final = 0.2
+"""The pause after a failed renewal. It must be much shorter than the dispatcher's wait for an expired lease (s)."""
 _CLEAN_S: Final = 10.0
 """How often old rows are deleted (s)."""
 _ALWAYS_MS: Final = 1 << 62
@@ -79,7 +81,8 @@ class StepWorker:
         self._scheduler = Scheduler(self._threads, self._run_job, self._woken)
         self._dispatcher: Dispatcher | None = None
         self._has_checked = False
-        self._renew_at = self._clean_at = self._poll_at = 0.0
+        self._renew_at: dict[Kind, float] = {"task": 0.0, "step": 0.0}
+        self._clean_at = self._poll_at = 0.0
 
     def start(self) -> None:
         """Start the threads, unless this process has done so. At exit, the process waits as in ``close``."""
@@ -170,6 +173,8 @@ class StepWorker:
                 self._woken.wait(self._pause_s(dispatcher, is_stopping=is_stopping))
         self._scheduler.close()
         self._try(partial(dispatcher.record, is_last=True))
+        for kind in dispatcher.backlogs:
+            self._try(dispatcher.abandon, kind)
 
     def _connect(self) -> bool:
         store = self._home.open()
@@ -185,20 +190,23 @@ class StepWorker:
     def _round(self, dispatcher: Dispatcher) -> bool:
         """Hand out the work that is due. Returns whether more may be due at once."""
         now, has_more = monotonic(), False
-        if is_renewal := now >= self._renew_at:
-            self._renew_at = now + _RENEW_S
         if is_poll := now >= self._poll_at:
             self._poll_at = now + _POLL_S
         if is_woken := self._has_new_tasks and now >= self._pace.next_at:
             self._has_new_tasks = False
             self._pace.count()
         for kind in dispatcher.backlogs:
-            if is_renewal and self._try(dispatcher.renew, kind):
-                self._renew_at = now
+            self._try(self._renew, dispatcher, kind)
             if (hook := failure_points.hook) and hook.is_repeatable:
                 continue
             has_more |= self._try(partial(dispatcher.fetch, kind, surveys=is_poll or (is_woken and kind == "task")))
         return self._try(dispatcher.record) or has_more
+
+    def _renew(self, dispatcher: Dispatcher, kind: Kind) -> None:
+        if (now := monotonic()) >= self._renew_at[kind]:
+            self._renew_at[kind] = now + _RENEW_RETRY_S
+            dispatcher.renew(kind)
+            self._renew_at[kind] = now + _RENEW_S
 
     def _pause_s(self, dispatcher: Dispatcher, *, is_stopping: bool) -> float:
         pause_s = min(self._poll_at, self._pace.next_at if self._has_new_tasks else self._poll_at) - monotonic()

@@ -364,3 +364,15 @@ def test_worker_command_asks_the_ledger(shop: Shop, tmp_path: Path) -> None:
         finally:
             worker.kill()
     assert "ledger records" in shop.steps()[0].last_error
+
+
+@SQLITE
+def test_named_copy_holds_the_jobs_that_it_migrates(
+    shop: Shop, provider: Provider, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    leave_jobs(shop)
+    make_old_tables(shop)
+    monkeypatch.setenv("RAFTCOORD_COPY", "staging")
+    shop.client = shop.new_client()
+    assert not shop.store.missing_columns
+    assert (effects(shop, provider), shop.problems()) == ((0, 0), HELD)

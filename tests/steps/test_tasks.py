@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import Any
 
 import pytest
@@ -13,6 +13,7 @@ from raftcoord.client.txn.coordinator import ClientCoordinator
 from raftcoord.outbox.messages import waiting_in
 from raftcoord.steps import setup, worker
 from raftcoord.steps.functions import TASKS
+from raftcoord.steps.siblings import Siblings
 from tests.steps.provider import CardDeclined, Provider, async_confirm, confirm, fail_once
 from tests.steps.shop import EACH, Shop
 from tests.support.until import until
@@ -104,8 +105,10 @@ def test_task_waits_for_the_commit_in_the_other_database(
         order.append(branch.gid)
         return branch.gid.branch != "orders" and await commit(self, branch)
 
-    monkeypatch.setattr(ClientCoordinator, "_commit_one", lose_orders)
     shop.client = shop.new_client(home="stock")
+    siblings = shop.enter_context(closing(Siblings(shop.client._settings.home.resources)))
+    assert not siblings._is_prepared("orders", "of an earlier task", worker.monotonic())
+    monkeypatch.setattr(ClientCoordinator, "_commit_one", lose_orders)
     with shop.client.transaction(timeout=60) as tx:
         for part in ("stock", "task", "orders") if is_enlisted_late else ("stock", "orders", "task"):
             tx.after_commit(confirm, 1) if part == "task" else shop.spend(tx, part)
@@ -115,7 +118,9 @@ def test_task_waits_for_the_commit_in_the_other_database(
     assert "committed in orders" in str(job.last_error)
     now_ms = shop.store.now_ms()
     assert job.due_ms <= now_ms + (now_ms - job.at_ms) // 4
+    is_early = siblings.have_committed(shop.store, job, worker.monotonic())
     shop.orders.sql(f"COMMIT PREPARED '{order[0]}'")
+    assert not is_early, "a worker that has listed the branches before must list them again"
     assert (shop.run_worker(), len(provider.mails)) == ([], 1)
 
 

@@ -211,7 +211,9 @@ def test_step_that_begins_while_the_worker_waits_for_a_claim_is_undone_first(
 
 
 DYING = """
-import os, sys, time, raftcoord
+import os, sys, time, raftcoord, raftcoord.steps.dispatcher
+
+raftcoord.steps.dispatcher._GRACE_SHARE = 0.01
 
 def die(*_):
     time.sleep(0.2)
