@@ -115,7 +115,8 @@ class Jobs:
             columns["due_ms"] = now_ms + self._kept_ms
             columns |= {"result": None} if self._is_step else {}
             columns |= {} if after is JobState.NOT_CALLED else {"context": None}  # a late result revives that row
-        return self.update(*transition.sql(rows, now_ms, is_step=self._is_step), **columns)
+        condition, *assignments = transition.sql(rows, now_ms, is_step=self._is_step)
+        return self.update(condition, *assignments, **columns)
 
     def insert(self, job: Job) -> None:
         self._run(self.table.insert_new, job.row(is_step=self._is_step))
