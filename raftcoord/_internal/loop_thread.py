@@ -9,7 +9,7 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import FIRST_COMPLETED, CancelledError, Future, wait
 from typing import Any, Final
 
-from raftcoord._internal import portable
+from raftcoord._internal import greenlets, portable
 
 CANCEL_S: Final = 1.0
 """How long cancelled tasks have to end (s).
@@ -53,6 +53,7 @@ class LoopThread:
                 work.close()
                 raise CancelledError
             if self._loop is None:
+                greenlets.isolate_event_loops()
                 self._loop = asyncio.new_event_loop()
                 threading.Thread(target=self._serve, args=(self._loop,), name=self._name, daemon=True).start()
             self._loop.call_soon_threadsafe(self._begin, work, result)

@@ -8,7 +8,7 @@ from collections.abc import Callable, Coroutine
 from inspect import isawaitable
 from typing import Any, Final, TypeVar, overload
 
-from raftcoord._internal import logs
+from raftcoord._internal import greenlets, logs
 from raftcoord._internal.env import monotonic
 
 _T = TypeVar("_T")
@@ -27,6 +27,7 @@ def fast() -> Callable[[], asyncio.AbstractEventLoop] | None:
 
 def unfrozen() -> asyncio.AbstractEventLoop:
     """An asyncio loop whose clock keeps running while a test freezes the time; see ``env.monotonic``."""
+    greenlets.isolate_event_loops()
     loop = asyncio.new_event_loop()
     loop.time = monotonic  # type: ignore[method-assign]
     return loop
@@ -34,6 +35,7 @@ def unfrozen() -> asyncio.AbstractEventLoop:
 
 def run(main: Coroutine[Any, Any, _T]) -> _T:
     """``asyncio.run`` on the fast loop."""
+    greenlets.isolate_event_loops()
     with asyncio.Runner(loop_factory=fast()) as runner:
         return runner.run(main)
 

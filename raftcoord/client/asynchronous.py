@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 from uuid import UUID
 
 from raftcoord import limits
-from raftcoord._internal import portable
+from raftcoord._internal import greenlets, portable
 from raftcoord._internal.env import Env
 from raftcoord._internal.sanitize import sanitize
 from raftcoord.api import fields, operations
@@ -90,6 +90,7 @@ def _cluster_id_of(config: Config, credentials: Path | None) -> str:
         async with AsyncClient.from_config(config, credentials=credentials) as client:
             return await client.cluster_id()
 
+    greenlets.isolate_event_loops()
     with ThreadPoolExecutor(1) as thread:
         return thread.submit(lambda: asyncio.run(ask())).result()
 

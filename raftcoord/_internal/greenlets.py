@@ -1,0 +1,46 @@
+"""Support for gevent, which runs all threads as greenlets of one real thread.
+
+asyncio records the running event loop per real thread. So while one greenlet runs a loop, all others appear to be
+inside it: Django refuses their queries, and they cannot run a second loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import sys
+import weakref
+from typing import Any
+
+
+def current() -> Any:
+    """Return the calling greenlet if gevent has replaced threads, and otherwise None."""
+    monkey = sys.modules.get("gevent.monkey")
+    return sys.modules["greenlet"].getcurrent() if monkey and monkey.is_module_patched("threading") else None
+
+
+def isolate_event_loops() -> None:
+    """Under gevent, make a running loop visible only in its own greenlet. Call it before starting a loop."""
+    if current() is not None:
+        _trace_switches(sys.modules["gevent"].get_hub())
+
+
+@functools.cache
+def _trace_switches(hub: Any) -> None:
+    """Wrapping ``select`` is not enough: a loop also yields when it logs, takes a lock or starts a thread."""
+    waiting: weakref.WeakKeyDictionary[Any, asyncio.AbstractEventLoop] = weakref.WeakKeyDictionary()
+    greenlet = sys.modules["greenlet"]
+    earlier = greenlet.gettrace()
+
+    def on_switch(event: str, greenlets: tuple[Any, Any]) -> None:
+        origin, target = greenlets
+        if target is hub:  # other switches, such as SQLAlchemy's, stay inside the loop
+            if (loop := asyncio._get_running_loop()) is not None:
+                waiting[origin] = loop
+                asyncio._set_running_loop(None)
+        elif target in waiting:
+            asyncio._set_running_loop(waiting.pop(target))
+        if earlier is not None:
+            earlier(event, greenlets)
+
+    greenlet.settrace(on_switch)
