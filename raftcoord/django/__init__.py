@@ -17,8 +17,20 @@ from __future__ import annotations
 from raftcoord.django.current import CurrentTransaction, tx
 from raftcoord.django.decorator import atomic
 from raftcoord.django.runtime import client
+from raftcoord.django.servers import start_worker, stop_worker
 from raftcoord.django.views import form_key
 from raftcoord.errors import Refused
 from raftcoord.steps.functions import step, task
 
-__all__ = ["CurrentTransaction", "Refused", "atomic", "client", "form_key", "step", "task", "tx"]
+__all__ = [
+    "CurrentTransaction",
+    "Refused",
+    "atomic",
+    "client",
+    "form_key",
+    "start_worker",
+    "step",
+    "stop_worker",
+    "task",
+    "tx",
+]

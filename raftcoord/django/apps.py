@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
-import sys
-import traceback
 from contextlib import closing
+from contextvars import ContextVar
 from datetime import datetime, timedelta
-from typing import Any
+from typing import Any, Final
 
 from django.apps import AppConfig
 from django.conf import settings
 from django.core import checks as django_checks
-from django.core.management import CommandError
+from django.core.management import CommandError, get_commands
 from django.core.signals import request_started
 from django.db import connections
-from django.db.models.signals import post_migrate
+from django.db.models.signals import post_migrate, pre_migrate
 from django.utils import timezone, translation
 
 from raftcoord.django import checks, conf, handover, rendering, runtime, servers
@@ -22,6 +21,9 @@ from raftcoord.errors import RaftcoordError
 from raftcoord.steps import setup
 from raftcoord.steps.context import job_context
 from raftcoord.steps.home import Home
+
+IS_FLUSHING: Final = ContextVar("raftcoord_is_flushing", default=False)
+"""Set by our ``flush``. Django's sends ``post_migrate`` only after the user has confirmed and the rows are deleted."""
 
 
 class RaftcoordConfig(AppConfig):  # type: ignore[misc]
@@ -36,7 +38,11 @@ class RaftcoordConfig(AppConfig):  # type: ignore[misc]
         django_checks.register(checks.check_servers, django_checks.Tags.database)
         django_checks.register(checks.check_pending_jobs, django_checks.Tags.database)
         django_checks.register(checks.check_deployment, "raftcoord", deploy=True)
+        django_checks.register(check_flush, "raftcoord")
+        pre_migrate.connect(runtime.begin_migration, sender=self)
         post_migrate.connect(create_tables, sender=self)
+        post_migrate.connect(runtime.end_migration, sender=self)
+        request_started.connect(servers.stop_worker_with_uvicorn)  # a program can import uvicorn after the project
         request_started.connect(runtime.start_worker_soon)
         request_started.connect(handover.watch_requests)
         rendering.skip_repeated_hooks()
@@ -59,17 +65,20 @@ def create_tables(using: str, **_: Any) -> None:
         if using == options.home:
             with closing(Home([resource])) as home:
                 store = home.open()
-                if _is_flush():
+                if IS_FLUSHING.get():
                     with store.reporting():
                         store.delete_keys_and_tasks()
     except RaftcoordError as error:
         raise CommandError(str(error)) from None
 
 
-def _is_flush() -> bool:
-    """The signal's arguments do not show it: data migrations send the same ones in order to create permissions."""
-    modules = (frame.f_globals.get("__name__") for frame, _ in traceback.walk_stack(sys._getframe()))
-    return "django.core.management.commands.flush" in modules
+def check_flush(**_: Any) -> list[Any]:
+    """Warn if another app's ``flush`` command hides ours."""
+    if (app := get_commands()["flush"]) in (RaftcoordConfig.name, "django.core"):
+        return []
+    message = f"the flush command of {app!r} does not delete raftcoord's keys and tasks"
+    hint = f"List 'raftcoord.django' before {app!r} in INSTALLED_APPS. Both commands then run."
+    return [django_checks.Warning(message, hint=hint, id="raftcoord.W007")]
 
 
 def _language() -> str | None:

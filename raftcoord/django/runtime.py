@@ -19,6 +19,7 @@ from django.db import close_old_connections
 from django.urls import get_resolver
 
 from raftcoord import limits
+from raftcoord._internal import greenlets
 from raftcoord._internal.env import monotonic
 from raftcoord._internal.user_code import await_result, awaiting_with
 from raftcoord.client.environment import credentials_file
@@ -32,7 +33,10 @@ from raftcoord.steps.worker import StepWorker
 _log: Final = logging.getLogger("raftcoord.django")
 
 _COMMANDS_WITHOUT_WORKER: Final = ("migrate", "shell", "shell_plus")
-"""Other requests' jobs must not run on half-migrated tables, or with the code of a shell that stays open."""
+"""Other requests' jobs must not run on half-migrated tables, or with the code of a shell that stays open.
+
+Django has no signal for a shell. ``migrate`` also runs the project's code before and after its two signals.
+"""
 _START_AGAIN_S: Final = 10.0
 """The shortest time between two attempts of requests to start the worker (s)."""
 
@@ -42,6 +46,11 @@ class _Process:
     client: Client | None = None
     starting: threading.Lock = field(default_factory=threading.Lock)
     start_at: float = 0.0
+    is_migrating: bool = False
+    is_deferred: bool = False
+    """A migration has created the client, so the worker has yet to start."""
+    is_stopped: bool = False
+    """Requests and transactions must not start the worker again."""
 
 
 _processes: Final[dict[int, _Process]] = {}
@@ -66,13 +75,29 @@ def client() -> Client:
                 "TestCase without a cluster instead, list every alias that the block uses, for example with databases "
                 '= "__all__"'
             )
-        start(limits.WORKER_THREADS_DEFAULT if _wants_worker() else 0)
+        process.is_deferred = _wants_worker() and process.is_migrating
+        start(limits.WORKER_THREADS_DEFAULT if _wants_worker() and not process.is_deferred else 0)
+    elif process.is_deferred and not process.is_migrating and not is_testing():
+        start(limits.WORKER_THREADS_DEFAULT)
     assert process.client is not None
     return process.client
 
 
 def _wants_worker() -> bool:
     return conf.load().worker and next(iter(sys.argv[1:]), "") not in _COMMANDS_WITHOUT_WORKER
+
+
+def begin_migration(**_: Any) -> None:
+    """Keep transactions from starting the worker.
+
+    A server still starts it, because no signal follows a migration that fails.
+    """
+    _process().is_migrating = True
+
+
+def end_migration(**_: Any) -> None:
+    """Let the next transaction start the worker."""
+    _process().is_migrating = False
 
 
 def start(threads: int) -> None:
@@ -83,7 +108,9 @@ def start(threads: int) -> None:
             process.client = _new_client(conf.load())
             atexit.register(process.client.close)
         shared = process.client._settings
-        if threads and shared.worker is None:
+        if threads:
+            process.is_deferred = False
+        if threads and shared.worker is None and not process.is_stopped:
             assert shared.home is not None
             shared.worker = StepWorker(shared.home, _around_job, threads)
             shared.worker.start()
@@ -91,6 +118,33 @@ def start(threads: int) -> None:
                 start_resolver(shared)
             with suppress(AttributeError, RuntimeError):  # asynchronous jobs need executors, which end before atexit
                 threading._register_atexit(shared.worker.close)  # type: ignore[attr-defined]
+
+
+def stop() -> None:
+    """Stop the worker and its resolver until ``resume``. The client stays open."""
+    process = _process()
+    with process.starting:
+        process.is_stopped, process.is_deferred = True, False
+        if process.client is None:
+            return
+        shared = process.client._settings
+        if shared.worker is not None:
+            shared.worker.close()
+        if shared.stop_resolver is not None:
+            shared.stop_resolver()
+        shared.worker = shared.stop_resolver = None
+
+
+def resume() -> None:
+    """Start the worker if this process should have one, even after ``stop``."""
+    _process().is_stopped = False
+    _start_if_wanted()
+
+
+def _start_if_wanted() -> None:
+    if not is_testing() and _wants_worker():
+        import_views()
+        start(limits.WORKER_THREADS_DEFAULT)
 
 
 def home_options(options: conf.AppSettings) -> dict[str, Any]:
@@ -127,7 +181,7 @@ def is_testing() -> bool:
 def start_worker_soon(after: Callable[[], None] = lambda: None, **_: Any) -> None:
     """Start the worker in the background, when ``after`` has returned."""
     process = _process()
-    if process.client is None and monotonic() >= process.start_at and not is_testing():
+    if (process.client is None or process.is_deferred) and monotonic() >= process.start_at and not is_testing():
         process.start_at = monotonic() + _START_AGAIN_S
         threading.Thread(target=_start_worker, args=(after,), name="raftcoord start", daemon=True).start()
 
@@ -135,9 +189,7 @@ def start_worker_soon(after: Callable[[], None] = lambda: None, **_: Any) -> Non
 def _start_worker(after: Callable[[], None]) -> None:
     try:
         after()
-        if _wants_worker():
-            import_views()
-            client()
+        _start_if_wanted()
     except Exception as error:
         _log.error("the worker could not start; a later request will try again: %s", error)
 
@@ -154,6 +206,7 @@ def awaiting_like_django() -> AbstractContextManager[None]:
 
 
 def _run(work: Coroutine[Any, Any, Any]) -> Any:
+    greenlets.isolate_event_loops()
     return async_to_sync(await_result)(lambda: work)
 
 

@@ -1,13 +1,15 @@
-"""Starts the worker when a web server has loaded the project, so that refunds do not wait for a request.
+"""Starts and stops the worker with a web server, so that refunds do not wait for a request and jobs can finish.
 
-Django has no signal for this, and scripts and tests import wsgi.py too. So only known servers count. In the others,
-the first request starts the worker.
+Django has no signal for either, and scripts and tests import wsgi.py too. So the stack is searched for a fixed list of
+servers. In the others, ``start_worker`` or the first request starts the worker. An exit hook stops it.
 """
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import os
+import signal
 import sys
 import threading
 import traceback
@@ -17,6 +19,7 @@ from typing import Any, Final
 
 from django.apps import apps
 
+from raftcoord._internal import greenlets
 from raftcoord.django import runtime
 
 _SERVERS: Final = ("gunicorn.workers.", "uvicorn.", "hypercorn.", "daphne.", "waitress.")
@@ -24,13 +27,65 @@ _SERVERS: Final = ("gunicorn.workers.", "uvicorn.", "hypercorn.", "daphne.", "wa
 _POLL_S: Final = 0.05
 
 
+def start_worker() -> None:
+    """Start this process's worker, for a server that raftcoord does not detect.
+
+    Call it in each serving process, after the fork and after Django is set up. It imports the URL configuration. It
+    does nothing if the worker is running or ``RAFTCOORD["WORKER"]`` is False, or in tests, ``migrate`` and ``shell``.
+
+    Raises:
+        ConfigError: The settings are invalid.
+        Unavailable: The local node could not start.
+    """
+    stop_worker_with_uvicorn()
+    runtime.resume()
+
+
+def stop_worker() -> None:
+    """Stop this process's worker, for a server that exits without running Python's exit hooks.
+
+    It blocks while the worker finishes the jobs that are due, for up to 8 seconds. Transactions still work afterwards,
+    and their jobs wait for another worker or for ``start_worker``.
+    """
+    runtime.stop()
+
+
 def start_worker_with_server() -> None:
     """Call it while Django is being set up."""
     callers = _modules(sys._getframe())
     if any(name.startswith(_SERVERS) for name in callers) or _is_runserver(callers):
-        runtime.start_worker_soon(after=functools.partial(_wait_until_loaded, threading.get_ident()))
+        runtime.start_worker_soon(functools.partial(_wait_until_loaded, threading.get_ident(), greenlets.current()))
     elif "gunicorn.arbiter" in callers:
         _start_in_gunicorn_workers()
+    if "waitress.runner" in callers or _is_runserver(callers):
+        _exit_on_sigterm()
+    stop_worker_with_uvicorn()
+
+
+def stop_worker_with_uvicorn(**_: Any) -> None:
+    """After its shutdown, uvicorn raises the signal again, which ends the process without exit hooks."""
+    if server := getattr(sys.modules.get("uvicorn.server"), "Server", None):
+        _wrap_shutdown(server)
+
+
+@functools.cache
+def _wrap_shutdown(server: Any) -> None:
+    shutdown = server.shutdown
+
+    @functools.wraps(shutdown)
+    async def shut_down_and_stop(self: Any, *arguments: Any, **keywords: Any) -> None:
+        await shutdown(self, *arguments, **keywords)
+        # Without a signal, the server may be one part of a program that continues.
+        if getattr(self, "_captured_signals", True) and not self.force_exit:
+            await asyncio.to_thread(stop_worker)
+
+    server.shutdown = shut_down_and_stop
+
+
+def _exit_on_sigterm() -> None:
+    """For servers that have no handler, so that the exit hooks run."""
+    if threading.current_thread() is threading.main_thread() and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
+        signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
 
 
 def _is_runserver(callers: list[str]) -> bool:
@@ -52,10 +107,12 @@ def _start_in_gunicorn_workers() -> None:
     worker.load_wsgi = load_and_start
 
 
-def _wait_until_loaded(thread: int) -> None:
+def _wait_until_loaded(thread: int, greenlet: Any) -> None:
     """Two threads that import the project at once can see each other's unfinished modules."""
     apps.ready_event.wait()
-    while (frame := sys._current_frames().get(thread)) and "importlib._bootstrap" in _modules(frame):
+    while frame := greenlet.gr_frame if greenlet else sys._current_frames().get(thread):
+        if "importlib._bootstrap" not in _modules(frame):
+            return
         sleep(_POLL_S)
 
 
