@@ -16,7 +16,7 @@ from django.db import connections
 from django.db.models.signals import post_migrate, pre_migrate
 from django.utils import timezone, translation
 
-from raftcoord.django import checks, conf, handover, rendering, runtime, servers
+from raftcoord.django import checks, conf, handover, private, rendering, runtime, servers
 from raftcoord.errors import RaftcoordError
 from raftcoord.steps import setup
 from raftcoord.steps.context import job_context
@@ -88,7 +88,7 @@ def _language() -> str | None:
 
 def _time_zone() -> str | int | None:
     """The name of the active time zone, or else its offset in minutes. None for the default."""
-    zone = getattr(timezone._active, "value", None)  # get_current_timezone fails with TIME_ZONE = None
+    zone = private.activated_time_zone()
     if zone is None:
         return None
     return getattr(zone, "key", None) or (datetime.now(zone).utcoffset() or timedelta()) // timedelta(minutes=1)

@@ -26,7 +26,7 @@ from raftcoord.client.environment import credentials_file
 from raftcoord.client.own_resolver import start_resolver
 from raftcoord.client.synchronous import Client
 from raftcoord.config import parse_url
-from raftcoord.django import conf
+from raftcoord.django import conf, private
 from raftcoord.errors import ConfigError
 from raftcoord.steps.worker import StepWorker
 
@@ -175,7 +175,7 @@ def using(replacement: Client) -> Iterator[None]:
 
 def is_testing() -> bool:
     """Whether Django's test environment is set up. Tests must not reach the cluster of the real databases."""
-    return hasattr(getattr(sys.modules.get("django.test.utils"), "_TestState", None), "saved_data")
+    return private.has_test_environment()
 
 
 def start_worker_soon(after: Callable[[], None] = lambda: None, **_: Any) -> None:
