@@ -24,11 +24,11 @@ from raftcoord.errors import ConfigError, LocalProtocolError
 from raftcoord.integrations.exchange import warn_once
 from raftcoord.steps import context, setup, tables
 from raftcoord.steps.functions import Task, task_arguments
-from raftcoord.steps.jobs import Job
 from raftcoord.steps.origin import Origin
 from raftcoord.steps.pool import SessionPool
+from raftcoord.steps.states import Job, JobState, first_owner
 from raftcoord.steps.store import Store, identity_of
-from raftcoord.steps.tables import JobState, Table
+from raftcoord.steps.tables import Table
 from raftcoord.types import TxId
 
 _T = TypeVar("_T")
@@ -56,7 +56,20 @@ def schedule(task: Task[...], args: tuple[Any, ...], kwargs: Mapping[str, Any]) 
     if not table.has("context") and context.required_values(saved):
         raise ConfigError("a job context cannot be stored until raftcoord's tables are migrated; run `migrate`")
     key, scope, txid = str(TxId.new()), secrets.token_hex(16), str(TxId.new())
-    job = Job(key, "", scope, task.name, arguments, JobState.WAITING, "", txid, now_ms, now_ms, 0, None)
+    job = Job(
+        key,
+        "",
+        scope,
+        task.name,
+        arguments,
+        JobState.WAITING,
+        first_owner(JobState.WAITING, txid),
+        txid,
+        now_ms,
+        now_ms,
+        0,
+        None,
+    )
     _run(wrapper, table.insert_new(job._replace(source=task._source, context=saved).row(is_step=False)))
     if wrapper.in_atomic_block or wrapper.get_autocommit():  # a manual transaction has no hooks, but workers poll
         wrapper.on_commit(_wake_worker, robust=True)

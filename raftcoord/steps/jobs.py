@@ -22,7 +22,6 @@ from raftcoord.steps.origin import ANY_ORIGIN, DUMPED, Origin
 from raftcoord.steps.pool import SessionPool
 from raftcoord.steps.states import (
     FINISHED,
-    HAS_LEASE,
     IS_DUMPED,
     PENDING,
     STAGE,
@@ -40,8 +39,6 @@ from raftcoord.steps.states import (
     new_lease,
 )
 from raftcoord.steps.tables import Table
-
-__all__ = ["HAS_LEASE", "Job", "Jobs"]
 
 _T = TypeVar("_T")
 

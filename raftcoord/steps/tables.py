@@ -22,9 +22,7 @@ from raftcoord import limits
 from raftcoord.databases import schema
 from raftcoord.databases.database import Database
 from raftcoord.databases.programs import Result, SqlError, SqlProgram, Statement, text_of
-from raftcoord.steps.states import FINISHED, UNFINISHED, UNINDEXED_STATE, JobState, RequestId, Value, has_state
-
-__all__ = ["FINISHED", "UNFINISHED", "JobState", "RequestId", "Table", "Value", "has_state"]
+from raftcoord.steps.states import UNINDEXED_STATE, Value
 
 KEYS: Final = "rc_keys"
 CLAIMS: Final = "rc_claims"

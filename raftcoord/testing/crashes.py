@@ -16,8 +16,7 @@ from typing import Any, Final
 
 from raftcoord._internal import failure_points, user_code
 from raftcoord.errors import LocalProtocolError
-from raftcoord.steps.jobs import Job
-from raftcoord.steps.tables import JobState
+from raftcoord.steps.states import Job, JobState
 from raftcoord.testing.deaths import FUNCTIONS, Process, Processes, Visit
 from raftcoord.testing.recovery import Recovery
 

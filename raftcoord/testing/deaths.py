@@ -200,7 +200,7 @@ def _disconnect_pooled(coordinator: ClientCoordinator) -> Iterator[Any]:
 def _disconnect_in_loop(coordinator: ClientCoordinator) -> Coroutine[Any, Any, None]:
     if coordinator._services.wait is None:
         return _disconnect(coordinator)
-    from sqlalchemy.util import greenlet_spawn
+    from raftcoord.integrations.sqlalchemy.internals import greenlet_spawn
 
     return greenlet_spawn(run_now, _disconnect(coordinator))
 

@@ -15,8 +15,7 @@ from raftcoord.errors import ConfigError, LocalProtocolError, Unavailable
 from raftcoord.limits import ResolverBounds
 from raftcoord.resolver.resource import Resource
 from raftcoord.steps.home import Home, homes_among
-from raftcoord.steps.jobs import HAS_LEASE, Job
-from raftcoord.steps.tables import UNFINISHED, JobState, has_state
+from raftcoord.steps.states import HAS_LEASE, UNFINISHED, Job, JobState, Transition, has_state
 from raftcoord.steps.worker import StepWorker
 from raftcoord.testing.deaths import Process
 
@@ -87,7 +86,7 @@ class Recovery:
         for store in (home.open() for home in self._found_homes()):
             with store.reporting():
                 for jobs in (store.steps, store.tasks):
-                    jobs.update(f"{has_state(*UNFINISHED)} AND {HAS_LEASE}", owner="", due_ms=0)
+                    jobs.apply(Transition.END_TRY, f"{has_state(*UNFINISHED)} AND {HAS_LEASE}", due_ms=0)
 
     def run_jobs(self) -> list[Job]:
         """Run the pending undos and tasks, and return those that remain unfinished."""

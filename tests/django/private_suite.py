@@ -74,7 +74,7 @@ def test_private_names_are_listed_and_used_in_one_file() -> None:
     assert private_names_in(home) == listed
     listed.remove("_request")  # raftcoord's Transaction has an attribute with the same name
     others = {path.name: private_names_in(path) & listed for path in home.parent.rglob("*.py") if path != home}
-    assert {name for name, used in others.items() if used} <= {"apps.py", "runtime.py"}, others
+    assert {name for name, used in others.items() if used} == set(), others
 
 
 def test_check_warns_about_an_untested_version(monkeypatch: Any) -> None:

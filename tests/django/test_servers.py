@@ -180,6 +180,7 @@ def test_worker_starts_and_stops_with_the_server(shop: Example, name: str, capfd
     assert "Traceback" not in (errors := capfd.readouterr().err), errors
 
 
+@pytest.mark.nightly
 def test_gevent_serves_concurrent_orders_with_a_url_and_tls(
     postgresql: DatabaseServer, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:

@@ -14,7 +14,7 @@ from raftcoord.config import Config
 from raftcoord.databases import schema
 from raftcoord.databases.session import execute
 from raftcoord.steps.home import Home
-from raftcoord.steps.jobs import Job
+from raftcoord.steps.states import Job
 from raftcoord.steps.store import Store
 from raftcoord.steps.undo import Undoer
 from raftcoord.steps.worker import StepWorker

@@ -12,8 +12,8 @@ from raftcoord.databases.database import Database
 from raftcoord.databases.session import DriverSession, execute
 from raftcoord.resolver.owed_work import OwedWork
 from raftcoord.steps.backlog import Backlog
-from raftcoord.steps.jobs import Job, Jobs
-from raftcoord.steps.tables import JobState
+from raftcoord.steps.jobs import Jobs
+from raftcoord.steps.states import Job, JobState
 from tests.databases.banks import PostgreSqlBank
 from tests.databases.connections import sync_drivers
 from tests.steps.provider import Provider, confirm

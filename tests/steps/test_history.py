@@ -14,7 +14,7 @@ from raftcoord.api.overdue import WorkKind
 from raftcoord.resolver import owed_work
 from raftcoord.resolver.owed_work import OwedWork
 from raftcoord.steps import history
-from raftcoord.steps.tables import JobState
+from raftcoord.steps.states import JobState
 from tests.steps.provider import Provider, fail_once
 from tests.steps.shop import EACH, SQLITE, Crash, Shop, buy
 

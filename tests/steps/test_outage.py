@@ -13,7 +13,7 @@ import pytest
 from raftcoord import Unavailable, limits
 from raftcoord.admin.stored_values import as_json
 from raftcoord.steps import values
-from raftcoord.steps.tables import JobState
+from raftcoord.steps.states import JobState
 from raftcoord.steps.tries import Tries
 from raftcoord.steps.undo import store_result
 from raftcoord_cli import job as job_commands

@@ -14,7 +14,7 @@ import pytest
 
 import raftcoord
 from raftcoord import Aborted, Attempt, ConfigError, LocalProtocolError, Unavailable, testing
-from raftcoord.steps.tables import JobState
+from raftcoord.steps.states import JobState
 from tests.databases.connections import sync_drivers
 from tests.steps.provider import (
     CardDeclined,

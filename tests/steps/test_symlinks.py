@@ -12,7 +12,7 @@ from raftcoord import Attempt, limits
 from raftcoord.databases import drivers
 from raftcoord.databases.session import execute
 from raftcoord.steps.pool import SessionPool
-from raftcoord.steps.tables import JobState
+from raftcoord.steps.states import JobState
 from tests.steps.provider import Provider, charge
 from tests.steps.shop import SQLITE, Crash, Shop, buy
 

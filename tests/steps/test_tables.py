@@ -12,8 +12,7 @@ from raftcoord._internal.env import wall_ms
 from raftcoord.databases.programs import SqlError
 from raftcoord.databases.session import execute
 from raftcoord.steps import clock, setup, tables
-from raftcoord.steps.jobs import Job
-from raftcoord.steps.tables import JobState
+from raftcoord.steps.states import Job, JobState
 from tests.databases.connections import sync_drivers
 from tests.steps.provider import Provider, charge, confirm
 from tests.steps.shop import EACH, SQLITE, Shop, buy

@@ -36,7 +36,7 @@ import contextlib
 import enum
 import logging
 import math
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine
 from typing import Any, Final, Protocol, TypeVar
 
 from raftcoord import limits
@@ -407,11 +407,6 @@ class ClientCoordinator:
     def branch_names(self) -> list[str]:
         """The enlisted resources."""
         return [each.gid.branch for each in self._branches]
-
-    def has_connection(self, objects: Iterable[object]) -> bool:
-        """Whether one of ``objects`` is an enlisted connection."""
-        sessions = [each.session for each in self._branches]
-        return any(each is session.connection or each is session.given for each in objects for session in sessions)
 
     async def run_in(self, branch: Enlisted, steps: SqlProgram[_T]) -> _T:
         """Run a protocol in a branch. If it fails or is interrupted, the transaction can only be rolled back."""

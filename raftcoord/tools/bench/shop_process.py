@@ -26,7 +26,7 @@ from raftcoord.databases import drivers, registry
 from raftcoord.databases.session import execute
 from raftcoord.errors import Aborted, RaftcoordError, Unavailable
 from raftcoord.steps.functions import step, task
-from raftcoord.steps.tables import JobState
+from raftcoord.steps.states import HAS_LEASE, JobState
 from raftcoord.tools.bench.shops import BRANCH, CHARGE_FIRST, DISTINCT, ITEMS
 from raftcoord.tools.bench.transfer_process import PLAIN
 from raftcoord.tools.bench.usage import resident_bytes
@@ -189,8 +189,8 @@ class CoordinatedShop(Shop):
         store = self._client._settings.home.open()
         table = store.tasks.table
         waiting = table.where(state=JobState.WAITING)
-        store.tasks.update(f"{waiting} AND owner <> ''", state=JobState.DONE)  # the leases of the last worker
-        model = store.tasks.select(f"{waiting} AND owner = '' LIMIT 1")[0].row(is_step=False)
+        store.tasks.update(f"{waiting} AND {HAS_LEASE}", state=JobState.DONE)  # the leases of the last worker
+        model = store.tasks.select(f"{waiting} LIMIT 1")[0].row(is_step=False)
         same = {name: table.literal(value) for name, value in model.items() if name not in ("id", "due_ms")}
         into, rest = f"{table.name} (id, due_ms, {', '.join(same)})", ", ".join(same.values())
         self._add_rows(

@@ -25,7 +25,7 @@ from raftcoord.admin.jobs import Homes, Selection, change, homes_of
 from raftcoord.databases.programs import Statement
 from raftcoord.errors import ConfigError, Unavailable
 from raftcoord.steps.history import JobRow
-from raftcoord.steps.tables import JobState
+from raftcoord.steps.states import JobState
 from raftcoord.tools import database_servers
 from raftcoord.tools.drills import shop_program
 from raftcoord.tools.drills.cluster import ClusterPlan

@@ -11,7 +11,7 @@ import sys
 from typing import Any
 
 from raftcoord import Client, Refused, limits
-from raftcoord.steps.tables import JobState
+from raftcoord.steps.states import JobState
 from raftcoord.steps.tries import Tries
 from raftcoord.steps.undo import Undoer
 from raftcoord.tools.drills import programs
