@@ -18,6 +18,7 @@ from django.db import transaction
 from django.db.transaction import TransactionManagementError
 
 from raftcoord._internal.user_code import await_result, call_blocking
+from raftcoord.client.txn.operations import Operations, Scope
 from raftcoord.client.txn.transaction import Transaction
 from raftcoord.databases import drivers, registry
 from raftcoord.databases.failures import cannot_connect, unavailable
@@ -47,8 +48,9 @@ class BlockConnection:
         self.is_free = False
         self._hooks: list[Any] = []
         self._atomic: Any = None
-        self._savepoints: list[tuple[str, int]] = []
-        """Django's open savepoints, oldest first: the id, and the position in the CallLog."""
+        self._savepoints: list[tuple[str, int, Scope]] = []
+        """Django's open savepoints, oldest first: the id, the position in the CallLog, and the scope."""
+        self._operations: Operations
 
     def check_fit(self) -> None:
         """Raise LocalProtocolError if the block cannot start on this connection."""
@@ -91,7 +93,7 @@ class BlockConnection:
     def take(self, tx: Transaction, calls: CallLog, advice: str) -> None:
         """Start the branch, and enter or continue an outermost Atomic. ``advice``: see Block."""
         wrapper = self.wrapper
-        self._atomic = handover.take(wrapper)
+        self._atomic, self._operations = handover.take(wrapper), tx._operations
         if self._atomic is None:
             wrapper.set_autocommit(False)
         self.raw = wrapper.connection
@@ -126,20 +128,31 @@ class BlockConnection:
 
     def _set_savepoint(self, original: Callable[[], str], calls: CallLog) -> str:
         sid = original()
-        self._savepoints.append((sid, calls.position))
+        scope = self._operations.savepoint_set()
+        scope.enter()
+        self._savepoints.append((sid, calls.position, scope))
         return sid
 
     def _release_savepoint(self, original: Callable[[str], None], sid: str) -> None:
         original(sid)
         if (index := self._index_of(sid)) is not None:
-            del self._savepoints[index:]
+            self._forget_savepoints(index)
+
+    def _forget_savepoints(self, first: int) -> None:
+        for *_, scope in self._savepoints[first:]:
+            scope.leave()
+            self._operations.savepoint_ended(scope, is_rolled_back=False)
+        del self._savepoints[first:]
 
     def _roll_back_to(self, original: Callable[[str], None], calls: CallLog, sid: str) -> None:
         try:
             original(sid)
             if (index := self._index_of(sid)) is not None:
-                calls.take_back(self._savepoints[index][1])
-                del self._savepoints[index + 1 :]
+                _, position, scope = self._savepoints[index]
+                calls.take_back(position)
+                if scope.has_foreign_work:  # otherwise it stays open, because Django can roll back to it again
+                    self._operations.savepoint_ended(scope, is_rolled_back=True)
+                self._forget_savepoints(index + 1)
         except BaseException:  # the rows may be undone while the calls are not
             self.wrapper.needs_rollback = True
             raise
@@ -184,6 +197,7 @@ class BlockConnection:
         self._hooks = self._hooks or wrapper.run_on_commit
         wrapper.run_on_commit = []
         _restore(wrapper, *_REPLACED)
+        self._forget_savepoints(0)
         wrapper.in_atomic_block = False
         wrapper.needs_rollback = False
         wrapper.savepoint_ids = []

@@ -8,6 +8,7 @@ import sys
 import time
 import types
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any, ClassVar
 from unittest.mock import Mock
 
@@ -344,3 +345,33 @@ async def test_a_client_or_engine_of_the_wrong_kind_is_refused(cluster: OneNodeC
     with pytest.raises(LocalProtocolError, match=r"use raftcoord\.integrations\.sqlalchemy\.AsyncSession"):
         Session(create_async_engine("postgresql+asyncpg://"), client=client)
     assert Seats.states == {}
+
+
+@pytest.mark.parametrize("framework", ["django", "sqlalchemy"])
+def test_a_savepoint_does_not_drop_the_call_of_another_thread(client: Client, engine: Any, framework: str) -> None:
+    from django.db import transaction
+
+    def order() -> None:
+        with contextlib.ExitStack() as stack, ThreadPoolExecutor() as pool:
+            if framework == "django":
+                tx, savepoint = stack.enter_context(atomic(client)), transaction.atomic
+            else:
+                tx = stack.enter_context(Session(engine, client=client, timeout=TIMEOUT_S))
+                stack.enter_context(tx.begin())
+                savepoint = tx.begin_nested
+            tx.call("bus", "before")
+            with undone(savepoint()):
+                pool.submit(tx.call, "train", "parallel").result()
+
+    with pytest.raises(LocalProtocolError, match="another task or thread"):
+        order()
+    expect(before="free", parallel="free")
+
+
+def test_a_blocking_session_may_change_its_thread_inside_a_savepoint(client: Client, engine: Any) -> None:
+    """A web framework may run a dependency and its handler in different threads."""
+    with Session(engine, client=client, timeout=TIMEOUT_S) as session, session.begin(), ThreadPoolExecutor() as pool:
+        session.call("bus", "before")
+        with undone(session.begin_nested()):
+            pool.submit(lambda: session.connection().exec_driver_sql("SELECT 1")).result()
+    expect(before="sold")

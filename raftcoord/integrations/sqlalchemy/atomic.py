@@ -323,13 +323,13 @@ class Atomic:
         with operations.turn:
             if operations is not self.operations:
                 raise LocalProtocolError(ENDED)
-            operations.check_scopes()
+            operations.check_scopes(is_work=isinstance(self.client, AsyncClient))  # a blocking one may change threads
             operations.warn_in_step()
             yield
 
     def block_entered(self, transaction: SessionTransaction) -> None:
         """The caller has begun a transaction or a savepoint."""
-        if isinstance(self.client, AsyncClient):
+        if transaction.nested or isinstance(self.client, AsyncClient):
             scope = self.operations.savepoint_set() if transaction.nested else Scope(self.operations.owner)
             scope.enter()
             self._scopes[transaction] = scope, current_task()
@@ -339,7 +339,7 @@ class Atomic:
             scope, task = self._scopes.pop(transaction)
             scope.leave()
             # If another task ends it, the scope stays in the context of the first one, which must remain usable.
-            scope.is_rolled_back = is_rolled_back and task is current_task()
+            scope.is_rolled_back = is_rolled_back and task is not None and task is current_task()
             if transaction.nested:
                 self.operations.savepoint_ended(scope, is_rolled_back=is_rolled_back)
 
