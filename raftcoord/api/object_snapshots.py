@@ -479,9 +479,9 @@ def _is_respelled(found: Enum, number: int, names: list[str]) -> bool:
     kept = [known[each] for each in names if each in known]
     if found.value != number or not len(kept) < len(names) == len(members) or not set(kept) <= set(members):
         return False
-    # auto() gives the number of a removed member to the next one. An IntEnum declares that its numbers have a meaning.
-    may_be_automatic = isinstance(found, Flag) or number - 1 in (0, *(each.value for each in known.values()))
-    return isinstance(found, int) or not may_be_automatic
+    # auto() gives the number of a removed member to the next one.
+    may_be_automatic = isinstance(found, Flag) or number - 1 in (-1, 0, *(each.value for each in known.values()))
+    return not may_be_automatic
 
 
 def _part(fallback: _Fallback | None, get: Callable[[Any, Any], Any], key: Any) -> _Fallback | None:

@@ -18,7 +18,7 @@ from contextlib import suppress
 from datetime import date, timedelta
 from decimal import Decimal
 from enum import Enum
-from functools import cached_property, partial
+from functools import cache, cached_property, partial
 from hashlib import blake2b
 from itertools import islice
 from logging import Logger, getLogger
@@ -70,6 +70,7 @@ class Captures:
         self._used: dict[str, str] = {}
         self._measures: set[str] = set()
         self._flask_configs: list[dict[str, Any]] = []
+        self._flask_apps: list[Any] = []
         self._hashes_without_secret: set[str] = set()
         self._unassigned: dict[tuple[str, str], tuple[CellType, Callable[..., Any]]] = {}
 
@@ -108,7 +109,7 @@ class Captures:
             return False
         # The current settings are compared too, because an account can be configured after the decorator has run.
         ours, theirs = ([{**config, _COOKIE_SECRET: None} for config in each._flask_configs] for each in (self, other))
-        return ours == theirs
+        return ours == theirs and list(map(_additions, self._flask_apps)) == list(map(_additions, other._flask_apps))
 
     def _read(self, function: Callable[..., Any], role: str, parts: dict[str, Any], used: dict[str, Any]) -> None:
         visited: dict[str, Any] = {}
@@ -128,12 +129,27 @@ class Captures:
         configs = {path: each for path, each in visited.items() if issubclass(type(each), config_class)}
         secrets = {f"{path}.{_COOKIE_SECRET}" for path in configs}
         self._flask_configs += configs.values()
+        app_class = getattr(sys.modules.get("flask"), "Flask", ())
+        self._flask_apps += [each for each in visited.values() if issubclass(type(each), app_class)]
         self._hashes_without_secret.add(_hash([*(each for each in reachable if each[0] not in secrets), *nearest], 8))
         # One hash for each variable, so that a new lookup with the step's variables changes nothing.
         by_variable: dict[str, set[tuple[str, str]]] = {}
         for path, text in (*reachable, *nearest):
             by_variable.setdefault(path.partition(".")[0], set()).add((path, text))
         self._hashes.update([_hash(sorted(each), 8) for each in by_variable.values()])
+
+
+def _additions(app: Any) -> list[tuple[str, str]]:
+    """The current plain values in a Flask application's extensions, and in the attributes that the program has set."""
+    standard, visited = _flask_attributes(), dict[str, Any]()
+    values = list(_plain_values({at: each for at, each in _parts(app).items() if at not in standard}, None, visited))
+    cycles = tuple(f"{path}." for path, each in visited.items() if each is app or each is app.config)
+    return [each for each in values if not each[0].startswith(cycles)]
+
+
+@cache
+def _flask_attributes() -> set[str]:
+    return set(dir(sys.modules["flask"].Flask(__name__))) - {"extensions"}
 
 
 # -- the definitions of one name

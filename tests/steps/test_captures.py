@@ -132,7 +132,7 @@ def test_float_distinguishes_several_definitions(name: str | None) -> None:
     assert STEPS.find(*job) is None
 
 
-def create_app(early: str = "", late: str = "", name: str | None = "greet") -> Any:
+def create_app(extension: str = "ann", early: str = "", late: str = "", name: str | None = "greet") -> Any:
     app = flask.Flask(__name__)
     app.secret_key = secrets.token_hex()
     app.extensions["payments"] = {"SECRET_KEY": early}
@@ -142,11 +142,12 @@ def create_app(early: str = "", late: str = "", name: str | None = "greet") -> A
         return app.app_context()
 
     app.config["ACCOUNT"] = late
+    app.extensions["shipping"] = {"account": extension}
     return greet
 
 
 @pytest.mark.parametrize("calls", [1, 2])
-@pytest.mark.parametrize("difference", [{}, {"early": "bob"}, {"late": "bob"}, {"name": None}])
+@pytest.mark.parametrize("difference", [{}, {"early": "bob"}, {"late": "bob"}, {"extension": "bob"}, {"name": None}])
 def test_named_flask_applications_share_jobs_if_only_their_secret_differs(calls: int, difference: Any) -> None:
     create_app()
     job = schedule(create_app(**difference))

@@ -62,6 +62,7 @@ def test_lookup_is_judged_by_its_results(shop: Shop) -> None:
     for name, lookup in {
         "by-key": lambda key, charges: charges.get(key),
         "by-key-or-error": lambda key, charges: charges[key],
+        "by-key-rejects-other-calls": lambda key, charges: 1 / 0 if key == charges["order"] else charges.get(key),
         "by-key-with-time": lambda key, charges: charges.get(key) and time.monotonic_ns(),
         "by-key-with-equal-results": lambda key, charges: charges.get(key) and ("book", 1),
     }.items():
