@@ -331,7 +331,12 @@ def _belongs_to_key(step: Step[..., Any], job: Job, result: Any, others: list[st
     """
     own = _comparable(result)
     for key in (*others, unused := str(TxId.new())):
-        found = _ask(step, job, key)
+        try:
+            found = _ask(step, job, key)
+        except UnknownResult:
+            if key == unused:
+                raise
+            continue  # the lookup may reject another call's key with this call's arguments
         differs = (key == unused) if found is UNKNOWN else (_comparable(found) != own)
         if differs:
             # The key must be the cause, and not a timestamp in the result or a search that has stopped working.

@@ -187,7 +187,7 @@ def test_renamed_field_is_reported_and_added_field_is_not(define: Factory, names
     assert payout("amount", "cents")(0, 950) == values.load(stored)
 
 
-@pytest.mark.parametrize(("base", "number"), [(IntEnum, 2), (IntFlag, 2), (Enum, 20), (Enum, "c")])
+@pytest.mark.parametrize(("base", "number"), [(IntEnum, 20), (Enum, 20), (Enum, "c")])
 def test_respelled_enum_member_is_restored_by_its_value(define: Factory, base: type, number: object) -> None:
     stored = dump(define(base, "State", {"PAID": 1, "CANCELED": number}).CANCELED)
     assert define(base, "State", {"PAID": 1, "CANCELLED": number}).CANCELLED is values.load(stored)
@@ -196,12 +196,13 @@ def test_respelled_enum_member_is_restored_by_its_value(define: Factory, base: t
         values.load(stored)
 
 
-def test_respelled_member_that_may_be_renumbered_needs_an_alias(define: Factory) -> None:
-    stored = dump(define(Enum, "State", "PAID CANCELED").CANCELED)
-    define(Enum, "State", "PAID CANCELLED")
+@pytest.mark.parametrize("base", [Enum, IntEnum, IntFlag])
+def test_respelled_member_that_may_be_renumbered_needs_an_alias(define: Factory, base: type) -> None:
+    stored = dump(define(base, "State", "PAID CANCELED").CANCELED)
+    define(base, "State", "PAID PAY_OUT CANCELLED")
     with pytest.raises(DoesNotFit, match="OLD = NEW"):
         values.load(stored)
-    assert define(Enum, "State", {"PAID": 1, "CANCELLED": 2, "CANCELED": 2}).CANCELLED is values.load(stored)
+    assert define(base, "State", {"PAID": 1, "CANCELLED": 2, "CANCELED": 2}).CANCELLED is values.load(stored)
 
 
 class Bill(msgspec.Struct):
