@@ -45,7 +45,9 @@ class CurrentTransaction:
         Outside of ``atomic``, the task commits with Django's transaction on the home database, or at once if no
         transaction is open.
         """
-        if entered.get() is None and asyncio._get_running_loop() is None and not open_transactions():
+        own = entered.get()  # an asyncio task inherits it, and can outlive the block
+        is_outside = own is None or (isinstance(own, Transaction) and own._coordinator.has_committed)
+        if is_outside and asyncio._get_running_loop() is None and not open_transactions():
             tasks.schedule(task, args, kwargs)
         else:
             _current("after_commit").after_commit(task, *args, **kwargs)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextvars
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -9,7 +10,7 @@ from contextlib import suppress
 from typing import Any
 
 import pytest
-from asgiref.sync import async_to_sync
+from asgiref.sync import async_to_sync, sync_to_async
 from django.contrib import admin
 from django.contrib.auth.models import User
 from django.db import connection, connections, transaction
@@ -165,3 +166,22 @@ def test_task_is_not_stored_where_no_worker_looks(raftcoord_django: Any, monkeyp
             with pytest.raises(ConfigError, match="different databases"):
                 alone("lost")
             connection.close()
+
+
+@COMMITS
+def test_background_work_of_a_committed_block_can_store_a_task(raftcoord_django: Any) -> None:
+    async def view() -> None:
+        async def background() -> None:
+            await has_ended.wait()
+            await sync_to_async(transaction.atomic(alone))("later")
+
+        has_ended = asyncio.Event()
+        async with atomic():
+            running = asyncio.create_task(background())
+        has_ended.set()
+        await running
+
+    announced.clear()
+    async_to_sync(view)()
+    raftcoord_django.settle()
+    assert announced == ["later"]
