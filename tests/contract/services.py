@@ -302,5 +302,9 @@ class Accounts(Seller):
     def state(self, key: str) -> str | None:
         return "sold" if self._accounts.balance(key) else None
 
+    def holds(self, txid: TxId) -> bool:
+        """Read the file, because ``prepared`` changes before the batch is written."""
+        return bool(self._accounts._file.query("SELECT 1 FROM prepared WHERE txid = ?", (txid,)))
+
     def check_calls(self, key: str, second: str) -> None:
         pass

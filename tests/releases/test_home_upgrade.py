@@ -1,4 +1,4 @@
-"""Keys, steps and tasks of 0.3.0 survive an upgrade, even while both releases take orders."""
+"""Keys, steps and tasks of 0.3.0 and 0.4.0 survive an upgrade, even while both releases take orders."""
 
 from __future__ import annotations
 
@@ -25,11 +25,6 @@ __all__ = ["bank", "config", "driver"]
 
 BEFORE = "6362dbdb"
 PROGRAM = Path(__file__).with_name("shop_of_a_release.py")
-
-
-@pytest.fixture(scope="module")
-def before(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return unpack(BEFORE, tmp_path_factory.mktemp("release"))
 
 
 class Deployment:
@@ -67,6 +62,7 @@ class Deployment:
         until(lambda: all(len(self.booked("response", role)) >= goals[role] for role in roles), "orders", 30 + count)
 
 
+@pytest.mark.parametrize(("release", "tables_version"), [(BEFORE, 1), ("0701c22b", 2)])
 @pytest.mark.parametrize("count", [8, pytest.param(300, marks=pytest.mark.nightly)])
 @pytest.mark.parametrize(
     "driver",
@@ -74,8 +70,10 @@ class Deployment:
     indirect=True,
 )
 def test_upgrade_under_load_keeps_exact_books(
-    config: Config, driver: object, bank: Bank, before: Path, tmp_path: Path, count: int
+    config: Config, driver: object, bank: Bank, tmp_path: Path, count: int, release: str, tables_version: int
 ) -> None:
+    (tmp_path / "release").mkdir()
+    before = unpack(release, tmp_path / "release")
     bank.sql("CREATE TABLE orders (id VARCHAR(40), payment VARCHAR(80))")
     (tmp_path / "link.db").symlink_to("bank.db")  # so SQLite's second file is also merged under load
     shop = Deployment(config, bank.url.replace("bank.db", "link.db"), tmp_path)
@@ -84,7 +82,8 @@ def test_upgrade_under_load_keeps_exact_books(
         return schema.version(schema.missing_columns(bank.other, bank.dialect.home, [tables.KEYS, tables.TASKS]))
 
     shop.run(before, "seed")
-    assert (version(), len(shop.booked("charge")), shop.payments("refund"), shop.payments("mail")) == (1, 3, [], [])
+    assert version() == tables_version
+    assert (len(shop.booked("charge")), shop.payments("refund"), shop.payments("mail")) == (3, [], [])
     with shop.serving(before, "old"):
         shop.wait_for_orders(3, "old")
         with shop.serving(ROOT, "new"):

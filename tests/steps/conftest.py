@@ -17,6 +17,7 @@ from tests.databases.conftest import bank, config, driver, my, other, pg, pytest
 from tests.databases.connections import Made
 from tests.steps import provider as providers
 from tests.steps.shop import Cli, Shop
+from tests.steps.workers import Gate
 
 __all__ = ["bank", "config", "driver", "my", "other", "pg", "pytest_pyfunc_call"]
 
@@ -31,6 +32,12 @@ def provider(monkeypatch: pytest.MonkeyPatch) -> providers.Provider:
 def shop(config: Config, driver: Made, bank: Bank, other: SqliteBank) -> Iterator[Shop]:
     with Shop(config, driver, bank, other) as made:
         yield made
+
+
+@pytest.fixture
+def gate(shop: Shop) -> Iterator[Gate]:
+    yield (made := Gate())
+    made.set()
 
 
 @pytest.fixture

@@ -15,10 +15,8 @@ from raftcoord.steps.jobs import Jobs
 from raftcoord.steps.states import Job, new_lease
 from tests.steps.provider import Provider
 from tests.steps.shop import SQLITE, Crash, Shop, buy
-from tests.steps.test_worker import Gate, gate, start_worker
+from tests.steps.workers import Gate, start_worker
 from tests.support.until import until
-
-__all__ = ["gate"]
 
 pytestmark = SQLITE
 

@@ -12,7 +12,7 @@ from raftcoord._internal.env import wall_ms
 from raftcoord.databases.programs import SqlError
 from raftcoord.databases.session import execute
 from raftcoord.steps import clock, setup, tables
-from raftcoord.steps.states import Job, JobState
+from raftcoord.steps.states import UNFINISHED, Job, JobState, RequestId
 from tests.databases.connections import sync_drivers
 from tests.steps.provider import Provider, charge, confirm
 from tests.steps.shop import EACH, SQLITE, Shop, buy
@@ -62,13 +62,13 @@ def test_deleting_an_expired_key_spares_its_successor(shop: Shop, monkeypatch: p
     assert shop.client.run(lambda tx: "second", key="k") == "second"
     with monkeypatch.context() as patch:  # a duplicate has read the row before that, and continues now
         patch.setattr(store, "keys", lambda **_: expired)
-        assert store.key(tables.RequestId("k", "")) is None
+        assert store.key(RequestId("k", "")) is None
     assert shop.client.run(lambda tx: "third", key="k") == "second"
 
 
 @EACH
 def test_clean_up_deletes_only_finished_jobs_that_have_expired(shop: Shop) -> None:
-    store, pending = shop.store, {*tables.UNFINISHED, JobState.HELD}
+    store, pending = shop.store, {*UNFINISHED, JobState.HELD}
     for jobs in (store.steps, store.tasks):
         for state in JobState:
             jobs.insert(Job(state.value, "", "", "f", "[]", state, "", "", 1, 1 if state in pending else 2, 0, None))

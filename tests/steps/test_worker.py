@@ -7,7 +7,6 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -19,34 +18,11 @@ from raftcoord import limits
 from raftcoord.admin.job_changes import Changes, Page, hold, retry
 from raftcoord.config import Config
 from raftcoord.steps.store import Store
-from raftcoord.steps.worker import StepWorker
 from tests.steps.provider import Provider, charge, confirm, throw
 from tests.steps.shop import EACH, SQLITE, Crash, Shop, buy
+from tests.steps.workers import Gate, start_worker
 from tests.support.paths import program_environment
 from tests.support.until import until
-
-
-class Gate(threading.Event):
-    def __init__(self) -> None:
-        super().__init__()
-        self.waiting: list[str] = []
-
-    def hang(self, key: str, *_: Any) -> None:
-        self.waiting.append(key)
-        self.wait()
-
-
-@pytest.fixture
-def gate(shop: Shop) -> Iterator[Gate]:
-    yield (made := Gate())
-    made.set()
-
-
-def start_worker(shop: Shop, threads: int = 4) -> StepWorker:
-    worker = StepWorker(shop.client._settings.home, threads=threads)
-    shop.callback(worker.close)
-    worker.start()
-    return worker
 
 
 def schedule(shop: Shop, task: Any, *values: Any) -> None:
