@@ -68,7 +68,7 @@ class LearnedMembers:
         rows = [(NodeAddress(node.client.host, node.client.port, node.name), False) for node in usable]
         if members is not config.nodes:
             holding(self._changing, lambda: self._store((0, 0), rows, [node.name for node in members]))
-        if is_grown(config):  # nobody edits its files when a node leaves
+        if is_grown(config):  # its files are not edited when a node leaves
             self._droppable = {str(node.name) for node in config.nodes}.difference(with_data(config))
         self.stamp = object()
 

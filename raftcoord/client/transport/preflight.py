@@ -99,7 +99,7 @@ def _too_early(link: Link, txid: TxId, wall_ms: int) -> RaftcoordError:
         left_s = (link.lost_until_ms - wall_ms) // 1000 + 1
         return Unavailable(f"{link}: the cluster was just recovered and will accept new transactions in {left_s} s")
     if wall_ms - txid.ms < 2 * REACH_S * 1000:  # the wait ended while this transaction was looking for a node
-        return Unavailable(f"{link}: the cluster was just recovered, and accepts only transactions that begin from now")
+        return Unavailable(f"{link}: the cluster was just recovered, after this transaction began")
     return ForgottenTxid(
         f"the transaction was not started, because its txid {txid} has a timestamp from before the cluster was "
         f"recovered. This machine's clock is {(wall_ms - txid.ms) // 1000} s behind the clock of node {link}. Run "
