@@ -41,6 +41,13 @@ _DELAY: Final = click.option(
     type=Number(0),
     help="Simulated network delay between nodes, in milliseconds. [default: 0]",
 )
+_ROUND_TRIP: Final = click.option(
+    "--round-trip",
+    "round_trip_ms",
+    type=Number(0),
+    help="Simulated network delay, in milliseconds: added to each round trip from a client to a database or node, also "
+    "for the plain baseline. The column 'RTT ms' shows the measured time of SELECT 1. [default: 0]",
+)
 _with_measurement = with_options(
     click.option(
         "--in-flight", type=int, multiple=True, help="Number of concurrent calls. Repeatable. [default: 1, 64, 512]"
@@ -195,6 +202,7 @@ def hops(output: Output, **given: Any) -> None:
 )
 @_seconds("Seconds to measure each kind of transfer. [default: 6]")
 @_NODES
+@_ROUND_TRIP
 @with_output
 def databases(output: Output, **given: Any) -> None:
     """Compare coordinated and plain transfers between two databases.
@@ -354,6 +362,7 @@ _DATABASE: Final = click.option(
     "--provider", type=Number(0), help="Duration of a charge, in milliseconds. [default: 0; 200 with --popular]"
 )
 @_SECONDS
+@_ROUND_TRIP
 @with_output
 def orders(output: Output, names: Sequence[str], provider: float | None, *, popular: bool, **given: Any) -> None:
     """Compare orders with hand-written SQL.
@@ -391,8 +400,11 @@ def orders(output: Output, names: Sequence[str], provider: float | None, *, popu
 )
 @click.option("--pairs", type=click.IntRange(1, 100), help="Pairs of measurements. [default: 3]")
 @_seconds("The longest duration of each measurement. [default: 2]")
+@_ROUND_TRIP
 @with_output
-def tasks(output: Output, names: Sequence[str], seconds: float | None, **given: Any) -> None:
+def tasks(
+    output: Output, names: Sequence[str], seconds: float | None, round_trip_ms: float | None, **given: Any
+) -> None:
     """Compare the worker with a plain loop.
 
     Each is one process with 8 threads that runs empty tasks from a backlog. The database has its syncs on.
@@ -409,13 +421,14 @@ def tasks(output: Output, names: Sequence[str], seconds: float | None, **given: 
     def tell(rates: TaskRates) -> None:
         output.progress(f"{rates.database}, {rates.backlog:,} tasks: ratio {rates.ratio:.2f}")
 
-    report = tasks(_options({"seconds": seconds or 2.0}), names, **_given(given), on_result=tell)
+    options = _options({"seconds": seconds or 2.0, "round_trip_ms": round_trip_ms})
+    report = tasks(options, names, **_given(given), on_result=tell)
     output.result(report.to_json(), lambda: _tasks_table(report))
 
 
 def _orders_table(report: BenchReport) -> PrintedTable:
     drops = {"workers": 0, "orders/s": 0, "plain/s": 1, "ratio": 0, "of single turns": 7, "p50 ms": 4, "p99 ms": 5}
-    drops |= {"CPU us": 6, "failed": 2, "refunds": 3}
+    drops |= {"CPU us": 6, "failed": 2, "refunds": 3, "RTT ms": 1}
     rows = []
     for each in report.results:
         ours = each.coordinated
@@ -423,7 +436,9 @@ def _orders_table(report: BenchReport) -> PrintedTable:
         ratios = (_ratio(each.ratio), f"{each.ratio_min:.2f} to {each.ratio_max:.2f}")
         costs = (_ratio(ours.latency_ms_p50), _ratio(ours.latency_ms_p99), *_cpu_cells(ours.cpu_us_per_operation, ()))
         losses = (str(each.failed), str(each.refunds))
-        rows.append((each.database, each.case, str(each.workers), *rates, *ratios, *costs, *losses))
+        rows.append(
+            (each.database, each.case, str(each.workers), *rates, *ratios, *costs, *losses, _ratio(each.round_trip_ms))
+        )
     return _known([Column("database"), Column("case", wrap=True), *_figures(drops)], rows)
 
 
@@ -435,8 +450,8 @@ def _tasks_table(report: BenchReport) -> PrintedTable:
         ratios = (_ratio(each.ratio), f"{each.ratio_min:.2f} to {each.ratio_max:.2f}")
         memory = f"{each.resident_bytes / 1e6:,.0f}" if each.resident_bytes else ""
         starts = (f"{each.other_process.ms_p50:.1f}", f"{each.same_process.ms_p50:.1f}")
-        rows.append((each.database, *figures, *ratios, memory, *starts))
-    return _known([Column("database"), *_figures(drops | {"in process": 4})], rows)
+        rows.append((each.database, *figures, *ratios, memory, *starts, _ratio(each.round_trip_ms)))
+    return _known([Column("database"), *_figures(drops | {"in process": 4, "RTT ms": 1})], rows)
 
 
 def _outbox_table(report: BenchReport) -> PrintedTable:
@@ -546,6 +561,7 @@ def _databases_table(report: BenchReport) -> PrintedTable:
         "of single turns": 6,
         "without nodes": 2,
         "round trips": 3,
+        "RTT ms": 1,
         "p50 ms": 3,
         "p99 ms": 5,
         "CPU us": 4,
@@ -557,9 +573,9 @@ def _databases_table(report: BenchReport) -> PrintedTable:
         ratios = (_ratio(each.ratio), turns, _ratio(each.ratio_without_nodes))
         for kind, rate, beside in (("plain", each.plain, ("", "", "")), ("coordinated", each.coordinated, ratios)):
             latencies = (f"{rate.latency_ms_p50:.2f}", f"{rate.latency_ms_p99:.2f}")
-            trips = str(each.round_trips.get(kind, ""))
+            trips = (str(each.round_trips.get(kind, "")), _ratio(each.round_trip_ms))
             cpu = _cpu_cells(rate.cpu_us_per_operation, roles)
             rows.append(
-                (each.pair, str(each.workers), kind, f"{rate.rate_per_s:,.0f}", *beside, trips, *latencies, *cpu)
+                (each.pair, str(each.workers), kind, f"{rate.rate_per_s:,.0f}", *beside, *trips, *latencies, *cpu)
             )
     return _known(columns, rows)

@@ -20,6 +20,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 from time import perf_counter
 from typing import Final
 
@@ -29,7 +30,7 @@ from raftcoord.processes.commands import python
 from raftcoord.resolver.listing import cluster_of
 from raftcoord.tools.bench import transfer_process
 from raftcoord.tools.bench.measurement import BenchOptions, BenchReport, measured_on
-from raftcoord.tools.bench.round_trips import CountingProxy
+from raftcoord.tools.bench.round_trips import CountingProxy, delayed_config, delayed_url, measure_round_trip_ms
 from raftcoord.tools.bench.transfer_process import ACCOUNTS, COORDINATED, PLAIN
 from raftcoord.tools.bench.transferrers import BRANCHES, drivers_for
 from raftcoord.tools.bench.usage import CLIENTS, DATABASES, NODES, CpuMeter, node_pids, per_operation_us, used_between
@@ -92,6 +93,8 @@ class Compared:
     driver: str = ""
     round_trips: Mapping[str, float] = field(default_factory=dict)
     """For each kind: the round trips of one branch, including the statements of the transfer."""
+    round_trip_ms: float = math.nan
+    """The measured time of ``SELECT 1`` from a client, before the load."""
 
 
 def databases(options: BenchOptions, on_result: Callable[[Compared], None] = lambda compared: None) -> BenchReport:
@@ -174,7 +177,7 @@ class Turn:
 
 
 class _Workers:
-    """The processes that transfer. ``threads``: of each. ``urls``: replace those of the banks."""
+    """The processes that transfer. ``threads``: of each. ``config``, ``urls``: lead to the nodes and the banks."""
 
     def __init__(
         self,
@@ -183,13 +186,12 @@ class _Workers:
         name: str,
         banks: Sequence[Bank],
         driver: str,
-        urls: Sequence[str] = (),
+        config: Path,
+        urls: Sequence[str],
     ) -> None:
-        urls, self._processes = urls or [bank.banks.url for bank in banks], list[subprocess.Popen[str]]()
+        self._processes = list[subprocess.Popen[str]]()
         for number, count in enumerate(threads):
-            command = python(
-                transfer_process.__name__, str(cluster.config_path), str(count), f"{name}-{number}", driver, *urls
-            )
+            command = python(transfer_process.__name__, str(config), str(count), f"{name}-{number}", driver, *urls)
             pipe = subprocess.PIPE
             self._processes.append(
                 subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, text=True, start_new_session=True)
@@ -236,7 +238,8 @@ def _round_trips(cluster: DrillCluster, driver: str, banks: Sequence[Bank]) -> d
     found = {}
     with ExitStack() as stack:
         proxies = [stack.enter_context(closing(CountingProxy(bank.banks.url))) for bank in banks]
-        worker = stack.enter_context(closing(_Workers(cluster, [1], "count", banks, driver, [p.url for p in proxies])))
+        urls = [proxy.url for proxy in proxies]
+        worker = stack.enter_context(closing(_Workers(cluster, [1], "count", banks, driver, cluster.config_path, urls)))
         for kind in (PLAIN, COORDINATED):
             worker.measure(kind, _COUNT_S)  # the first transactions on a connection check the database
             before = sum(proxy.round_trips for proxy in proxies)
@@ -258,7 +261,12 @@ def _compare(
     before = _counted(banks)
     measured: dict[str, list[Turn]] = {PLAIN: [], COORDINATED: []}
     ratios = []
-    with closing(_Workers(cluster, threads, f"{pair}-{workers}", banks, options.driver)) as at_work:
+    with ExitStack() as stack:
+        config = delayed_config(stack, cluster.config, options.round_trip_ms)
+        urls = [delayed_url(stack, bank.banks.url, options.round_trip_ms) for bank in banks]
+        round_trip_ms = measure_round_trip_ms(*urls)
+        at_work = _Workers(cluster, threads, f"{pair}-{workers}", banks, options.driver, config, urls)
+        stack.callback(at_work.close)
         counted = sum(len(at_work.measure(kind, WARM_UP_S).took_ms) for kind in measured)
         rounds = max(1, round(options.seconds / _ROUND_S / 2))
         for _ in range(rounds):
@@ -278,7 +286,8 @@ def _compare(
             "please report it"
         )
     ratio, without_nodes = _ratio(coordinated.rate_per_s, plain.rate_per_s), ratio_without_nodes(plain, coordinated)
-    return Compared(pair, workers, processes, plain, coordinated, ratio, min(ratios), max(ratios), without_nodes)
+    all_ratios = ratio, min(ratios), max(ratios), without_nodes
+    return Compared(pair, workers, processes, plain, coordinated, *all_ratios, round_trip_ms=round_trip_ms)
 
 
 def rate_of(turns: Sequence[Turn]) -> Rate:

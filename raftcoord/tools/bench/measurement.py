@@ -31,6 +31,9 @@ WORKERS_MAX: Final = 60
 
 SECONDS_MAX: Final = 3_600.0
 DELAY_MS_MAX: Final = 1_000.0
+ROUND_TRIP_MS_MAX: Final = 20.0
+"""A turn of one second must have room for several transactions."""
+
 RATE_MAX: Final = 100_000.0
 PAIRS: Final = ("postgresql", "mariadb", "mixed", "mysql")
 WARM_UP_S: Final = 0.5
@@ -54,7 +57,8 @@ class BenchOptions:
 
     Of databases: ``pairs``: of PAIRS; ``workers``: threads that transfer, one measurement for each number, 1 to
     WORKERS_MAX; ``processes``: how many processes share the threads; 0: one for each core; ``driver``: its name, or
-    "sqlalchemy"; "": the first one of each database.
+    "sqlalchemy"; "": the first one of each database; ``round_trip_ms``: added to each round trip between a client and
+    a database or node, 0 to ROUND_TRIP_MS_MAX.
     """
 
     in_flight: tuple[int, ...] = (1, 64, 512)
@@ -69,6 +73,7 @@ class BenchOptions:
     delay_ms: float = 0.0
     rate_per_s: float = 0.0
     driver: str = ""
+    round_trip_ms: float = 0.0
 
     def __post_init__(self) -> None:
         for what, numbers, most in (
@@ -90,6 +95,8 @@ class BenchOptions:
         if not 0 <= self.processes <= WORKERS_MAX:
             raise ConfigError(f"the number of processes must be from 1 to {WORKERS_MAX}, got {self.processes}")
         check_delay(self.delay_ms)
+        if not 0 <= self.round_trip_ms <= ROUND_TRIP_MS_MAX:
+            raise ConfigError(f"--round-trip must be from 0 to {ROUND_TRIP_MS_MAX:g} ms, got {self.round_trip_ms:g}")
         if not 0 <= self.rate_per_s <= RATE_MAX:
             raise ConfigError(
                 f"the rate must be from 1 to {RATE_MAX:g} transactions per second, got {self.rate_per_s:g}"

@@ -37,6 +37,8 @@ class OrderRates:
     ratio_max: float
     failed: int
     refunds: int
+    round_trip_ms: float
+    """The measured time of ``SELECT 1`` from a client, before the load."""
 
 
 def orders(
@@ -56,7 +58,7 @@ def orders(
             for case in (STOCK_FIRST, CHARGE_FIRST) if popular else (DISTINCT,):
                 yield _compare(site, options, workers, provider_ms, case)
 
-    return on_sites("orders", databases, measure, on_result)
+    return on_sites("orders", databases, options.round_trip_ms, measure, on_result)
 
 
 class _Buyers:
@@ -114,4 +116,6 @@ def _compare(site: Site, options: BenchOptions, workers: int, provider_ms: float
     single = [own.rate_per_s / other.rate_per_s for own, other in zip(turns[ours], turns[plain], strict=True)]
     rates = rate_of(turns[plain]), rate_of(turns[ours])
     ratios = rates[1].rate_per_s / rates[0].rate_per_s, min(single), max(single)
-    return OrderRates(site.name, case, workers, provider_ms, *rates, *ratios, ours.failed, ours.refunds)
+    return OrderRates(
+        site.name, case, workers, provider_ms, *rates, *ratios, ours.failed, ours.refunds, site.round_trip_ms
+    )

@@ -1,22 +1,40 @@
-"""Counts the round trips to a database, with a proxy that works for every driver."""
+"""Counts and delays the round trips to a server, with a proxy that works for every driver."""
 
 from __future__ import annotations
 
 import select
 import socket
 import threading
-from contextlib import suppress
+from collections import deque
+from contextlib import ExitStack, closing, suppress
+from dataclasses import replace
+from pathlib import Path
+from statistics import median
+from time import perf_counter
+from typing import Final
 from urllib.parse import urlsplit
+
+from raftcoord.config import Address, Config
+from raftcoord.databases import drivers
+from raftcoord.databases.programs import Statement
+
+_PROBES: Final = 31
 
 
 class CountingProxy:
-    """A proxy for the server of ``url`` on this machine. ``round_trips``: how often the server has begun an answer."""
+    """A proxy for the server of ``url`` on this machine. ``round_trips``: how often the server has begun an answer.
 
-    def __init__(self, url: str) -> None:
+    ``delay_ms``: added to each round trip. Requests wait for all of it and answers for none, which a client cannot
+    distinguish from two halves. It needs one timer instead of two, and each timer ends a little late.
+    """
+
+    def __init__(self, url: str, delay_ms: float = 0.0) -> None:
         self.round_trips = 0
+        self._delay_s = delay_ms / 1000
         self._upstream = urlsplit(url).port or 0
         self._listener = socket.create_server(("127.0.0.1", 0))
-        self.url = url.replace(f":{self._upstream}/", f":{self._listener.getsockname()[1]}/")
+        self.port: int = self._listener.getsockname()[1]
+        self.url = url.replace(f":{self._upstream}/", f":{self.port}/")
         threading.Thread(target=self._accept, daemon=True).start()
 
     def close(self) -> None:
@@ -34,11 +52,55 @@ class CountingProxy:
         with suppress(OSError), client, socket.create_connection(("127.0.0.1", self._upstream)) as server:
             for each in (client, server):
                 each.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            last = server
+            last, sources = server, [client, server]
+            requests: deque[tuple[float, bytes]] = deque()  # with the time when each is due
             while True:
-                source = select.select([client, server], [], [])[0][0]
-                if not (data := source.recv(1 << 16)):
-                    return
-                self.round_trips += source is server and last is client
-                last = source
-                (client if source is server else server).sendall(data)
+                wait_s = max(0.0, requests[0][0] - perf_counter()) if requests else None
+                # poll and epoll would round the timeout up to whole milliseconds.
+                for source in select.select(sources, [], [], wait_s)[0][:1]:
+                    data = source.recv(1 << 16)
+                    if source is client:
+                        requests.append((perf_counter() + self._delay_s, data))
+                        if not data:
+                            sources.remove(client)
+                    elif data:
+                        self.round_trips += last is client
+                        client.sendall(data)
+                    else:
+                        return
+                    last = source
+                while requests and requests[0][0] <= perf_counter():
+                    if not (data := requests.popleft()[1]):
+                        return
+                    server.sendall(data)
+
+
+def delayed_url(stack: ExitStack, url: str, delay_ms: float) -> str:
+    """The URL of the same database with longer round trips. ``stack`` closes the proxy."""
+    return stack.enter_context(closing(CountingProxy(url, delay_ms))).url if delay_ms else url
+
+
+def delayed_config(stack: ExitStack, config: Config, delay_ms: float) -> Path:
+    """A cluster.yaml for clients, with longer round trips to every node. ``stack`` closes the proxies."""
+    assert config.path is not None
+    if not delay_ms:
+        return config.path
+    nodes = []
+    for node in config.nodes:
+        proxy = stack.enter_context(closing(CountingProxy(f"raftcoord://{node.client}/", delay_ms)))
+        nodes.append(replace(node, client=Address("127.0.0.1", proxy.port)))
+    path = config.path.with_name("cluster-delayed.yaml")
+    path.write_text(replace(config, nodes=tuple(nodes)).to_yaml(), encoding="utf-8")
+    return path
+
+
+def measure_round_trip_ms(*urls: str) -> float:
+    """The median time of ``SELECT 1`` in these databases."""
+    took_ms = []
+    for url in urls:
+        with closing(drivers.connect(url)) as session:
+            for _ in range(_PROBES):
+                began_s = perf_counter()
+                session.execute(Statement("SELECT 1", reads=True, outside=True))
+                took_ms.append((perf_counter() - began_s) * 1000)
+    return median(took_ms)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 import select
 import sqlite3
@@ -22,6 +23,7 @@ from raftcoord.errors import ConfigError, RaftcoordError
 from raftcoord.processes.commands import python
 from raftcoord.resolver.listing import cluster_of
 from raftcoord.tools.bench.measurement import BenchReport, measured_on
+from raftcoord.tools.bench.round_trips import delayed_config, delayed_url, measure_round_trip_ms
 from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.tools.drills.cluster import ClusterPlan, DrillCluster
 from raftcoord.tools.drills.runner import in_thread
@@ -65,9 +67,14 @@ class ShopProcess:
 
 
 class Site:
-    """A database with durable writes and the tables of a shop. ``stack`` removes it."""
+    """A database with durable writes and the tables of a shop. ``stack`` removes it.
 
-    def __init__(self, stack: ExitStack, name: str, cluster: DrillCluster, stop: threading.Event) -> None:
+    ``delay_ms``: added to each round trip of its processes. ``round_trip_ms``: as measured; NaN without a server.
+    """
+
+    def __init__(
+        self, stack: ExitStack, name: str, cluster: DrillCluster, stop: threading.Event, delay_ms: float
+    ) -> None:
         self.name, self.cluster, self._stop = name, cluster, stop
         self.pids: list[int | None] = []
         database = registry.named(name)
@@ -92,6 +99,9 @@ class Site:
             execute(session, f"CREATE TABLE {table} (id VARCHAR(32) PRIMARY KEY, body VARCHAR(64)){suffix}")
         execute(session, f"CREATE TABLE items (id INTEGER PRIMARY KEY, sold INTEGER){suffix}")
         execute(session, f"INSERT INTO items VALUES {', '.join(f'({item}, 0)' for item in range(ITEMS))}")
+        self._client_config = delayed_config(stack, cluster.config, delay_ms)
+        self._client_url = delayed_url(stack, self.url, delay_ms)
+        self.round_trip_ms = measure_round_trip_ms(self._client_url) if database.server else math.nan
 
     def pause(self, seconds: float) -> None:
         """Raises RaftcoordError if the benchmark was interrupted."""
@@ -101,7 +111,7 @@ class Site:
     @contextmanager
     def process(self, kind: str) -> Iterator[ShopProcess]:
         """It is killed at the end."""
-        command = python(f"{__package__}.shop_process", kind, str(self.cluster.config_path), self.url)
+        command = python(f"{__package__}.shop_process", kind, str(self._client_config), self._client_url)
         pipe = subprocess.PIPE
         with (
             tempfile.TemporaryFile() as log,
@@ -114,15 +124,22 @@ class Site:
 
 
 def on_sites(
-    benchmark: str, names: Sequence[str], measure: Callable[[Site], Iterable[_T]], on_result: Callable[[_T], None]
+    benchmark: str,
+    names: Sequence[str],
+    delay_ms: float,
+    measure: Callable[[Site], Iterable[_T]],
+    on_result: Callable[[_T], None],
 ) -> BenchReport:
     """Measure each kind of database; blocks. One node is enough, because a single database commits without it."""
+    for database in map(registry.named, names):
+        if delay_ms and database.server is None:
+            raise ConfigError(f"--round-trip needs a database server, and {database.title} has none; omit the option")
 
     def measure_all(cluster: DrillCluster, stop: threading.Event) -> BenchReport:
         results = []
         for name in names:
             with ExitStack() as stack:
-                for result in measure(Site(stack, name, cluster, stop)):
+                for result in measure(Site(stack, name, cluster, stop, delay_ms)):
                     results.append(result)
                     on_result(result)
         return BenchReport(benchmark, 1, results)

@@ -45,6 +45,8 @@ class TaskRates:
     resident_bytes: int | None
     same_process: StartLatency
     other_process: StartLatency
+    round_trip_ms: float
+    """The measured time of ``SELECT 1`` from a client, before the load."""
 
 
 def tasks(
@@ -74,9 +76,9 @@ def tasks(
                 ratios = [own / theirs for own, theirs in zip(ours, plain, strict=True)]
                 memory = max(size or 0 for _, size in turns[COORDINATED]) or None
                 rates = median(ours), median(plain), median(ratios), min(ratios), max(ratios)
-                yield TaskRates(site.name, backlog, *rates, memory, same, other)
+                yield TaskRates(site.name, backlog, *rates, memory, same, other, site.round_trip_ms)
 
-    return on_sites("tasks", databases, measure, on_result)
+    return on_sites("tasks", databases, options.round_trip_ms, measure, on_result)
 
 
 def _latency(site: Site, producer: ShopProcess, worker: ShopProcess, seconds: float) -> StartLatency:

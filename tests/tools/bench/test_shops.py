@@ -36,8 +36,27 @@ def test_tasks_are_compared_with_a_plain_loop(database: str) -> None:
     assert min(map(int, rates)) > 0
 
 
-@pytest.mark.parametrize("line", ["tasks --backlog 5", "tasks --backlog 2M", "orders --provider 9000"])
+@pytest.mark.parametrize(
+    "line", ["tasks --backlog 5", "tasks --backlog 2M", "orders --provider 9000", "tasks --round-trip 21"]
+)
 def test_option_out_of_range_is_refused(line: str) -> None:
     result = run(*line.split())
     assert result.exit_code != 0
     assert f"{line.split()[1]} must be from" in result.output
+
+
+@pytest.mark.nightly
+def test_round_trip_delays_both_kinds_of_orders() -> None:
+    """Only lower bounds are checked, which hold on a machine of any speed."""
+    result = run("orders", "--round-trip", "10", "--workers", "1", "--seconds", "0.1", "-ojson")
+    assert result.exit_code == 0, result.output
+    (found,) = json.loads(result.stdout)["results"]
+    assert found["round_trip_ms"] >= 10
+    assert all(found[kind]["latency_ms_p50"] >= 50 for kind in ("plain", "coordinated"))
+
+
+@pytest.mark.parametrize("line", ["orders --database sqlite", "tasks --database sqlite", "decide", "outbox"])
+def test_round_trip_is_refused_where_it_has_no_effect(line: str) -> None:
+    result = run(*line.split(), "--round-trip", "1")
+    assert result.exit_code == 2
+    assert "--round-trip" in result.output
