@@ -56,6 +56,8 @@ def doctor(audit: bool, strict: bool, files: dict[str, Path], config: Config, ou
     The command checks every node and resource in cluster.yaml, and changes nothing. Run it on each machine that has a
     node, because it can check only local data directories. It takes 15 s at most.
 
+    It warns if 80% of the connections that a database server allows are in use, and shows raftcoord's share.
+
     --audit compares every transaction in the ledger with the databases, while they are in use. Run it after a
     recovery, or after a database was restored from a backup.
 

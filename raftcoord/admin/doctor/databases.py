@@ -8,14 +8,15 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from raftcoord.admin.doctor import branches, disks, tables
+from raftcoord.admin.doctor import branches, connections, disks, tables
 from raftcoord.admin.doctor.branches import PreparedFound
 from raftcoord.admin.doctor.findings import REACHABLE, Row, Severity
 from raftcoord.databases import local_ledgers
+from raftcoord.databases.database import ConnectionLimit
 from raftcoord.databases.drivers import connect
 from raftcoord.databases.programs import INIT, ConnectionLost, LoginRefused, PreparedHere, SqlError, Statement
 from raftcoord.databases.resource_config import ResourceConfig
@@ -30,11 +31,12 @@ SECOND_LOOK_S: Final = 1.0
 class DatabaseLook(NamedTuple):
     """The rows, and the prepared branches for a caller that can ask the ledger.
 
-    ``found`` is None if they could not be listed.
+    ``found`` is None if they could not be listed. The caller judges ``limits``, because resources can share them.
     """
 
     rows: list[Row]
     found: PreparedFound | None
+    limits: Sequence[ConnectionLimit] = ()
 
 
 def look(resource: ResourceConfig, now_ms: Callable[[], int]) -> DatabaseLook:
@@ -53,12 +55,19 @@ def look(resource: ResourceConfig, now_ms: Callable[[], int]) -> DatabaseLook:
     except LoginRefused as error:
         what = f"{where}: {resource.scrub(str(error))}"
         fix = "correct the user, password and database in the URL in cluster.yaml, or in its environment variables"
-        return DatabaseLook([Row(subject, LOGIN, Severity.ERROR, what, fix)], None)
+        return DatabaseLook([Row(subject, LOGIN, Severity.ERROR, what, fix + _if_full(resource))], None)
     except ConnectionLost as error:
-        return DatabaseLook([unreachable(resource.name, f"{where}: {resource.scrub(str(error))}")], None)
+        row = unreachable(resource.name, f"{where}: {resource.scrub(str(error))}")
+        return DatabaseLook([row._replace(fix=row.fix + _if_full(resource))], None)
     rows: list[Row] = []
+    limits: list[ConnectionLimit] = []
     try:
-        return DatabaseLook(rows, _look(session, resource.name, where, url, now_ms, rows))
+        try:
+            limits = connections.look(session)
+        except SqlError as error:
+            what = f"the connections could not be counted: {resource.scrub(str(error))}"
+            rows.append(Row(subject, connections.CONNECTIONS, Severity.NOTE, what))
+        return DatabaseLook(rows, _look(session, resource.name, where, url, now_ms, rows), limits)
     except ConnectionLost as error:
         rows.append(unreachable(resource.name, f"{where}: {resource.scrub(str(error))}"))
     except SqlError as error:
@@ -67,7 +76,11 @@ def look(resource: ResourceConfig, now_ms: Callable[[], int]) -> DatabaseLook:
         rows.append(Row(subject, "rights", Severity.ERROR, what, fix))
     finally:
         session.close()
-    return DatabaseLook(rows, None)
+    return DatabaseLook(rows, None, limits)
+
+
+def _if_full(resource: ResourceConfig) -> str:
+    return connections.IF_FULL if resource.database().server else ""
 
 
 def unreachable(name: str, why: str) -> Row:

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple, TypeVar
 
 from raftcoord._internal import versions
 from raftcoord._internal.env import Env
-from raftcoord.admin.doctor import branches, clocks, databases, disks, nodes
+from raftcoord.admin.doctor import branches, clocks, connections, databases, disks, nodes
 from raftcoord.admin.doctor.databases import DatabaseLook
 from raftcoord.admin.doctor.findings import CLUSTER, DoctorReport, Row, Severity
 from raftcoord.api.answers import DamagePage
@@ -90,6 +90,8 @@ class _Examination:
         finally:
             teller.cancel()
         rows = asked.result()
+        looked = zip(self._config.resources, looks, strict=True)
+        rows += connections.judge({resource.name: look.result().limits for resource, look in looked})
         if any(row[:2] == nodes.RESOLVER for row in rows):  # the nodes' row covers every machine
             here = [row for row in local.result() if row[:2] != nodes.RESOLVER]
         else:

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from raftcoord.databases import gid as gids
-from raftcoord.databases.database import Checks
+from raftcoord.databases.database import CONNECTION_NAME, Checks, ConnectionLimit
 from raftcoord.databases.mariadb.dialect import NO_MARKS, TABLE_IS_MISSING
 from raftcoord.databases.programs import INIT, Finding, SqlError, SqlProgram, Statement
 
@@ -27,6 +27,17 @@ _SESSIONLESS: Final = (
     "AND trx_rows_modified > 0"
 )
 _REPLICATES: Final = "SHOW GLOBAL STATUS LIKE 'Slaves_running'"
+_LIMITS: Final = (
+    "SELECT CONCAT_WS(' ', @@hostname, @@port, @@datadir), CURRENT_USER(), CONNECTION_ID(), @@max_connections, "
+    "@@max_user_connections"
+)
+"""The session's max_user_connections is the limit of its account, or else the global one."""
+_CONNECTED: Final = "SHOW GLOBAL STATUS LIKE 'Threads_connected'"
+"""Without the right PROCESS, the process list has only the sessions of the same user."""
+_NAMED: Final = (
+    "SELECT PROCESSLIST_ID FROM performance_schema.session_connect_attrs WHERE ATTR_NAME = 'program_name' "
+    f"AND ATTR_VALUE = '{CONNECTION_NAME}'"
+)
 
 
 class MariaDbChecks(Checks):
@@ -68,6 +79,24 @@ class MariaDbChecks(Checks):
         found += _durability(settings)
         if _is_on(settings, "log_bin"):
             found += yield from _filters()
+        return found
+
+    def connection_limits(self) -> SqlProgram[list[ConnectionLimit]]:
+        ((server, account, own_id, most, of_user),) = (yield Statement(_LIMITS, reads=True, outside=True)).rows
+        try:
+            ours = {number for (number,) in (yield Statement(_NAMED, reads=True, outside=True)).rows}
+            unknown = "" if own_id in ours else "performance_schema is off, or the driver sends no program_name"
+        except SqlError:
+            ours, unknown = set(), "this user cannot read performance_schema.session_connect_attrs"
+        ((_, used),) = (yield Statement(_CONNECTED, reads=True, outside=True)).rows
+        fix = "raise max_connections with SET GLOBAL, and in my.cnf"
+        found = [ConnectionLimit(_text(server), "max_connections", most, int(used), unknown or len(ours), fix)]
+        if of_user > 0:
+            users = {row[0]: row[1] for row in (yield Statement("SHOW PROCESSLIST", reads=True, outside=True)).rows}
+            same = {number for number, user in users.items() if user == users.get(own_id)}
+            name = f"max_user_connections of {_text(account)}"
+            fix = "raise the limit with ALTER USER ... WITH MAX_USER_CONNECTIONS"
+            found.append(ConnectionLimit(_text(server), name, of_user, len(same), unknown or len(ours & same), fix))
         return found
 
     def others(self) -> SqlProgram[list[str]]:

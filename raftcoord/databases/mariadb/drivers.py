@@ -15,6 +15,7 @@ from functools import cache
 from importlib import import_module
 from typing import Any, Final, Self
 
+from raftcoord.databases.database import CONNECTION_NAME
 from raftcoord.databases.mariadb import DATABASE, MYSQL
 from raftcoord.databases.mariadb.options import CHARSET, NAMES, TIMEOUTS, tls_of
 from raftcoord.databases.options import Tls, TlsMode
@@ -211,7 +212,12 @@ class PyMySqlSession(_MariaDbSyncSession, OverlappingSession):
         import pymysql
 
         connect: Any = pymysql.connect
-        arguments = {"read_timeout": given["connect_timeout"], **given, "charset": CHARSET}
+        arguments = {
+            "read_timeout": given["connect_timeout"],
+            **given,
+            "charset": CHARSET,
+            "program_name": CONNECTION_NAME,
+        }
         if tls is not None and tls.mode is TlsMode.DISABLED:
             arguments["ssl_disabled"] = True
         elif tls is not None:
@@ -365,6 +371,7 @@ class ConnectorSession(_MariaDbSyncSession):
             given = {**given, **{f"ssl_{name}": value for name, value in _tls_files(tls).items()}}
             given["ssl_verify_cert"] = tls.mode >= TlsMode.VERIFY_CA
             given["ssl_verify_identity"] = tls.mode is TlsMode.VERIFY_IDENTITY
+        given = {**given, "conn_attrs": {"program_name": CONNECTION_NAME}}
         connect = import_module("mysql.connector").connect
         return connect(**given, charset=CHARSET, collation=f"{CHARSET}_general_ci", use_pure=True)
 

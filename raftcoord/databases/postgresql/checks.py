@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from typing import Final
 
 from raftcoord.databases import gid as gids
-from raftcoord.databases.database import Checks
+from raftcoord.databases.database import CONNECTION_NAME, Checks, ConnectionLimit
 from raftcoord.databases.postgresql.dialect import MARKS, MAX_PREPARED
-from raftcoord.databases.programs import INIT, Finding, SqlError, SqlProgram, Statement
+from raftcoord.databases.programs import INIT, Finding, SqlError, SqlProgram, Statement, text_of
 
 _PRIMARY: Final = (
     "use the primary's host in the resource's URL, or list all hosts and add ?target_session_attrs=read-write"
@@ -51,6 +51,16 @@ _SETTINGS: Final = f"""SELECT current_setting('server_version_num')::int, pg_is_
 _RIGHTS: Final = f"""SELECT has_schema_privilege('raftcoord', 'USAGE'), has_table_privilege(c.oid, 'SELECT'),
     has_table_privilege(c.oid, 'INSERT'), has_table_privilege(c.oid, 'DELETE')
     FROM {MARKS}"""
+_LIMITS: Final = """SELECT extract(epoch FROM pg_postmaster_start_time())::text, current_setting('application_name'),
+    quote_ident(rolname), quote_ident(datname), current_setting('max_connections')::int,
+    current_setting('superuser_reserved_connections')::int
+        + coalesce(current_setting('reserved_connections', true)::int, 0),
+    CASE WHEN rolsuper THEN -1 ELSE rolconnlimit END, datconnlimit
+    FROM pg_roles, pg_database WHERE rolname = session_user AND datname = current_database()"""
+_CLIENTS: Final = f"""SELECT starts_with(application_name, '{CONNECTION_NAME}'), usename = session_user,
+    datname = current_database() FROM pg_stat_activity
+    WHERE coalesce(backend_type = 'client backend', datid IS NOT NULL AND usesysid IS NOT NULL)"""
+"""An ordinary user can read these columns for the sessions of other users too, except backend_type."""
 
 
 class PostgreSqlChecks(Checks):
@@ -91,6 +101,38 @@ class PostgreSqlChecks(Checks):
             what = f"synchronous_commit is {commits}: {loss} loses the latest commits that were not prepared"
             found.append(Finding(what, f'ALTER ROLE "{user}" SET synchronous_commit = on', False))
         return sorted(found, key=lambda finding: not finding.fatal)
+
+    def connection_limits(self) -> SqlProgram[list[ConnectionLimit]]:
+        (row,) = (yield Statement(_LIMITS, reads=True, outside=True)).rows
+        server, own_name, user, database = map(text_of, row[:4])
+        most, reserved, of_user, of_database = row[4:]
+        clients = (yield Statement(_CLIENTS, reads=True, outside=True)).rows
+        limits = (
+            (
+                f"max_connections is {most}, with {reserved} reserved",
+                most - reserved,
+                [is_ours for is_ours, _, _ in clients],
+                "raise max_connections and max_prepared_transactions, and restart the server",
+            ),
+            (
+                f"CONNECTION LIMIT of role {user}",
+                of_user,
+                [is_ours for is_ours, same_user, _ in clients if same_user],
+                f"raise the limit with ALTER ROLE {user} CONNECTION LIMIT",
+            ),
+            (
+                f"CONNECTION LIMIT of database {database}",
+                of_database,
+                [is_ours for is_ours, _, same_database in clients if same_database],
+                f"raise the limit with ALTER DATABASE {database} CONNECTION LIMIT",
+            ),
+        )
+        unknown = "" if own_name.startswith(CONNECTION_NAME) else "its connections have another application_name"
+        return [
+            ConnectionLimit(server, name, allowed, len(used), unknown or used.count(True), fix)
+            for name, allowed, used, fix in limits
+            if allowed >= 0
+        ]
 
     def others(self) -> SqlProgram[list[str]]:
         shown = yield Statement("SELECT gid::text FROM pg_prepared_xacts ORDER BY prepared", reads=True, outside=True)

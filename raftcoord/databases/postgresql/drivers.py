@@ -18,6 +18,7 @@ from importlib import import_module
 from itertools import takewhile
 from typing import Any, Final, Self
 
+from raftcoord.databases.database import CONNECTION_NAME
 from raftcoord.databases.options import Options
 from raftcoord.databases.postgresql import DATABASE
 from raftcoord.databases.postgresql.options import PG8000_NAMES, WANTED_SESSIONS, pg8000_arguments
@@ -126,9 +127,11 @@ def _libpq_takes(parse: Callable[[str], object], error: type[Exception], name: s
     return True
 
 
-def _default_timeout(url: str) -> dict[str, Any]:
-    """The argument for a driver's ``connect``, unless it would replace the URL's option."""
-    return {} if "connect_timeout" in DATABASE.place.split(url)[1] else {"connect_timeout": CONNECT_S}
+def _libpq_defaults(url: str) -> dict[str, Any]:
+    """The arguments for a driver's ``connect``, except those that would replace an option of the URL."""
+    defaults = {"connect_timeout": CONNECT_S, "fallback_application_name": CONNECTION_NAME}
+    given = DATABASE.place.split(url)[1]
+    return {name: value for name, value in defaults.items() if name not in given}
 
 
 class _PostgreSqlBase(BaseSession):
@@ -333,7 +336,7 @@ class PsycopgSession(_Psycopg, _PostgreSqlSyncSession, OverlappingSession):
     def connect(cls, url: str) -> Self:
         psycopg = _psycopg()
         try:
-            return cls(psycopg.connect(url, autocommit=True, **_default_timeout(url)))
+            return cls(psycopg.connect(url, autocommit=True, **_libpq_defaults(url)))
         except psycopg.ProgrammingError:
             raise ConfigError(UNREADABLE) from None
         except psycopg.Error as error:
@@ -441,7 +444,7 @@ class Psycopg2Session(_PostgreSqlSyncSession):
         import psycopg2
 
         try:
-            made = psycopg2.connect(url, **_default_timeout(url))
+            made = psycopg2.connect(url, **_libpq_defaults(url))
             made.autocommit = True
         except psycopg2.ProgrammingError:
             raise ConfigError(UNREADABLE) from None

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 from typing import Any, Final
 
+from raftcoord.databases.database import CONNECTION_NAME
 from raftcoord.databases.options import Options, Tls, TlsMode
 from raftcoord.databases.timeouts import KEEPALIVE_OPTIONS
 from raftcoord.databases.urls import ConnectParams
@@ -44,7 +46,7 @@ def pg8000_arguments(url: ConnectParams) -> dict[str, Any]:
         "user": options.get("user") or url.user or "postgres",
         "password": options.get("password") or url.password or None,
         "database": options.get("dbname") or url.database or None,
-        "application_name": options.get("application_name"),
+        "application_name": options.get("application_name", os.environ.get("PGAPPNAME", CONNECTION_NAME)) or None,
     }
     if "options" in options:
         given["startup_params"] = {"options": options["options"]}

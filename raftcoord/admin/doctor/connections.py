@@ -1,0 +1,54 @@
+"""Checks how close the database servers are to their connection limits."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Final
+
+from raftcoord.admin.doctor.findings import Row, Severity
+from raftcoord.databases.database import ConnectionLimit
+from raftcoord.databases.session import DriverSession
+
+CONNECTIONS: Final = "connections"
+NEAR_PERCENT: Final = 80
+
+_WORKER: Final = (
+    'run jobs in a separate worker instead of in each web process (Django: "WORKER": False and '
+    "`manage.py raftcoord_worker`; otherwise `raftcoord worker`)"
+)
+IF_FULL: Final = (
+    f". If the server reports too many connections, {_WORKER}; or raise max_connections, or the limit of the user or "
+    "database; or use a connection pooler"
+)
+"""Follows the fix for a failed login. libpq has no error code there, so a full server cannot be detected."""
+
+
+def look(session: DriverSession) -> list[ConnectionLimit]:
+    """The limits that apply to ``session``. Raises SqlError or ConnectionLost."""
+    limits = session.run(session.database.checks.connection_limits())
+    if session.is_pooled():  # a server connection has the name of its latest client
+        return [each._replace(ours="a pooler shares the connections between programs") for each in limits]
+    return limits
+
+
+def judge(by_resource: Mapping[str, Sequence[ConnectionLimit]]) -> Iterator[Row]:
+    """One row for each limit, even if several resources share it."""
+    shared: dict[tuple[str, str], dict[str, ConnectionLimit]] = {}
+    for resource, limits in by_resource.items():
+        for limit in limits:
+            shared.setdefault((limit.server, limit.name), {})[resource] = limit
+    for readings in shared.values():
+        first, *others = readings
+        limit = max(readings.values(), key=lambda each: (isinstance(each.ours, int), each.used))
+        also = f"; shared with {', '.join(others)}" if others else ""
+        share = (
+            f"raftcoord opened {limit.ours} of them, not counting those that your code opens in jobs"
+            if isinstance(limit.ours, int)
+            else f"raftcoord's share is unknown, because {limit.ours}"
+        )
+        what = f"{limit.used} of {limit.allowed} connections are in use ({limit.name}{also}); {share}"
+        if limit.used * 100 < limit.allowed * NEAR_PERCENT:
+            yield Row(f"resource {first}", CONNECTIONS, Severity.OK, what)
+        else:
+            fix = f"{_WORKER}; or {limit.fix}; or limit the connections with a pooler"
+            yield Row(f"resource {first}", CONNECTIONS, Severity.WARNING, what, fix)
