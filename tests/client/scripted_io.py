@@ -155,10 +155,10 @@ class ScriptedIO(BlockIO):
         self.step(Step("enter", session))
 
     async def run(self, session: Any, steps: Any) -> Any:
-        return self.step(Step("run", session, steps))
+        return self.step(Step("run", session, getattr(steps, "__name__", steps)))
 
     async def start(self, session: Any, steps: Any) -> None:
-        self.step(Step("start", session, steps))
+        self.step(Step("start", session, getattr(steps, "__name__", steps)))
 
     async def finish(self, session: Any) -> Any:
         return self.step(Step("finish", session))

@@ -444,7 +444,7 @@ def counting() -> Iterator[DatabaseServer]:
 def test_pg_stat_statements_gets_new_entries_only_for_statements_with_a_gid(
     client: Client, counting: DatabaseServer, other: SqliteBank
 ) -> None:
-    """Before PostgreSQL 17 it stores the gids in PREPARE TRANSACTION and COMMIT PREPARED, and before 18
+    """Before PostgreSQL 17 it stores the gids in CALL, PREPARE TRANSACTION and COMMIT PREPARED, and before 18
     those in SET.
     """
     bank, counts = PostgreSqlBank(counting), []
@@ -455,7 +455,8 @@ def test_pg_stat_statements_gets_new_entries_only_for_statements_with_a_gid(
             bank.add(tx.enlist(connection, "bank"), 1)
             other.add(tx.enlist(file, "other"), -1)
         counts += bank.sql(
-            "SELECT count(*) FROM pg_stat_statements WHERE query !~ '(PREPARE TRANSACTION|COMMIT PREPARED|SET LOCAL)'"
+            "SELECT count(*) FROM pg_stat_statements "
+            "WHERE query !~ '(CALL|PREPARE TRANSACTION|COMMIT PREPARED|SET LOCAL)'"
         )
     assert counts[1] == counts[2]
     connection.close()
@@ -621,6 +622,7 @@ def test_connection_continues_after_the_marker_procedure_is_dropped(postgresql: 
 
     with bank.connect() as connection:
         assert pay()
+        assert pay()  # the procedure is used from the second branch on
         bank.sql("DROP PROCEDURE raftcoord.mark")
         with pytest.raises(Aborted, match="try the transaction again"):
             pay()
