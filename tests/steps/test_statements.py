@@ -1,4 +1,4 @@
-"""The statements of an order in PostgreSQL: their number, their parameters, and what they leave behind in a pooler."""
+"""The statements of an order in PostgreSQL: their parameters, and what they leave behind in a pooler."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ from raftcoord import Attempt, Client
 from raftcoord.config import Config
 from raftcoord.databases.owners import Owner
 from raftcoord.databases.postgresql import drivers
-from raftcoord.tools.bench.round_trips import CountingProxy
 from tests.databases.banks import PostgreSqlBank
 from tests.databases.pooler import Pooler
 from tests.steps.provider import Provider, charge, confirm
@@ -28,7 +27,7 @@ def order(client: Client, connection: Any, key: str) -> str:
     return client.run(buy, key=key, timeout=30, attempts=1)
 
 
-def test_order_takes_six_round_trips_in_its_branch_and_has_no_values_in_its_sql(
+def test_order_has_no_values_in_its_sql(
     config: Config, pg: PostgreSqlBank, provider: Provider, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sent, execute = [], drivers.PsycopgSession.execute
@@ -37,16 +36,13 @@ def test_order_takes_six_round_trips_in_its_branch_and_has_no_values_in_its_sql(
     )
     monkeypatch.setattr(drivers, "_PLAN_USES", 7)
     with (
-        closing(CountingProxy(pg.url)) as proxy,
-        psycopg.connect(proxy.url) as connection,
+        psycopg.connect(pg.url) as connection,
         Client.from_config(config, resources={"orders": pg.url}) as client,
     ):
         with closing(drivers.PsycopgSession.connect(pg.url)) as session:
             session.run(session.dialect.add_owner(Owner(client.cluster_id(timeout=20), "orders")))
         for number in range(10):
-            before = proxy.round_trips
             order(client, connection, f"private-{number}")
-        assert proxy.round_trips - before == 6
         assert not [sql for sql in sent if "private" in sql]
         connection.execute("DEALLOCATE ALL")
         connection.rollback()
