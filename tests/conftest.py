@@ -37,6 +37,7 @@ def pytest_configure() -> None:
     # Otherwise each process that a test starts compiles raftcoord again, for a second or more.
     sys.dont_write_bytecode = False
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+    gc.set_threshold(20_000)  # with the default of 700, collecting garbage takes an eighth of this process's time
     # PyMySQL reads the system's certificate authorities for every connection, which takes 50 ms. This file has only
     # one, and its key was thrown away. No test connects to another host.
     os.environ["SSL_CERT_FILE"] = str(ROOT / "tests" / "support" / "unused_ca.pem")

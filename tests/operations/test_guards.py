@@ -13,7 +13,7 @@ from raftcoord.tls import keyring
 from tests.operations.hosts import HOSTS, WITH_URL, Hosts, age
 from tests.support.until import until
 
-pytestmark = pytest.mark.slow("it starts three nodes")
+pytestmark = [pytest.mark.slow("it starts three nodes"), pytest.mark.xdist_group("grown")]
 
 
 def warnings(hosts: Hosts, host: str, check: str) -> set[str]:

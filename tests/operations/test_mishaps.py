@@ -13,7 +13,7 @@ from tests.operations.operator import Operator
 from tests.releases.sources import unpack
 from tests.support.until import until
 
-pytestmark = pytest.mark.slow("it repairs a cluster of real processes")
+pytestmark = [pytest.mark.slow("it repairs a cluster of real processes"), pytest.mark.xdist_group("grown")]
 
 Mishap = Callable[[Hosts, Operator, str], str]
 """Damages a host. Returns the first error that the operator sees."""
@@ -76,10 +76,20 @@ def authority_lost(hosts: Hosts, operator: Operator, host: str) -> str:
 
 
 OF_ONE_HOST = (stopped, wiped, rebuilt_with_old_certificates, expired, only_survivor)
-MISHAPS = [
-    *((mishap, host) for mishap in OF_ONE_HOST for host in ("host1", "host2")),
+IN_EVERY_RUN = [
+    (wiped, "host1"),
+    (rebuilt_with_old_certificates, "host1"),
+    (expired, "host1"),
+    (only_survivor, "host2"),
     (all_wiped, "host2"),
     (authority_lost, "host1"),
+]
+"""Each mishap that loses data or credentials, on one host."""
+MISHAPS = IN_EVERY_RUN + [
+    pytest.param(mishap, host, marks=pytest.mark.nightly)
+    for mishap in OF_ONE_HOST
+    for host in ("host1", "host2")
+    if (mishap, host) not in IN_EVERY_RUN
 ]
 
 
@@ -101,6 +111,7 @@ def test_the_advice_repairs_the_cluster(grown: Hosts, mishap: Mishap, host: str)
     repair(grown, mishap, host)
 
 
+@pytest.mark.nightly
 def test_an_expired_cluster_of_0_4_serves_after_the_upgrade(tmp_path: Path) -> None:
     release = unpack("0701c22b", tmp_path, "cli")
     with with_shop(tmp_path / "hosts", PYTHONPATH=f"{release}:{release}/cli") as hosts:

@@ -5,7 +5,8 @@ that are clearly over that limit. The time is estimated for an idle machine: it 
 allows for a slow one. Nothing is listed on a system that does not measure that waiting.
 
 With several workers (pytest -n), tests that are marked `cluster` run one at a time. Every other file stays in one
-piece. The groups that take longest start first, so that the last ones are short.
+piece, and files that share an expensive fixture can name one `xdist_group`. The groups that take longest start first,
+so that the last ones are short.
 """
 
 from __future__ import annotations
@@ -35,8 +36,11 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     slow: Counter[str] = Counter()
     groups: dict[pytest.Item, str] = {}
     for item in items:
-        groups[item] = "cluster" if item.get_closest_marker("cluster") else item.nodeid.partition("::")[0]
-        item.add_marker(pytest.mark.xdist_group(groups[item]))
+        if named := item.get_closest_marker("xdist_group"):
+            groups[item] = named.args[0]
+        else:
+            groups[item] = "cluster" if item.get_closest_marker("cluster") else item.nodeid.partition("::")[0]
+            item.add_marker(pytest.mark.xdist_group(groups[item]))
         if marker := item.get_closest_marker("slow"):
             slow[groups[item]] += 1
             if not (marker.args and isinstance(marker.args[0], str) and marker.args[0].strip()):

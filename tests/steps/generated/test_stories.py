@@ -11,10 +11,12 @@ from tests.databases.connections import nightly
 from tests.support.paths import ROOT, program_environment
 
 
-@pytest.mark.slow("plays 90 stories")
+@pytest.mark.slow("plays up to 90 stories")
 @pytest.mark.parametrize("database", ["postgresql", "mariadb", "sqlite", *nightly("mysql")])
 def test_each_effect_is_committed_undone_once_or_listed(database: str, request: pytest.FixtureRequest) -> None:
     command = [sys.executable, "-m", "tests.steps.generated", database]
+    if database in ("mariadb", "sqlite"):  # all examples, and one story for each entry point; scripts/nightly has more
+        command += ["--count", "1"]
     if database != "sqlite":
         server = request.getfixturevalue(database)
         command += ["--server", str(server.port), str(server.directory)]

@@ -15,7 +15,8 @@ from raftcoord.tools.sim.seed_runner import Summary, hunt
 from raftcoord.tools.sim.simulation import Settings, Simulation
 from raftcoord.tools.sim.world import World
 
-SEEDS = range(1, 13)
+SEEDS = (2, 3, 6, 8, 9)
+NIGHTLY_SEEDS = [pytest.param(seed, marks=pytest.mark.nightly) for seed in range(1, 13) if seed not in SEEDS]
 
 
 def mixed(seed: int) -> Settings:
@@ -32,8 +33,8 @@ def mixed(seed: int) -> Settings:
     return replace(settings, databases=float(has_databases), readers=readers, nodes=nodes, duration_s=5.0)
 
 
-@pytest.mark.slow("the seeds take 20 s together, so they must not start last")
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.slow("the seeds take 10 s together, so they must not start last")
+@pytest.mark.parametrize("seed", [*SEEDS, *NIGHTLY_SEEDS])
 def test_a_mixed_seed_keeps_every_promise(seed: int) -> None:
     report = Simulation(seed, mixed(seed)).run()
     assert report.held, report.violation
