@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from typing import Any, Final
 
-from django.db import connections
+from django.db import Error, connections
 
 from raftcoord.databases import registry
 from raftcoord.django import effects
@@ -54,7 +54,7 @@ def handing_over(blocks: Mapping[str, Any], *, can_be_savepoint: bool) -> Iterat
         return
     with ExitStack() as stack:
         for alias, block in blocks.items():
-            stack.callback(block.__enter__)  # Django leaves it after the view
+            stack.callback(_enter_again, connections[alias], block)
             if alias in used:
                 setattr(block, _IS_OFFERED, True)
                 stack.callback(_roll_back_unless_taken, connections[alias])
@@ -62,6 +62,17 @@ def handing_over(blocks: Mapping[str, Any], *, can_be_savepoint: bool) -> Iterat
                 block.__exit__(None, None, None)
             stack.callback(effects.forget, block)
         yield bool(used)
+
+
+def _enter_again(wrapper: Any, block: Any) -> None:
+    """Django leaves the block after the view. An outage at this point must not replace the handler's response."""
+    try:
+        block.__enter__()
+    except Error:
+        wrapper.close()
+        # This is Django's own state for a connection that was lost inside a block. Later queries fail.
+        wrapper.in_atomic_block = wrapper.closed_in_transaction = wrapper.needs_rollback = True
+        wrapper.atomic_blocks.append(block)
 
 
 def is_offered(block: Any) -> bool:

@@ -42,6 +42,7 @@ from raftcoord import Aborted, LocalProtocolError, Refused, Unavailable
 from raftcoord.client.txn.request import Request
 from raftcoord.django import atomic, conf, form_key, runtime, task, tx
 from raftcoord.integrations import django as integration
+from raftcoord.processes.ports import free_ports
 from tests.steps import provider as providers
 from tests.steps.provider import charge, fail_once
 from tests.support.pages import block
@@ -243,6 +244,19 @@ def test_handler_is_retried_only_if_the_request_has_only_read(raftcoord_django: 
             503,
             [],
         )
+
+
+@COMMITS
+def test_outage_during_the_handler_gives_503(raftcoord_django: Any, atomic_requests: None) -> None:
+    def lose_database() -> None:
+        outage.setitem(connection.settings_dict, "PORT", free_ports(1)[0])
+        run_sql("SELECT pg_terminate_backend(pg_backend_pid())")
+
+    if connection.vendor == "postgresql":
+        with pytest.MonkeyPatch.context() as outage:
+            assert serve(after(items, atomic(key=KEY, attempts=1), lose_database))().status_code == 503
+        assert serve(after(items, atomic(key=KEY), lambda: Order.objects.create(item="tea")))().status_code == 200
+        assert (items(), connection.in_atomic_block) == (["tea"], False)
 
 
 @COMMITS
