@@ -18,14 +18,9 @@ from raftcoord.steps.states import UNFINISHED, Job, JobState, Value
 from raftcoord.steps.store import Store
 from raftcoord.types import TxId
 
-_NOT_COMMITTED: Final = (
-    JobState.UNDOING,
-    JobState.UNDONE,
-    JobState.GIVEN_UP,
-    JobState.RECHECK,
-    JobState.NOT_CALLED,
-    JobState.HELD,
-)
+_NOT_COMMITTED: Final = (JobState.UNDOING, JobState.UNDONE, JobState.RECHECK, JobState.NOT_CALLED)
+_STOPPED: Final = (JobState.HELD, JobState.GIVEN_UP)
+"""These prove an abort only after a failed undo. A restored step may belong to a transaction that committed."""
 
 KEPT_MS: Final = round(limits.REQUEST_KEY_S_DEFAULT * 1000)
 """For a Store of an operator, who does not have the application's options."""
@@ -77,8 +72,9 @@ class RequestHistory(NamedTuple):
 
         An outcome in the ledger has priority: a prepared transaction may have rolled its steps back to a savepoint.
         """
-        states = {row.state for row in self.jobs if row.txid == attempt.txid}
-        if attempt.state == "unknown" and JobState.OPEN not in states and states.intersection(_NOT_COMMITTED):
+        rows = [row for row in self.jobs if row.txid == attempt.txid]
+        is_undone = any(row.state in _NOT_COMMITTED or (row.state in _STOPPED and row.failures) for row in rows)
+        if attempt.state == "unknown" and is_undone and all(row.state != JobState.OPEN for row in rows):
             return attempt._replace(state="failed", reason="its program ended before the commit")
         return attempt
 

@@ -19,7 +19,7 @@ from raftcoord.databases import drivers
 from raftcoord.databases.postgresql import server
 from raftcoord.databases.session import execute
 from raftcoord.processes.ports import free_ports
-from raftcoord.steps import restores, setup, tables
+from raftcoord.steps import history, restores, setup, tables
 from raftcoord.steps.worker import StepWorker
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.banks import Bank, PostgreSqlBank, new_database
@@ -82,6 +82,17 @@ def test_restored_jobs_wait_for_their_release_while_new_jobs_run(
     buy(shop, Crash, key="new and open")
     assert effects(shop, provider) == (1, 1)
     assert (operate(shop), effects(shop, provider), shop.problems()) == (2, (2, 2), [])
+
+
+@POSTGRESQL
+def test_restored_step_leaves_the_outcome_unknown(shop: Shop, provider: Provider) -> None:
+    leave_jobs(shop)
+    restore_rows(shop)
+    shop.run_worker()
+    assert [row.state for row in history.look_up(shop.store, "open")] == ["unknown", "held"]
+    operate(shop)
+    shop.run_worker()
+    assert [row.state for row in history.look_up(shop.store, "open")] == ["failed", "undone"]
 
 
 @EACH
