@@ -145,7 +145,8 @@ class CrashTest:
             raise LocalProtocolError(
                 f"the run {self._runs[-1]!r} did not reach its fault; the {role} reached {reached}. {advice}"
             )
-        if role == "program" and not process.visits:
+        # An action that only stores a task in its framework's transaction has its failure points in the worker.
+        if role == "worker" and not any(each.visits for _, each in self._history):
             raise LocalProtocolError(
                 "the action reached no failure point, so nothing was tested. It must run a transaction block in this "
                 "process, with the key that it receives. If it sends a request, check the response's status"

@@ -185,3 +185,9 @@ def test_background_work_of_a_committed_block_can_store_a_task(raftcoord_django:
     async_to_sync(view)()
     raftcoord_django.settle()
     assert announced == ["later"]
+
+
+@COMMITS
+def test_crash_test_covers_a_task_without_a_block(raftcoord_django: Any) -> None:
+    with pytest.raises(AssertionError, match="worker death"):
+        raftcoord_django.crash_test(transaction.atomic(alone), lambda: len(announced) < 3, setup=announced.clear)
