@@ -66,6 +66,10 @@ class Backlog:
         """Whether the last survey did not cover all due rows."""
         return bool(self._sweeps)
 
+    def probes(self, now_ms: int) -> list[str]:
+        """Queries of which one returns a row if a survey would find any."""
+        return [self.jobs.table.first_due(self.jobs.due_between(state, 0, now_ms)) for state in self._states]
+
     def survey(self, now_ms: int) -> None:
         """Look for rows that have become due."""
         for state in self._states:

@@ -21,6 +21,7 @@ from typing import Final
 from raftcoord import limits
 from raftcoord._internal.env import monotonic
 from raftcoord._internal.sanitize import RateLimitedLogger
+from raftcoord.databases.programs import SqlError
 from raftcoord.errors import RaftcoordError
 from raftcoord.steps import context
 from raftcoord.steps.backlog import Backlog
@@ -73,13 +74,29 @@ class Dispatcher(Tries):
         """The tasks that have returned."""
         self._unstarted: list[Job] = []
         """The leased tasks to give back."""
-        self._record_at = 0.0
+        self._record_at = self._probe_at = 0.0
         self._writable_ms: dict[Kind, int] = {"task": -1, "step": -1}
         """When this worker last checked that it can write to each table."""
 
     @property
     def is_busy(self) -> bool:
         return self._scheduler.is_busy or bool(self._done or self._unstarted)
+
+    @property
+    def has_work(self) -> bool:
+        """Whether jobs are running, or were found and have not started."""
+        return self.is_busy or any(each.is_long or each.spans for each in self.backlogs.values())
+
+    def finds_nothing(self) -> bool:
+        """Whether one statement shows that no job is due and no claim waits."""
+        store = self._store
+        if self.has_work or store.file is not None or monotonic() < self._probe_at:
+            return False
+        try:
+            return not store.has_work([sql for each in self.backlogs.values() for sql in each.probes(store.now_ms())])
+        except SqlError:  # a lock on one table must not delay each poll of the others
+            self._probe_at = monotonic() + limits.HOME_REFRESH_MS / 1000
+            return False
 
     def fetch(self, kind: Kind, *, surveys: bool) -> bool:
         """Give jobs to each function that has room. Returns whether to call it again at once.

@@ -79,8 +79,8 @@ class Wakeups:
             except RaftcoordError as error:
                 _log.debug("the workers were not notified, and find the task at their next poll: %s", type(error))
 
-    def listen(self, wake: Callable[[], object], stopping: threading.Event) -> None:
-        """Call ``wake`` after each notification, until ``stopping`` is set."""
+    def listen(self, wake: Callable[[], object], stopping: threading.Event, is_wanted: Callable[[], bool]) -> None:
+        """Call ``wake`` after each notification, until ``stopping`` is set or ``is_wanted`` returns False."""
         subscribed: DriverSession | None = None
 
         def wait(session: DriverSession) -> bool:
@@ -99,7 +99,7 @@ class Wakeups:
             return True
 
         is_possible = bool(self._sql.listen)
-        while is_possible and not stopping.is_set() and not self._is_closed:
+        while is_possible and is_wanted() and not stopping.is_set() and not self._is_closed:
             try:
                 is_possible = self._listening.run(wait)
             except (RaftcoordError, OSError, ValueError) as error:

@@ -140,6 +140,7 @@ def test_idle_worker_leaves_a_server_that_became_read_only(shop: Shop) -> None:
     shop.client.run(lambda tx: tx.after_commit(confirm, 1), timeout=30)
     task = shop.store.tasks.select("1 = 1")[0]._replace(branches="orders")
     with closing(Siblings([shop.store.resource])) as siblings:
+        siblings._servers["orders"] = float("inf"), ""  # as on another server
         siblings.have_committed(shop.store, task, time.monotonic())
         for pool, look in (
             (shop.store._home, shop.store.refresh),

@@ -107,7 +107,7 @@ def test_task_waits_for_the_commit_in_the_other_database(
 
     shop.client = shop.new_client(home="stock")
     siblings = shop.enter_context(closing(Siblings(shop.client._settings.home.resources)))
-    assert not siblings._is_prepared("orders", "of an earlier task", worker.monotonic())
+    assert not siblings._is_prepared(shop.store, "orders", "of an earlier task", worker.monotonic())
     monkeypatch.setattr(ClientCoordinator, "_commit_one", lose_orders)
     with shop.client.transaction(timeout=60) as tx:
         for part in ("stock", "task", "orders") if is_enlisted_late else ("stock", "orders", "task"):
