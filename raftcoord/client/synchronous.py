@@ -88,6 +88,7 @@ class Client(Admin):
         resources: Mapping[str, str] = MappingProxyType({}),
         home: str | None = None,
         worker: bool = False,
+        worker_threads: int | None = None,
         undo_after: float = limits.UNDO_AFTER_S_DEFAULT,
         key_ttl: float = limits.REQUEST_KEY_S_DEFAULT,
     ) -> Self:
@@ -108,6 +109,8 @@ class Client(Admin):
             home: The name of the home database, which stores idempotency keys, steps and tasks. The default is the
                 first resource. Reordering the resources later does not change the home database.
             worker: Whether to run compensations and tasks in background threads of this process.
+            worker_threads: How many tasks that worker runs at a time. Undos have as many threads again. The default
+                is 2.
             undo_after: How many seconds after a transaction's timeout a crashed program's steps are undone. Until then,
                 a retry can reuse their results.
             key_ttl: How many seconds an idempotency key is kept. The default is 7 days.
@@ -125,6 +128,7 @@ class Client(Admin):
                 resources=resources,
                 home=home,
                 worker=worker,
+                worker_threads=worker_threads,
                 undo_after=undo_after,
                 key_ttl=key_ttl,
             )
@@ -141,6 +145,7 @@ class Client(Admin):
         resources: Mapping[str, str] = MappingProxyType({}),
         home: str | None = None,
         worker: bool = False,
+        worker_threads: int | None = None,
         resolver: bool | None = None,
         undo_after: float = limits.UNDO_AFTER_S_DEFAULT,
         key_ttl: float = limits.REQUEST_KEY_S_DEFAULT,
@@ -153,7 +158,8 @@ class Client(Admin):
 
         Args:
             resolver: Whether to finish the transactions that crashed programs left in this client's databases, in
-                background threads. By default, a client with ``worker=True`` and RAFTCOORD_URL does so.
+                background threads. By default, a client with ``worker=True`` and RAFTCOORD_URL does so, except while
+                two other processes do.
 
         Raises:
             ConfigError: Neither variable is set, both are set, or a value is invalid.
@@ -167,6 +173,7 @@ class Client(Admin):
                 resources=resources,
                 home=home,
                 worker=worker,
+                worker_threads=worker_threads,
                 resolver=resolver,
                 undo_after=undo_after,
                 key_ttl=key_ttl,
@@ -185,6 +192,7 @@ class Client(Admin):
         resources: Mapping[str, str] = MappingProxyType({}),
         home: str | None = None,
         worker: bool = False,
+        worker_threads: int | None = None,
         undo_after: float = limits.UNDO_AFTER_S_DEFAULT,
         key_ttl: float = limits.REQUEST_KEY_S_DEFAULT,
     ) -> Self:
@@ -205,6 +213,7 @@ class Client(Admin):
                 resources=resources,
                 home=home,
                 worker=worker,
+                worker_threads=worker_threads,
                 undo_after=undo_after,
                 key_ttl=key_ttl,
             )
@@ -219,6 +228,7 @@ class Client(Admin):
         name: str = "",
         home: str | None = None,
         worker: bool = False,
+        worker_threads: int | None = None,
         undo_after: float = limits.UNDO_AFTER_S_DEFAULT,
         key_ttl: float = limits.REQUEST_KEY_S_DEFAULT,
     ) -> Self:
@@ -244,7 +254,14 @@ class Client(Admin):
         """
         return cls(
             AsyncClient.local(
-                directory, resources, name=name, home=home, worker=worker, undo_after=undo_after, key_ttl=key_ttl
+                directory,
+                resources,
+                name=name,
+                home=home,
+                worker=worker,
+                worker_threads=worker_threads,
+                undo_after=undo_after,
+                key_ttl=key_ttl,
             )
         )
 

@@ -13,7 +13,6 @@ import threading
 import time
 import traceback
 from collections.abc import Callable
-from contextlib import suppress
 from enum import Enum
 from typing import Any, Final
 
@@ -33,6 +32,7 @@ from raftcoord.errors import ConfigError, RaftcoordError, Unavailable
 from raftcoord.limits import ResolverBounds
 from raftcoord.resolver.failover import OtherHosts
 from raftcoord.resolver.namesakes import Namesakes
+from raftcoord.resolver.pausing import Pause
 from raftcoord.resolver.rules import BranchTracker
 from raftcoord.resolver.sweep import BranchLeft, ResolverLedger, Sweep, SweepReport, by_reason
 from raftcoord.telemetry.counters import BranchTally
@@ -69,7 +69,8 @@ class Resource:
     ``resources``: the names of all resources; ``elsewhere``: those whose url leads to another database; ``ledger``: may
     be shared. ``safety_s``: how long an undecided branch is left to its program. The others replace the network, clocks
     and randomness: ``connect`` takes a url, ``now`` returns seconds, ``wall_ms`` Unix time, and ``chance`` a number
-    from 0 to 1. ``label``: its name in logs and metrics; the default is the name in cluster.yaml.
+    from 0 to 1. ``label``: its name in logs and metrics; the default is the name in cluster.yaml. ``may_pause``: see
+    pausing.py.
 
     Raises ConfigError if the url cannot be used.
     """
@@ -88,6 +89,7 @@ class Resource:
         wall_ms: Callable[[], int] = env.wall_ms,
         bounds: ResolverBounds = ResolverBounds(),
         label: str = "",
+        may_pause: bool = False,
     ) -> None:
         self.name = config.name
         self.label = label or config.name
@@ -103,6 +105,7 @@ class Resource:
         self._is_running = False
         self._url = config.url()
         self._database = config.database()
+        self.pause = Pause(config.scrub(self._url), is_allowed=may_pause and self._database.server is not None)
         self._resources = resources
         self._elsewhere = elsewhere
         self._ledger = ledger
@@ -128,9 +131,16 @@ class Resource:
         self._is_running = True
         while not stop.is_set():
             with self.sweeping:
-                pause_s = self.step()
+                pause_s = self._release() if self.pause.is_on else self.step()
             stop.wait(pause_s)
         self.close()
+
+    def _release(self) -> float:
+        """Close the connection, and drop the findings, which are outdated when the pause ends."""
+        self._tracker, self._latest = BranchTracker(self._bounds), SweepReport()
+        self.trouble, self._trouble_kind = "", None
+        self.close()
+        return self._bounds.every_ms / 1000
 
     def once(self, deadline: float) -> SweepReport | None:
         """Sweep until no branch that the first sweep found is waiting, or until ``deadline``.
@@ -198,14 +208,24 @@ class Resource:
         prepared = len(latest.prepared) + latest.stranded
         return ReportRequest(self.name, reporter, trouble, trouble_ms, prepared, int(latest.oldest_s * 1000), left)
 
-    def reporter(self, random_id: str) -> str:
+    @property
+    def reporter(self) -> str:
         """The id for regular reports, from which other resolvers identify the database."""
-        return self._namesakes.reporter(random_id)
+        return self._namesakes.reporter(self.pause.random_id)
 
-    def look_for_namesakes(self) -> None:
-        """Compare the database with those of the resource's other resolvers. It can run during a sweep."""
-        with suppress(RaftcoordError):
-            self._namesakes.compare(self._ledger.node_info().get("reports", ()))
+    def compare_with_others(self) -> None:
+        """Read the reports of the resource's other resolvers. It can run during a sweep."""
+        try:
+            reports = self._ledger.node_info().get("reports", ())
+        except RaftcoordError:
+            self.pause.extend(self._now())
+            return
+        was_on = self.pause.is_on  # without a connection, a restored database would look like a namesake
+        self._namesakes.compare(each for each in reports if not was_on or each["branch"] != self.name)
+        if (own := self.report(self.reporter)) is not None:
+            self.pause.update(own._asdict(), reports, self._now())
+        if self.pause.is_on != was_on:
+            log.debug("%s: the resolver %s", self.label, "resumes" if was_on else "pauses")
 
     def close(self) -> None:
         """Close the connection. The next sweep opens another."""

@@ -63,5 +63,5 @@ def test_branch_of_another_project_on_the_same_server_is_no_problem(pg: PostgreS
             assert looking.look().left
             patient = Looking(second, client, theirs, safety_s=600).resource
             with running([(patient, client)], threading.Event(), checks_work=False):
-                until(lambda: looking.resource.look_for_namesakes() or not looking.look().left)
+                until(lambda: looking.resource.compare_with_others() or not looking.look().left)
         second.roll_back_by_hand(gid)

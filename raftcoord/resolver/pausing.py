@@ -1,0 +1,63 @@
+"""Lets the resolver of a web process pause while two others serve the same database.
+
+A resolver needs up to two connections per database, and a site has many processes. Any number of resolvers gives the
+same outcomes, so this affects only how soon a branch is finished. With two, the death of one process causes no delay.
+
+Resolvers find each other in the reports that the nodes receive. A paused resolver sends none. The reporter's id has
+these hex digits:
+
+    20    the database (namesakes.py)
+     4    a hash of the URL without its password, because another user may lack the right to finish a branch
+     1    0 for a resolver that never pauses, and otherwise f
+     7    random
+"""
+
+from __future__ import annotations
+
+import math
+import secrets
+import zlib
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
+
+from raftcoord import limits
+
+_ACTIVE: Final = 2
+_PEER_DIGITS: Final = 24
+_VALID_S: Final = 2.5 * limits.REPORT_EVERY_MS / 1000
+"""How long a report shows that its resolver is working (s). A node that hangs doubles the time between reports."""
+
+
+class Pause:
+    """Decides whether one resolver is needed. It performs no I/O. ``url`` must not contain a password."""
+
+    def __init__(self, url: str, *, is_allowed: bool) -> None:
+        digest, rank = zlib.crc32(ascii(url).encode()) & 0xFFFF, "f" if is_allowed else "0"
+        self.random_id = f"{secrets.token_hex(10)}{digest:04x}{rank}{secrets.token_hex(4)[1:]}"
+        self.is_on = False
+        self._is_allowed = is_allowed
+        self._covered_until = -math.inf
+
+    def update(self, own: Mapping[str, Any], reports: Iterable[Mapping[str, Any]], now: float) -> None:
+        """Pause or resume. ``own``: this resolver's latest report; ``reports``: those that a node has received."""
+        ages_ms = sorted(each["ago_ms"] for each in reports if self._is_replaced_by(each, own))
+        if len(ages_ms) >= _ACTIVE:
+            self._covered_until = now + _VALID_S - ages_ms[_ACTIVE - 1] / 1000
+        self.is_on = self._is_allowed and now < self._covered_until and (self.is_on or not _has_old_branch(own))
+
+    def extend(self, now: float) -> None:
+        """No node answers. Give the other resolvers time to report once the nodes are back."""
+        if self.is_on:
+            self._covered_until = now + _VALID_S
+
+    def _is_replaced_by(self, other: Mapping[str, Any], own: Mapping[str, Any]) -> bool:
+        """A working resolver yields only to lower ids, so the lowest ones keep working."""
+        its_id, own_id = other["reporter"], own["reporter"]
+        is_peer = other["branch"] == own["branch"] and its_id[:_PEER_DIGITS] == own_id[:_PEER_DIGITS]
+        is_healthy = not other["trouble"] and other["prepared_ms"] < limits.OVERDUE_MS
+        return bool(is_peer and is_healthy and (its_id != own_id if self.is_on else its_id < own_id))
+
+
+def _has_old_branch(report: Mapping[str, Any]) -> bool:
+    """After a restart of the whole site, the other reports may be those of dead processes."""
+    return bool(report["prepared_ms"] >= limits.RESOLVER_SAFETY_MS)
