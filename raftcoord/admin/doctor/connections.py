@@ -17,7 +17,7 @@ _WORKER: Final = (
     "`manage.py raftcoord_worker`; otherwise `raftcoord worker`)"
 )
 IF_FULL: Final = (
-    f". If the server reports too many connections, {_WORKER}; or raise max_connections, or the limit of the user or "
+    f". If the server has no free connection slots, {_WORKER}; or raise max_connections, or the limit of the user or "
     "database; or use a connection pooler"
 )
 """Follows the fix for a failed login. libpq has no error code there, so a full server cannot be detected."""
