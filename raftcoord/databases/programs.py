@@ -177,6 +177,10 @@ class Unpreparable(CannotPrepare):
     """The branch contains something that cannot be prepared. A branch that has only read need not be prepared."""
 
 
+class BranchExists(CannotPrepare):
+    """Another session has a branch with the same gid."""
+
+
 class Outdated(CannotPrepare):
     """A fact that was stored for the connection, such as the result of ``Dialect.fastest``, is no longer true."""
 
