@@ -18,12 +18,20 @@ from raftcoord.api.answers import NodeStatus
 from raftcoord.api.overdue import OVERDUE, OverdueWork, WorkKind, described
 from raftcoord.api.times import span_text
 
+DATABASE_TAG: Final = "da7aba5e"
+"""Distinguishes the reporter ids that identify a database from random ones."""
+
 _NAMES_SHOWN: Final = 5
 
 _RESOLVER_GONE: Final = (
     "If a program crashes, its prepared branches there keep their locks, and overdue work is not reported."
 )
 _NONE_SEEN: Final = "Either none is running, or it runs an earlier release that sends no reports and must be upgraded."
+
+
+def database_prefix(named_ms: int) -> str:
+    """The start of the reporter ids of a database's resolvers. ``named_ms``: the result of ``Dialect.named_ms``."""
+    return f"{DATABASE_TAG}{named_ms:012x}"
 
 
 class ReportRequest(NamedTuple):

@@ -36,6 +36,7 @@ from raftcoord.node.retention import ClusterIdProposer, HorizonAdvancer
 from raftcoord.node.revocations import RevocationHandlers
 from raftcoord.node.routes import add_routes
 from raftcoord.node.sessions import Sessions
+from raftcoord.node.ticket_keys import TicketKeys
 from raftcoord.node.timers import TimerQueue
 from raftcoord.node.traces import TraceHistory, Traces
 from raftcoord.node.transactions import Transactions
@@ -121,7 +122,15 @@ class Node:
         locks = LockHandlers(self.consensus, queue, self._timers, env, bounds)
         look_ups = LookUps(self._timers, self.sessions.resources)
         add_routes(
-            self.handlers, self._pauses, watchers, decisions, self._calls, locks, look_ups, RevocationHandlers(trust)
+            self.handlers,
+            self._pauses,
+            watchers,
+            decisions,
+            self._calls,
+            locks,
+            look_ups,
+            RevocationHandlers(trust),
+            TicketKeys(self._timers.time),
         )
         LeaseExpiry(self.consensus, self._timers, env, bounds).start()
         leader_hints = LeaderHints(self.consensus, self._timers, env, bounds)

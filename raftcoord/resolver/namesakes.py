@@ -14,11 +14,10 @@ from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
 from raftcoord import limits
+from raftcoord.api.problems import DATABASE_TAG, database_prefix
 
 log: Final = logging.getLogger("raftcoord.resolver")
 
-_TAG: Final = "da7aba5e"
-"""Distinguishes these ids from random ones."""
 _CONFLICT: Final = (
     "resolvers use this resource name for different databases. Give each database its own name (in Django, in "
     'RAFTCOORD["DATABASES"]), or correct the URL'
@@ -46,7 +45,7 @@ class Namesakes:
     def identify(self, named_ms: int | None) -> None:
         """Store the result of ``Dialect.named_ms``."""
         if named_ms is not None:
-            prefix = f"{_TAG}{named_ms:012x}"
+            prefix = database_prefix(named_ms)
             self._own = (*(each for each in self._own if each != prefix), prefix)
 
     def reporter(self, random_id: str) -> str:
@@ -61,7 +60,7 @@ class Namesakes:
         if not self._own:
             return
         prefixes = {each["reporter"][: len(self._own[-1])] for each in live if each["branch"] == self._name}
-        others = {each for each in prefixes if each.startswith(_TAG) and each not in self._own}
+        others = {each for each in prefixes if each.startswith(DATABASE_TAG) and each not in self._own}
         if others - self._others:
             log.error("%s: %s", self._name, _CONFLICT)
         self._others |= others
