@@ -22,6 +22,8 @@ from raftcoord.types import TxId
 
 _DEADLINE_MS: Final = 5_000
 _RETRY_MS: Final = 500
+_URGENT_MS: Final = 50
+"""How long an acknowledgement is held if tasks may be waiting for it (ms)."""
 
 Acks = dict[TxId, set[str]]
 
@@ -38,13 +40,14 @@ class Completion:
         self._proposing = False
         self._is_awaited = False
         """Whether a transaction that holds locks has all its acknowledgements here."""
+        self._is_urgent = False
 
     @property
     def waiting(self) -> int:
         """The number of transactions with acknowledgements that are not proposed yet."""
         return len(self._gathered)
 
-    def add(self, txid: TxId, branch: str) -> None:
+    def add(self, txid: TxId, branch: str, *, is_urgent: bool = False) -> None:
         """Record that ``branch`` acknowledged the outcome of ``txid``. Ignored unless the ledger waits for it."""
         decision = self._replica.ledger.decision(txid)
         if decision is None or branch not in decision.outstanding:
@@ -54,19 +57,25 @@ class Completion:
             del self._gathered[next(iter(self._gathered))]
         if txid in self._replica.ledger[LockTable].transactions:
             self._is_awaited |= self._gathered.get(txid, set()).issuperset(decision.outstanding)
+        becomes_urgent = is_urgent and not self._is_urgent
+        self._is_urgent |= is_urgent
         if self._proposing:
             return
         if len(self._gathered) >= self._bounds.acks_gathered_max:
             self._propose()
         elif self._is_awaited:
             self._wait(0)
-        elif self._timer is None:
-            self._timer = self._timers.after(self._bounds.acks_gather_ms, self._propose)
+        elif self._timer is None or becomes_urgent:
+            self._wait(self._gather_ms)
+
+    @property
+    def _gather_ms(self) -> int:
+        return min(_URGENT_MS, self._bounds.acks_gather_ms) if self._is_urgent else self._bounds.acks_gather_ms
 
     def _propose(self) -> None:
         self._timers.cancel(self._timer)
         self._timer = None
-        self._is_awaited = False
+        self._is_awaited = self._is_urgent = False
         batch: Acks = {}
         count = 0
         while self._gathered and count < self._bounds.acks_gathered_max:
@@ -82,7 +91,7 @@ class Completion:
                 self._take_back(batch)
             elif self._gathered:
                 is_due = self._is_awaited or len(self._gathered) >= self._bounds.acks_gathered_max
-                self._wait(0 if is_due else self._bounds.acks_gather_ms)
+                self._wait(0 if is_due else self._gather_ms)
 
         command = Complete(tuple((txid, tuple(sorted(branches))) for txid, branches in batch.items()))
         self._proposing = True

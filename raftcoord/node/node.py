@@ -24,6 +24,7 @@ from raftcoord.node.decisions import DecideHandler
 from raftcoord.node.delivery import Delivery
 from raftcoord.node.fair_queue import FairQueue
 from raftcoord.node.handlers import RequestHandlers
+from raftcoord.node.handoff import WAITING_MAX, Handoff
 from raftcoord.node.leader_hints import LeaderHints
 from raftcoord.node.listings import StoredDecisions
 from raftcoord.node.lock_queue import LockQueue
@@ -116,8 +117,9 @@ class Node:
         decisions = DecideHandler(
             self.consensus, self.sessions, self.delivery, self._pauses, self.handlers, self.transactions.durations, env
         )
+        self._handoff = Handoff(self.consensus, self.sessions, self.completion, self._timers)
         self._calls = ParticipantCalls(
-            self.consensus, self.sessions, self.transactions, self.handlers, self._timers, env
+            self.consensus, self.sessions, self.transactions, self._handoff, self.handlers, self._timers, env
         )
         locks = LockHandlers(self.consensus, queue, self._timers, env, bounds)
         look_ups = LookUps(self._timers, self.sessions.resources)
@@ -131,6 +133,7 @@ class Node:
             look_ups,
             RevocationHandlers(trust),
             TicketKeys(self._timers.time),
+            self._handoff,
         )
         LeaseExpiry(self.consensus, self._timers, env, bounds).start()
         leader_hints = LeaderHints(self.consensus, self._timers, env, bounds)
@@ -163,6 +166,7 @@ class Node:
             "deliveries": (self.delivery.pending_most, bounds.deliveries_pending_max),
             "acknowledgements": (self.completion.waiting, bounds.acks_held_max),
             "watchers": (len(self._watchers), bounds.watchers_max),
+            "handoffs": (self._handoff.waiting_most, WAITING_MAX),
         }
 
     async def start(self) -> None:

@@ -8,13 +8,14 @@ shows a password.
 from __future__ import annotations
 
 import logging
+import math
 import random
 import threading
 import time
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from enum import Enum
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from raftcoord import limits
 from raftcoord._internal import env
@@ -22,6 +23,7 @@ from raftcoord._internal.backoff import backoff
 from raftcoord._internal.env import monotonic
 from raftcoord.api import operations
 from raftcoord.api.answers import FinishedSpan
+from raftcoord.api.handoff import HandedOutcome
 from raftcoord.api.problems import ReportRequest
 from raftcoord.databases import drivers
 from raftcoord.databases.owners import Owner, claim
@@ -36,7 +38,9 @@ from raftcoord.resolver.pausing import Pause
 from raftcoord.resolver.rules import BranchTracker
 from raftcoord.resolver.sweep import BranchLeft, ResolverLedger, Sweep, SweepReport, by_reason
 from raftcoord.telemetry.counters import BranchTally
-from raftcoord.types import Verdict
+from raftcoord.types import TxId, Verdict
+
+_T = TypeVar("_T")
 
 RESOLVER_BACKOFF_MS_MIN: Final = 100
 RESOLVER_BACKOFF_MS_MAX: Final = 500
@@ -100,6 +104,8 @@ class Resource:
         """Numbers for metrics."""
         self.sweeping = threading.Lock()
         """``run`` holds it during each sweep, so another thread can take it to pause the sweeps."""
+        self.report_due = threading.Event()
+        """``run`` sets it when the database has become usable or identified, because services wait for that report."""
         self.config = config
         self._namesakes = Namesakes(self.name)
         self._is_running = False
@@ -125,15 +131,39 @@ class Resource:
         self._failures = 0
         self._logged: dict[BranchLeft, bool] = {}
         self._forget_at = now() + bounds.forget_ms / 1000
+        self._connected_at = 0.0
+        self._identify_at = math.inf
 
-    def run(self, stop: threading.Event) -> None:
+    def run(self, stop: threading.Event, after_sweep: Callable[[], None] = lambda: None) -> None:
         """Sweep repeatedly until ``stop`` is set."""
         self._is_running = True
+        before = ""
         while not stop.is_set():
             with self.sweeping:
                 pause_s = self._release() if self.pause.is_on else self.step()
+            after_sweep()
+            working_as = "" if self.trouble else self.reporter
+            if working_as and working_as != before:
+                self.report_due.set()
+            before = working_as
             stop.wait(pause_s)
-        self.close()
+        with self.sweeping:
+            self.close()
+
+    @property
+    def takes_outcomes(self) -> bool:
+        """Whether it is connected to a database in which a service joins transactions. Any thread can read it."""
+        sweep = self._sweep
+        return sweep is not None and sweep.joins and not self.pause.is_on
+
+    def carry_out(self, outcomes: Iterable[HandedOutcome]) -> list[TxId]:
+        """Finish branches whose outcomes a node has handed over, and return those that are finished."""
+        sweep = self._sweep
+        if sweep is None or not sweep.joins:
+            return []
+        done = self._attempt(lambda: sweep.carry_out(outcomes)) or []
+        self.tally.outcomes.update(each.verdict for each in done)
+        return [each.txid for each in done]
 
     def _release(self) -> float:
         """Close the connection, and drop the findings, which are outdated when the pause ends."""
@@ -171,9 +201,19 @@ class Resource:
 
     def look(self, *, thorough: bool = False) -> SweepReport | None:
         """Connect if necessary, and sweep once. Returns None if that fails; ``trouble`` then has the reason."""
-        try:
+
+        def sweep() -> SweepReport:
             report = self._connected().run(thorough=thorough)
             self._clean_up()
+            return report
+
+        if (report := self._attempt(sweep)) is not None:
+            self._swept(report)
+        return report
+
+    def _attempt(self, work: Callable[[], _T]) -> _T | None:
+        try:
+            return work()
         except LoginRefused as error:
             self._disconnect(_Trouble.LOGIN, str(error))
         except ConnectionLost as error:
@@ -188,9 +228,6 @@ class Resource:
             shown = self.config.scrub(traceback.format_exc())
             log.error("%s: a bug in raftcoord or in the driver; reconnecting\n%s", self.label, shown)
             self._disconnect(_Trouble.BUG, "see above")
-        else:
-            self._swept(report)
-            return report
         return None
 
     def report(self, reporter: str) -> ReportRequest | None:
@@ -237,6 +274,7 @@ class Resource:
         if self._session is None:
             self._session = self._connect(self._url)
             self._sweep = None
+            self._connected_at = self._now()
             self._tracker.retry_now(self._now())
         if self._sweep is None:
             cluster = self._ledger.node_info()["cluster"]
@@ -259,6 +297,8 @@ class Resource:
                 namesakes=self._namesakes,
                 other_hosts=OtherHosts(self._url, self._session, self._bounds.hosts_ms / 1000, self._now),
             )
+        elif self._now() >= self._identify_at:
+            self._claim_markers()
         return self._sweep
 
     def _claim_markers(self) -> None:
@@ -268,11 +308,15 @@ class Resource:
         """
         assert self._session is not None
         assert self._owner is not None
+        self._identify_at = math.inf
         try:
             if claim(self._session, self._owner, self._elsewhere):
                 log.info("%s (%s): the resource's name was added to the marker table", self.label, self.where)
             if self._is_running:  # single sweeps send no regular reports
-                self._namesakes.identify(self._session.run(self._session.dialect.named_ms(self._owner)))
+                named_ms = self._session.run(self._session.dialect.named_ms(self._owner))
+                self._namesakes.identify(named_ms)
+                if named_ms is None:  # a service that starts with this resolver may be about to create the table
+                    self._identify_at = self._now() + (self._now() - self._connected_at) / 4
         except SqlError as error:
             self._warn("the resource's name cannot be added to the marker table", error)
 

@@ -24,9 +24,11 @@ from typing import Any, Final, NamedTuple, Protocol
 from raftcoord import limits
 from raftcoord.api import operations
 from raftcoord.api.answers import DamagePage, FinishedSpan, NodeStatus, Row
+from raftcoord.api.handoff import HandedOutcome
 from raftcoord.api.operations import A, Operation, R
 from raftcoord.databases import gid as gids
 from raftcoord.databases.gid import Gid
+from raftcoord.databases.owners import Owner
 from raftcoord.databases.programs import BranchStatus, ConnectionLost, Holders, PreparedHere, SqlError
 from raftcoord.databases.session import DriverSession
 from raftcoord.errors import InDoubt, Overloaded, RaftcoordError, Unavailable
@@ -35,7 +37,7 @@ from raftcoord.resolver.failover import OtherHosts
 from raftcoord.resolver.holds import Hold
 from raftcoord.resolver.namesakes import Namesakes
 from raftcoord.resolver.rules import ON_ANSWER, ON_EFFECT, ON_OPEN, Act, BranchTracker, TrackedBranch
-from raftcoord.types import Answer, State, TxId
+from raftcoord.types import Answer, State, TxId, Verdict
 
 RESOLVER_OPEN_PAGES: Final = 10
 """Pages of ROWS_MAX open decisions that the resolver reads in one pass.
@@ -232,6 +234,10 @@ class Sweep:
         self._aborted_before: TxId | None = None
         self._oldest_prepared_ms = 0
         self._finished_span: FinishedSpan | None = None
+        self.joins = False
+        """A service joins transactions in this database. It is read in the first sweep, and when a branch was left."""
+        self._must_read_flag = True
+        self._detaches = False
 
     def run(self, *, thorough: bool = False) -> SweepReport:
         """Sweep once. ``thorough``: read the open and the aborted transactions even if that is not due yet.
@@ -265,9 +271,41 @@ class Sweep:
                 self._handle_open(row)
         if thorough or self._now() >= self._aborted_next_at:
             self._check_aborted()
+        if self._must_read_flag:
+            with contextlib.suppress(SqlError):  # the user may lack the right to read markers
+                self._read_join_flag()
         if unavailable is not None:
             raise unavailable
         return report
+
+    def carry_out(self, outcomes: Iterable[HandedOutcome]) -> list[HandedOutcome]:
+        """Finish branches between two sweeps, and return those that are finished. Raises ConnectionLost.
+
+        A branch that fails is left to the sweeps, which report the reason.
+        """
+        self._other_hosts.watch()
+        with self._short_timeout(), contextlib.suppress(SqlError):
+            if done := [each for each in outcomes if self._try_to_end(each)]:
+                self._session.run(self._dialect.wait_for_standby())  # see _acknowledge
+            return done
+        return []
+
+    def _try_to_end(self, outcome: HandedOutcome) -> bool:
+        commits, dialect = outcome.verdict is Verdict.COMMIT, self._dialect
+        end = dialect.commit_prepared if commits else dialect.rollback_prepared
+        try:
+            # Only a sweep may end a branch that is bound to its session (holds.py).
+            effect = self._session.run((end if self._detaches else dialect.proof)(self._gid(outcome.txid)))
+        except SqlError:
+            return False
+        return effect is (BranchStatus.COMMITTED if commits else BranchStatus.ABSENT)
+
+    def _read_join_flag(self) -> bool:
+        self._must_read_flag = False
+        if not self.joins and self._session.run(self._dialect.has_join_flag(Owner(self._cluster, self._name))):
+            self._detaches = self._session.run(self._dialect.detaches())
+            self.joins = True
+        return self.joins
 
     def forget_markers(self, finished: FinishedSpan) -> int:
         """Delete the markers of ``finished`` transactions that no node can be asked about any more.
@@ -289,18 +327,21 @@ class Sweep:
 
     # -- prepared branches ----------------------------------------------------------------------------------------
 
-    def _list(self) -> list[PreparedHere]:
-        """The first statement of a sweep.
-
-        Its time limit is short, so that the resolver soon leaves a primary that hangs.
-        """
-        session, started = self._session, self._now()
+    @contextlib.contextmanager
+    def _short_timeout(self) -> Iterator[None]:
+        """For the first statements after a pause, so that the resolver soon leaves a primary that hangs."""
+        session = self._session
         usual_s = session.answer_s
         session.answer_s = usual_s and min(usual_s, self._listing_s)
         try:
-            listed = session.run(self._dialect.list_prepared(None))
+            yield
         finally:
             session.answer_s = usual_s
+
+    def _list(self) -> list[PreparedHere]:
+        started = self._now()
+        with self._short_timeout():
+            listed = self._session.run(self._dialect.list_prepared(None))
         self._listing_s = max(self._bounds.listing_ms / 1000, _LISTING_FACTOR * (self._now() - started))
         return listed
 
@@ -355,6 +396,8 @@ class Sweep:
         with self._errors_reported(gid, branch):
             answer = self._ask(gid, final=age_s >= self._safety_s)
             act = ON_ANSWER[answer.state]
+            if act is Act.COMMIT and answer.reason and self._read_join_flag():
+                act = self._follow_operator(gid)
             if act is Act.AGAIN:
                 self._wait(gid, self._safety_s - age_s if age_s < self._safety_s else _ALIVE_AGAIN_S)
             elif act is Act.LEAVE:
@@ -374,11 +417,22 @@ class Sweep:
             return answer
         return self._ledger.resolve(gid.txid, branch=gid.branch)
 
+    def _follow_operator(self, gid: Gid) -> Act:
+        """The action for a joined branch after a COMMIT that an operator recorded. Only such a COMMIT has a reason.
+
+        The nodes apply it to every branch. But a service may have prepared a request that its caller never accepted.
+        """
+        row = self._ledger.ask(operations.SHOW, gid.txid)
+        if row is None or row["state"] is not State.COMMITTED:  # that node lags behind
+            return Act.AGAIN
+        return Act.COMMIT if gid.branch in row["branches"] else Act.ROLL_BACK
+
     def _finish(self, gid: Gid, act: Act, branch: TrackedBranch) -> None:
         if self._is_held(gid, act, branch):
             return
         end = self._dialect.commit_prepared if act is Act.COMMIT else self._dialect.rollback_prepared
         effect = self._session.run(end(gid))
+        self._must_read_flag = True
         match ON_EFFECT[act, effect]:
             case Act.COMPLETE:
                 self._acknowledge(gid)

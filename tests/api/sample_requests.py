@@ -22,6 +22,8 @@ GIVEN: dict[str, tuple[tuple[Any, ...], list[Any]]] = {
     "alive": (([TXID],), [[bytes(TXID)]]),
     "take_back": ((TXID, ["a"], 5000), [bytes(TXID), ["a"], 5000]),
     "finish": ((TXID, ["a"], 5000), [bytes(TXID), ["a"], 5000]),
+    "ticket_key": ((), []),
+    "poll_outcomes": (("a", [TXID]), ["a", [bytes(TXID)]]),
     "status": ((TXID,), [bytes(TXID)]),
     "status_of_branch": ((TXID, "a"), [bytes(TXID), "a"]),
     "resolve": ((TXID, 5000), [bytes(TXID), 5000]),

@@ -51,6 +51,9 @@ class Nodes:
     def damages(self) -> list[Damage]:
         return list(self._served.consensus.ledger.damages())
 
+    def queue(self, name: str) -> int:
+        return self._served.node.queues()[name][0]
+
     def state(self, txid: TxId) -> str:
         return str(self.client.status(txid).state)
 

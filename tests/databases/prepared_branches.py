@@ -12,8 +12,9 @@ import pytest
 from raftcoord import TxId
 from raftcoord.databases import drivers
 from raftcoord.databases.gid import Gid, make
+from raftcoord.databases.owners import Owner
 from raftcoord.databases.session import DriverSession
-from tests.databases.banks import OTHER_CLUSTER, Bank, MariaDbBank, PostgreSqlBank, SqliteBank
+from tests.databases.banks import CLUSTER, OTHER_CLUSTER, Bank, MariaDbBank, PostgreSqlBank, SqliteBank
 
 KINDS = ("postgresql", "mariadb", "sqlite")
 
@@ -41,6 +42,11 @@ def leave(bank: Bank, gid: Gid, amount: int = -10) -> Gid:
     """Prepare a branch in a program that then dies."""
     bank.disconnect(prepare(bank, gid, amount))
     return gid
+
+
+def set_join_flag(bank: Bank, name: str, cluster: str = CLUSTER) -> None:
+    """As a service does before it first joins a transaction."""
+    bank.other.run(bank.dialect.add_owner(Owner(cluster, name).join_flag))
 
 
 @contextmanager

@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 import pytest
 
 from raftcoord import COMMIT, ConfigError
+from raftcoord.api.handoff import HandedOutcome
 from raftcoord.databases import drivers, hosts
 from raftcoord.databases.gid import Gid
 from raftcoord.databases.owners import Owner
@@ -20,7 +21,7 @@ from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.banks import PostgreSqlBank
 from tests.databases.connections import sync_drivers, the_only
 from tests.databases.nodes import Nodes
-from tests.databases.prepared_branches import leave, new_name
+from tests.databases.prepared_branches import leave, new_name, set_join_flag
 from tests.resolver.sweeps import QUICK, Look
 from tests.support.ports import CLOSED_PORT
 from tests.support.standby import Pair, hung, primary_and_standby
@@ -50,6 +51,7 @@ def split(postgresql: DatabaseServer, nodes: Nodes) -> Iterator[Split]:
         old = PostgreSqlBank(pair.primary)
         with closing(old.other):
             old.other.run(old.dialect.add_owner(Owner(nodes.gid(NAME).cluster, NAME)))
+            set_join_flag(old, NAME)
         pair.promote()
         new = copy.copy(old)
         new.server = pair.standby
@@ -89,6 +91,14 @@ def test_the_resolver_asks_the_other_hosts_before_it_records_damage(
     until(lambda: resolver.resource.look() and not nodes.outstanding(gid.txid), seconds=10)
     assert not nodes.client.damages(gid.txid).total
     assert f"127.0.0.1:{split.pair.standby.port} was promoted after it" in caplog.text
+
+
+def test_handed_outcomes_follow_the_sweep_to_the_new_primary(split: Split, nodes: Nodes, looking: Look) -> None:
+    gid = split.decided(nodes)
+    bounds = replace(QUICK, settle_ms=3_600_000)
+    resource = looking(split.new, NAME, url=split.url, safety_s=3600, bounds=bounds).resource
+    until(lambda: resource.look() and resource.carry_out([HandedOutcome(gid.txid, COMMIT)]))
+    assert gid.txid not in split.new.prepared()
 
 
 def test_an_undecided_branch_on_the_new_primary_is_found(split: Split, nodes: Nodes, looking: Look) -> None:

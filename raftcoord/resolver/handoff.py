@@ -1,0 +1,73 @@
+"""Polls the nodes for the outcomes of joined branches (api/handoff.py).
+
+A caller can send ``finish`` to any node, so there is a thread for each. The threads exist only while the resolver is
+connected to a database that joins. They use the sweep's connection, and so follow it after a failover.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Coroutine, Hashable
+from contextlib import suppress
+from typing import Any, Final, Protocol, TypeVar
+
+from raftcoord._internal.env import monotonic
+from raftcoord.api.handoff import POLL_MS, HandedOutcome
+from raftcoord.api.operations import POLL_OUTCOMES
+from raftcoord.errors import RaftcoordError
+from raftcoord.resolver.owed_work import EveryNode
+from raftcoord.resolver.resource import Resource
+from raftcoord.types import TxId
+
+_T = TypeVar("_T")
+
+ANSWER_S: Final = POLL_MS / 1000 + 1
+RETRY_S: Final = 0.5
+"""The pause after a node has failed or refused, as one of an earlier release does (s)."""
+
+
+class ResolverClient(EveryNode, Protocol):
+    """The parts of ``Client`` that send a request to one node, from the calling thread."""
+
+    @property
+    def _requests(self) -> Any: ...
+    def _request(self, request: Callable[[Any], Coroutine[Any, Any, _T]]) -> _T: ...
+
+
+class OutcomePollers:
+    """The threads of one resource. After ``stop`` is set, each ends with its request."""
+
+    def __init__(self, resource: Resource, client: ResolverClient, stop: threading.Event) -> None:
+        self._resource = resource
+        self._client = client
+        self._stop = stop
+        self._threads: dict[Hashable, threading.Thread] = {}
+
+    def start_missing(self) -> None:
+        """Start a thread for each member that needs one."""
+        self._threads = {link: thread for link, thread in self._threads.items() if thread.is_alive()}
+        for link in self._wanted() - self._threads.keys():
+            name = f"raftcoord outcomes of {self._resource.name}"
+            self._threads[link] = threading.Thread(target=self._run, args=(link,), name=name, daemon=True)
+            with suppress(RuntimeError):  # no thread can be started now, and the sweeps must continue
+                self._threads[link].start()
+
+    def _wanted(self) -> set[Hashable]:
+        is_active = self._resource.takes_outcomes and not self._stop.is_set()
+        return set(self._client._requests.nodes.links) if is_active else set()
+
+    def _run(self, link: Hashable) -> None:
+        done: list[TxId] = []
+        while done or link in self._wanted():
+            outcomes, done = self._poll(link, done), []
+            if outcomes and link in self._wanted():
+                with self._resource.sweeping:
+                    done = self._resource.carry_out(outcomes)
+
+    def _poll(self, link: Hashable, done: list[TxId]) -> list[HandedOutcome]:
+        name, until = self._resource.name, monotonic() + ANSWER_S
+        try:
+            return self._client._request(lambda executor: executor.ask_at(link, until, POLL_OUTCOMES, name, done))
+        except RaftcoordError:  # the caller repeats its request, or a sweep completes the branches
+            self._stop.wait(RETRY_S)
+            return []
