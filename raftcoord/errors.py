@@ -213,7 +213,7 @@ class Refused(Exception):
 
 
 class Declined(RaftcoordError):
-    """A participant voted no in response to ``tx.call``. The transaction is still open.
+    """A participant voted no in ``tx.call``, or a service refused ``tx.http``. The transaction is still open.
 
     The participant has made no changes, so you can catch this exception and continue. If the exception propagates out
     of the block, the transaction is aborted.
@@ -224,9 +224,11 @@ class Declined(RaftcoordError):
         txid: The transaction id.
         code: The participant's error code, such as ``sold-out``, or None.
         cause: VOTED_NO, or PARTICIPANT_FAILED if the participant raised an exception and was rolled back.
+        response: The service's HTTP response after ``tx.http``, and otherwise None.
     """
 
     cause = AbortCause.VOTED_NO
+    response: Any = None
 
     def __init__(
         self,

@@ -12,7 +12,7 @@ from typing import Any, Literal, NamedTuple
 from raftcoord.errors import LocalProtocolError
 
 When = Literal["before", "after", "after failed"]
-Kind = Literal["step", "call", "prepare", "decision", "commit", "lookup", "undo", "task", "provider"]
+Kind = Literal["step", "call", "http", "prepare", "decision", "commit", "lookup", "undo", "task", "provider"]
 
 
 class Point(NamedTuple):

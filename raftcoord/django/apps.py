@@ -16,7 +16,7 @@ from django.db import connections
 from django.db.models.signals import post_migrate, pre_migrate
 from django.utils import timezone, translation
 
-from raftcoord.django import checks, conf, handover, private, rendering, runtime, servers
+from raftcoord.django import checks, conf, handover, joins, private, rendering, runtime, servers
 from raftcoord.errors import RaftcoordError
 from raftcoord.steps import setup
 from raftcoord.steps.context import job_context
@@ -46,6 +46,7 @@ class RaftcoordConfig(AppConfig):  # type: ignore[misc]
         request_started.connect(runtime.start_worker_soon)
         request_started.connect(handover.watch_requests)
         rendering.skip_repeated_hooks()
+        joins.add_receipts_to_errors()
         job_context("django.language", _language, translation.override, required=False)
         job_context("django.time_zone", _time_zone, _in_time_zone, required=False)
         servers.start_worker_with_server()

@@ -233,13 +233,18 @@ class BlockConnection:
 
     def run_hooks(self) -> None:
         """Run the on_commit hooks of the block."""
-        self.wrapper.run_on_commit = [(sids, _to_its_end(hook), robust) for sids, hook, robust in self._hooks]
-        self.wrapper.run_and_clear_commit_hooks()
+        run_hooks(self.wrapper, self._hooks)
 
     def _drop(self) -> None:
         """Close the connection. Django opens a new one at the next use."""
         with contextlib.suppress(Exception):
             self.wrapper.close()
+
+
+def run_hooks(wrapper: Any, hooks: list[Any]) -> None:
+    """Run entries of ``run_on_commit`` as Django does."""
+    wrapper.run_on_commit = [(sids, _to_its_end(hook), robust) for sids, hook, robust in hooks]
+    wrapper.run_and_clear_commit_hooks()
 
 
 def _to_its_end(hook: Callable[[], object]) -> Callable[[], object]:

@@ -62,6 +62,23 @@ def intercept_template_hooks(wrap: Callable[[Any], Any], before_view: Callable[[
     BaseHandler.load_middleware, BaseHandler.resolve_request = load_middleware, resolve_request
 
 
+def after_middleware(hook: Callable[[Any, Any], None]) -> None:
+    """Pass each request and its final response to ``hook``."""
+    get, get_async = BaseHandler.get_response, BaseHandler.get_response_async
+
+    @functools.wraps(get)
+    def get_response(handler: Any, request: Any) -> Any:
+        hook(request, response := get(handler, request))
+        return response
+
+    @functools.wraps(get_async)
+    async def get_response_async(handler: Any, request: Any) -> Any:
+        hook(request, response := await get_async(handler, request))
+        return response
+
+    BaseHandler.get_response, BaseHandler.get_response_async = get_response, get_response_async
+
+
 def is_unread(request: Any) -> bool:
     """Whether nothing has read from the stream of an HttpRequest."""
     return not getattr(request, "_read_started", True)

@@ -131,6 +131,10 @@ class Rehearsal:
             )
         return user_code.call(STUBS[participant], payload)
 
+    def http(self, service: str, send: Callable[..., _T], /, *args: Any, **options: Any) -> _T:
+        """A real service cannot take part in a transaction that is never committed."""
+        raise LocalProtocolError(f"service {service!r} cannot be called in a TestCase; use a TransactionTestCase")
+
     def step(self, step: Step[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
         """See Transaction.step."""
         with around_step(self, self._branches, self._depths):

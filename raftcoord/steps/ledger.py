@@ -1,4 +1,4 @@
-"""Asks the ledger about the transactions of open steps."""
+"""Asks the ledger about the transactions of open steps, and of tasks that wait for services."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Final
 
 from raftcoord._internal.env import monotonic
 from raftcoord._internal.sanitize import RateLimitedLogger
-from raftcoord.errors import RaftcoordError
+from raftcoord.errors import Overloaded, RaftcoordError, Unavailable
 from raftcoord.types import State
 
 _ANSWER_S: Final = 1.0
@@ -24,6 +24,8 @@ class Ledger:
         self.is_awaited = is_awaited
         self.ask: Callable[[str, float], State] = lambda txid, seconds: State.UNDECIDED
         """Returns the state of a txid. The client replaces it."""
+        self.outstanding: Callable[[str, float], list[str] | None] | None = None
+        """See SideChannel.outstanding. It is None in a worker without a client."""
         self._ask_at = -math.inf
         self._log = RateLimitedLogger(logging.getLogger("raftcoord.steps"), monotonic)
 
@@ -37,3 +39,17 @@ class Ledger:
             self._ask_at = monotonic() + _PAUSE_S
             self._log.warning("the cluster could not be queried to confirm that steps should be undone: %s", str(error))
             return None
+
+    def why_incomplete(self, txid: str) -> str:
+        """What a task of this committed transaction waits for, or "". It blocks."""
+        if self.outstanding is None:
+            return "waits for a worker with credentials for the cluster, because its transaction has services"
+        if monotonic() >= self._ask_at:
+            try:
+                if (names := self.outstanding(txid, _ANSWER_S)) is not None:
+                    return f"waits until its transaction is committed in {', '.join(names)}" if names else ""
+            except (Unavailable, Overloaded):
+                self._ask_at = monotonic() + _ANSWER_S
+            except RaftcoordError as error:
+                return f"cannot check that its services have committed: {error}"
+        return "waits for the cluster, to check that its services have committed"

@@ -34,6 +34,9 @@ from typing import Final, NamedTuple
 
 Value = str | int | None
 
+ALL_BRANCHES: Final = "*"
+"""In a task's column ``branches``: its transaction has services, so only the ledger has the list."""
+
 UNINDEXED_STATE: Final = "LOWER(state)"
 """When an outage begins, the statistics show no unfinished rows. A query for one row could then use the index on the
 state, and read the whole backlog.

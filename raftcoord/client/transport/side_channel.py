@@ -13,12 +13,13 @@ from __future__ import annotations
 
 import random
 import threading
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from raftcoord import limits
-from raftcoord.api.operations import ALIVE
+from raftcoord.api.operations import ALIVE, RESOLVE, SHOW, A, Operation
 from raftcoord.client.transport.blocking_link import BlockingLink, ThreadRuntime, add_link
 from raftcoord.client.transport.cluster_requests import Request
 from raftcoord.client.transport.link import Link
@@ -44,7 +45,7 @@ class _Period(NamedTuple):
 
 
 class SideChannel:
-    """The background requests of one client. Any thread may call its methods, and only ``state`` blocks.
+    """The background requests of one client. Any thread may call its methods. Those that ask a question block.
 
     ``loop_nodes``: the connections of the event loop. Only a simulation uses them, because it has no threads.
     """
@@ -105,6 +106,32 @@ class SideChannel:
     def state(self, txid: str, seconds: float) -> State:
         """The state of a transaction, for the threads that undo steps."""
         return run_now(self._executor.status(txid, seconds)).state
+
+    def outstanding(self, txid: str, seconds: float) -> list[str] | None:
+        """The branches of a committed transaction that have not committed yet. None if the node is behind."""
+        row = self.ask(SHOW, txid, seconds=seconds)
+        if row is not None and row["state"] is not State.UNDECIDED:
+            return list(row["outstanding"])
+        # Otherwise the decision is complete and forgotten, or it was in a ledger that is lost.
+        return None if self.ask(RESOLVE, txid, seconds=seconds).state is State.COMMITTED else []
+
+    def ask(self, operation: Operation[Any, A], *args: Any, seconds: float) -> A:
+        """Send an operation to the nodes."""
+        return run_now(self._executor.ask(operation, args, seconds))
+
+    def ask_until(self, operation: Operation[Any, A], is_enough: Callable[[A], bool], seconds: float) -> None:
+        """Ask all nodes, and wait until an answer is enough. Late answers still reach ``is_enough``."""
+        deadline, is_done = self._runtime.time() + seconds, threading.Event()
+
+        async def ask(link: Link) -> None:
+            with suppress(RaftcoordError):
+                if is_enough(await self._executor.ask_at(link, deadline, operation)):
+                    is_done.set()
+
+        asked: list[Link] = []
+        while not is_done.is_set() and (links := [each for each in self._nodes.links if each not in asked]):
+            asked += links  # their answers can name more members
+            run_now(self._runtime.gather_until(list(map(ask, links)), lambda _: is_done.is_set()))
 
     async def _beat(self) -> None:
         # The periods are checked again after the release, because ``start_heartbeats`` may have found the lock held.

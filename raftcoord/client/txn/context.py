@@ -11,6 +11,7 @@ from contextvars import ContextVar, Token
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 from weakref import ref
 
+from raftcoord._internal.failure_points import Point
 from raftcoord.client.txn.services import ClientServices
 from raftcoord.errors import InDoubt, LocalProtocolError
 from raftcoord.types import Branch, Outcome, TxId
@@ -18,6 +19,8 @@ from raftcoord.types import Branch, Outcome, TxId
 if TYPE_CHECKING:
     from raftcoord.client.txn.coordinator import ClientCoordinator
     from raftcoord.client.txn.home_branch import HomeBranch
+    from raftcoord.client.txn.joined.calls import ServiceCall
+    from raftcoord.client.txn.joined.sending import Sending
     from raftcoord.client.txn.locks import HeldLocks
     from raftcoord.client.txn.request import Request
     from raftcoord.client.txn.step_calls import StepCalls
@@ -111,6 +114,26 @@ class TransactionBlock:
             self._steps = StepCalls(self._coordinator, home)
         return self._steps.run(step, args, kwargs)
 
+    async def _http(self, service: str, sending: Sending) -> Any:
+        call = await self._begin_http(service)
+        try:
+            response = await self._services.call(sending.with_ticket(call.ticket))
+        except Exception as error:
+            raise self._coordinator.service_calls.end_with(call, error) from error
+        return await self._end_http(call, response)
+
+    async def _begin_http(self, service: str) -> ServiceCall:
+        self._check_open()
+        self._operations.warn_in_step()
+        if self.before_work is not None:
+            self.before_work()
+        return await self._coordinator.begin_http(service)
+
+    async def _end_http(self, call: ServiceCall, response: _T) -> _T:
+        await self._coordinator.reach(Point("after", "http", call.ticket.resource))
+        self._coordinator.service_calls.end(call, response)
+        return response
+
     def store_result(self, result: _T) -> _T:
         """For integrations: set the result that is stored with the key.
 
@@ -149,8 +172,10 @@ class TransactionBlock:
         request, failure = home.request, error
         try:
             await (self._commit() if is_ok else self._coordinator.abandon(error))
-            if is_ok:
+            if is_ok and request.join is None:
                 request.committed()
+            elif is_ok and (hook := request.prepared()) is not None:
+                self._coordinator.defer(hook)
         except BaseException as raised:
             failure = raised
             raise

@@ -32,7 +32,7 @@ from raftcoord.outbox.messages import PendingMessage, schemas_with_outbox
 from raftcoord.steps import context, tables, values
 from raftcoord.steps.functions import Step, Task, task_arguments
 from raftcoord.steps.jobs import Jobs
-from raftcoord.steps.states import CANCELLED, Job, JobState, first_owner
+from raftcoord.steps.states import ALL_BRANCHES, CANCELLED, Job, JobState, first_owner
 from raftcoord.steps.store import Store, identity_of
 from raftcoord.steps.tables import UNDO, is_locked
 from raftcoord.types import Payload, TxId
@@ -159,6 +159,8 @@ class HomeBranch:
 
     def add_task(self, task: Task[...], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Row:
         job = self.new_job(task, task_arguments(task, args, kwargs), context.saved(), JobState.WAITING)
+        if self.request.join is not None:  # the worker asks the ledger about the caller's transaction
+            job = job._replace(txid=str(self.request.join.ticket.txid))
         return self._add(_Task(self._operations.current(), job=job))
 
     def add_message(self, topic: str, key: str, message: Payload) -> Row:
@@ -430,4 +432,6 @@ class HomeBranch:
                 yield from tasks.put({**row.job.row(is_step=False), **CANCELLED}, ("id",), changes)
 
     def _other_branches(self) -> str:
+        if self._coordinator.has_services:
+            return ALL_BRANCHES
         return " ".join(name for name in self._coordinator.branch_names if name != self._store.resource.name)

@@ -10,6 +10,7 @@ The end of the transaction decides whether the function is repeated:
     the function took too long           raise: it would take as long again
     the same, after a step               repeat once with the step's stored result: it may have waited for a row
     with a key: another attempt has it   return its result, or repeat after a pause while it is in progress
+    a service sent no receipt            raise: its view may have committed alone
     any other exception                  raise
 
 The next attempt starts when the called participants have released the reservations of the last one. Otherwise it could
@@ -249,6 +250,8 @@ async def _what_follows(
         return stored
     try:
         pause_s = policy.pause_after(error, has_key=request.has_key, is_late=_is_late(request, tx))
+        if request.join is not None or (tx is not None and tx._coordinator.service_calls.forbids_retry):
+            pause_s = None
         while True:
             if pause_s is None or tx is None or await tx._coordinator.wait_until_released():
                 break

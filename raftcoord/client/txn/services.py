@@ -6,6 +6,7 @@ from collections.abc import Callable, Coroutine
 from inspect import isawaitable
 from typing import Any, NamedTuple, Protocol
 
+from raftcoord._internal import failure_points, user_code
 from raftcoord.client.transport.cluster_requests import ClusterRequests, bounded
 from raftcoord.client.transport.settings import ClientSettings
 from raftcoord.client.transport.side_channel import SideChannel
@@ -29,6 +30,15 @@ class ClientServices(NamedTuple):
     """The caller runs in an event loop, which must not be blocked."""
     wait: Callable[[Coroutine[Any, Any, Any]], Any] | None = None
     """Awaits a coroutine for a synchronous transaction in an event loop, as SQLAlchemy's greenlet does."""
+
+    async def call(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Return the result of a plain or asynchronous function, without blocking the caller's event loop."""
+        if not self.in_loop:
+            return user_code.call(function, *args, **kwargs)
+        calling = user_code.call_from_loop(function, *args, **kwargs)
+        if hook := failure_points.hook:
+            calling = hook.awaiting(calling)
+        return await calling if self.wait is None else self.wait(calling)
 
 
 class BlockClient(Protocol):

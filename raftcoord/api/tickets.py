@@ -1,0 +1,102 @@
+"""The two HTTP headers between a caller and a joined service. docs/reference/services.md defines their format."""
+
+from __future__ import annotations
+
+import enum
+import hmac
+import re
+from dataclasses import dataclass, field, replace
+from typing import Final, NamedTuple
+
+from raftcoord import limits
+from raftcoord.types import TxId
+
+TICKET_HEADER: Final = "Raftcoord-Transaction"
+RECEIPT_HEADER: Final = "Raftcoord-Receipt"
+NO_CALL: Final = "-"
+"""The call id in the receipt for a missing or malformed ticket."""
+
+_ID: Final = "[0-9a-f]{16}"
+_NAME: Final = f"[a-z0-9](?:[a-z0-9-]{{0,{limits.NAME_LENGTH_MAX - 2}}}[a-z0-9])?"
+_USED: Final = rf"(?:{_NAME}(?:\+{_NAME}){{0,{limits.TICKET_NAMES_MAX - 2}}})?"
+_TIMES: Final = r"(0|[1-9][0-9]{0,14})\.([1-9][0-9]{0,5})"
+_TICKET: Final = re.compile(rf"1\.({_ID})\.([0-9a-f]{{32}})\.({_ID})\.({_NAME})\.{_TIMES}\.({_USED})\.([0-9a-f]{{64}})")
+_RECEIPT: Final = re.compile(rf"({_ID}|{NO_CALL}) ([a-z-]+)((?: {_NAME}){{0,{limits.TICKET_NAMES_MAX}}})")
+
+
+@dataclass(frozen=True)
+class Ticket:
+    """Allows the service of ``resource`` to prepare a branch. ``used``: the names that it must not use."""
+
+    key_id: str
+    txid: TxId
+    call_id: str
+    resource: str
+    sent_ms: int
+    left_ms: int
+    used: tuple[str, ...]
+    signature: str = field(default="", repr=False)
+
+    @classmethod
+    def parse(cls, header: object) -> Ticket | None:
+        """Return None if the header is malformed. The signature is not checked."""
+        if (found := _match(_TICKET, header)) is None:
+            return None
+        key_id, txid, call_id, resource, sent_ms, left_ms, used, signature = found.groups()
+        names = tuple(used.split("+")) if used else ()
+        return cls(key_id, TxId.parse(txid), call_id, resource, int(sent_ms), int(left_ms), names, signature)
+
+    @property
+    def header(self) -> str:
+        return f"{self._content}.{self.signature}"
+
+    @property
+    def _content(self) -> str:
+        times, used = f"{self.sent_ms}.{self.left_ms}", "+".join(self.used)
+        return f"1.{self.key_id}.{self.txid}.{self.call_id}.{self.resource}.{times}.{used}"
+
+    def signed(self, key: str) -> Ticket:
+        return replace(self, signature=hmac.digest(key.encode(), self._content.encode(), "sha256").hex())
+
+    def is_signed_with(self, key: str) -> bool:
+        return hmac.compare_digest(self.signature, self.signed(key).signature)
+
+    def has_expired(self, now_ms: int) -> bool:
+        return now_ms > self.sent_ms + self.left_ms + limits.TICKET_SKEW_MS
+
+
+class ReceiptState(enum.StrEnum):
+    """The values are on the wire."""
+
+    PREPARED = "prepared"
+    DECLINED = "declined"
+    """The view refused the request, and nothing is prepared. The caller can continue."""
+    FAILED = "failed"
+    """The caller must abort, and can retry in a new transaction."""
+    INVALID = "invalid"
+    """The caller must abort, and must not retry."""
+    UNKNOWN_KEY = "unknown-key"
+    """Like FAILED, but the caller needs a new key."""
+
+
+class Receipt(NamedTuple):
+    """``branches``: those that are prepared, or after a failure those that may be."""
+
+    call_id: str
+    state: ReceiptState
+    branches: tuple[str, ...] = ()
+
+    @classmethod
+    def parse(cls, header: object) -> Receipt | None:
+        """Return None if the header is malformed."""
+        if (found := _match(_RECEIPT, header)) is None or found[2] not in tuple(ReceiptState):
+            return None
+        return cls(found[1], ReceiptState(found[2]), tuple(found[3].split()))
+
+    @property
+    def header(self) -> str:
+        return " ".join((self.call_id, self.state, *self.branches))
+
+
+def _match(pattern: re.Pattern[str], header: object) -> re.Match[str] | None:
+    return pattern.fullmatch(header) if isinstance(header, str) and len(header) <= limits.TICKET_LENGTH_MAX else None

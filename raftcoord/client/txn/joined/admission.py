@@ -1,0 +1,125 @@
+"""Checks that a resolver will finish a service's branches. Otherwise they would keep their locks indefinitely."""
+
+from __future__ import annotations
+
+import math
+import threading
+from collections.abc import Sequence
+from time import sleep
+from typing import Any, Final
+
+from raftcoord import limits
+from raftcoord._internal.env import monotonic
+from raftcoord.api import operations
+from raftcoord.api.problems import DATABASE_TAG, database_prefix
+from raftcoord.client.transport.side_channel import SideChannel
+from raftcoord.databases.owners import Owner
+from raftcoord.databases.programs import text_of
+from raftcoord.databases.resource_config import ResourceConfig
+from raftcoord.databases.session import execute
+from raftcoord.errors import ConfigError, Unavailable
+
+_REPORT_S: Final = limits.REPORT_EVERY_MS / 1000
+_WAIT_S: Final = 1.5 * _REPORT_S
+"""A resolver or node that has just started has no report yet (s)."""
+_POLL_S: Final = 0.1
+_READ_AGAIN_S: Final = 60.0
+"""How often the join flag is checked, because a restore can remove it (s)."""
+
+
+class Admission:
+    """The checks for one resource of a service. Any thread may call its methods. Raises ConfigError."""
+
+    def __init__(self, owner: Owner, resources: Sequence[ResourceConfig], side_channel: SideChannel) -> None:
+        if owner.name == "default":
+            raise ConfigError(
+                "a service cannot join as the resource 'default', which other projects may use too. Give its database "
+                'a name; in Django, set RAFTCOORD = {"DATABASES": {"default": "stock"}}'
+            )
+        if (resource := next((each for each in resources if each.name == owner.name), None)) is None:
+            raise ConfigError(
+                f"this service cannot join as {owner.name!r}, because its client has no URL for that resource; pass "
+                f"resources={{{owner.name!r}: URL}} when you create the client"
+            )
+        self._owner, self._resource, self._side_channel = owner, resource, side_channel
+        self.identity = ""
+        """The result of the query ``StepSql.identity`` at the resource's URL."""
+        self._prefix = ""
+        self._valid_until = self._read_at = self._missing_since = -math.inf
+        self._checking = threading.Lock()
+
+    @property
+    def is_valid(self) -> bool:
+        """Whether ``check`` has passed recently."""
+        return monotonic() < self._valid_until
+
+    def check(self, seconds: float) -> None:
+        """Raise Unavailable if the database has no resolver, and ConfigError if another one has its name. It blocks."""
+        until = monotonic() + seconds
+        while not self._is_served():
+            if monotonic() + _POLL_S >= min(until, self._missing_since + _WAIT_S):
+                raise Unavailable(
+                    f"this service did not join, because no resolver reports its database ({self._resource.shown()}) "
+                    f"as {self._owner.name!r}. Start a worker or `raftcoord resolver run` with that name and URL, and "
+                    "check `raftcoord status`"
+                )
+            sleep(_POLL_S)
+
+    def check_identity(self, identity: str) -> None:
+        """Raise ConfigError unless a connection with this identity leads to the resource's URL. It blocks."""
+        with self._checking:
+            if identity != self.identity:  # the server may have restarted
+                self._read()
+            if identity != self.identity:
+                raise ConfigError(
+                    f"the connection enlisted as {self._owner.name!r} and that resource's URL "
+                    f"({self._resource.shown()}) point to different databases, so no resolver would commit this "
+                    "request. Correct the connection or the URL"
+                )
+
+    def _is_served(self) -> bool:
+        with self._checking:
+            if self.is_valid:
+                return True
+            if monotonic() >= self._read_at + (_READ_AGAIN_S if self._missing_since == -math.inf else _POLL_S):
+                self._read()
+            reports = self._reports()
+            databases = {each["reporter"][: len(database_prefix(0))] for each in reports}
+            if len(databases) > 1:
+                raise ConfigError(
+                    f"this service did not join, because resolvers use the name {self._owner.name!r} for different "
+                    "databases. Give each database its own name"
+                )
+            if databases == {self._prefix} and not all(each["trouble"] for each in reports):
+                self._valid_until, self._missing_since = monotonic() + _REPORT_S, -math.inf
+                return True
+            if self._missing_since == -math.inf:
+                self._missing_since = monotonic()
+            return False
+
+    def _reports(self) -> list[Any]:
+        """The recent reports that identify their database, from the first node that has any."""
+        found: list[Any] = []
+
+        def store(node: Any) -> bool:
+            for each in node.get("reports", ()):
+                is_recent = each["branch"] == self._owner.name and each["ago_ms"] < limits.REPORT_SILENT_MS
+                if is_recent and each["reporter"].startswith(DATABASE_TAG):
+                    found.append(each)
+            return bool(found)
+
+        self._side_channel.ask_until(operations.NODE, store, _REPORT_S / 2)
+        return found.copy()
+
+    def _read(self) -> None:
+        from raftcoord.steps.setup import connected
+
+        with connected(self._resource) as session:
+            dialect = session.dialect
+            named_ms = session.run(dialect.named_ms(self._owner))
+            if named_ms is not None and not session.run(dialect.has_join_flag(self._owner)):
+                session.run(dialect.add_owner(self._owner.join_flag))
+            identity = execute(session, session.database.statements.steps.identity, reads=True).rows[0][0]
+        if (prefix := "" if named_ms is None else database_prefix(named_ms)) != self._prefix:
+            self._valid_until = -math.inf
+        self._prefix, self.identity, self._read_at = prefix, text_of(identity), monotonic()

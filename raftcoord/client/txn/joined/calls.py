@@ -1,0 +1,217 @@
+"""The caller's side of ``tx.http``. Only the receipt decides how a call ends, because a status code proves nothing.
+
+prepared                  the COMMIT must name its branches
+declined                  the transaction can continue
+failed, no response       abort; a retry is safe
+invalid, no receipt       abort without a retry, because a view may have committed alone
+"""
+
+from __future__ import annotations
+
+import logging
+import secrets
+import threading
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any, Final
+
+from raftcoord import limits
+from raftcoord._internal.backoff import backoff
+from raftcoord._internal.env import wall_ms
+from raftcoord.api import operations
+from raftcoord.api.tickets import NO_CALL, RECEIPT_HEADER, Receipt, ReceiptState, Ticket
+from raftcoord.client.transport.requests import RequestExecutor
+from raftcoord.client.txn.io import BlockIO
+from raftcoord.client.txn.joined.shared import shared_by
+from raftcoord.client.txn.operations import ENDED
+from raftcoord.client.txn.rollback_only import RollbackOnly
+from raftcoord.client.txn.services import ClientServices
+from raftcoord.errors import AbortCause, Aborted, Declined, LocalProtocolError, RaftcoordError
+from raftcoord.types import TxId, checked_branch
+
+_log: Final = logging.getLogger("raftcoord.client")
+
+_FINISH_S: Final = limits.RELEASE_WAIT_MS / 1000
+_GATEWAY_STATUSES: Final = (502, 503, 504)
+_ROLLED_BACK: Final = "a savepoint was rolled back after this service had prepared inside it"
+_UNFINISHED: Final = "the request to this service was interrupted or is still running, so it may have prepared"
+
+
+@dataclass(eq=False)
+class ServiceCall:
+    """``state``: None until the call has ended. ``branches``: those of its receipt."""
+
+    ticket: Ticket
+    state: ReceiptState | None = None
+    branches: tuple[str, ...] = ()
+
+
+class ServiceCalls:
+    """The joined calls of one transaction. Several threads can call different services at the same time."""
+
+    def __init__(self, io: BlockIO, services: ClientServices, txid: TxId, rollback_only: RollbackOnly) -> None:
+        self._io = io
+        self._services = services
+        self._txid = txid
+        self._rollback_only = rollback_only
+        self._lock = threading.Lock()
+        self._calls: list[ServiceCall] = []
+        self._is_closed = False
+        self.forbids_retry = False
+        """Another attempt would fail too, or could repeat work that a view has committed alone."""
+        self.are_finished = False
+        """The services have carried out the outcome."""
+
+    @property
+    def prepared(self) -> tuple[str, ...]:
+        """The branches that a COMMIT must name."""
+        return tuple(name for call in self._calls if call.state is ReceiptState.PREPARED for name in call.branches)
+
+    @property
+    def taken(self) -> set[str]:
+        """The names that may be prepared, and cannot be called again."""
+        calls = (call for call in self._calls if call.state is not ReceiptState.DECLINED)
+        return {name for call in calls for name in (call.ticket.resource, *call.branches)}
+
+    def check_unused(self, name: str) -> None:
+        """For other kinds of branches. A duplicate of a declined request can still prepare under its name."""
+        if any(name in (call.ticket.resource, *call.branches) for call in self._calls):
+            raise LocalProtocolError(f"the name {name!r} is already used for a service in this transaction")
+
+    async def begin(self, service: str, others: Collection[str], left: Callable[[], float]) -> ServiceCall:
+        """Create the ticket for one request. ``others``: the names of the transaction's other branches."""
+        name, shared = checked_branch(service), shared_by(self._services)
+        shared.hooks.check_room()
+        key_id, key = await shared.keys.signing(self._services.requests, left())
+        with self._lock:
+            used = tuple(sorted({*others, *self.taken}))
+            if self._is_closed:
+                raise LocalProtocolError(ENDED)
+            if name in used:
+                raise LocalProtocolError(
+                    f"{name!r} is already part of this transaction, so it was not called; send all its work in one "
+                    "request"
+                )
+            if len(used) >= limits.TICKET_NAMES_MAX:
+                raise LocalProtocolError(f"a transaction with {len(used)} branches cannot call another service")
+            left_ms = max(1, int(left() * 1000))
+            ticket = Ticket(key_id, self._txid, secrets.token_hex(8), name, wall_ms(), left_ms, used)
+            self._calls.append(call := ServiceCall(ticket.signed(key)))
+        return call
+
+    def end(self, call: ServiceCall, response: Any) -> None:
+        """Judge the response. Raises Declined or Aborted unless the service has prepared."""
+        status, headers = getattr(response, "status_code", None), getattr(response, "headers", None)
+        if not isinstance(status, int) or not hasattr(headers, "get"):
+            got = type(response).__name__
+            raise self._fail(call, f"the function must return a response with status_code and headers, not {got}")
+        receipt = Receipt.parse(response.headers.get(RECEIPT_HEADER))
+        if receipt == (NO_CALL, ReceiptState.INVALID, ()):
+            raise self._fail(call, "the service received no ticket; the function and any gateway must send its header")
+        if receipt is None or receipt.call_id != call.ticket.call_id:
+            self.forbids_retry = True
+            raise self._fail(
+                call,
+                f"status {status} without a receipt; a view that lacks join=True may have committed alone",
+                AbortCause.NO_ANSWER if status in _GATEWAY_STATUSES else AbortCause.REFUSED,
+            )
+        call.branches = receipt.branches
+        if receipt.state is ReceiptState.DECLINED and not receipt.branches:
+            self._succeed(call, receipt.state)
+            raise declined(call.ticket.resource, response, self._txid)
+        if receipt.state is ReceiptState.UNKNOWN_KEY:
+            shared_by(self._services).keys.forget_signing()
+            raise self._fail(
+                call,
+                "no node of the service's cluster has the ticket's key. Unless a node has just stopped, give all "
+                "services the same cluster, or the same directory for the local node",
+                AbortCause.UNAVAILABLE,
+            )
+        if receipt.state not in (ReceiptState.PREPARED, ReceiptState.FAILED):
+            raise self._fail(call, f"the service cannot take part in this transaction (status {status}); see its log")
+        if receipt.state is ReceiptState.FAILED or status >= 400:
+            raise self._fail(call, f"the service failed with status {status}", AbortCause.PARTICIPANT_FAILED)
+        self._succeed(call, receipt.state)
+
+    def end_with(self, call: ServiceCall, error: Exception) -> RaftcoordError:
+        """The exception for a function that raised ``error``, perhaps through ``raise_for_status``."""
+        if (response := getattr(error, "response", None)) is not None:
+            try:
+                self.end(call, response)
+            except RaftcoordError as judged:
+                return judged
+        return self._fail(call, f"the service did not respond: {type(error).__name__}", AbortCause.NO_ANSWER)
+
+    def _succeed(self, call: ServiceCall, state: ReceiptState) -> None:
+        with self._lock:
+            if self._is_closed:
+                raise LocalProtocolError(ENDED)
+            call.state = state
+
+    def _fail(self, call: ServiceCall, reason: str, cause: AbortCause = AbortCause.REFUSED) -> Aborted:
+        """Allow only a rollback. The stored exception is another one, because a raised one keeps its frames alive."""
+        self.forbids_retry |= not cause.retryable
+        self._rollback_only.set(Aborted(self._txid, reason, call.ticket.resource, cause))
+        call.state = ReceiptState.FAILED
+        return Aborted(self._txid, reason, call.ticket.resource, cause)
+
+    def mark(self) -> Callable[[], None]:
+        """A function for the rollback to a savepoint that is set now. Prepared work cannot be left out of a commit."""
+        position = len(self._calls)
+
+        def roll_back() -> None:
+            for call in () if self._is_closed else self._calls[position:]:
+                if call.state is ReceiptState.PREPARED:
+                    self._rollback_only.set(Aborted(self._txid, _ROLLED_BACK, call.ticket.resource, AbortCause.REFUSED))
+                elif call.state is None:
+                    self._fail(call, _UNFINISHED, AbortCause.NO_ANSWER)
+
+        return roll_back
+
+    def close(self, others: Collection[str]) -> None:
+        """The block has ended. Allow only a rollback unless a COMMIT can name exactly the work of its calls."""
+        with self._lock:
+            self._is_closed = True
+        names = [*others, *self.prepared]
+        for call in self._calls:
+            if call.state is None:
+                self._fail(call, _UNFINISHED, AbortCause.NO_ANSWER)
+            elif any(names.count(name) > 1 for name in call.branches):
+                self._fail(call, "two databases in this transaction have the same name")
+            elif len(names) > limits.TICKET_NAMES_MAX:
+                self._fail(call, f"a transaction with services can have at most {limits.TICKET_NAMES_MAX} branches")
+
+    async def finish(self, names: Collection[str], seconds: float) -> None:
+        """After the decision: have the resolvers carry it out now, and wait for them."""
+        until, failures = self._io.time() + max(seconds, _FINISH_S), 0
+        while names and not self.are_finished:
+            if self._io.time() >= until:
+                _log.warning(
+                    "transaction %s is decided, but not all of its services (%s) applied the outcome before the "
+                    "timeout. For details, run: raftcoord txn why %s",
+                    *(self._txid, ", ".join(sorted(names)), self._txid),
+                )
+                return
+            with suppress(RaftcoordError):
+                await self._services.requests.ask(operations.FINISH, self._txid, tuple(names), seconds=_FINISH_S)
+                self.are_finished = True
+                return
+            await self._io.sleep(backoff(failures, 0.01, 0.2))
+            failures += 1
+
+    def finish_later(self) -> None:
+        """The same in the background. An undecided transaction is aborted. The sweeps finish what this misses."""
+        txid, names = self._txid, tuple(self.taken)
+
+        async def finish(executor: RequestExecutor) -> None:
+            await executor.ask(operations.FINISH, (txid, names), _FINISH_S)
+
+        if names and not self.are_finished:
+            self._services.side_channel.send(finish)
+
+
+def declined(service: str, response: Any, txid: TxId) -> Declined:
+    error = Declined(service, f"status {response.status_code}", txid)
+    error.response = response
+    return error

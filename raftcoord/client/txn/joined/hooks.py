@@ -1,0 +1,152 @@
+"""Runs a request's hooks once every branch of its transaction has committed. They are only in memory."""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import os
+import threading
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from time import sleep
+from typing import Final
+
+from raftcoord import limits
+from raftcoord._internal.env import monotonic
+from raftcoord.api import operations
+from raftcoord.client.transport.side_channel import SideChannel
+from raftcoord.errors import Overloaded, RaftcoordError
+from raftcoord.types import State, TxId
+
+Hook = Callable[[bool | None], object]
+"""Receives True after the commit, False if the request's work is rolled back, and None if it is dropped."""
+
+_log: Final = logging.getLogger("raftcoord.client")
+
+_THREADS: Final = 4
+_PAUSE_S_MIN: Final = 0.02
+_PAUSE_S_MAX: Final = 2.0
+_ANSWER_S: Final = 1.0
+_DRAIN_S: Final = 3.0
+"""How long a client that closes waits for its hooks (s)."""
+
+
+@dataclass
+class _Waiting:
+    hooks: list[Hook] = field(default_factory=list)
+    since: float = field(default_factory=monotonic)
+    ask_at: float = 0.0
+
+
+class WaitingHooks:
+    """Any thread may call its methods. Its own threads exist only while there are hooks."""
+
+    def __init__(self, side_channel: SideChannel) -> None:
+        self._side_channel = side_channel
+        self._changed = threading.Condition()
+        self._waiting: dict[tuple[TxId, str], _Waiting] = {}
+        self._ready: deque[Callable[[], None]] = deque()
+        self._is_watching = self._is_registered = False
+        self._runners = 0
+        self._pid = os.getpid()
+
+    def check_room(self) -> None:
+        """Raise Overloaded before a transaction that may add hooks, so that none is dropped for lack of room."""
+        if len(self._waiting) + len(self._ready) >= limits.WAITING_HOOKS_MAX:
+            raise Overloaded(
+                f"the hooks of {limits.WAITING_HOOKS_MAX} transactions are waiting in this process. Nothing was done; "
+                "check the services' resolvers with `raftcoord status`"
+            )
+
+    def add(self, txid: TxId, branch: str, hook: Hook) -> None:
+        """Call ``hook`` once. The request's work is committed if the COMMIT names ``branch``."""
+        with self._changed:
+            self._waiting.setdefault((txid, branch), _Waiting()).hooks.append(hook)
+            self._is_watching = self._is_watching or _start(self._watch)
+            if not self._is_registered:
+                self._is_registered = True
+                atexit.register(self.close)
+
+    def wait(self, seconds: float) -> bool:
+        """Wait until all hooks have run, and return whether they have."""
+        with self._changed:
+            return self._changed.wait_for(lambda: not (self._waiting or self._ready or self._runners), seconds)
+
+    def close(self) -> None:
+        """Give the hooks a moment, and drop the rest."""
+        atexit.unregister(self.close)
+        self._is_registered = False
+        if os.getpid() == self._pid and not self.wait(_DRAIN_S):
+            for key in self._waiting.copy():
+                self._drop(key, "the process is stopping")
+            if self._ready or self._runners:
+                _log.warning("the process is stopping before all of its hooks have finished")
+
+    def _watch(self) -> None:
+        while True:
+            sleep(_PAUSE_S_MIN)
+            with self._changed:
+                if not self._waiting:
+                    self._is_watching = False
+                    return
+                due = [(key, each) for key, each in self._waiting.items() if each.ask_at <= monotonic()]
+            for key, each in due:
+                age_s = monotonic() - each.since
+                each.ask_at = monotonic() + min(age_s / 4, _PAUSE_S_MAX)
+                if (is_committed := self._result(*key)) is not None:
+                    self._end(key, is_committed)
+                elif age_s > limits.WAITING_HOOK_MS_MAX / 1000:
+                    self._drop(key, "it has not finished within an hour")
+
+    def _result(self, txid: TxId, branch: str) -> bool | None:
+        with suppress(RaftcoordError):
+            row = self._side_channel.ask(operations.SHOW, txid, seconds=_ANSWER_S)
+            if row is not None and row["state"] is not State.UNDECIDED:
+                if row["state"] is not State.COMMITTED or branch not in row["branches"]:
+                    return False
+                return None if row["outstanding"] else True
+        return None
+
+    def _drop(self, key: tuple[TxId, str], why: str) -> None:
+        _log.error("the hooks of transaction %s do not run, because %s. A task would not be lost", key[0], why)
+        self._end(key, None)
+
+    def _end(self, key: tuple[TxId, str], result: bool | None) -> None:
+        with self._changed:
+            if (waiting := self._waiting.pop(key, None)) is None:
+                return
+            self._ready.append(partial(_call, key[0], waiting.hooks, result))
+            if self._runners >= _THREADS:
+                return
+            self._runners += 1
+        if not _start(self._run):
+            self._run()
+
+    def _run(self) -> None:
+        while True:
+            with self._changed:
+                if not self._ready:
+                    self._runners -= 1
+                    self._changed.notify_all()
+                    return
+                work = self._ready.popleft()
+            work()
+
+
+def _call(txid: TxId, hooks: list[Hook], result: bool | None) -> None:
+    for hook in hooks:
+        try:
+            hook(result)
+        except BaseException:
+            _log.exception("a hook of transaction %s failed", txid)
+
+
+def _start(target: Callable[[], None]) -> bool:
+    try:
+        threading.Thread(target=target, name="raftcoord hooks", daemon=True).start()
+    except RuntimeError:  # the process is exiting, or is at its limit of threads
+        return False
+    return True

@@ -1,0 +1,72 @@
+"""A client's copies of the keys that sign tickets. Each node has its own keys, and only in memory."""
+
+from __future__ import annotations
+
+import math
+import threading
+from time import sleep
+from typing import Any, Final
+
+from raftcoord._internal.env import monotonic
+from raftcoord.api import operations
+from raftcoord.client.transport.cluster_requests import ClusterRequests
+from raftcoord.client.transport.side_channel import SideChannel
+from raftcoord.errors import ConfigError, LocalProtocolError
+
+_SIGNING_S: Final = 300.0
+"""How long a caller signs with one key. Its node accepts the key for at least an hour more (s)."""
+_FETCH_PAUSE_S: Final = 0.2
+"""Invented key ids must not flood the nodes (s)."""
+_ANSWER_S: Final = 1.0
+
+
+class TicketKeys:
+    """Any thread may call its methods."""
+
+    def __init__(self, side_channel: SideChannel) -> None:
+        self._side_channel = side_channel
+        self._signing = "", ""
+        self._signing_until = self._fetched_at = -math.inf
+        self._valid: dict[str, tuple[str, float]] = {}
+        """By id: the key, and when it expires."""
+        self._fetching = threading.Lock()
+
+    async def signing(self, requests: ClusterRequests, seconds: float) -> tuple[str, str]:
+        """The id and the key for a new ticket. Raises ConfigError or Unavailable."""
+        if monotonic() >= self._signing_until:
+            try:
+                found = await requests.ask(operations.TICKET_KEY, seconds=seconds)
+            except LocalProtocolError as error:
+                raise ConfigError(
+                    f"the service was not called, because a node did not issue a ticket key ({error}). Upgrade any "
+                    "node that runs raftcoord 0.4 or earlier"
+                ) from None
+            self._signing, self._signing_until = (found["id"], found["key"]), monotonic() + _SIGNING_S
+        return self._signing
+
+    def forget_signing(self) -> None:
+        """A service did not find the key, because its node has stopped or restarted."""
+        self._signing_until = -math.inf
+
+    def known(self, key_id: str) -> str | None:
+        key, expires_at = self._valid.get(key_id, (None, math.inf))
+        return key if monotonic() < expires_at else None
+
+    def fetch(self, key_id: str) -> str | None:
+        """Ask all nodes for their keys, unless another thread does so first. It blocks."""
+
+        def store(answer: Any) -> bool:
+            now = monotonic()
+            for each in answer["valid"]:
+                self._valid[each["id"]] = each["key"], now + each["left_ms"] / 1000
+            return key_id in self._valid
+
+        needed_at = monotonic()
+        with self._fetching:
+            if self.known(key_id) is None and self._fetched_at < needed_at:
+                sleep(max(0.0, self._fetched_at + _FETCH_PAUSE_S - monotonic()))
+                for expired in [each for each in self._valid.copy() if self.known(each) is None]:
+                    del self._valid[expired]
+                self._fetched_at = monotonic()
+                self._side_channel.ask_until(operations.TICKET_KEY, store, _ANSWER_S)
+        return self.known(key_id)

@@ -1,0 +1,40 @@
+"""The state that a client's joined calls and requests share. It is created at the first of them."""
+
+from __future__ import annotations
+
+import threading
+from typing import Final
+
+from raftcoord.client.txn.joined.admission import Admission
+from raftcoord.client.txn.joined.hooks import WaitingHooks
+from raftcoord.client.txn.joined.keys import TicketKeys
+from raftcoord.client.txn.services import ClientServices
+from raftcoord.databases.owners import Owner
+
+_creating: Final = threading.Lock()
+
+
+class Shared:
+    def __init__(self, services: ClientServices) -> None:
+        self._side_channel = services.side_channel
+        self._resources = () if services.settings.home is None else services.settings.home.resources
+        self._admissions: dict[Owner, Admission] = {}
+        self.keys = TicketKeys(services.side_channel)
+        self.hooks = WaitingHooks(services.side_channel)
+
+    def admission(self, owner: Owner) -> Admission:
+        """Raises ConfigError."""
+        known = self._admissions
+        return known.get(owner) or known.setdefault(owner, Admission(owner, self._resources, self._side_channel))
+
+    def close(self) -> None:
+        self.hooks.close()
+
+
+def shared_by(services: ClientServices) -> Shared:
+    settings = services.settings
+    if settings.joined is None:
+        with _creating:
+            settings.joined = settings.joined or Shared(services)
+    found: Shared = settings.joined
+    return found
