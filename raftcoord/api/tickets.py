@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple
 
 from raftcoord import limits
+from raftcoord.errors import LocalProtocolError
 from raftcoord.types import TxId
 
 TICKET_HEADER: Final = "Raftcoord-Transaction"
@@ -44,7 +45,10 @@ class Ticket:
             return None
         key_id, txid, call_id, resource, sent_ms, left_ms, used, signature = found.groups()
         names = tuple(used.split("+")) if used else ()
-        return cls(key_id, TxId.parse(txid), call_id, resource, int(sent_ms), int(left_ms), names, signature)
+        try:
+            return cls(key_id, TxId.parse(txid), call_id, resource, int(sent_ms), int(left_ms), names, signature)
+        except LocalProtocolError:
+            return None
 
     @property
     def header(self) -> str:
