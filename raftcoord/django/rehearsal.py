@@ -9,14 +9,19 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import secrets
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, cast
 
 from django.db import connections, transaction
 
 from raftcoord import limits
 from raftcoord._internal import user_code
+from raftcoord._internal.env import wall_ms
+from raftcoord.api.tickets import RECEIPT_HEADER, Receipt, ReceiptState, Ticket
+from raftcoord.client.txn.joined.calls import declined
+from raftcoord.client.txn.joined.sending import Sending
 from raftcoord.client.txn.operations import Operation, Operations, Turn
 from raftcoord.client.txn.request import KeyOptions, checked_id, fingerprint_digests, key_reused
 from raftcoord.django import handover, private
@@ -36,6 +41,8 @@ _P = ParamSpec("_P")
 _T = TypeVar("_T")
 
 _log: Final = logging.getLogger("raftcoord.steps")
+
+_TICKET_MS: Final = 10_000
 
 STUBS: Final[dict[str, Callable[[Any], Any]]] = {}
 """The functions that replace participants, by name."""
@@ -80,6 +87,13 @@ class _Work:
         return True
 
 
+class _Prepared:
+    """The ``on_commit`` hook of a successful call. It is missing after a rollback to an earlier savepoint."""
+
+    def __call__(self) -> None:
+        """Do nothing."""
+
+
 class Rehearsal:
     """Replaces the Transaction in a TestCase. ``txid``: a new one, which is recorded nowhere. ``outcome``: None."""
 
@@ -89,6 +103,7 @@ class Rehearsal:
         self.txid = TxId.new()
         self._branches = {alias: checked_branch(name) for alias, name in branches.items()}
         self._work: list[_Work] = []
+        self._services: dict[str, _Prepared] = {}
         self._operations = Operations(Turn(False, None))
         self._savepoints = contextlib.ExitStack()
         for block in filter(None, (handover.take(connections[alias]) for alias in branches)):
@@ -132,8 +147,25 @@ class Rehearsal:
         return user_code.call(STUBS[participant], payload)
 
     def http(self, service: str, send: Callable[..., _T], /, *args: Any, **options: Any) -> _T:
-        """A real service cannot take part in a transaction that is never committed."""
-        raise LocalProtocolError(f"service {service!r} cannot be called in a TestCase; use a TransactionTestCase")
+        """See Transaction.http. A real service refuses the ticket, because no node has its key."""
+        sending, call_id = Sending(send, args, options), secrets.token_hex(8)
+        if service in self._services:
+            raise LocalProtocolError(f"{service!r} is already part of this transaction, so it was not called")
+        ticket = Ticket("0" * 16, self.txid, call_id, checked_branch(service), wall_ms(), _TICKET_MS, ()).signed("")
+        self._services[service] = hook = _Prepared()
+        try:
+            response = user_code.call(sending.with_ticket(ticket))
+        except Exception as error:
+            raise self.aborted(f"the service did not respond: {type(error).__name__}", service) from error
+        receipt = Receipt.parse(response.headers.get(RECEIPT_HEADER))
+        if receipt == Receipt(call_id, ReceiptState.DECLINED):
+            del self._services[service]
+            raise declined(service, response, self.txid)
+        if receipt != Receipt(call_id, ReceiptState.PREPARED):
+            raise self.aborted("it did not prepare; in a TestCase, mock it with raftcoord.testing.receipt", service)
+        for alias in self._branches:
+            transaction.on_commit(hook, using=alias)
+        return cast("_T", response)
 
     def step(self, step: Step[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
         """See Transaction.step."""
@@ -204,8 +236,10 @@ class Rehearsal:
         return work
 
     def _is_kept(self, work: _Work) -> bool:
-        is_hook = all(any(hook is work for _, hook, _ in connections[alias].run_on_commit) for alias in self._branches)
-        return is_hook and not work.has_failed and not work.operation.has_failed
+        return self._is_hook(work) and not work.has_failed and not work.operation.has_failed
+
+    def _is_hook(self, work: object) -> bool:
+        return all(any(hook is work for _, hook, _ in connections[alias].run_on_commit) for alias in self._branches)
 
     def end(self, kind: type[BaseException] | None) -> None:
         """Leave the savepoints. Raises Aborted or LocalProtocolError where a real block would."""
@@ -217,6 +251,9 @@ class Rehearsal:
                 for alias, name in self._branches.items():
                     if connections[alias].needs_rollback:
                         raise self.aborted(NEEDS_ROLLBACK, name)
+                for name, hook in self._services.items():
+                    if not self._is_hook(hook):
+                        raise self.aborted("its call failed, or a savepoint around it was rolled back", name)
                 self._operations.check_finished(self.aborted)
         finally:
             self._finish_work()
@@ -225,7 +262,7 @@ class Rehearsal:
         kept = [work for work in self._work if self._is_kept(work)]
         for alias in self._branches:
             hooks = connections[alias].run_on_commit
-            hooks[:] = [each for each in hooks if not isinstance(each[1], _Work)]
+            hooks[:] = [each for each in hooks if not isinstance(each[1], _Work | _Prepared)]
         self._undo([work for work in self._work if work not in kept])
         alias = "default" if "default" in self._branches else next(iter(self._branches))
         for work in kept:

@@ -19,11 +19,12 @@ from typing import TYPE_CHECKING, Any, Final
 from raftcoord._internal.portable import require_unix
 from raftcoord.testing.faults import with_faults
 from raftcoord.testing.provider import FakeProvider
+from raftcoord.testing.receipts import receipt
 
 if TYPE_CHECKING:
     from raftcoord.testing.one_node import OneNodeCluster
 
-__all__ = ["FakeProvider", "OneNodeCluster", "cluster", "with_faults"]
+__all__ = ["FakeProvider", "OneNodeCluster", "cluster", "receipt", "with_faults"]
 
 _NONE: Final[Mapping[str, str]] = MappingProxyType({})
 

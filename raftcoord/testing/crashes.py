@@ -27,6 +27,7 @@ _RUN: Final = re.compile(r"(no fault|(death|timeout) [^;]+)(; (settle|worker (de
 _PROTOCOL: Final = ("prepare", "decision", "commit")
 _PHRASES: Final = {
     "call": "the call of `{}`",
+    "http": "the request to `{}`",
     "provider": "the provider's `{}` took effect",
     "prepare": "`{}` was prepared",
     "decision": "the decision",

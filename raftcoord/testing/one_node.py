@@ -31,6 +31,7 @@ from raftcoord._internal.env import Env
 from raftcoord._internal.user_code import awaiting_with, call, check_signature, run_in, run_to_end, start_apart
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.synchronous import Client
+from raftcoord.client.transport.settings import ClientSettings
 from raftcoord.config import Address, Config, NodeConfig, Timing
 from raftcoord.consensus.consensus import Consensus
 from raftcoord.consensus.sync_thread import SyncThread
@@ -50,7 +51,7 @@ from raftcoord.resolver.listing import make_marks
 from raftcoord.resolver.resource import Resource
 from raftcoord.rpc.http_service import trusted
 from raftcoord.steps import setup
-from raftcoord.steps.home import Home, homes_among
+from raftcoord.steps.home import homes_among
 from raftcoord.steps.store import Store
 from raftcoord.steps.worker import StepWorker
 from raftcoord.storage.node_db import NodeDb
@@ -59,7 +60,7 @@ from raftcoord.testing import forks
 from raftcoord.testing.crashes import CrashTest
 from raftcoord.testing.deaths import closing_django_connections
 from raftcoord.testing.fault_proxy import Relay, fault_of
-from raftcoord.testing.recovery import Recovery
+from raftcoord.testing.recovery import Recovery, settled_home
 from raftcoord.types import Branch, NodeName
 
 _CLUSTER: Final = "test"
@@ -94,6 +95,7 @@ class OneNodeCluster:
         self._served: dict[str, tuple[Worker, asyncio.Task[None]]] = {}
         self._resolving: list[Resource] = []
         self._open = ExitStack()
+        self._clients: list[ClientSettings] = []
         self._to_close: list[Any] = []
         self._earlier_messages: set[str] = set()
         self.closes_participants = False
@@ -118,6 +120,7 @@ class OneNodeCluster:
         self._check_open()
         client = AsyncClient.from_config(self.config, **{"name": "test", **options})
         client._settings.around_home_commit = self._relay.failing_commit
+        self._clients.append(client._settings)
         return client
 
     def serve(self, participant: Participant | Callable[[], Participant] | str, name: str) -> None:
@@ -205,6 +208,13 @@ class OneNodeCluster:
             if each.trouble:
                 raise Unavailable(f"resource {each.name} ({each.where}): {each.trouble}")
 
+    def _finish_in_process(self) -> None:
+        """Wait for the participants, and for the hooks of joined services."""
+        self._do(self._finish_participants())
+        self._clients = [each for each in self._clients if not each.is_home_closed]
+        if not all(each.joined.hooks.wait(_SETTLE_S) for each in self._clients if each.joined is not None):
+            raise Unavailable(f"after {_SETTLE_S:g} s, the hooks of a joined service have not finished")
+
     async def _finish_participants(self) -> None:
         def busy() -> list[str]:
             return [name for name, (worker, running) in self._served.items() if worker.is_busy and not running.done()]
@@ -223,9 +233,9 @@ class OneNodeCluster:
         self._check_open()
         self._finish_databases()
         if os.getpid() == self._pid:
-            self._do(self._finish_participants())
+            self._finish_in_process()
         for resource in homes_among(self.config.resources)[0]:
-            with closing(Home(self.config.resources, resource.name)) as home:
+            with closing(settled_home(self.config.resources, resource.name)) as home:
                 if left := StepWorker(home).run_pending():
                     reasons = "; ".join(f"{job.name}: {job.last_error or 'it has not run'}" for job in left)
                     raise Unavailable(f"compensations or tasks are unfinished ({reasons})")
@@ -240,7 +250,7 @@ class OneNodeCluster:
     ) -> list[str]:
         """Crash an action at each of raftcoord's failure points, recover, and check the result.
 
-        The points are before and after each step, participant call, prepare, decision, commit, undo and task. Each
+        The points are before and after each step, call, prepare, decision, commit, undo and task. Each
         fault is tested with and without a retry. A simulated death runs no clean-up code before the check.
 
         Args:
@@ -263,7 +273,7 @@ class OneNodeCluster:
         if asyncio._get_running_loop() and any(map(inspect.iscoroutinefunction, (action, check, setup))):
             raise LocalProtocolError("crash_test would block the running event loop; await crash_test_async instead")
         with ExitStack() as stack, self._awaiting():
-            recovery = Recovery(self.config, stack, lambda: self._do(self._finish_participants()))
+            recovery = Recovery(self.config, stack, self._finish_in_process)
             return CrashTest(recovery, action, check, setup).run(only)
 
     async def crash_test_async(

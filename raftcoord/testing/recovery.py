@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing, suppress
 from time import sleep
 from typing import Final
@@ -11,6 +11,7 @@ from raftcoord._internal.env import monotonic
 from raftcoord.api import operations
 from raftcoord.client.synchronous import Client
 from raftcoord.config import Config
+from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.errors import ConfigError, LocalProtocolError, Unavailable
 from raftcoord.limits import ResolverBounds
 from raftcoord.resolver.resource import Resource
@@ -63,9 +64,10 @@ class Recovery:
         for each in process.transactions:
             prepared = [branch.gid.branch for branch in each._branches if branch.touched]
             if process.is_dead and (prepared or each._must_record) and not each._is_local:
-                self._client.resolve(each.minted)
-            for name in prepared if process.is_dead or not each.has_committed or each._left_to_resolver else ():
-                self._sweep(self._resources[name])
+                self._client.resolve(each._txid)
+            if process.is_dead or not each.has_committed or each._left_to_resolver:
+                for name in (*prepared, *each.service_calls.taken.intersection(self._resources)):
+                    self._sweep(self._resources[name])
             if (names := each._calls.unfinished()) and (process.is_dead or each.is_over):
                 self._client.ask(operations.FINISH, each.minted, names, timeout=_WAIT_S)
         self._finish_participants()
@@ -109,5 +111,12 @@ class Recovery:
         if not self._homes:  # the action may create the tables
             resources = self._config.resources
             found = homes_among(resources)[0]
-            self._homes = [self._stack.enter_context(closing(Home(resources, each.name))) for each in found]
+            self._homes = [self._stack.enter_context(closing(settled_home(resources, each.name))) for each in found]
         return self._homes
+
+
+def settled_home(resources: Sequence[ResourceConfig], name: str) -> Home:
+    """A home for running jobs after the test cluster has finished the branches of all services."""
+    home = Home(resources, name)
+    home.ledger.outstanding = lambda txid, seconds: []
+    return home

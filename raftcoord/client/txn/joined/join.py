@@ -112,7 +112,7 @@ class Join:
             return ReceiptState.FAILED
         if has_nested or status < 400:
             why = "refused after a nested call had prepared" if has_nested else f"rolled back with status {status}"
-            _log.warning("transaction %s must abort, because a joined view %s", self.ticket.txid, why)
+            _log.warning("a joined view %s, so its caller must abort", why)
             return ReceiptState.INVALID
         return ReceiptState.DECLINED
 

@@ -1,0 +1,216 @@
+"""When a service refuses to join, what a caller sends, and the limits of both."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import httpx
+import pytest
+import requests
+
+from raftcoord import (
+    Aborted,
+    AsyncClient,
+    Client,
+    ConfigError,
+    Declined,
+    LocalProtocolError,
+    Overloaded,
+    Refused,
+    TxId,
+    limits,
+)
+from raftcoord.api.tickets import TICKET_HEADER, Ticket
+from raftcoord.client.transport.runtime import run_now
+from raftcoord.client.txn import retry
+from raftcoord.client.txn.joined import admission, hooks
+from raftcoord.client.txn.joined.join import Join
+from raftcoord.client.txn.joined.shared import shared_by
+from raftcoord.client.txn.request import Request
+from raftcoord.config import Config
+from raftcoord.errors import RaftcoordError
+from raftcoord.processes.local_cluster import write_local_config
+from raftcoord.testing import receipt
+from tests.databases.banks import Bank
+from tests.databases.conftest import client, config, other, pg
+from tests.databases.prepared_branches import new_name
+from tests.releases.sources import unpack
+from tests.steps.shop import SPEND
+from tests.support.until import until
+
+__all__ = ["client", "config", "other", "pg"]
+
+Start = Callable[..., Client]
+
+
+@pytest.fixture
+def start(config: Config, pg: Bank, other: Bank, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
+    monkeypatch.setenv("RAFTCOORD_URL", f"raftcoord://{config.nodes[0].client}")
+    monkeypatch.setattr(admission, "_WAIT_S", 0)
+    monkeypatch.setattr(admission, "_POLL_S", 0)
+    with ExitStack() as stack:
+
+        def start(name: str, bank: Bank, *, resolver: bool = False) -> Client:
+            def reports() -> int:
+                return sum(each["branch"] == name for each in made.node_info()["reports"])
+
+            made = stack.enter_context(Client.from_env(resources={name: bank.url}))
+            if resolver:
+                before = reports()
+                stack.enter_context(Client.from_env(resources={name: bank.url}, resolver=True))
+                until(lambda: reports() > before)
+            return made
+
+        yield start
+
+
+def spend(service: Client, bank: Bank, errors: list[str], *, headers: dict[str, str]) -> Any:
+    """A service without a framework."""
+    join, request, (name,) = Join(headers[TICKET_HEADER]), Request(service._services()), service.resources
+    try:
+        with join.running(), closing(bank.connect()) as connection:
+            run_now(join.verify(service._services(), [name]))
+            request.join = join
+            retry.run(service, lambda tx: tx.enlist(connection, name).execute(SPEND), 1, 60, "decided", request)
+    except (RaftcoordError, Refused) as error:
+        errors.append(str(error))
+    return SimpleNamespace(status_code=(status := 500 if errors else 200), headers=join.headers(status))
+
+
+def refusal(client: Client, name: str, service: Client, bank: Bank, send: Any = spend) -> tuple[str, bool]:
+    errors, before = [], bank.balance()
+    with pytest.raises(Aborted) as raised, client.transaction(timeout=60) as tx:
+        tx.http(name, send, service, bank, errors)
+    assert bank.balance() == before
+    return errors[0], raised.value.cause.retryable
+
+
+def test_service_needs_a_resolver_of_its_own_database(client: Client, start: Start, pg: Bank, other: Bank) -> None:
+    service = start(name := new_name(), pg)
+    text, is_retryable = refusal(client, name, service, pg)
+    assert ("no resolver reports" in text, is_retryable) == (True, True)
+    served = start(name, other, resolver=True)
+    assert "no resolver reports" in refusal(client, name, service, pg)[0]
+    assert "point to different databases" in refusal(client, name, served, pg)[0]
+    client.run(lambda tx: tx.http(name, spend, served, other, []), timeout=60)
+    assert other.balance() == 99
+
+
+def test_service_refuses_a_shared_name(client: Client, start: Start, pg: Bank, other: Bank) -> None:
+    start(name := new_name(), other, resolver=True)
+    text, is_retryable = refusal(client, name, start(name, pg, resolver=True), pg)
+    assert ("different databases" in text, is_retryable) == (True, False)
+    assert "other projects" in refusal(client, "default", start("default", pg), pg)[0]
+
+
+def test_expired_or_misaddressed_ticket_is_refused(client: Client, start: Start, pg: Bank) -> None:
+    def send(change: dict[str, Any], *args: Any, headers: dict[str, str]) -> Any:
+        ticket = replace(Ticket.parse(headers[TICKET_HEADER]), **change).signed(keys._signing[1])
+        return spend(*args, headers={TICKET_HEADER: ticket.header})
+
+    service, keys = start(name := new_name(), pg), shared_by(client._services()).keys
+    assert "expired" in refusal(client, name, service, pg, partial(send, {"sent_ms": 1}))[0]
+    assert "the ticket is for" in refusal(client, "another", service, pg)[0]
+    assert refusal(client, name, service, pg, partial(send, {"key_id": "0" * 16}))[1]
+    assert keys._signing_until < 0
+
+
+def mock(state: str = "prepared", *, headers: dict[str, str]) -> Any:
+    return SimpleNamespace(status_code=200, headers=receipt(headers, state))
+
+
+def test_name_of_a_declined_service_stays_reserved(client: Client, pg: Bank) -> None:
+    with client.transaction(timeout=60) as tx, closing(pg.connect()) as connection:
+        with pytest.raises(Declined):
+            tx.http("stock", mock, "declined")
+        for use in (lambda: tx.call("stock", {}), lambda: tx.enlist(connection, "stock")):
+            with pytest.raises(LocalProtocolError, match="already used for a service"):
+                use()
+        for number in range(limits.TICKET_NAMES_MAX):
+            tx.http(f"service{number}", mock)
+        with pytest.raises(LocalProtocolError, match="cannot call another"):
+            tx.http("stock", mock)
+
+
+@pytest.mark.parametrize(
+    ("status", "state", "sent"), [(500, "failed", 2), (500, "", 1), (502, "", 1), (200, "", 1), (307, "", 1)]
+)
+@pytest.mark.parametrize("raises", [False, True])
+def test_response_without_a_receipt_is_not_retried(
+    client: Client, status: int, state: str, sent: int, raises: bool
+) -> None:
+    def respond(request: httpx.Request) -> httpx.Response:
+        seen.append((request.headers["X-Own"], round(request.extensions["timeout"]["read"], -2)))
+        return httpx.Response(status, headers=receipt(request.headers, state) if state else {"Location": "/next"})
+
+    seen, events = [], {"response": [httpx.Response.raise_for_status] * raises}
+    with httpx.Client(transport=httpx.MockTransport(respond), follow_redirects=True, event_hooks=events) as http:
+        send = partial(http.post, "http://stock/", headers={"X-Own": "1"})
+        with pytest.raises(Aborted):
+            client.run(lambda tx: tx.http("stock", send), attempts=2, timeout=500)
+    assert seen == [("1", 500)] * sent
+
+
+def test_request_to_a_silent_service_ends_at_the_timeout(client: Client) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as server, requests.Session() as http:
+        http.trust_env = False
+        with pytest.raises(Aborted, match="ReadTimeout"), client.transaction(timeout=2) as tx:
+            tx.http("stock", http.post, f"http://127.0.0.1:{server.getsockname()[1]}")
+        with server.accept()[0] as connection:
+            assert f"{TICKET_HEADER}: 1.".encode() in connection.recv(4096)
+
+
+def test_cancelled_call_aborts(config: Config, start: Start, pg: Bank) -> None:
+    async def hang(**_: Any) -> None:
+        asyncio.current_task().cancel()
+        await asyncio.Event().wait()
+
+    async def buy(*more: Any) -> None:
+        async with AsyncClient.from_config(config) as caller, caller.transaction(timeout=60, wait="completed") as tx:
+            calls = [tx.http(name, spend, service, pg, []), *(tx.http("wallet", each) for each in more)]
+            await asyncio.gather(*calls, return_exceptions=True)
+
+    service = start(name := new_name(), pg, resolver=True)
+    with pytest.raises(Aborted, match="interrupted"):
+        asyncio.run(buy(hang))
+    asyncio.run(buy())
+    assert pg.balance() == 99
+
+
+def test_waiting_hooks_are_limited_and_dropped_with_a_message(
+    start: Start, pg: Bank, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(limits, "WAITING_HOOKS_MAX", 1)
+    monkeypatch.setattr(hooks, "_DRAIN_S", 0.1)
+    own, results = start(new_name(), pg), []
+    shared_by(own._services()).hooks.add(txid := TxId.new(), "stock", results.append)
+    with pytest.raises(Overloaded), own.transaction(timeout=60) as tx:
+        tx.http("stock", mock)
+    own.close()
+    until(lambda: results == [None])
+    assert f"hooks of transaction {txid} do not run" in caplog.text
+
+
+@pytest.mark.slow("it starts a node of release 0.4.0")
+def test_node_of_an_earlier_release_refuses_before_the_request(tmp_path: Path) -> None:
+    old, sent = write_local_config(tmp_path, nodes=1), []
+    (tmp_path / "release").mkdir()
+    source = unpack("0701c22b", tmp_path / "release")
+    command = [sys.executable, "-c", "from raftcoord_cli.main import main; main()", "node", "run", "n1"]
+    with ExitStack() as stack:
+        environment = {"PYTHONPATH": f"{source}:{source / 'cli'}"}
+        stack.callback(stack.enter_context(subprocess.Popen(command, cwd=tmp_path, env=environment)).kill)
+        (caller := stack.enter_context(Client.from_config(old))).cluster_id(timeout=60)
+        with pytest.raises(ConfigError, match="Upgrade any node"):
+            caller.run(lambda tx: tx.http("stock", lambda **options: sent.append(options)), timeout=60)
+    assert not sent
