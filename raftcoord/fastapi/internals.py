@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import copy
+import functools
+from collections.abc import Callable, Iterator
 from typing import Any
 
-from fastapi import Request
+from fastapi import Request, Response
+from starlette.applications import Starlette
 from starlette.datastructures import FormData
+from starlette.types import Receive, Scope, Send
 
 
 def route_of(request: Request) -> Any:
@@ -33,6 +37,30 @@ def middleware_of(request: Request) -> Iterator[Any]:
     """The class of each middleware of the application, or the function of ``@app.middleware``."""
     for kind, *_, options in getattr(request.scope.get("app"), "user_middleware", ()):
         yield options.get("dispatch", kind)
+
+
+def wrap_sending(wrap: Callable[[Scope, Send], Send]) -> None:
+    """Replace ``send`` in all applications. No middleware of theirs receives the response for an unhandled error."""
+    original = Starlette.__call__
+
+    @functools.wraps(original)
+    async def call(app: Starlette, scope: Scope, receive: Receive, send: Send) -> None:
+        await original(app, scope, receive, wrap(scope, send))
+
+    setattr(Starlette, "__call__", call)  # noqa: B010
+
+
+def after_dependencies(request: Request, callback: Callable[[], None]) -> None:
+    """Call ``callback`` when the code after every dependency's ``yield`` has run."""
+    request.scope["fastapi_middleware_astack"].callback(callback)
+
+
+def copy_of(response: Response) -> Response:
+    """A copy with its own headers."""
+    own = copy.copy(response)
+    own.raw_headers = list(response.raw_headers)
+    vars(own).pop("_headers", None)
+    return own
 
 
 def parsed_form(request: Request) -> FormData | None:

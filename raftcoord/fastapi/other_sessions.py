@@ -89,11 +89,16 @@ class OtherSessions(ExitStack):
             )
         self._has_run = True
 
-    def check(self) -> None:
-        """Before the commit: raise LocalProtocolError if changes would be lost."""
+    def check(self, *, joins: bool) -> None:
+        """Before the commit: raise LocalProtocolError if changes would be lost, or commit without the caller."""
         for other in self._others:
             if not self._has_changes(synchronous(other), self._is_saved):
                 continue
+            if joins:
+                raise LocalProtocolError(
+                    f"{self._name} has left changes in a second session, which cannot commit with the caller, so the "
+                    f"request was rolled back. {_ADVICE}"
+                )
             if not self._is_committed_later(other):
                 raise LocalProtocolError(
                     f"{self._name} has left uncommitted changes in a second session, so the request was rolled back. "

@@ -8,18 +8,24 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from sqlalchemy import inspect
 from sqlalchemy.exc import DBAPIError, InvalidRequestError
 from sqlalchemy.orm import SessionTransaction
 
+from raftcoord.client.transport.runtime import run_now
+from raftcoord.client.txn.joined.hooks import Hook
+from raftcoord.client.txn.joined.join import Join
 from raftcoord.client.txn.request import Request
 from raftcoord.client.txn.transaction import Transaction
+from raftcoord.errors import LocalProtocolError
 from raftcoord.integrations.common import run_in_blocks
 from raftcoord.integrations.exchange import warn_once
 from raftcoord.integrations.sqlalchemy import internals
-from raftcoord.integrations.sqlalchemy.session import Session
+
+if TYPE_CHECKING:
+    from raftcoord.integrations.sqlalchemy.session import Session
 
 _T = TypeVar("_T")
 
@@ -37,6 +43,8 @@ class SharedSession:
         self._loaded: list[Any] = []
         self._is_committed = False
         self._has_deferred_commit = False
+        self.defer: Callable[[Hook], None] | None = None
+        """Set if the request has succeeded, but a service may not have committed yet. See ClientCoordinator.defer."""
 
     def __enter__(self) -> Self:
         internals.set_block(self.session, None)
@@ -106,9 +114,24 @@ class SharedSession:
         if self._expires:
             self.session.expire_all()
 
-    def run(self, request: Request, work: Callable[[], _T], attempts: int) -> _T:
-        """Like ``Session.run``."""
+    def _join(self, request: Request, join: Join) -> None:
+        session, atomic = self.session, self.session._atomic
+        atomic.check_not_prepared()
+        run_now(join.verify(atomic.blocking_client._services(), session._attached()))
+        request.join = join
+        if session.in_nested_transaction() or (atomic.has_txid and self._has_work):
+            raise LocalProtocolError(
+                f"{self._name} cannot join its caller, because the session has already begun another transaction, "
+                "and has done more in it than load objects. Move those statements into the view"
+            )
+        if atomic.has_txid:  # a branch cannot be renamed
+            self._end_unused()
+
+    def run(self, request: Request, work: Callable[[], _T], attempts: int, join: Join | None = None) -> _T:
+        """Like ``Session.run``. With ``join``, the transaction is only prepared."""
         session, last = self.session, None
+        if join is not None:
+            self._join(request, join)
         if request.has_key:  # if the tables come too late for this transaction, the next one creates them first
             request.home.is_eager = True
         if self._has_work and attempts > 1:
@@ -118,7 +141,7 @@ class SharedSession:
                 "changed settings, and a retry would lose that work. Move those statements into the endpoint, or "
                 "commit them in the dependency"
             )
-        loaded = [(each, _loaded_attributes(each)) for each in session] if attempts > 1 else []
+        loaded = [(each, _loaded_attributes(each)) for each in session] if attempts > 1 or join else []
 
         @contextmanager
         def attempt() -> Iterator[Transaction]:
@@ -134,6 +157,9 @@ class SharedSession:
             return run_in_blocks(request, attempt, work, attempts, DBAPIError)
         finally:
             self._is_committed = last is not None and last._coordinator.has_committed
+            if last is not None and self._is_committed:
+                session._atomic.awaits_caller = join is not None
+                self.defer = None if last._coordinator.awaited_branch is None else last._coordinator.defer
 
 
 def _loaded_attributes(instance: Any) -> list[str]:

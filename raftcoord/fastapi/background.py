@@ -1,0 +1,71 @@
+"""Keeps a request's background tasks until every service has committed.
+
+They do not wait inside the request. Its dependencies would keep their connections, and a test client would not return
+the response that the commit depends on.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from fastapi import Request
+from sqlalchemy import event, inspect
+from starlette.background import BackgroundTask, BackgroundTasks
+
+from raftcoord._internal import user_code
+from raftcoord.client.txn.joined.hooks import Hook
+from raftcoord.fastapi import internals
+from raftcoord.fastapi.sessions import synchronous
+
+
+class DeferredTasks(BackgroundTasks):
+    """Replaces ``tasks`` in a response. ``session``: the endpoint's. ``defer``: see ClientCoordinator.defer."""
+
+    def __init__(self, tasks: BackgroundTask, request: Request, session: Any, defer: Callable[[Hook], None]) -> None:
+        super().__init__([tasks])
+        self._request, self._session, self._defer = request, session, defer
+        self._dependency_commits = False
+
+    async def __call__(self) -> None:
+        """FastAPI calls this after the response, and then ends the dependencies."""
+        if not _flattened(self):
+            return
+        session = synchronous(self._session)
+        context, run = contextvars.copy_context(), partial(self._run, asyncio.get_running_loop(), list(session))
+        expires, session.expire_on_commit = session.expire_on_commit, False
+        event.listen(session, "after_commit", self._note_commit)
+        if not session.in_transaction():  # a dependency's `with sessions.begin()` commits only an open transaction
+            session.begin()
+
+        def wait() -> None:
+            session.expire_on_commit, session._atomic.awaits_caller = expires, False
+            event.remove(session, "after_commit", self._note_commit)
+            self._defer(lambda is_committed: context.run(run, is_committed))
+
+        internals.after_dependencies(self._request, wait)
+
+    def _note_commit(self, _: object) -> None:
+        self._dependency_commits = True
+
+    def _run(self, loop: asyncio.AbstractEventLoop, objects: list[Any], is_committed: bool | None) -> None:
+        """Give the tasks the session as they would have had it, and end it as its dependency has."""
+        if not is_committed:
+            return
+        call = partial(user_code.run_to_end_with, partial(user_code.run_in, loop))
+        session = synchronous(self._session)
+        try:
+            session.add_all(each for each in objects if inspect(each).detached)
+            for task in _flattened(self):
+                call(partial(task.func, *task.args, **task.kwargs) if type(task) is BackgroundTask else task)
+            if self._dependency_commits:
+                call(self._session.commit)
+        finally:
+            call(self._session.close)
+
+
+def _flattened(task: BackgroundTask) -> list[BackgroundTask]:
+    return [leaf for each in task.tasks for leaf in _flattened(each)] if isinstance(task, BackgroundTasks) else [task]

@@ -1,0 +1,89 @@
+"""``Session.run_joined``, and the ticket that connects it to the request and the response of any framework."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from http import HTTPStatus
+from typing import Any, Final, TypeVar, cast
+
+from raftcoord.api.tickets import TICKET_HEADER
+from raftcoord.client.txn.joined.join import InvalidTicket, Join, refuse
+from raftcoord.client.txn.request import KeyOptions
+from raftcoord.errors import LocalProtocolError
+from raftcoord.integrations.idempotency import ErrorResponse
+from raftcoord.integrations.sqlalchemy.shared import SharedSession
+
+_T = TypeVar("_T")
+
+_TEMPORARY: Final = (HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_MANY_REQUESTS)
+
+
+class JoinTicket:
+    """The ticket of one HTTP request, for ``Session.run_joined``. It creates the receipt for the response.
+
+    Args:
+        headers: The request's headers.
+    """
+
+    def __init__(self, headers: Any) -> None:
+        if not hasattr(headers, "get"):
+            raise LocalProtocolError(f"JoinTicket takes the request's headers, but got {type(headers).__name__}")
+        self._join = Join(headers.get(TICKET_HEADER) or headers.get(TICKET_HEADER.lower()))
+        self._is_used = False
+
+    def receipt(self, status: int) -> dict[str, str]:
+        """Return the headers to send with the final response, which has this status. Errors need them too."""
+        if not self._is_used and status < HTTPStatus.INTERNAL_SERVER_ERROR and status not in _TEMPORARY:
+            with suppress(InvalidTicket), self._use().running():
+                raise refuse(f"it got status {status} before the view ran, for example in validation or authentication")
+        return self._join.headers(status)
+
+    def add_receipt(self, response: _T) -> _T:
+        """Add the receipt to a response that has ``status_code`` and ``headers``, and return the response."""
+        given: Any = response
+        for name, value in self.receipt(given.status_code).items():
+            given.headers[name] = value
+        return response
+
+    def _use(self) -> Join:
+        if self._is_used:
+            raise LocalProtocolError(
+                "this ticket was already used; call run_joined() once per request, before you create the receipt"
+            )
+        self._is_used = True
+        return self._join
+
+
+def run_joined(shared: SharedSession, work: Callable[[], _T], ticket: JoinTicket) -> _T:
+    """See Session.run_joined."""
+    if not isinstance(ticket, JoinTicket):
+        raise LocalProtocolError(f"the ticket must be JoinTicket(request.headers), but got {type(ticket).__name__}")
+    join = ticket._use()
+
+    def view() -> _T:
+        with join.in_view():
+            if _status(result := work()) >= HTTPStatus.BAD_REQUEST:
+                raise ErrorResponse(result)
+            shared.session.flush()  # the application may turn a violated constraint into a refusal
+        body = result[0] if isinstance(result, tuple) and result else result
+        if isinstance(body, Iterator) or getattr(body, "is_streamed", False):
+            raise LocalProtocolError("a joined view cannot stream its response, whose code would run after the prepare")
+        return result
+
+    try:
+        with join.running():
+            if shared.session._atomic.request is not None:
+                raise LocalProtocolError("run_joined() cannot be called inside run(), run_joined() or @atomic")
+            with shared:
+                return shared.run(shared.session._new_request(KeyOptions(), None), view, 1, join)
+    except ErrorResponse as refusal:
+        return cast("_T", refusal.response)
+
+
+def _status(result: Any) -> int:
+    """The status of a response, or of Flask's ``(body, status)``. If it misses an error, the caller aborts."""
+    if type(result) is tuple and len(result) in (2, 3):
+        return result[1] if isinstance(result[1], int) else _status(result[0])
+    status = getattr(result, "status_code", None) if hasattr(result, "headers") else None
+    return status if isinstance(status, int) else HTTPStatus.OK
