@@ -426,6 +426,47 @@ def tasks(
     output.result(report.to_json(), lambda: _tasks_table(report))
 
 
+@bench.command()
+@click.option("--workers", type=int, multiple=True, help="Number of concurrent buyers. Repeatable. [default: 1, 8]")
+@_SECONDS
+@_NODES
+@with_output
+def services(output: Output, **given: Any) -> None:
+    """Compare joined services with separate commits.
+
+    A checkout inserts an order, and calls a stock service and a payment service over HTTP. Each of them updates one row
+    and inserts another. All three are Django applications with two gunicorn workers. Only the workers of the order
+    service have threads. Their databases are on a temporary PostgreSQL server with fsync enabled.
+
+    separate: each service commits alone. joined: the same views commit together, without retries. The two alternate
+    about every second, and the databases are audited afterwards. one hot row: all buyers order the same item.
+
+    ratio: joined checkouts/s divided by separate ones. CPU us: the CPU time of a checkout in microseconds, in total and
+    by process type. The command needs the packages Django, gunicorn, psycopg and requests.
+    """
+    from raftcoord.tools.bench.services import CheckoutRates, services
+
+    def tell(rates: CheckoutRates) -> None:
+        output.progress(f"{rates.case}, {rates.workers} workers: ratio {rates.ratio:.2f}")
+
+    report = services(_options({"workers": (1, 8)} | _given(given)), tell)
+    output.result(report.to_json(), lambda: _services_table(report))
+
+
+def _services_table(report: BenchReport) -> PrintedTable:
+    roles = ("services", "databases", "nodes")
+    drops = {"checkouts/s": 0, "ratio": 0, "of single turns": 5, "failed": 1, "p50 ms": 2, "p99 ms": 4, "CPU us": 3}
+    columns = [Column("case"), Column("workers", right=True), Column("kind"), *_figures(drops), *_cpu_columns(roles)]
+    rows = []
+    for each in report.results:
+        compared = (_ratio(each.ratio), f"{each.ratio_min:.2f} to {each.ratio_max:.2f}", str(each.failed))
+        for kind, rate, more in (("separate", each.separate, ("", "", "")), ("joined", each.joined, compared)):
+            latencies = (_ratio(rate.latency_ms_p50), _ratio(rate.latency_ms_p99))
+            cpu = _cpu_cells(rate.cpu_us_per_operation, roles)
+            rows.append((each.case, str(each.workers), kind, f"{rate.rate_per_s:,.1f}", *more, *latencies, *cpu))
+    return _known(columns, rows)
+
+
 def _orders_table(report: BenchReport) -> PrintedTable:
     drops = {"workers": 0, "orders/s": 0, "plain/s": 1, "ratio": 0, "of single turns": 7, "p50 ms": 4, "p99 ms": 5}
     drops |= {"CPU us": 6, "failed": 2, "refunds": 3, "RTT ms": 1}
