@@ -348,6 +348,7 @@ def _tell(
         f"Transactions older than {when(made.gap.until_ms)} that have no outcome are not resolved automatically. "
         "Check their other branches, then record each outcome: raftcoord txn record"
     )
+    lines.append("A service that joined one of them commits only if you name it with --branch; check its caller's log.")
     lines.append(
         f"New transactions begin at {when(made.gap.until_ms)}. An earlier txid could have been created before the "
         "recovery by a client whose clock was ahead (--ahead)."

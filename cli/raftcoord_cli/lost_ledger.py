@@ -12,7 +12,7 @@ from raftcoord_cli.options import Output, confirm, counted, with_cluster, with_y
 
 if TYPE_CHECKING:
     from raftcoord.config import Config
-    from raftcoord.resolver.lost import Plan, Survey
+    from raftcoord.resolver.lost import Choices, Plan, Survey
 
 _TRACES: Final = {
     "committed": "committed",
@@ -34,14 +34,16 @@ _NOT_READ: Final = "Participants, and databases that are not shown here, were no
 @click.option(
     "--commit",
     multiple=True,
-    metavar="TXID",
-    help="Commit this transaction even though no database has a commit marker for it. Repeatable.",
+    metavar="TXID[:NAME]",
+    help="Commit this transaction even though no database has a commit marker for it. With NAME, commit that "
+    "service's branch. Repeatable.",
 )
 @click.option(
     "--roll-back",
     multiple=True,
-    metavar="TXID",
-    help="Roll back this transaction. It must not have a commit marker in any database. Repeatable.",
+    metavar="TXID[:NAME]",
+    help="Roll back this transaction. It must not have a commit marker in any database. With NAME, roll back "
+    "only that service's branch. Repeatable.",
 )
 @click.option(
     "--check", is_flag=True, help="Show the prepared branches and their commit markers without changing anything."
@@ -61,29 +63,27 @@ def finish_lost(
 
     CLUSTER is the id that `raftcoord status` or `raftcoord resource ls` shows. The command reads all resources, shows
     the evidence, and asks for confirmation. It commits each transaction that has a commit marker in any database. The
-    others stay prepared until you choose their outcome. It is safe to interrupt and repeat the command.
+    others stay prepared until you choose their outcome, and so do the branches of services that join transactions. It
+    is safe to interrupt and repeat the command.
 
     Exit code 0: no branch is left; 4: branches are still prepared; 5: a resource cannot be read.
     """
     from raftcoord.resolver import lost
     from raftcoord.resolver.listing import named
-    from raftcoord.types import TxId, Verdict, checked_cluster_id
+    from raftcoord.types import Verdict, checked_cluster_id
 
     cluster, resources = checked_cluster_id(cluster), named(config)
-    chosen = {TxId.parse(txid): Verdict.COMMIT for txid in commit}
-    for txid in map(TxId.parse, roll_back):
-        if chosen.setdefault(txid, Verdict.ABORT) is Verdict.COMMIT:
-            raise click.UsageError(f"{txid} is passed to both --commit and --roll-back; choose one")
+    chosen = _choices(cluster, commit, roll_back)
     _check_lost(config, cluster, has_choices=bool(chosen))
-    survey = lost.Survey(resources, cluster, chosen)
+    survey = lost.Survey(resources, cluster, lost.txids_of(chosen))
     plans = lost.plans(survey, chosen)
     is_unknown = any(plan.evidence.prepared and not plan.evidence.markers for plan in plans)
     warnings = [_NO_MARKER] * is_unknown + [_NOT_READ] * bool(plans)
     for line in (*_evidence(survey, plans), *warnings):
         click.echo(line, err=output.as_json)
-    verdicts, ended = [plan.verdict for plan in plans if plan.verdict is not None], []
+    verdicts, ended = [verdict for plan in plans for verdict in plan.verdicts.values()], []
     if verdicts and not check:
-        commits = counted(verdicts.count(Verdict.COMMIT), "transaction", "transactions")
+        commits = counted(verdicts.count(Verdict.COMMIT), "branch", "branches")
         question = f"Commit {commits} and roll back {verdicts.count(Verdict.ABORT)}?"
         confirm(f"{question} Continue only if cluster {cluster} will never run again.", yes)
         ended = list(lost.carry_out(resources, cluster, plans, chosen))
@@ -96,6 +96,20 @@ def finish_lost(
     lines = [*(f"{gid}: {error}" for gid, error in failed.items()), f"branches of cluster {cluster}: {summary}"]
     output.result({"cluster": cluster, **found, **counts, "failed": failed}, "\n".join(lines))
     return UNAVAILABLE if survey.unreadable else IN_DOUBT if left else 0
+
+
+def _choices(cluster: str, commit: tuple[str, ...], roll_back: tuple[str, ...]) -> Choices:
+    from raftcoord.databases import gid as gids
+    from raftcoord.types import TxId, Verdict
+
+    chosen: dict[TxId | gids.Gid, Verdict] = {}
+    for verdict, texts in ((Verdict.COMMIT, commit), (Verdict.ABORT, roll_back)):
+        for text in texts:
+            head, colon, name = text.partition(":")
+            txid = TxId.parse(head)
+            if chosen.setdefault(gids.make(cluster, txid, name) if colon else txid, verdict) is not verdict:
+                raise click.UsageError(f"{text} is passed to both --commit and --roll-back; choose one")
+    return chosen
 
 
 def _check_lost(config: Config, cluster: str, *, has_choices: bool) -> None:
@@ -118,6 +132,7 @@ def _check_lost(config: Config, cluster: str, *, has_choices: bool) -> None:
 def _evidence(survey: Survey, plans: list[Plan]) -> Iterator[str]:
     from raftcoord._internal.env import wall_ms
     from raftcoord.api.times import span_text
+    from raftcoord.resolver.lost import ACTIONS
 
     yield from (click.style(error, fg="red") for error in survey.unreadable.values())
     for plan in plans:
@@ -125,3 +140,5 @@ def _evidence(survey: Survey, plans: list[Plan]) -> Iterator[str]:
         yield from (f"  {name}: {_TRACES[trace]}" for name, trace in sorted(plan.evidence.traces.items()))
         yield from (f"  {gid.branch}: prepared in an unlisted database" for gid in sorted(plan.evidence.unlisted))
         yield click.style(f"  -> {plan.action}: {plan.why}", bold=True)
+        for gid, (verdict, why) in plan.joined.items():
+            yield click.style(f"  -> {ACTIONS[verdict]} {gid.branch}: {why}", bold=True)

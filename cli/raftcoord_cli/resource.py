@@ -116,7 +116,7 @@ def unlock_copy(name: str, yes: bool, config: Config, output: Output) -> None:
 
     A copy, or a restored backup, contains the branches that were prepared when it was made. They keep their locks, and
     this cluster has no record of their transactions. A branch is committed instead if another resource has a commit
-    marker of its transaction.
+    marker of its transaction. If such a branch belongs to a service that joins transactions, the command stops.
 
     Never run this command on the other cluster's live database, where it would undo parts of committed transactions.
     If that cluster's ledger is lost, use `raftcoord resource finish-lost`.

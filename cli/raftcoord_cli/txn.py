@@ -355,11 +355,21 @@ def _waiting_for(client: Client, branch: str) -> list[TxId]:
 @click.option(
     "--branch", "branches", multiple=True, metavar="NAME", help="A branch that is still prepared. Repeatable."
 )
+@click.option(
+    "--without", multiple=True, metavar="NAME", help="A service whose branch is not part of the commit. Repeatable."
+)
 @with_who
 @click.option("--why", required=True, help="A short explanation of why you are recording this outcome.")
 @with_cluster
 def record(
-    txid: str, outcome: str, branches: tuple[str, ...], who: str, why: str, config: Config, output: Output
+    txid: str,
+    outcome: str,
+    branches: tuple[str, ...],
+    without: tuple[str, ...],
+    who: str,
+    why: str,
+    config: Config,
+    output: Output,
 ) -> int:
     """Record an outcome that was lost with the nodes' disks.
 
@@ -367,15 +377,50 @@ def record(
     other branches: if one is committed, the transaction was committed. Each --branch then applies the outcome. An
     abort is refused if a resource has a commit marker of the transaction.
 
+    The branch of a service that joins transactions commits only if --branch names it, and is rolled back otherwise. If
+    a resource has such a branch, you must name it with --branch or --without.
+
     Exit code 0: committed; 3: aborted.
     """
     from raftcoord.types import Verdict
 
     verdict = Verdict.COMMIT if outcome == "committed" else Verdict.ABORT
+    if without and (verdict is Verdict.ABORT or set(without) & set(branches)):
+        raise click.UsageError("--without needs the outcome 'committed', and a name that is not passed to --branch")
     with connect(config, "txn") as client:
+        if verdict is Verdict.COMMIT:
+            _check_services(config, client.cluster_id(), txid, branches, without)
         if verdict is Verdict.ABORT and config.resources:
             _check_no_marker(config, client.cluster_id(), txid)
         return _answered(client.record_outcome(txid, verdict, branches, who, why), output)
+
+
+def _check_services(
+    config: Config, cluster: str, given: str, branches: tuple[str, ...], without: tuple[str, ...]
+) -> None:
+    """A joined branch that is not named is rolled back, which must not happen by an oversight."""
+    from raftcoord.errors import LocalProtocolError
+    from raftcoord.resolver.lost import Survey
+    from raftcoord.types import TxId
+
+    txid = TxId.parse(given)
+    survey = Survey(config.resources, cluster, [txid])
+    found = survey.transactions[txid]
+    for gid in sorted({*found.prepared, *found.markers}):
+        if gid in found.joined and gid.branch not in (*branches, *without):
+            raise LocalProtocolError(
+                f"the service {gid.branch} has a prepared branch. Nothing was recorded. Add --branch {gid.branch} if "
+                f"the call to it succeeded, and otherwise --without {gid.branch}"
+            )
+        if gid not in found.joined and gid.branch in without:
+            why = "is already committed" if gid in found.markers else "does not belong to a service that joins"
+            raise LocalProtocolError(f"branch {gid.branch} {why}, so it cannot be left out. Nothing was recorded")
+    for name in sorted({*survey.unreadable, *(set(without) - found.traces.keys())} - set(branches)):
+        click.echo(
+            f"warning: {name} could not be checked. A prepared branch there is rolled back if it belongs to a service "
+            "that joins transactions, and is committed otherwise",
+            err=True,
+        )
 
 
 def _check_no_marker(config: Config, cluster: str, given: str) -> None:

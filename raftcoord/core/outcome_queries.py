@@ -171,7 +171,8 @@ def for_branch(known: TxnStatus, txid: TxId, branch: str, applied: AppliedState)
     - The txid is in the lost range, so its decision may be lost.
 
     A COMMIT that an operator recorded in the lost range names the branches that the operator knew. The lost decision
-    named all prepared branches, so each of them commits.
+    named all prepared branches, so each of them commits. Joined branches are an exception, which only their resolver
+    can detect (resolver/sweep.py).
     """
     if known.state is State.FORGOTTEN:
         if applied.ledger.in_gap(txid):

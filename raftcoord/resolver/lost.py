@@ -3,6 +3,9 @@
 A branch commits only after the ledger has recorded COMMIT. So one marker proves the outcome of the whole transaction,
 and it is safe to commit the other branches even if that ledger still exists.
 
+The exception is a database in which a service joins transactions. It may have prepared a request that the caller never
+accepted, such as a late duplicate, so the COMMIT may have omitted its branch. An operator chooses for each such branch.
+
 A missing marker proves nothing. The ledger may have recorded COMMIT before any branch applied it, or the marker may be
 in a database that is not listed. A commit is not safe either, because another branch may never have been prepared.
 Only an operator can choose the outcome of such a transaction.
@@ -21,7 +24,7 @@ from typing import Any, Final, NamedTuple
 
 from raftcoord._internal import env
 from raftcoord.databases.gid import Gid
-from raftcoord.databases.owners import refuse_replica
+from raftcoord.databases.owners import Owner, refuse_replica
 from raftcoord.databases.programs import BranchStatus, PreparedHere
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.session import DriverSession
@@ -31,6 +34,9 @@ from raftcoord.types import TxId, Verdict
 
 QUIET_S: Final = 60.0
 """How long a cluster must not have used the databases before an operator can choose an outcome (s)."""
+
+Choices = Mapping[TxId | Gid, Verdict]
+"""The outcomes that an operator has chosen, for transactions and for joined branches."""
 
 
 class Trace(enum.StrEnum):
@@ -53,6 +59,8 @@ class Evidence:
     """By resource."""
     markers: set[Gid] = field(default_factory=set)
     prepared: dict[Gid, ResourceConfig] = field(default_factory=dict)
+    joined: set[Gid] = field(default_factory=set)
+    """The prepared branches whose database has the join flag."""
     unlisted: set[Gid] = field(default_factory=set)
     """Branches that are prepared on the same servers, in databases that are not resources."""
     is_held: bool = False
@@ -94,6 +102,8 @@ class Survey:
         refuse_replica(resource.name, session.run(dialect.may_be_behind()))
         listed = session.run(dialect.located(session.run(dialect.list_prepared(self.cluster))))
         holders = session.run(dialect.holders([each.gid for each in listed]))
+        names = {each.gid.branch for each in listed if each.here}
+        joining = {name for name in names if session.run(dialect.has_join_flag(Owner(self.cluster, name)))}
         for each in listed:
             self._note_use(each.gid, each.age_s)
             if not each.here:
@@ -101,6 +111,8 @@ class Survey:
                 continue
             found = self.transactions[each.gid.txid]
             found.traces[resource.name] = Trace.PREPARED
+            if each.gid.branch in joining:
+                found.joined.add(each.gid)
             found.is_held |= holders is not None and each.gid in holders.locking
             if each.gid not in found.prepared or each.gid.branch == resource.name:  # resources can share a database
                 found.prepared[each.gid] = resource
@@ -124,6 +136,9 @@ class Survey:
         self.quiet_s = min(self.quiet_s, (env.wall_ms() - gid.txid.ms) / 1000 if age_s is None else age_s)
 
 
+ACTIONS: Final = {Verdict.COMMIT: "commit", Verdict.ABORT: "roll back", None: "leave"}
+
+
 class Plan(NamedTuple):
     """The action for one transaction, and the reason. Without a ``verdict`` its branches stay as they are."""
 
@@ -131,10 +146,18 @@ class Plan(NamedTuple):
     evidence: Evidence
     verdict: Verdict | None
     why: str
+    joined: Mapping[Gid, tuple[Verdict | None, str]]
+    """The same for each joined branch of a commit."""
+
+    @property
+    def verdicts(self) -> dict[Gid, Verdict]:
+        """The branches to finish."""
+        every = {gid: self.joined[gid][0] if gid in self.joined else self.verdict for gid in self.evidence.prepared}
+        return {gid: verdict for gid, verdict in every.items() if verdict is not None}
 
     @property
     def action(self) -> str:
-        return {Verdict.COMMIT: "commit", Verdict.ABORT: "roll back", None: "leave"}[self.verdict]
+        return ACTIONS[self.verdict]
 
     def to_json(self) -> dict[str, Any]:
         found = self.evidence
@@ -146,16 +169,57 @@ class Plan(NamedTuple):
             "unlisted": sorted(map(str, found.unlisted)),
             "action": self.action.replace(" ", "_"),
             "why": self.why,
+            "joined": {
+                gid.branch: {"action": ACTIONS[verdict].replace(" ", "_"), "why": why}
+                for gid, (verdict, why) in self.joined.items()
+            },
         }
 
 
-def plans(survey: Survey, chosen: Mapping[TxId, Verdict]) -> list[Plan]:
+def txids_of(chosen: Choices) -> set[TxId]:
+    return {each.txid if isinstance(each, Gid) else each for each in chosen}
+
+
+def plans(survey: Survey, chosen: Choices) -> list[Plan]:
     """The oldest first. Raises LocalProtocolError if the operator has ``chosen`` a rollback against a marker."""
-    for txid, verdict in chosen.items():
-        if verdict is Verdict.ABORT:
-            refuse_rollback(survey, txid, "Omit --roll-back to commit the other branches")
-    ordered = sorted(survey.transactions.items())
-    return [Plan(txid, found, *_judge(survey, found, chosen.get(txid))) for txid, found in ordered]
+    for each, verdict in chosen.items():
+        if isinstance(each, Gid):
+            _check_branch_choice(survey.transactions[each.txid], each, verdict, chosen.get(each.txid))
+        elif verdict is Verdict.ABORT:
+            refuse_rollback(survey, each, "Omit --roll-back to commit the other branches")
+    made = []
+    for txid, found in sorted(survey.transactions.items()):
+        outcome, why = _judge(survey, found, chosen.get(txid))
+        joined = sorted(found.joined) if outcome is Verdict.COMMIT else []
+        made.append(Plan(txid, found, outcome, why, {gid: _judge_joined(survey, gid, chosen) for gid in joined}))
+    return made
+
+
+def _check_branch_choice(found: Evidence, gid: Gid, verdict: Verdict, of_transaction: Verdict | None) -> None:
+    """A branch that already has the outcome passes, so that the command can be repeated."""
+    if gid in found.markers:
+        wrong = "" if verdict is Verdict.COMMIT else "is already committed"
+    elif gid not in found.prepared:
+        wrong = "" if verdict is Verdict.ABORT and gid.branch in found.traces else "was not found"
+    elif gid not in found.joined:
+        wrong = "does not belong to a service that joins, so it has the outcome of its transaction"
+    elif verdict is Verdict.COMMIT and of_transaction is Verdict.ABORT:
+        wrong = "cannot commit if its transaction is rolled back"
+    elif of_transaction is None and not found.markers:
+        wrong = f"needs an outcome for its transaction too; add --commit {gid.txid} or --roll-back {gid.txid}"
+    else:
+        wrong = ""
+    if wrong:
+        raise LocalProtocolError(f"branch {gid.txid}:{gid.branch} {wrong}. Nothing was changed")
+
+
+def _judge_joined(survey: Survey, gid: Gid, chosen: Choices) -> tuple[Verdict | None, str]:
+    if gid not in chosen:
+        options = f"--commit {gid.txid}:{gid.branch} or --roll-back {gid.txid}:{gid.branch}"
+        return None, f"the caller may have committed without this service; choose with {options}"
+    if survey.quiet_s < QUIET_S:
+        return None, f"the cluster may still be running; try again in {math.ceil(QUIET_S - survey.quiet_s)} s"
+    return chosen[gid], "the operator has chosen this outcome"
 
 
 def refuse_rollback(survey: Survey, txid: TxId, advice: str) -> None:
@@ -194,17 +258,19 @@ class Ended(NamedTuple):
 
 
 def carry_out(
-    resources: Sequence[ResourceConfig], cluster: str, confirmed: Iterable[Plan], chosen: Mapping[TxId, Verdict]
+    resources: Sequence[ResourceConfig], cluster: str, confirmed: Iterable[Plan], chosen: Choices
 ) -> Iterator[Ended]:
     """Finish the branches. The evidence is read again, because the confirmation can take any time."""
-    wanted = {plan.txid: plan for plan in confirmed if plan.verdict is not None}
-    for plan in plans(Survey(resources, cluster, {*wanted, *chosen}), chosen) if wanted else ():
-        if (shown := wanted.get(plan.txid)) is None or shown.verdict is None:
+    wanted = {plan.txid: plan for plan in confirmed if plan.verdicts}
+    for plan in plans(Survey(resources, cluster, {*wanted, *txids_of(chosen)}), chosen) if wanted else ():
+        if (shown := wanted.get(plan.txid)) is None:
             continue
         is_same = plan.verdict is shown.verdict
         error = "" if is_same else f"the evidence has changed: {plan.why}"
-        for gid, resource in shown.evidence.prepared.items():
-            ended = Ended(gid, shown.verdict, error) if error else end(resource, gid, shown.verdict)
+        for gid, verdict in shown.verdicts.items():
+            current, why = plan.joined.get(gid, (verdict, ""))
+            refusal = error or ("" if current is verdict else f"the evidence has changed: {why}")
+            ended = Ended(gid, verdict, refusal) if refusal else end(shown.evidence.prepared[gid], gid, verdict)
             yield ended
             if ended.error and not error and not plan.evidence.markers:  # the ledger may be alive after all
                 error = f"not tried, because branch {gid.branch} failed"
@@ -230,7 +296,7 @@ def end(resource: ResourceConfig, gid: Gid, verdict: Verdict) -> Ended:
 def committed_elsewhere(resources: Sequence[ResourceConfig], branches: Sequence[PreparedHere]) -> dict[Gid, str]:
     """Those of ``branches`` that have committed siblings, with the names of the siblings.
 
-    Raises Unavailable if a resource cannot be read.
+    Raises Unavailable if a resource cannot be read, and LocalProtocolError if one of those is a joined branch.
     """
     found: dict[Gid, str] = {}
     for cluster in sorted({each.gid.cluster for each in branches}):
@@ -242,4 +308,11 @@ def committed_elsewhere(resources: Sequence[ResourceConfig], branches: Sequence[
                 "again when it can be read, or remove it from the resources"
             )
         found |= {gid: names for gid in gids if (names := survey.transactions[gid.txid].committed_in)}
+        for gid in gids:
+            if gid in found and gid in survey.transactions[gid.txid].joined:
+                raise LocalProtocolError(
+                    f"transaction {gid.txid} is committed in {found[gid]}, but possibly without the service "
+                    f"{gid.branch}. Nothing was changed. Choose the outcome of its branch with: raftcoord resource "
+                    f"finish-lost {cluster}"
+                )
     return found

@@ -22,7 +22,7 @@ from raftcoord.databases.owners import Owner
 from raftcoord.resolver import lost
 from tests.databases.banks import Bank, MariaDbBank
 from tests.databases.connections import ON_MYSQL
-from tests.databases.prepared_branches import leave, prepare
+from tests.databases.prepared_branches import leave, prepare, set_join_flag
 from tests.resolver.sweeps import Look
 from tests.support.shell import Ended, raftcoord
 
@@ -211,3 +211,48 @@ def test_a_fresh_marker_alone_shows_a_live_cluster(order: Order, monkeypatch: An
     monkeypatch.setattr(lost, "QUIET_S", -601)
     order.choose("--roll-back")
     assert order.state == (90, 100, 0)
+
+
+@on("psycopg")
+@pytest.mark.parametrize(("option", "balance"), [("--commit", 90), ("--roll-back", 100)])
+def test_joined_branch_needs_its_own_choice(order: Order, option: str, balance: int, monkeypatch: Any) -> None:
+    set_join_flag(order.stock, "stock", order.cluster)
+    order.prepare()
+    txid, branch = str(order.txid), f"{order.txid}:stock"
+    for wrong in (
+        (option, branch),
+        ("--roll-back", txid, "--commit", branch),
+        ("--commit", txid, option, f"{txid}:orders"),
+        ("--commit", txid, option, f"{txid}:stok"),
+    ):
+        assert (order.finish(*wrong, "-y").code, order.state) == (2, (100, 100, 2))
+    assert (order.choose("--commit").code, order.state) == (4, (90, 100, 1))
+    assert f"--commit {branch}" in order.finish("-y").stdout
+    with monkeypatch.context() as patch:
+        patch.setattr(lost, "QUIET_S", 600)
+        assert (order.finish(option, branch, "-y").code, order.state) == (4, (90, 100, 1))
+    for _ in range(2):
+        assert (order.finish(option, branch, "-y").code, order.state) == (0, (90, balance, 0))
+
+
+@on("psycopg")
+def test_unlock_copy_does_not_guess_for_a_joined_branch(order: Order, client: Client) -> None:
+    set_join_flag(order.stock, "stock", order.cluster)
+    order.commit_half()
+    order.stock.other.run(order.stock.dialect.add_owner(Owner(client.cluster_id(), "stock")))
+    assert "possibly without the service stock" in order.run("resource", "unlock-copy", "stock", "-y").stderr
+    assert order.state == (90, 100, 1)
+
+
+@on("sqlite3")
+def test_recorded_commit_must_mention_each_joined_branch(order: Order, client: Client) -> None:
+    def record(*options: str) -> str:
+        return order.run("txn", "record", str(order.txid), "committed", "--as", "ann", "--why", "log", *options).stderr
+
+    order.cluster = client.cluster_id()
+    set_join_flag(order.stock, "stock", order.cluster)
+    order.prepare()
+    assert "--without stock" in record()
+    assert "cannot be left out" in record("--branch", "stock", "--without", "orders")
+    for option in ("--branch", "--without"):
+        assert "there is none to record" in record(option, "stock")  # the request has reached the node

@@ -139,6 +139,7 @@ class Audit:
         self._report = report
         self._retention_ms = retention_ms
         self._lost_until_ms = 0
+        self._services: set[str] = set()
 
     def run(self) -> None:
         self._lost_until_ms = self._client.node_info().get("lost_until_ms", 0)
@@ -260,6 +261,8 @@ class Audit:
         waiting: dict[TxId, list[str]] = {}
 
         def listed(witness: BranchReader) -> None:
+            if witness.joins():
+                self._services.add(witness.name)
             for txid in witness.prepared():
                 if txid.ms < self._lost_until_ms:
                     waiting.setdefault(txid, []).append(witness.name)
@@ -284,10 +287,14 @@ class Audit:
 
         self._each(look)
         outcome = "committed" if committed else "aborted"
-        fix = (
-            f"raftcoord txn record {txid} {outcome}{''.join(f' --branch {name}' for name in names)} --as "
-            "NAME --why TEXT"
-        )
+        unproven = [name for name in names if committed and name in self._services]
+        options = "".join(f" --branch {name}" for name in names if name not in unproven)
+        fix = f"raftcoord txn record {txid} {outcome}{options} --as NAME --why TEXT"
+        if unproven:
+            fix = (
+                f"the caller may have committed without {', '.join(unproven)}; check its log. Add --branch SERVICE for "
+                f"each call that succeeded, and --without SERVICE for the others, to: {fix}"
+            )
         if not committed:
             fix = f"if no other branch of the transaction is committed, run: {fix}"
         if txid.ms < horizon_ms:

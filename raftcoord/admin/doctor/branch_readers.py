@@ -45,6 +45,9 @@ class BranchReader(Protocol):
     def effects(self, txids: Collection[TxId]) -> Mapping[TxId, BranchStatus]:
         """The state of the branch of each transaction."""
 
+    def joins(self) -> bool:
+        """Whether a service joins transactions here, so that a COMMIT may omit a prepared branch."""
+
     def close(self) -> None:
         """Close the connection."""
 
@@ -95,6 +98,9 @@ class ResourceReader:
                 break  # txids are sorted, so the markers cover all later ones too
             found[txid] = BranchStatus.UNKNOWN
         return found
+
+    def joins(self) -> bool:
+        return self._run(self._dialect.has_join_flag(owners.Owner(self._cluster, Branch(self.name))))
 
     def close(self) -> None:
         self._session.close()
@@ -172,6 +178,9 @@ class AccountsReader:
         if rows := self._read(_EFFECT, txid + self._suffix):
             return _EFFECTS[rows[0][0]]
         return BranchStatus.UNKNOWN if self._read(_FORGOTTEN, txid) else BranchStatus.ABSENT
+
+    def joins(self) -> bool:
+        return False
 
     def close(self) -> None:
         self._db.close()

@@ -27,7 +27,7 @@ from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.types import Branch, Verdict, Vote
 from tests.databases.banks import CLUSTER, OTHER_CLUSTER, Bank
 from tests.databases.nodes import Nodes, running
-from tests.databases.prepared_branches import KINDS, bank_of, leave, new_name, prepare
+from tests.databases.prepared_branches import KINDS, bank_of, leave, new_name, prepare, set_join_flag
 
 
 @pytest.fixture(params=KINDS)
@@ -153,6 +153,19 @@ def test_a_branch_without_records_does_not_count_as_not_committed() -> None:
     client: Any = None
     Audit(client, [forgetful], found.append, AuditReport(), 0)._tell_lost(TxId.new(), ["till"], 0)
     assert found[0].shown.endswith("no branch shows that it was committed, and bank-a may have deleted its record")
+
+
+def test_advice_does_not_commit_a_joined_branch(bank: Bank) -> None:
+    caller, service = new_name(), new_name()
+    with running(LostRange(1, 0, int(time.time() * 1000) + 60_000)) as nodes:
+        committed(bank, paid := nodes.gid(caller))
+        witnesses = witness(bank, caller), witness(bank, service)
+        set_join_flag(bank, service)
+        joined = leave(bank, nodes.gid(service, paid.txid))
+        _, (found,) = audited(nodes, *witnesses)
+        bank.roll_back_by_hand(joined)
+    assert f"without {service}" in found.fix
+    assert f"--branch {service}" not in found.fix
 
 
 def test_a_lost_decision_is_reported_with_the_state_of_other_branches(bank: Bank, tmp_path: Path) -> None:
