@@ -43,12 +43,13 @@ STORIES: Final = "tests.steps.generated"
 HOMES: Final = ("postgresql", "mariadb", "mysql", "sqlite")
 
 HUNTS: Final = {
-    "--nodes 3": 0.3,
+    "--nodes 3": 0.25,
     "--nodes 5": 0.2,
     "--settings raftcoord.tools.sim.sagas:settings": 0.08,
     "--settings raftcoord.tools.sim.over_http:settings": 0.08,
     "--settings raftcoord.tools.sim.snapshots:settings": 0.08,
     "--settings raftcoord.tools.sim.blocks:settings": 0.05,
+    "--settings raftcoord.tools.sim.joins:settings": 0.05,
     "--settings raftcoord.tools.sim.locks:settings": 0.14,
     "--faults none --settings raftcoord.tools.sim.locks:settings": 0.07,
 }

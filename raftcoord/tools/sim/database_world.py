@@ -17,12 +17,17 @@ import random
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
+from raftcoord.api.handoff import HandedOutcome
+from raftcoord.api.operations import POLL_OUTCOMES
 from raftcoord.client.asynchronous import AsyncClient
+from raftcoord.client.transport.link import Link
 from raftcoord.core.tables.damages import Heuristic
 from raftcoord.core.tables.table import Command
 from raftcoord.databases import gid as gids
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.session import DriverSession
+from raftcoord.errors import RaftcoordError
+from raftcoord.resolver.handoff import ANSWER_S, RETRY_S
 from raftcoord.resolver.resource import Resource
 from raftcoord.tools.sim.blocking import Blocking, BlockingClient
 from raftcoord.tools.sim.database import SimBranch, SimServer
@@ -44,12 +49,15 @@ _RESTART_S: Final = 2.0
 """How soon an operator restarts a server that has lost a branch (s)."""
 
 _SAFETY_S: Final = (0.05, 1.2)
+_HANDED: Final = "outcome handed to a resolver"
+
+_Handed = tuple[list[HandedOutcome], asyncio.Future[list[TxId]]]
 
 
 class DatabaseWorld:
     """The databases of ``world`` and the processes that use them. ``readers``: how many programs read both databases.
 
-    ``calls``: the payload for each participant that a program calls.
+    ``calls``: the payload for each participant that a program calls. ``joins``: see Settings.
     """
 
     def __init__(
@@ -58,7 +66,9 @@ class DatabaseWorld:
         invariants: Invariants,
         readers: int = 0,
         calls: Callable[[random.Random], Mapping[str, Payload]] = lambda rng: {},
+        joins: float = 0.0,
     ) -> None:
+        self.joins = joins
         self.calls = calls
         self._world = world
         self._invariants = invariants
@@ -113,6 +123,7 @@ class DatabaseWorld:
         elif name in self.readers:
             process.spawn(SnapshotReader(self, process, client, rng).live(), "work")
         else:
+            client._settings.resolves = tuple(self.servers) if self.joins else ()
             for server in self.servers.values():
                 process.spawn(self._resolve(process, client, server, rng), f"resolver of {server.name}")
 
@@ -121,6 +132,10 @@ class DatabaseWorld:
     async def _resolve(self, process: Process, client: AsyncClient, server: SimServer, rng: random.Random) -> None:
         def connect(url: str) -> DriverSession:
             return ResolverSession(server.connect(process, "resolver"), Branch(server.name), blocking)
+
+        def check(resource: Resource) -> None:
+            if resource.trouble.startswith("a bug"):
+                self._world.broken(f"{process.name}: the resolver of {server.name}: {resource.trouble}")
 
         def look(blocking: Blocking) -> None:
             resource = Resource(
@@ -134,11 +149,20 @@ class DatabaseWorld:
                 wall_ms=self._world.env(self._world.machines[process.name]).wall_ms,
                 bounds=self._world.small_limits.resolver,
             )
+            # Some resolvers do not poll, like those of an earlier release.
+            pollers = _Pollers(process, client, resource) if self.joins and rng.random() < 0.8 else None
             while True:
                 pause_s = resource.step()
-                if resource.trouble.startswith("a bug"):
-                    self._world.broken(f"{process.name}: the resolver of {server.name}: {resource.trouble}")
-                blocking.wait(asyncio.sleep(pause_s))
+                check(resource)
+                if pollers is None:
+                    blocking.wait(asyncio.sleep(pause_s))
+                    continue
+                until = self._world.loop.time() + pause_s
+                while handed := blocking.wait(pollers.next(until)):
+                    outcomes, done = handed
+                    done.set_result(resource.carry_out(outcomes))
+                    check(resource)
+                    self.outcomes[_HANDED] = self.outcomes.get(_HANDED, 0) + len(outcomes)
 
         blocking = Blocking(look)
         await blocking.run()
@@ -266,6 +290,42 @@ class DatabaseWorld:
         }
 
 
+class _Pollers:
+    """The threads of resolver/handoff.py as tasks. The sweep's stack carries out the outcomes between two sweeps."""
+
+    def __init__(self, process: Process, client: AsyncClient, resource: Resource) -> None:
+        self._process = process
+        self._requests = client._requests
+        self._resource = resource
+        self._links: list[Link] = []
+        self._handed: asyncio.Queue[_Handed] = asyncio.Queue()
+
+    async def next(self, until: float) -> _Handed | None:
+        """The next outcomes, with the future for those that get finished; None at ``until``."""
+        for link in self._requests.nodes.links:
+            if self._resource.takes_outcomes and link not in self._links:
+                self._links.append(link)
+                self._process.spawn(self._poll(link), f"outcomes of {self._resource.name}")
+        try:
+            async with asyncio.timeout_at(until):
+                return await self._handed.get()
+        except TimeoutError:
+            return None
+
+    async def _poll(self, link: Link) -> None:
+        loop, executor = asyncio.get_running_loop(), self._requests.executor()
+        done: list[TxId] = []
+        while True:
+            try:
+                outcomes = await executor.ask_at(link, loop.time() + ANSWER_S, POLL_OUTCOMES, self._resource.name, done)
+            except RaftcoordError:
+                done = []
+                await asyncio.sleep(RETRY_S)
+            else:
+                self._handed.put_nowait((outcomes, finished := loop.create_future()))
+                done = await finished
+
+
 class Effects:
     """Compares the outcome of each branch in a simulated database with the ledger.
 
@@ -274,6 +334,7 @@ class Effects:
                   ledger. An outcome that a program has received stays true.
     votes first   A COMMIT names a branch of a server only while the branch is prepared there.
     complete      A branch is marked complete only when it is committed, and damaged only when its server has lost it.
+                  ``finish`` succeeds only when its branches are no longer prepared.
     foreign       Nobody touches a branch of another cluster.
 
     ``unlisted``: branches that a server has lost sight of. ``by``: the owner of the connection that ended a branch.
@@ -393,6 +454,12 @@ class Effects:
     def committed(self, txid: TxId, written: Iterable[str]) -> None:
         """A program received COMMITTED for its transaction."""
         self._reported.update((txid, name) for name in written)
+
+    def finished(self, txid: TxId, names: Iterable[str]) -> None:
+        """A program's ``finish`` for these branches has succeeded."""
+        for name in names:
+            is_over = (txid, name) in self._committed or (txid, name) in self._rolled_back
+            self._invariants.must(is_over, "complete", f"finish has succeeded, and {name} is still prepared", txid)
 
     def audit(self) -> None:
         """At the end: check that databases and participants hold everything that programs received as committed."""

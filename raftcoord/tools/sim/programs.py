@@ -9,12 +9,16 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from raftcoord import limits
+from raftcoord.api.operations import FINISH
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.txn.snapshots import AsyncSnapshot
 from raftcoord.client.txn.transaction import AsyncTransaction
+from raftcoord.databases.gid import Gid
+from raftcoord.databases.owners import Owner
 from raftcoord.databases.programs import ConnectionLost, Result, SqlError, Statement
 from raftcoord.databases.registry import named
 from raftcoord.databases.session import AsyncDriverSession, BaseSession, DriverSession
@@ -22,7 +26,7 @@ from raftcoord.errors import Aborted, Declined, InDoubt, RaftcoordError
 from raftcoord.tools.sim.blocking import Blocking
 from raftcoord.tools.sim.database import READ, UPDATE, SimConnection
 from raftcoord.tools.sim.loop import Process
-from raftcoord.types import Branch, Payload, TxId
+from raftcoord.types import Branch, Payload, TxId, Verdict
 
 if TYPE_CHECKING:
     from raftcoord.tools.sim.database_world import DatabaseWorld
@@ -135,6 +139,10 @@ class Program:
             await asyncio.sleep(self._rng.expovariate(1 / _GAP_S))
             tx = self._client.transaction(timeout=self._rng.choice((0.3, 1.0, 3.0)))
             txid = tx._coordinator.minted  # not through tx.txid: reading that changes how the block commits
+            if self._databases.joins and self._rng.random() < self._databases.joins:
+                with suppress(RaftcoordError):  # the sweeps finish what is left
+                    await self._call_services(txid)
+                continue
             self._databases.living.begun(txid, tx._coordinator.timeout)
             block = asyncio.create_task(self._transaction(tx, txid))
             await asyncio.wait((block,))
@@ -194,6 +202,33 @@ class Program:
             take_back()
             return False
         return True
+
+    async def _call_services(self, txid: TxId) -> None:
+        """Act as a caller and its services, without the HTTP between them. Some COMMITs omit a prepared branch."""
+        rng, effects, cluster = self._rng, self._databases.effects, await self._client.cluster_id()
+        names = rng.sample(list(self._databases.servers), 2)
+        named = names[: rng.choice((1, 2, 2))]
+        amount = rng.randrange(1, 100) if named == names else 0
+        for name, part in zip(names, (amount, -amount), strict=True):
+            await self._join(Gid(cluster, txid, Branch(name)), part)
+        if rng.random() < 0.8 and (await self._client.decide(txid, Verdict.COMMIT, named)).committed:
+            effects.committed(txid, named)
+        for _ in range(3):
+            with suppress(RaftcoordError):
+                await self._client.ask(FINISH, txid, names, timeout=1.0)
+                effects.finished(txid, names)
+                self._databases.counted(self._process.name, txid, "finished by its services")
+                return
+
+    async def _join(self, gid: Gid, amount: int) -> None:
+        session = self._session(gid.branch)
+        try:
+            await session.run(session.dialect.add_owner(Owner(gid.cluster, gid.branch).join_flag))
+            await session.run(session.dialect.begin(gid, checked=False))
+            await session.execute(Statement(f"{UPDATE}{amount}"))
+            await session.run(session.dialect.prepare(gid, marks=True))
+        finally:
+            session.hang_up()
 
     def _session(self, name: str) -> ProgramSession:
         """A session, sometimes over the previous connection."""

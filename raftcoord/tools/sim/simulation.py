@@ -72,6 +72,8 @@ class Settings:
     """The share of seeds with databases (database_world.py)."""
     readers: int = 0
     """The number of programs that read both databases in one snapshot (snapshots.py)."""
+    joins: float = 0.0
+    """The share of the programs' transactions whose branches belong to joined services (joins.py)."""
 
     @property
     def machines(self) -> list[str]:
@@ -169,7 +171,7 @@ class Simulation:
             events.tell(Began(str(root)))
         has_databases = world.rng("databases").random() < settings.databases
         calls = partial(settings.payloads, world.banks)
-        databases = DatabaseWorld(world, invariants, settings.readers, calls) if has_databases else None
+        databases = DatabaseWorld(world, invariants, settings.readers, calls, settings.joins) if has_databases else None
         plan = self._plan
         if plan is None:
             plan = draw(world.rng("plan"), names, list(world.serves), settings.duration_s, settings.kinds)

@@ -1,0 +1,14 @@
+"""Services that join their callers: ``raftcoord sim run --seeds 0:500 --settings raftcoord.tools.sim.joins:settings``.
+
+Most transactions leave their branches to the resolvers, and wait for them with ``finish`` (programs.py).
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftcoord.tools.sim.simulation import Settings
+
+__all__ = ["settings"]
+
+settings: Final = Settings(databases=1.0, clients=1, joins=0.8)
