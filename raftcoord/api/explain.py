@@ -166,6 +166,11 @@ class _Explanation:
             if name in problem.branches:
                 return f"{late}. {problem.text}"
         if any(name in trace.resources for trace in self._traces):
+            if self._latest(StepKind.SENT, name):
+                return (
+                    f"{late}: it has joined the transaction, and the service's resolver must finish its branch. Check "
+                    "that the service or its resolver is running, and see its log."
+                )
             return (
                 f"{late}: it is a database, so the program or a resolver must finish its branch. See raftcoord "
                 "resource ls."
@@ -346,6 +351,8 @@ class _Explanation:
                 moment = Moment(moved.first_ms, trace.node, _step_text(moved, self._row), step.kind.value, step.branch)
                 if step.kind is StepKind.ASKED and not self._coordinator():
                     moment = moment._replace(text=f"{step.branch} is called")
+                if step.kind is StepKind.SENT and step.branch in trace.resources and step.branch not in trace.connected:
+                    moment = moment._replace(text=f"the caller waits for the resolver of {step.branch}")
                 if step.kind is StepKind.ACKNOWLEDGED and any(each[3:] == moment[3:] for each in after):
                     continue  # several nodes have received it
                 if step.kind is StepKind.DECIDED:
@@ -367,7 +374,8 @@ class _Explanation:
         if self._row is not None and self._row["state"] is State.COMMITTED:
             for name in self._row["branches"]:
                 if any(name in trace.resources for trace in self._traces):
-                    yield Moment(at_ms, "", f"{name} votes yes: the program has prepared it")
+                    who = "service" if self._latest(StepKind.SENT, name) else "program"
+                    yield Moment(at_ms, "", f"{name} votes yes: the {who} has prepared it")
 
     def _acts(self) -> Iterator[Moment]:
         """Actions of operators."""

@@ -59,6 +59,27 @@ async def test_an_outcome_is_decided_once_whoever_asks() -> None:
         assert (again.status_code, again.json()["error"]) == (409, "txid_used")
 
 
+async def test_caller_in_another_language_waits_for_a_service() -> None:
+    async with served_over_http() as world:
+        world.served.node.sessions.add_resources(["stock"])
+        txid, key = str(new_txid()), (await world.post("ticket_key")).json()["key"]
+        assert key not in (await world.post("node")).text
+        assert (await world.post("alive", txids=[txid])).json() is True
+        await world.post("decide", txid=txid, verdict="COMMIT", branches=["stock"])
+        late = await world.post("finish", txid=txid, participants=["stock"], timeout_ms=100)
+        assert (late.status_code, late.json()["error"]) == (503, "unavailable")
+        assert samples((await world.http.get("/metrics")).text, "raftcoord_outstanding_branches")["stock"] == 1
+        why = (await world.http.get("/v1/why", params={"txid": txid})).json()
+        assert "the service's resolver" in why["why"]
+        assert "the caller waits for the resolver of stock" in [each["text"] for each in why["timeline"]]
+        waiting = asyncio.create_task(world.post("finish", txid=txid, participants=["stock"]))
+        while not (polled := (await world.post("poll_outcomes", branch="stock", done=[])).json()):
+            assert not waiting.done()
+        assert polled[0] == {"txid": txid, "verdict": "COMMIT"}
+        await world.post("complete", txid=txid)
+        assert (await waiting).json() is True
+
+
 async def test_a_transaction_is_run_and_an_abort_is_an_answer() -> None:
     async with served_over_http() as world:
         await Bank("a").join(world.served)
@@ -467,7 +488,11 @@ async def test_open_transactions_are_counted_by_their_age_and_queues_with_their_
         text = (await world.http.get("/metrics")).text
     assert samples(text, "raftcoord_open_aged_transactions") == {"10": 3, "60": 2, "600": 0, "3600": 0}
     used, most = samples(text, "raftcoord_queue_length"), samples(text, "raftcoord_queue_length_max")
-    assert list(used) == list(most) == ["transactions", "proposals", "deliveries", "acknowledgements", "watchers"]
+    assert (
+        list(used)
+        == list(most)
+        == ["transactions", "proposals", "deliveries", "acknowledgements", "watchers", "handoffs"]
+    )
     assert used["deliveries"] == 3
     assert most["deliveries"] == NodeBounds().deliveries_pending_max
 

@@ -360,7 +360,7 @@ async def arguments_in(
     check_host(request)
     operation = served.get(request.path_params["name"])
     if operation is None:
-        raise HTTPException(404, f"there is no such operation; use one of {', '.join(sorted(served))}")
+        raise HTTPException(404, f"there is no such operation; use {', '.join(sorted(served))}")
     if request.method == "POST":
         return operation, read_object(await body_of(request))
     if operation.reads and request.method == "GET":

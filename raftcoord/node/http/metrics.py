@@ -78,7 +78,7 @@ class Facts(NamedTuple):
 
     ``recorded``: the number of aborts and commits. ``clocks``: how far each peer's clock is ahead (ms), or None.
     ``ages_s``: how long ago the oldest METRICS_OPEN_MAX open transactions were decided. ``queues``: the length and the
-    limit of each queue.
+    limit of each queue. ``outstanding``: how many of those transactions wait for each database.
     """
 
     status: NodeStatus
@@ -86,6 +86,7 @@ class Facts(NamedTuple):
     clocks: Mapping[NodeName, int | None]
     ages_s: Sequence[float]
     queues: Mapping[str, tuple[int, int]]
+    outstanding: Mapping[str, int]
 
 
 class Metrics(Collector):
@@ -105,7 +106,7 @@ class Metrics(Collector):
         self._replica = replica
         self._queues = queues
         self._data_dir = data_dir
-        self._facts = Facts({}, (0, 0), {}, (), {})
+        self._facts = Facts({}, (0, 0), {}, (), {}, {})
         self._begun, self._asked, self._syncing = StartTimes(clock), StartTimes(clock), StartTimes(clock)
         self._voters: set[str] = set()
         self._registry = registry = CollectorRegistry()
@@ -183,9 +184,12 @@ class Metrics(Collector):
         Must be called in the node's event loop. ``status``: the node's current status.
         """
         ledger = self._replica.ledger
-        looked = islice(ledger.open_decisions(), limits.METRICS_OPEN_MAX)
+        looked = list(islice(ledger.open_decisions(), limits.METRICS_OPEN_MAX))
         ages_s = [(status["wall_ms"] - each.at_ms) / 1000 for each in looked]
-        return Facts(status, ledger.recorded, self._replica.clock_offsets(), ages_s, self._queues())
+        outstanding = dict.fromkeys(status["resources"], 0)
+        for name in (name for each in looked for name in each.outstanding if name in outstanding):
+            outstanding[name] += 1
+        return Facts(status, ledger.recorded, self._replica.clock_offsets(), ages_s, self._queues(), outstanding)
 
     def text(self, facts: Facts) -> bytes:
         """All metrics in the text format of Prometheus."""
@@ -286,7 +290,7 @@ class Metrics(Collector):
         yield behind
 
     def _of_transactions(self) -> Iterator[Metric]:
-        status, recorded, _, ages_s, queues = self._facts
+        status, recorded, _, ages_s, queues, outstanding = self._facts
         decided = CounterMetricFamily(
             "raftcoord_decisions", "Decisions that this node has applied since it started", labels=["outcome"]
         )
@@ -307,6 +311,12 @@ class Metrics(Collector):
         for least_s in _AGES_S:
             aged.add_metric([str(least_s)], sum(age_s >= least_s for age_s in ages_s))
         yield aged
+        awaited = GaugeMetricFamily(
+            "raftcoord_outstanding_branches", "Open transactions that wait for this database", labels=["branch"]
+        )
+        for name, count in outstanding.items():
+            awaited.add_metric([name], count)
+        yield awaited
         waiting = GaugeMetricFamily("raftcoord_queue_length", "Number of entries in the queue", labels=["queue"])
         bound = GaugeMetricFamily("raftcoord_queue_length_max", "Limit of the queue", labels=["queue"])
         for name, (length, most) in queues.items():
