@@ -40,6 +40,7 @@ INJECTED: Final = "planted or injected or test_broken_nodes"
 DATABASES: Final = ("tests/databases", "tests/resolver", "tests/outbox", "tests/integrations")
 
 STORIES: Final = "tests.steps.generated"
+SERVICE_STORIES: Final = "tests.services.generated"
 HOMES: Final = ("postgresql", "mariadb", "mysql", "sqlite")
 
 HUNTS: Final = {
@@ -220,14 +221,23 @@ def kills(night: Night) -> None:
 
 def steps(night: Night) -> None:
     """New generated stories with keys, steps and tasks leave the provider's books right, in each kind of database."""
+    play_stories(night, STORIES)
+
+
+def services(night: Night) -> None:
+    """New generated stories with joined services commit exactly their successful calls, in each kind of database."""
+    play_stories(night, SERVICE_STORIES, "--nodes", "3")
+
+
+def play_stories(night: Night, module: str, *options: str) -> None:
     for at, database in enumerate(HOMES):
         minutes, seed = night.left_s / 60 / (len(HOMES) - at), random.SystemRandom().randrange(1 << 31)
-        command = (sys.executable, "-m", STORIES, database, "--seed", str(seed), "--minutes", f"{minutes:.2f}")
+        command = (sys.executable, "-m", module, database, *options, "--seed", str(seed), "--minutes", f"{minutes:.2f}")
         done = night.call(*command)
         counts = re.findall(r"^(\d+) stories passed$", "\n".join(done.lines), re.MULTILINE)
         night.tested["stories"] += sum(map(int, counts))
         if done.code:
-            night.failed += [line for line in done.lines if f" -m {STORIES} " in line] or [shown(command)]
+            night.failed += [line for line in done.lines if f" -m {module} " in line] or [shown(command)]
 
 
 KAFKA: Final = """<project xmlns="http://maven.apache.org/POM/4.0.0">
@@ -296,6 +306,7 @@ PARTS: Final[dict[str, tuple[Callable[[Night], None], int]]] = {
     "drills": (drills, 75),
     "kills": (kills, 20),
     "steps": (steps, 75),
+    "services": (services, 40),
     "brokers": (brokers, 20),
     "databases": (databases, 60),
     "fuzzing": (fuzzing, 45),

@@ -1,0 +1,338 @@
+"""The caller and the services: an interpreter for statements, which records what the application has observed."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future, wait
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TYPE_CHECKING, Any, cast
+from unittest import mock
+
+import psycopg
+
+import raftcoord
+from raftcoord.api.tickets import TICKET_HEADER
+from raftcoord.client.transport.runtime import run_now
+from raftcoord.client.txn import request, retry
+from raftcoord.client.txn.joined.join import Join
+from raftcoord.integrations import idempotency
+from raftcoord.integrations.exchange import Exchange, Rules
+from raftcoord.integrations.http import Failure
+from tests.services.generated import stories
+from tests.services.generated.stories import DATABASES, Call, Fault, Hook, Request, Step, Task, Write
+from tests.steps.generated.process import Crash
+from tests.steps.generated.stories import Savepoint, Try
+
+if TYPE_CHECKING:
+    from tests.services.generated.play import Play
+
+play = cast("Play", None)
+"""The story that is being played."""
+
+
+class Bug(Exception):
+    pass
+
+
+class Refusal(raftcoord.Refused):
+    pass
+
+
+class Status(Exception):
+    """Makes the view return 409."""
+
+
+class Conflict(raftcoord.Unavailable):
+    pass
+
+
+@raftcoord.step
+def charge(key: str, amount: int) -> str:
+    play.refunds.setdefault(key, set())
+    return key
+
+
+@charge.undo
+def refund(key: str, charged: str) -> None:
+    play.refunds[charged].add(key)
+
+
+@raftcoord.task
+def mail(key: str, label: str) -> None:
+    play.has_run(label)
+
+
+@dataclass
+class Response:
+    """``content``: the number of the visit that has created it. ``visit``: the one that this request has run."""
+
+    status_code: int
+    content: bytes = b""
+    headers: dict[str, str] = field(default_factory=dict)
+    visit: Visit | None = None
+
+
+@dataclass(eq=False)
+class Work:
+    """A statement that has begun. ``value``: once it has returned, its row, charge, label or Response."""
+
+    statement: Any
+    value: Any = None
+    is_taken_back: bool = False
+    response: Response | None = None
+    error: Exception | None = None
+
+
+@dataclass(eq=False)
+class Run:
+    """One call of ``Client.run``. ``outcome``: the visit whose result it has returned, or its exception."""
+
+    request: Request
+    attempts: list[Visit] = field(default_factory=list)
+    outcome: Visit | BaseException | None = None
+
+    def attempt(self, tx: retry.Attempt) -> int:
+        self.attempts.append(visit := Visit(self, tx, "order", self.request.key))
+        if not self.request.is_lazy:
+            visit.connection("order")
+        visit.perform(self.request.body)
+        if not any(each.response for each in visit.work):
+            assert tx.txid  # so that the ledger has the outcome
+        return visit.number
+
+
+class Visit:
+    """One attempt of the caller, or one request to a service. ``root``: the caller's attempt."""
+
+    def __init__(self, run: Run, tx: retry.Attempt, service: str, key: str | None, root: Visit | None = None) -> None:
+        self.run, self.tx, self.service, self.key, self.root = run, tx, service, key, root or self
+        self.coordinator = tx._coordinator
+        self.txid = self.root.coordinator.minted
+        self.work: list[Work] = []
+        self.planned: list[Fault] = []
+        self.error: Exception | None = None
+        self.has_returned = False
+        self.follows: list[Visit] = []
+        """The visits of the same branch that had prepared when this view began."""
+        self._connections: dict[str, Any] = {}
+        self._parallel: list[tuple[Call, threading.Event, Future[None]]] = []
+        play.visits.append(self)
+        self.number = play.visits.index(self)
+        self.note(f"begins in {self.txid}")
+
+    def __repr__(self) -> str:
+        return f"{self.service} {self.number}"
+
+    def note(self, text: str) -> None:
+        play.note(f"  {self}: {text}")
+
+    def kept(self, kind: Any) -> list[Any]:
+        """The values of the statements that have returned, and were not rolled back to a savepoint."""
+        found = (each for each in self.work if isinstance(each.statement, kind) and not each.is_taken_back)
+        return [each.value for each in found if each.value is not None]
+
+    def connection(self, name: str) -> Any:
+        if name not in self._connections:
+            connection = self.tx._borrowed.enter_context(play.world.connection(name))
+            if play.world.kind == "postgresql":
+                connection.isolation_level = psycopg.IsolationLevel.SERIALIZABLE if play.story.is_serializable else None
+            elif play.world.kind == "sqlite":  # a duplicate waits this long for the file
+                connection.execute(f"PRAGMA busy_timeout = {5000 if play.is_calm else 300}")
+            self._connections[name] = self.tx.enlist(connection, name)
+        return self._connections[name]
+
+    def perform(self, body: list[Any]) -> None:
+        same = (each for each in play.visits if (each.root, each.service) == (self.root, self.service))
+        self.follows = [each for each in same if each.coordinator.has_committed]
+        try:
+            self._block([*body, stories.Await()])
+        except Exception as error:
+            self.error = error
+            self.note(f"raises {error!r}")
+            raise
+        self.has_returned = True
+
+    def _block(self, body: list[Any]) -> None:
+        for statement in body:
+            self._execute(statement)
+
+    def _execute(self, statement: Any) -> None:
+        match statement:
+            case Write() | Step() | Task() | Hook() | Call():
+                self.work.append(work := Work(statement))
+                self._do(work, f"{type(statement).__name__} {self.number}.{len(self.work)}")
+            case stories.Violate() if play.world.kind == "postgresql":
+                self.connection(self.service).execute(f"INSERT INTO deferred VALUES ({self.number}), ({self.number})")
+            case stories.Raise(error):
+                raise {"refusal": Refusal, "status": Status, "bug": Bug, "conflict": Conflict}[error](error)
+            case stories.Await():
+                for each in [each for each in self._parallel if each[0].thread == "parallel"]:
+                    self._parallel.remove(each)
+                    each[1].set()
+                    each[2].result()
+            case Fault() if play.is_first(statement):
+                self.planned.append(statement)
+                self.reach("now")
+            case Request():
+                play.request(statement)
+            case stories.First(body) | stories.Later(body):
+                self._block(body if play.is_first(statement) == isinstance(statement, stories.First) else [])
+            case Try(body):
+                with suppress(Exception):
+                    self._block(body)
+            case Savepoint(body):
+                self._savepoint(body)
+
+    def _savepoint(self, body: list[Any]) -> None:
+        position = len(self.work)
+        try:
+            with self.tx.savepoint():
+                self._block(body)
+        except Exception:
+            for work in self.work[position:]:
+                work.is_taken_back = True
+            raise
+
+    def _do(self, work: Work, label: str) -> None:
+        match work.statement:
+            case Write(is_last):
+                name = DATABASES[self.service][-is_last]
+                self.connection(name).cursor().execute(f"INSERT INTO accounts VALUES ('{label}', 0)")
+                work.value = name, label
+            case Step(amount):
+                work.value = self.tx.step(charge, amount)
+                self.note(f"charges {work.value}")
+            case Task():
+                self.tx.after_commit(mail, label)
+                work.value = label
+            case Hook():
+                work.value = label
+            case Call(thread=""):
+                self._call(work, Future(), None)
+            case Call():
+                sent, may_arrive = Future[None](), threading.Event()
+                thread = play.start(self._call, work, sent, may_arrive)
+                self._parallel.append((work.statement, may_arrive, thread))
+                wait([sent, thread], return_when="FIRST_COMPLETED")
+
+    def _call(self, work: Work, sent: Future[None], may_arrive: threading.Event | None) -> None:
+        def send(headers: dict[str, str]) -> Response:
+            sent.set_result(None)
+            response = play.send(work.statement, self.root, headers)
+            if may_arrive is not None:
+                may_arrive.wait()
+            work.response = None if self.tx.is_over else response
+            return response
+
+        try:
+            work.value = self.tx.http(work.statement.service, send)
+        except Exception as error:
+            work.error = error
+            raise
+        finally:
+            self.note(f"the call of {work.statement.service} ends with {work.error or work.value.visit!r}")
+
+    def reach(self, point: str) -> None:
+        for fault in [each for each in self.planned if each.at == point]:
+            self.planned.remove(fault)
+            self.note(repr(fault))
+            play.inject(fault, self)
+
+    def crash(self) -> None:
+        """Close the connections, and keep the clean-up from reaching a node."""
+        coordinator, self.planned = self.coordinator, []
+        vars(coordinator).update(_record_abort=mock.AsyncMock(), _release=mock.AsyncMock(), _release_later=mock.Mock())
+        for branch in coordinator._branches:
+            if not branch.ended:
+                run_now(coordinator._close(branch))
+        raise Crash
+
+    def end(self) -> None:
+        """After the transaction: let the remaining responses arrive, and treat the hooks as a framework does."""
+        for _, may_arrive, _ in self._parallel:
+            may_arrive.set()
+        for label in self.kept(Hook) if self.coordinator.has_committed else ():
+            if self.coordinator.awaited_branch is None:
+                run_now(self.coordinator.wait_for_databases())
+                play.has_run(label)
+            else:
+                self.coordinator.defer(partial(_hook, label))
+
+
+def _hook(label: str, is_committed: bool | None) -> None:
+    if is_committed:
+        play.has_run(label)
+
+
+class View(Exchange):
+    """The smallest web framework. ``before_rollback``: called when the request is about to roll back."""
+
+    join: Join
+
+    def __init__(
+        self, call: Call, root: Visit, headers: dict[str, str], before_rollback: Callable[[], object] = lambda: None
+    ) -> None:
+        super().__init__(call, Rules(join=True), join=Join(headers.get(TICKET_HEADER)))
+        self.call, self.root, self.before_rollback = call, root, before_rollback
+        self.visit: Visit | None = None
+
+    def serve(self) -> Response | None:
+        """Return None if the service has crashed."""
+        try:
+            response: Response = self.respond()
+        except Crash:
+            return None
+        except Exception as error:
+            play.check_error(error)
+            response = Response(500, repr(error).encode())
+        finally:
+            if self.visit is not None:
+                self.visit.end()
+        response.headers, response.visit = self.join.headers(response.status_code), self.visit
+        play.note(f"  {self.call.service} responds with {response}")
+        return response
+
+    def key_options(self) -> request.KeyOptions:
+        if self.call.key is None:
+            return request.KeyOptions()
+        return idempotency.key_options(self.call.key, idempotency.Caller(""), "POST", "/", [], None)
+
+    def run(self, work: Callable[[], Any], options: request.KeyOptions) -> Any:
+        service = self.call.service
+
+        def attempt(tx: retry.Attempt) -> Any:
+            async def roll_back_all() -> None:
+                self.before_rollback()
+                await original()
+
+            original = tx._coordinator._roll_back_all
+            vars(tx._coordinator)["_roll_back_all"] = roll_back_all
+            self.visit = Visit(self.root.run, tx, service, self.call.key, self.root)
+            self.visit.connection(service)
+            return work()
+
+        client = play.world.clients[service]
+        running = request.Request(client._services(), *options, is_http=True)
+        run_now(self.join.verify(client._services(), DATABASES[service]))
+        running.join = self.join
+        return retry.run(client, attempt, 1, play.timeout, "decided", running)
+
+    def call_view(self) -> Response:
+        assert self.visit is not None
+        try:
+            self.visit.perform(self.call.body)
+        except Status:
+            return Response(409)
+        return Response(200, str(self.visit.number).encode())
+
+    def parts(self, response: Response) -> tuple[int, list[tuple[str, str]], bytes]:
+        return response.status_code, [], response.content
+
+    def replayed(self, status: int, headers: list[tuple[str, str]], body: bytes) -> Response:
+        return Response(status, body)
+
+    def json_response(self, failure: Failure) -> Response:
+        return Response(failure.status, repr(failure.error).encode())

@@ -1,0 +1,62 @@
+"""Fixed stories. Each fails if one of the protocol's rules is removed."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from tests.services.generated.stories import (
+    Await,
+    Call,
+    Fault,
+    First,
+    Hook,
+    Later,
+    Raise,
+    Request,
+    Step,
+    Story,
+    Task,
+    Violate,
+    Write,
+)
+from tests.steps.generated.stories import Savepoint, Try
+
+_ALL = [Write(), Step(), Task(), Hook()]
+_PAY = Call([Write()], "payment")
+
+
+def _story(*body: Any, attempts: int = 1) -> Story:
+    return Story([Request([Write(), *body], attempts=attempts)])
+
+
+EXAMPLES = {
+    "tree": _story(*_ALL, Call(_ALL, "points", thread="parallel"), Call([*_ALL, Write(True), Call(_ALL, "payment")])),
+    "abort": _story(Call([*_ALL, Call(_ALL, "payment")]), Raise()),
+    "call-after-refusal": _story(Try([Call([*_ALL, Raise("status")])]), Call(_ALL)),
+    "savepoint-over-call": _story(Try([Savepoint([_PAY, Raise()])])),
+    "savepoint-over-running-call": _story(Try([Savepoint([Call([Write()], thread="parallel"), Raise()])])),
+    "savepoint-during-call": _story(Call([Write()], thread="parallel"), Try([Savepoint([Await(), Raise()])])),
+    "forgotten-call": _story(Call([Write()], thread="forgotten")),
+    "undecorated": _story(Try([Call([], network="undecorated")]), attempts=2),
+    "nested-undecorated": _story(Try([Call([Try([Call([], "payment", network="undecorated")]), Raise()])]), attempts=2),
+    "no-ticket": _story(Try([Call([Write()], network="no-ticket")])),
+    "cached-refusal": _story(Try([Call([Raise()])]), Try([Call([Write()], network="cached")])),
+    "key-in-progress": _story(Call([Write()], key="b"), Request([Try([Call([Write()], key="b")])], is_lazy=True)),
+    "stored-response": Story([Request([Call([*_ALL, _PAY], key="b")])] * 2),
+    "duplicate-without-writes": _story(
+        Call([Hook(), First([_PAY]), Later([Call([Write()], "points")])], network="echo")
+    ),
+    "duplicate-after-commit": _story(Call(_ALL, network="late-copy")),
+    "duplicate-before-rollback": _story(Call([Write(), First([Violate()])], network="overtaken")),
+    "request-after-abort": _story(Try([Call(_ALL, network="late")])),
+    "serializable": Story([Request([Call([Request([Call([Write()])]), Write()])])], is_serializable=True),
+    "refusal-after-nested-call": _story(Try([Call([_PAY, Raise()])]), attempts=2),
+    "slow-resolver": _story(Task(), Hook(), Call([Task(), Hook(), _PAY]), Fault("pause", database="payment")),
+    "unnamed-branch": _story(Try([Call([*_ALL, First([Raise()])], network="echo")]), _PAY, Fault("pause")),
+    "service-crash": _story(Call([*_ALL, Fault("crash")], network="repeat")),
+    "service-crash-after-prepare": _story(Call([*_ALL, Fault("crash", "after prepare")], network="repeat"), attempts=2),
+    "caller-crash": _story(Step(), Call(_ALL), Fault("crash")),
+    "caller-crash-after-decision": _story(*_ALL, Call(_ALL), Fault("crash", "after decision")),
+    "resolver-crash": _story(Call(_ALL), Fault("resolver", "after decision")),
+    "node-crash": _story(Task(), Call(_ALL), Fault("node", "after decision")),
+}
