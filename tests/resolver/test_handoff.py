@@ -68,7 +68,7 @@ def pollers(name: str) -> int:
     return sum(thread.name == f"raftcoord outcomes of {name}" for thread in threading.enumerate())
 
 
-@pytest.mark.parametrize("kind", ["postgresql", "sqlite", "mariadb"])
+@pytest.mark.parametrize("kind", ["postgresql", "sqlite", "mariadb", "mysql"])
 def test_only_a_branch_that_the_commit_names_is_committed(
     kind: str, request: pytest.FixtureRequest, tmp_path: Path, nodes: Nodes, name: str
 ) -> None:
@@ -92,8 +92,6 @@ def test_only_a_branch_that_the_commit_names_is_committed(
 
 
 def test_only_the_sweep_ends_a_branch_in_mariadb(my: MariaDbBank, nodes: Nodes, name: str, looking: Look) -> None:
-    if my.other.run(my.dialect.detaches()):
-        pytest.skip("this server is MySQL")
     set_join_flag(my, name)
     (resolver := looking(my, name)).look()
     gid = committed(nodes, leave(my, nodes.gid(name)))
