@@ -9,11 +9,13 @@ from __future__ import annotations
 import asyncio
 import contextvars
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
 from fastapi import Request
 from sqlalchemy import event, inspect
+from sqlalchemy.exc import InvalidRequestError
 from starlette.background import BackgroundTask, BackgroundTasks
 
 from raftcoord._internal import user_code
@@ -38,8 +40,8 @@ class DeferredTasks(BackgroundTasks):
         context, run = contextvars.copy_context(), partial(self._run, asyncio.get_running_loop(), list(session))
         expires, session.expire_on_commit = session.expire_on_commit, False
         event.listen(session, "after_commit", self._note_commit)
-        if not session.in_transaction():  # a dependency's `with sessions.begin()` commits only an open transaction
-            session.begin()
+        with suppress(InvalidRequestError):  # it has begun, or is closed permanently
+            session.begin()  # a dependency's `with sessions.begin()` commits only an open transaction
 
         def wait() -> None:
             session.expire_on_commit, session._atomic.awaits_caller = expires, False
@@ -58,10 +60,11 @@ class DeferredTasks(BackgroundTasks):
         call = partial(user_code.run_to_end_with, partial(user_code.run_in, loop))
         session = synchronous(self._session)
         try:
-            session.add_all(each for each in objects if inspect(each).detached)
+            with suppress(InvalidRequestError):  # close_resets_only=False
+                session.add_all(each for each in objects if inspect(each).detached)
             for task in _flattened(self):
                 call(partial(task.func, *task.args, **task.kwargs) if type(task) is BackgroundTask else task)
-            if self._dependency_commits:
+            if self._dependency_commits and session.in_transaction():
                 call(self._session.commit)
         finally:
             call(self._session.close)

@@ -29,6 +29,7 @@ SQLALCHEMY = {
 }
 FASTAPI = {
     "Request": "_form app.user_middleware",
+    "Response": "_headers",
     "APIRoute": "dependant.dependencies dependant.call response_class.value",
 }
 
@@ -78,7 +79,9 @@ async def test_fastapi_has_its_private_names() -> None:
     async with web_client(app) as web:
         await web.get("/")
     route = of_fastapi.route_of(requests[0])
-    assert missing(FASTAPI, Request=requests[0], APIRoute=route) == []
+    assert (response := JSONResponse({})).headers
+    assert missing(FASTAPI, Request=requests[0], Response=response, APIRoute=route) == []
+    assert "fastapi_middleware_astack" in requests[0].scope
     assert list(of_fastapi.dependencies_of(requests[0])) == [note], "effective_route_context"
     assert list(of_fastapi.middleware_of(requests[0])) == [middleware], "user_middleware"
     assert of_fastapi.response_class_of(route) is JSONResponse

@@ -3,16 +3,20 @@
 import asyncio
 import warnings
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import nullcontext, suppress
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, nullcontext, suppress
 from typing import Annotated, Any
 
 import pytest
 from fastapi import BackgroundTasks, Depends, FastAPI, HTTPException, Request, Response
 from fastapi.responses import StreamingResponse
+from sqlalchemy import text
+from sqlalchemy.exc import DBAPIError
 from starlette.background import BackgroundTask
 
 from raftcoord import Aborted, Declined, LocalProtocolError, Refused
 from raftcoord.api.tickets import RECEIPT_HEADER
+from raftcoord.client.txn.joined.calls import ServiceCalls
 from raftcoord.client.txn.joined.shared import shared_by
 from raftcoord.fastapi import AsyncSession, Session, atomic
 from tests.services.orm import Recorded, Services, services, spend, started, state_of
@@ -123,7 +127,7 @@ def ending_with(result: Any, method: str = "commit") -> Callable[[Any], Any]:
 
 
 @pytest.mark.parametrize(("services", "stock"), [*DRIVERS, *MORE_DRIVERS], indirect=True)
-def test_work_commits_once_and_only_with_the_caller(services: Services, stock: Stock) -> None:
+def test_work_commits_once_and_only_with_the_caller(services: Services, stock: Stock, caplog: Any) -> None:
     stock.before = lambda session: session.get(Account, "alice")  # except on PostgreSQL, this begins a branch
     stock.view = ending_with("taken")
     with suppress(KeyError), services.order() as order:
@@ -138,7 +142,10 @@ def test_work_commits_once_and_only_with_the_caller(services: Services, stock: S
         stock.view = ending_with("taken")
         assert order.http("stock", stock.post, "/take").json() == "taken"
         assert (services.banks["stock"].balance(), stock.connections) == (100, 0)
-        assert state_of(stock.post("/take", stock.post.headers)) == "failed"
+        stock.before = lambda _: None  # SQLite would make it wait for the file
+        stock.post("/take", stock.post.headers)
+        assert stock.post.result == (503, "failed")
+        assert "already joined" in caplog.text
     assert services.banks["stock"].balance() == 99
     stock.post("/take", stock.post.headers)
     assert (stock.post.result, stock.runs, stock.connections) == ((503, "failed"), 3, 0)
@@ -174,6 +181,7 @@ def test_receipt_matches_the_final_status(services: Services, stock: Stock) -> N
         (ending_with("taken", "rollback"), 500, "invalid"),
         (ending_with("taken", "close"), 500, "invalid"),
         (continuing, 500, "failed"),
+        (lambda session: (spend(session), session.connection().commit()), 500, "invalid"),
     ]:
         stock.view = view
         with pytest.raises(Declined if state == "declined" else Aborted), services.order() as order:
@@ -238,10 +246,17 @@ def test_changes_in_a_second_session_abort(services: Services, stock: Stock) -> 
 @SYNC_AND_ASYNC
 def test_session_refuses_statements_after_the_prepare(services: Services, stock: Stock) -> None:
     errors = []
-    stock.after = lambda session: errors.append(pytest.raises(LocalProtocolError, spend, session))
+
+    def after(session: Any) -> None:
+        for use in (lambda _: stock.loaded.amount), spend:
+            with pytest.raises(LocalProtocolError, match="caller has not committed") as raised:
+                use(session)
+            errors.append(raised.type)
+
+    stock.before, stock.view, stock.after = lambda session: session.get(Account, "alice"), ending_with(None), after
     with services.order() as order:
         order.http("stock", stock.post, "/take")
-    assert (len(errors), services.spent()) == (1, BOTH)
+    assert (len(errors), services.spent()) == (2, BOTH)
 
 
 @SYNC_AND_ASYNC
@@ -263,6 +278,8 @@ def test_background_tasks_run_only_after_the_commit(services: Services, stock: S
         stock.loaded.amount -= 10  # the dependency commits
 
     stock.before, stock.view, stock.task = lambda session: session.get(Account, "alice"), ending_with("taken"), task
+    if stock.is_async:
+        stock.after = lambda _: None  # `with sessions.begin()` commits
     for commits in False, True:
         with suppress(KeyError), services.order() as order:
             order.http("stock", stock.post, "/take")
@@ -271,6 +288,44 @@ def test_background_tasks_run_only_after_the_commit(services: Services, stock: S
                 raise KeyError
         stock.wait_for_tasks()
     assert (seen, stock.connections, services.spent()) == ([(99, 99, 99)], 0, {"orders": 1, "stock": 11})
+
+
+def test_background_task_of_a_caller_waits_for_a_slow_service(
+    services: Services, stock: Stock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    app, seen = FastAPI(), []
+
+    @app.post("/order")
+    @atomic(services.sessions("orders", close_resets_only=False))
+    def order(session: Session, tasks: BackgroundTasks) -> None:
+        session.http("stock", stock.post, "/take")
+        tasks.add_task(lambda _: seen.append(services.banks["stock"].balance()), spend(session))
+        paused.enter_context(next(each.sweeping for each in services.cluster._resolving if each.name == "stock"))
+
+    async def timing_out(*_: object) -> None:
+        pass
+
+    monkeypatch.setattr(ServiceCalls, "finish", timing_out)
+    with ExitStack() as paused:
+        assert (TestClient(app).post("/order").status_code, seen) == (200, [])
+    stock.wait_for_tasks()
+    assert seen == [99]
+
+
+@pytest.mark.parametrize("services", ["mysql", "mariadb"], indirect=True)
+def test_view_that_ignores_a_deadlock_does_not_prepare(services: Services, stock: Stock) -> None:
+    def view(session: Any) -> None:
+        spend(session)
+        with closing(services.banks["stock"].connect()) as larger, ThreadPoolExecutor() as pool:
+            larger.cursor().executemany("INSERT INTO accounts VALUES (%s, 1)", [[f"n{each}"] for each in range(50)])
+            pool.submit(services.banks["stock"].add, larger, 1)
+            with suppress(DBAPIError):
+                session.execute(text("DELETE FROM accounts WHERE name = 'n0'"))
+
+    stock.view = view
+    with pytest.raises(Aborted), services.order() as order:
+        order.http("stock", stock.post, "/take")
+    assert (stock.post.result, services.spent()) == ((503, "failed"), {})
 
 
 def test_task_of_the_response_outlives_the_loop_of_a_test_client(services: Services, stock: Stock) -> None:
