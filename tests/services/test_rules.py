@@ -205,7 +205,7 @@ def test_waiting_hooks_are_limited_and_dropped_with_a_message(
 def test_node_of_an_earlier_release_refuses_before_the_request(tmp_path: Path) -> None:
     old, sent = write_local_config(tmp_path, nodes=1), []
     (tmp_path / "release").mkdir()
-    source = unpack("0701c22b", tmp_path / "release")
+    source = unpack("0701c22b", tmp_path / "release", "cli")
     command = [sys.executable, "-c", "from raftcoord_cli.main import main; main()", "node", "run", "n1"]
     with ExitStack() as stack:
         environment = {"PYTHONPATH": f"{source}:{source / 'cli'}"}
