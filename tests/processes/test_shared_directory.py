@@ -1,0 +1,32 @@
+"""Services that share the directory of a local node."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from raftcoord import Client
+from raftcoord.config import Config
+from raftcoord.processes.local_cluster import LocalCluster
+
+
+@pytest.mark.cluster
+@pytest.mark.slow("starts a node, and a resolver for each new resource")
+def test_each_service_keeps_its_home_and_only_a_real_change_warns(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    def home_of(*names: str, home: str | None = None) -> str:
+        for name in names:
+            (tmp_path / name).touch()
+        urls = {name: f"sqlite:///{tmp_path / name}" for name in names}
+        with Client.local(tmp_path / "node", urls, home=home) as client:
+            return str(client._settings.home.open().resource.name)
+
+    try:
+        assert [home_of("orders"), home_of("stock", home="stock"), home_of("orders")] == ["orders", "stock", "orders"]
+        assert "is changing" not in caplog.text
+        assert home_of("stock", "depot", home="depot") == "depot"
+        assert "remain in 'stock'." in caplog.text
+    finally:
+        LocalCluster(Config.load(tmp_path / "node")).stop_all()
