@@ -9,7 +9,7 @@ from typing import Any, Final
 from raftcoord.api.tickets import TICKET_HEADER, Ticket
 from raftcoord.errors import LocalProtocolError
 
-_REDIRECT_OPTIONS: Final = {"requests": "allow_redirects", "httpx": "follow_redirects"}
+_REDIRECT_OPTIONS: Final = {"requests": "allow_redirects", "httpx": "follow_redirects", "httpx2": "follow_redirects"}
 """By package. A redirect would hide the receipt, and pass the ticket on."""
 
 
@@ -30,7 +30,10 @@ class Sending:
         options = {**self._call.keywords, "headers": {**self._headers, TICKET_HEADER: _Secret(ticket.header)}}
         package = (getattr(self._call.func, "__module__", None) or "").partition(".")[0]
         if redirects := _REDIRECT_OPTIONS.get(package):
-            options = {"timeout": ticket.left_ms / 1000, redirects: False, **options}
+            options.setdefault(redirects, False)
+            owners = type(getattr(self._call.func, "__self__", None)).__mro__
+            if all(each.__module__ != "starlette.testclient" for each in owners):  # it warns about any timeout
+                options.setdefault("timeout", ticket.left_ms / 1000)
         return partial(self._call.func, *self._call.args, **options)
 
 
