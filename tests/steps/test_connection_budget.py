@@ -6,7 +6,7 @@ import json
 import subprocess
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from pathlib import Path
@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from raftcoord import LocalProtocolError, TxId, limits
+from raftcoord import ConfigError, LocalProtocolError, TxId, Unavailable, limits
 from raftcoord.config import Config
 from raftcoord.databases import drivers
 from raftcoord.databases import gid as gids
@@ -29,7 +29,7 @@ from raftcoord.steps.siblings import Siblings
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.banks import PostgreSqlBank, new_database
 from tests.databases.prepared_branches import leave, new_name
-from tests.steps.provider import Provider
+from tests.steps.provider import Provider, charge
 from tests.steps.shop import EACH, POSTGRESQL, Crash, Shop, buy
 from tests.steps.workers import Gate, start_worker
 from tests.support.paths import program_environment
@@ -184,3 +184,66 @@ def test_threads_share_a_session_if_the_server_is_full(
         execute(admin, f"ALTER ROLE {role} CONNECTION LIMIT 0")
         with pytest.raises(ConnectionLost):
             SessionPool(lambda: drivers.connect(url), is_file=False).run(str)
+
+
+def test_requests_do_not_overtake_the_worker_if_the_server_is_full(
+    postgresql: DatabaseServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def connect() -> DriverSession:
+        if not free:
+            raise ConnectionLost("too many clients")
+        return free.pop()
+
+    def queue_others(_: DriverSession) -> None:
+        for count, threads in enumerate((requests, worker, requests), 1):
+            threads.submit(pool.run, lambda _, count=count: served.append(count))
+            until(lambda count=count: len(pool._own.waiters) == count)
+
+    monkeypatch.setattr(pools, "_REFUSED_S", 60)
+    free, served = [drivers.connect(postgresql.url())], []
+    with (
+        closing(SessionPool(connect, is_file=False)) as pool,
+        ThreadPoolExecutor(2) as requests,
+        ThreadPoolExecutor(1, initializer=share_sessions) as worker,
+    ):
+        pool.run(queue_others)
+    assert served == [1, 2, 3]
+
+
+@pytest.fixture
+def role(shop: Shop) -> Iterator[str]:
+    """A user of the home database with the password "secret"."""
+    sql, name = shop.orders.sql, new_database()
+    schema = shop.store.prefix.rstrip(".")
+    sql(f"CREATE ROLE {name} LOGIN PASSWORD 'secret'")
+    sql(f"GRANT ALL ON SCHEMA {schema} TO {name}; GRANT ALL ON ALL TABLES IN SCHEMA {schema} TO {name}")
+    rules = (file := Path(sql("SHOW hba_file")[0][0])).read_text()
+    file.write_text(f"host all {name} all scram-sha-256\n{rules}")
+    loaded = sql("SELECT pg_conf_load_time()")
+    sql("SELECT pg_reload_conf()")
+    until(lambda: sql("SELECT pg_conf_load_time()") != loaded, "the server to load its login rules")
+    yield name
+    file.write_text(rules)
+    sql("SELECT pg_reload_conf()")
+
+
+@POSTGRESQL
+def test_full_server_with_password_logins_is_unavailable(shop: Shop, provider: Provider, role: str) -> None:
+    def log_in(password: str) -> None:
+        url = f"postgresql://{role}:{password}@{shop.orders.url.partition('@')[2]}"
+        shop.client = shop.new_client(resources={"orders": url})
+
+    log_in("wrong")
+    with pytest.raises(ConfigError, match="refuses the login"):
+        buy(shop)
+    log_in("secret")
+    buy(shop, key="first")
+    shop.orders.sql(f"ALTER ROLE {role} CONNECTION LIMIT 0")
+    with pytest.raises(Unavailable, match="too many connections"), shop.client.transaction() as tx:
+        tx.step(charge, "card", 1)  # it needs another connection for its branch
+    shop.store._reconnect()
+    with pytest.raises(Unavailable, match="too many connections"):
+        buy(shop, key="second")
+    shop.orders.sql(f"ALTER ROLE {role} CONNECTION LIMIT -1")
+    buy(shop, key="second")
+    assert shop.spent == (2, 0)
