@@ -3,6 +3,9 @@
 A resolver needs up to two connections per database, and a site has many processes. Any number of resolvers gives the
 same outcomes, so this affects only how soon a branch is finished. With two, the death of one process causes no delay.
 
+An outage affects all resolvers, and they would fill the server if all resumed. So a resolver in trouble still counts.
+In case the trouble is only its own, the paused ones try at random times, and a healthy one then replaces it.
+
 Resolvers find each other in the reports that the nodes receive. A paused resolver sends none. The reporter's id has
 these hex digits:
 
@@ -15,6 +18,7 @@ these hex digits:
 from __future__ import annotations
 
 import math
+import random
 import secrets
 import zlib
 from collections.abc import Iterable, Mapping
@@ -26,6 +30,8 @@ _ACTIVE: Final = 2
 _PEER_DIGITS: Final = 24
 _VALID_S: Final = 2.5 * limits.REPORT_EVERY_MS / 1000
 """How long a report shows that its resolver is working (s). A node that hangs doubles the time between reports."""
+_TRY_S: Final = (2.0, 20.0)
+"""The range of the random delay before a paused resolver tries to replace one that is in trouble (s)."""
 
 
 class Pause:
@@ -37,13 +43,20 @@ class Pause:
         self.is_on = False
         self._is_allowed = is_allowed
         self._covered_until = -math.inf
+        self._try_at = math.inf
 
     def update(self, own: Mapping[str, Any], reports: Iterable[Mapping[str, Any]], now: float) -> None:
         """Pause or resume. ``own``: this resolver's latest report; ``reports``: those that a node has received."""
-        ages_ms = sorted(each["ago_ms"] for each in reports if self._is_replaced_by(each, own))
-        if len(ages_ms) >= _ACTIVE:
-            self._covered_until = now + _VALID_S - ages_ms[_ACTIVE - 1] / 1000
-        self.is_on = self._is_allowed and now < self._covered_until and (self.is_on or not _has_old_branch(own))
+        peers = [each for each in reports if self._is_replaced_by(each, own) and each["ago_ms"] < _VALID_S * 1000]
+        if len(peers) >= _ACTIVE:
+            self._covered_until = now + _VALID_S - sorted(each["ago_ms"] for each in peers)[_ACTIVE - 1] / 1000
+        if not self.is_on or sum(not each["trouble"] for each in peers) >= _ACTIVE:
+            self._try_at = math.inf
+        elif self._try_at == math.inf or len(peers) > _ACTIVE:  # another one is trying
+            self._try_at = now + random.uniform(*_TRY_S)
+        elif now >= self._try_at:
+            self._covered_until = -math.inf
+        self.is_on = self._is_allowed and now < self._covered_until
 
     def extend(self, now: float) -> None:
         """No node answers. Give the other resolvers time to report once the nodes are back."""
@@ -51,13 +64,8 @@ class Pause:
             self._covered_until = now + _VALID_S
 
     def _is_replaced_by(self, other: Mapping[str, Any], own: Mapping[str, Any]) -> bool:
-        """A working resolver yields only to lower ids, so the lowest ones keep working."""
+        """A working resolver yields only to healthier ones and to lower ids, so the best ones keep working."""
         its_id, own_id = other["reporter"], own["reporter"]
         is_peer = other["branch"] == own["branch"] and its_id[:_PEER_DIGITS] == own_id[:_PEER_DIGITS]
-        is_healthy = not other["trouble"] and other["prepared_ms"] < limits.OVERDUE_MS
-        return bool(is_peer and is_healthy and (its_id != own_id if self.is_on else its_id < own_id))
-
-
-def _has_old_branch(report: Mapping[str, Any]) -> bool:
-    """After a restart of the whole site, the other reports may be those of dead processes."""
-    return bool(report["prepared_ms"] >= limits.RESOLVER_SAFETY_MS)
+        is_better = (bool(other["trouble"]), its_id) < (bool(own["trouble"]), own_id)
+        return bool(is_peer and its_id != own_id and (self.is_on or is_better))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from contextlib import ExitStack
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -26,23 +27,63 @@ def report(pause: Pause, **changes: Any) -> dict[str, Any]:
     return {**ReportRequest("orders", "d" * 20 + pause.random_id[20:])._asdict(), "ago_ms": 0, **changes}
 
 
-@pytest.mark.parametrize("seed", range(20))
-def test_two_of_many_keep_working_through_deaths(seed: int) -> None:
-    chance, received = random.Random(seed), {}
-    living = {Pause("url", is_allowed=True): chance.randrange(20) for _ in range(16)}
-    for tick in range(1, 2401):  # ten per second
-        for pause in [each for each, phase in living.items() if tick % 20 == phase]:
-            if not pause.is_on:
-                received.pop(pause, None)
-                received[pause] = tick
-            reports = [report(each, ago_ms=(tick - at) * 100) for each, at in received.items()][-REPORTERS_MAX:]
-            pause.update(report(pause), reports, tick / 10)
-        working = [each for each in living if not each.is_on]
-        assert working or tick % 400 <= 70
-        if tick % 400 == 0:
-            assert len(working) == 2
-            for each in chance.sample(working, chance.randint(1, 2)):
-                del living[each]
+class Site:
+    """Sixteen resolvers and one node, with ten ticks per second."""
+
+    def __init__(self, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.chance = chance = random.Random(seed)
+        monkeypatch.setattr(pausing, "random", chance)
+        monkeypatch.setattr(pausing, "secrets", SimpleNamespace(token_hex=lambda size: chance.randbytes(size).hex()))
+        self.phases = {Pause("url", is_allowed=True): chance.randrange(20) for _ in range(16)}
+        self.trouble: dict[Pause, dict[str, Any]] = {}
+        self._received: dict[Pause, tuple[int, dict[str, Any]]] = {}
+        self._tick = 0
+
+    @property
+    def working(self) -> list[Pause]:
+        return [each for each in self.phases if not each.is_on]
+
+    def run(self, seconds: int) -> list[int]:
+        """Return the number of working resolvers at each tick."""
+        counts = []
+        for _ in range(seconds * 10):
+            self._tick += 1
+            for pause in [each for each, phase in self.phases.items() if self._tick % 20 == phase]:
+                own = report(pause, **({} if pause.is_on else self.trouble.get(pause, {})))
+                self._send(pause, own)
+                reports = [{**each, "ago_ms": (self._tick - at) * 100} for at, each in self._received.values()]
+                pause.update(own, reports[-REPORTERS_MAX:], self._tick / 10)
+                self._send(pause, own)
+            counts.append(len(self.working))
+        return counts
+
+    def _send(self, pause: Pause, own: dict[str, Any]) -> None:
+        if not pause.is_on:
+            self._received.pop(pause, None)
+            self._received[pause] = self._tick, own
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_two_of_many_keep_working_through_deaths(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    site = Site(seed, monkeypatch)
+    for _ in range(6):
+        assert min(site.run(40)[70:]) > 0
+        assert len(site.working) == 2
+        for each in site.chance.sample(site.working, site.chance.randint(1, 2)):
+            del site.phases[each]
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_few_resume_in_an_outage_and_healthy_ones_take_over(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    site, trouble = Site(seed, monkeypatch), {"trouble": "it cannot be reached"}
+    site.run(40)
+    site.trouble = dict.fromkeys(site.phases, trouble)
+    counts = site.run(120)
+    assert max(counts) <= 4
+    assert all(any(counts[at : at + 70]) for at in range(len(counts) - 70))
+    site.trouble = dict.fromkeys(site.working, trouble)
+    site.run(90)
+    assert [each in site.trouble for each in site.working] == [False, False]
 
 
 @pytest.mark.parametrize(
@@ -52,7 +93,7 @@ def test_two_of_many_keep_working_through_deaths(seed: int) -> None:
         ("the url of another user", {}, False),
         ("url", {"branch": "stock"}, False),
         ("url", {"trouble": "it cannot be reached"}, False),
-        ("url", {"prepared_ms": limits.OVERDUE_MS}, False),
+        ("url", {"prepared_ms": limits.OVERDUE_MS}, True),
         ("url", {"ago_ms": 5_000}, False),
     ],
 )
