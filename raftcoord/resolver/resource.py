@@ -56,7 +56,7 @@ class _Trouble(Enum):
     """Why a resource cannot be swept. The names are labels of a metric."""
 
     UNREACHABLE = "it cannot be reached"
-    LOGIN = "user, password or database of its url are wrong"
+    LOGIN = "user, password or database of its url are wrong, or the server is full"
     REFUSES = "it refuses to list its branches"
     SETUP = "it is not set up as cluster.yaml says"
     NODES = "the nodes do not answer for it"
