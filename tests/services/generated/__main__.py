@@ -15,6 +15,7 @@ import time
 import traceback
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
+from dataclasses import replace
 from pathlib import Path
 
 from raftcoord.databases.database import ServerNotInstalled
@@ -22,7 +23,7 @@ from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.banks import Bank, MariaDbBank, PostgreSqlBank, SqliteBank
 from tests.services.generated.examples import EXAMPLES
 from tests.services.generated.play import Play
-from tests.services.generated.stories import DATABASES, Author, Story, parse
+from tests.services.generated.stories import DATABASES, ENTRIES, Author, Story, parse
 from tests.services.generated.world import World
 from tests.support.servers import StartedElsewhere
 
@@ -36,6 +37,7 @@ def options() -> argparse.Namespace:
     parser.add_argument("--seed", default="0")
     parser.add_argument("--count", type=int, default=12, help="generated stories, or repeats of --replay")
     parser.add_argument("--minutes", type=float, help="continue with new stories for this time")
+    parser.add_argument("--entry", choices=ENTRIES, help="play all stories through this entry point")
     parser.add_argument("--nodes", type=int, default=1, choices=(1, 3))
     parser.add_argument(
         "--examples",
@@ -115,7 +117,7 @@ def main() -> int:
         world = stack.enter_context(World(new_banks(given, stack)))
         world.start(given.nodes)
         for title, story in chosen_stories(given):
-            play = played(world, title, story, given)
+            play = played(world, title, replace(story, entry=given.entry or story.entry), given)
             if play.problems and not given.keep_going:
                 return 1
             passed, failed = passed + (not play.problems), failed + bool(play.problems)

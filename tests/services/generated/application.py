@@ -11,17 +11,16 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 from unittest import mock
 
-import psycopg
-
 import raftcoord
 from raftcoord.api.tickets import TICKET_HEADER
 from raftcoord.client.transport.runtime import run_now
-from raftcoord.client.txn import request, retry
+from raftcoord.client.txn import request
 from raftcoord.client.txn.joined.join import Join
 from raftcoord.integrations import idempotency
 from raftcoord.integrations.exchange import Exchange, Rules
 from raftcoord.integrations.http import Failure
 from tests.services.generated import stories
+from tests.services.generated.entries import Entry, Operations
 from tests.services.generated.stories import DATABASES, Call, Fault, Hook, Request, Step, Task, Write
 from tests.steps.generated.process import Crash
 from tests.steps.generated.stories import Savepoint, Try
@@ -88,28 +87,28 @@ class Work:
 
 @dataclass(eq=False)
 class Run:
-    """One call of ``Client.run``. ``outcome``: the visit whose result it has returned, or its exception."""
+    """One request to the outermost caller. ``outcome``: the visit whose result it has returned, or its exception."""
 
     request: Request
     attempts: list[Visit] = field(default_factory=list)
     outcome: Visit | BaseException | None = None
 
-    def attempt(self, tx: retry.Attempt) -> int:
-        self.attempts.append(visit := Visit(self, tx, "order", self.request.key))
-        if not self.request.is_lazy:
-            visit.connection("order")
+    def attempt(self, operations: Operations) -> int:
+        self.attempts.append(visit := Visit(self, operations, "order", self.request.key))
         visit.perform(self.request.body)
         if not any(each.response for each in visit.work):
-            assert tx.txid  # so that the ledger has the outcome
+            assert visit.tx.txid  # so that the ledger has the outcome
         return visit.number
 
 
 class Visit:
     """One attempt of the caller, or one request to a service. ``root``: the caller's attempt."""
 
-    def __init__(self, run: Run, tx: retry.Attempt, service: str, key: str | None, root: Visit | None = None) -> None:
-        self.run, self.tx, self.service, self.key, self.root = run, tx, service, key, root or self
-        self.coordinator = tx._coordinator
+    def __init__(
+        self, run: Run, operations: Operations, service: str, key: str | None, root: Visit | None = None
+    ) -> None:
+        self.run, self.service, self.key, self.root = run, service, key, root or self
+        self.operations, self.tx, self.coordinator = operations, operations.tx, operations.tx._coordinator
         self.txid = self.root.coordinator.minted
         self.work: list[Work] = []
         self.planned: list[Fault] = []
@@ -117,7 +116,6 @@ class Visit:
         self.has_returned = False
         self.follows: list[Visit] = []
         """The visits of the same branch that had prepared when this view began."""
-        self._connections: dict[str, Any] = {}
         self._parallel: list[tuple[Call, threading.Event, Future[None]]] = []
         play.visits.append(self)
         self.number = play.visits.index(self)
@@ -133,16 +131,6 @@ class Visit:
         """The values of the statements that have returned, and were not rolled back to a savepoint."""
         found = (each for each in self.work if isinstance(each.statement, kind) and not each.is_taken_back)
         return [each.value for each in found if each.value is not None]
-
-    def connection(self, name: str) -> Any:
-        if name not in self._connections:
-            connection = self.tx._borrowed.enter_context(play.world.connection(name))
-            if play.world.kind == "postgresql":
-                connection.isolation_level = psycopg.IsolationLevel.SERIALIZABLE if play.story.is_serializable else None
-            elif play.world.kind == "sqlite":  # a duplicate waits this long for the file
-                connection.execute(f"PRAGMA busy_timeout = {5000 if play.is_calm else 300}")
-            self._connections[name] = self.tx.enlist(connection, name)
-        return self._connections[name]
 
     def perform(self, body: list[Any]) -> None:
         same = (each for each in play.visits if (each.root, each.service) == (self.root, self.service))
@@ -165,7 +153,7 @@ class Visit:
                 self.work.append(work := Work(statement))
                 self._do(work, f"{type(statement).__name__} {self.number}.{len(self.work)}")
             case stories.Violate() if play.world.kind == "postgresql":
-                self.connection(self.service).execute(f"INSERT INTO deferred VALUES ({self.number}), ({self.number})")
+                self.operations.execute(self.service, f"INSERT INTO deferred VALUES ({self.number}), ({self.number})")
             case stories.Raise(error):
                 raise {"refusal": Refusal, "status": Status, "bug": Bug, "conflict": Conflict}[error](error)
             case stories.Await():
@@ -189,7 +177,7 @@ class Visit:
     def _savepoint(self, body: list[Any]) -> None:
         position = len(self.work)
         try:
-            with self.tx.savepoint():
+            with self.operations.savepoint():
                 self._block(body)
         except Exception:
             for work in self.work[position:]:
@@ -200,15 +188,17 @@ class Visit:
         match work.statement:
             case Write(is_last):
                 name = DATABASES[self.service][-is_last]
-                self.connection(name).cursor().execute(f"INSERT INTO accounts VALUES ('{label}', 0)")
+                self.operations.execute(name, f"INSERT INTO accounts VALUES ('{label}', 0)")
                 work.value = name, label
             case Step(amount):
-                work.value = self.tx.step(charge, amount)
+                work.value = self.operations.api.step(charge, amount)
                 self.note(f"charges {work.value}")
             case Task():
-                self.tx.after_commit(mail, label)
+                self.operations.api.after_commit(mail, label)
                 work.value = label
             case Hook():
+                if self.operations.on_commit:
+                    self.operations.on_commit(partial(play.has_run, label))
                 work.value = label
             case Call(thread=""):
                 self._call(work, Future(), None)
@@ -228,7 +218,7 @@ class Visit:
             return response
 
         try:
-            work.value = self.tx.http(work.statement.service, send)
+            work.value = self.operations.api.http(work.statement.service, send)
         except Exception as error:
             work.error = error
             raise
@@ -251,10 +241,10 @@ class Visit:
         raise Crash
 
     def end(self) -> None:
-        """After the transaction: let the remaining responses arrive, and treat the hooks as a framework does."""
+        """After the transaction: let the remaining responses arrive, and treat the hooks as Django does."""
         for _, may_arrive, _ in self._parallel:
             may_arrive.set()
-        for label in self.kept(Hook) if self.coordinator.has_committed else ():
+        for label in self.kept(Hook) if self.coordinator.has_committed and not self.operations.on_commit else ():
             if self.coordinator.awaited_branch is None:
                 run_now(self.coordinator.wait_for_databases())
                 play.has_run(label)
@@ -303,22 +293,17 @@ class View(Exchange):
     def run(self, work: Callable[[], Any], options: request.KeyOptions) -> Any:
         service = self.call.service
 
-        def attempt(tx: retry.Attempt) -> Any:
+        def attempt(operations: Operations) -> Any:
             async def roll_back_all() -> None:
                 self.before_rollback()
                 await original()
 
-            original = tx._coordinator._roll_back_all
-            vars(tx._coordinator)["_roll_back_all"] = roll_back_all
-            self.visit = Visit(self.root.run, tx, service, self.call.key, self.root)
-            self.visit.connection(service)
+            self.visit = Visit(self.root.run, operations, service, self.call.key, self.root)
+            original = self.visit.coordinator._roll_back_all
+            vars(self.visit.coordinator)["_roll_back_all"] = roll_back_all
             return work()
 
-        client = play.world.clients[service]
-        running = request.Request(client._services(), *options, is_http=True)
-        run_now(self.join.verify(client._services(), DATABASES[service]))
-        running.join = self.join
-        return retry.run(client, attempt, 1, play.timeout, "decided", running)
+        return Entry(play.world, play.story, service, join=self.join).run(attempt, options)
 
     def call_view(self) -> Response:
         assert self.visit is not None

@@ -23,14 +23,17 @@ from tests.steps.generated.stories import Savepoint, Try
 
 _ALL = [Write(), Step(), Task(), Hook()]
 _PAY = Call([Write()], "payment")
+_TREE = [*_ALL, Call(_ALL, "points", thread="parallel"), Call([*_ALL, Write(True), Call(_ALL, "payment")])]
 
 
-def _story(*body: Any, attempts: int = 1) -> Story:
-    return Story([Request([Write(), *body], attempts=attempts)])
+def _story(*body: Any, attempts: int = 1, entry: str = "plain") -> Story:
+    return Story([Request([Write(), *body], attempts=attempts)], entry)
 
 
 EXAMPLES = {
-    "tree": _story(*_ALL, Call(_ALL, "points", thread="parallel"), Call([*_ALL, Write(True), Call(_ALL, "payment")])),
+    "tree": _story(*_TREE),
+    "sqlalchemy-tree": _story(*_TREE, entry="sqlalchemy"),
+    "django-tree": _story(*_TREE, Fault("pause", database="payment"), entry="django"),
     "abort": _story(Call([*_ALL, Call(_ALL, "payment")]), Raise()),
     "call-after-refusal": _story(Try([Call([*_ALL, Raise("status")])]), Call(_ALL)),
     "savepoint-over-call": _story(Try([Savepoint([_PAY, Raise()])])),
@@ -39,9 +42,10 @@ EXAMPLES = {
     "forgotten-call": _story(Call([Write()], thread="forgotten")),
     "undecorated": _story(Try([Call([], network="undecorated")]), attempts=2),
     "nested-undecorated": _story(Try([Call([Try([Call([], "payment", network="undecorated")]), Raise()])]), attempts=2),
+    "nested-bad-gateway": _story(Call([Call([], "payment", network="bad-gateway")]), attempts=2),
     "no-ticket": _story(Try([Call([Write()], network="no-ticket")])),
     "cached-refusal": _story(Try([Call([Raise()])]), Try([Call([Write()], network="cached")])),
-    "key-in-progress": _story(Call([Write()], key="b"), Request([Try([Call([Write()], key="b")])], is_lazy=True)),
+    "key-in-progress": _story(Call([Write()], key="b"), Request([Try([Call([Write()], key="b")])])),
     "stored-response": Story([Request([Call([*_ALL, _PAY], key="b")])] * 2),
     "duplicate-without-writes": _story(
         Call([Hook(), First([_PAY]), Later([Call([Write()], "points")])], network="echo")
@@ -51,6 +55,7 @@ EXAMPLES = {
     "request-after-abort": _story(Try([Call(_ALL, network="late")])),
     "serializable": Story([Request([Call([Request([Call([Write()])]), Write()])])], is_serializable=True),
     "refusal-after-nested-call": _story(Try([Call([_PAY, Raise()])]), attempts=2),
+    "worker-before-decision": _story(Call(_ALL), Fault("worker", "before decision")),
     "slow-resolver": _story(Task(), Hook(), Call([Task(), Hook(), _PAY]), Fault("pause", database="payment")),
     "unnamed-branch": _story(Try([Call([*_ALL, First([Raise()])], network="echo")]), _PAY, Fault("pause")),
     "service-crash": _story(Call([*_ALL, Fault("crash")], network="repeat")),

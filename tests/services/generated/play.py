@@ -10,17 +10,21 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from typing import Any
 
+import django.db
 import psycopg
 import pymysql
+import sqlalchemy.exc
 
 from raftcoord import RaftcoordError, Refused, Unavailable
 from raftcoord._internal import failure_points
 from raftcoord.api import operations
+from raftcoord.client.txn.request import KeyOptions
 from raftcoord.steps.worker import StepWorker
 from raftcoord.types import State
 from tests.services.generated import application, rules
 from tests.services.generated.application import Bug, Response, Run, Status, View, Visit
-from tests.services.generated.stories import Call, Fault, Request, Step, Story, Task, Violate
+from tests.services.generated.entries import Entry
+from tests.services.generated.stories import Call, Fault, Request, Step, Story, Task
 from tests.services.generated.world import World
 from tests.steps.generated.process import Crash
 from tests.steps.generated.stories import find
@@ -38,7 +42,15 @@ _EXPECTED = (
     psycopg.OperationalError,
     pymysql.OperationalError,
     sqlite3.OperationalError,
+    django.db.OperationalError,
+    sqlalchemy.exc.OperationalError,
 )
+
+
+def _apart(function: Callable[..., Any], *args: Any) -> Any:
+    """Call ``function`` in a new thread, which shares no connection or context with its caller."""
+    with ThreadPoolExecutor(1) as threads:
+        return threads.submit(contextvars.Context().run, function, *args).result()
 
 
 class Play(failure_points.Hook):
@@ -55,8 +67,6 @@ class Play(failure_points.Hook):
         """For each charge, the keys of its refunds."""
         self.ran: list[tuple[str, set[tuple[str, str]]]] = []
         """The tasks and hooks, each with the rows that were visible to it."""
-        self.is_calm = not find(story, (Fault, Violate)) and not any(each.network for each in find(story, Call))
-        self.timeout = 5 if any(each.kind == "rival" for each in find(story, Fault)) else 60  # rivals can deadlock
         self._seen: dict[int, object] = {}
         self._delayed: list[View] = []
         self._cached = Response(200)
@@ -100,9 +110,9 @@ class Play(failure_points.Hook):
 
     def request(self, request: Request) -> None:
         self.runs.append(run := Run(request))
-        client, options = self.world.clients["order"], {"attempts": request.attempts, "timeout": self.timeout}
+        entry = Entry(self.world, self.story, "order", request.attempts)
         try:
-            run.outcome = self.visits[contextvars.Context().run(client.run, run.attempt, key=request.key, **options)]
+            run.outcome = self.visits[_apart(entry.run, run.attempt, KeyOptions(request.key))]
         except (Exception, Crash) as error:
             self.check_error(error)
             run.outcome = error
@@ -117,7 +127,7 @@ class Play(failure_points.Hook):
 
         def serve(*before_rollback: Callable[[], object]) -> Response | None:
             view = View(call, root, {} if fault == "no-ticket" else headers, *before_rollback)
-            return contextvars.Context().run(view.serve)
+            return _apart(view.serve)
 
         fault, copies = call.network if self.is_first(call) else "", list[Response | None]()
         if fault in ("late", "late-copy"):
@@ -167,14 +177,14 @@ class Play(failure_points.Hook):
             case "deliver":
                 wait([self.start(self._deliver)], 5 * _AHEAD_S)
             case "worker":
-                wait([self.start(contextvars.Context().run, self._run_jobs)], _AHEAD_S)
+                wait([self.start(_apart, self._run_jobs)], _AHEAD_S)
             case "rival":  # the web client repeats its request
                 wait([self.start(self.request, visit.run.request)], _AHEAD_S)
 
     def _deliver(self) -> None:
         while self._delayed:
             self.note("a delayed request arrives")
-            contextvars.Context().run(self._delayed.pop(0).serve)
+            _apart(self._delayed.pop(0).serve)
 
     def _wait_for_threads(self) -> None:
         """A paused resolver resumes after a decision, once the tasks and hooks have had a chance to run too early."""

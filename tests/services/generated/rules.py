@@ -124,7 +124,7 @@ def _outcomes(play: Play) -> Iterator[str]:
 
 def _must_succeed(play: Play) -> bool:
     """Whether there was no fault, and the application has neither failed nor broken a rule for calls."""
-    if not play.is_calm or (len(play.runs) > 1 and any(each.key for each in find(play.story, Call))):
+    if not play.story.is_calm or (len(play.runs) > 1 and any(each.key for each in find(play.story, Call))):
         return False
     for visit in play.visits:
         calls = [each for each in visit.work if isinstance(each.statement, Call)]

@@ -5,10 +5,12 @@ from __future__ import annotations
 import random
 from typing import Any
 
-from tests.steps.generated.stories import Block, Part, Savepoint, Try, part
+from tests.steps.generated.stories import Block, Part, Savepoint, Try, find, part
 
 DATABASES = {"order": ("order",), "stock": ("stock", "shelves"), "payment": ("payment",), "points": ("points",)}
 """By service. The first is its home."""
+
+ENTRIES = ("plain", "sqlalchemy", "django")
 
 NETWORK = {
     "lost-request": "the request does not arrive",
@@ -96,16 +98,25 @@ class Fault(Part):
 
 @part
 class Request(Block):
-    """Inside another request, it is an independent transaction. ``is_lazy``: it enlists at its first Write."""
+    """Inside another request, it is an independent transaction."""
 
     key: str | None = None
     attempts: int = 1
-    is_lazy: bool = False
 
 
 @part
 class Story(Block):
+    entry: str = "plain"
     is_serializable: bool = False
+
+    @property
+    def is_calm(self) -> bool:
+        return not find(self, (Fault, Violate)) and not any(each.network for each in find(self, Call))
+
+    @property
+    def timeout(self) -> float:
+        """Rivals can deadlock until the timeout."""
+        return 5 if any(each.kind == "rival" for each in find(self, Fault)) else 60
 
 
 def parse(text: str) -> Story:
@@ -129,14 +140,16 @@ class Author:
 
     def story(self) -> Story:
         first = self.request()
-        return Story(self.pick([first], [first], [first, parse(repr(first))], [first, self.request()]))
+        return Story(
+            self.pick([first], [first], [first, parse(repr(first))], [first, self.request()]), self.pick(*ENTRIES)
+        )
 
     def request(self) -> Request:
         self.unused = self.random.sample(list(DATABASES)[1:], 3)
         body = [*self.statements(0), *self.call(2), *self.statements(2)]
         for _ in range(2):
             self.add_fault(body, _CALLER_POINTS)
-        return Request(body + self.ending(8), self.pick("a", None), self.pick(1, 2, 3), self.one_in(3))
+        return Request(body + self.ending(8), self.pick("a", None), self.pick(1, 2, 3))
 
     def ending(self, odds: int) -> list[Part]:
         error = Raise(self.pick("refusal", "status", "bug", "conflict"))

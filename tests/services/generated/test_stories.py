@@ -1,4 +1,4 @@
-"""The fixed stories and those of one seed. They run in another process, which a story that hangs can end."""
+"""The fixed stories and those of one seed. They run in another process, because they configure Django."""
 
 from __future__ import annotations
 

@@ -11,18 +11,27 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
+import django
+from django.conf import settings
+from sqlalchemy import create_engine, make_url
+
 from raftcoord import Client, TxId, limits
 from raftcoord.client.txn import request
 from raftcoord.client.txn.joined.shared import shared_by
 from raftcoord.config import Config, Timing
 from raftcoord.databases.resource_config import ResourceConfig
+from raftcoord.integrations.sqlalchemy import attach
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.resolver.listing import make_marks
 from raftcoord.resolver.resource import Resource
 from raftcoord.resolver.threads import running
 from tests.databases.banks import Bank
+from tests.integrations import django_site
 from tests.services.generated.stories import DATABASES
 from tests.support.until import until
+
+_DRIVERS = {"postgresql": "postgresql+psycopg", "mariadb": "mysql+pymysql", "sqlite": "sqlite"}
+_BACKENDS = {"postgresql": "postgresql", "mariadb": "mysql", "sqlite": "sqlite3"}
 
 
 class Resolver(ExitStack):
@@ -111,6 +120,20 @@ class World(ExitStack):
         self.hooks = [shared_by(client._services()).hooks for client in self.clients.values()]
         self.callback(lambda: [each.close() for idle in self._idle.values() for each in idle])
         self.has_old_keys = False
+        self._set_up_frameworks()
+
+    def _set_up_frameworks(self) -> None:
+        self.engines: dict[str, Any] = {}
+        databases: dict[str, Any] = {"default": {}}
+        for name, bank in self.banks.items():
+            url = make_url(bank.url).set(drivername=_DRIVERS[self.kind])
+            self.engines[name] = attach(create_engine(url), name)
+            self.callback(self.engines[name].dispose)
+            place = {"NAME": url.database, "USER": url.username, "HOST": url.host, "PORT": url.port}
+            databases[name] = {"ENGINE": f"django.db.backends.{_BACKENDS[self.kind]}", **place}
+        settings.configure(DATABASES=databases)
+        django_site.choose_drivers()
+        django.setup()
 
     @contextmanager
     def connection(self, name: str) -> Iterator[Any]:
