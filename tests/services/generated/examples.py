@@ -58,6 +58,9 @@ EXAMPLES = {
     "worker-before-decision": _story(Call(_ALL), Fault("worker", "before decision")),
     "slow-resolver": _story(Task(), Hook(), Call([Task(), Hook(), _PAY]), Fault("pause", database="payment")),
     "unnamed-branch": _story(Try([Call([*_ALL, First([Raise()])], network="echo")]), _PAY, Fault("pause")),
+    "caller-stops-waiting": _story(
+        Hook(), Call([Write()]), Fault("pause"), Fault("timeout", "after decision"), entry="django"
+    ),
     "service-crash": _story(Call([*_ALL, Fault("crash")], network="repeat")),
     "service-crash-after-prepare": _story(Call([*_ALL, Fault("crash", "after prepare")], network="repeat"), attempts=2),
     "caller-crash": _story(Step(), Call(_ALL), Fault("crash")),

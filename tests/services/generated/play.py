@@ -168,6 +168,10 @@ class Play(failure_points.Hook):
                 visit.crash()
             case "node":
                 self.world.kill_leader()
+            case "node-soon":  # perhaps while a request is in flight
+                self.start(self.world.kill_leader)
+            case "timeout":
+                visit.coordinator._deadline -= self.story.timeout
             case "resolver":
                 self.world.resolvers[fault.database].crash()
             case "pause":
@@ -221,6 +225,8 @@ class Play(failure_points.Hook):
             if is_only_fault and not self._until(lambda: root.run.outcome):
                 self.problems.append(f"the caller waits for a branch that its commit does not name: {paused}")
             return
+        if root.coordinator.left() < 0:  # the caller stops waiting, and defers its hooks
+            self._until(lambda: root.run.outcome)
         self._until(lambda: all(self.world.resolvers[name].is_paused for name in self.world.prepared()), 3)
         self._run_jobs()
         waiting = [each for hooks in self.world.hooks for each in hooks._waiting.copy().values()]

@@ -185,6 +185,6 @@ class Author:
     def add_fault(self, body: list[Part], points: tuple[str, ...]) -> None:
         if self.one_in(self.fault_odds):
             kinds = ("crash", "crash", "deliver", "deliver", "worker", "pause", "pause", "resolver", "abort", "rival")
-            kind = "node" if self.one_in(20) else self.pick(*kinds)
+            kind = self.pick("node", "node-soon") if self.one_in(15) else self.pick(*kinds, "timeout")
             database = self.pick(*DATABASES, "shelves") if kind in ("pause", "resolver") else "stock"
             body.insert(self.random.randint(0, len(body)), Fault(kind, self.pick(*points), database))
