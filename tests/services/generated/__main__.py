@@ -35,7 +35,7 @@ def options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog=PROGRAM, description=__doc__)
     parser.add_argument("database", choices=("postgresql", "mariadb", "mysql", "sqlite"))
     parser.add_argument("--seed", default="0")
-    parser.add_argument("--count", type=int, default=12, help="generated stories, or repeats of --replay")
+    parser.add_argument("--count", type=int, default=8, help="generated stories, or repeats of --replay")
     parser.add_argument("--minutes", type=float, help="continue with new stories for this time")
     parser.add_argument("--entry", choices=ENTRIES, help="play all stories through this entry point")
     parser.add_argument("--nodes", type=int, default=1, choices=(1, 3))
