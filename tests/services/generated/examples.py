@@ -55,6 +55,7 @@ EXAMPLES = {
     "request-after-abort": _story(Try([Call(_ALL, network="late")])),
     "serializable": Story([Request([Call([Request([Call([Write()])]), Write()])])], is_serializable=True),
     "refusal-after-nested-call": _story(Try([Call([_PAY, Raise()])]), attempts=2),
+    "refusal-in-savepoint": _story(Try([Call([Savepoint([_PAY, Raise()])])]), attempts=2),
     "worker-before-decision": _story(Call(_ALL), Fault("worker", "before decision")),
     "slow-resolver": _story(Task(), Hook(), Call([Task(), Hook(), _PAY]), Fault("pause", database="payment")),
     "unnamed-branch": _story(Try([Call([*_ALL, First([Raise()])], network="echo")]), _PAY, Fault("pause")),

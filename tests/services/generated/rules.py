@@ -95,15 +95,15 @@ def _forbids_retry(visit: Visit) -> bool:
         called = response.visit
         if not response.headers or (called and _forbids_retry(called)):
             return True
-        if called and _has_refused(called) and called.kept(Call) and _is_orderly(called) and not called.key:
+        if called and _has_refused(called) and _has_called(called) and not called.key:
             return True
     return False
 
 
-def _is_orderly(visit: Visit) -> bool:
-    """Whether each of its calls has succeeded and is kept, or was declined."""
-    calls = [each for each in visit.work if isinstance(each.statement, Call)]
-    return all(isinstance(each.error, Declined) if each.value is None else not each.is_taken_back for each in calls)
+def _has_called(visit: Visit) -> bool:
+    """Whether one of its calls has succeeded, and none has failed."""
+    calls = [each for each in visit.work if isinstance(each.statement, Call) and not isinstance(each.error, Declined)]
+    return bool(calls) and all(each.value and not (each.is_taken_back and each.statement.thread) for each in calls)
 
 
 def _outcomes(play: Play) -> Iterator[str]:

@@ -151,7 +151,8 @@ class ServiceCalls:
 
     def _fail(self, call: ServiceCall, reason: str, cause: AbortCause = AbortCause.REFUSED) -> Aborted:
         """Allow only a rollback. The stored exception is another one, because a raised one keeps its frames alive."""
-        self.forbids_retry |= not cause.retryable
+        if not cause.retryable:  # `|=` could overwrite the True of another thread
+            self.forbids_retry = True
         self._rollback_only.set(Aborted(self._txid, reason, call.ticket.resource, cause))
         call.state = ReceiptState.FAILED
         return Aborted(self._txid, reason, call.ticket.resource, cause)
