@@ -84,7 +84,9 @@ class Shop:
             return probe.connect_ex(("127.0.0.1", self.ports[name])) == 0
 
     def is_settled(self):
-        return not any(each["prepared"] for each in json.loads(self.raftcoord("resource", "ls", "--json"))["resources"])
+        return not any(
+            each["prepared"] for each in json.loads(self.raftcoord("resource", "ls", "-o", "json"))["resources"]
+        )
 
     def stop_all(self):
         for process in self.processes.values():  # the caller is first, so its running checkouts can finish

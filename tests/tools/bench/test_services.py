@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.nightly, pytest.mark.cluster, pytest.mark.usefixtures(
 
 
 def test_no_checkout_fails_with_more_buyers_than_workers() -> None:
-    done = CliRunner().invoke(main, [*COMMAND, "--json"])
+    done = CliRunner().invoke(main, [*COMMAND, "-o", "json"])
     assert done.exit_code == 0, done.output
     results = json.loads(done.stdout)["results"]
     assert [(each["case"], each["failed"]) for each in results] == [("distinct rows", 0), ("one hot row", 0)]
