@@ -266,7 +266,7 @@ def test_the_documented_sql_excludes_the_service_and_is_committed(caller: Caller
     lock = int.from_bytes(hashlib.sha256(gid.encode()).digest()[:7])
     values = {"CLUSTER": caller.cluster, "RESOURCE": caller.name, "GID": gid, "LOCK": lock, "LEFT_MS": 60_000}
     page = re.sub("|".join(values), lambda found: str(values[found[0]]), PAGE)
-    identify, flag, claim, prepare = re.findall(r"```sql\n(.*?)```", page, re.S)
+    identify, flag, claim, prepare = page.split("```")[1::2][-4:]
     assert {each["reporter"][8:20] for each in caller.ask("node")["reports"]} >= {caller.sql(identify)[0][0]}
     with psycopg.connect(caller.database, autocommit=True) as connection:
         connection.execute(flag)
