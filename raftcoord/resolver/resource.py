@@ -316,7 +316,8 @@ class Resource:
                 named_ms = self._session.run(self._session.dialect.named_ms(self._owner))
                 self._namesakes.identify(named_ms)
                 if named_ms is None:  # a service that starts with this resolver may be about to create the table
-                    self._identify_at = self._now() + (self._now() - self._connected_at) / 4
+                    is_file = self._session.database.server is None  # its first joined request creates it, and waits
+                    self._identify_at = self._now() + (0 if is_file else (self._now() - self._connected_at) / 4)
         except SqlError as error:
             self._warn("the resource's name cannot be added to the marker table", error)
 

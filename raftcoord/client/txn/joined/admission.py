@@ -117,6 +117,8 @@ class Admission:
         with connected(self._resource) as session:
             dialect = session.dialect
             named_ms = session.run(dialect.named_ms(self._owner))
+            if named_ms is None and session.database.server is None and session.run(dialect.owners()) is None:
+                session.run(dialect.create_marks())  # a SQLite file otherwise gets the table with its first branch
             if named_ms is not None and not session.run(dialect.has_join_flag(self._owner)):
                 session.run(dialect.add_owner(self._owner.join_flag))
             identity = execute(session, session.database.statements.steps.identity, reads=True).rows[0][0]
