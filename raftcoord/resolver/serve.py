@@ -139,7 +139,7 @@ def _resources(
         shared = None
         if config.url or not config.tls:
             shared = clients.enter_context(Client.from_config(config, name="resolver"))
-            shared._settings.resolves = tuple(sorted(names)) if config.url else ()
+            shared._settings.resolves = tuple(sorted(names))  # a running node has not read the later ones from its file
         for each in config.resources:
             if shared is None:
                 assert config.tls is not None
