@@ -1,4 +1,4 @@
-"""The two HTTP headers between a caller and a joined service. docs/reference/tickets.md defines their format."""
+"""The two HTTP headers between a caller and a joined service. See "Tickets and receipts" in the reference."""
 
 from __future__ import annotations
 
