@@ -39,7 +39,7 @@ from raftcoord.client.txn.joined.shared import shared_by
 from raftcoord.client.txn.request import Request
 from raftcoord.config import Config
 from raftcoord.errors import RaftcoordError
-from raftcoord.processes.local_cluster import write_local_config
+from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.testing import receipt
 from tests.databases.banks import Bank
 from tests.databases.conftest import client, config, other, pg
@@ -214,3 +214,18 @@ def test_node_of_an_earlier_release_refuses_before_the_request(tmp_path: Path) -
         with pytest.raises(ConfigError, match="Upgrade any node"):
             caller.run(lambda tx: tx.http("stock", lambda **options: sent.append(options)), timeout=60)
     assert not sent
+
+
+@pytest.mark.nightly
+def test_caller_uses_the_key_of_another_node_if_the_service_lacks_one(tmp_path: Path) -> None:
+    def send(headers: dict[str, str]) -> Any:
+        ids.append(Ticket.parse(headers[TICKET_HEADER]).key_id)
+        return mock("unknown-key" if ids[-1] == ids[0] else "prepared", headers=headers)
+
+    ids, cluster = [], LocalCluster(three := write_local_config(tmp_path, nodes=3), throwaway=True)
+    with ExitStack() as stack:
+        stack.callback(cluster.stop_all)
+        cluster.start_all()
+        (caller := stack.enter_context(Client.from_config(three, prefer="any"))).cluster_id(timeout=60)
+        caller.run(lambda tx: tx.http("stock", send), attempts=2, timeout=60)
+    assert len(set(ids)) == 2

@@ -26,6 +26,7 @@ from raftcoord.errors import (
     InDoubt,
     LocalProtocolError,
     Overloaded,
+    RaftcoordError,
     TxidUsed,
     Unavailable,
     VoteMissing,
@@ -218,6 +219,16 @@ class RequestExecutor:
                 f"the request was sent to {lost.link}, but its result is unknown ({lost}); check whether it took "
                 "effect before you retry"
             ) from None
+
+    async def ask_another(self, operation: Operation[R, A], seconds: float) -> A | None:
+        """Try each node that is not in use, for ``seconds`` each. Returns the first answer, or None."""
+        nodes = self._nodes
+        for link in nodes.in_order(last=nodes.in_use)[:-1]:
+            try:
+                return await self.ask_at(link, nodes.runtime.time() + seconds, operation)
+            except RaftcoordError:
+                continue
+        return None
 
     async def ask_at(self, link: Link, deadline: float, operation: Operation[R, A], *args: Any) -> A:
         """Send it to one node, without a retry."""

@@ -121,7 +121,7 @@ class ServiceCalls:
             self._succeed(call, receipt.state)
             raise declined(call.ticket.resource, response, self._txid)
         if receipt.state is ReceiptState.UNKNOWN_KEY:
-            shared_by(self._services).keys.forget_signing()
+            shared_by(self._services).keys.forget_signing(call.ticket.key_id)
             raise self._fail(
                 call,
                 "no node of the service's cluster has the ticket's key. Unless a node has just stopped, give all "

@@ -26,6 +26,7 @@ class TicketKeys:
     def __init__(self, side_channel: SideChannel) -> None:
         self._side_channel = side_channel
         self._signing = "", ""
+        self._unknown_id = ""
         self._signing_until = self._fetched_at = -math.inf
         self._valid: dict[str, tuple[str, float]] = {}
         """By id: the key, and when it expires."""
@@ -41,12 +42,15 @@ class TicketKeys:
                     f"the service was not called, because a node did not issue a ticket key ({error}). Upgrade any "
                     "node that runs raftcoord 0.4 or earlier"
                 ) from None
+            if found["id"] == self._unknown_id:
+                each_s = min(_ANSWER_S, seconds / 4)
+                found = await requests.send(lambda nodes: nodes.ask_another(operations.TICKET_KEY, each_s)) or found
             self._signing, self._signing_until = (found["id"], found["key"]), monotonic() + _SIGNING_S
         return self._signing
 
-    def forget_signing(self) -> None:
-        """A service did not find the key, because its node has stopped or restarted."""
-        self._signing_until = -math.inf
+    def forget_signing(self, key_id: str = "") -> None:
+        """A service did not find the key, because its node has stopped or restarted, or it cannot reach that node."""
+        self._unknown_id, self._signing_until = key_id, -math.inf
 
     def known(self, key_id: str) -> str | None:
         key, expires_at = self._valid.get(key_id, (None, math.inf))
