@@ -111,7 +111,13 @@ def test_nested_services_commit_with_the_session(services: Services, url: str, l
 
 def test_caller_continues_after_each_kind_of_refusal(services: Services, post: Recorded) -> None:
     with services.order() as order:
-        for path, status in {"/tuple": 409, "/response": 410, "/abort": 404, "/refuse": 409}.items():
+        for path, status in {
+            "/tuple": 409,
+            "/text-status": 409,
+            "/response": 410,
+            "/abort": 404,
+            "/refuse": 409,
+        }.items():
             with pytest.raises(Declined), order.begin_nested():
                 order.http("stock", post, path)
             assert post.result == (status, "declined")
@@ -123,7 +129,7 @@ def test_caller_continues_after_each_kind_of_refusal(services: Services, post: R
 
 @pytest.mark.parametrize(
     "path",
-    ["crash", "stream", "text-status", "mistake/no-receipt", "mistake/no-run", "mistake/twice", "mistake/late-write"],
+    ["crash", "stream", "mistake/no-receipt", "mistake/no-run", "mistake/twice", "mistake/late-write"],
 )
 def test_errors_and_mistakes_of_the_service_abort(services: Services, post: Recorded, path: str) -> None:
     with pytest.raises(Aborted), services.order() as order, suppress(Aborted):

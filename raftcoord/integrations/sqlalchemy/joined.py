@@ -84,6 +84,8 @@ def run_joined(shared: SharedSession, work: Callable[[], _T], ticket: JoinTicket
 def _status(result: Any) -> int:
     """The status of a response, or of Flask's ``(body, status)``. If it misses an error, the caller aborts."""
     if type(result) is tuple and len(result) in (2, 3):
+        if isinstance(result[1], str) and result[1][:3].isdecimal():  # such as "409 CONFLICT"
+            return int(result[1][:3])
         return result[1] if isinstance(result[1], int) else _status(result[0])
     status = getattr(result, "status_code", None) if hasattr(result, "headers") else None
     return status if isinstance(status, int) else HTTPStatus.OK

@@ -214,5 +214,5 @@ class ServiceCalls:
 
 def declined(service: str, response: Any, txid: TxId) -> Declined:
     error = Declined(service, f"status {response.status_code}", txid)
-    error.response = response
+    error.response, error.args = response, (f"service {service!r} declined with status {response.status_code}",)
     return error

@@ -9,7 +9,7 @@ from typing import Any, Final
 from raftcoord.api.tickets import TICKET_HEADER, Ticket
 from raftcoord.errors import LocalProtocolError
 
-_REDIRECT_OPTIONS: Final = {"requests": "allow_redirects", "httpx": "follow_redirects"}
+_REDIRECT_OPTIONS: Final = {"requests": "allow_redirects", "httpx": "follow_redirects", "httpx2": "follow_redirects"}
 """By package. A redirect would hide the receipt, and pass the ticket on."""
 
 
