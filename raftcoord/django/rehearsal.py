@@ -251,9 +251,9 @@ class Rehearsal:
                 for alias, name in self._branches.items():
                     if connections[alias].needs_rollback:
                         raise self.aborted(NEEDS_ROLLBACK, name)
-                for name, hook in self._services.items():
+                for service, hook in self._services.items():
                     if not self._is_hook(hook):
-                        raise self.aborted("its call failed, or a savepoint around it was rolled back", name)
+                        raise self.aborted("its call failed, or a savepoint around it was rolled back", service)
                 self._operations.check_finished(self.aborted)
         finally:
             self._finish_work()

@@ -41,7 +41,7 @@ class Ledger:
             return None
 
     def why_incomplete(self, txid: str) -> str:
-        """What a task of this committed transaction waits for, or "". It blocks."""
+        """The reason why a task of this committed transaction must wait, or "". It blocks."""
         if self.outstanding is None:
             return "waits for a worker with credentials for the cluster, because its transaction has services"
         if monotonic() >= self._ask_at:
