@@ -364,7 +364,10 @@ class Sweep:
                 "correct the url",
             )
         elif gid.branch not in self._resources and gid.branch not in self._namesakes.served:
-            self._leave(gid, "cluster.yaml has no resource with that name; add it, and restart the resolver")
+            # The resolver of another service on this server may have started since the last reports were read.
+            age_ms = self._tracker.seen(gid, self._now()).age(self._now(), None) * 1000
+            if not self._namesakes.served or age_ms > 2 * limits.REPORT_EVERY_MS:
+                self._leave(gid, "cluster.yaml has no resource with that name; add it, and restart the resolver")
         elif each.here and self._tracker.seen(gid, self._now()).age(self._now(), None) > RESOLVER_ELSEWHERE_MS / 1000:
             self._leave(
                 gid,

@@ -61,7 +61,14 @@ def test_branch_of_another_project_on_the_same_server_is_no_problem(pg: PostgreS
         looking = Looking(pg, client, ours)
         with closing(looking.resource):
             assert looking.look().left
+            with pytest.MonkeyPatch.context() as patch:  # a running resolver first waits for newer reports
+                patch.setattr(limits, "REPORT_EVERY_MS", 60_000)
+                patch.setattr(looking.resource._namesakes, "served", {ours})
+                assert not looking.look().left
             patient = Looking(second, client, theirs, safety_s=600).resource
             with running([(patient, client)], threading.Event(), checks_work=False):
-                until(lambda: looking.resource.compare_with_others() or not looking.look().left)
+                until(lambda: looking.resource.compare_with_others() or theirs in looking.resource._namesakes.served)
+            with pytest.MonkeyPatch.context() as patch:
+                patch.setattr(limits, "REPORT_EVERY_MS", 0)
+                assert not looking.look().left
         second.roll_back_by_hand(gid)

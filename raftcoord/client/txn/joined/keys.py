@@ -44,7 +44,8 @@ class TicketKeys:
                 ) from None
             if found["id"] == self._unknown_id:
                 each_s = min(_ANSWER_S, seconds / 4)
-                found = await requests.send(lambda nodes: nodes.ask_another(operations.TICKET_KEY, each_s)) or found
+                another = await requests.send(lambda nodes: nodes.ask_another(operations.TICKET_KEY, each_s))
+                found = another or found
             self._signing, self._signing_until = (found["id"], found["key"]), monotonic() + _SIGNING_S
         return self._signing
 
