@@ -56,7 +56,7 @@ class Namesakes:
     def compare(self, reports: Iterable[Mapping[str, Any]]) -> None:
         """Look for other databases in the reports that a node has received."""
         live = [each for each in reports if each["ago_ms"] < limits.REPORT_SILENT_MS]
-        self.served = frozenset(each["branch"] for each in live)
+        self.served = frozenset(each["branch"] for each in live) or self.served  # a restarted node has no reports yet
         if not self._own:
             return
         prefixes = {each["reporter"][: len(self._own[-1])] for each in live if each["branch"] == self._name}

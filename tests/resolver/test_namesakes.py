@@ -70,5 +70,6 @@ def test_branch_of_another_project_on_the_same_server_is_no_problem(pg: PostgreS
                 until(lambda: looking.resource.compare_with_others() or theirs in looking.resource._namesakes.served)
             with pytest.MonkeyPatch.context() as patch:
                 patch.setattr(limits, "REPORT_EVERY_MS", 0)
+                looking.resource._namesakes.compare([])  # from a node that has just restarted
                 assert not looking.look().left
         second.roll_back_by_hand(gid)

@@ -111,11 +111,10 @@ class ServiceCalls:
             raise self._fail(call, "the service received no ticket; the function and any gateway must send its header")
         if receipt is None or receipt.call_id != call.ticket.call_id:
             self.forbids_retry = True
-            raise self._fail(
-                call,
-                f"status {status} without a receipt; a view that lacks join=True may have committed alone",
-                AbortCause.NO_ANSWER if status in _GATEWAY_STATUSES else AbortCause.REFUSED,
-            )
+            reason = f"status {status} without a receipt"
+            if status in _GATEWAY_STATUSES:
+                raise self._fail(call, f"{reason}; the service may be down", AbortCause.NO_ANSWER)
+            raise self._fail(call, f"{reason}; a view that lacks join=True may have committed alone")
         call.branches = receipt.branches
         if receipt.state is ReceiptState.DECLINED and not receipt.branches:
             self._succeed(call, receipt.state)
