@@ -124,6 +124,7 @@ def compared() -> PrintedTable:
         plain=plain,
         coordinated=coordinated,
         round_trips={"plain": 5.0, "coordinated": 5.1},
+        round_trip_ms=1.42,
         **ratios,
     )
     return bench._databases_table(SimpleNamespace(results=[each]))  # type: ignore[arg-type]

@@ -26,8 +26,9 @@ class Pooler:
         if binary is None:
             raise ServerNotInstalled("no pgbouncer was found (apt-get install pgbouncer)", "PgBouncer")
         (self.port,) = free_ports(1)
-        users, settings = server.directory / "users", server.directory / "pgbouncer.ini"
-        self.log = server.directory / "pgbouncer.log"
+        users, settings, self.log = (  # parallel tests share the server's directory
+            server.directory / f"pgbouncer-{self.port}.{suffix}" for suffix in ("users", "ini", "log")
+        )
         users.write_text('"postgres" ""\n"pooled_app" ""\n')
         settings.write_text(
             f"[databases]\n* = host=127.0.0.1 port={server.port}\n"

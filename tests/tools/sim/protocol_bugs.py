@@ -285,13 +285,13 @@ plant(
 )
 
 
-def _all_at_the_first(self: Any, txid: Any, branch: str) -> None:
+def _all_at_the_first(self: Any, txid: Any, branch: str, **_: bool) -> None:
     decision = self._replica.ledger.decision(txid)
     for each in decision.outstanding if decision is not None else ():
         _add(self, txid, each)
 
 
-def _of_another(self: Any, txid: Any, branch: str) -> None:
+def _of_another(self: Any, txid: Any, branch: str, **_: bool) -> None:
     decision = self._replica.ledger.decision(txid)
     others = [name for name in decision.outstanding if name != branch] if decision is not None else []
     _add(self, txid, others[0] if others else branch)
@@ -301,7 +301,7 @@ _add = Completion.add
 plant("complete before the last acknowledgement", (Completion, "add", _all_at_the_first))
 plant("an acknowledgement taken from another branch", (Completion, "add", _of_another))
 plant("the request to abort a branch has no name", (port_rpc, "_METHOD", {Verdict.COMMIT: "commit"}))
-plant("acknowledgements are not recorded", (Completion, "add", lambda self, txid, branch: None))
+plant("acknowledgements are not recorded", (Completion, "add", lambda self, txid, branch, **_: None))
 
 
 def _driven_as_seen(self: Any, txid: Any, branch: str) -> bool:
