@@ -105,7 +105,10 @@ class Play(failure_points.Hook):
                 self.start(self._deliver)
                 self._wait_for_threads()
                 self._settle()
-        self.committed = [each for each in self._roots() if self._decision(each).get("state") is State.COMMITTED]
+        resolve = self.world.operator.resolve  # SHOW reads one node, which may be behind
+        self.committed = [
+            each for each in self._roots() if resolve(each.txid, timeout=_PATIENCE_S).state is State.COMMITTED
+        ]
         self.problems += rules.problems(self)
 
     def request(self, request: Request) -> None:
