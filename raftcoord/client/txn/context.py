@@ -11,6 +11,7 @@ from contextvars import ContextVar, Token
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 from weakref import ref
 
+from raftcoord._internal import failure_points
 from raftcoord._internal.failure_points import Point
 from raftcoord.client.txn.services import ClientServices
 from raftcoord.errors import InDoubt, LocalProtocolError
@@ -99,11 +100,14 @@ class TransactionBlock:
             self._coordinator.home = self._home = HomeBranch(self._coordinator, self._services, request)
         return self._home
 
-    def _home_for_work(self) -> HomeBranch:
+    def _begin_work(self) -> None:
         self._check_open()
         self._operations.warn_in_step()
         if self.before_work is not None:
             self.before_work()
+
+    def _home_for_work(self) -> HomeBranch:
+        self._begin_work()
         return self._home_branch()
 
     def _step(self, step: Step[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Coroutine[Any, Any, Any]:
@@ -123,14 +127,12 @@ class TransactionBlock:
         return await self._end_http(call, response)
 
     async def _begin_http(self, service: str) -> ServiceCall:
-        self._check_open()
-        self._operations.warn_in_step()
-        if self.before_work is not None:
-            self.before_work()
+        self._begin_work()
         return await self._coordinator.begin_http(service)
 
     async def _end_http(self, call: ServiceCall, response: _T) -> _T:
-        await self._coordinator.reach(Point("after", "http", call.ticket.resource))
+        if hook := failure_points.hook:
+            await hook.in_transaction(Point("after", "http", call.ticket.resource), self._coordinator)
         self._coordinator.service_calls.end(call, response)
         return response
 

@@ -25,6 +25,7 @@ from raftcoord.client.txn.coordinator import ClientCoordinator
 from raftcoord.client.txn.operations import Operation
 from raftcoord.client.txn.request import Request
 from raftcoord.client.txn.services import ClientServices
+from raftcoord.databases.database import identity_of
 from raftcoord.databases.programs import SqlError, SqlProgram, Statement
 from raftcoord.databases.session import DriverSession
 from raftcoord.errors import AbortCause, ConfigError, RaftcoordError, Unavailable
@@ -33,7 +34,7 @@ from raftcoord.steps import context, tables, values
 from raftcoord.steps.functions import Step, Task, task_arguments
 from raftcoord.steps.jobs import Jobs
 from raftcoord.steps.states import ALL_BRANCHES, CANCELLED, Job, JobState, first_owner
-from raftcoord.steps.store import Store, identity_of
+from raftcoord.steps.store import Store
 from raftcoord.steps.tables import UNDO, is_locked
 from raftcoord.types import Payload, TxId
 
@@ -341,7 +342,7 @@ class HomeBranch:
         """Verify the home's branch, and write the key and ``rows``."""
         if branch.facts.home is not store:
             is_same_kind = branch.session.database.name == store.database.name
-            identity = await self._coordinator.run_in(branch, identity_of(store)) if is_same_kind else ""
+            identity = await self._coordinator.run_in(branch, identity_of(store.database)) if is_same_kind else ""
             if not identity or not await self.outside(store.has_identity, identity):
                 raise ConfigError(
                     f"the connection enlisted as {store.resource.name!r} and that resource's URL "

@@ -5,18 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from http import HTTPStatus
-from typing import Any, Final, TypeVar, cast
+from typing import Any, TypeVar, cast
 
 from raftcoord.api.tickets import TICKET_HEADER
-from raftcoord.client.txn.joined.join import InvalidTicket, Join, refuse
+from raftcoord.client.txn.joined.join import InvalidTicket, Join, is_temporary, refuse
 from raftcoord.client.txn.request import KeyOptions
 from raftcoord.errors import LocalProtocolError
 from raftcoord.integrations.idempotency import ErrorResponse
 from raftcoord.integrations.sqlalchemy.shared import SharedSession
 
 _T = TypeVar("_T")
-
-_TEMPORARY: Final = (HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_MANY_REQUESTS)
 
 
 class JoinTicket:
@@ -34,7 +32,7 @@ class JoinTicket:
 
     def receipt(self, status: int) -> dict[str, str]:
         """Return the headers to send with the final response, which has this status. Errors need them too."""
-        if not self._is_used and status < HTTPStatus.INTERNAL_SERVER_ERROR and status not in _TEMPORARY:
+        if not self._is_used and not is_temporary(status):
             with suppress(InvalidTicket), self._use().running():
                 raise refuse(f"it got status {status} before the view ran, for example in validation or authentication")
         return self._join.headers(status)

@@ -13,10 +13,9 @@ from raftcoord._internal.env import monotonic
 from raftcoord.api import operations
 from raftcoord.api.problems import DATABASE_TAG, database_prefix
 from raftcoord.client.transport.side_channel import SideChannel
+from raftcoord.databases.database import identity_of
 from raftcoord.databases.owners import Owner
-from raftcoord.databases.programs import text_of
 from raftcoord.databases.resource_config import ResourceConfig
-from raftcoord.databases.session import execute
 from raftcoord.errors import ConfigError, Unavailable
 
 _REPORT_S: Final = limits.REPORT_EVERY_MS / 1000
@@ -121,7 +120,7 @@ class Admission:
                 session.run(dialect.create_marks())  # a SQLite file otherwise gets the table with its first branch
             if named_ms is not None and not session.run(dialect.has_join_flag(self._owner)):
                 session.run(dialect.add_owner(self._owner.join_flag))
-            identity = execute(session, session.database.statements.steps.identity, reads=True).rows[0][0]
+            identity = session.run(identity_of(session.database))
         if (prefix := "" if named_ms is None else database_prefix(named_ms)) != self._prefix:
             self._valid_until = -math.inf
-        self._prefix, self.identity, self._read_at = prefix, text_of(identity), monotonic()
+        self._prefix, self.identity, self._read_at = prefix, identity, monotonic()

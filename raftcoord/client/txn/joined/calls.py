@@ -182,9 +182,9 @@ class ServiceCalls:
             elif len(names) > limits.TICKET_NAMES_MAX:
                 self._fail(call, f"a transaction with services can have at most {limits.TICKET_NAMES_MAX} branches")
 
-    async def finish(self, names: Collection[str], seconds: float) -> None:
+    async def finish(self, seconds: float) -> None:
         """After the decision: have the resolvers carry it out now, and wait for them."""
-        until, failures = self._io.time() + max(seconds, _FINISH_S), 0
+        names, until, failures = self.prepared, self._io.time() + max(seconds, _FINISH_S), 0
         while names and not self.are_finished:
             if self._io.time() >= until:
                 _log.warning(
@@ -194,7 +194,7 @@ class ServiceCalls:
                 )
                 return
             with suppress(RaftcoordError):
-                await self._services.requests.ask(operations.FINISH, self._txid, tuple(names), seconds=_FINISH_S)
+                await self._services.requests.ask(operations.FINISH, self._txid, names, seconds=_FINISH_S)
                 self.are_finished = True
                 return
             await self._io.sleep(backoff(failures, 0.01, 0.2))

@@ -18,8 +18,6 @@ from raftcoord.errors import Aborted, ConfigError, Declined, KeyReused, LocalPro
 
 _log: Final = RateLimitedLogger(logging.getLogger("raftcoord.http"), monotonic)
 
-_TEMPORARY_STATUSES: Final = (408, 429)
-
 
 class InvalidTicket(Refused):
     """The request cannot join its caller's transaction."""
@@ -108,13 +106,18 @@ class Join:
             return ReceiptState.INVALID
         if error is None or error is not self._view_error:
             return ReceiptState.INVALID if isinstance(error, Refused | Declined) else ReceiptState.FAILED
-        if self.is_doomed or isinstance(error, Unavailable) or status >= 500 or status in _TEMPORARY_STATUSES:
+        if self.is_doomed or isinstance(error, Unavailable) or is_temporary(status):
             return ReceiptState.FAILED
         if has_nested or status < 400:
             why = "refused after a nested call had prepared" if has_nested else f"rolled back with status {status}"
             _log.warning("a joined view %s, so its caller must abort", why)
             return ReceiptState.INVALID
         return ReceiptState.DECLINED
+
+
+def is_temporary(status: int) -> bool:
+    """Whether a request that got this status may succeed in a new transaction."""
+    return status >= 500 or status in (408, 429)
 
 
 def refuse(reason: str) -> InvalidTicket:
