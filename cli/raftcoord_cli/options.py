@@ -216,7 +216,7 @@ def _discover(ctx: click.Context, url: str) -> Config:
 def _from_environment(ctx: click.Context, path: Path) -> Config:
     from dataclasses import replace
 
-    from raftcoord.client import environment
+    from raftcoord.api import environment
     from raftcoord.config import Config
 
     url = environment.cluster_source().url

@@ -17,6 +17,8 @@ _LOOK_S: Final = 0.01
 
 def fast() -> Callable[[], asyncio.AbstractEventLoop] | None:
     """The factory of uvloop's event loops, or None without uvloop. ``asyncio.Runner`` accepts both."""
+    if greenlets.current() is not None:  # uvloop would block every other greenlet
+        return None
     try:
         import uvloop
     except ImportError:

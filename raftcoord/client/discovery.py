@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from raftcoord.client.environment import URL, credentials_file
+from raftcoord.api.environment import URL, credentials_file
 from raftcoord.client.synchronous import Client
 from raftcoord.config import Address, Config, NodeConfig, parse_url
 from raftcoord.errors import Unavailable

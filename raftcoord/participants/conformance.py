@@ -21,7 +21,8 @@ from __future__ import annotations
 import time
 import unittest
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Final
 from unittest import mock
@@ -37,6 +38,7 @@ from raftcoord.participants.interface import (
     Request,
     WrongCluster,
 )
+from raftcoord.participants.outages import is_outage
 from raftcoord.participants.participant_under_test import (
     CLUSTER,
     ParticipantUnderTest,
@@ -114,6 +116,10 @@ class ParticipantConformance:
 
     def crash(self, participant: Participant) -> None:
         """Release the resources that a process exit would release, such as file locks. Do not call ``close``."""
+
+    def outage(self, directory: Path) -> AbstractContextManager[object]:
+        """Return a context manager that stops the store of the participant in ``directory``, and then restarts it."""
+        raise Skipped("this test needs to stop the participant's store; to run it, implement the `outage` method")
 
     @contextmanager
     def later(self) -> Iterator[None]:
@@ -346,6 +352,34 @@ class ParticipantConformance:
         """Obligation 10."""
         identities = [identity for subject in self._subjects(tmp_path) if (identity := subject.identity())]
         must(len(set(identities)) == len(identities), 10, "two states have the same identity: use random digits")
+
+    # -- 11: outages of the store ---------------------------------------------------------------------------------
+
+    def test_participant_recovers_from_store_outage(self, tmp_path: Path) -> None:
+        """Obligation 11."""
+        directory, txid = tmp_path / "outage", TxId.new()
+        directory.mkdir()
+        subject = ParticipantUnderTest(self, directory, crashing=False)
+        try:
+            subject.must_prepare(txid, self.good_payload(1))
+            with self.outage(directory):
+                try:
+                    (reply,) = subject.run([Commit(txid)]).values()
+                except Exception as error:
+                    raise AssertionError(f"obligation 11: run() raised {error!r} instead of returning it") from error
+                must(not isinstance(reply, NotPrepared), 11, "commit reported an outage as NotPrepared")
+                for call in subject.identity, partial(subject.join, CLUSTER), subject.prepared:
+                    try:
+                        call()
+                    except Exception as error:
+                        must(is_outage(error), 11, f"{error!r} is not recognised as an outage; raise StorageError")
+            for _ in range(3):  # a driver may detect a closed connection only by using it
+                if reply is not None:
+                    (reply,) = subject.run([Commit(txid)]).values()
+            must(reply is None, 11, f"commit still fails after the outage: {reply}")
+            must(subject.observe() == self._alone(tmp_path / "alone"), 11, "the commit did not take effect once")
+        finally:
+            subject.drop()
 
     # -- batches --------------------------------------------------------------------------------------------------
 

@@ -33,6 +33,8 @@ Obligations
     store them before you return them, and never change them. Instances that share the state return the same digits. The
     cluster accepts one identity per name, so that an empty or restored state cannot take over branches that it does not
     contain. A copy of the state has the same identity, so never run it while the original is running.
+11. While the store is unavailable, methods raise ``StorageError`` or the driver's connection error, and the worker
+    waits. They must work again when the store is back, without a restart. ``run`` returns such errors as replies.
 
 ``raftcoord.core.participant.TABLE`` lists the state transitions for obligations 4, 5, 6 and 8.
 """
@@ -49,6 +51,7 @@ from raftcoord._internal.user_code import run_to_end
 from raftcoord.core.participant import ParticipantFailed
 from raftcoord.errors import ConfigError, LocalProtocolError, RaftcoordError
 from raftcoord.participants.functions import check_parameters
+from raftcoord.participants.outages import StoreUnavailable, describe, is_outage
 from raftcoord.types import Payload, TxId, Vote
 
 __all__ = [
@@ -180,7 +183,8 @@ class Participant(abc.ABC):
         call. A Prepare must be answered no later than the first call after its deadline. The worker calls ``run`` with
         an empty list at the time that ``due_ms`` returns.
 
-        An exception stops the worker, so raise one only if the participant must be restarted.
+        An exception stops the worker, so raise one only if the participant must be restarted. If it reports an
+        outage and ``serve`` was given a function, ``serve`` creates a new participant instead of exiting.
 
         Returns:
             A list of ``(request, reply)`` pairs, where ``request`` is the same object that was passed in a batch. The
@@ -229,8 +233,13 @@ class Participant(abc.ABC):
                 case Abort(txid):
                     run_to_end(self.abort, txid)
         except Exception as error:
-            return failure_of(self, request, error)
+            return self._reply_to_error(request, error)
         return None
+
+    def _reply_to_error(self, request: Request, error: Exception) -> RaftcoordError:
+        if not isinstance(error, RaftcoordError) and is_outage(error):
+            return StoreUnavailable(f"{type(self).__name__} failed with {describe(error)}")
+        return failure_of(self, request, error)
 
 
 def failure_of(participant: Participant, request: Request, error: Exception) -> RaftcoordError:

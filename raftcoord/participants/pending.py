@@ -42,8 +42,11 @@ class PreparedCache:
         """The branch has ended."""
         self._txids.discard(txid)
 
-    def refresh(self, read: Callable[[], Collection[TxId]]) -> Collection[TxId]:
-        """The list that ``read`` returns, or the cached one if it fails."""
+    def refresh(self, read: Callable[[], Collection[TxId]], trouble: Callable[[], str]) -> Collection[TxId]:
+        """Return the result of ``read``, or the cached list if it fails.
+
+        ``trouble`` is the participant's ``state_trouble``. The worker logs the outages that it reports.
+        """
         try:
             before = self._txids.copy()  # other threads may add branches while the list is read
             found = set(read())
@@ -51,7 +54,7 @@ class PreparedCache:
             self._txids |= found
             self._failed = False
         except (StorageError, ParticipantFailed) as error:
-            if not self._failed:
+            if not self._failed and not trouble():
                 _log.warning("the prepared branches cannot be listed; trying again: %s", sanitize(error))
             self._failed = True
         return tuple(self._txids)

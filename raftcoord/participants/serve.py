@@ -1,6 +1,7 @@
 """Run a participant as a process: ``serve(participant, "till", Config.load("cluster.yaml"))``.
 
-Pass a list of configurations to serve several clusters.
+Pass a list of configurations to serve several clusters, or none to use RAFTCOORD_URL or RAFTCOORD_CONFIG. In a web
+process, call ``serve_in_thread`` instead.
 
 On SIGTERM or SIGINT, the process finishes its running requests, sends their replies and exits. The caller must close
 the participant. uvloop is used if it is installed (the "fast" extra).
@@ -15,7 +16,6 @@ import asyncio
 import logging
 import os
 import re
-import sqlite3
 import sys
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -23,33 +23,46 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
-from typing import Final, cast
+from typing import Final, NamedTuple
 
 from raftcoord._internal import logs, loops, permissions
-from raftcoord._internal.env import Env, monotonic
-from raftcoord._internal.sanitize import RateLimitedLogger
+from raftcoord._internal.env import Env
+from raftcoord._internal.sanitize import sanitize
 from raftcoord._internal.user_code import await_result, run_to_end
+from raftcoord.api import environment
 from raftcoord.api.roster import NodeAddress
-from raftcoord.config import Address, Config, load_clusters
-from raftcoord.databases.programs import ConnectionLost, LoginRefused
-from raftcoord.errors import ConfigError, LocalProtocolError, RaftcoordError, StorageError
+from raftcoord.config import Address, Config, load_clusters, parse_url
+from raftcoord.errors import ConfigError, LocalProtocolError, RaftcoordError
 from raftcoord.participants.clusters import parts_of, warn_of_others
 from raftcoord.participants.functions import check_parameters
 from raftcoord.participants.interface import Participant
+from raftcoord.participants.outages import describe, is_outage
 from raftcoord.participants.sqlite import SqliteParticipant
-from raftcoord.participants.worker import Worker
+from raftcoord.participants.worker import Worker, refuse_class
 from raftcoord.processes import daemon
 from raftcoord.storage.known_members import is_grown, members_of
 from raftcoord.tls.keyring import Keyring, keyring_for
 from raftcoord.tls.principals import Principal, Role
 from raftcoord.types import checked_name
 
-__all__ = ["accounts_of", "ready_line", "run", "serve", "serve_accounts", "serve_http"]
+__all__ = ["accounts_of", "ready_line", "run", "serve", "serve_accounts", "serve_http", "serve_in_thread"]
 
 _log: Final = logging.getLogger("raftcoord.participants")
 
 _AMOUNT: Final = re.compile(r"-?[0-9]{1,19}", re.ASCII)
 _SEVERAL_ACCOUNTS: Final = re.compile(r"=\s*-?[0-9]+\s*[,; ]")
+_RESTART_S: Final = 1.0
+_STOP_S: Final = 10.0
+"""How long a stopping process waits for the running requests of a participant's thread."""
+
+
+class _Cluster(NamedTuple):
+    """How to connect to a cluster. ``name`` is empty if only a URL is known."""
+
+    name: str
+    addresses: Sequence[NodeAddress]
+    keyring: Keyring | None
+    allow_remote: bool
 
 
 def _print(ready: str) -> None:
@@ -69,7 +82,7 @@ def ready_line(name: str, cluster: str = "") -> str:
 def serve(
     participant: Participant | Callable[[], Participant],
     name: str,
-    config: Config | Iterable[Config],
+    config: Config | Iterable[Config] | None = None,
     on_ready: Callable[[str], None] = _print,
     *,
     metrics: Address | None = None,
@@ -82,7 +95,8 @@ def serve(
         participant: A Participant, or a function that creates one. While the database is unreachable, the error is
             logged and the function is retried every second. If the database refuses the login, the process exits.
         name: The participant's name in transactions.
-        config: The configuration of one cluster, or a list of configurations.
+        config: The configuration of one cluster, or a list of configurations. The default is the cluster in
+            RAFTCOORD_URL or RAFTCOORD_CONFIG.
         on_ready: Called with ``ready_line`` when the first node of a cluster accepts the participant.
         metrics: The address at which to serve Prometheus metrics. Requires the ``http`` extra.
 
@@ -100,7 +114,7 @@ def serve(
 def run(
     participant: Participant | Callable[[], Participant],
     name: str,
-    config: Config | Iterable[Config],
+    config: Config | Iterable[Config] | None = None,
     on_ready: Callable[[str], None] = _print,
     *,
     metrics: Address | None = None,
@@ -113,60 +127,155 @@ def run(
         WrongCluster: The participant's state belongs to another cluster.
         StorageError: The participant's storage failed.
     """
-    checked_name(name, "participant")
     check_parameters(on_ready, ["line"])
-    principal = Principal(Role.PARTICIPANT, name)
-    clusters = [(each, keyring_for(each.tls, principal=principal)) for each in load_clusters(config)]
-    if isinstance(participant, Participant | type):  # the worker refuses a class
-        loops.run(_serve(cast("Participant", participant), name, clusters, on_ready, metrics))
-        return
-    check_parameters(participant, ())
-    created = daemon.wait_for(f"the database of participant {name}", partial(run_to_end, participant), _outage)
-    if created is not None:
-        try:
-            loops.run(_serve(created, name, clusters, on_ready, metrics))
-        finally:
-            run_to_end(created.close)
+    _run(participant, name, _clusters(name, config), on_ready, metrics)
+
+
+def serve_in_thread(
+    participant: Participant | Callable[[], Participant],
+    name: str,
+    config: Config | Iterable[Config] | None = None,
+    *,
+    credentials: str | Path | None = None,
+) -> Callable[[], None]:
+    """Serve a participant from a background thread until the process exits, and then close it.
+
+    The call returns immediately. Every worker of a web server can make it, if the participant's instances share their
+    store. A forked process does not inherit the thread.
+
+    Args:
+        participant: A function that creates the participant. If the function or the participant fails, the error is
+            logged and the function is called again. You can also pass a Participant, which is not restarted.
+        name: The participant's name in transactions.
+        config: The configuration of one cluster, or a list of configurations. The default is the cluster in
+            RAFTCOORD_URL or RAFTCOORD_CONFIG.
+        credentials: The file with the participant's certificate or token. The default is RAFTCOORD_CREDENTIALS. Pass it
+            if the process also has a client, which needs different credentials.
+
+    Returns:
+        A function that stops the participant early.
+
+    Raises:
+        ConfigError: No cluster is configured, or the credentials are not this participant's.
+
+    Example:
+        serve_in_thread(lambda: Stock("stock", "redis://localhost"), "stock")
+    """
+    _check_participant(participant)
+    clusters, stopping, pid = _clusters(name, config, credentials), threading.Event(), os.getpid()
+    can_restart = not isinstance(participant, Participant)
+
+    def supervise() -> None:
+        logged = ""
+        while not stopping.is_set():
+            try:
+                _run_until(stopping, participant, name, clusters)
+            except Exception as error:
+                if logged != (logged := describe(error)):
+                    _log.error(
+                        "participant %s is not running, %s: %s",
+                        name,
+                        "and is retried every second" if can_restart else "until this process is restarted",
+                        sanitize(logged, 1000),
+                        exc_info=not isinstance(error, RaftcoordError),
+                    )
+            if not can_restart:
+                return
+            stopping.wait(_RESTART_S)
+
+    def stop() -> None:
+        if os.getpid() == pid:
+            stopping.set()
+            thread.join(_STOP_S)
+
+    thread = threading.Thread(target=supervise, name=f"raftcoord participant {name}", daemon=True)
+    thread.start()
+    # The worker needs its executors to stop, and they shut down before atexit handlers run.
+    threading._register_atexit(stop)  # type: ignore[attr-defined]
+    return stop
 
 
 def run_until(stop: threading.Event, given: Participant | Callable[[], Participant], name: str, config: Config) -> None:
     """Like ``run``, for a thread: serve until ``stop`` is set, and then close the participant."""
-    keyring = keyring_for(config.tls, principal=Principal(Role.PARTICIPANT, checked_name(name, "participant")))
-    log = RateLimitedLogger(_log, monotonic)
-    participant = given if isinstance(given, Participant) else None
-    while participant is None:
-        try:
-            participant = run_to_end(cast("Callable[[], Participant]", given))
-        except StorageError as error:
-            if not (why := _outage(error)):
-                raise
-            log.warning("waiting for the database of participant %s: %s", name, why)
-            if stop.wait(1.0):
-                return
-        else:
-            if not isinstance(participant, Participant):
-                raise LocalProtocolError(f"the function for participant {name} must return a Participant")
+    _run_until(stop, given, name, _clusters(name, config))
 
-    def on_stop(end: Callable[[], None]) -> None:
-        if stop.is_set():
-            end()
-        else:
-            asyncio.get_running_loop().call_later(0.1, on_stop, end)
 
+def _run_until(
+    stop: threading.Event, given: Participant | Callable[[], Participant], name: str, clusters: Sequence[_Cluster]
+) -> None:
     try:
-        loops.run(_serve(participant, name, [(config, keyring)], partial(_log.info, "%s"), None, on_stop))
+        source = given if isinstance(given, Participant) else partial(given)  # `raftcoord worker` accepts a class
+        _run(source, name, clusters, partial(_log.info, "%s"), None, stop)
     finally:
-        run_to_end(participant.close)
+        if isinstance(given, Participant):
+            run_to_end(given.close)
 
 
-def _outage(error: Exception) -> str:
-    """Why the participant's database cannot be reached, or "" if waiting does not help: it refuses the login,
-    or is a file.
-    """
-    cause = error.__cause__ or error.__context__  # `raise ... from None` sets the context too
-    if not isinstance(error, StorageError) or not isinstance(cause, ConnectionLost) or isinstance(cause, LoginRefused):
-        return ""
-    return "" if isinstance(cause.__context__, sqlite3.Error) else str(cause)
+def _run(
+    given: Participant | Callable[[], Participant],
+    name: str,
+    clusters: Sequence[_Cluster],
+    on_ready: Callable[[str], None],
+    metrics: Address | None,
+    stop: threading.Event | None = None,
+) -> None:
+    """Serve until ``stop`` is set or, without it, until a signal arrives."""
+    _check_participant(given)
+    store, names = f"the database of participant {name}", [each.name for each in clusters]
+    created = ExitStack()
+
+    def start() -> list[Participant]:
+        created.close()
+        participant = given if isinstance(given, Participant) else run_to_end(given)
+        if not isinstance(participant, Participant):
+            raise LocalProtocolError(f"the function for participant {name} must return a Participant")
+        if participant is not given:
+            created.callback(run_to_end, participant.close)
+        warn_of_others(participant, name, names)
+        return parts_of(participant, names)
+
+    with created:
+        while parts := daemon.wait_for(store, start, lambda error: describe(error) if is_outage(error) else "", stop):
+            try:
+                loops.run(_serve(parts, name, clusters, on_ready, metrics, stop))
+                return
+            except Exception as error:
+                # After an exception from ``run``, the object's memory may differ from its store.
+                if isinstance(given, Participant) or not is_outage(error):
+                    raise
+                _log.warning("participant %s lost its store, and is restarted: %s", name, sanitize(describe(error)))
+            if (stop or threading.Event()).wait(_RESTART_S):
+                return
+
+
+def _check_participant(given: Participant | Callable[[], Participant]) -> None:
+    refuse_class(given)
+    if not isinstance(given, Participant):
+        check_parameters(given, ())
+
+
+def _clusters(
+    name: str, config: Config | Iterable[Config] | None, credentials: str | Path | None = None
+) -> list[_Cluster]:
+    """Return the clusters in ``config``, or the one in the environment. Raises ConfigError."""
+    principal = Principal(Role.PARTICIPANT, checked_name(name, "participant"))
+    if config is None:
+        url, file = environment.cluster_source()
+        if url:
+            keyring = keyring_for(None, credentials or environment.credentials_file(), principal)
+            return [_Cluster("", [NodeAddress(each.host, each.port) for each in parse_url(url)], keyring, True)]
+        if file is None:
+            raise ConfigError(
+                f"no cluster is configured for participant {name}; set RAFTCOORD_URL=raftcoord://HOST or "
+                "RAFTCOORD_CONFIG=cluster.yaml, or pass a Config"
+            )
+        config = Config.load(file)
+    return [
+        _Cluster(
+            each.cluster, _addresses(each), keyring_for(each.tls, credentials, principal), each.allows_remote_nodes
+        )
+        for each in load_clusters(config)
+    ]
 
 
 def serve_accounts(
@@ -261,40 +370,47 @@ def _account(text: str) -> tuple[str, int]:
 
 
 async def _serve(
-    participant: Participant,
+    parts: Sequence[Participant],
     name: str,
-    clusters: Sequence[tuple[Config, Keyring | None]],
+    clusters: Sequence[_Cluster],
     on_ready: Callable[[str], None],
     metrics: Address | None,
-    on_stop: Callable[[Callable[[], None]], object] = loops.handle_stop_signals,
+    stopping: threading.Event | None,
 ) -> None:
     are_several = len(clusters) > 1
-    names = [each.cluster for each, _ in clusters]
-    warn_of_others(participant, name, names)
-    parts = parts_of(participant, names)
+    names = [each.name for each in clusters]
     with ExitStack() as ends:
         executor = ends.enter_context(ThreadPoolExecutor(1, f"participant {name}")) if are_several else None
         workers = [
             Worker(
                 part,
                 name,
-                _addresses(each),
+                each.addresses,
                 Env.real(),
-                cluster_name=each.cluster,
+                cluster_name=each.name,
                 executor=executor,
-                keyring=keyring,
+                keyring=each.keyring,
                 is_one_of_several=are_several,
-                allow_remote=each.allows_remote_nodes,
+                allow_remote=each.allow_remote,
             )
-            for part, (each, keyring) in zip(parts, clusters, strict=True)
+            for part, each in zip(parts, clusters, strict=True)
         ]
 
         def stop() -> None:
             for worker in workers:
                 worker.stop()
 
+        def poll(event: threading.Event) -> None:
+            if event.is_set():
+                stop()
+            else:
+                loop.call_later(0.1, poll, event)
+
         loop = asyncio.get_running_loop()
-        on_stop(stop)
+        if stopping is None:
+            loops.handle_stop_signals(stop)
+        else:
+            poll(stopping)
         if metrics is not None:
             from raftcoord.telemetry.metrics import served
 

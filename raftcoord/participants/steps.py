@@ -98,7 +98,7 @@ class DatabaseStep(_Step):
 
     def _finish(self, session: DriverSession, request: Commit | Abort, stored: StoredBranch) -> None:
         if isinstance(request, Abort):
-            self._finish_inside(session, request, stored)
+            self._finish_inside(session, request, session.connection, stored)
 
 
 class RemoteStep(_Step):

@@ -41,7 +41,7 @@ from raftcoord.api.overdue import OverdueWork, WorkKind
 from raftcoord.api.problems import ReportRequest
 from raftcoord.api.roster import LearnedMembers, NodeAddress
 from raftcoord.config import Address
-from raftcoord.errors import LocalProtocolError, Overloaded, StorageError
+from raftcoord.errors import ConfigError, LocalProtocolError, Overloaded, StorageError
 from raftcoord.participants.in_doubt import LEFT_S, PROGRAM, InDoubtBranches
 from raftcoord.participants.interface import (
     Abort,
@@ -56,6 +56,8 @@ from raftcoord.participants.interface import (
     check_methods,
 )
 from raftcoord.participants.links import IncomingRequest, WorkerLink
+from raftcoord.participants.outages import StoreUnavailable, describe, is_outage
+from raftcoord.participants.records import DatabaseBusy
 from raftcoord.rpc.codes import RpcError
 from raftcoord.rpc.connection import Connection
 from raftcoord.telemetry.counters import BranchTally
@@ -99,7 +101,14 @@ _HEAD_START_S: Final = 0.5
 """How long configured addresses have to show which members they lead to, before reported ones are dialed (s)."""
 
 _DUE_S_MAX: Final = 1.0
+_START_RETRY_S: Final = 1.0
 _REPORT_S: Final = limits.REPORT_EVERY_MS / 1000
+
+
+def refuse_class(given: object) -> None:
+    """Raise LocalProtocolError if a participant's class was passed instead of an instance."""
+    if isinstance(given, type):
+        raise LocalProtocolError(f"{given.__name__} is a class; pass an instance instead: {given.__name__}(...)")
 
 
 class Worker:
@@ -134,10 +143,7 @@ class Worker:
         is_one_of_several: bool = False,
         allow_remote: bool = True,
     ) -> None:
-        if isinstance(participant, type):
-            raise LocalProtocolError(
-                f"{participant.__name__} is a class; pass an instance instead: {participant.__name__}(...)"
-            )
+        refuse_class(participant)
         check_methods(participant)
         self.ready = asyncio.Event()
         self._participant = participant
@@ -161,7 +167,8 @@ class Worker:
         self._members_due = False
         self._cluster_name = cluster_name
         self._cluster = ""
-        self._join_failed = False
+        self._store_error = ""
+        """The outage that the participant's last call reported, or ""."""
         self._new_links: list[tuple[WorkerLink, Connection, str, str]] = []
         self._queue: deque[IncomingRequest] = deque()
         self._running: dict[int, IncomingRequest] = {}  # by id(request); the requests are kept here
@@ -202,7 +209,10 @@ class Worker:
         # With a separate thread for the batches, they do not wait for a sweep or for the join of another cluster.
         batches = ThreadPoolExecutor(1, f"participant {self._name} batches") if has_threads else executor
         try:
-            await self._introduce(executor)
+            while not await self._introduce(executor):
+                if self._stopping:
+                    break
+                await asyncio.sleep(_START_RETRY_S)
             for link in self._links:
                 link.start()
             self._set_timer("unconnected", loop.time() + UNCONNECTED_S, self._report_unconnected)
@@ -285,11 +295,15 @@ class Worker:
         self._queue.append(incoming)
         self._wake.set()
 
-    async def _introduce(self, executor: Executor) -> None:
-        """Get the identity and the cluster of the participant's state for the hello."""
+    async def _introduce(self, executor: Executor) -> bool:
+        """Add the participant's identity and cluster to the hello. Return False during an outage of its store."""
         loop = asyncio.get_running_loop()
-        self._hello["cluster"] = await loop.run_in_executor(executor, run_to_end, self._participant.cluster)
-        identity = await loop.run_in_executor(executor, run_to_end, self._participant.identity)
+        try:
+            self._hello["cluster"] = await loop.run_in_executor(executor, run_to_end, self._participant.cluster)
+            identity = await loop.run_in_executor(executor, run_to_end, self._participant.identity)
+        except Exception as error:
+            self._report_outage_or_raise(error)
+            return False
         if identity:
             self._hello["identity"] = identity
         else:
@@ -298,6 +312,7 @@ class Worker:
                 "name with different data; implement Participant.identity()",
                 self._name,
             )
+        return True
 
     # -- the cluster ----------------------------------------------------------------------------------------------
 
@@ -333,12 +348,8 @@ class Worker:
                 await self._check_cluster(executor, cluster)
             except (WrongCluster, LocalProtocolError) as error:
                 self._refuse(link, conn, error)
-            except StorageError as error:  # the link dials again, and the participant's other clusters are still served
-                if not self._join_failed:
-                    _log.warning(
-                        "participant %s cannot join its cluster yet; trying again: %s", self._label, sanitize(error)
-                    )
-                self._join_failed = True
+            except Exception as error:  # the link dials again, and the participant's other clusters are still served
+                self._report_outage_or_raise(error)
                 conn.close(f"the participant cannot use its state now: {error}")
             else:
                 if link.said_cluster not in ("", cluster):
@@ -426,6 +437,10 @@ class Worker:
         txid, tally = request.txid, self.tally
         if isinstance(reply, Vote):
             tally.votes[reply.kind] += 1
+        if isinstance(reply, StoreUnavailable | StorageError) and not isinstance(reply, DatabaseBusy):
+            self._store_error = describe(reply)
+        elif reply is None or (isinstance(reply, Vote) and reply.kind is VoteKind.YES):  # a no needs no store
+            self._store_error = ""
         match request, reply:
             case Prepare(), Vote(VoteKind.NO | VoteKind.READ_ONLY):
                 pass
@@ -454,9 +469,10 @@ class Worker:
                 self._doubts.failed(txid, str(error), asyncio.get_running_loop().time())
                 tally.retries += 1
                 tally.failed("outcome postponed")
-                self._log_postponed.warning(
-                    "participant %s could not finish transaction %s yet: %s", self._label, str(txid), error
-                )
+                if not self._state_trouble():
+                    self._log_postponed.warning(
+                        "participant %s could not finish transaction %s yet: %s", self._label, str(txid), error
+                    )
                 if conn is None:  # otherwise the node gets the error as the reply
                     self._report_postponed(txid, error_for_observers(error))
                 self._doubts.retry(txid, asyncio.get_running_loop().time())
@@ -469,17 +485,34 @@ class Worker:
             node.call(POSTPONED.methods[Role.PARTICIPANT], POSTPONED.encode(request), lambda *_: None)
 
     def _state_trouble(self) -> str:
-        return call_blocking(self._participant.state_trouble, advice="return the text directly")
+        try:
+            trouble = call_blocking(self._participant.state_trouble, advice="return the text directly")
+        except Exception as error:
+            if not is_outage(error):
+                raise
+            trouble = describe(error)
+        return trouble or self._store_error
+
+    def _report_outage_or_raise(self, error: Exception) -> None:
+        """Once the participant has started, only a ConfigError stops it. Before that, a bug does too."""
+        can_wait = self._cluster or isinstance(error, StorageError) or is_outage(error)
+        if isinstance(error, ConfigError) or not (can_wait or self._participant.state_trouble()):
+            raise error
+        self._store_error = describe(error)
+        self._check_state()
 
     def _check_state(self) -> None:
-        """Report to the nodes as long as the participant's state cannot be used, and once when it can be used again."""
-        has_trouble, now = bool(self._state_trouble()), asyncio.get_running_loop().time()
-        if has_trouble is (self._troubled_at is not None):
-            return
-        self._troubled_at = now if has_trouble else None
-        if has_trouble:
+        """Log the start and the end of an outage of the participant's store, and report both to the nodes."""
+        trouble, now = self._state_trouble(), asyncio.get_running_loop().time()
+        if trouble and self._troubled_at is None:
+            _log.warning("participant %s is waiting for its store: %s", self._label, sanitize(trouble))
+            self._troubled_at = now
             self._set_timer("sweep", now + TROUBLED_SWEEP_S, self._now_sweep)
-        self._report()
+            self._report()
+        elif not trouble and self._troubled_at is not None:
+            _log.warning("participant %s can use its store again, after %.0f s", self._label, now - self._troubled_at)
+            self._troubled_at = None
+            self._report()
 
     def _report(self) -> None:
         report, now = ReportRequest(self._name, 2 * self._hello["instance"]), asyncio.get_running_loop().time()
@@ -509,8 +542,15 @@ class Worker:
         self._sweep_due = False
         loop = asyncio.get_running_loop()
         before = self._doubts.txids()  # the list may lack a branch that is prepared while it is read
-        prepared = set(await loop.run_in_executor(executor, run_to_end, self._participant.prepared))
-        now = loop.time()
+        try:
+            prepared = set(await loop.run_in_executor(executor, run_to_end, self._participant.prepared))
+        except Exception as error:
+            if not self._cluster:  # the first sweep is part of a node's admission
+                raise
+            self._report_outage_or_raise(error)
+            self._set_timer("sweep", loop.time() + TROUBLED_SWEEP_S, self._now_sweep)
+            return
+        self._store_error, now = "", loop.time()
         for txid in sorted(before - prepared):
             self._doubts.drop(txid)
         # A step is listed while its call is still running. Its reply says how long to wait for the outcome.
@@ -531,7 +571,7 @@ class Worker:
             self._sweeping.add_done_callback(lambda _: self._wake.set())
 
     def _now_sweep(self) -> None:
-        self._sweep_due = True
+        self._sweep_due = bool(self._cluster)  # join must come first
         self._wake.set()
 
     def _plan_queries(self) -> None:

@@ -83,31 +83,40 @@ def in_threads(work: Mapping[str, Callable[[], object]], stop: threading.Event, 
         raise failed[0]
 
 
-def wait_for(what: str, attempt: Callable[[], _T], outage: Callable[[Exception], str]) -> _T | None:
-    """Call ``attempt`` every second until it succeeds, and return its result. Returns None after SIGTERM or SIGINT.
+def wait_for(
+    what: str, attempt: Callable[[], _T], outage: Callable[[Exception], str], stop: threading.Event | None = None
+) -> _T | None:
+    """Call ``attempt`` every second until it succeeds, and return its result. Return None if ``stop`` is set first.
 
-    ``outage`` returns the reason if an exception can be cured by waiting, which is logged; "" raises it. Call this in
-    the main thread.
+    ``outage`` returns the reason to log if waiting can fix an exception, or "" to raise it. Without ``stop``, SIGTERM
+    and SIGINT end the wait, and the caller must be the main thread.
     """
 
     def end(*_: object) -> NoReturn:
         raise KeyboardInterrupt  # also ends an attempt that hangs
 
     handlers = {signal.SIGTERM: end, signal.SIGINT: end, signal.SIGHUP: lambda *_: logs.on_hangup(end)}
-    earlier = {number: signal.signal(number, handler) for number, handler in handlers.items()}
+    earlier = {number: signal.signal(number, handler) for number, handler in handlers.items() if stop is None}
     log_at = 0.0
     try:
         while True:
             try:
-                return attempt()
+                result = attempt()
             except Exception as error:
                 why = outage(error)
                 if not why:
                     raise
+            else:
+                if log_at:
+                    _log.warning("%s is available", what)
+                return result
             if time.monotonic() >= log_at:
                 log_at = time.monotonic() + _REPEAT_S
                 _log.warning("waiting for %s: %s", what, sanitize(why))
-            time.sleep(_RETRY_S)
+            if stop is None:
+                time.sleep(_RETRY_S)
+            elif stop.wait(_RETRY_S):
+                return None
     except KeyboardInterrupt:
         return None
     finally:

@@ -1,6 +1,8 @@
 """The SQLite participant and a toy pass the conformance suite, and each broken toy fails one test."""
 
 import unittest
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -54,6 +56,12 @@ class TestToy(ParticipantConformance):
         assert isinstance(participant, Toy)
         return participant.shown()
 
+    @contextmanager
+    def outage(self, directory: Path) -> Iterator[None]:
+        (directory / "down").touch()
+        yield
+        (directory / "down").unlink()
+
 
 def failures_of(kind: type[Toy], tmp_path: Path) -> dict[str, str]:
     suite = TestToy()
@@ -98,6 +106,8 @@ MEANT: dict[type[Toy], str] = {
     toy_participants.ShowsTooEarly: "test_a_commit_takes_effect_and_lasts",
     toy_participants.LeavesATrace: "test_an_abort_leaves_no_trace",
     toy_participants.ListsTooFew: "test_a_yes_is_listed_as_prepared_until_its_outcome",
+    toy_participants.NeverReconnects: "test_participant_recovers_from_store_outage",
+    toy_participants.RaisesOutageFromRun: "test_participant_recovers_from_store_outage",
     toy_participants.LosesARequest: "test_a_batch_answers_each_request_once_and_lets_none_spoil_another",
 }
 

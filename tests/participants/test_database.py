@@ -8,6 +8,7 @@ import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -22,6 +23,7 @@ from raftcoord.errors import AbortCause, ConfigError, StorageError
 from raftcoord.participants.conformance import ParticipantConformance
 from raftcoord.participants.database import DatabaseParticipant, VoteNo
 from raftcoord.participants.interface import Abort, Commit, NotPrepared, Participant, ParticipantFailed, Prepare
+from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.types import TxId, Vote, VoteKind
 from tests.participants import seat_participant
 from tests.participants.seat_participant import AnySeats, Till
@@ -77,6 +79,24 @@ class TestMariaDb(SeatsConformance):
 @pytest.mark.nightly
 class TestMySql(SeatsConformance):
     kind = "mysql"
+
+
+@pytest.mark.slow("it restarts a server")
+def test_participant_recovers_from_database_restart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    class Suite(SeatsConformance):
+        @contextmanager
+        def outage(self, directory: Path) -> Iterator[None]:
+            server.kill()
+            yield
+            server.start()
+
+    server = DatabaseServer("postgresql")
+    try:
+        server.start()
+        monkeypatch.setenv(seat_participant.SERVER, server.url("{}"))
+        Suite().test_participant_recovers_from_store_outage(tmp_path)
+    finally:
+        server.stop()
 
 
 # -- kill -9
@@ -380,7 +400,7 @@ def test_a_batch_has_one_commit_and_its_requests_do_not_affect_each_other(
         return execute(self, statement)
 
     monkeypatch.setattr(SqliteSession, "execute", noted)
-    monkeypatch.setattr("raftcoord.participants.database._GROUP_S", 60.0)  # a busy machine would end the batch early
+    monkeypatch.setattr("raftcoord.participants.database.GROUP_S", 60.0)  # a busy machine would end the batch early
     good = prepares("x", "constraint", "y", "bug", "z")
     kinds = [reply.kind for _, reply in till.run([*good, Commit(TxId.new())]) if isinstance(reply, Vote)]
     assert kinds == [VoteKind.YES, VoteKind.NO, VoteKind.YES, VoteKind.NO, VoteKind.YES]

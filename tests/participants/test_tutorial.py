@@ -84,7 +84,7 @@ def test_the_tutorials_participant_passes_the_conformance_suite(tmp_path: Path) 
     write_files(tmp_path)
     done = conformance(tmp_path)
     assert done.returncode == 0, done.stdout
-    assert "skipped" not in done.stdout
+    assert " 1 skipped" in done.stdout, "only the outage test does not apply to a file"
 
 
 @pytest.mark.nightly

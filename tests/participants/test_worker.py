@@ -381,7 +381,7 @@ def test_a_participant_whose_database_is_down_joins_its_cluster_later(caplog: py
             assert await node.prepare(TxId.new(), ADD) == YES
 
     run(test)
-    assert caplog.text.count("participant bank-a cannot join its cluster yet; trying again: the database is down") == 1
+    assert caplog.text.count("participant bank-a is waiting for its store: the database is down") == 1
 
 
 def test_the_warning_about_a_missing_node_is_not_repeated_at_each_attempt(

@@ -37,6 +37,8 @@ class Toy(Participant):
             self.state = json.loads(self.file.read_text())
 
     def save(self, state: dict[str, Any]) -> None:
+        if self.file.with_name("down").exists():
+            raise ConnectionRefusedError("the store is down")
         new = self.file.with_suffix(".new")
         new.write_text(json.dumps(state))
         new.replace(self.file)
@@ -258,3 +260,19 @@ class ListsTooFew(Toy):
 class LosesARequest(Toy):
     def run(self, batch: Sequence[Request]) -> Sequence[tuple[Request, Reply]]:
         return super().run(batch)[:-1] if len(batch) > 4 else super().run(batch)
+
+
+class NeverReconnects(Toy):
+    is_disconnected = False
+
+    def save(self, state: dict[str, Any]) -> None:
+        self.is_disconnected |= self.file.with_name("down").exists()
+        if self.is_disconnected:
+            raise BrokenPipeError
+        super().save(state)
+
+
+class RaisesOutageFromRun(Toy):
+    def run(self, batch: Sequence[Request]) -> Sequence[tuple[Request, Reply]]:
+        self.save(self.state)
+        return super().run(batch)

@@ -146,7 +146,7 @@ class HttpParticipant(Participant):
                 )
             return found.txids
 
-        return self._known.refresh(read)
+        return self._known.refresh(read, self.state_trouble)
 
     def run(self, batch: Sequence[Request]) -> Sequence[tuple[Request, Reply]]:
         """Pass the batch to the service. Returns the replies that have arrived, to these or earlier requests."""

@@ -11,7 +11,7 @@ from urllib.parse import quote
 
 from django.core.management import BaseCommand, CommandError
 
-from raftcoord.client import environment
+from raftcoord.api import environment
 from raftcoord.django import conf
 from raftcoord.errors import RaftcoordError, Unavailable
 from raftcoord.tls.keyring import VARIABLE

@@ -1,0 +1,436 @@
+"""The base class of participants that call their author's functions and record the branches themselves.
+
+It schedules the requests, calls the functions and checks their results. Subclasses store the branches: database.py in
+a SQL database, and the redis package in Redis.
+"""
+
+from __future__ import annotations
+
+import abc
+import logging
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
+from enum import Enum
+from functools import partial
+from typing import Any, ClassVar, Final
+
+from raftcoord import limits
+from raftcoord._internal.env import monotonic
+from raftcoord._internal.sanitize import sanitize
+from raftcoord._internal.user_code import run_to_end
+from raftcoord.api.object_snapshots import DoesNotFit
+from raftcoord.api.payloads import checked_result
+from raftcoord.core import participant as table
+from raftcoord.core.participant import TABLE, Action, Ask, BranchState, Rule
+from raftcoord.databases.session import DriverSession
+from raftcoord.databases.timeouts import within
+from raftcoord.errors import LocalProtocolError, RaftcoordError, broken
+from raftcoord.participants import votes
+from raftcoord.participants.clusters import SeveralClusters
+from raftcoord.participants.dispatch import Dispatcher, Replies, RequestSource
+from raftcoord.participants.functions import check_parameters, result_arguments
+from raftcoord.participants.interface import (
+    Abort,
+    AlreadyCommitted,
+    Commit,
+    NotPrepared,
+    ParticipantFailed,
+    Prepare,
+    Reply,
+    Request,
+    WrongCluster,
+    failure_of,
+)
+from raftcoord.participants.pending import BlockedPrepares, PreparedCache
+from raftcoord.participants.records import (
+    PAUSES_S,
+    DatabaseBusy,
+)
+from raftcoord.participants.stored import StoredBranch
+from raftcoord.participants.typed import reader_of
+from raftcoord.participants.votes import VoteNo
+from raftcoord.types import Payload, TxId, Vote, checked_name
+
+_log: Final = logging.getLogger("raftcoord.participants")
+GROUP_S: Final = 0.05
+"""How long requests are added to one local transaction (s). Their replies wait for its commit."""
+
+
+class TransactionEnded(Exception):
+    """The local transaction cannot continue because of ``request``, whose function is not called again for
+    this ``reply``.
+    """
+
+    def __init__(self, request: Request, reply: Vote | RaftcoordError) -> None:
+        super().__init__(str(reply))
+        self.request = request
+        self.reply = reply
+
+
+class _ClusterBranches:
+    """The branches and requests of one cluster. ``backlog``: the requests that wait if ``concurrency`` is 1."""
+
+    def __init__(self, serve: Callable[[Request], Replies]) -> None:
+        self.known = PreparedCache()
+        self.blocked = BlockedPrepares()
+        self.source = RequestSource(serve)
+        self.backlog: deque[Request] = deque()
+        self.is_retrying = False
+        self.is_served = False
+        """Whether a worker calls ``run`` again for the replies that are not ready."""
+
+
+class _CurrentCall(threading.local):
+    """The cluster that this thread is serving, and the deadline of its prepare (Unix time, ms)."""
+
+    cluster = ""
+    deadline_ms: int | None = None
+
+
+class ManagedParticipant(SeveralClusters):
+    """A participant that calls one function per phase. Finished branches are kept for ``retention_ms``."""
+
+    _functions: ClassVar[Mapping[type[Request], str]]
+    """The names of the author's functions."""
+    _first_parameter: ClassVar = "connection"
+    _always_passes_result: ClassVar = False
+
+    payload: ClassVar[type | None] = None
+    """A dataclass, pydantic model or msgspec Struct that your functions get. An invalid payload gets a no vote.
+
+    None: your functions get the payload as the client sent it.
+    """
+
+    concurrency: ClassVar[int] = 1
+    """How many transactions run at a time, each on its own connection. With more than 1, your functions run in several
+    threads, and their statements must be safe to run at the same time.
+    """
+
+    outcome_timeout: ClassVar[float] = 60.0
+    """How long a function of the second phase may run (s). The first phase has the deadline of its transaction.
+
+    Then a warning is logged. With PostgreSQL and MariaDB the function's connection is closed, and it is called again
+    later. The limit also ends the wait for a primary that hangs.
+    """
+
+    def __init__(self, name: str, retention_ms: int) -> None:
+        self._name = checked_name(name, "participant")
+        self._check_class()
+        self._retention_ms = retention_ms
+        self._current_call = _CurrentCall()
+        self._parts = {"": _ClusterBranches(partial(self._serve_for, ""))}
+        self._read = reader_of(self.payload) if self.payload else lambda payload: payload
+        self._has_threads = self.concurrency > 1
+        threads = max(self.concurrency, 1)
+        self._request_dispatcher = Dispatcher(ThreadPoolExecutor(threads, f"participant {name}"), threads)
+
+    def _check_class(self) -> None:
+        """Raise LocalProtocolError for a function or setting that would fail only after a vote."""
+        if not isinstance(self.outcome_timeout, int | float) or not self.outcome_timeout > 0:
+            raise LocalProtocolError(
+                f"{type(self).__name__}.outcome_timeout must be a positive number of seconds, got "
+                f"{self.outcome_timeout!r}"
+            )
+        for phase, name in self._functions.items():
+            if name == "commit":  # a step has no function for it
+                continue
+            function, parameters = getattr(self, name), [self._first_parameter, "payload"]
+            if phase is Prepare or not callable(function):
+                check_parameters(function, parameters)
+            else:
+                more, keywords = result_arguments(function, "result", always=self._always_passes_result)
+                check_parameters(function, [*parameters, *more], list(keywords))
+
+    @abc.abstractmethod
+    def _find_branch(self, txid: TxId) -> tuple[BranchState, str]:
+        """Return the branch's state, and its stored text if it is prepared."""
+
+    @abc.abstractmethod
+    def _serve_alone(self, request: Request, pauses_s: Sequence[float] = PAUSES_S) -> Reply:
+        """Serve one request, and raise the reply if it is an error.
+
+        Raises DatabaseBusy if other writers still interfere after the backoffs in ``pauses_s``.
+        """
+
+    def _check_joined(self, cluster: str, stored: str) -> None:
+        if stored != cluster:
+            raise WrongCluster(
+                f"the state of participant {self._name} belongs to cluster {stored}, not to {cluster}; connect the "
+                "participant to its original cluster, or use another database"
+            )
+
+    def _use(self, name: str) -> None:
+        if name not in self._parts:
+            self._parts.setdefault(name, _ClusterBranches(partial(self._serve_for, name)))
+        self._current_call.cluster = name
+
+    @property
+    def _branches_in_use(self) -> _ClusterBranches:
+        return self._parts[self._current_call.cluster]
+
+    @property
+    def _known(self) -> PreparedCache:
+        return self._branches_in_use.known
+
+    def prepare(self, txid: TxId, payload: Payload) -> Vote:
+        """Call ``reserve`` and vote. A yes is returned after the reservation is synced to disk."""
+        deadline_ms = self._current_call.deadline_ms or clock_ms() + limits.TIMEOUT_MS_MAX
+        vote = self._serve_alone(Prepare(txid, payload, deadline_ms))
+        return vote if isinstance(vote, Vote) else broken("prepare did not return a vote")
+
+    def commit(self, txid: TxId) -> None:
+        """Call ``confirm``, unless the branch is already committed."""
+        self._serve_alone(Commit(txid))
+
+    def abort(self, txid: TxId) -> None:
+        """Call ``cancel``, unless the branch is already aborted. An unknown txid is stored as aborted."""
+        self._serve_alone(Abort(txid))
+
+    def run(self, batch: Sequence[Request]) -> Sequence[tuple[Request, Reply]]:
+        """Serve quick requests with one commit, or ``concurrency`` transactions at a time. Requests of one txid
+        stay in order.
+
+        A prepare that another program blocks is retried later, so that it does not delay the others. A worker gets each
+        reply as soon as it is ready. Any other caller waits for the whole batch.
+        """
+        part = self._branches_in_use
+        due = part.blocked.due(clock_ms())
+        if self._has_threads:
+            self._request_dispatcher.submit(part.source, [*batch, *due])
+            if not part.is_served:
+                self._request_dispatcher.wait(part.source)
+            return self._request_dispatcher.collect(part.source)
+        part.backlog += [*batch, *due]
+        replies = self._serve_backlog(part)
+        while part.backlog and not part.is_served:
+            replies += self._serve_backlog(part)
+        return replies
+
+    def _start_threads(self, on_reply: Callable[[], None]) -> bool:
+        part = self._branches_in_use
+        part.source.on_reply, part.is_served = on_reply, True
+        return self._has_threads
+
+    def _stop_threads(self) -> Sequence[tuple[Request, Reply]]:
+        part = self._branches_in_use
+        self._request_dispatcher.drop_waiting(part.source)
+        self._request_dispatcher.wait(part.source)
+        part.backlog.clear()
+        part.source.on_reply, part.is_served, part.blocked = None, False, BlockedPrepares()
+        return self._request_dispatcher.collect(part.source)
+
+    def due_ms(self) -> int | None:
+        """Now if requests wait for the only thread, else when the next blocked prepare is retried."""
+        part = self._branches_in_use
+        return clock_ms() if part.backlog else part.blocked.next_ms()
+
+    # -- batches --------------------------------------------------------------------------------------------------
+
+    def _serve_for(self, cluster: str, request: Request) -> Replies:
+        """Serve one request in a thread of the dispatcher."""
+        with self.using(cluster):
+            return self._serve_each([request])
+
+    def _serve_backlog(self, part: _ClusterBranches) -> Replies:
+        """Serve the next group of new requests, or retried ones, which are committed separately.
+
+        The two kinds take turns.
+        """
+        new: list[Request] = []
+        retried: list[Request] = []
+        for request in part.backlog:
+            (retried if request in part.source.failed or request in part.blocked else new).append(request)
+        part.is_retrying = bool(retried) and not (new and part.is_retrying)
+        replies = self._serve_each(retried) if part.is_retrying else self._serve_together(new)
+        answered = {id(request) for request, _ in replies}
+        part.backlog = deque(
+            each for each in part.backlog if id(each) not in answered and not part.blocked.pauses(each)
+        )
+        for request, reply in replies:
+            part.source.failed.note(request, reply)
+        return replies
+
+    def _serve_each(self, requests: Iterable[Request]) -> Replies:
+        """Commit the first requests separately, for as long as a group may take.
+
+        Prepares that are blocked now are left out.
+        """
+        replies: Replies = []
+        until = monotonic() + GROUP_S
+        for request in requests:
+            if not isinstance(request, Prepare):
+                replies.append((request, self._serve(request)))
+            elif (reply := self._attempt(request)) is not None:
+                replies.append((request, reply))
+            if monotonic() >= until:
+                break
+        return replies
+
+    def _attempt(self, request: Prepare) -> Reply:
+        """Serve one prepare. If another program blocks it, schedule a retry and return None."""
+        blocked = self._branches_in_use.blocked
+        last = blocked.take(request)
+        try:
+            if last and request.deadline_ms - limits.LOCK_REFUSAL_MS <= clock_ms():
+                return self._reply_to_blocked(request.txid, last.error)
+            return self._serve_alone(request, PAUSES_S[:1])
+        except DatabaseBusy as error:
+            if last and request.deadline_ms <= clock_ms():
+                return error
+            blocked.add(request, error, clock_ms(), last)
+            return None
+        except Exception as error:
+            return failure_of(self, request, error)
+
+    def _reply_to_blocked(self, txid: TxId, error: DatabaseBusy) -> Vote | RaftcoordError:
+        """The reply to a prepare that stayed blocked.
+
+        It is a no only if the branch is not prepared: a no gets no abort.
+        """
+        if error.may_be_done or self._find_branch(txid)[0] is BranchState.PREPARED:
+            return error
+        return votes.busy(str(error))
+
+    def _serve_together(self, batch: Sequence[Request]) -> Replies:
+        """Serve the start of the batch. A subclass can override this to use one commit."""
+        return self._serve_each(batch)
+
+    def _reply_to_error(self, request: Request, error: Exception) -> RaftcoordError:
+        """A connection error comes from the author's function here, so it is not an outage of the store."""
+        return failure_of(self, request, error)
+
+    # -- the author's functions -----------------------------------------------------------------------------------
+
+    def _time_limit_s(self, request: Request) -> float:
+        """How long the function for ``request`` may run if it starts now."""
+        if isinstance(request, Prepare):
+            return max(request.deadline_ms - clock_ms(), 0) / 1000
+        return self.outcome_timeout
+
+    def _call(self, session: DriverSession | None, request: Request, /, *arguments: Any, **keywords: Any) -> Any:
+        """Call the author's function for ``request``. At its time limit, the connection of ``session`` is closed."""
+        name, limit_s = self._functions[type(request)], self._time_limit_s(request)
+        can_stop = session is not None and session.fileno() >= 0
+        until = monotonic() + limit_s
+        try:
+            with within(session, limit_s) if session else nullcontext():
+                return run_to_end(getattr(self, name), *arguments, **keywords)
+        finally:
+            if monotonic() >= until:
+                self._report_overrun(request, limit_s, is_stopped=can_stop)
+
+    def _report_overrun(self, request: Request, limit_s: float, *, is_stopped: bool) -> None:
+        """Log that a function has reached its time limit, and end the local transaction if its connection is closed."""
+        is_first = isinstance(request, Prepare)
+        limit = "the transaction's timeout" if is_first else f"outcome_timeout of {type(self).__name__}"
+        why = (
+            f"{self._functions[type(request)]} of participant {self._name} ran longer than {limit_s:.3g} s"
+            f"{', and was rolled back' if is_stopped else ''}: make it faster, or raise {limit}"
+        )
+        _log.warning("transaction %s: %s", request.txid, why)
+        if is_stopped:
+            reply = votes.late(why) if is_first else ParticipantFailed(why)
+            raise TransactionEnded(request, reply)
+
+    def _call_to_finish(
+        self, session: DriverSession | None, request: Commit | Abort, first: object, payload: Any, result: Any
+    ) -> Any:
+        """Call the author's function of the second phase, and pass ``result`` if it takes it."""
+        name = self._functions[type(request)]
+        more, keywords = result_arguments(getattr(self, name), result, always=self._always_passes_result)
+        try:
+            return self._call(session, request, first, payload, *more, **keywords)
+        except VoteNo as refused:
+            raise ParticipantFailed(
+                f"{name}() raised VoteNo for transaction {request.txid} ({refused}), but only "
+                f"{self._functions[Prepare]}() can vote no. Correct the method; the call will be retried"
+            ) from None
+
+    def _finish_inside(
+        self, session: DriverSession | None, request: Commit | Abort, connection: object, stored: StoredBranch
+    ) -> None:
+        """Call a function that gets the connection. It must return None: a Vote or False is probably meant as a no."""
+        returned = self._call_to_finish(session, request, connection, *self._stored_arguments(request, stored))
+        if returned is not None:
+            raise ParticipantFailed(
+                f"the {self._functions[type(request)]}() method of participant {self._name} returned "
+                f"{sanitize(repr(returned))}, but must return nothing"
+            )
+
+    def _stored_arguments(self, request: Request, stored: StoredBranch) -> tuple[Any, Any]:
+        """The payload that the first phase got, and the result that it returned."""
+        what = "payload"
+        try:
+            payload = stored.payload(self.payload, self._read)
+            what = "result"
+            return payload, stored.returned()
+        except (DoesNotFit, VoteNo) as error:
+            raise ParticipantFailed(
+                f"the stored {what} of transaction {request.txid} no longer matches its class ({error}), so "
+                f"{self._functions[type(request)]} was not called. Give new fields a default and keep the old ones, "
+                f"or run the previous release of participant {self._name} until its prepared branches are finished"
+            ) from None
+
+    def _with_result(self, stored: StoredBranch, returned: object, *, in_list: bool = False) -> StoredBranch:
+        """``stored`` with what the author's function ``returned``, if that can be sent and stored."""
+        name = self._functions[Prepare]
+        if isinstance(returned, Vote):
+            raise ParticipantFailed(
+                f"the {name}() method of participant {self._name} returned a vote, which is not supported; raise "
+                "VoteNo to vote no"
+            )
+        try:
+            result = checked_result(returned, self._name)
+            return stored.with_result([returned], [result]) if in_list else stored.with_result(returned, result)
+        except LocalProtocolError as error:
+            raise ParticipantFailed(
+                f"the {name}() method of participant {self._name} returned a value that cannot be sent: {error}"
+            ) from None
+
+    def _new_branch(self, request: Prepare) -> tuple[StoredBranch, Any]:
+        """Return the record of a new branch, and the payload for its function. Raises VoteNo for an invalid payload."""
+        stored = StoredBranch.of(request.payload)
+        payload = self._read(stored.sent_payload())  # a copy: the function may change it, and be called again
+        return stored.with_typed_payload(payload) if self.payload else stored, payload
+
+    def _checked_reservation(self, result: Any) -> Any:
+        """Return the result of ``reserve``. Raises ParticipantFailed if it looks like a vote."""
+        is_pair = isinstance(result, tuple | list) and bool(result) and result[0] is False  # return False, "sold out"
+        if is_pair or isinstance(result, Vote | int | float | str | bytes | Enum):  # these may be meant as a no
+            raise ParticipantFailed(
+                f"the reserve() method of participant {self._name} must return a dict or None, got "
+                f"{sanitize(repr(result))}. To vote no, raise VoteNo"
+            )
+        return result
+
+
+def vote_from_record(request: Prepare, state: BranchState, text: str) -> Vote | None:
+    """Return the vote for a repeated or late prepare, or None if the branch is new."""
+    action = TABLE[state, Ask.PREPARE].action
+    if action is Action.VOTE:
+        return None
+    if action is Action.REFUSE:
+        return votes.finished(state, request.txid)
+    stored = StoredBranch.parse(text)
+    if not stored.has_payload(request.payload):
+        return Vote.no(table.other_payload(request.txid))
+    return Vote.yes(stored.plain_result())
+
+
+def outcome_rule(request: Commit | Abort, state: BranchState) -> Rule:
+    """Return the rule for an outcome. Raises NotPrepared or AlreadyCommitted if it contradicts ``state``."""
+    rule = TABLE[state, Ask.COMMIT if isinstance(request, Commit) else Ask.ABORT]
+    if rule.action is Action.NOT_PREPARED:
+        raise NotPrepared(table.not_prepared(state, request.txid))
+    if rule.action is Action.ALREADY_COMMITTED:
+        raise AlreadyCommitted(table.already_committed(request.txid))
+    return rule
+
+
+def clock_ms() -> int:
+    """Return the Unix time. Unlike ``wall_ms``, it follows a test that moves the clock."""
+    return int(time.time() * 1000)

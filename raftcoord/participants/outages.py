@@ -1,0 +1,44 @@
+"""Tells an outage of a participant's store from an error that waiting does not fix."""
+
+from __future__ import annotations
+
+import errno
+import sqlite3
+from typing import Final
+
+from raftcoord.core.participant import ParticipantFailed
+from raftcoord.databases.programs import LoginRefused, SqlError
+from raftcoord.errors import ConfigError, LocalProtocolError, RaftcoordError, StorageError
+
+_CONNECTION_ERRORS: Final = frozenset(
+    ("ConnectionError", "ConnectionFailure", "ConnectionLost", "OperationalError", "TimeoutError", "gaierror")
+)
+"""Names of base classes. Drivers such as redis-py and PyMongo do not derive theirs from the built-in exceptions."""
+
+_UNREACHABLE: Final = (errno.EHOSTDOWN, errno.EHOSTUNREACH, errno.ENETDOWN, errno.ENETUNREACH)
+_PERMANENT: Final = (ConfigError, LocalProtocolError, LoginRefused, SqlError, sqlite3.Error)
+
+
+class StoreUnavailable(ParticipantFailed):
+    """A request failed because of an outage. The worker logs the outage instead of each request."""
+
+
+def is_outage(error: BaseException) -> bool:
+    """Return whether ``error`` or one of its causes shows that the store is temporarily unavailable."""
+    chain = [error]
+    while (cause := chain[-1].__cause__ or chain[-1].__context__) is not None and cause not in chain:
+        chain.append(cause)
+    if any(isinstance(each, _PERMANENT) for each in chain):
+        return False
+    return isinstance(error, StorageError) or any(map(_is_connection_error, chain))
+
+
+def _is_connection_error(error: BaseException) -> bool:
+    if isinstance(error, OSError) and error.errno in _UNREACHABLE:
+        return True
+    return any(base.__name__ in _CONNECTION_ERRORS for base in type(error).__mro__)
+
+
+def describe(error: BaseException) -> str:
+    """Return a non-empty description of ``error`` for the log and the cluster's status."""
+    return (isinstance(error, RaftcoordError) and str(error)) or f"{type(error).__name__}: {error}"

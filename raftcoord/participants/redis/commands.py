@@ -1,0 +1,187 @@
+"""The ``redis`` argument of a participant's functions, which watches reads and queues writes.
+
+records.lua tries the writes on small stand-ins for their keys before it applies them. A write is supported only if
+that trial is conclusive: Redis may reject it because of its arguments, the key's type, or the value of a string or a
+named hash field, but for no other reason. That excludes LSET, SMOVE and RENAME, for example.
+
+Writes that report failure as None (LPOP, SET NX) are excluded too, because ``is None`` on a queued result cannot raise.
+"""
+
+from __future__ import annotations
+
+import math
+from itertools import takewhile
+from typing import Any, Final, NamedTuple, NoReturn
+
+from redis.commands.core import CoreCommands
+
+from raftcoord.errors import LocalProtocolError
+from raftcoord.participants.redis.connection import RedisConnection
+
+ARGUMENTS_MAX: Final = 7_000
+"""The limit for one write. Lua cannot pass more than about 8,000 arguments."""
+
+_ALL_KEYS: Final = slice(1, None)
+_ONE_FIELD: Final = slice(2, 3)
+_ALL_FIELDS: Final = slice(2, None)
+
+
+class _Syntax(NamedTuple):
+    """The type of a command's keys, and the positions of its keys and fields. Without fields, it uses the whole key."""
+
+    type: str = ""
+    keys: slice = slice(1, 2)
+    fields: slice | None = None
+
+
+def _commands(names: str, syntax: _Syntax) -> dict[str, _Syntax]:
+    return dict.fromkeys(names.split(), syntax)
+
+
+READS: Final = {
+    **_commands("EXISTS MGET SDIFF SINTER SUNION", _Syntax(keys=_ALL_KEYS)),
+    **_commands("TYPE TTL PTTL EXPIRETIME PEXPIRETIME GET GETRANGE STRLEN HGETALL HKEYS HLEN HVALS HSCAN", _Syntax()),
+    **_commands("SCARD SMEMBERS SRANDMEMBER SSCAN LINDEX LLEN LPOS LRANGE", _Syntax()),
+    **_commands("ZCARD ZCOUNT ZRANGE ZRANGEBYSCORE ZRANK ZREVRANGE ZREVRANGEBYSCORE ZREVRANK ZSCAN", _Syntax()),
+    **_commands("HEXISTS HGET HMGET SISMEMBER SMISMEMBER ZSCORE ZMSCORE", _Syntax(fields=_ALL_FIELDS)),
+}
+WRITES: Final = {
+    **_commands("DEL UNLINK", _Syntax(keys=_ALL_KEYS)),
+    **_commands("EXPIRE EXPIREAT PEXPIRE PEXPIREAT PERSIST", _Syntax()),
+    **_commands("SET SETEX PSETEX SETNX APPEND INCRBY DECRBY INCRBYFLOAT", _Syntax("string")),
+    "MSET": _Syntax("string", keys=slice(1, None, 2)),
+    "HSET": _Syntax("hash", fields=slice(2, None, 2)),
+    **_commands("HSETNX HINCRBY HINCRBYFLOAT", _Syntax("hash", fields=_ONE_FIELD)),
+    "HDEL": _Syntax("hash", fields=_ALL_FIELDS),
+    **_commands("SADD SREM", _Syntax("set", fields=_ALL_FIELDS)),
+    **_commands("ZADD ZINCRBY", _Syntax("sorted set", fields=slice(None, 2, -2))),
+    "ZREM": _Syntax("sorted set", fields=_ALL_FIELDS),
+    **_commands("ZREMRANGEBYRANK ZREMRANGEBYSCORE", _Syntax("sorted set")),
+    **_commands("LPUSH RPUSH LINSERT LREM LTRIM", _Syntax("list")),
+}
+_ALTERNATIVES: Final = {
+    **dict.fromkeys(("LPOP", "RPOP"), "use lindex and ltrim"),
+    "SPOP": "use srandmember and srem",
+    **dict.fromkeys(("ZPOPMIN", "ZPOPMAX"), "use zrange and zrem"),
+}
+
+
+class Write(NamedTuple):
+    """A queued command, the zero-based positions of its keys, and the hash fields that it changes."""
+
+    words: list[bytes]
+    key_positions: list[int]
+    hash_fields: list[bytes]
+
+
+class ResultOfQueuedWrite:
+    """The return value of a write. Any use of it raises LocalProtocolError."""
+
+    def __init__(self, command: str) -> None:
+        self._command = command
+
+    def refuse(self, *_: object) -> NoReturn:
+        raise LocalProtocolError(
+            f"{self._command} has no result, because writes are queued until the function returns; read the value "
+            "before you write it"
+        )
+
+    __bool__ = __int__ = __float__ = __index__ = __str__ = __bytes__ = __format__ = __hash__ = __neg__ = refuse
+    __eq__ = __ne__ = __lt__ = __le__ = __gt__ = __ge__ = __iter__ = __len__ = __getitem__ = __await__ = refuse
+    __add__ = __radd__ = __sub__ = __rsub__ = __mul__ = __rmul__ = __truediv__ = __floordiv__ = __mod__ = refuse
+    __repr__ = refuse
+
+
+class WatchedCommands(CoreCommands):
+    """redis-py's commands for one call of a function. Unsupported use raises LocalProtocolError."""
+
+    _event_dispatcher: Any = None  # declared by redis-py's protocol
+
+    def __init__(self, connection: RedisConnection) -> None:
+        self._connection = connection
+        self._is_finished = False
+        self._writes: list[Write] = []
+        self._written: dict[bytes, set[bytes | None]] = {}
+        """The written fields of each key. None stands for the whole key."""
+        self._types: dict[bytes, str] = {}
+
+    def finish(self) -> list[Write]:
+        """Return the queued writes, and refuse further commands."""
+        self._is_finished = True
+        return self._writes
+
+    def pipeline(self, *_: Any, **__: Any) -> NoReturn:
+        raise LocalProtocolError("a participant's function is already atomic; call the commands directly on `redis`")
+
+    transaction = lock = watch = unwatch = pipeline
+
+    def get_encoder(self) -> Any:
+        return self._connection.encoder
+
+    def execute_command(self, *arguments: Any, **options: Any) -> Any:
+        if self._is_finished:
+            raise LocalProtocolError("`redis` cannot be used after the participant's function has returned")
+        for each in arguments:
+            if isinstance(each, ResultOfQueuedWrite):
+                each.refuse()
+        words = [bytes(self._connection.encoder.encode(each)) for each in arguments]
+        name = words[0].decode().upper()
+        if name in READS:
+            return self._read(name, words, options)
+        if name not in WRITES:
+            advice = _ALTERNATIVES.get(name, "use plain commands on strings, hashes, sets, sorted sets or lists")
+            raise LocalProtocolError(f"{name} is not supported in a participant's function; {advice}")
+        self._queue(name, words)
+        return ResultOfQueuedWrite(name)
+
+    def _read(self, name: str, words: list[bytes], options: dict[str, Any]) -> Any:
+        syntax = READS[name]
+        keys = words[syntax.keys]
+        for key in keys:
+            written = self._written.get(key)
+            if written and (syntax.fields is None or not written.isdisjoint([None, *words[syntax.fields]])):
+                raise LocalProtocolError(
+                    f"{name} reads {_shown(key)}, which this function has already written. Writes are queued until the "
+                    "function returns, so read first"
+                )
+        options.pop("keys", None)  # for redis-py's cache
+        watch = [["WATCH", *keys]] if keys else []
+        return self._connection.call(*watch, [name, *words[1:]], **options)
+
+    def _queue(self, name: str, words: list[bytes]) -> None:
+        _check_arguments(name, words)
+        syntax = WRITES[name]
+        fields = [] if syntax.fields is None else words[syntax.fields]
+        for key in words[syntax.keys]:
+            if name in ("DEL", "UNLINK"):
+                self._types.pop(key, None)
+            # A stand-in can become empty when its key does not, and would then accept another type.
+            elif syntax.type and self._types.setdefault(key, syntax.type) != syntax.type:
+                raise LocalProtocolError(
+                    f"{name} writes {_shown(key)} as a {syntax.type}, but this function has written it as a "
+                    f"{self._types[key]}; delete it first, or use another key"
+                )
+            self._written.setdefault(key, set()).update(fields or [None])
+        self._writes.append(Write(words, list(range(len(words))[syntax.keys]), fields if syntax.type == "hash" else []))
+
+
+def _check_arguments(name: str, words: list[bytes]) -> None:
+    if len(words) - 1 > ARGUMENTS_MAX:
+        raise LocalProtocolError(f"{name} has {len(words) - 1} arguments (limit {ARGUMENTS_MAX}); split the call")
+    if (
+        name == "SET"
+        and {each.upper() for each in words[3::2]} - {b"EX", b"PX", b"EXAT", b"PXAT"}
+        and ([each.upper() for each in words[3:]] != [b"KEEPTTL"])
+    ):
+        raise LocalProtocolError(
+            "SET supports only expiry options, because a queued write has no result; call exists or get first"
+        )
+    # Adding an infinite score fails for some members, and the stand-in of a sorted set has no scores.
+    if name == "ZADD" and b"INCR" in map(bytes.upper, takewhile(bytes.isalpha, words[2:])):
+        raise LocalProtocolError("ZADD with incr=True is not supported; use zincrby")
+    if name == "ZINCRBY" and not math.isfinite(float(words[2])):
+        raise LocalProtocolError("ZINCRBY requires a finite amount; use zadd to set an infinite score")
+
+
+def _shown(key: bytes) -> str:
+    return repr(key[:80].decode(errors="replace"))

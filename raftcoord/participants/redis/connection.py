@@ -1,0 +1,153 @@
+"""A participant's connections to Redis, and the check that the server cannot lose a vote.
+
+redis-py's client reconnects and retries silently, which would drop WATCH and skip the check. So this module uses plain
+connections, and never reuses one that has failed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, Final, TypeVar
+from urllib.parse import urlsplit
+
+import redis
+
+from raftcoord.errors import ConfigError, StorageError
+from raftcoord.participants.records import ANSWER_S
+
+_T = TypeVar("_T")
+
+_VERSION_MIN: Final = 7
+_DURABLE: Final = {"appendonly": "yes", "appendfsync": "always", "no-appendfsync-on-rewrite": "no"}
+_ACCEPT_RISK: Final = "pass check_durability=False to accept the risk"
+
+
+class RedisConnection:
+    """One connection. Methods raise redis-py's exceptions."""
+
+    def __init__(self, client: Any) -> None:
+        pool = client.connection_pool
+        self._client = client
+        self._connection = pool.connection_class(**pool.connection_kwargs)
+        self._failure: BaseException | None = None
+        self.encoder = pool.get_encoder()
+
+    def pipeline(self, *commands: Sequence[Any]) -> list[Any]:
+        """Send the commands in one round trip, and return their raw responses."""
+        return self._exchange(commands, lambda _: self._connection.read_response(disable_decoding=True))
+
+    def call(self, *commands: Sequence[Any], **options: Any) -> Any:
+        """Send the commands in one round trip, and return the last response as redis-py's client would."""
+
+        def read(command: Sequence[Any]) -> Any:
+            if command is not commands[-1]:
+                return self._connection.read_response()
+            return self._client.parse_response(self._connection, command[0], **options)
+
+        return self._exchange(commands, read)[-1]
+
+    def _exchange(self, commands: Sequence[Sequence[Any]], read: Callable[[Sequence[Any]], Any]) -> list[Any]:
+        if self._failure is not None:  # the author's function may have caught it
+            raise self._failure
+        packed, responses = self._connection.pack_commands(commands), []
+        try:
+            self._connection.send_packed_command(packed, check_health=False)
+            for command in commands:
+                try:
+                    responses.append(read(command))
+                except redis.ResponseError as error:
+                    responses.append(error)
+        except BaseException as error:
+            self._failure = error
+            raise
+        for response in responses:
+            if isinstance(response, redis.ResponseError):
+                raise response
+        return responses
+
+    def close(self) -> None:
+        self._connection.disconnect()
+
+
+class RedisConnections:
+    """A thread-safe pool of checked connections. Raises ConfigError for an invalid URL."""
+
+    def __init__(self, url: str, *, check_durability: bool) -> None:
+        self._check_durability = check_durability
+        self._idle: list[RedisConnection] = []
+        defaults: dict[str, Any] = {"socket_timeout": ANSWER_S, "socket_connect_timeout": ANSWER_S}
+        try:
+            parts = urlsplit(url)
+            if parts.scheme != "unix" and not (parts.path.strip("/") or "0").isdecimal():
+                raise ValueError  # redis-py would use database 0
+            if parts.scheme == "rediss" and "ssl_cert_reqs=none" not in parts.query:
+                defaults["ssl_check_hostname"] = True  # redis-py 5 accepts a certificate for any host by default
+            self._client = redis.Redis(connection_pool=redis.ConnectionPool.from_url(url, **defaults))
+            RedisConnection(self._client)  # checks the options, and does not connect
+        except TypeError as error:
+            raise ConfigError(f"the Redis URL has an unknown option ({error}); remove or correct it") from None
+        except (ValueError, AttributeError, redis.RedisError):
+            raise ConfigError("the Redis URL is invalid; expected redis://HOST:PORT/DATABASE_NUMBER") from None
+        self.name = f"Redis at {parts.netloc.rpartition('@')[2] or parts.path}"
+
+    def run(self, work: Callable[[RedisConnection], _T]) -> _T:
+        """Call ``work`` with a connection. If a pooled connection fails, call it again with a new one.
+
+        Raises:
+            ConfigError: The server is unsuitable, or refuses the login.
+            StorageError: The server is unavailable.
+        """
+        while True:
+            try:
+                connection, is_new = self._idle.pop(), False
+            except IndexError:
+                connection, is_new = RedisConnection(self._client), True
+            try:
+                if is_new:
+                    self._check_server(connection)
+                result = work(connection)
+            except BaseException as error:
+                connection.close()
+                if not isinstance(error, redis.RedisError):
+                    raise
+                if isinstance(error, redis.AuthenticationError | redis.exceptions.NoPermissionError):
+                    raise ConfigError(f"{self.name} denied access ({error}); check the user and password") from None
+                if is_new:
+                    raise StorageError(f"{self.name} is unavailable: {error}") from None
+                self.close()
+            else:
+                self._idle.append(connection)
+                return result
+
+    def close(self) -> None:
+        """Close the idle connections."""
+        while True:
+            try:
+                self._idle.pop().close()
+            except IndexError:
+                return
+
+    def _check_server(self, connection: RedisConnection) -> None:
+        info = connection.call(["INFO"])
+        if info.get("cluster_enabled"):
+            raise ConfigError(f"{self.name} is part of a Redis Cluster, which is not supported; use a single primary")
+        if info.get("role") != "master":
+            kind = "replica" if "role" in info else "sentinel"
+            raise ConfigError(f"{self.name} is a {kind}; use the address of the primary")
+        if int(str(info["redis_version"]).partition(".")[0]) < _VERSION_MIN:
+            raise ConfigError(f"{self.name} has version {info['redis_version']}; upgrade it to {_VERSION_MIN} or later")
+        if not self._check_durability:
+            return
+        try:
+            found = connection.call(["CONFIG GET", *_DURABLE, "maxmemory-policy"])
+        except redis.ResponseError as error:
+            raise ConfigError(
+                f"{self.name} refuses CONFIG GET ({error}), so its durability cannot be checked; allow the command, "
+                f"or {_ACCEPT_RISK}"
+            ) from None
+        wrong = {name: value for name, value in _DURABLE.items() if found.get(name) != value}
+        if not found.get("maxmemory-policy", "").startswith(("noeviction", "volatile-")):  # our keys never expire
+            wrong["maxmemory-policy"] = "noeviction"
+        if wrong:
+            fixes = ", ".join(f"`{name} {value}` (now {found.get(name)})" for name, value in wrong.items())
+            raise ConfigError(f"{self.name} can lose a vote; set {fixes} in its configuration, or {_ACCEPT_RISK}")

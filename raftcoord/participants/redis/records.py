@@ -1,0 +1,132 @@
+"""The keys in which a participant records its branches, next to the author's data.
+
+    raftcoord:NAME:state        a hash: the identity, the cluster's id, and "@CLUSTER" with the id of each named cluster
+    raftcoord:NAME:prepared     a hash: the payload and result (stored.py) of each prepared txid
+    raftcoord:NAME:committed    a sorted set of txids, scored by the start of their retention period (Unix time, ms)
+    raftcoord:NAME:aborted      the same for aborted txids
+    raftcoord:NAME:forgotten    the greatest deleted txid
+
+For each cluster but the first, the last four keys exist again under raftcoord:NAME@CLUSTER. Every operation checks the
+identity, so that a flushed or replaced server is never mistaken for one without branches.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from importlib.resources import files
+from typing import Any, Final, NamedTuple
+
+import msgpack
+
+from raftcoord.core import participant as table
+from raftcoord.core.participant import BranchState, ParticipantFailed
+from raftcoord.errors import StorageError
+from raftcoord.participants.redis.commands import Write
+from raftcoord.participants.redis.connection import RedisConnection
+from raftcoord.types import TxId
+
+_SCRIPT: Final = files(__package__).joinpath("records.lua").read_bytes()
+_DELETE_BATCH: Final = 1_000
+_DELETE_BATCHES_MAX: Final = 100
+
+
+class WriteRejected(ParticipantFailed):
+    """Redis rejected one of a function's writes, so none was applied."""
+
+
+class BranchRecord(NamedTuple):
+    """A branch as it was read. ``text`` is its payload and result, and ``version`` detects a later change."""
+
+    txid: TxId
+    state: BranchState
+    text: str
+    version: tuple[str, str]
+
+
+def create_identity(connection: RedisConnection, name: str) -> str:
+    """Return the identity of participant ``name``, after storing one if there is none."""
+    key = f"raftcoord:{name}:state"
+    read = ["HGET", key, "identity"]
+    (found,) = connection.pipeline(read)  # a server that is out of memory would refuse the write
+    return str((found or connection.pipeline(["HSETNX", key, "identity", os.urandom(16).hex()], read)[1]).decode())
+
+
+class RedisRecords:
+    """The records of participant ``name`` for one cluster. Methods raise StorageError if the identity has changed."""
+
+    def __init__(self, connection: RedisConnection, name: str, identity: str, cluster: str) -> None:
+        self.connection = connection
+        self._name = name
+        self._identity = identity
+        self._prefix = f"raftcoord:{name}@{cluster}:" if cluster else f"raftcoord:{name}:"
+
+    def setdefault(self, field: str, value: str) -> str:
+        """Store a field of the state unless it exists, and return its value."""
+        return str(self._call("setdefault", field, value).decode())
+
+    def fields(self) -> dict[str, str]:
+        """Return all fields of the state."""
+        words = [each.decode() for each in self._call("fields")]
+        return dict(zip(words[::2], words[1::2], strict=True))
+
+    def prepared(self) -> set[TxId]:
+        return {TxId.parse(each.decode()) for each in self._call("prepared")}
+
+    def forget(self, before_ms: int) -> None:
+        """Delete branches that were created and finished before ``before_ms``."""
+        for _ in range(_DELETE_BATCHES_MAX):
+            if not self._call("forget", str(before_ms), _DELETE_BATCH):
+                return
+
+    def find(self, txid: TxId, now_ms: int, retention_ms: int) -> BranchRecord:
+        state, text = (each.decode() for each in self._call("find", str(txid)))
+        if state:
+            return BranchRecord(txid, BranchState(state), text, (state, ""))
+        missing = table.state_without_record(txid, bytes.fromhex(text), now_ms, retention_ms)
+        return BranchRecord(txid, missing, "", ("", text))
+
+    def add(self, branch: BranchRecord, text: str, writes: Sequence[Write]) -> bool:
+        """Apply ``writes``, and record the branch as prepared. See ``apply``."""
+        return self.apply(branch, [*writes, self._write("HSET", "prepared", branch.txid, text)])
+
+    def end(self, branch: BranchRecord, state: BranchState, now_ms: int, writes: Sequence[Write]) -> bool:
+        """Apply ``writes``, and record the branch as committed or aborted. See ``apply``."""
+        finish = self._write("ZADD", state.value, max(now_ms, branch.txid.ms), branch.txid)
+        return self.apply(branch, [*writes, self._write("HDEL", "prepared", branch.txid), finish])
+
+    def apply(self, branch: BranchRecord, writes: Sequence[Write] = ()) -> bool:
+        """Apply all writes or none. Return False if the branch or a watched key has changed. Raises WriteRejected."""
+        script = self._script("apply", str(branch.txid), branch.version, writes)
+        responses = self.connection.pipeline(["MULTI"], script, ["EXEC"])[-1]
+        if responses is None:
+            return False
+        status, *detail = self._checked(responses[0])
+        if status == b"rejected":
+            raise WriteRejected(f"Redis rejected {detail[0].decode(errors='replace')}. Nothing was written")
+        return bool(status == b"applied")
+
+    def _write(self, command: str, key: str, *arguments: object) -> Write:
+        return Write([str(each).encode() for each in (command, self._prefix + key, *arguments)], [1], [])
+
+    def _call(self, operation: str, *arguments: object) -> Any:
+        return self._checked(self.connection.pipeline(self._script(operation, *arguments))[0])
+
+    def _script(self, operation: str, *arguments: object) -> list[Any]:
+        # With this first line, Redis checks its memory limit before the script starts, and not halfway through.
+        flags = b"#!lua\n" if operation == "apply" else b"#!lua flags=allow-oom\n"
+        own = [self._prefix + each for each in ("prepared", "committed", "aborted", "forgotten", "scratch:")]
+        keys = [f"raftcoord:{self._name}:state", *own]
+        packed = msgpack.packb(arguments, use_bin_type=False)  # Lua's decoder has no binary type
+        return ["EVAL", flags + _SCRIPT, len(keys), *keys, operation, self._identity, packed]
+
+    def _checked(self, response: Any) -> Any:
+        if isinstance(response, Exception):
+            raise response
+        if (found := response[0].decode()) != self._identity:
+            raise StorageError(
+                f"Redis was flushed or replaced: the identity is {found[:8] or 'missing'}, but was "
+                f"{self._identity[:8]}. Restore the data, or restart the participant and run "
+                f"`raftcoord participant replace {self._name}`"
+            )
+        return response[1]

@@ -1,0 +1,178 @@
+"""Branch records in Redis: results, concurrent instances, retention and unsuitable servers."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from dataclasses import dataclass
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+
+import pytest
+import redis
+
+from raftcoord import ConfigError, StorageError, TxId, Vote, VoteKind, testing
+from raftcoord.participants.clusters import parts_of
+from raftcoord.participants.redis.connection import RedisConnection
+from raftcoord.processes.ports import free_ports
+from tests.participants.redis.support import Scripted, Server, running
+from tests.support.until import until
+
+
+@dataclass
+class Price:
+    amount: Decimal
+
+
+@contextmanager
+def configured(server: Server, name: str, value: str) -> Iterator[None]:
+    before = server.db.config_get(name)[name]
+    server.db.config_set(name, value)
+    try:
+        yield
+    finally:
+        server.db.config_set(name, before)
+
+
+def test_typed_payload_and_result_reach_confirm(server: Server) -> None:
+    class Till(Scripted):
+        payload, concurrency = Price, 4
+
+        async def reserve(self, db: Any, price: Price) -> Price:
+            return Price(price.amount * 2)
+
+        def confirm(self, db: Any, price: Price, result: Price) -> None:
+            db.set("total", str(price.amount + result.amount))
+
+    with testing.cluster() as cluster, cluster.client() as client:
+        cluster.serve(lambda: Till("till", server.url), "till")
+        assert not client.submit({"till": {"amount": "much"}})
+        assert client.run(lambda tx: tx.call("till", {"amount": "1.10"})) == {"amount": "2.20"}
+        until(lambda: server.db.get("total") == b"3.30")
+
+
+def test_concurrent_instances_apply_each_phase_once(server: Server, scripted: Scripted) -> None:
+    txid, late = TxId.new(), TxId.new()
+    with closing(Scripted("stock", server.url)) as other:
+        other.function = lambda db: db.incr("calls")
+        assert scripted.vote(lambda db: (db.incr("calls"), other.prepare(txid, None)), txid) == Vote.yes()
+        scripted.function = lambda db: (db.incr("calls"), other.commit(txid))
+        scripted.commit(txid)
+        assert scripted.vote(lambda db: (db.incr("calls"), other.abort(late)), late).kind is VoteKind.NO
+    assert server.db.get("calls") == b"2"
+
+
+def test_lost_response_does_not_repeat_writes(
+    server: Server, scripted: Scripted, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def lose_exec(self: RedisConnection, *commands: Any, send: Any = RedisConnection.pipeline) -> Any:
+        responses = send(self, *commands)
+        if commands[-1] == ["EXEC"]:
+            raise redis.TimeoutError
+        return responses
+
+    monkeypatch.setattr(RedisConnection, "pipeline", lose_exec)
+    txid = TxId.new()
+    assert scripted.vote(lambda db: db.incr("calls"), txid) == Vote.yes()
+    scripted.commit(txid)
+    assert server.db.get("calls") == b"2"
+
+
+def test_clusters_have_separate_branches(scripted: Scripted) -> None:
+    east, west = parts_of(scripted, ["east", "west"])
+    east.join("1" * 16)
+    west.join("2" * 16)
+    east.abort(txid := TxId.new())
+    assert west.prepare(txid, None) == Vote.yes()
+    assert (scripted.count_prepared(), scripted.name_of("2" * 16)) == ({"2" * 16: 1}, "west")
+
+
+def test_deleted_branches_stay_refused(server: Server, scripted: Scripted, monkeypatch: pytest.MonkeyPatch) -> None:
+    kept, aborted, *committed = sorted(TxId.new() for _ in range(5))
+    for txid in kept, *committed:
+        scripted.prepare(txid, None)
+    for txid in reversed(committed):
+        scripted.commit(txid)
+    scripted.abort(aborted)
+    for days, remaining in (6, 2), (8, 0):
+        with monkeypatch.context() as patch:
+            patch.setattr(time, "time", (time.time() + days * 86_400).__float__)
+            assert scripted.prepared() == {kept}
+        assert server.db.exists("raftcoord:stock:committed", "raftcoord:stock:aborted") == remaining
+    assert all("older than" in scripted.prepare(txid, None).reason for txid in (aborted, *committed))
+    scripted.commit(kept)
+
+
+def test_flushed_server_is_reported_and_not_written(server: Server, scripted: Scripted) -> None:
+    with pytest.raises(StorageError, match="flushed or replaced"):
+        scripted.vote(lambda db: (db.incr("n"), server.db.flushall()))
+    with pytest.raises(StorageError, match="participant replace stock"):
+        scripted.prepared()
+    assert server.db.keys() == []
+    with closing(Scripted("stock", server.url)) as restarted:
+        assert restarted.identity() != scripted.identity()
+
+
+def test_lost_prepared_branch_is_damage(server: Server, scripted: Scripted) -> None:
+    with testing.cluster() as cluster, cluster.client() as client:
+        cluster.serve(scripted, "stock")
+        with client.transaction() as tx:
+            tx.call("stock", None)
+            server.db.delete("raftcoord:stock:prepared")
+        until(lambda: str(tx.txid) in str(client.admin.damaged()))
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [("appendfsync", "everysec"), ("no-appendfsync-on-rewrite", "yes"), ("maxmemory-policy", "allkeys-lru")],
+)
+def test_durability_is_checked_at_each_connection(name: str, value: str, server: Server, scripted: Scripted) -> None:
+    with configured(server, name, value):
+        with pytest.raises(ConfigError, match=f"set `{name} .*now {value}"):
+            Scripted("stock", server.url)
+        server.db.client_kill_filter(_type="normal")
+        with pytest.raises(StorageError, match=name):
+            scripted.prepare(TxId.new(), None)
+    assert scripted.prepare(TxId.new(), None) == Vote.yes()
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"), [("--appendonly no", "`appendonly yes`"), ("--rename-command CONFIG x", "refuses CONFIG")]
+)
+def test_option_accepts_risk(arguments: str, message: str, tmp_path: Path) -> None:
+    with running(tmp_path, *arguments.split()) as server:
+        with pytest.raises(ConfigError, match=f"{message}.*check_durability=False"):
+            Scripted("stock", server.url)
+        with closing(Scripted("stock", server.url, check_durability=False)) as participant:
+            assert participant.prepare(TxId.new(), None) == Vote.yes()
+
+
+@pytest.mark.parametrize("kind", ["replica", "Redis Cluster"])
+def test_unsupported_server_is_refused_by_name(kind: str, server: Server, tmp_path: Path) -> None:
+    cluster = f"--cluster-enabled yes --cluster-port {free_ports(1)[0]}"
+    arguments = f"--replicaof 127.0.0.1 {server.port}" if kind == "replica" else cluster
+    with running(tmp_path, *arguments.split(), program=server.program) as other, pytest.raises(ConfigError, match=kind):
+        Scripted("stock", other.url, check_durability=False)
+
+
+def test_full_memory_changes_nothing(server: Server, scripted: Scripted) -> None:
+    server.db.set("kept", 1)
+    with configured(server, "maxmemory", "1"), pytest.raises(StorageError, match="maxmemory"):
+        scripted.vote(lambda db: (db.delete("kept"), db.incr("n")))
+    assert server.db.mget("kept", "n") == [b"1", None]
+
+
+def test_write_denied_by_acl_changes_nothing(server: Server) -> None:
+    server.db.execute_command("ACL", "SETUSER", "app", "on", ">secret", "+@all", "~raftcoord:*", "~mine")
+    with closing(Scripted("stock", server.url.replace("//", "//app:secret@"))) as participant:
+        assert "ACL" in participant.vote(lambda db: (db.incr("mine"), db.incr("theirs"))).reason
+    assert not server.db.exists("mine")
+
+
+@pytest.mark.parametrize("url", ["{}", "redis://{}/shop", "redis://{}?colour=red", "redis://nobody:secret@{}"])
+def test_bad_url_is_config_error_without_password(url: str, server: Server) -> None:
+    with pytest.raises(ConfigError) as raised:
+        Scripted("stock", url.format(f"127.0.0.1:{server.port}"))
+    assert "secret" not in str(raised.value)
