@@ -121,7 +121,7 @@ def test_lost_prepared_branch_is_damage(server: Server, scripted: Scripted) -> N
         with client.transaction() as tx:
             tx.call("stock", None)
             server.db.delete("raftcoord:stock:prepared")
-        until(lambda: str(tx.txid) in str(client.admin.damaged()))
+        until(lambda: str(tx.txid) in str(client.admin.damages()))
 
 
 @pytest.mark.parametrize(
