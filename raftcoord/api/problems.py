@@ -240,7 +240,8 @@ def _not_connected(told: Mapping[str, Any], answering: Iterable[NodeStatus]) -> 
             [name],
             f"{name} is not connected.",
             "New transactions that call it are aborted.",
-            "Start it; or, if it no longer exists:",
+            "Start it. If it is running, `raftcoord participant ls` shows whether its state was refused. If it no "
+            "longer exists:",
             f"raftcoord participant forget {name} --as YOUR-NAME",
         )
 

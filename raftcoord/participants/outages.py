@@ -23,12 +23,16 @@ class StoreUnavailable(ParticipantFailed):
     """A request failed because of an outage. The worker logs the outage instead of each request."""
 
 
+class RestartNeeded(Exception):
+    """The participant must be created again, because it may have failed to reconnect or its store was replaced."""
+
+
 def is_outage(error: BaseException) -> bool:
     """Return whether ``error`` or one of its causes shows that the store is temporarily unavailable."""
     chain = [error]
     while (cause := chain[-1].__cause__ or chain[-1].__context__) is not None and cause not in chain:
         chain.append(cause)
-    if any(isinstance(each, _PERMANENT) for each in chain):
+    if any(isinstance(each, _PERMANENT) or type(each).__name__ == "AuthenticationError" for each in chain):
         return False
     return isinstance(error, StorageError) or any(map(_is_connection_error, chain))
 

@@ -36,7 +36,7 @@ from raftcoord.errors import ConfigError, LocalProtocolError, RaftcoordError
 from raftcoord.participants.clusters import parts_of, warn_of_others
 from raftcoord.participants.functions import check_parameters
 from raftcoord.participants.interface import Participant
-from raftcoord.participants.outages import describe, is_outage
+from raftcoord.participants.outages import RestartNeeded, describe, is_outage
 from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.participants.worker import Worker, refuse_class
 from raftcoord.processes import daemon
@@ -93,7 +93,8 @@ def serve(
 
     Args:
         participant: A Participant, or a function that creates one. While the database is unreachable, the error is
-            logged and the function is retried every second. If the database refuses the login, the process exits.
+            logged and the function is retried every second. If the database refuses the login, the process exits,
+            unless a custom participant's driver reports that as a connection error.
         name: The participant's name in transactions.
         config: The configuration of one cluster, or a list of configurations. The default is the cluster in
             RAFTCOORD_URL or RAFTCOORD_CONFIG.
@@ -237,13 +238,13 @@ def _run(
     with created:
         while parts := daemon.wait_for(store, start, lambda error: describe(error) if is_outage(error) else "", stop):
             try:
-                loops.run(_serve(parts, name, clusters, on_ready, metrics, stop))
+                loops.run(_serve(parts, name, clusters, on_ready, metrics, stop, not isinstance(given, Participant)))
                 return
             except Exception as error:
                 # After an exception from ``run``, the object's memory may differ from its store.
-                if isinstance(given, Participant) or not is_outage(error):
+                if isinstance(given, Participant) or not (isinstance(error, RestartNeeded) or is_outage(error)):
                     raise
-                _log.warning("participant %s lost its store, and is restarted: %s", name, sanitize(describe(error)))
+                _log.warning("participant %s lost its store, and is restarted: %s", name, sanitize(error))
             if (stop or threading.Event()).wait(_RESTART_S):
                 return
 
@@ -376,6 +377,7 @@ async def _serve(
     on_ready: Callable[[str], None],
     metrics: Address | None,
     stopping: threading.Event | None,
+    can_restart: bool,
 ) -> None:
     are_several = len(clusters) > 1
     names = [each.name for each in clusters]
@@ -392,6 +394,7 @@ async def _serve(
                 keyring=each.keyring,
                 is_one_of_several=are_several,
                 allow_remote=each.allow_remote,
+                can_restart=can_restart,
             )
             for part, each in zip(parts, clusters, strict=True)
         ]

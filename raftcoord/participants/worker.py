@@ -42,6 +42,7 @@ from raftcoord.api.problems import ReportRequest
 from raftcoord.api.roster import LearnedMembers, NodeAddress
 from raftcoord.config import Address
 from raftcoord.errors import ConfigError, LocalProtocolError, Overloaded, StorageError
+from raftcoord.participants.clusters import ClusterPart, SeveralClusters
 from raftcoord.participants.in_doubt import LEFT_S, PROGRAM, InDoubtBranches
 from raftcoord.participants.interface import (
     Abort,
@@ -56,7 +57,7 @@ from raftcoord.participants.interface import (
     check_methods,
 )
 from raftcoord.participants.links import IncomingRequest, WorkerLink
-from raftcoord.participants.outages import StoreUnavailable, describe, is_outage
+from raftcoord.participants.outages import RestartNeeded, StoreUnavailable, describe, is_outage
 from raftcoord.participants.records import DatabaseBusy
 from raftcoord.rpc.codes import RpcError
 from raftcoord.rpc.connection import Connection
@@ -87,6 +88,9 @@ SWEEP_S: Final = 30.0
 
 TROUBLED_SWEEP_S: Final = 5.0
 """The same while the participant's state cannot be used (s), to detect when it can be used again."""
+
+RESTART_AFTER_S: Final = 30.0
+"""How long an outage lasts before a custom participant is created again (s). Older ones may never reconnect."""
 
 UNCONNECTED_S: Final = 5.0
 """How long a participant has no connection before it logs a warning (s). An election takes less."""
@@ -127,6 +131,8 @@ class Worker:
         is_one_of_several: Whether the process also serves other clusters. If so, ``run`` continues even if every node
             is refused, and logs and metrics include the cluster name.
         allow_remote: Whether the worker connects to reported members on other machines.
+        can_restart: Whether the caller can create the participant again. If so, ``run`` raises an exception when a
+            custom participant has failed for 30 seconds, or when the store changes before any node is admitted.
     """
 
     def __init__(
@@ -142,6 +148,7 @@ class Worker:
         keyring: Keyring | None = None,
         is_one_of_several: bool = False,
         allow_remote: bool = True,
+        can_restart: bool = False,
     ) -> None:
         refuse_class(participant)
         check_methods(participant)
@@ -150,6 +157,7 @@ class Worker:
         self._name = checked_name(name, "participant")
         self._label = f"{cluster_name}/{name}" if is_one_of_several else name
         self._ends_if_refused = not is_one_of_several
+        self._can_restart = can_restart
         self._env = env
         self._executor = executor
         self._queue_max = queue_max
@@ -216,10 +224,13 @@ class Worker:
             for link in self._links:
                 link.start()
             self._set_timer("unconnected", loop.time() + UNCONNECTED_S, self._report_unconnected)
+            if self._can_restart and self._ends_if_refused:
+                self._set_timer("identity", loop.time() + TROUBLED_SWEEP_S, self._wake.set)
             while not self._stopping:
                 await self._wake.wait()
                 self._wake.clear()
                 await self._admit_nodes(executor)
+                await self._check_identity(executor)
                 await self._follow_members()
                 if has_threads:
                     self._sweep_in_background(executor)
@@ -313,6 +324,20 @@ class Worker:
                 self._name,
             )
         return True
+
+    async def _check_identity(self, executor: Executor) -> None:
+        """The nodes refuse a participant that started with an empty store. Restart it when the store is restored."""
+        if self._cluster or "identity" in self._timers or not (self._can_restart and self._ends_if_refused):
+            return
+        loop = asyncio.get_running_loop()
+        self._set_timer("identity", loop.time() + TROUBLED_SWEEP_S, self._wake.set)
+        try:
+            identity = await loop.run_in_executor(executor, run_to_end, self._participant.identity)
+        except Exception as error:
+            self._report_outage_or_raise(error)
+            return
+        if identity and identity != self._hello.get("identity"):
+            raise RestartNeeded("its identity has changed")
 
     # -- the cluster ----------------------------------------------------------------------------------------------
 
@@ -500,6 +525,10 @@ class Worker:
             raise error
         self._store_error = describe(error)
         self._check_state()
+        if not self._can_restart or isinstance(self._participant, SeveralClusters | ClusterPart):  # these reconnect
+            return
+        if self._troubled_at is not None and asyncio.get_running_loop().time() - self._troubled_at >= RESTART_AFTER_S:
+            raise RestartNeeded(self._store_error)
 
     def _check_state(self) -> None:
         """Log the start and the end of an outage of the participant's store, and report both to the nodes."""

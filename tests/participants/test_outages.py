@@ -156,3 +156,22 @@ def test_second_thread_takes_over_a_locked_store(
 def test_missing_cluster_is_raised_in_the_caller(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="set RAFTCOORD_URL"):
         serve.serve_in_thread(Toy(tmp_path), "toy")
+
+
+def test_participant_that_never_reconnects_is_replaced(
+    client: Client, start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(worker, "RESTART_AFTER_S", 0.1)
+    first, second = Flaky(tmp_path, RuntimeError), lambda: Toy(tmp_path)
+    start(lambda: second() if first.down else first)
+    wait_for_commit(client)
+    first.down = {"commit", "prepared"}
+    wait_for_commit(client, "later")
+    until(lambda: "later" in second().shown())
+
+
+def test_refused_login_is_raised(tmp_path: Path) -> None:
+    with testing.cluster() as cluster, pytest.raises(redis.AuthenticationError):
+        serve.run_until(
+            threading.Event(), Flaky(tmp_path, redis.AuthenticationError, "identity"), "toy", cluster.config
+        )

@@ -4,7 +4,7 @@ records.lua tries the writes on small stand-ins for their keys before it applies
 that trial is conclusive: Redis may reject it because of its arguments, the key's type, or the value of a string or a
 named hash field, but for no other reason. That excludes LSET, SMOVE and RENAME, for example.
 
-Writes that report failure as None (LPOP, SET NX) are excluded too, because ``is None`` on a queued result cannot raise.
+Writes that report failure as None or False (LPOP, SETNX) are excluded too, because ``is`` cannot be intercepted.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ READS: Final = {
 WRITES: Final = {
     **_commands("DEL UNLINK", _Syntax(keys=_ALL_KEYS)),
     **_commands("EXPIRE EXPIREAT PEXPIRE PEXPIREAT PERSIST", _Syntax()),
-    **_commands("SET SETEX PSETEX SETNX APPEND INCRBY DECRBY INCRBYFLOAT", _Syntax("string")),
+    **_commands("SET SETEX PSETEX APPEND INCRBY DECRBY INCRBYFLOAT", _Syntax("string")),
     "MSET": _Syntax("string", keys=slice(1, None, 2)),
     "HSET": _Syntax("hash", fields=slice(2, None, 2)),
     **_commands("HSETNX HINCRBY HINCRBYFLOAT", _Syntax("hash", fields=_ONE_FIELD)),
@@ -61,6 +61,7 @@ WRITES: Final = {
 }
 _ALTERNATIVES: Final = {
     **dict.fromkeys(("LPOP", "RPOP"), "use lindex and ltrim"),
+    "SETNX": "use exists and set",
     "SPOP": "use srandmember and srem",
     **dict.fromkeys(("ZPOPMIN", "ZPOPMAX"), "use zrange and zrem"),
 }

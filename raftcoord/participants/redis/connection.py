@@ -6,6 +6,7 @@ connections, and never reuses one that has failed.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Sequence
 from typing import Any, Final, TypeVar
 from urllib.parse import urlsplit
@@ -74,7 +75,7 @@ class RedisConnections:
 
     def __init__(self, url: str, *, check_durability: bool) -> None:
         self._check_durability = check_durability
-        self._idle: list[RedisConnection] = []
+        self._idle_by_pid: dict[int, list[RedisConnection]] = {}
         defaults: dict[str, Any] = {"socket_timeout": ANSWER_S, "socket_connect_timeout": ANSWER_S}
         try:
             parts = urlsplit(url)
@@ -89,6 +90,11 @@ class RedisConnections:
         except (ValueError, AttributeError, redis.RedisError):
             raise ConfigError("the Redis URL is invalid; expected redis://HOST:PORT/DATABASE_NUMBER") from None
         self.name = f"Redis at {parts.netloc.rpartition('@')[2] or parts.path}"
+
+    @property
+    def _idle(self) -> list[RedisConnection]:
+        """A forked process must not use its parent's connections, because they would share one WATCH."""
+        return self._idle_by_pid.setdefault(os.getpid(), [])
 
     def run(self, work: Callable[[RedisConnection], _T]) -> _T:
         """Call ``work`` with a connection. If a pooled connection fails, call it again with a new one.
@@ -151,3 +157,7 @@ class RedisConnections:
         if wrong:
             fixes = ", ".join(f"`{name} {value}` (now {found.get(name)})" for name, value in wrong.items())
             raise ConfigError(f"{self.name} can lose a vote; set {fixes} in its configuration, or {_ACCEPT_RISK}")
+        # After `CONFIG SET appendonly yes`, no write is durable until the first rewrite has succeeded.
+        is_rewriting = info.get("aof_rewrite_in_progress") or info.get("aof_rewrite_scheduled")
+        if not info.get("aof_base_size") and (is_rewriting or info.get("aof_last_bgrewrite_status") == "err"):
+            raise StorageError(f"{self.name} has not finished writing its first append-only file")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import abc
 import itertools
+import logging
 import random
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -29,12 +30,19 @@ from raftcoord.participants.managed import GROUP_S, ManagedParticipant, clock_ms
 from raftcoord.participants.records import PAUSES_S, DatabaseBusy
 from raftcoord.participants.redis.commands import WatchedCommands
 from raftcoord.participants.redis.connection import RedisConnections
-from raftcoord.participants.redis.records import BranchRecord, RedisRecords, WriteRejected, create_identity
+from raftcoord.participants.redis.records import (
+    BranchRecord,
+    RedisRecords,
+    WriteRejected,
+    create_identity,
+    read_identity,
+)
 from raftcoord.participants.stored import StoredBranch
 from raftcoord.participants.votes import VoteNo
 from raftcoord.types import TxId, Vote, checked_cluster_id
 
 _T = TypeVar("_T")
+_log: Final = logging.getLogger("raftcoord.participants")
 
 _BACKOFF_S_MIN: Final = 0.0005
 _BACKOFF_S_MAX: Final = 0.005
@@ -64,6 +72,7 @@ class RedisParticipant(ManagedParticipant):
         self, name: str, url: str, *, check_durability: bool = True, retention_ms: int = limits.PARTICIPANT_RETENTION_MS
     ) -> None:
         super().__init__(name, retention_ms)
+        self._logged_refusal = ""
         self._redis_connections = RedisConnections(url, check_durability=check_durability)
         self._identity = self._redis_connections.run(lambda connection: create_identity(connection, name))
 
@@ -95,8 +104,8 @@ class RedisParticipant(ManagedParticipant):
         """Release the reservation after the transaction aborts. The parameters are the same as for ``confirm``."""
 
     def identity(self) -> str:
-        """Return the identity that the server had when this object was created."""
-        return self._identity
+        """Return the stored identity. If it changes, the other methods raise StorageError."""
+        return self._with_records(lambda records: read_identity(records.connection, self._name)) or self._identity
 
     def cluster(self) -> str:
         """Return the id of the cluster that the state belongs to, or ""."""
@@ -149,12 +158,18 @@ class RedisParticipant(ManagedParticipant):
     def _with_records(self, work: Callable[[RedisRecords], _T]) -> _T:
         """Call ``work`` with the records of the current cluster. Raises StorageError."""
         try:
-            return self._redis_connections.run(
+            result = self._redis_connections.run(
                 lambda each: work(RedisRecords(each, self._name, self._identity, self._current_call.cluster))
             )
         except ConfigError as error:
             why = str(error)
-        # The server was suitable at the start, so wait for the failover or the corrected setting.
+        else:
+            self._logged_refusal = ""
+            return result
+        if why != self._logged_refusal:  # the worker logs only the first reason of an outage
+            self._logged_refusal = why
+            _log.error("participant %s refuses its server: %s", self._name, why)
+        # The server was suitable at the start, so wait for the failover or the repair.
         raise StorageError(why)
 
     def _find_branch(self, txid: TxId) -> tuple[BranchState, str]:

@@ -21,7 +21,7 @@ import msgpack
 
 from raftcoord.core import participant as table
 from raftcoord.core.participant import BranchState, ParticipantFailed
-from raftcoord.errors import StorageError
+from raftcoord.errors import ConfigError
 from raftcoord.participants.redis.commands import Write
 from raftcoord.participants.redis.connection import RedisConnection
 from raftcoord.types import TxId
@@ -44,16 +44,20 @@ class BranchRecord(NamedTuple):
     version: tuple[str, str]
 
 
+def read_identity(connection: RedisConnection, name: str) -> str:
+    """Return the identity of participant ``name``, or "" if none is stored."""
+    return (connection.pipeline(["HGET", f"raftcoord:{name}:state", "identity"])[0] or b"").decode()
+
+
 def create_identity(connection: RedisConnection, name: str) -> str:
     """Return the identity of participant ``name``, after storing one if there is none."""
-    key = f"raftcoord:{name}:state"
-    read = ["HGET", key, "identity"]
-    (found,) = connection.pipeline(read)  # a server that is out of memory would refuse the write
-    return str((found or connection.pipeline(["HSETNX", key, "identity", os.urandom(16).hex()], read)[1]).decode())
+    if not read_identity(connection, name):  # a server that is out of memory would refuse the write
+        connection.pipeline(["HSETNX", f"raftcoord:{name}:state", "identity", os.urandom(16).hex()])
+    return read_identity(connection, name)
 
 
 class RedisRecords:
-    """The records of participant ``name`` for one cluster. Methods raise StorageError if the identity has changed."""
+    """The records of participant ``name`` for one cluster. Methods raise ConfigError if the identity has changed."""
 
     def __init__(self, connection: RedisConnection, name: str, identity: str, cluster: str) -> None:
         self.connection = connection
@@ -114,7 +118,8 @@ class RedisRecords:
 
     def _script(self, operation: str, *arguments: object) -> list[Any]:
         # With this first line, Redis checks its memory limit before the script starts, and not halfway through.
-        flags = b"#!lua\n" if operation == "apply" else b"#!lua flags=allow-oom\n"
+        # The listing must fail on a full server too, because the worker takes its success as the end of the outage.
+        flags = b"#!lua\n" if operation in ("apply", "prepared") else b"#!lua flags=allow-oom\n"
         own = [self._prefix + each for each in ("prepared", "committed", "aborted", "forgotten", "scratch:")]
         keys = [f"raftcoord:{self._name}:state", *own]
         packed = msgpack.packb(arguments, use_bin_type=False)  # Lua's decoder has no binary type
@@ -124,7 +129,7 @@ class RedisRecords:
         if isinstance(response, Exception):
             raise response
         if (found := response[0].decode()) != self._identity:
-            raise StorageError(
+            raise ConfigError(
                 f"Redis was flushed or replaced: the identity is {found[:8] or 'missing'}, but was "
                 f"{self._identity[:8]}. Restore the data, or restart the participant and run "
                 f"`raftcoord participant replace {self._name}`"

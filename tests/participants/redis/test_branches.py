@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
 from decimal import Decimal
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -14,8 +16,10 @@ import pytest
 import redis
 
 from raftcoord import ConfigError, StorageError, TxId, Vote, VoteKind, testing
+from raftcoord.participants import worker
 from raftcoord.participants.clusters import parts_of
 from raftcoord.participants.redis.connection import RedisConnection
+from raftcoord.participants.serve import serve_in_thread
 from raftcoord.processes.ports import free_ports
 from tests.participants.redis.support import Scripted, Server, running
 from tests.support.until import until
@@ -106,13 +110,14 @@ def test_deleted_branches_stay_refused(server: Server, scripted: Scripted, monke
 
 
 def test_flushed_server_is_reported_and_not_written(server: Server, scripted: Scripted) -> None:
+    original = scripted.identity()
     with pytest.raises(StorageError, match="flushed or replaced"):
         scripted.vote(lambda db: (db.incr("n"), server.db.flushall()))
     with pytest.raises(StorageError, match="participant replace stock"):
         scripted.prepared()
     assert server.db.keys() == []
     with closing(Scripted("stock", server.url)) as restarted:
-        assert restarted.identity() != scripted.identity()
+        assert restarted.identity() != original
 
 
 def test_lost_prepared_branch_is_damage(server: Server, scripted: Scripted) -> None:
@@ -128,13 +133,16 @@ def test_lost_prepared_branch_is_damage(server: Server, scripted: Scripted) -> N
     ("name", "value"),
     [("appendfsync", "everysec"), ("no-appendfsync-on-rewrite", "yes"), ("maxmemory-policy", "allkeys-lru")],
 )
-def test_durability_is_checked_at_each_connection(name: str, value: str, server: Server, scripted: Scripted) -> None:
+def test_durability_is_checked_at_each_connection(
+    name: str, value: str, server: Server, scripted: Scripted, caplog: pytest.LogCaptureFixture
+) -> None:
     with configured(server, name, value):
         with pytest.raises(ConfigError, match=f"set `{name} .*now {value}"):
             Scripted("stock", server.url)
         server.db.client_kill_filter(_type="normal")
         with pytest.raises(StorageError, match=name):
             scripted.prepare(TxId.new(), None)
+    assert caplog.text.count(f"set `{name}") == 1
     assert scripted.prepare(TxId.new(), None) == Vote.yes()
 
 
@@ -162,6 +170,8 @@ def test_full_memory_changes_nothing(server: Server, scripted: Scripted) -> None
     with configured(server, "maxmemory", "1"), pytest.raises(StorageError, match="maxmemory"):
         scripted.vote(lambda db: (db.delete("kept"), db.incr("n")))
     assert server.db.mget("kept", "n") == [b"1", None]
+    with configured(server, "maxmemory", "1"), pytest.raises(StorageError, match="maxmemory"):
+        scripted.prepared()
 
 
 def test_write_denied_by_acl_changes_nothing(server: Server) -> None:
@@ -176,3 +186,37 @@ def test_bad_url_is_config_error_without_password(url: str, server: Server) -> N
     with pytest.raises(ConfigError) as raised:
         Scripted("stock", url.format(f"127.0.0.1:{server.port}"))
     assert "secret" not in str(raised.value)
+
+
+def test_forked_process_opens_its_own_connection(
+    server: Server, scripted: Scripted, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    before = server.db.info()["total_connections_received"]
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "getpid", lambda: 1)
+        scripted.prepared()
+    assert server.db.info()["total_connections_received"] == before + 1
+
+
+def test_server_is_unavailable_until_first_aof_is_written(tmp_path: Path) -> None:
+    with running(tmp_path, "--appendonly", "no", "--rdb-key-save-delay", "60000000") as server:
+        server.db.set("key", 1)
+        server.db.config_set("appendonly", "yes")
+        with pytest.raises(StorageError, match="first append-only file"):
+            Scripted("stock", server.url)
+
+
+def test_worker_started_on_flushed_server_resumes_after_restore(
+    server: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(worker, "TROUBLED_SWEEP_S", 0.05)
+    with testing.cluster() as cluster, cluster.client() as client, ExitStack() as stack:
+        start = partial(serve_in_thread, lambda: Scripted("stock", server.url), "stock", cluster.config)
+        stop = stack.callback(start())
+        until(lambda: client.submit({"stock": None}, wait="completed").committed)
+        stop()
+        server.db.swapdb(0, 1)
+        stack.callback(start())
+        until(lambda: client.admin.participants()[0].refused)
+        server.db.swapdb(0, 1)
+        until(lambda: client.submit({"stock": None}).committed)
