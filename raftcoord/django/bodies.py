@@ -14,8 +14,8 @@ from django.core.exceptions import RequestDataTooBig
 from django.core.files import File
 from django.http import HttpRequest, RawPostDataException
 
+from raftcoord._frameworks import fingerprints
 from raftcoord.django import private
-from raftcoord.integrations import fingerprints
 
 _CSRF_FIELD: Final = "csrfmiddlewaretoken"
 

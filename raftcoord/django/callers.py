@@ -8,9 +8,9 @@ from uuid import UUID
 from django.conf import settings
 from django.db import connections
 
+from raftcoord._frameworks import idempotency
 from raftcoord.django import conf
 from raftcoord.django.placement import Placement
-from raftcoord.integrations import idempotency
 
 
 def caller(place: Placement, scope: object, *, has_scope: bool, check_host: bool) -> idempotency.Caller:

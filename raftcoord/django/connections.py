@@ -17,6 +17,7 @@ from asgiref.sync import async_to_sync
 from django.db import transaction
 from django.db.transaction import TransactionManagementError
 
+from raftcoord._frameworks.common import CallLog
 from raftcoord._internal.user_code import await_result, call_blocking
 from raftcoord.client.txn.operations import Operations, Scope
 from raftcoord.client.txn.transaction import Transaction
@@ -24,7 +25,6 @@ from raftcoord.databases import drivers, registry
 from raftcoord.databases.failures import cannot_connect, unavailable
 from raftcoord.django import handover
 from raftcoord.errors import ConfigError, LocalProtocolError
-from raftcoord.integrations.common import CallLog
 from raftcoord.types import checked_branch
 
 NEEDS_ROLLBACK: Final = (

@@ -17,13 +17,13 @@ from django.db import connections
 from django.http import JsonResponse
 from django.utils.module_loading import import_string
 
+from raftcoord._frameworks.common import synchronous_client
+from raftcoord._frameworks.http import NOT_COMMITTED, answer
 from raftcoord.api import fields
 from raftcoord.client.synchronous import Client
 from raftcoord.django import private
 from raftcoord.django.block import Block, in_thread
 from raftcoord.errors import Aborted, InDoubt, Refused, Unavailable
-from raftcoord.integrations.common import synchronous_client
-from raftcoord.integrations.http import NOT_COMMITTED, answer
 
 _OPEN: Final = "_raftcoord_open"
 _ERRORS: Final = 400

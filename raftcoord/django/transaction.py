@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 from django.db import connections, transaction
 
+from raftcoord._frameworks.common import CallLog
 from raftcoord.client.synchronous import Client
 from raftcoord.client.txn.request import Request
 from raftcoord.client.txn.transaction import Transaction
 from raftcoord.django.connections import NEEDS_ROLLBACK, BlockConnection
-from raftcoord.integrations.common import CallLog
 from raftcoord.steps.functions import Step
 from raftcoord.types import Payload
 

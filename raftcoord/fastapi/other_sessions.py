@@ -22,10 +22,10 @@ from fastapi import BackgroundTasks, Request
 from sqlalchemy import event, orm
 from sqlalchemy.exc import UnboundExecutionError
 
+from raftcoord._frameworks.exchange import warn_once
 from raftcoord.errors import LocalProtocolError, Unavailable
 from raftcoord.fastapi.internals import dependencies_of, middleware_of
 from raftcoord.fastapi.sessions import synchronous
-from raftcoord.integrations.exchange import warn_once
 from raftcoord.integrations.sqlalchemy import internals
 
 _log: Final = logging.getLogger("raftcoord.http")

@@ -17,12 +17,12 @@ from typing import Any, ParamSpec, TypeVar, cast
 
 from asgiref.sync import iscoroutinefunction
 
+from raftcoord._frameworks.idempotency import ErrorResponse
 from raftcoord._internal.user_code import await_result, call_blocking
 from raftcoord.api import fields
 from raftcoord.client.synchronous import Client
 from raftcoord.django.block import Block, in_thread
 from raftcoord.django.rehearsal import Rehearsal
-from raftcoord.integrations.idempotency import ErrorResponse
 
 __all__ = ["Rehearsal", "atomic", "in_thread"]
 

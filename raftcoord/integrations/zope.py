@@ -36,12 +36,12 @@ import transaction
 from transaction.interfaces import IRetryDataManager, ISavepointDataManager
 from zope.interface import implementer
 
+from raftcoord._frameworks.common import roll_back, synchronous_client
 from raftcoord.api import fields
 from raftcoord.client.synchronous import Client
 from raftcoord.client.txn.retry import is_retryable
 from raftcoord.client.txn.transaction import Transaction
 from raftcoord.errors import LocalProtocolError
-from raftcoord.integrations.common import roll_back, synchronous_client
 from raftcoord.types import Payload, TxId
 
 if TYPE_CHECKING:

@@ -9,8 +9,8 @@ import httpx
 import pytest
 
 from raftcoord import LocalProtocolError
-from raftcoord.integrations.fingerprints import URLENCODED, Upload, of_body, of_form, of_query
-from raftcoord.integrations.idempotency import Caller, key_options
+from raftcoord._frameworks.fingerprints import URLENCODED, Upload, of_body, of_form, of_query
+from raftcoord._frameworks.idempotency import Caller, key_options
 
 
 def hashed(body: str, kind: str = "application/json") -> str:

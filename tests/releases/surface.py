@@ -4,7 +4,7 @@
 
 The script unpacks that commit and inspects it in a second process. It only adds to a record. A record has these parts:
 
-    names       the public names of the modules in docs/reference/modules.toml, with their parameters
+    names       the public names of the modules in scripts/modules.toml, with their parameters
     commands    the commands, with their options
     imports     the import lines in the README and the docs
     references  the dotted names and ``module:name`` strings in the README and the docs, and the entry points
@@ -33,7 +33,7 @@ import click
 
 ROOT = Path(__file__).parents[2]
 RECORDED = Path(__file__).with_name("surface.json")
-_LISTED = tomllib.loads((ROOT / "docs" / "reference" / "modules.toml").read_text(encoding="utf-8"))
+_LISTED = tomllib.loads((ROOT / "scripts" / "modules.toml").read_text(encoding="utf-8"))
 MODULES: list[str] = _LISTED["public"] + _LISTED["legacy"]
 
 _CALLBACKS = {"Worker.arrived", "Worker.connected", "Worker.disconnected", "Worker.enqueue"}

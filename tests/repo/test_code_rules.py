@@ -36,6 +36,7 @@ LEVELS = (
     ("steps",),
     ("resolver",),
     ("client", "node"),
+    ("_frameworks",),
     ("integrations", "node.http", "resolver.listing", "resolver.serve"),
     ("fastapi", "node.main", "resolver.__main__", "resolver.lost", "worker"),
     ("admin", "node.__main__", "testing"),
@@ -114,6 +115,11 @@ def test_imports_point_downwards() -> None:
                 yield f"{location(path, node)}: {package} imports {name}"
 
     assert_no_violations(violations)
+
+
+def test_django_app_does_not_import_integrations() -> None:
+    imported = {name for path in sources() if package_of(path) == "django" for _, name in imports_in(path)}
+    assert not [name for name in imported if name.startswith("raftcoord.integrations")]
 
 
 def client_imports() -> dict[str, set[str]]:

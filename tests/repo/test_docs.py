@@ -165,7 +165,7 @@ def test_the_page_of_commands_is_made_from_the_commands() -> None:
 
 @pytest.mark.slow("it imports every public module and its framework")
 def test_the_api_reference_is_made_from_the_docstrings() -> None:
-    command = [sys.executable, "-X", "utf8", str(ROOT / "docs" / "reference" / "build.py"), "--markdown"]
+    command = [sys.executable, "-X", "utf8", str(ROOT / "scripts" / "api_reference.py"), "--markdown"]
     pages = json.loads(subprocess.check_output(command, env=environment(), timeout=120))
     for name, text in pages.items():
         check_generated(name, text)

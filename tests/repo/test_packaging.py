@@ -132,7 +132,9 @@ def test_a_released_readme_links_to_the_repository(tmp_path: Path) -> None:
     for name in ("README.md", "pyproject.toml"):
         (tmp_path / name).write_bytes((ROOT / name).read_bytes())
     address = "https://git.example/team/raftcoord"
-    subprocess.run([sys.executable, ROOT / ".ci" / "published.py", tmp_path, f"{address}.git", "1.2"], check=True)
+    subprocess.run(
+        [sys.executable, ROOT / "scripts" / "link_release.py", tmp_path, f"{address}.git", "1.2"], check=True
+    )
 
     readme = (tmp_path / "README.md").read_text(encoding="utf-8")
     links = re.findall(r"\]\(([^)]+)\)", readme)

@@ -16,8 +16,8 @@ from fastapi.security import APIKeyHeader
 from pydantic import BaseModel
 
 from raftcoord import Config, KeyReused, LocalProtocolError, Unavailable
+from raftcoord._frameworks.idempotency import Caller, key_options
 from raftcoord.fastapi import AsyncSession, Session, atomic
-from raftcoord.integrations.idempotency import Caller, key_options
 from raftcoord.processes.local_cluster import LocalCluster
 from raftcoord.steps import values
 from raftcoord.tools.database_servers import DatabaseServer

@@ -13,8 +13,8 @@ from fastapi import BackgroundTasks, Depends, FastAPI, Header, HTTPException, Re
 from sqlalchemy import create_engine, orm, select, text, update
 
 from raftcoord import LocalProtocolError, Refused, Unavailable
+from raftcoord._frameworks.exchange import warn_once
 from raftcoord.fastapi import AsyncSession, Session, atomic, attach
-from raftcoord.integrations.exchange import warn_once
 from raftcoord.steps.home import homes_among
 from tests.steps.engines import Account, async_sessions_of, engine_of, sessions_of, web_client
 from tests.steps.provider import Provider, charge, confirm

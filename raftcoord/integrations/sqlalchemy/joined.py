@@ -7,11 +7,11 @@ from contextlib import suppress
 from http import HTTPStatus
 from typing import Any, TypeVar, cast
 
+from raftcoord._frameworks.idempotency import ErrorResponse
 from raftcoord.api.tickets import TICKET_HEADER
 from raftcoord.client.txn.joined.join import InvalidTicket, Join, is_temporary, refuse
 from raftcoord.client.txn.request import KeyOptions
 from raftcoord.errors import LocalProtocolError
-from raftcoord.integrations.idempotency import ErrorResponse
 from raftcoord.integrations.sqlalchemy.shared import SharedSession
 
 _T = TypeVar("_T")

@@ -14,14 +14,14 @@ from sqlalchemy import inspect
 from sqlalchemy.exc import DBAPIError, InvalidRequestError
 from sqlalchemy.orm import SessionTransaction
 
+from raftcoord._frameworks.common import run_in_blocks
+from raftcoord._frameworks.exchange import warn_once
 from raftcoord.client.transport.runtime import run_now
 from raftcoord.client.txn.joined.hooks import Hook
 from raftcoord.client.txn.joined.join import Join
 from raftcoord.client.txn.request import Request
 from raftcoord.client.txn.transaction import Transaction
 from raftcoord.errors import LocalProtocolError
-from raftcoord.integrations.common import run_in_blocks
-from raftcoord.integrations.exchange import warn_once
 from raftcoord.integrations.sqlalchemy import internals
 
 if TYPE_CHECKING:

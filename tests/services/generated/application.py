@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Any, cast
 from unittest import mock
 
 import raftcoord
+from raftcoord._frameworks import idempotency
+from raftcoord._frameworks.exchange import Exchange, Rules
 from raftcoord.api.tickets import TICKET_HEADER
 from raftcoord.client.transport.runtime import run_now
 from raftcoord.client.txn import request
 from raftcoord.client.txn.joined.join import Join
-from raftcoord.integrations import idempotency
-from raftcoord.integrations.exchange import Exchange, Rules
 from raftcoord.integrations.http import Failure
 from tests.services.generated import stories
 from tests.services.generated.entries import Entry, Operations

@@ -11,12 +11,12 @@ import psycopg
 from django.db import DatabaseError, connections, transaction
 from sqlalchemy import table, text
 
+from raftcoord._frameworks.common import run_in_blocks
 from raftcoord.client.transport.runtime import run_now
 from raftcoord.client.txn import retry
 from raftcoord.client.txn.joined.join import Join
 from raftcoord.client.txn.request import KeyOptions, Request
 from raftcoord.django.block import Block
-from raftcoord.integrations.common import run_in_blocks
 from raftcoord.integrations.sqlalchemy import Session
 from raftcoord.integrations.sqlalchemy.shared import SharedSession
 from tests.services.generated.stories import DATABASES, Story

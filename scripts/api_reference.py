@@ -1,7 +1,7 @@
 """Builds the API reference from the docstrings, as HTML pages with a search that works offline.
 
-    python docs/reference/build.py DIRECTORY    (scripts/docs finds a suitable Python)
-    python docs/reference/build.py --markdown   (prints the Markdown pages as a JSON object)
+    python scripts/api_reference.py DIRECTORY    (scripts/docs finds a suitable Python)
+    python scripts/api_reference.py --markdown   (prints the Markdown pages as a JSON object)
 
 pdoc makes one HTML page per module in modules.toml. There, references such as "See Session.txid." are replaced by the
 text that they refer to. The Markdown version has one page per subject in subjects.toml, and shows each text once.
@@ -31,7 +31,7 @@ _SUBJECTS = tomllib.loads(Path(__file__).with_name("subjects.toml").read_text(en
 
 _Section = tuple[doc.Module, list[doc.Doc[Any]]]
 
-_GENERATED = "<!-- Generated from the docstrings by docs/reference/build.py. Do not edit. -->"
+_GENERATED = "<!-- Generated from the docstrings by scripts/api_reference.py. Do not edit. -->"
 _MAIN_NAMES = 2
 _SECTION = re.compile(r"^(Args|Attributes|Returns|Yields|Raises|Example):((?:\n+    .*)+)", re.MULTILINE)
 _LINE_LENGTH = 100
@@ -53,7 +53,11 @@ _MADE_FOR_YOU = frozenset(
 _OF_SQLALCHEMY = frozenset(("sync_session", "sync_session_class"))
 """Members of raftcoord's AsyncSession that SQLAlchemy requires and documents."""
 
-_VARIABLES_FROM = {"raftcoord": "raftcoord.types", "raftcoord.django": "raftcoord.django.current"}
+_VARIABLES_FROM = {
+    "raftcoord": "raftcoord.types",
+    "raftcoord.django": "raftcoord.django.current",
+    "raftcoord.integrations.http": "raftcoord._frameworks.http",
+}
 """Where a module's variables are documented. pdoc does not follow the import of a variable."""
 
 _FIRST = (
@@ -328,7 +332,7 @@ def _fill_in(module: doc.Module, main_page: doc.Module) -> None:
 
 if __name__ == "__main__":
     if len(sys.argv) != 2:
-        sys.exit("usage: python docs/reference/build.py DIRECTORY | --markdown")
+        sys.exit("usage: python scripts/api_reference.py DIRECTORY | --markdown")
     if sys.argv[1] == "--markdown":
         json.dump(markdown(), sys.stdout)
     else:

@@ -12,14 +12,14 @@ from inspect import iscoroutinefunction
 from time import sleep
 from typing import Any, Final
 
+from raftcoord._frameworks import idempotency
+from raftcoord._frameworks.http import Failure
+from raftcoord._frameworks.idempotency import ErrorResponse, StoredResponse
 from raftcoord._internal.env import monotonic
 from raftcoord.client.txn.joined.join import Join, refuse
 from raftcoord.client.txn.request import DUPLICATE_WAIT_S, KeyOptions, Request
 from raftcoord.client.txn.retry import PAUSE_S_MIN
 from raftcoord.errors import LocalProtocolError, RequestInProgress
-from raftcoord.integrations import idempotency
-from raftcoord.integrations.http import Failure
-from raftcoord.integrations.idempotency import ErrorResponse, StoredResponse
 
 _ERROR_STATUSES: Final = range(400, 1000)
 _FIRST_SERVER_ERROR: Final = 500

@@ -14,10 +14,10 @@ from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 from raftcoord import limits
+from raftcoord._frameworks import http
 from raftcoord.client.txn.request import HttpFingerprint, KeyOptions, checked_id, id_text, key_reused
 from raftcoord.databases.programs import ConnectionLost
 from raftcoord.errors import InDoubt, KeyReused, LocalProtocolError, Refused
-from raftcoord.integrations import http
 from raftcoord.steps import values
 
 REPLAYED: Final = "Idempotent-Replayed"

@@ -1,4 +1,4 @@
-"""Make the README and pyproject.toml of a release point to its repository: python .ci/published.py SOURCES
+"""Make the README and pyproject.toml of a release point to its repository: python scripts/link_release.py SOURCES
 ADDRESS VERSION.
 
 A package index shows the README without the files next to it, so its links and pictures need whole addresses.

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Final, TypeVar
 
+from raftcoord._frameworks.http import after_commit
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.synchronous import Client
 from raftcoord.client.txn.request import Request
@@ -14,7 +15,6 @@ from raftcoord.client.txn.retry import RetryPolicy, run_request, work_done
 from raftcoord.client.txn.transaction import Transaction
 from raftcoord.databases.failures import transient_cause, unavailable
 from raftcoord.errors import LocalProtocolError
-from raftcoord.integrations.http import after_commit
 
 _T = TypeVar("_T")
 _JITTER: Final = random.SystemRandom()

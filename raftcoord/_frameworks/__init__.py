@@ -1,0 +1,1 @@
+"""Private code that django/, fastapi/ and integrations/ share. It imports no web framework."""
