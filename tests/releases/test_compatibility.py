@@ -67,7 +67,7 @@ def test_module_runs_as_a_program(module: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("release", BEFORE)
-def test_every_public_name_is_still_there_with_its_parameters(release: str) -> None:
+def test_released_names_and_parameters_exist(release: str) -> None:
     lost = {}
     for name, given in BEFORE[release]["names"].items():
         module, _, path = name.partition(":")
@@ -86,7 +86,7 @@ def test_every_public_name_is_still_there_with_its_parameters(release: str) -> N
 
 
 @pytest.mark.parametrize("release", BEFORE)
-def test_every_command_is_still_there_with_its_options(release: str) -> None:
+def test_released_commands_and_options_exist(release: str) -> None:
     for path, recorded in BEFORE[release]["commands"].items():
         command = main
         for name in path.split():
@@ -95,7 +95,7 @@ def test_every_command_is_still_there_with_its_options(release: str) -> None:
         assert set(recorded.split()) <= set(options(command)), f"raftcoord {path} has lost an option"
 
 
-def test_a_vote_can_be_taken_apart_as_a_pair() -> None:
+def test_vote_unpacks_as_pair() -> None:
     from raftcoord import Vote, VoteKind
 
     kind, reason = Vote.no("sold out")
@@ -105,7 +105,7 @@ def test_a_vote_can_be_taken_apart_as_a_pair() -> None:
     assert copy.copy(vote).result == {"number": 1}
 
 
-def test_a_simulation_can_be_traced() -> None:
+def test_simulation_can_be_traced() -> None:
     from raftcoord.sim.simulation import Settings, Simulation
 
     settings = Settings(duration_s=0.5, databases=0.0, kinds=())
@@ -115,7 +115,7 @@ def test_a_simulation_can_be_traced() -> None:
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("release", BEFORE)
-def test_data_that_a_release_has_stored_opens_whole(release: str, tmp_path: Path) -> None:
+def test_old_release_data_opens_intact(release: str, tmp_path: Path) -> None:
     """A node, the file of a participant and a backup, after one transaction was committed and one aborted."""
     subprocess.run(["tar", "-xzf", RECORDED.with_name(f"data-of-{release}.tar.gz"), "-C", tmp_path], check=True)
     committed, aborted = (json.loads((tmp_path / f"{name}.json").read_text()) for name in ("committed", "aborted"))
@@ -138,5 +138,5 @@ def test_data_that_a_release_has_stored_opens_whole(release: str, tmp_path: Path
         assert done.exit_code == 0, done.output
 
 
-def test_former_module_names_forward_names_that_are_not_exported() -> None:
+def test_legacy_modules_forward_unexported_names() -> None:
     assert importlib.import_module("raftcoord.sim.sagas").SteppingBank.__module__ == "raftcoord.tools.sim.sagas"

@@ -104,7 +104,7 @@ def test_upgrade_under_load_keeps_exact_books(
     )
 
 
-def test_stored_keys_and_jobs_of_a_release_are_used(config: Config, tmp_path: Path) -> None:
+def test_keys_and_jobs_survive_upgrade(config: Config, tmp_path: Path) -> None:
     """The archive has what the role ``seed`` has left."""
     subprocess.run(["tar", "-xzf", PROGRAM.with_name(f"data-of-{BEFORE}.tar.gz"), "-C", tmp_path], check=True)
     url = f"sqlite:///{tmp_path}/orders.db"

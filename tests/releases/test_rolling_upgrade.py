@@ -35,8 +35,8 @@ BEFORE = "c6556bf5"
 """The last release with an older cluster version."""
 VERSION_BEFORE = 5
 """The version of a cluster that was founded with it."""
-LATEST = "6362dbdb"
-"""The latest release, which has the present cluster version."""
+EARLIER, LATEST = "6362dbdb", "0701c22b"
+"""The releases that have the present cluster version."""
 
 
 @pytest.fixture(scope="session")
@@ -136,24 +136,21 @@ def refusing(before: Path) -> Act:
 
 
 @pytest.mark.slow("a node is restarted twice under load")
-def test_a_node_is_upgraded_while_the_cluster_is_used_and_can_go_back(
-    before: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_node_upgrades_and_downgrades_under_load(before: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     run(monkeypatch, tmp_path, before, 10, rolling_to(ROOT, 1), raising_too_early, rolling_to(before, 1))
 
 
-@pytest.mark.nightly
-def test_nodes_of_the_latest_release_are_upgraded_and_go_back(
-    tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.slow("each node is restarted three times under load")
+@pytest.mark.parametrize("release", [pytest.param(EARLIER, marks=pytest.mark.nightly), LATEST])
+def test_rolling_upgrade_and_downgrade_under_load(
+    release: str, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    latest = unpack(LATEST, tmp_path_factory.mktemp("latest-release"))
+    latest = unpack(release, tmp_path_factory.mktemp("latest-release"))
     run(monkeypatch, tmp_path, latest, 50, rolling_to(ROOT), rolling_to(latest), rolling_to(ROOT))
 
 
 @pytest.mark.nightly
-def test_all_nodes_can_go_back_until_the_version_is_raised(
-    before: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_downgrade_works_until_version_is_raised(before: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     there, back = rolling_to(ROOT), rolling_to(before)
     run(
         monkeypatch, tmp_path, before, 50, raising_too_early, there, back, there, back, there, raising, refusing(before)
@@ -161,9 +158,7 @@ def test_all_nodes_can_go_back_until_the_version_is_raised(
 
 
 @pytest.mark.nightly
-def test_nodes_of_two_releases_send_each_other_copies_of_the_ledger(
-    before: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_snapshots_transfer_between_releases(before: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A node that has lost its data is replaced, and gets a copy, while one or two of three run the release before."""
     run(
         monkeypatch,
@@ -216,10 +211,18 @@ with raftcoord.Client.from_config("cluster.yaml") as client:
 """
 
 
-@pytest.mark.nightly
-@pytest.mark.parametrize("old", ["node", "service", "program", "node service", "node program", "service program"])
-@pytest.mark.parametrize("release", [BEFORE, LATEST])
-def test_programs_and_participants_work_with_nodes_of_the_other_release(
+@pytest.mark.slow("it compiles another release")
+@pytest.mark.parametrize(
+    ("release", "old"),
+    [
+        pytest.param(
+            release, old, marks=() if release == LATEST and old in ("node", "service program") else pytest.mark.nightly
+        )
+        for release in (BEFORE, EARLIER, LATEST)
+        for old in ("node", "service", "program", "node service", "node program", "service program")
+    ],
+)
+def test_mixed_releases_interoperate(
     tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch, old: str, release: str
 ) -> None:
     before = unpack(release, tmp_path_factory.mktemp("release"))

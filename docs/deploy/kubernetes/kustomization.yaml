@@ -14,7 +14,7 @@ configMapGenerator:
 images:
   - name: raftcoord
     newName: registry.example.com/raftcoord # where your cluster finds the image
-    newTag: 0.4.0
+    newTag: 0.5.0
   - name: shop
     newName: registry.example.com/shop # your application
     newTag: 1.0.0
