@@ -31,7 +31,7 @@ __all__ = ["Address", "Config", "NodeConfig", "Timing", "load_clusters"]
 HOUR_MS: Final = 3600 * 1000
 
 CLIENT_PORT: Final = 7501
-"""The port of a host that has none in a cluster URL."""
+"""The default port for hosts in a cluster URL."""
 
 _LABEL: Final = r"[a-z0-9_](?:[a-z0-9_-]{0,61}[a-z0-9_])?"
 _MISTYPED_IP: Final = re.compile(r"[0-9]+\.[0-9]+\.[0-9]+\.[0-9][^.]*|[0-9.]+", re.ASCII)
@@ -58,7 +58,7 @@ _EXAMPLES: Final = {
 
 
 class _Fault(ConfigError):
-    """An error and its place: keys and indexes from the top of the file."""
+    """A configuration error with its location, as a path of keys and indexes from the document root."""
 
     def __init__(self, message: str, *where: str | int) -> None:
         super().__init__(message)
@@ -132,7 +132,8 @@ def parse_url(url: str) -> list[Address]:
 
 
 def _is_host(text: str) -> bool:
-    """Whether ``text`` is an IP address or a valid host name. Resolvers raise unexpected exceptions for anything else.
+    """Return whether ``text`` is an IP address or a valid host name. Resolvers raise unexpected exceptions for anything
+    else.
 
     A mistyped IP address, such as 127.0.0.1x, is not a host name.
     """
@@ -464,7 +465,7 @@ def _addresses(nodes: tuple[NodeConfig, ...]) -> Iterator[tuple[int, str, Addres
 
 
 def _endpoint(address: Address) -> tuple[str, int]:
-    """The host and port, which are equal for localhost and 127.0.0.1."""
+    """Return (host, port) for comparison, with localhost normalised to 127.0.0.1."""
     return "127.0.0.1" if address.host == "localhost" else address.host, address.port
 
 
@@ -497,7 +498,7 @@ def _check_addresses(nodes: tuple[NodeConfig, ...], allow_remote: bool, has_tls:
 
 
 Places = dict[tuple[str | int, ...], Value]
-"""The position of each value in the file, by keys and indexes from the top."""
+"""Parsed values with their file positions, keyed by path from the document root."""
 
 
 def _read(top: Value, path: Path, places: Places) -> Config:

@@ -71,7 +71,7 @@ class RaftcoordError(Exception):
     """The base class of raftcoord's exceptions. It can be pickled and copied, with all its attributes."""
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """``Exception`` would call the class with only the message, but ``Aborted`` and others need more arguments."""
+        """Pickle without calling ``__init__``, because subclasses such as ``Aborted`` need more than the message."""
         return _rebuilt, (type(self), self.args), self.__dict__
 
 
@@ -125,7 +125,7 @@ _CAUSES: Final = {cause.value: cause for cause in AbortCause}
 
 
 def cause_named(value: object) -> AbortCause:
-    """The cause with this stored or received value. A cause that a later release has added is OTHER."""
+    """Convert a stored or received value to an AbortCause. Causes added by later releases become OTHER."""
     return _CAUSES.get(value, AbortCause.OTHER) if isinstance(value, str) else AbortCause.OTHER
 
 
@@ -136,10 +136,10 @@ _CODE_PREFIX: Final = re.compile(rf"\[({_CODE.pattern})\] ")
 
 
 def with_code(reason: str, code: str | None) -> str:
-    """``reason`` with the participant's code in front: ``[sold-out] there is no tea left``. ValueError for an
-    invalid code.
+    """Prefix ``reason`` with the participant's code, as in ``[sold-out] there is no tea left``.
 
-    The code also travels as a field. The copy in the text is for people, and for releases before cluster version 6.
+    The code is also sent as a field. The prefix is for human readers and for releases before cluster version 6. Raises
+    ValueError if the code is invalid.
     """
     if not code:
         return reason
@@ -149,12 +149,12 @@ def with_code(reason: str, code: str | None) -> str:
 
 
 def is_code(value: object) -> TypeGuard[str]:
-    """Whether ``value`` has the form of a participant's code."""
+    """Return whether ``value`` has the form of a participant's code."""
     return isinstance(value, str) and _CODE.fullmatch(value) is not None
 
 
 def code_of(reason: str) -> str | None:
-    """The participant's code in a reason that has no separate code, or None."""
+    """Extract the participant's code from the prefix of ``reason``, or return None."""
     found = _CODE_PREFIX.match(reason)
     return found and found[1]
 
@@ -425,7 +425,7 @@ class Halt(RaftcoordError):
 
 
 def did_you_mean(name: str, known: Iterable[str]) -> str:
-    """``; did you mean 'NAME'?`` with the most similar of ``known``, or ""."""
+    """Return a ``; did you mean 'NAME'?`` suffix with the closest match in ``known``, or ""."""
     close = difflib.get_close_matches(name, list(known), 1)
     return f"; did you mean {close[0]!r}?" if close else ""
 
@@ -437,5 +437,5 @@ def check(condition: bool, what: str) -> None:
 
 
 def broken(what: str) -> NoReturn:
-    """Stop the node because an invariant does not hold; ``what`` names it."""
+    """Raise Halt for the violated invariant that ``what`` describes."""
     raise Halt(f"invariant broken: {what}. This is a bug in raftcoord; keep the data directory and report it")

@@ -54,7 +54,7 @@ _IDENTITY: Final = re.compile(r"[0-9a-f]{32}", re.ASCII)
 
 
 def checked_name(value: object, what: str) -> str:
-    """``value`` if it is a valid name. Otherwise LocalProtocolError, which describes valid names."""
+    """Return ``value`` if it is a valid name, or raise a LocalProtocolError that explains the format."""
     if not isinstance(value, str) or len(value) > limits.NAME_LENGTH_MAX or _NAME.fullmatch(value) is None:
         raise LocalProtocolError(
             f"{what} {_short(value)} is not a name: use 1 to {limits.NAME_LENGTH_MAX} characters of a-z, 0-9 and "
@@ -64,19 +64,19 @@ def checked_name(value: object, what: str) -> str:
 
 
 def checked_branch(value: object) -> Branch:
-    """``value`` as a branch name, or LocalProtocolError."""
+    """Validate and return a branch name. Raises LocalProtocolError."""
     return Branch(checked_name(value, "branch"))
 
 
 def checked_cluster_id(value: object) -> str:
-    """``value`` as a cluster id (16 hex digits), or LocalProtocolError."""
+    """Validate and return a cluster id (16 hex digits). Raises LocalProtocolError."""
     if not isinstance(value, str) or _CLUSTER.fullmatch(value) is None:
         raise LocalProtocolError(f"{_short(value)} is not a cluster id: expected 16 lower-case hex digits")
     return value
 
 
 def is_identity(value: object) -> TypeGuard[str]:
-    """Whether it has the form of an identity (32 hex digits) of a node's data or a participant's state."""
+    """Return whether ``value`` is a well-formed node or participant identity (32 hex digits)."""
     return type(value) is str and _IDENTITY.fullmatch(value) is not None
 
 
@@ -152,7 +152,7 @@ _new_bytes: Final = bytes.__new__
 
 
 def received_txid(raw: object) -> TxId:
-    """``TxId(raw)`` for data from the network, in two thirds of the time. Every decision passes here on every node."""
+    """Convert network bytes to a TxId in two thirds of the time of ``TxId(raw)``. This is a hot path."""
     if type(raw) is bytes and len(raw) == 16 and raw[6] >> 4 == 7 and raw[8] >> 6 == 2:
         return _new_bytes(TxId, raw)
     return TxId(raw)  # type: ignore[arg-type]  # raises an error that says what is wrong
@@ -160,11 +160,11 @@ def received_txid(raw: object) -> TxId:
 
 _VERSIONS: Final = bytes(range(0x70, 0x80))
 _VARIANTS: Final = bytes(range(0x80, 0xC0))
-"""Valid values of byte 6 and of byte 8."""
+"""Valid values of a UUIDv7's version byte (6) and variant byte (8)."""
 
 
 def txids_of(raw: Sequence[object]) -> list[TxId] | None:
-    """``received_txid`` of each value, many at a time; None if one of them is not a txid."""
+    """Convert raw values to TxIds in bulk, or return None if any is invalid."""
     if set(map(type, raw)) != {bytes} or set(map(len, values := cast("Sequence[bytes]", raw))) != {16}:
         return None
     joined = b"".join(values)
@@ -178,11 +178,10 @@ _Made = TypeVar("_Made", bound=tuple[Any, ...])
 
 
 def maker(kind: Callable[[*_Fields], _Made]) -> Callable[[tuple[*_Fields]], _Made]:
-    """A function that creates a ``kind`` from the tuple of all its fields.
+    """Return a fast constructor that builds the NamedTuple ``kind`` from a tuple of all its fields.
 
-    ``kind``: a NamedTuple that is created for every decision.
-
-    Calling the class takes nearly twice as long. Type checkers still compare the fields.
+    Calling the class takes nearly twice as long, which matters for objects created per decision. Type checkers still
+    verify the fields.
     """
     return partial(tuple.__new__, cast("type[_Made]", kind))
 
@@ -192,7 +191,7 @@ BranchesByTxid = tuple[tuple[TxId, tuple[str, ...]], ...]
 
 
 def first_txid_of(ms: int) -> bytes:
-    """The 16 bytes that sort at or before every txid of the millisecond ``ms`` and after every earlier one."""
+    """Return the 16 bytes that sort at or before every txid of the millisecond ``ms`` and after every earlier one."""
     return (ms << 80).to_bytes(16, "big")
 
 
@@ -206,7 +205,7 @@ class Verdict(enum.IntEnum):
 
 
 VERDICTS: Final = {int(verdict): verdict for verdict in Verdict}
-"""By the stored number."""
+"""Verdicts, keyed by their stored value."""
 
 
 class State(enum.IntEnum):
@@ -364,7 +363,7 @@ class Vote(_VoteFields):
     __slots__ = ()
 
     def __iter__(self) -> Iterator[Any]:
-        """Kind and reason only, because programs unpack a vote as a pair."""
+        """Iterate over kind and reason only, because programs unpack a vote as a pair."""
         return iter((self.kind, self.reason))
 
     # The inherited versions of the next three methods iterate over the tuple, and would lose the other fields.
@@ -417,9 +416,10 @@ _READ_ONLY: Final = Vote(VoteKind.READ_ONLY)
 
 
 class TxnStatus(NamedTuple):
-    """The status of a transaction as of (term, index). ``branch``: the one that caused an abort, or "".
+    """A transaction's status as of (term, index).
 
-    ``cause``: of an abort, else None. ``code``: see Answer.
+    After an abort, ``branch`` and ``cause`` identify its origin; otherwise they are "" and None. See Answer for
+    ``code``.
     """
 
     state: State
@@ -432,18 +432,18 @@ class TxnStatus(NamedTuple):
 
 
 class TicketState(enum.IntEnum):
-    """The values are in the log and on the wire. Never change them."""
+    """The state of a lock request. The values appear in the log and on the wire, and must never change."""
 
     WAITING = 0
     HELD = 1
     DEADLOCK = 2
-    """It lost its place, to end a deadlock."""
+    """The request was cancelled to break a deadlock."""
     BROKEN = 3
-    """An operator took the lock away."""
+    """An operator revoked the lock."""
     GONE = 4
     """There is no such ticket, or its lease has ended."""
     WOUNDED = 5
-    """A program that began earlier took the lock away."""
+    """An older program preempted the lock."""
 
 
 class Cause(enum.Enum):
@@ -456,6 +456,6 @@ class Cause(enum.Enum):
     LOST = "connection_lost"
     ABSENT = "not_connected"
     LOCKS = "locks"
-    """It did not get its locks."""
+    """The transaction could not acquire its locks."""
     ASKED = "decided_elsewhere"
-    """It was undecided when a participant or an operator asked for its outcome."""
+    """A participant or operator resolved the transaction while it was undecided."""

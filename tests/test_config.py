@@ -40,7 +40,7 @@ def nodes(count: int, first_host: str = "127.0.0.1") -> str:
     return f"cluster: demo\ndata_dir: data\nnodes:\n{rows}"
 
 
-def test_the_shipped_cluster_yaml_is_a_cluster_of_three_on_loopback() -> None:
+def test_shipped_config_has_three_loopback_nodes() -> None:
     config = Config.load(ROOT / "cluster.yaml")
     assert [node.name for node in config.nodes] == ["n1", "n2", "n3"]
     assert all(address.loopback for node in config.nodes for address in (node.peer, node.client))
@@ -48,44 +48,44 @@ def test_the_shipped_cluster_yaml_is_a_cluster_of_three_on_loopback() -> None:
     assert config.retention_ms == limits.RETENTION_MS_DEFAULT
 
 
-def test_the_data_directory_is_relative_to_the_file(tmp_path: Path) -> None:
+def test_data_dir_is_relative_to_config_file(tmp_path: Path) -> None:
     file = tmp_path / "c.yaml"
     file.write_text(GOOD)
     assert Config.load(file).node("n2").data_dir == tmp_path / "data" / "n2"
 
 
-def test_missing_keys_have_the_documented_defaults() -> None:
+def test_missing_keys_use_documented_defaults() -> None:
     config = Config.parse(GOOD)
     assert (config.timing, config.retention_ms, config.allow_remote) == (Timing(), limits.RETENTION_MS_DEFAULT, False)
 
 
 @pytest.mark.parametrize("count", range(1, 8))
-def test_up_to_seven_nodes_are_a_cluster(count: int) -> None:
+def test_up_to_seven_nodes_are_accepted(count: int) -> None:
     assert len(Config.parse(nodes(count)).nodes) == count
 
 
 @pytest.mark.parametrize(("count", "advice"), [(2, "use 1 or 3"), (4, "use 3 or 5"), (6, "use 5 or 7")])
-def test_a_cluster_cannot_be_created_with_an_even_number_of_nodes(count: int, advice: str) -> None:
+def test_new_cluster_rejects_even_node_count(count: int, advice: str) -> None:
     with pytest.raises(ConfigError, match=f"cannot be created with {count} nodes; {advice}. An even number"):
         Config.parse(nodes(count)).check_founding()
 
 
 @pytest.mark.parametrize("count", [1, 3, 5, 7])
-def test_a_cluster_can_be_created_with_an_odd_number_of_nodes(count: int) -> None:
+def test_new_cluster_accepts_odd_node_count(count: int) -> None:
     Config.parse(nodes(count)).check_founding()
 
 
-def test_nine_nodes_and_zero_nodes_are_refused() -> None:
+def test_zero_or_nine_nodes_are_rejected() -> None:
     assert "must have 1 to 7 nodes, got 9" in refused(nodes(9))
     assert "got 0; 3 or 5" in refused("cluster: demo\ndata_dir: data\nnodes: []\n")
 
 
-def test_node_ids_follow_the_names_and_not_the_lines() -> None:
+def test_node_ids_follow_name_order() -> None:
     config = Config.parse(GOOD.replace("name: n1", "name: zed"))
     assert [config.node_id(name) for name in ("n2", "n3", "zed")] == [1, 2, 3]
 
 
-def test_an_unknown_node_gets_the_list_of_names() -> None:
+def test_unknown_node_error_lists_valid_names() -> None:
     with pytest.raises(ConfigError, match=r"no node 'n9' in c\.yaml; its nodes are n1, n2, n3"):
         Config.parse(GOOD, "c.yaml").node("n9")
 
@@ -135,7 +135,7 @@ def test_an_unknown_node_gets_the_list_of_names() -> None:
         ),
     ],
 )
-def test_each_wrong_line_is_named_with_what_to_write(old: str, new: str, line: int, says: str) -> None:
+def test_config_error_gives_line_and_fix(old: str, new: str, line: int, says: str) -> None:
     assert old in GOOD
     message = refused(GOOD.replace(old, new, 1))
     assert message.startswith(f"c.yaml:{line}: ")
@@ -166,14 +166,14 @@ def test_each_wrong_line_is_named_with_what_to_write(old: str, new: str, line: i
         ("allow_remote: 1", "'allow_remote' must be true or false, but is '1'"),
     ],
 )
-def test_each_wrong_setting_is_named_with_its_bounds(more: str, says: str) -> None:
+def test_invalid_setting_error_gives_valid_range(more: str, says: str) -> None:
     message = refused(GOOD + more + "\n")
     assert message.startswith("c.yaml:7: ")
     assert says in message
 
 
 @pytest.mark.parametrize(("heartbeat", "shortest", "longest"), [(5, 15, 16), (5000, 15_000, 60_000), (100, 300, 301)])
-def test_timing_at_its_bounds_is_accepted(heartbeat: int, shortest: int, longest: int) -> None:
+def test_timing_at_limits_is_accepted(heartbeat: int, shortest: int, longest: int) -> None:
     more = f"timing: {{heartbeat_ms: {heartbeat}, election_ms: [{shortest}, {longest}]}}\n"
     assert Config.parse(GOOD + more).timing == Timing(heartbeat, shortest, longest)
 
@@ -182,11 +182,11 @@ def test_timing_at_its_bounds_is_accepted(heartbeat: int, shortest: int, longest
     ("heartbeat", "shortest", "longest"),
     [(4, 300, 600), (5001, 20_000, 30_000), (100, 299, 600), (50, 300, 300), (50, 300, 60_001)],
 )
-def test_timing_one_past_its_bounds_is_refused(heartbeat: int, shortest: int, longest: int) -> None:
+def test_timing_beyond_limits_is_rejected(heartbeat: int, shortest: int, longest: int) -> None:
     refused(GOOD + f"timing: {{heartbeat_ms: {heartbeat}, election_ms: [{shortest}, {longest}]}}\n")
 
 
-def test_retention_at_its_bounds_is_accepted_and_one_past_is_refused() -> None:
+def test_retention_limits_are_enforced() -> None:
     assert Config.parse(GOOD + "retention_hours: 0.25\n").retention_ms == limits.RETENTION_MS_MIN
     assert Config.parse(GOOD + "retention_hours: 8784\n").retention_ms == limits.RETENTION_MS_MAX
     refused(GOOD + "retention_hours: 0.2499\n")
@@ -199,7 +199,7 @@ def test_remote_addresses_need_allow_remote() -> None:
     assert "can be reached" in refused(nodes(3, first_host="10.0.0.7") + "allow_remote: false\n")
 
 
-def test_with_tls_any_address_may_be_used_and_a_node_may_listen_elsewhere() -> None:
+def test_tls_allows_remote_and_listen_addresses() -> None:
     text = nodes(3, first_host="db1.example") + "tls: certs\n"
     elsewhere = '"db1.example:7501", http: "db1.example:7601", listen: "0.0.0.0"'
     first = Config.parse(text.replace('"127.0.0.1:7501"', elsewhere)).nodes[0]
@@ -225,11 +225,11 @@ def test_with_tls_any_address_may_be_used_and_a_node_may_listen_elsewhere() -> N
         "a" * 63 + ".b_c.:1",
     ],
 )
-def test_an_address_is_written_as_it_is_read(text: str) -> None:
+def test_address_round_trips(text: str) -> None:
     assert str(Address.parse(text)) == text
 
 
-def test_ipv6_loopback_needs_no_permission() -> None:
+def test_ipv6_loopback_does_not_need_allow_remote() -> None:
     assert Config.parse(GOOD.replace("127.0.0.1:7402", "[::1]:7402")).nodes[1].peer.loopback
 
 
@@ -251,11 +251,11 @@ def test_ipv6_loopback_needs_no_permission() -> None:
         ("nodes: &n [*n]\ncluster: a\ndata_dir: b\n", "c.yaml:1: node 1 must be a mapping"),
     ],
 )
-def test_a_file_that_describes_no_cluster_is_refused_in_one_sentence(text: str, says: str) -> None:
+def test_non_config_file_gives_clear_error(text: str, says: str) -> None:
     assert says in refused(text)
 
 
-def test_a_long_document_is_refused_at_the_line_that_exceeds_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oversized_document_error_gives_line(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(strict_yaml, "_TOKENS_MAX", 100)
     assert (
         refused("- a\n" * 1000)
@@ -264,7 +264,7 @@ def test_a_long_document_is_refused_at_the_line_that_exceeds_the_limit(monkeypat
     assert Config.parse(nodes(3)).nodes
 
 
-def test_a_missing_unreadable_or_too_long_file_is_refused(tmp_path: Path) -> None:
+def test_missing_unreadable_or_oversized_file_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"there is no file .*absent\.yaml\. Specify your cluster"):
         Config.load(tmp_path / "absent.yaml")
     with pytest.raises(ConfigError, match=r"there is no file .*cluster\.yaml\. Specify your cluster"):
@@ -280,7 +280,7 @@ def test_a_missing_unreadable_or_too_long_file_is_refused(tmp_path: Path) -> Non
         Config.load(file)
 
 
-def test_a_config_writes_the_file_that_reads_back_as_itself(tmp_path: Path) -> None:
+def test_to_yaml_round_trips(tmp_path: Path) -> None:
     source = tmp_path / "it's here" / "c.yaml"
     text = (
         nodes(5, first_host="10.0.0.7")
@@ -290,7 +290,7 @@ def test_a_config_writes_the_file_that_reads_back_as_itself(tmp_path: Path) -> N
     assert Config.parse(config.to_yaml(), source) == config
 
 
-def test_a_config_made_in_code_is_checked_as_a_file_is(tmp_path: Path) -> None:
+def test_config_constructor_validates_values(tmp_path: Path) -> None:
     node = NodeConfig(NodeName("n1"), Address("127.0.0.1", 7401), Address("127.0.0.1", 7501), tmp_path / "n1")
     assert Config("demo", (node,)).data_dir == tmp_path
     with pytest.raises(ConfigError, match="two nodes are called 'n1'"):
@@ -305,7 +305,7 @@ def test_a_config_made_in_code_is_checked_as_a_file_is(tmp_path: Path) -> None:
 # -- variables ----------------------------------------------------------------------------------------------------
 
 
-def test_a_variable_in_any_value_comes_from_the_environment() -> None:
+def test_environment_variables_expand_in_any_value() -> None:
     text = GOOD.replace("demo", "${NAME}").replace('"127.0.0.1:7401"', '"${HOST}:${PORT}"') + (
         "timing:\n  heartbeat_ms: ${BEAT}\n  election_ms: ['${LEAST}', 900]\nretention_hours: "
         "${HOURS}\nallow_remote: ${YES}\n"
@@ -342,13 +342,11 @@ def test_a_variable_in_any_value_comes_from_the_environment() -> None:
         ("${NAME}", {"NAME": "a\nb"}, "contains a control character"),
     ],
 )
-def test_a_variable_that_is_not_set_or_does_not_fit_is_named_with_its_line(
-    written: str, environ: dict[str, str], says: str
-) -> None:
+def test_unset_or_invalid_variable_error_gives_line(written: str, environ: dict[str, str], says: str) -> None:
     assert says in refused(GOOD.replace("demo", written), environ)
 
 
-def test_a_number_from_the_environment_has_the_same_bounds_and_is_not_shown() -> None:
+def test_numeric_variable_is_validated_but_not_shown() -> None:
     text = GOOD + "retention_hours: ${HOURS}\n"
     for value in ("0", "9000", "soon", "1e3", "0x10"):
         message = refused(text, {"HOURS": value})
@@ -356,7 +354,7 @@ def test_a_number_from_the_environment_has_the_same_bounds_and_is_not_shown() ->
         assert "is '${HOURS}'" in message
 
 
-def test_two_dollars_before_a_brace_are_an_escape() -> None:
+def test_double_dollar_escapes_variable() -> None:
     config = Config.parse(GOOD.replace("data_dir: data", "data_dir: /a$${HOME}$x"), "c.yaml", {})
     assert str(config.data_dir) == "/a${HOME}$x"
     assert Config.parse(config.to_yaml(), "c.yaml", {}) == config
@@ -372,7 +370,7 @@ def resources(*rows: str) -> str:
     return GOOD + "resources:\n" + "".join(f"  - {row}\n" for row in rows)
 
 
-def test_resources_are_named_databases() -> None:
+def test_resources_are_looked_up_by_name() -> None:
     config = Config.parse(resources(f"{{name: ledger, url: '{PG}'}}", f"{{name: orders, url: '{MY}'}}"))
     assert [resource.name for resource in config.resources] == ["ledger", "orders"]
     assert config.resource("ledger").url() == PG
@@ -398,11 +396,11 @@ def test_resources_are_named_databases() -> None:
         ("sqlite:////var/lib/a.db", "sqlite:////var/lib/a.db"),
     ],
 )
-def test_a_url_is_read_as_other_programs_write_it(url: str, read: str) -> None:
+def test_common_database_url_forms_are_accepted(url: str, read: str) -> None:
     assert Config.parse(resources(f"{{name: ledger, url: '{url}'}}")).resources[0].url() == read
 
 
-def test_the_file_of_a_sqlite_resource_is_relative_to_cluster_yaml(tmp_path: Path) -> None:
+def test_sqlite_path_is_relative_to_config_file(tmp_path: Path) -> None:
     file = tmp_path / "c.yaml"
     file.write_text(resources("{name: ledger, url: 'sqlite:///a%20b/ledger.db'}"))
     resource = Config.load(file).resources[0]
@@ -410,7 +408,7 @@ def test_the_file_of_a_sqlite_resource_is_relative_to_cluster_yaml(tmp_path: Pat
     assert resource.shown() == f"sqlite {tmp_path}/a b/ledger.db"
 
 
-def test_url_variables_are_read_at_use_because_nodes_hold_no_credentials() -> None:
+def test_url_variables_are_expanded_lazily() -> None:
     config = Config.parse(resources("{name: ledger, url: 'postgresql://app:${PG_PASSWORD}@db/shop'}"), "c.yaml", {})
     resource = config.resource("ledger")
     assert resource.url({"PG_PASSWORD": "s3cret"}) == "postgresql://app:s3cret@db/shop"
@@ -420,7 +418,7 @@ def test_url_variables_are_read_at_use_because_nodes_hold_no_credentials() -> No
     assert Config.parse(config.to_yaml(), "c.yaml", {}) == config
 
 
-def test_a_whole_url_may_be_a_variable() -> None:
+def test_whole_url_can_be_a_variable() -> None:
     (resource,) = Config.parse(resources("{name: ledger, url: '${LEDGER_URL}'}"), "c.yaml", {}).resources
     assert resource.url({"LEDGER_URL": PG}) == PG
     with pytest.raises(ConfigError, match="does not begin with postgresql://"):
@@ -457,25 +455,25 @@ def test_a_whole_url_may_be_a_variable() -> None:
         ("{name: ledger, url: 'sqlite://ledger.db'}", 8, "names no file"),
     ],
 )
-def test_an_invalid_resource_is_reported_without_its_password(row: str, line: int, says: str) -> None:
+def test_invalid_resource_error_hides_password(row: str, line: int, says: str) -> None:
     message = refused(resources(row))
     assert message.startswith(f"c.yaml:{line}: "), message
     assert says in message
     assert "s3" not in message.replace("sqlite3", "")
 
 
-def test_two_resources_of_one_name_are_refused() -> None:
+def test_duplicate_resource_name_is_rejected() -> None:
     message = refused(resources(f"{{name: ledger, url: '{PG}'}}", f"{{name: ledger, url: '{MY}'}}"))
     assert message == "c.yaml:9: two resources are called 'ledger'; give each its own name"
 
 
-def test_the_number_of_resources_is_limited() -> None:
+def test_resource_count_is_limited() -> None:
     rows = [f"{{name: r{number}, url: '{PG}'}}" for number in range(limits.RESOURCES_MAX + 1)]
     assert len(Config.parse(resources(*rows[:-1])).resources) == limits.RESOURCES_MAX
     assert f"at most {limits.RESOURCES_MAX}" in refused(resources(*rows))
 
 
-def test_no_text_about_a_resource_contains_its_password() -> None:
+def test_resource_descriptions_hide_password() -> None:
     config = Config.parse(resources(f"{{name: ledger, url: '{PG}'}}"))
     (resource,) = config.resources
     for shown in (repr(config), repr(resource), str(resource), resource.shown()):
@@ -483,7 +481,7 @@ def test_no_text_about_a_resource_contains_its_password() -> None:
     assert resource.scrub("password s3cret is wrong for s3cret") == "password *** is wrong for ***"
 
 
-def test_the_commented_resources_of_the_shipped_file_are_resources() -> None:
+def test_shipped_example_resources_are_valid() -> None:
     text = (ROOT / "cluster.yaml").read_text()
     head, marker, tail = text.partition("#resources:")
     assert marker

@@ -34,7 +34,7 @@ KINDS = {kind for kind in PUBLIC if isinstance(kind, type) and issubclass(kind, 
 
 @pytest.mark.parametrize("kind", sorted(KINDS | SPECIAL.keys(), key=lambda kind: kind.__qualname__))
 @pytest.mark.parametrize("through", [lambda error: pickle.loads(pickle.dumps(error)), copy.copy, copy.deepcopy])
-def test_an_error_is_the_same_after_pickle_and_copy(
+def test_errors_survive_pickle_and_copy(
     kind: type[BaseException], through: Callable[[BaseException], BaseException]
 ) -> None:
     error = SPECIAL.get(kind, lambda: kind("what happened"))()
@@ -48,7 +48,7 @@ def fail() -> None:
     raise InDoubt(TXID, "no node answered")
 
 
-def test_the_txid_arrives_from_a_worker_process() -> None:
+def test_error_from_worker_process_keeps_txid() -> None:
     with ProcessPoolExecutor(1) as pool, pytest.raises(InDoubt) as raised:
         pool.submit(fail).result()
     assert raised.value.txid == TXID

@@ -36,7 +36,7 @@ T = TxId.new(1_700_000_000_000, bytes(10))
 
 
 @given(times, tails)
-def test_a_txid_is_a_uuid_of_version_7_with_its_time(ms: int, tail: bytes) -> None:
+def test_txid_is_uuid7_with_timestamp(ms: int, tail: bytes) -> None:
     txid = TxId.new(ms, tail)
     assert len(txid) == 16
     assert (txid[6] >> 4, txid[8] >> 6) == (7, 2)
@@ -44,7 +44,7 @@ def test_a_txid_is_a_uuid_of_version_7_with_its_time(ms: int, tail: bytes) -> No
 
 
 @given(times, tails)
-def test_a_txid_is_read_back_from_what_it_is_written_as(ms: int, tail: bytes) -> None:
+def test_txid_round_trips_as_text(ms: int, tail: bytes) -> None:
     txid = TxId.new(ms, tail)
     text = str(txid)
     assert len(text) == 32
@@ -53,7 +53,7 @@ def test_a_txid_is_read_back_from_what_it_is_written_as(ms: int, tail: bytes) ->
     assert repr(txid) == f"TxId({text})"
 
 
-def test_a_txid_is_read_in_every_form_that_a_driver_returns() -> None:
+def test_txid_parses_all_driver_formats() -> None:
     for value in (
         UUID(str(T)),
         bytes(T),
@@ -74,7 +74,7 @@ def test_txids_sort_by_time(one_ms: int, other_ms: int, one: bytes, other: bytes
 
 
 @given(times, tails)
-def test_the_first_txid_of_a_millisecond_stands_before_all_of_it(ms: int, tail: bytes) -> None:
+def test_first_txid_of_is_lower_bound_for_millisecond(ms: int, tail: bytes) -> None:
     assert first_txid_of(ms) <= TxId.new(ms, tail)
     assert ms == 0 or TxId.new(ms - 1, b"\xff" * 10) < first_txid_of(ms)
 
@@ -90,12 +90,12 @@ def test_invalid_txids_are_refused(raw: Any) -> None:
 @pytest.mark.parametrize(
     "text", ["", "0" * 32, str(T)[:31], str(T) + "0", f" {T}", f"{T}\n", "x" * 32, "٣" * 32, None, 7]
 )
-def test_texts_that_are_not_txids_are_refused(text: Any) -> None:
+def test_parse_rejects_invalid_txid_text(text: Any) -> None:
     with pytest.raises(LocalProtocolError, match="is not a txid"):
         TxId.parse(text)
 
 
-def test_new_txids_of_one_process_strictly_increase_whichever_thread_asks() -> None:
+def test_new_txids_are_unique_and_ordered_across_threads() -> None:
     made: list[list[TxId]] = [[] for _ in range(4)]
     threads = [threading.Thread(target=lambda mine=mine: mine.extend(TxId.new() for _ in range(2000))) for mine in made]
     for thread in threads:
@@ -131,32 +131,32 @@ os._exit(0)
 """
 
 
-def test_a_signal_handler_and_a_child_process_make_other_txids() -> None:
+def test_txids_stay_unique_in_signal_handler_and_child() -> None:
     done = subprocess.run([sys.executable, "-uc", INTERRUPTED], capture_output=True, text=True, timeout=30, check=False)
     assert done.stdout == "2\nTrue\n", done.stderr
 
 
 def txids_of_a_clock(monkeypatch: pytest.MonkeyPatch, *ms: int) -> list[TxId]:
-    """The txids that a process with this clock creates."""
+    """Return the txids that a process generates with these clock readings."""
     monkeypatch.setattr("raftcoord._internal.uuid7._generator", uuid7.Generator())
     clock = iter(ms)
     monkeypatch.setattr("raftcoord._internal.uuid7.wall_ms", lambda: next(clock))
     return [TxId.new() for _ in ms]
 
 
-def test_a_clock_that_goes_back_a_little_does_not_make_txids_go_back(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_txids_keep_increasing_after_small_clock_reset(monkeypatch: pytest.MonkeyPatch) -> None:
     first, second, third = txids_of_a_clock(monkeypatch, 5_000_000, 4_999_000, 5_000_001)
     assert first < second < third
     assert first.ms == second.ms == third.ms - 1
 
 
-def test_after_a_clock_was_far_ahead_txids_follow_it_back(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_txids_follow_clock_after_large_reset(monkeypatch: pytest.MonkeyPatch) -> None:
     _, second, third = txids_of_a_clock(monkeypatch, 5_000_000, 4_998_999, 4_999_000)
     assert (second.ms, third.ms) == (4_998_999, 4_999_000)
 
 
 @pytest.mark.parametrize("name", ["a", "9", "n1", "bank-a", "a" * limits.NAME_LENGTH_MAX])
-def test_names(name: str) -> None:
+def test_valid_names_are_accepted(name: str) -> None:
     assert checked_name(name, "node") == checked_branch(name) == name
 
 
@@ -168,31 +168,31 @@ def test_invalid_names_are_refused(name: Any) -> None:
         checked_branch(name)
 
 
-def test_a_cluster_id_is_16_hex_digits() -> None:
+def test_cluster_id_must_be_16_hex_digits() -> None:
     assert checked_cluster_id("0123456789abcdef") == "0123456789abcdef"
     for wrong in ("0123456789abcde", "0123456789abcdef0", "0123456789ABCDEF", "", None, b"0123456789abcdef"):
         with pytest.raises(LocalProtocolError, match="is not a cluster id"):
             checked_cluster_id(wrong)
 
 
-def test_a_long_value_is_shortened_in_the_error() -> None:
+def test_error_truncates_long_value() -> None:
     with pytest.raises(LocalProtocolError) as error:
         checked_name("x" * 10_000, "node")
     assert len(str(error.value)) < 250
 
 
-def test_the_numbers_that_go_over_the_wire() -> None:
+def test_wire_enum_values_are_stable() -> None:
     assert [(v.name, v.value) for v in Verdict] == [("ABORT", 0), ("COMMIT", 1)]
     assert [(s.name, s.value) for s in State] == [("ABORTED", 0), ("COMMITTED", 1), ("UNDECIDED", 2), ("FORGOTTEN", 3)]
     assert [(k.name, k.value) for k in VoteKind] == [("NO", 0), ("YES", 1), ("READ_ONLY", 2)]
     assert f"{State.ABORTED}" == "ABORTED"
 
 
-def test_only_an_outcome_is_final() -> None:
+def test_only_committed_and_aborted_are_final() -> None:
     assert [Answer(T, state, "", 1, 2).final for state in State] == [True, True, False, False]
 
 
-def test_an_outcome_raises_only_if_it_is_an_abort() -> None:
+def test_raise_if_aborted_raises_only_on_abort() -> None:
     Outcome(T, True, "", 1, 2).raise_if_aborted()
     aborted = Outcome(T, False, "too little money", 1, 2, "bank-a")
     assert (aborted.state, Outcome(T, True, "", 1, 2).state) == (State.ABORTED, State.COMMITTED)
@@ -201,7 +201,7 @@ def test_an_outcome_raises_only_if_it_is_an_abort() -> None:
     assert (error.value.txid, error.value.reason, error.value.branch) == (T, "too little money", "bank-a")
 
 
-def test_votes() -> None:
+def test_vote_constructors_set_kind_and_reason() -> None:
     assert Vote.yes() == Vote(VoteKind.YES, "")
     assert Vote.read_only() == Vote(VoteKind.READ_ONLY, "")
     assert Vote.no("why") == Vote(VoteKind.NO, "why")
@@ -209,7 +209,7 @@ def test_votes() -> None:
     assert Vote.no(at_the_bound).reason == Vote.no(at_the_bound + "y").reason == at_the_bound
 
 
-def test_copies_of_a_vote_keep_every_field() -> None:
+def test_vote_copies_keep_all_fields() -> None:
     assert Vote.yes(1)._replace(reason="x") == Vote(VoteKind.YES, "x", 1)
     no = Vote.no("busy", "full", cause=AbortCause.UNAVAILABLE)
     for same in (no._replace(), copy.deepcopy(no), Vote(**no._asdict())):

@@ -42,7 +42,7 @@ SINCE: Final[dict[type[Command], int]] = {
     for kind in table.commands.values()
     if (since := max(kind.since, table.rows.since if table.rows else 0)) > OLDEST
 }
-"""For commands that the previous release cannot read: the cluster version from which on they may be proposed."""
+"""The minimum cluster version of each command that older releases cannot read."""
 check(max(SINCE.values()) <= NEWEST, "a command or a table is of a later version than this release writes")
 
 
@@ -61,9 +61,9 @@ _packb = msgpack.Packer(use_bin_type=True, autoreset=True).pack
 
 
 def encode_command(command: Command) -> bytes:
-    """One command as MessagePack. It is encoded when proposed, so that the size of a batch is known while it grows.
+    """Encode one command as MessagePack. This happens at proposal time, so that a growing batch's size is known.
 
-    Fields at the end that are None are omitted. Most decisions have no digest and no cause.
+    Trailing None fields are omitted. Most decisions have no digest and no cause.
     """
     row = (_KIND_OF[type(command)], *command)
     end = len(row)
@@ -73,13 +73,13 @@ def encode_command(command: Command) -> bytes:
 
 
 def encode_decisions(commands: Sequence[Decide]) -> bytes:
-    """Several decisions without optional fields, each encoded as ``encode_command`` does it. At most 65535."""
+    """Encode up to 65535 decisions without optional fields, in the same format as ``encode_command``."""
     rows = [(DECIDE_NUMBER, *command[:6]) for command in commands]
     return _packb(rows)[len(_array_head(len(rows))) :]  # type: ignore[no-any-return]
 
 
 def encode_entry(origin: int, boot: int, seq: int, encoded: Sequence[bytes], count: int | None = None) -> bytes:
-    """An entry of encoded commands. ``count``: the number of commands, if some parts hold several."""
+    """Build a log entry from encoded commands. Pass ``count`` if some items of ``encoded`` hold several commands."""
     head = _packb((FORMAT, origin, boot, seq))
     return b"".join((b"\x95", head[1:], _array_head(len(encoded) if count is None else count), *encoded))
 
@@ -106,10 +106,10 @@ class Sealed(NamedTuple):
 
 
 def open_entry(data: bytes, items_max: int = (1 << 16) - 1) -> Sealed:
-    """Decode the header of an entry. Raises Halt for anything that this release would not have written.
+    """Decode an entry's header. Raises Halt for anything that this release would not have written.
 
-    ``items_max``: the largest array to accept. The parser allocates memory for the length that an array header claims,
-    and headers can be nested.
+    ``items_max`` limits array lengths, because the parser allocates memory for the length that each (possibly nested)
+    array header claims.
     """
     try:
         value = msgpack.unpackb(

@@ -40,14 +40,14 @@ TABLES: Final[tuple[type[Table], ...]] = (
     AuditLog,
     ClusterVersion,
 )
-"""In the order of creation: a table may use those before it."""
+"""All tables in construction order. A table's constructor may use the tables before it."""
 
 _ONLY_DECISIONS: Final = frozenset({Decide, Complete})
 _NOTHING: Final[Mapping[str, Part]] = {}
 
 
 class Ledger:
-    """The tables of one node after some prefix of the log. ``stored``: the initial content, by table name."""
+    """A node's tables after applying a prefix of the log. ``stored`` is the initial content, keyed by table name."""
 
     def __init__(self, stored: Mapping[str, Part] = _NOTHING) -> None:
         self._tables: dict[type[Table], Table] = {}
@@ -69,11 +69,11 @@ class Ledger:
         self.damage: Callable[[TxId, str], Damage | None] = damages.damage
 
     def __getitem__(self, table: type[T]) -> T:
-        """The table of this class."""
+        """Return the instance of the given table class."""
         return cast("T", self._tables[table])
 
     def __iter__(self) -> Iterator[Table]:
-        """All tables, in the order of TABLES."""
+        """Iterate over the tables in the order of TABLES."""
         return iter(self._tables.values())
 
     # -- changing -------------------------------------------------------------------------------------------------
@@ -88,40 +88,38 @@ class Ledger:
         return rule(command, term, index)
 
     def apply_all(self, commands: Sequence[Command], term: int, index: int) -> list[Result]:
-        """Apply the commands of the entry at (term, index), in order. Entries with decisions only, which are the most,
-        take a shorter way.
-        """
+        """Apply the commands of the entry at (term, index) in order, with a fast path for decision-only entries."""
         if not self._locked and set(map(type, commands)) == {Decide}:
             return cast("list[Result]", self[Decisions].decide_all(cast("Sequence[Decide]", commands), term, index))
         return [self.apply(command, term, index) for command in commands]
 
     def changes_only_decisions(self, commands: Sequence[Command]) -> bool:
-        """Whether applying these commands now would leave all other tables unchanged."""
+        """Return whether applying these commands now would leave all other tables unchanged."""
         return not self._locked and _ONLY_DECISIONS.issuperset(map(type, commands))
 
     def change_members(self, members: Members) -> None:
-        """Apply a committed entry that holds a set of members."""
+        """Apply a committed membership change."""
         self[ClusterMembers].change(members)
 
     @property
     def changed_count(self) -> int:
-        """How many changes ``take_changes`` would return; 0: there is nothing to store."""
+        """The number of changes that ``take_changes`` would return."""
         return sum([table.pending.count for table in self._tables.values()])
 
     def take_changes(self) -> Changes:
-        """The changes since the last call. The caller stores them in one commit with the applied index."""
+        """Return the changes since the last call. The caller stores them in one commit with the applied index."""
         return {table.name: table.take_change() for table in self if table.pending.count}
 
     def stored(self, changes: Changes) -> None:
-        """Report that ``changes`` are on disk."""
+        """Notify the tables that ``changes`` are on disk."""
         for table in self:
             if table.name in changes:
                 table.stored(changes[table.name])
 
     def shed(self, stored_index: int, rows_max: int) -> None:
-        """Free memory if a table has more than ``rows_max`` rows.
+        """Evict cached rows from tables that hold more than ``rows_max``.
 
-        Every change up to log index ``stored_index`` is on disk.
+        All changes up to log index ``stored_index`` must be on disk.
         """
         for table in self:
             table.shed(stored_index, rows_max)
@@ -130,7 +128,7 @@ class Ledger:
 
     @property
     def cluster(self) -> str:
-        """The cluster's id; "" before the cluster is founded."""
+        """The cluster id, or "" before the cluster is bootstrapped."""
         return self[ClusterIdTable].cluster
 
     @property
@@ -140,7 +138,7 @@ class Ledger:
 
     @property
     def enrolled(self) -> Mapping[str, str]:
-        """Node name -> identity, for nodes that were replaced before members were part of the ledger."""
+        """Identities of nodes that were replaced before the ledger stored membership, keyed by node name."""
         return self[ClusterIdTable].enrolled
 
     @property
@@ -150,24 +148,24 @@ class Ledger:
 
     @property
     def lost_until_ms(self) -> int:
-        """The end of the gap (Unix time, ms), before which decisions may be lost; 0 if there is no gap."""
+        """The end of the lost range (Unix ms), before which decisions may be missing, or 0 if there is none."""
         extent = self[LostRangeTable].extent
         return 0 if extent is None else extent.until_ms
 
     @property
     def recovery(self) -> int:
-        """The number of the recovery that created this cluster; 0: none. A later recovery has a higher number."""
+        """The number of the latest recovery, or 0 if there was none. Recovery numbers only increase."""
         extent = self[LostRangeTable].extent
         return 0 if extent is None else extent.number
 
     @property
     def participants(self) -> Mapping[str, Binding]:
-        """Participant name -> the identity bound to it. A change creates a new mapping."""
+        """Identity bindings, keyed by participant name. Each change replaces the mapping."""
         return self[Participants].by_name
 
     @property
     def members(self) -> Members | None:
-        """The members of the cluster as applied here; None: unknown."""
+        """The latest applied membership, or None if it is unknown."""
         return self[ClusterMembers].members
 
     @property

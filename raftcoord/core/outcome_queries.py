@@ -67,7 +67,7 @@ class AppliedState(Protocol):
 
     @property
     def ledger(self) -> Ledger:
-        """Read-only. A snapshot replaces the object."""
+        """The current ledger, for reading only. Installing a snapshot replaces the object."""
 
     @property
     def applied_term(self) -> int:
@@ -94,7 +94,7 @@ class Propose(NamedTuple):
 _T = TypeVar("_T")
 Query = Generator[ReadBarrier | Propose, Any, _T]
 
-# -- what is known ------------------------------------------------------------------------------------------------
+# -- building statuses --------------------------------------------------------------------------------------------
 
 
 def status_of_decision(decision: Decision) -> TxnStatus:
@@ -103,54 +103,51 @@ def status_of_decision(decision: Decision) -> TxnStatus:
 
 
 def cause_and_code(abort: Decision) -> tuple[AbortCause, str | None]:
-    """Why the transaction was aborted. A decision from before version CAUSES has only a text."""
+    """Return an abort's cause and code. For decisions from before version CAUSES, parse them from the reason."""
     if abort.cause is None:
         return cause_of(abort.reason, abort.branch), code_of(abort.reason)
     return cause_named(abort.cause), abort.code
 
 
 def abort_command(applied: AppliedState, txid: TxId, reason: str, cause: AbortCause, now_ms: int) -> Decide:
-    """The ABORT that a node proposes for a transaction whose branches it does not know."""
+    """Return the ABORT that a node proposes for a transaction whose branches it does not know."""
     return Decide(txid, Verdict.ABORT, (), reason, "", now_ms, None, cause.value).for_version(applied.ledger.version)
 
 
 def with_running_reason(known: TxnStatus, reason: str = RUNS_HERE) -> TxnStatus:
-    """Add the reason to an UNDECIDED status.
-
-    It has one only while a coordinator is expected to decide the transaction.
-    """
+    """Add ``reason`` to an UNDECIDED status, to show that a coordinator is still expected to decide."""
     return known._replace(reason=reason) if known.state is State.UNDECIDED else known
 
 
 def status_of_result(txid: TxId, result: DecideResult, applied: AppliedState) -> TxnStatus:
-    """The status after the ledger has answered a Decide or a RecordLostOutcome."""
+    """Convert the result of a Decide or RecordLostOutcome command to a status."""
     return forgotten_status(txid, applied) if result.decision is None else status_of_decision(result.decision)
 
 
 def forgotten_status(txid: TxId, applied: AppliedState) -> TxnStatus:
-    """FORGOTTEN, as of the last entry that was applied here."""
+    """Return a FORGOTTEN status as of this node's last applied entry."""
     reason, code = (LOST_REASON, LOST_CODE) if applied.ledger.in_gap(txid) else (FORGOTTEN_REASON, None)
     return TxnStatus(State.FORGOTTEN, reason, "", applied.applied_term, applied.applied_index, None, code)
 
 
 def is_expired(txid: TxId, applied: AppliedState) -> bool:
-    """Whether a txid without a decision can no longer get one, as far as this node has applied the log."""
+    """Return whether an undecided txid is below the horizon or in the lost range, according to this node."""
     return txid.ms < applied.ledger.horizon_ms or applied.ledger.in_gap(txid)
 
 
 def undecided_status(term: int, index: int) -> TxnStatus:
-    """UNDECIDED, as of a read barrier."""
+    """Return an UNDECIDED status as of the read barrier at (term, index)."""
     return TxnStatus(State.UNDECIDED, "", "", term, index)
 
 
 def recorded_status(txid: TxId, applied: AppliedState) -> TxnStatus | None:
-    """The recorded outcome, which is final, or None if this node has applied none."""
+    """Return the recorded outcome, which is final, or None if this node has applied none."""
     decision = applied.ledger.decision(txid)
     return None if decision is None else status_of_decision(decision)
 
 
 def final_status(txid: TxId, applied: AppliedState) -> TxnStatus | None:
-    """The final status: a recorded outcome or FORGOTTEN. None: undecided.
+    """Return the recorded outcome or FORGOTTEN, or None if the transaction is undecided.
 
     Call it only after a read barrier. A node that lags may still have the horizon from before an operator lowered it
     (``repairs.lower_horizon``), and newer decisions lie below that.
@@ -159,7 +156,7 @@ def final_status(txid: TxId, applied: AppliedState) -> TxnStatus | None:
 
 
 def for_branch(known: TxnStatus, txid: TxId, branch: str, applied: AppliedState) -> TxnStatus:
-    """The status as a prepared branch must take it.
+    """Translate a transaction's status into the outcome for one of its prepared branches.
 
     A COMMIT that does not name the branch means ABORTED for it. So does FORGOTTEN: a COMMIT is forgotten only after
     every branch that it names has acknowledged it, and a branch that has acknowledged is no longer prepared
@@ -188,12 +185,12 @@ def for_branch(known: TxnStatus, txid: TxId, branch: str, applied: AppliedState)
 
 
 def recorded_by_operator(decision: Decision, applied: AppliedState) -> bool:
-    """Whether an operator recorded this COMMIT with RecordLostOutcome. Only such a COMMIT has a reason."""
+    """Return whether an operator recorded this COMMIT with RecordLostOutcome. Only such a COMMIT has a reason."""
     return bool(decision.verdict and decision.reason) and applied.ledger.in_gap(decision.txid)
 
 
 def as_seen_by(branch: str | None, known: TxnStatus, txid: TxId, applied: AppliedState) -> TxnStatus:
-    """``known`` as ``branch`` must take it; unchanged if ``branch`` is None."""
+    """Return the status from the perspective of ``branch``, or unchanged if ``branch`` is None."""
     return known if branch is None else for_branch(known, txid, branch, applied)
 
 
@@ -201,11 +198,11 @@ NOT_THE_LATEST: Final = (
     "this node could not confirm in time that it has the latest decisions; retry, or ask another node"
 )
 
-# -- questions ----------------------------------------------------------------------------------------------------
+# -- queries ------------------------------------------------------------------------------------------------------
 
 
 def read_barrier(otherwise: str) -> Query[tuple[int, int]]:
-    """Pass a read barrier and return its (term, index). Raises Unavailable with the text ``otherwise``."""
+    """Wait for a read barrier and return its (term, index). On failure, raise ``Unavailable(otherwise)``."""
     try:
         reached: tuple[int, int] = yield ReadBarrier()
     except Unavailable:
@@ -214,7 +211,7 @@ def read_barrier(otherwise: str) -> Query[tuple[int, int]]:
 
 
 def status(applied: AppliedState, txid: TxId, branch: str | None = None) -> Query[TxnStatus]:
-    """The status of ``txid``. Changes nothing. ``branch``: as this branch must take it."""
+    """Return the status of ``txid`` without changing it, optionally from the perspective of ``branch``."""
     known = recorded_status(txid, applied)
     if known is None:
         term, index = yield from read_barrier(NOT_THE_LATEST)
@@ -225,11 +222,11 @@ def status(applied: AppliedState, txid: TxId, branch: str | None = None) -> Quer
 def resolve(
     applied: AppliedState, txid: TxId, now_ms: int, branch: str | None = None, who: str = "", digest: str = ""
 ) -> Query[TxnStatus]:
-    """The outcome of ``txid``. If it is undecided, this proposes ABORT.
+    """Return the outcome of ``txid``, proposing ABORT if it is undecided.
 
-    ``who``: the operator who asked; the recorded reason names them. "": a program asked. ``digest``: of the transaction
-    that the caller means; "": any. Raises TxidUsed if another transaction was recorded under this txid. Clusters below
-    version DIGESTS cannot tell.
+    ``who`` names the requesting operator in the recorded reason, and is "" for programs. If ``digest`` is given and a
+    different transaction was recorded under this txid, TxidUsed is raised. Clusters below version DIGESTS cannot detect
+    that case.
     """
     known = recorded_status(txid, applied)
     if known is None and is_expired(txid, applied):
@@ -254,10 +251,9 @@ def resolve(
 def record(
     applied: AppliedState, txid: TxId, verdict: Verdict, branches: tuple[str, ...], who: str, why: str, now_ms: int
 ) -> Query[TxnStatus]:
-    """Record the outcome of a transaction in the lost range, which operator ``who`` has found out. Returns the
-    recorded outcome.
+    """Record the outcome that operator ``who`` has determined for a transaction in the lost range.
 
-    That is another one if an outcome was recorded before.
+    Return the recorded outcome. An outcome that was recorded earlier takes precedence.
     """
     yield from read_barrier(
         "nothing was recorded: this node could not confirm the latest decisions in time; record it again"
@@ -288,7 +284,7 @@ def complete(applied: AppliedState, txid: TxId, branches: tuple[str, ...] | None
 
 
 def complete_many(applied: AppliedState, reports: tuple[tuple[TxId, tuple[str, ...] | None], ...]) -> Query[None]:
-    """``complete`` for several transactions, with one command. If one report is refused, none is recorded."""
+    """Complete branches of several transactions with one command. If one report is invalid, none is recorded."""
     if any(applied.ledger.decision(txid) is None for txid, _ in reports):
         yield from read_barrier("nothing was completed: this node could not confirm the decision in time; retry")
     new = tuple((txid, found) for txid, branches in reports if (found := _outstanding(applied, txid, branches)))
@@ -301,7 +297,7 @@ def complete_many(applied: AppliedState, reports: tuple[tuple[TxId, tuple[str, .
 
 
 def _outstanding(applied: AppliedState, txid: TxId, branches: tuple[str, ...] | None) -> tuple[str, ...]:
-    """Those of ``branches`` that are not recorded as complete yet."""
+    """Return the subset of ``branches`` that is not yet recorded as complete."""
     decision = applied.ledger.decision(txid)
     if decision is None:
         if txid.ms >= applied.ledger.horizon_ms:
@@ -316,16 +312,16 @@ def _outstanding(applied: AppliedState, txid: TxId, branches: tuple[str, ...] | 
     return tuple(branch for branch in decision.outstanding if branch in branches)
 
 
-# -- what is refused ----------------------------------------------------------------------------------------------
+# -- validation ---------------------------------------------------------------------------------------------------
 
 
 def check_new(
     applied: AppliedState, txid: TxId, running: Container[TxId], now_ms: int, clocks: ClockBounds, digest: str = ""
 ) -> None:
-    """Raise an error unless a transaction may begin under ``txid``. ``running``: those that this node runs. ``digest``:
-    see ``used``.
+    """Raise an error unless a new transaction may use ``txid``.
 
-    If ``txid`` is older than the horizon of this node, pass a read barrier first.
+    ``running`` holds the txids that this node is coordinating, and ``digest`` is the new transaction's digest. If
+    ``txid`` is below this node's horizon, the caller must pass a read barrier first.
     """
     decision = applied.ledger.decision(txid)
     if decision is not None:
@@ -374,8 +370,7 @@ def check_has_branch(decision: Decision, branch: str) -> None:
 
 
 def is_same_transaction(decision: Decision, digest: str, applied: AppliedState) -> bool:
-    """Whether ``decision`` answers a transaction with this digest, which the client submits again. False if
-    ``digest`` is "".
+    """Return whether ``decision`` applies to a resubmitted transaction with this digest (never if it is "").
 
     Two kinds of decisions have no digest and answer any transaction:
 
@@ -388,11 +383,11 @@ def is_same_transaction(decision: Decision, digest: str, applied: AppliedState) 
 
 
 def txid_used_error(txid: TxId, decision: Decision, digest: str = "") -> TxidUsed:
-    """The error for a txid under which another transaction was recorded, or one that may be the same.
+    """Build the error for an already used txid. ``digest`` belongs to the new transaction.
 
-    The second is a COMMIT without a digest on one of the two sides: an earlier release or an operator recorded it, or a
-    client of an earlier release submits again. If the client retried under a new txid, it could pay twice. ``digest``:
-    of the new transaction.
+    If the decision is a COMMIT and either digest is missing, the two transactions may be the same, and a retry under a
+    new txid could pay twice. Digests are missing when an operator or an earlier release recorded the decision, or when
+    an earlier client release resubmits.
     """
     names = ", ".join(decision.branches) or "no branches"
     recorded = f"{decision.state.name}, with {names}, in entry {decision.index} of term {decision.term}"
@@ -409,6 +404,6 @@ def txid_used_error(txid: TxId, decision: Decision, digest: str = "") -> TxidUse
 
 
 def is_other_transaction(decision: Decision, branches: tuple[str, ...], applied: AppliedState) -> bool:
-    """Whether ``decision`` is a COMMIT of another transaction than the one with these ``branches``."""
+    """Return whether ``decision`` commits a different transaction, judging by its branches."""
     is_same = decision.branches == branches or set(decision.branches) == set(branches)
     return bool(decision.verdict) and not is_same and not recorded_by_operator(decision, applied)

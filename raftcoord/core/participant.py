@@ -143,10 +143,10 @@ _NOT_PREPARED: Final = {
 
 
 def state_without_record(txid: TxId, forgotten: bytes, now_ms: int, retention_ms: int) -> BranchState:
-    """EXPIRED if a record of ``txid`` may have been deleted, else UNKNOWN.
+    """Return EXPIRED if the record of ``txid`` may have been deleted, else UNKNOWN.
 
-    ``forgotten``: the greatest txid whose record was deleted, b"" if none. It counts in addition to the clock: a clock
-    that ran ahead and was set back must not make an old txid acceptable again. ``now_ms`` is Unix time.
+    ``forgotten`` is the greatest txid whose record was deleted, or b"". It is checked in addition to ``now_ms`` (Unix
+    time), so that setting a clock back cannot make an old txid acceptable again.
     """
     if txid <= forgotten or txid.ms < now_ms - retention_ms:
         return BranchState.EXPIRED
@@ -154,17 +154,17 @@ def state_without_record(txid: TxId, forgotten: bytes, now_ms: int, retention_ms
 
 
 def refusal(state: BranchState, txid: TxId) -> str:
-    """The reason for the no vote if the action is REFUSE."""
+    """Return the reason for the no vote if the action is REFUSE."""
     return f"transaction {txid} {_REFUSALS[state]}"
 
 
 def other_payload(txid: TxId) -> str:
-    """The reason for the no vote if the action is VOTE_AGAIN and the payload differs."""
+    """Return the reason for the no vote if the action is VOTE_AGAIN and the payload differs."""
     return f"transaction {txid} is already prepared here with another payload: use a new txid for another payload"
 
 
 def not_prepared(state: BranchState, txid: TxId) -> str:
-    """The message of NotPrepared: this branch cannot commit, and an operator must look."""
+    """Return the NotPrepared message for a branch that cannot commit and needs an operator's attention."""
     return (
         f"told to commit transaction {txid}, but {_NOT_PREPARED[state]}; nothing was changed. "
         f"Compare the branches: raftcoord txn show {txid}"
@@ -172,7 +172,7 @@ def not_prepared(state: BranchState, txid: TxId) -> str:
 
 
 def already_committed(txid: TxId) -> str:
-    """The message of AlreadyCommitted."""
+    """Return the AlreadyCommitted message for an abort of a committed branch."""
     return (
         f"told to abort transaction {txid}, but it is committed here; nothing was changed. "
         f"Compare with the ledger: raftcoord txn show {txid}"

@@ -1,4 +1,4 @@
-"""The release of each node: which nodes fit into a cluster, and when its version may be raised.
+"""Release compatibility: which nodes can share a cluster, and when its version may be raised.
 
 Each node sends its release in its hello:
 
@@ -21,7 +21,7 @@ from raftcoord.types import NodeName
 
 
 class NodeRelease(NamedTuple):
-    """The release that a node reports. ``name`` is for people."""
+    """The release that a node reports. ``name`` is only for display."""
 
     name: str
     oldest: int
@@ -33,16 +33,16 @@ class NodeRelease(NamedTuple):
 
 
 EARLIER: Final = NodeRelease("", 3, 3, 0)
-"""A node that reports no release predates release reporting."""
+"""The release assumed for a node that predates release reporting."""
 
 
 def release_of(name: str, ledger: Ledger) -> NodeRelease:
-    """The release that this node reports. ``name``: what it is called."""
+    """Return the release information that this node reports, under the release name ``name``."""
     return NodeRelease(name, OLDEST, NEWEST, ledger.version if ledger.cluster else 0)
 
 
 def release_in(value: object) -> NodeRelease:
-    """The release in another node's hello. Raises ConfigError if it is malformed."""
+    """Parse the release in a peer's hello. Raises ConfigError if it is malformed."""
     match value:
         case None:
             return EARLIER
@@ -73,18 +73,18 @@ def check_fits(node: str, theirs: NodeRelease, own: NodeRelease) -> None:
 
 
 def read_by_all(others: Iterable[NodeRelease | None]) -> int:
-    """The highest version that this node and all ``others`` can read.
+    """Return the highest version that this node and all ``others`` can read.
 
-    None: that node has not reported its release yet.
+    A peer that has not reported its release (None) counts as OLDEST.
     """
     return min([NEWEST, *(OLDEST if each is None else each.newest for each in others)])
 
 
 def raise_version(applied: AppliedState, others: Mapping[NodeName, NodeRelease | None]) -> Query[dict[str, int]]:
-    """Raise the cluster to the newest version of this release. Runs at the leader; returns the old and the new version.
+    """Raise the cluster to this release's newest version, and return the old and new versions. Leader only.
 
-    ``others``: the releases of the other members. Raises NotYet, and changes nothing, if one of them cannot read the
-    new version.
+    ``others`` holds the other members' releases. If one of them cannot read the new version, NotYet is raised and
+    nothing changes.
     """
     was = applied.ledger.version
     for name, release in sorted(others.items()):

@@ -45,14 +45,14 @@ _NOT_ACKNOWLEDGED: Final = "nothing was acknowledged: this node could not confir
 
 
 def listed(applied: AppliedState, txid: TxId | None) -> list[Damage]:
-    """The damage that this node has applied: unacknowledged first, then by time, newest first."""
+    """Return this node's damage records, unacknowledged ones first and then newest first."""
     found = [damage for damage in applied.ledger.damages() if txid is None or damage.txid == txid]
     found.sort(key=lambda damage: (bool(damage.acknowledged_by), -damage.at_ms, damage.txid, damage.branch))
     return found
 
 
 def too_many_damages(unseen: int) -> str:
-    """The message when the limit is reached."""
+    """Return the error message for reaching the limit of unacknowledged damage records."""
     return (
         f"{unseen} damaged branches are not acknowledged, which is the limit, so no more are recorded: list them with "
         "raftcoord txn ls --heuristic, and acknowledge those that are dealt with (raftcoord txn acknowledge)"
@@ -60,8 +60,7 @@ def too_many_damages(unseen: int) -> str:
 
 
 def report(applied: AppliedState, txid: TxId, branch: str, what: str, now_ms: int, unseen_max: int) -> Query[None]:
-    """Record damage. The first record for a branch stays. Raises Overloaded if ``unseen_max`` others are not
-    acknowledged.
+    """Record damage, unless the branch already has a record. Raises Overloaded at ``unseen_max`` open records.
 
     The read barrier matters: this node may lag, and still have a decision that was completed and forgotten. Such a
     branch is not damaged.
@@ -114,7 +113,7 @@ def acknowledge(applied: AppliedState, txid: TxId, branch: str, who: str, now_ms
     if applied.ledger.damage(txid, branch) is not None:
         yield from _recorded(Settle(((txid, (branch,)),), who, now_ms), txid)
     damage = applied.ledger.damage(txid, branch)
-    if damage is None:  # or it was acknowledged earlier, and the horizon has passed it
+    if damage is None:  # never recorded, or acknowledged earlier and since forgotten
         raise LocalProtocolError(
             f"no damage is recorded for branch {branch!r} of transaction {txid}; list it with raftcoord txn "
             "ls --heuristic"
@@ -125,7 +124,7 @@ def acknowledge(applied: AppliedState, txid: TxId, branch: str, who: str, now_ms
 def acknowledge_all(
     applied: AppliedState, branch: str | None, upto_ms: int, who: str, now_ms: int
 ) -> Query[tuple[int, int]]:
-    """Acknowledge up to BRANCHES_SETTLED_MAX damages, of the branch name ``branch`` or of any (None).
+    """Acknowledge up to BRANCHES_SETTLED_MAX damage records, optionally only those of ``branch``.
 
     Only damage reported up to ``upto_ms`` counts, because the operator has not seen later reports. Returns how many
     were acknowledged and how many are left.
@@ -164,7 +163,7 @@ def close(
     now_ms: int,
     is_connected: Callable[[str], bool],
 ) -> Query[int]:
-    """Close branches that will never come back: all of them or none. Returns how many are closed.
+    """Close permanently lost branches, all or none, and return how many are closed.
 
     Branches that acknowledge in the meantime stay as they are.
     """
@@ -183,8 +182,9 @@ def close(
 def _to_close(
     applied: AppliedState, branches: BranchesByTxid, is_connected: Callable[[str], bool]
 ) -> tuple[BranchesByTxid, BranchesByTxid]:
-    """The outstanding ones of these branches, for COMMITs and for ABORTs. Raises LocalProtocolError if one must not be
-    closed.
+    """Return the outstanding branches, split into committed and aborted ones.
+
+    Raises LocalProtocolError if a branch must not be closed.
     """
     left: dict[Verdict, list[tuple[TxId, tuple[str, ...]]]] = {Verdict.COMMIT: [], Verdict.ABORT: []}
     for txid, names in branches:
@@ -281,7 +281,7 @@ def lower_horizon(
 
 
 def _ahead_ms(offsets: Mapping[NodeName, int | None], spread_ms_max: int) -> int:
-    """How far the latest clock of all nodes is ahead of the leader's (ms)."""
+    """Return the largest offset of a peer's clock from the leader's (ms)."""
     known = {name: offset for name, offset in offsets.items() if offset is not None}
     for name in sorted(offsets.keys() - known):
         raise NotYet(

@@ -12,8 +12,7 @@ from raftcoord.types import TxId, Verdict, VoteKind
 
 
 class BranchTally:
-    """``branch``: the name of the participant or resource. ``prepared``: returns the transactions that are
-    prepared there.
+    """Counters for the participant or resource named ``branch``. ``prepared()`` lists its prepared transactions.
 
     ``votes`` and ``outcomes`` count branches by vote and by outcome. ``retries`` counts failed attempts to carry out an
     outcome. ``failed_at`` has the time of the last failure of each kind (Unix time, ms).
@@ -39,6 +38,6 @@ class BranchTally:
         self.failed_at[kind] = self._wall_ms()
 
     def ages_s(self) -> list[float]:
-        """The age of each prepared transaction (s), by the time in its txid."""
+        """Return the age of each prepared transaction (s), by the time in its txid."""
         now = self._wall_ms()
         return [max(0, now - txid.ms) / 1000 for txid in self.prepared()]

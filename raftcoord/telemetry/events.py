@@ -31,7 +31,7 @@ _ADVICE: Final = "write it with `def`, and start a task in it if necessary"
 
 
 class Received(NamedTuple):
-    """A node has received a submit request. ``by``: the caller, for people."""
+    """A node has received a submit request. ``by`` is the caller's display name."""
 
     txid: TxId
     by: str
@@ -45,14 +45,14 @@ class Submitting(NamedTuple):
 
 
 class Asking(NamedTuple):
-    """A branch is asked to prepare."""
+    """A prepare request is about to be sent to a branch."""
 
     txid: TxId
     branch: str
 
 
 class Voted(NamedTuple):
-    """The branch has voted, or could not; then ``vote`` says why."""
+    """A branch has voted. If it failed to vote, ``vote`` is the error text."""
 
     txid: TxId
     branch: str
@@ -68,9 +68,9 @@ class Deciding(NamedTuple):
 
 
 class Decided(NamedTuple):
-    """The ledger has an outcome, and its proposer has received it. ``first``: this proposal recorded it.
+    """A proposer has received the recorded outcome. ``first`` is true if its own proposal was recorded.
 
-    ``cause``: why a transaction that this node ran was aborted.
+    ``cause`` is the abort cause, for transactions that this node coordinated.
     """
 
     txid: TxId
@@ -90,7 +90,7 @@ class BlockDecided(NamedTuple):
 class AbortReported(NamedTuple):
     """This node has reported an abort to the program that submitted or decided the transaction.
 
-    ``branch``: its cause, or "".
+    ``branch`` names the branch that caused the abort, or is "".
     """
 
     txid: TxId
@@ -108,7 +108,7 @@ class Delivering(NamedTuple):
 
 
 class Postponed(NamedTuple):
-    """A branch could not carry out the outcome yet. It is delivered again. ``why``: the branch's error."""
+    """A branch failed to apply the outcome with the error ``why``. Delivery will be retried."""
 
     txid: TxId
     branch: str
@@ -131,7 +131,7 @@ class Damaged(NamedTuple):
 
 
 class Refused(NamedTuple):
-    """A node answered a request with an error. ``operation``: its name in api/operations.py."""
+    """A node has responded to a request with an error. ``operation`` is a name from api/operations.py."""
 
     operation: str
     error: Exception
@@ -147,38 +147,38 @@ class Proposed(NamedTuple):
 
 
 class LeaderChanged(NamedTuple):
-    """This node follows another leader, or the same one in another term. None: there is no leader."""
+    """The leader or the term has changed. ``leader`` is None if there is no leader."""
 
     leader: NodeName | None
     term: int
 
 
 class MessageReceived(NamedTuple):
-    """A valid message of a peer has arrived and waits for the next turn. ``sender``: the peer's id."""
+    """A valid message from the peer with id ``sender`` is queued for the next consensus step."""
 
     sender: int
     message: dict[str, Any]
 
 
 class Sending(NamedTuple):
-    """The node sends these messages, each to the peer with that id. Everything that they acknowledge is on disk."""
+    """The node is about to send these (peer id, message) pairs. All data that they acknowledge is on disk."""
 
     messages: list[tuple[int, dict[str, Any]]]
 
 
 class LinkChanged(NamedTuple):
-    """The connection over which this node sends to that peer was opened or lost."""
+    """The outgoing connection to ``peer`` was opened or lost."""
 
     peer: int
     up: bool
 
 
 class Turning(NamedTuple):
-    """The host starts a turn of the consensus state machine."""
+    """A step of the consensus state machine is about to run."""
 
 
 class Turned(NamedTuple):
-    """The turn is over. Entries from it may still be on their way to the disk."""
+    """A step of the consensus state machine has finished. Its entries may not be on disk yet."""
 
 
 class Syncing(NamedTuple):
@@ -209,11 +209,11 @@ class LedgerCopied(NamedTuple):
 
 
 Observer = Callable[[Any], None]
-"""Called with every event, in the thread in which it happens. It ignores those that it does not know."""
+"""An event callback. It runs in the thread that emits the event, and must ignore unknown event types."""
 
 
 class Observers:
-    """The observers of one node or client. ``clock``: seconds, monotonic."""
+    """The observer registry of a node or client. ``clock`` returns monotonic seconds."""
 
     __slots__ = ("_clock", "_observed", "decisions_wanted", "transactions_wanted", "wanted")
 
@@ -224,19 +224,19 @@ class Observers:
         Check this before creating one.
         """
         self.transactions_wanted = False
-        """The same for the events of transactions."""
+        """Whether an observer needs transaction events."""
         self.decisions_wanted = False
-        """The same for events of every decision, up to 10,000 a second: Proposed, and Decided by a program."""
+        """Whether an observer needs per-decision events (Proposed, and a program's Decided), up to 10,000 a second."""
         self._clock = clock
         self._observed: tuple[_Observed, ...] = ()
 
     def attach(
         self, observer: Observer, *, holds: bool = False, decisions: bool = True, consensus: bool = True
     ) -> None:
-        """Send every event to ``observer`` from now on. ``holds``: it misses none, however slow it is.
+        """Subscribe ``observer`` to events. With ``holds``, it is never skipped for being slow.
 
-        ``decisions``: it needs the events that ``decisions_wanted`` describes. ``consensus``: those of ``wanted``. It
-        may receive them even if it does not need them.
+        ``decisions`` and ``consensus`` request the high-volume events behind ``decisions_wanted`` and ``wanted``. An
+        observer may receive those events without requesting them.
         """
         check_signature(observer, ["event"])
         if iscoroutinefunction(observer):
@@ -255,7 +255,7 @@ class Observers:
         self.decisions_wanted = any(each.decisions for each in self._observed)
 
     def tell(self, event: object) -> None:
-        """Send ``event`` to the observers. Raises no Exception."""
+        """Send ``event`` to the observers. Their exceptions are logged, not raised."""
         for each in self._observed:
             if each.holds:
                 each.tell(event)
@@ -269,7 +269,7 @@ class Observers:
 
 
 class _Observed:
-    """One observer, with its failures and pauses."""
+    """An attached observer with its failure and throttling state."""
 
     __slots__ = ("_failed", "_was_slow", "consensus", "decisions", "holds", "observer", "rests_until")
 
@@ -293,7 +293,7 @@ class _Observed:
                 )
 
     def rest(self, event: object, now: float, took_s: float) -> None:
-        """Leave out a slow observer for a while, so that it takes at most 1/OBSERVER_REST of the time."""
+        """Skip a slow observer temporarily, so that it uses at most 1/OBSERVER_REST of the time."""
         self.rests_until = now + took_s * limits.OBSERVER_REST
         if not self._was_slow:
             self._was_slow = True

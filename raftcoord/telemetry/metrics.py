@@ -43,13 +43,13 @@ _POLL_S: Final = 0.1
 
 
 class BranchMetrics(Collector):
-    """Reads ``tallies`` at each scrape."""
+    """A Prometheus collector that reads ``tallies`` at each scrape."""
 
     def __init__(self, tallies: Sequence[BranchTally]) -> None:
         self._tallies = tallies
 
     def collect(self) -> Iterator[Metric]:
-        """See Collector. Metrics without samples are left out: a resource, for example, does not vote."""
+        """Yield the metrics that have samples. A resource, for example, has no vote samples."""
         for metrics in (self._prepared(), self._done(), self._reached()):
             yield from (each for each in metrics if each.samples)
 
@@ -137,7 +137,7 @@ class _Server(WSGIServer):
         self.set_app(app)
 
     def process_request(self, request: Any, client_address: Any) -> None:
-        """Answer the request. A timer closes connections that take too long to send or read."""
+        """Handle the request, and close the connection if it exceeds the time limit."""
         ending = Timer(_REQUEST_S_MAX, _hang_up, [request])
         ending.start()
         try:
@@ -146,15 +146,15 @@ class _Server(WSGIServer):
             ending.cancel()
 
     def handle_error(self, request: Any, client_address: Any) -> None:
-        """The client has disconnected, or was too slow."""
+        """Log a disconnected or slow client at debug level only."""
         log.debug("a request for metrics was not answered", exc_info=True)
 
 
 class _Handler(WSGIRequestHandler):
     def log_message(self, format: str, *args: Any) -> None:
-        """Scrapes are not logged."""
+        """Suppress the access log."""
 
 
 def _hang_up(request: socket.socket) -> None:
-    with suppress(OSError):  # it has already ended
+    with suppress(OSError):  # already closed
         request.shutdown(socket.SHUT_RDWR)

@@ -25,7 +25,7 @@ from raftcoord.telemetry.events import Observers
 from raftcoord.types import TxId, Vote, VoteKind
 
 _OPEN_MAX: Final = 16_384
-"""Open spans at a node. Some spans never get an end here; above this limit the oldest is ended."""
+"""Maximum number of open spans per node. Some spans never finish locally, so the oldest is ended at this limit."""
 
 _NO_MORE: Final[Mapping[str, Any]] = {}
 
@@ -56,7 +56,7 @@ def _span_context(txid: TxId) -> Any:
 
 
 def _tracer() -> Any:
-    """The tracer, or None if this process has not set a tracer provider."""
+    """Return the tracer, or None if this process has not set a tracer provider."""
     trace = sys.modules.get("opentelemetry.trace")
     if trace is None or isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider):
         return None
@@ -64,7 +64,7 @@ def _tracer() -> Any:
 
 
 def asking(name: str, txid: TxId) -> AbstractContextManager[Any]:
-    """A span around a request of a program. ``name``: submit or decide."""
+    """Return a context manager that traces a client request. ``name`` is "submit" or "decide"."""
     tracer = _tracer()
     if tracer is None:
         return nullcontext()
@@ -112,7 +112,7 @@ class _NodeSpans:
                     self._end("decide", txid, "")
                     self._end("submit", txid, "", {"raftcoord.outcome": state.name})
             case events.Delivering(txid, branch, verdict):
-                self._end("deliver", txid, branch)  # the previous delivery got no answer
+                self._end("deliver", txid, branch)  # the previous delivery was not acknowledged
                 self._begin("deliver", txid, branch, {"raftcoord.verdict": verdict.name})
             case events.Acknowledged(txid, branch):
                 self._end("deliver", txid, branch)

@@ -1,6 +1,4 @@
-"""What operators have done is kept for longer than what it was about, and takes no more room than was set
-aside for it.
-"""
+"""The audit log outlives the horizon and is bounded in size."""
 
 from __future__ import annotations
 
@@ -21,20 +19,20 @@ def act(ms: int) -> AuditEntry:
     return AuditEntry(TxId.new(ms, bytes(10)), "ann", f"act {ms}", "she had to")
 
 
-def test_an_act_is_recorded_once_and_outlives_the_horizon() -> None:
+def test_entry_is_recorded_once_and_outlives_horizon() -> None:
     ledger = Ledger(FOUNDED)
     for command in (act(1), act(2), act(1), AdvanceHorizon(1000)):
         ledger.apply(command, 1, 1)
     assert list(ledger[AuditLog].newest()) == [act(2), act(1)]
 
 
-def test_nothing_is_recorded_that_an_earlier_release_could_not_store() -> None:
+def test_entry_is_ignored_at_old_cluster_version() -> None:
     ledger = Ledger()
     assert not ledger.apply(act(1), 1, 1).changed
     assert not ledger.take_changes().get("acts", TableChange()).puts
 
 
-def test_of_more_than_are_kept_the_oldest_is_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oldest_entry_is_dropped_at_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "ACTS_MAX", 3)
     ledger, stored = Ledger(FOUNDED), {}
     for ms in (1, 2, 3, 5, 4, 1):

@@ -1,4 +1,4 @@
-"""The codec of what is replicated: every command comes back as it was, and nothing unreadable is guessed at."""
+"""The log entry codec: every command round-trips, and unreadable input halts the node."""
 
 from __future__ import annotations
 
@@ -60,14 +60,14 @@ T = TxId.new(1, bytes(10))
 
 
 @given(st.lists(commands, max_size=20), names, names, names)
-def test_an_entry_comes_back_as_it_was(batch: list[Command], origin: int, boot: int, seq: int) -> None:
+def test_entry_round_trips(batch: list[Command], origin: int, boot: int, seq: int) -> None:
     entry = open_entry(encode_entry(origin, boot, seq, [encode_command(command) for command in batch]))
     assert (entry.origin, entry.boot, entry.seq) == (origin, boot, seq)
     assert list(entry.commands()) == batch
     assert [type(command) for command in entry.commands()] == [type(command) for command in batch]
 
 
-def test_every_kind_of_command_has_a_number_that_never_changes() -> None:
+def test_command_type_codes_are_stable() -> None:
     assert list(KINDS.items()) == [
         (1, Decide),
         (2, Complete),
@@ -92,7 +92,7 @@ def test_every_kind_of_command_has_a_number_that_never_changes() -> None:
     assert msgpack.packb(FORMAT) == b"\x01"
 
 
-def test_the_bytes_of_a_decision_are_those_in_every_log_so_far() -> None:
+def test_decision_encoding_is_stable() -> None:
     command = Decide(T, Verdict.COMMIT, ("a",), "why", "b", 7)
     expected = (
         "95" + "01" + "010203" + "91" + "97" + "01" + "c410" + T.hex() + "01" + "91a161" + "a3776879" + "a162" + "07"
@@ -101,7 +101,7 @@ def test_the_bytes_of_a_decision_are_those_in_every_log_so_far() -> None:
 
 
 @given(st.binary(max_size=200))
-def test_any_bytes_are_an_entry_or_halt(data: bytes) -> None:
+def test_arbitrary_bytes_decode_or_halt(data: bytes) -> None:
     readable_or_halt(data)
 
 
@@ -121,7 +121,7 @@ rows = st.builds(lambda kind, fields: [kind, *fields], st.integers(0, 12), st.li
 @given(
     anything | st.builds(lambda rest, found: [FORMAT, 1, 1, *rest, found], st.lists(names, max_size=2), st.lists(rows))
 )
-def test_any_messagepack_is_an_entry_or_halts(value: Any) -> None:
+def test_arbitrary_messagepack_decodes_or_halts(value: Any) -> None:
     readable_or_halt(msgpack.packb(value))
 
 
@@ -134,7 +134,7 @@ def readable_or_halt(data: bytes) -> None:
 
 
 @given(st.lists(commands, min_size=1, max_size=3), st.data())
-def test_an_entry_that_is_cut_or_longer_halts(batch: list[Command], data: st.DataObject) -> None:
+def test_truncated_or_padded_entry_halts(batch: list[Command], data: st.DataObject) -> None:
     whole = encode_entry(1, 2, 3, [encode_command(command) for command in batch])
     cut = data.draw(st.integers(0, len(whole) - 1))
     for wrong in (whole[:cut], whole + b"\x00"):
@@ -194,28 +194,28 @@ def test_unreadable_entry_halts_the_node(entry: bytes) -> None:
 
 
 @pytest.mark.parametrize("before_ms", [0, (1 << 48) - 1])
-def test_a_horizon_at_its_bounds(before_ms: int) -> None:
+def test_horizon_boundary_values_decode(before_ms: int) -> None:
     assert open_entry(one(3, before_ms)).commands() == (AdvanceHorizon(before_ms),)
 
 
 @pytest.mark.parametrize("name", ["n", "n" * 32])
-def test_the_name_of_who_is_enrolled_at_its_bounds(name: str) -> None:
+def test_node_name_boundary_lengths_decode(name: str) -> None:
     assert open_entry(one(7, name, "0f" * 16)).commands() == (ReplaceIdentity(name, "0f" * 16),)
 
 
 @pytest.mark.parametrize("count", [0, 1, 15, 16, (1 << 16) - 1])
-def test_an_entry_of_so_many_commands(count: int) -> None:
+def test_entry_round_trips_up_to_command_limit(count: int) -> None:
     entry = open_entry(encode_entry(1, 2, 3, [encode_command(AdvanceHorizon(5))] * count))
     assert entry.commands() == (AdvanceHorizon(5),) * count
 
 
-def test_an_entry_of_one_command_more_is_refused() -> None:
+def test_entry_over_command_limit_is_rejected() -> None:
     with pytest.raises(LocalProtocolError, match="65536 commands"):
         encode_entry(1, 2, 3, [encode_command(AdvanceHorizon(5))] * (1 << 16))
 
 
 @pytest.mark.parametrize("levels", [64, 900, 1000, 1019])
-def test_a_command_nested_to_the_parser_s_end_halts_like_any_other(levels: int) -> None:
+def test_deeply_nested_command_halts(levels: int) -> None:
     entry = encode_entry(1, 1, 1, [b"\x91" * levels + b"\xc0", b"\x92\x01" + b"\x91" * levels + b"\xc0"])
     for row in open_entry(entry).rows:
         with pytest.raises(Halt, match="cannot read"):

@@ -49,7 +49,7 @@ TXID = TxId.new(1_700_000_000_000, bytes(10))
 
 
 def stands(verdict: Verdict, *branches: str, first: bool = True) -> DecideResult:
-    """A recorded decision as the ledger answers it."""
+    """Return the ledger's result for a recorded decision."""
     made = Decision(TXID, verdict, branches, branches, "", "", 0, 3, 7)
     return DecideResult(made.state, made, first)
 
@@ -59,7 +59,7 @@ def stands(verdict: Verdict, *branches: str, first: bool = True) -> DecideResult
 
 @dataclass(frozen=True)
 class World:
-    """A coordinator, what it has been told, and what it has done so far."""
+    """A coordinator with the events it has received and the effects it has produced."""
 
     coordinator: Coordinator
     asked: frozenset[str] = frozenset()
@@ -75,7 +75,7 @@ class World:
     replies: tuple[Effect, ...] = ()
 
     def key(self) -> object:
-        """Two worlds with the same key have the same future."""
+        """Return a key that is equal for states with the same future behaviour."""
         c = self.coordinator
         return (
             (c.phase, *c.ballots.values(), self.asked, self.answered, self.acknowledged),
@@ -89,10 +89,7 @@ class World:
 
 @dataclass
 class Explorer:
-    """Every reachable world, each once; ``ends``: those in which the coordinator is done.
-
-    What comes later does nothing.
-    """
+    """Visits every reachable state once. ``ends`` holds the states in which the coordinator is done."""
 
     branches: tuple[str, ...]
     wait_completed: bool
@@ -173,7 +170,7 @@ class Explorer:
         return made
 
     def check(self, world: World, effect: Effect, ballots: dict[str, Ballot]) -> World:
-        """The obligations of the module's head."""
+        """Check the guarantees listed in the docstring of two_phase.py."""
         now = world.coordinator.ballots
         match effect:
             case SendPrepare(branch):
@@ -231,7 +228,7 @@ def subsets(names: tuple[str, ...]) -> Iterator[frozenset[str]]:
     ("branches", "wait_completed"),
     [(("a",), False), (("a",), True), (("a", "b"), False), (("a", "b"), True), (("a", "b", "c"), False)],
 )
-def test_every_order_of_events_keeps_the_promises(branches: tuple[str, ...], wait_completed: bool) -> None:
+def test_invariants_hold_for_every_event_order(branches: tuple[str, ...], wait_completed: bool) -> None:
     explorer = Explorer(branches, wait_completed)
     explorer.explore()
     assert explorer.ends
@@ -250,7 +247,7 @@ def test_every_order_of_events_keeps_the_promises(branches: tuple[str, ...], wai
             assert end.told() == owed
 
 
-def test_the_exploration_reaches_every_move_and_every_standing_rule() -> None:
+def test_exploration_covers_all_phases_and_replies() -> None:
     explorer = Explorer(("a", "b"), wait_completed=True)
     explorer.explore()
     met = {key[0][0] for key in explorer.seen}  # type: ignore[index]
@@ -260,7 +257,7 @@ def test_the_exploration_reaches_every_move_and_every_standing_rule() -> None:
 
 
 def test_not_begun_aborts_without_deliveries() -> None:
-    """It waited for its locks, and nobody was asked for a vote."""
+    """The transaction was still waiting for its locks, so no prepare was sent."""
     expected = ProposeDecide(Verdict.ABORT, (), "the lock is not free", "", AbortCause.LOCKED)
     assert Coordinator("ab").handle(NotBegun("the lock is not free", "", AbortCause.LOCKED)) == [expected]
 
@@ -300,7 +297,7 @@ def in_phase(phase: Phase) -> Coordinator:
 
 @pytest.mark.parametrize("phase", Phase)
 @pytest.mark.parametrize("kind", typing.get_args(Event))
-def test_an_event_that_the_table_does_not_name_is_a_bug_and_halts(phase: Phase, kind: type) -> None:
+def test_unexpected_event_halts(phase: Phase, kind: type) -> None:
     coordinator = in_phase(phase)
     if (phase, kind) in MOVES:
         coordinator.handle(ANY_EVENT[kind])
@@ -310,30 +307,30 @@ def test_an_event_that_the_table_does_not_name_is_a_bug_and_halts(phase: Phase, 
         assert coordinator.phase is phase
 
 
-def test_the_table_chooses_the_move(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_transition_table_drives_coordinator(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(MOVES, (Phase.PREPARING, ConnectDeadline), Move.DOUBT)
     assert [type(effect) for effect in in_phase(Phase.PREPARING).handle(ConnectDeadline())] == [ReplyInDoubt]
 
 
-def test_every_move_stands_in_the_table_and_every_ballot_can_be_reached() -> None:
+def test_tables_cover_all_moves_and_ballots() -> None:
     assert set(MOVES.values()) == set(Move)
     assert {Ballot.ABSENT, *BALLOTS.values()} == set(Ballot)
     assert {meaning for _, meaning in REPLIES} == set(Meaning)
 
 
-def test_a_branch_that_is_not_of_the_transaction_cannot_vote() -> None:
+def test_vote_from_unknown_branch_halts() -> None:
     with pytest.raises(Halt, match="'z' said 'yes'"):
         preparing("a").handle(BranchVoted("z", Vote.yes()))
 
 
-def test_a_branch_cannot_vote_twice() -> None:
+def test_branch_cannot_vote_twice() -> None:
     coordinator = preparing("a", "b")
     coordinator.handle(BranchVoted("a", Vote.yes()))
     with pytest.raises(Halt, match="'a' said 'no'"):
         coordinator.handle(BranchVoted("a", Vote.no("after all")))
 
 
-def test_a_commit_with_our_branches_against_our_abort_proposal_is_somebody_elses() -> None:
+def test_commit_after_own_abort_proposal_reports_txid_used() -> None:
     coordinator = preparing("a", "b")
     coordinator.handle(Lost("b", "gone"))
     effects = coordinator.handle(ProposalDecided(stands(Verdict.COMMIT, "a", "b", first=False)))
@@ -355,7 +352,7 @@ def proposal(effects: list[Effect]) -> ProposeDecide:
     return effect
 
 
-def test_all_yes_proposes_commit_of_all() -> None:
+def test_unanimous_yes_proposes_commit() -> None:
     coordinator = preparing("a", "b")
     assert coordinator.handle(BranchVoted("b", Vote.yes())) == []
     assert proposal(coordinator.handle(BranchVoted("a", Vote.yes()))) == ProposeDecide(
@@ -363,38 +360,38 @@ def test_all_yes_proposes_commit_of_all() -> None:
     )
 
 
-def test_a_read_only_branch_is_released_by_its_vote() -> None:
+def test_read_only_branch_is_omitted_from_commit() -> None:
     coordinator = preparing("a", "b")
     coordinator.handle(BranchVoted("a", Vote.read_only()))
     assert proposal(coordinator.handle(BranchVoted("b", Vote.yes()))).branches == ("b",)
 
 
-def test_all_read_only_is_recorded_as_a_commit_without_branches() -> None:
+def test_all_read_only_commits_without_branches() -> None:
     coordinator = preparing("a")
     assert proposal(coordinator.handle(BranchVoted("a", Vote.read_only()))) == ProposeDecide(Verdict.COMMIT, (), "", "")
     result = stands(Verdict.COMMIT)
     assert coordinator.handle(ProposalDecided(result)) == [Reply(result)]
 
 
-def test_a_no_aborts_at_once_and_names_the_branch_and_its_reason() -> None:
+def test_no_vote_aborts_with_branch_and_reason() -> None:
     coordinator = preparing("a", "b", "c")
     coordinator.handle(BranchVoted("a", Vote.yes()))
     made = proposal(coordinator.handle(BranchVoted("b", Vote.no("alice has only 5"))))
     assert made == ProposeDecide(Verdict.ABORT, ("a", "c"), "alice has only 5", "b", AbortCause.VOTED_NO)
 
 
-def test_a_no_without_a_reason_gets_one() -> None:
+def test_no_vote_gets_default_reason() -> None:
     assert "no reason" in proposal(preparing("a").handle(BranchVoted("a", Vote.no("")))).reason
 
 
-def test_a_lost_vote_may_be_a_yes_so_its_branch_is_told_the_abort() -> None:
+def test_branch_with_lost_vote_receives_abort() -> None:
     made = proposal(preparing("a", "b").handle(Lost("b", "its connection was lost")))
     assert made.verdict is Verdict.ABORT
     assert made.branches == ("a", "b")
     assert made.reason == "participant 'b' gave no vote: its connection was lost"
 
 
-def test_a_timed_out_vote_is_a_proposal_to_abort_and_names_who_was_late() -> None:
+def test_vote_timeout_aborts_and_names_late_branch() -> None:
     coordinator = preparing("a", "b")
     coordinator.handle(BranchVoted("a", Vote.yes()))
     made = proposal(coordinator.handle(PrepareDeadline(4000)))
@@ -403,14 +400,14 @@ def test_a_timed_out_vote_is_a_proposal_to_abort_and_names_who_was_late() -> Non
     )
 
 
-def test_a_branch_that_was_never_asked_is_not_told_anything() -> None:
+def test_abort_omits_branch_that_never_connected() -> None:
     coordinator = Coordinator(["a", "b"])
     assert coordinator.handle(Started(frozenset({"a"}))) == [SendPrepare("a")]
     made = proposal(coordinator.handle(ConnectDeadline()))
     assert made == ProposeDecide(Verdict.ABORT, ("a",), not_connected("b"), "b", AbortCause.NOT_CONNECTED)
 
 
-def test_a_participant_that_connects_in_time_is_asked_then() -> None:
+def test_prepare_is_sent_when_participant_connects() -> None:
     coordinator = Coordinator(["a", "b"])
     coordinator.handle(Started(frozenset({"a"})))
     assert coordinator.handle(Connected("b")) == [SendPrepare("b")]
@@ -418,14 +415,14 @@ def test_a_participant_that_connects_in_time_is_asked_then() -> None:
     assert coordinator.handle(ConnectDeadline()) == []
 
 
-def test_a_participant_that_connects_after_the_proposal_is_not_asked() -> None:
+def test_no_prepare_is_sent_after_proposal() -> None:
     coordinator = Coordinator(["a", "b"])
     coordinator.handle(Started(frozenset({"a"})))
     coordinator.handle(ConnectDeadline())
     assert coordinator.handle(Connected("b")) == []
 
 
-def test_a_yes_that_comes_after_the_abort_was_proposed_changes_nothing() -> None:
+def test_yes_vote_after_abort_proposal_is_ignored() -> None:
     coordinator = preparing("a")
     coordinator.handle(PrepareDeadline(100))
     assert coordinator.handle(BranchVoted("a", Vote.yes())) == []
@@ -441,7 +438,7 @@ def test_late_commit_loses_to_presumed_abort() -> None:
     assert coordinator.handle(ProposalDecided(result)) == [Reply(result), Deliver(Verdict.ABORT, ("a", "b"))]
 
 
-def test_a_commit_with_other_branches_is_a_txid_used_twice() -> None:
+def test_commit_with_other_branches_reports_txid_used() -> None:
     coordinator = preparing("a", "b")
     coordinator.handle(BranchVoted("a", Vote.yes()))
     coordinator.handle(BranchVoted("b", Vote.yes()))
@@ -449,21 +446,21 @@ def test_a_commit_with_other_branches_is_a_txid_used_twice() -> None:
     assert coordinator.handle(ProposalDecided(result)) == [ReplyTxidUsed(result), Deliver(Verdict.ABORT, ("a",))]
 
 
-def test_forgotten_txid_is_in_doubt_and_its_branches_are_released() -> None:
+def test_forgotten_txid_is_in_doubt_and_aborts_branches() -> None:
     coordinator = preparing("a")
     coordinator.handle(BranchVoted("a", Vote.yes()))
     effects = coordinator.handle(ProposalDecided(FORGOTTEN))
     assert effects == [ReplyInDoubt(), Deliver(Verdict.ABORT, ("a",))]
 
 
-def test_a_proposal_of_unknown_fate_is_in_doubt_and_nothing_is_delivered() -> None:
+def test_unconfirmed_proposal_is_in_doubt_without_delivery() -> None:
     coordinator = preparing("a")
     coordinator.handle(BranchVoted("a", Vote.yes()))
     assert coordinator.handle(ProposalNotKnown()) == [ReplyInDoubt()]
     assert coordinator.done
 
 
-def test_wait_for_completion_is_answered_after_the_last_acknowledgement() -> None:
+def test_wait_completed_replies_after_last_ack() -> None:
     coordinator = preparing("a", "b", wait_completed=True)
     coordinator.handle(BranchVoted("a", Vote.yes()))
     coordinator.handle(BranchVoted("b", Vote.yes()))
@@ -474,7 +471,7 @@ def test_wait_for_completion_is_answered_after_the_last_acknowledgement() -> Non
     assert coordinator.handle(BranchAcknowledged("a")) == [Reply(result)]
 
 
-def test_a_caller_who_waits_for_completion_is_answered_what_stands_at_the_deadline() -> None:
+def test_wait_completed_returns_outcome_at_deadline() -> None:
     coordinator = preparing("a", wait_completed=True)
     coordinator.handle(BranchVoted("a", Vote.yes()))
     result = stands(Verdict.COMMIT, "a")
@@ -484,12 +481,12 @@ def test_a_caller_who_waits_for_completion_is_answered_what_stands_at_the_deadli
 
 
 @pytest.mark.parametrize("extra", [0, 1])
-def test_a_reason_is_cut_at_the_bound(extra: int) -> None:
+def test_long_reason_is_truncated(extra: int) -> None:
     reason = "x" * (limits.REASON_LENGTH_MAX + extra)
     made = proposal(preparing("a").handle(BranchVoted("a", Vote(Vote.no("").kind, reason))))
     assert made.reason == reason[: limits.REASON_LENGTH_MAX]
 
 
-def test_a_transaction_without_branches_is_a_bug() -> None:
+def test_transaction_without_branches_halts() -> None:
     with pytest.raises(Halt, match="without branches"):
         Coordinator([])

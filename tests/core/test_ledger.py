@@ -1,4 +1,4 @@
-"""The ledger's rules, and that where a decision is kept never changes an answer."""
+"""The ledger's rules. Results never depend on whether a decision is in memory or on disk."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def a_decide(
 
 
 class Applied(Ledger):
-    """A ledger that numbers what it applies."""
+    """A ledger that assigns consecutive log indexes to the commands it applies."""
 
     last_index = 1
 
@@ -60,7 +60,7 @@ T = txid_at(0)
 
 @pytest.mark.parametrize("first", Verdict)
 @pytest.mark.parametrize("second", Verdict)
-def test_the_first_decision_stands(first: Verdict, second: Verdict) -> None:
+def test_first_decision_wins(first: Verdict, second: Verdict) -> None:
     ledger = Applied()
     made = ledger.do(a_decide(T, first, reason="mine"))
     told = ledger.do(a_decide(T, second, ["x"], reason="yours"))
@@ -77,19 +77,19 @@ def test_late_commit_loses_to_presumed_abort() -> None:
     assert ledger.open_count == 0
 
 
-def test_a_decision_knows_its_log_entry_and_everything_that_was_proposed() -> None:
+def test_decision_stores_proposal_and_log_position() -> None:
     ledger = Ledger()
     result = ledger.apply(a_decide(T, ABORT, ["a"], "too little money", "b", 77), term=3, index=9)
     assert result.decision == Decision(T, ABORT, ("a",), ("a",), "too little money", "b", 77, 3, 9)
     assert result.decision.state is State.ABORTED
 
 
-def test_a_branch_named_twice_is_one_branch() -> None:
+def test_duplicate_branches_are_merged() -> None:
     decision = Applied().do(a_decide(T, COMMIT, ["b", "a", "b"])).decision
     assert decision.branches == decision.outstanding == ("b", "a")
 
 
-def test_absence_is_undecided_and_never_aborted() -> None:
+def test_unknown_txid_is_undecided() -> None:
     assert Ledger().state(T) is State.UNDECIDED
     assert Ledger().decision(T) is None
 
@@ -97,7 +97,7 @@ def test_absence_is_undecided_and_never_aborted() -> None:
 # -- complete ---------------------------------------------------------------------------------------------------------
 
 
-def test_a_decision_is_complete_when_every_branch_has_acknowledged() -> None:
+def test_decision_completes_after_all_acks() -> None:
     ledger = Applied()
     ledger.do(a_decide(T, COMMIT, ["a", "b"]))
     assert ledger.do(Complete(((T, ("a",)),))) == Done(True)
@@ -114,7 +114,7 @@ def test_a_decision_is_complete_when_every_branch_has_acknowledged() -> None:
     [(), ((txid_at(1), ("a",)),), ((T, ()),), ((T, ("nobody",)),)],
     ids=["nothing", "unknown txid", "no branch", "unknown branch"],
 )
-def test_an_acknowledgement_of_nothing_changes_nothing(acks: Any) -> None:
+def test_unknown_ack_is_ignored(acks: Any) -> None:
     ledger = Applied()
     ledger.do(a_decide(T, COMMIT, ["a"]))
     ledger.take_changes()
@@ -122,7 +122,7 @@ def test_an_acknowledgement_of_nothing_changes_nothing(acks: Any) -> None:
     assert ledger.changed_count == 0
 
 
-def test_a_repeated_acknowledgement_changes_nothing() -> None:
+def test_duplicate_ack_is_ignored() -> None:
     ledger = Applied()
     ledger.do(a_decide(T, COMMIT, ["a"]))
     assert ledger.do(Complete(((T, ("a",)), (T, ("a",))))) == Done(True)
@@ -132,7 +132,7 @@ def test_a_repeated_acknowledgement_changes_nothing() -> None:
 # -- the horizon ------------------------------------------------------------------------------------------------------
 
 
-def test_finished_decisions_older_than_the_horizon_are_forgotten() -> None:
+def test_finished_decisions_below_horizon_are_forgotten() -> None:
     ledger = Applied()
     ledger.do(a_decide(T, COMMIT))
     ledger.do(a_decide(txid_at(1), ABORT))
@@ -142,7 +142,7 @@ def test_finished_decisions_older_than_the_horizon_are_forgotten() -> None:
     assert ledger.memory_count == 1
 
 
-def test_the_horizon_is_exact_to_the_millisecond() -> None:
+def test_horizon_has_millisecond_precision() -> None:
     newest_before = TxId.new(T0_MS - 1, b"\xff" * 10)
     oldest_at = TxId.new(T0_MS, b"\x00" * 10)
     ledger = Applied()
@@ -153,7 +153,7 @@ def test_the_horizon_is_exact_to_the_millisecond() -> None:
     assert ledger.state(oldest_at) is State.ABORTED
 
 
-def test_a_commit_with_an_outstanding_branch_is_never_retired() -> None:
+def test_incomplete_commit_is_never_forgotten() -> None:
     ledger = Applied()
     ledger.do(a_decide(T, COMMIT, ["a", "b"]))
     ledger.do(Complete(((T, ("a",)),)))
@@ -163,7 +163,7 @@ def test_a_commit_with_an_outstanding_branch_is_never_retired() -> None:
     assert [d.outstanding for d in ledger.open_decisions()] == [("b",)]
 
 
-def test_an_abort_is_retired_whoever_is_outstanding() -> None:
+def test_abort_is_forgotten_despite_outstanding_branches() -> None:
     ledger = Applied()
     ledger.do(a_decide(T, ABORT, ["a", "b"]))
     ledger.do(AdvanceHorizon(T0_MS + 1))
@@ -172,7 +172,7 @@ def test_an_abort_is_retired_whoever_is_outstanding() -> None:
     assert ledger.do(Complete(((T, ("a",)),))) == Done(False)
 
 
-def test_the_last_acknowledgement_behind_the_horizon_forgets_the_commit() -> None:
+def test_commit_below_horizon_is_forgotten_on_last_ack() -> None:
     ledger = Applied()
     ledger.do(a_decide(T, COMMIT, ["a", "b"]))
     ledger.do(AdvanceHorizon(T0_MS + 1))
@@ -186,7 +186,7 @@ def test_the_last_acknowledgement_behind_the_horizon_forgets_the_commit() -> Non
 
 
 @pytest.mark.parametrize("verdict", Verdict)
-def test_nothing_new_is_decided_behind_the_horizon(verdict: Verdict) -> None:
+def test_txid_below_horizon_cannot_be_decided(verdict: Verdict) -> None:
     ledger = Applied()
     ledger.do(AdvanceHorizon(T0_MS + 1))
     ledger.take_changes()
@@ -195,7 +195,7 @@ def test_nothing_new_is_decided_behind_the_horizon(verdict: Verdict) -> None:
     assert ledger.state(T) is State.FORGOTTEN
 
 
-def test_the_horizon_never_moves_back() -> None:
+def test_advance_horizon_never_moves_back() -> None:
     ledger = Applied()
     assert ledger.do(AdvanceHorizon(T0_MS)) == Done(True)
     assert ledger.do(AdvanceHorizon(T0_MS)) == Done(False)
@@ -203,7 +203,7 @@ def test_the_horizon_never_moves_back() -> None:
     assert ledger.horizon_ms == T0_MS
 
 
-def test_the_last_millisecond_that_a_txid_can_bear_can_be_retired() -> None:
+def test_horizon_can_pass_maximum_txid_time() -> None:
     latest = TxId.new((1 << 48) - 2, b"\xff" * 10)
     ledger = Applied()
     ledger.do(a_decide(latest, ABORT))
@@ -211,7 +211,7 @@ def test_the_last_millisecond_that_a_txid_can_bear_can_be_retired() -> None:
     assert ledger.state(latest) is State.FORGOTTEN
 
 
-def test_lowering_a_future_horizon_does_not_bring_back_forgotten_decisions() -> None:
+def test_lowering_horizon_keeps_decisions_forgotten() -> None:
     ledger = Applied()
     ledger.do(a_decide(T, COMMIT))
     ledger.do(AdvanceHorizon(T0_MS + 1_000))
@@ -226,7 +226,7 @@ def test_lowering_a_future_horizon_does_not_bring_back_forgotten_decisions() -> 
 
 
 @pytest.mark.parametrize(("was", "to"), [(999, 10), (1_001, 10), (1_000, 1_000), (1_000, 1_001)])
-def test_a_horizon_is_lowered_from_where_it_is_and_down(was: int, to: int) -> None:
+def test_stale_or_upward_lower_horizon_is_ignored(was: int, to: int) -> None:
     ledger = Applied()
     ledger.do(AdvanceHorizon(T0_MS + 1_000))
     assert ledger.do(LowerHorizon(T0_MS + was, T0_MS + to, "anna", 1)) == Done(False)
@@ -234,7 +234,7 @@ def test_a_horizon_is_lowered_from_where_it_is_and_down(was: int, to: int) -> No
 
 
 @pytest.mark.parametrize(("open_at", "lowered"), [(9, True), (10, False), (999, False), (1_000, True)])
-def test_a_horizon_is_not_lowered_below_an_open_decision_that_is_older_than_it(open_at: int, lowered: bool) -> None:
+def test_open_decision_blocks_lowering_horizon(open_at: int, lowered: bool) -> None:
     ledger = Applied()
     ledger.do(a_decide(txid_at(open_at), COMMIT, ["a"]))
     ledger.do(AdvanceHorizon(T0_MS + 1_000))
@@ -242,8 +242,8 @@ def test_a_horizon_is_not_lowered_below_an_open_decision_that_is_older_than_it(o
     assert ledger.state(txid_at(open_at)) is State.COMMITTED
 
 
-def test_decision_in_the_entry_that_lowered_the_horizon_survives_shedding() -> None:
-    """A node that had shed it called it undecided, and would have taken another outcome."""
+def test_decision_after_lowered_horizon_survives_eviction() -> None:
+    """A node that lost the evicted decision would report UNDECIDED and accept a second outcome."""
     shelf = Shelf()
     ledger = shelf.ledger(10)
     commands = [LowerHorizon(T0_MS + 1_000, T0_MS + 10, "anna", 1), *(a_decide(txid_at(ms), ABORT) for ms in (20, 30))]
@@ -261,7 +261,7 @@ def test_decision_in_the_entry_that_lowered_the_horizon_survives_shedding() -> N
 # -- the cluster's id, damage -----------------------------------------------------------------------------------------
 
 
-def test_the_cluster_is_founded_once() -> None:
+def test_cluster_id_is_set_once() -> None:
     ledger = Applied()
     assert ledger.do(SetClusterId("00112233aabbccdd")) == Done(True)
     assert ledger.do(SetClusterId("ffffffffffffffff")) == Done(False)
@@ -271,7 +271,7 @@ def test_the_cluster_is_founded_once() -> None:
 ONE, OTHER = "01" * 16, "02" * 16
 
 
-def test_the_last_identity_that_is_enrolled_under_a_name_stands() -> None:
+def test_last_enrolled_identity_wins() -> None:
     ledger = Applied()
     before = ledger.enrolled
     assert ledger.do(ReplaceIdentity("n3", ONE)) == Done(True)
@@ -283,7 +283,7 @@ def test_the_last_identity_that_is_enrolled_under_a_name_stands() -> None:
     assert ledger.take_changes()["founding"].fields == {"enrolled": ledger.enrolled}
 
 
-def test_no_more_names_are_enrolled_than_a_cluster_may_have_nodes() -> None:
+def test_enrolled_nodes_are_limited() -> None:
     ledger, most = Applied(), max(limits.NODES_ALLOWED)
     assert all(ledger.do(ReplaceIdentity(f"n{number}", ONE)) == Done(True) for number in range(most))
     assert ledger.do(ReplaceIdentity("one-more", ONE)) == Done(False)
@@ -291,7 +291,7 @@ def test_no_more_names_are_enrolled_than_a_cluster_may_have_nodes() -> None:
     assert len(ledger.enrolled) == most
 
 
-def test_a_name_is_bound_to_the_first_state_and_changed_by_nobody_but_an_operator() -> None:
+def test_only_operator_can_rebind_participant() -> None:
     ledger = Applied()
     before = ledger.participants
     assert ledger.do(Bind("a", ONE, "", "", 5)) == Done(True)
@@ -306,7 +306,7 @@ def test_a_name_is_bound_to_the_first_state_and_changed_by_nobody_but_an_operato
     assert ledger.take_changes()["participants"].puts == {"a": Binding("a", OTHER, "ops", 9, ONE)}
 
 
-def test_a_name_that_is_forgotten_is_free() -> None:
+def test_unbound_participant_name_can_be_reused() -> None:
     ledger = Applied()
     assert ledger.do(Bind("a", "", "", "ops", 1)) == Done(False)
     ledger.do(Bind("a", ONE, "", "", 1))
@@ -317,7 +317,7 @@ def test_a_name_that_is_forgotten_is_free() -> None:
     assert ledger.do(Bind("a", OTHER, "", "", 4)) == Done(True)
 
 
-def test_no_more_participants_are_bound_than_may_be(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_participant_bindings_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "PARTICIPANTS_MAX", 3)
     ledger = Applied()
     assert all(ledger.do(Bind(f"p{number}", ONE, "", "", 1)) == Done(True) for number in range(3))
@@ -335,7 +335,7 @@ def test_damage_is_recorded_once_and_acknowledged_once() -> None:
     assert list(ledger.damages()) == [Damage(T, "a", "rolled back by hand", 5, "anna")]
 
 
-def test_closing_a_branch_of_a_commit_keeps_the_decision_permanently() -> None:
+def test_commit_with_closed_branch_is_kept_permanently() -> None:
     ledger = Applied()
     ledger.do(a_decide(T, COMMIT, ["a", "b", "c"]))
     assert ledger.do(Close(((T, ("a", "x")),), "ops", "sold", 5)) == Done(True)
@@ -352,7 +352,7 @@ def test_closing_a_branch_of_a_commit_keeps_the_decision_permanently() -> None:
 
 
 @pytest.mark.parametrize("decided", [None, ABORT])
-def test_close_refuses_anything_but_a_branch_of_a_commit(decided: Verdict | None) -> None:
+def test_close_ignores_uncommitted_transactions(decided: Verdict | None) -> None:
     ledger = Applied()
     if decided is not None:
         ledger.do(a_decide(T, decided, ["a"]))
@@ -362,7 +362,7 @@ def test_close_refuses_anything_but_a_branch_of_a_commit(decided: Verdict | None
     assert ledger.state(T) is (State.UNDECIDED if decided is None else State.ABORTED)
 
 
-def test_complete_decision_cannot_be_closed_and_is_forgotten() -> None:
+def test_close_ignores_complete_decision() -> None:
     ledger = Applied()
     ledger.do(a_decide(T, COMMIT, ["a"]))
     ledger.do(Complete(((T, ("a",)),)))
@@ -371,7 +371,7 @@ def test_complete_decision_cannot_be_closed_and_is_forgotten() -> None:
     assert ledger.state(T) is State.FORGOTTEN
 
 
-def test_open_decisions_are_found_from_an_index_on() -> None:
+def test_open_since_filters_by_log_index() -> None:
     ledger = Applied()
     made = [txid_at(number, number) for number in range(6)]
     for txid in made:
@@ -383,7 +383,7 @@ def test_open_decisions_are_found_from_an_index_on() -> None:
     assert ledger.open_decision(made[4]) is None
 
 
-def test_settled_damage_closes_its_branch_and_is_forgotten_behind_the_horizon() -> None:
+def test_settled_damage_closes_branch_and_expires() -> None:
     ledger, other = Applied(), txid_at(50)
     for txid in (T, other):
         ledger.do(a_decide(txid, COMMIT, ["a", "b"]))
@@ -405,8 +405,8 @@ def test_settled_damage_closes_its_branch_and_is_forgotten_behind_the_horizon() 
     assert ledger.state(T) is State.COMMITTED
 
 
-def test_damage_that_nobody_settled_is_never_forgotten() -> None:
-    """Neither is what an older release acknowledged: the record is all that tells its branch not to roll back."""
+def test_unsettled_damage_is_never_forgotten() -> None:
+    """Damage acknowledged by an older release is kept too: only that record stops its branch from rolling back."""
     ledger = Applied()
     ledger.do(a_decide(T, COMMIT, ["a"]))
     ledger.do(Heuristic(T, "a", "gone", 5))
@@ -419,7 +419,7 @@ def test_damage_that_nobody_settled_is_never_forgotten() -> None:
     assert ledger.damage(T, "a") == Damage(T, "a", "gone", 5, "anna")
 
 
-def test_damage_of_an_abort_is_settled_and_its_branch_is_waited_for_no_longer() -> None:
+def test_settling_abort_damage_completes_branch() -> None:
     ledger = Applied()
     ledger.do(a_decide(T, ABORT, ["a"]))
     ledger.do(Heuristic(T, "a", "it was committed by hand", 5))
@@ -430,7 +430,7 @@ def test_damage_of_an_abort_is_settled_and_its_branch_is_waited_for_no_longer() 
     assert (ledger.state(T), list(ledger.damages())) == (State.FORGOTTEN, [])
 
 
-def test_something_that_is_no_command_halts() -> None:
+def test_unknown_command_type_halts() -> None:
     with pytest.raises(Halt, match="no rule"):
         Ledger().apply("commit", 1, 2)  # type: ignore[arg-type]
 
@@ -473,7 +473,7 @@ commands = st.one_of(
 
 
 class Disk(Shelf):
-    """And up to which log index."""
+    """An in-memory store that also tracks the stored log index."""
 
     index = 1
 
@@ -496,10 +496,10 @@ def same(one: Ledger, other: Ledger) -> None:
 
 
 @given(st.lists(commands, max_size=40), st.integers(1, 4), st.randoms(use_true_random=False))
-def test_ledger_answers_the_same_with_shedding_late_stores_and_restarts(
+def test_results_are_independent_of_eviction_and_restarts(
     history: list[Command], keep: int, rng: random.Random
 ) -> None:
-    """Seldom-stored, half-remembered, restarted at any store: the same answer to every command."""
+    """A ledger that is rarely flushed, partly evicted and randomly restarted gives the same results."""
     model, disk = Ledger(), Disk()
     ledger = disk.ledger(keep)
     waiting: list[tuple[Changes, int]] = []
@@ -528,8 +528,8 @@ def test_ledger_answers_the_same_with_shedding_late_stores_and_restarts(
             same(ledger, model)
 
 
-def test_an_open_commit_from_before_the_floor_is_forgotten_like_any_other() -> None:
-    """It was loaded at start beside the newest; once complete and behind the horizon no node may know it any more."""
+def test_commit_below_cache_floor_is_forgotten_normally() -> None:
+    """An open commit loaded at startup must be forgotten once it is complete and below the horizon."""
     disk = Disk()
     before = Applied()
     before.do(a_decide(txid_at(0), COMMIT, ["a"]))
@@ -542,7 +542,7 @@ def test_an_open_commit_from_before_the_floor_is_forgotten_like_any_other() -> N
     assert after.state(txid_at(0)) is before.state(txid_at(0)) is State.FORGOTTEN
 
 
-def test_shedding_waits_until_everything_that_would_go_is_stored() -> None:
+def test_eviction_waits_until_decisions_are_stored() -> None:
     disk, ledger = Disk(), Applied()
     for i in range(4):
         ledger.do(a_decide(POOL[i]))
@@ -560,7 +560,7 @@ def test_shedding_waits_until_everything_that_would_go_is_stored() -> None:
     assert ledger[Decisions].floor > POOL[3]
 
 
-def test_decision_changed_while_being_stored_keeps_its_newest_state() -> None:
+def test_decision_changed_during_flush_keeps_newest_state() -> None:
     disk, before = Disk(), Applied()
     before.do(a_decide(T, COMMIT, ["a", "b"]))
     before.do(a_decide(txid_at(1)))
@@ -577,7 +577,7 @@ def test_decision_changed_while_being_stored_keeps_its_newest_state() -> None:
     assert known.outstanding == ()
 
 
-def test_changes_are_taken_once() -> None:
+def test_take_changes_clears_pending_changes() -> None:
     ledger = Applied()
     ledger.do(a_decide(T, COMMIT, ["a"]))
     ledger.do(SetClusterId("00112233aabbccdd"))

@@ -1,4 +1,4 @@
-"""The table of locks against its model, which compares every ticket with every other, and what it refuses."""
+"""The lock table agrees with its naive reference model and rejects invalid commands."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def transaction(
 
 
 def of_a_transaction(rng: random.Random, number: int) -> Command:
-    """They come and go: at any time about five may be under way."""
+    """Return a random command for one of about five currently active transactions."""
     txid = TXIDS[min(number // 2 + rng.randrange(-2, 3), len(TXIDS) - 1)]
     branches = tuple(rng.sample("abc", rng.randrange(4)))
     match rng.choices(("acquire", "decide", "complete", "retire", "other"), (45, 25, 20, 2, 8)):
@@ -86,8 +86,8 @@ def a_command(rng: random.Random, table: LockTable, number: int) -> Command:
 
 
 @pytest.mark.parametrize("seeds", [20, pytest.param(2000, marks=pytest.mark.nightly)])
-def test_it_is_what_the_model_says_also_after_a_restart_at_any_time(seeds: int) -> None:
-    """In memory, and as it is stored: what is gone before it was stored leaves nothing."""
+def test_lock_table_matches_model_across_restarts(seeds: int) -> None:
+    """Both memory and stored rows must match. A ticket released before a flush leaves no row."""
     reached = set[int]()
     for seed in range(seeds):
         rng, ledger, model = random.Random(seed), Ledger(), LedgerModel()
@@ -118,7 +118,7 @@ def test_it_is_what_the_model_says_also_after_a_restart_at_any_time(seeds: int) 
 
 
 def holder(ledger: Ledger, name: str = "a") -> str:
-    """The lease that holds the lock."""
+    """Return the lease that holds the lock."""
     return "".join(ticket.lease for ticket in ledger[LockTable].holders(name))
 
 
@@ -132,8 +132,8 @@ def played(*commands: Command, ledger: Ledger | None = None) -> Ledger:
 T, U = TXIDS[:2]
 
 
-def test_locks_are_free_when_nothing_is_outstanding() -> None:
-    """Those who waited have them at that moment, in their order."""
+def test_locks_are_released_when_transaction_completes() -> None:
+    """Waiters acquire the locks immediately, in queue order."""
     ledger = played(transaction(T), transaction(U, branches=("c",), flow=2), acquire(1, "a", flow=3))
     for command, expected in (
         (Decide(T, Verdict.COMMIT, ("a", "b"), "", "", 0), str(T)),
@@ -150,8 +150,8 @@ def test_locks_are_free_when_nothing_is_outstanding() -> None:
     assert not ledger[LockTable].transactions
 
 
-def test_an_abort_goes_to_all_that_may_have_been_asked_whoever_proposes_it() -> None:
-    """Who waits has asked nobody; and a transaction over databases asks nobody through a node."""
+def test_abort_includes_all_possibly_prepared_branches() -> None:
+    """A transaction that still waits for locks, or uses only databases, has sent no prepare through a node."""
     abort = Decide(T, Verdict.ABORT, ("b",), "", "", 0)
     ledger = played(transaction(T), abort)
     assert ledger.apply(abort, 1, 20).decision.outstanding == ("a", "b")  # type: ignore[union-attr]
@@ -166,7 +166,7 @@ def test_an_abort_goes_to_all_that_may_have_been_asked_whoever_proposes_it() -> 
 
 
 def test_decided_or_forgotten_transaction_takes_no_locks() -> None:
-    """However late it is asked for: nobody would give them back."""
+    """Locks granted to a late request would never be released."""
     gap = Ledger({**FOUNDED, "gap": Part({"gap": LostRange(1, 900, 2000)})})
     for ledger in (
         played(Decide(T, Verdict.ABORT, (), "", "", 0)),
@@ -179,13 +179,13 @@ def test_decided_or_forgotten_transaction_takes_no_locks() -> None:
 
 
 def recovered(ledger: Ledger) -> Ledger:
-    """The same after the loss of a majority."""
+    """Return the ledger as it would be after recovering from a lost majority."""
     rows = list(ledger.take_changes()["locks"].puts.values())
     return Ledger({**FOUNDED, "locks": Part({"lock_number": 100}, rows), "gap": Part({"gap": LostRange(1, 900, 2000)})})
 
 
-def test_transaction_in_a_lost_range_keeps_its_locks_until_it_is_recorded() -> None:
-    """Who waited for them had asked nobody, and is gone."""
+def test_lost_range_keeps_locks_until_outcome_is_recorded() -> None:
+    """A transaction that was only waiting had sent no prepare, and is dropped."""
     abort = Decide(T, Verdict.ABORT, (), "its time is up", "", 0)
     ledger = recovered(played(transaction(T), transaction(U, flow=2), acquire(1, "a", flow=3)))
     for command, expected in (
@@ -210,8 +210,8 @@ def test_forgotten_transaction_keeps_no_locks() -> None:
     assert holder(played(transaction(T), abort._replace(verdict=Verdict.COMMIT), AdvanceHorizon(2000))) == str(T)
 
 
-def test_no_deadlock_is_looked_for_from_who_holds_nothing_that_others_want(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Five hundred programs that wanted the same 64 locks cost every node 60 ms for each more."""
+def test_deadlock_search_is_skipped_without_waiters(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise, with 500 programs queued for the same 64 locks, each new request costs every node 60 ms."""
     searched = list[int]()
     search = LockTable._awaited_by
     monkeypatch.setattr(LockTable, "_awaited_by", lambda table, flow: searched.append(flow) or search(table, flow))
@@ -224,13 +224,13 @@ def test_no_deadlock_is_looked_for_from_who_holds_nothing_that_others_want(monke
     assert 3 in searched
 
 
-def test_one_coordinator_of_a_txid_has_its_locks_and_another_one_none() -> None:
+def test_second_coordinator_cannot_acquire_txid_locks() -> None:
     ledger = played(transaction(T, number=1))
     assert ledger.apply(transaction(T, number=1), 1, 20) == (True,)
     assert ledger.apply(transaction(T, number=2), 1, 20) == (False,)
 
 
-def test_an_operator_takes_nothing_from_a_transaction_that_may_still_commit() -> None:
+def test_break_does_not_revoke_undecided_transaction() -> None:
     ledger = played(transaction(T))
     assert ledger.apply(Break("a", "ann", ANY), 1, 20) == (False,)
     ledger.apply(Decide(T, Verdict.COMMIT, ("a",), "", "", 0), 1, 21)
@@ -238,15 +238,15 @@ def test_an_operator_takes_nothing_from_a_transaction_that_may_still_commit() ->
     assert holder(ledger) == ""
 
 
-def test_break_with_an_old_token_leaves_the_new_holder_alone() -> None:
+def test_break_with_old_token_spares_new_holder() -> None:
     ledger = played(acquire(1, "a"), acquire(1, "a", lease=LEASES[1], flow=2), Release(LEASES[0], (1,)))
     (ticket,) = ledger[LockTable].holders("a")
     assert ledger.apply(Break("a", "ann", ticket.token - 1), 1, 20) == (False,)
     assert ledger.apply(Break("a", "ann", ticket.token), 1, 21) == (True,)
 
 
-def test_a_program_does_not_wait_for_itself_when_its_transaction_is_decided() -> None:
-    """And in a transaction over databases it does until then."""
+def test_program_does_not_deadlock_with_decided_transaction() -> None:
+    """Before the decision, a database transaction does deadlock with its own program."""
     for branches, expected in ((("a",), TicketState.WAITING), ((), TicketState.DEADLOCK)):
         ledger = played(transaction(T, branches=branches), acquire(1, "a"))
         ticket = ledger[LockTable].ticket(LEASES[0], 1)
@@ -260,7 +260,7 @@ def test_a_program_does_not_wait_for_itself_when_its_transaction_is_decided() ->
         assert ticket.state == TicketState.WAITING
 
 
-def test_a_renewal_that_came_first_keeps_the_lease() -> None:
+def test_renewal_wins_over_stale_expire() -> None:
     ledger = Ledger(FOUNDED)
     ledger.apply(acquire(1), 1, 5)
     seen = ledger[LockTable].leases[LEASES[0]].renewed
@@ -269,7 +269,7 @@ def test_a_renewal_that_came_first_keeps_the_lease() -> None:
     assert len(ledger[LockTable]) == 1
 
 
-def test_a_token_is_at_least_its_log_index_and_larger_than_any_before() -> None:
+def test_tokens_increase_and_are_at_least_log_index() -> None:
     ledger = Ledger(FOUNDED)
     tokens = []
     for number, index in ((1, 5), (2, 5), (3, 5), (4, 6), (5, 90)):
@@ -289,7 +289,7 @@ def test_a_token_is_at_least_its_log_index_and_larger_than_any_before() -> None:
         ("LOCK_TICKETS_ALL_MAX", lambda number: acquire(number, f"n{number}", lease=LEASES[number % 4])),
     ],
 )
-def test_one_more_than_there_is_room_for_is_refused(
+def test_acquire_over_limit_is_rejected(
     bound: str, given: Callable[[int], Acquire], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, bound, 5)
@@ -298,7 +298,7 @@ def test_one_more_than_there_is_room_for_is_refused(
     assert "5 " in ledger[LockTable].full(given(6))
 
 
-def test_lock_commands_beyond_their_bounds_are_refused() -> None:
+def test_out_of_bounds_lock_commands_are_rejected() -> None:
     good = acquire(1)
     assert good.bounds_error(0) == ""
     assert good._replace(names=("x" * limits.LOCK_NAME_LENGTH_MAX,)).bounds_error(0) == ""
@@ -344,6 +344,6 @@ def test_invalid_lock_command_leaves_no_lease(nonsense: Acquire) -> None:
     assert not ledger[LockTable].leases
 
 
-def test_a_lock_is_not_taken_before_the_cluster_has_the_version_for_it() -> None:
-    """Its table is not in node.db then."""
+def test_acquire_is_ignored_at_old_cluster_version() -> None:
+    """At that version, node.db has no lock table."""
     assert Ledger().apply(acquire(1), 1, 5) == (False,)

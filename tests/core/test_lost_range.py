@@ -1,4 +1,4 @@
-"""What may have been decided on a disk that is lost: nothing is decided anew, and nothing is guessed."""
+"""Transactions whose decision may have been lost in a recovery are neither decided again nor guessed."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Recovered:
         return self.ledger.apply(command, self.applied_term, self.applied_index)
 
     def ask(self, question: Any) -> Any:
-        """Carry it out: what it returns."""
+        """Run the query and return its result."""
         came = None
         while True:
             try:
@@ -67,7 +67,7 @@ def fill(txid: TxId, verdict: Verdict = COMMIT, *branches: str) -> RecordLostOut
     [(BEFORE, State.FORGOTTEN), (FIRST, State.FORGOTTEN), (LAST, State.FORGOTTEN), (AFTER, State.COMMITTED)],
     ids=["before", "first", "last", "after"],
 )
-def test_nothing_is_decided_in_the_gap(here: Recovered, txid: TxId, state: State) -> None:
+def test_txid_in_lost_range_cannot_be_decided(here: Recovered, txid: TxId, state: State) -> None:
     assert here.apply(decide(txid)).state is state
     assert here.ledger.state(txid) is state
 
@@ -75,10 +75,8 @@ def test_nothing_is_decided_in_the_gap(here: Recovered, txid: TxId, state: State
 @pytest.mark.parametrize(
     "ask", [outcome_queries.status, lambda *args: outcome_queries.resolve(args[0], args[1], UNTIL_MS, args[2])]
 )
-def test_a_branch_in_the_gap_is_told_no_outcome(here: Recovered, ask: Any) -> None:
-    """Elsewhere FORGOTTEN means ABORTED to a branch that is prepared: here it could contradict what another
-    branch has done.
-    """
+def test_branch_in_lost_range_gets_no_outcome(here: Recovered, ask: Any) -> None:
+    """A prepared branch normally treats FORGOTTEN as ABORTED. Here that could contradict another branch."""
     known = here.ask(ask(here, LAST, "bank-a"))
     assert (known.state, known.reason) == (State.FORGOTTEN, LOST_REASON)
     assert here.ask(ask(here, BEFORE, "bank-a")).state is State.ABORTED
@@ -86,13 +84,13 @@ def test_a_branch_in_the_gap_is_told_no_outcome(here: Recovered, ask: Any) -> No
     assert here.ask(ask(here, LAST, "bank-a")).state is State.FORGOTTEN, "also when the horizon has passed it"
 
 
-def test_no_transaction_begins_in_the_gap(here: Recovered) -> None:
+def test_transaction_cannot_begin_in_lost_range(here: Recovered) -> None:
     with pytest.raises(InDoubt, match="that decision is lost"):
         outcome_queries.check_new(here, LAST, (), UNTIL_MS, limits.ClockBounds())
     outcome_queries.check_new(here, AFTER, (), UNTIL_MS, limits.ClockBounds())
 
 
-def test_decision_that_survived_the_recovery_is_still_known() -> None:
+def test_surviving_decision_is_still_reported() -> None:
     shelf = Shelf(gap=LostRange(1, SINCE_MS, UNTIL_MS), horizon_ms=SINCE_MS)
     kept = Ledger()
     kept.apply(decide(LAST, COMMIT, "a"), 1, 1)
@@ -102,7 +100,7 @@ def test_decision_that_survived_the_recovery_is_still_known() -> None:
     assert here.ask(outcome_queries.status(here, LAST, "a")).state is State.COMMITTED
 
 
-def test_a_person_fills_it_once_and_nowhere_else(here: Recovered) -> None:
+def test_operator_outcome_applies_once_within_lost_range(here: Recovered) -> None:
     made = here.apply(fill(LAST, COMMIT, "a"))
     assert (made.state, made.first, made.decision.outstanding) == (State.COMMITTED, True, ("a",))
     assert made.decision.reason == "recorded by ann: bank-a has it"
@@ -115,11 +113,8 @@ def test_a_person_fills_it_once_and_nowhere_else(here: Recovered) -> None:
     assert here.ledger.state(AFTER) is State.UNDECIDED
 
 
-def test_a_branch_that_the_person_has_not_named_commits_with_the_others(here: Recovered) -> None:
-    """Its database was away, or the name was mistyped.
-
-    Its COMMIT is lost, so nothing says that it was not part of it.
-    """
+def test_operator_commit_applies_to_unlisted_branch(here: Recovered) -> None:
+    """The operator may have missed or mistyped the branch, and the lost COMMIT cannot show that it was excluded."""
     here.apply(fill(LAST, COMMIT, "bank-b"))
     for ask in (outcome_queries.status(here, LAST, "bank-c"), outcome_queries.resolve(here, LAST, UNTIL_MS, "bank-c")):
         assert here.ask(ask).state is State.COMMITTED
@@ -129,8 +124,8 @@ def test_a_branch_that_the_person_has_not_named_commits_with_the_others(here: Re
     assert here.ledger.damage(LAST, "bank-c") is not None
 
 
-def test_resubmit_returns_the_outcome_that_an_operator_recorded(here: Recovered) -> None:
-    """The digest is lost with the decision. Whoever heard "use a new txid" would pay twice."""
+def test_resubmit_returns_operator_outcome(here: Recovered) -> None:
+    """The digest is lost with the decision. A client advised to use a new txid would pay twice."""
     here.apply(fill(LAST, COMMIT, "bank-b"))
     here.apply(decide(AFTER, COMMIT, "bank-b"))
     recorded, of_a_program = here.ledger.decision(LAST), here.ledger.decision(AFTER)
@@ -141,7 +136,7 @@ def test_resubmit_returns_the_outcome_that_an_operator_recorded(here: Recovered)
     assert not outcome_queries.is_same_transaction(of_a_program, "0123456789abcdef", here)
 
 
-def test_a_branch_that_a_known_commit_does_not_name_is_aborted_as_ever() -> None:
+def test_surviving_commit_aborts_unlisted_branch() -> None:
     shelf = Shelf(gap=LostRange(1, SINCE_MS, UNTIL_MS), horizon_ms=SINCE_MS)
     kept = Ledger()
     kept.apply(decide(LAST, COMMIT, "a"), 1, 1)
@@ -151,7 +146,7 @@ def test_a_branch_that_a_known_commit_does_not_name_is_aborted_as_ever() -> None
     assert here.ask(outcome_queries.status(here, LAST, "b")).state is State.ABORTED
 
 
-def test_an_outcome_is_recorded_only_where_one_was_lost(here: Recovered) -> None:
+def test_record_rejects_txid_outside_lost_range(here: Recovered) -> None:
     def record(txid: TxId, verdict: Verdict) -> Any:
         return here.ask(outcome_queries.record(here, txid, verdict, ("a",), "ann", "seen", UNTIL_MS))
 
@@ -164,14 +159,14 @@ def test_an_outcome_is_recorded_only_where_one_was_lost(here: Recovered) -> None
         record(LAST, COMMIT)
 
 
-def test_complete_of_a_lost_decision_does_not_advise_deciding_it(here: Recovered) -> None:
+def test_complete_reports_lost_decision(here: Recovered) -> None:
     with pytest.raises(LocalProtocolError, match="that decision is lost"):
         here.ask(outcome_queries.complete(here, LAST, None))
     with pytest.raises(LocalProtocolError, match="decide it first"):
         here.ask(outcome_queries.complete(here, AFTER, None))
 
 
-def test_an_outcome_needs_the_name_of_its_operator() -> None:
+def test_recorded_outcome_requires_operator_name() -> None:
     assert fill(LAST).bounds_error(0) == ""
     assert "without the name" in fill(LAST)._replace(who="").bounds_error(0)
     assert fill(LAST)._replace(who="x" * (limits.WHO_LENGTH_MAX + 1)).bounds_error(0)
@@ -179,14 +174,14 @@ def test_an_outcome_needs_the_name_of_its_operator() -> None:
     assert fill(LAST)._replace(why="x" * (limits.REASON_LENGTH_MAX + 1)).bounds_error(0)
 
 
-def test_recorded_outcome_accepts_the_longest_name_and_reason(here: Recovered) -> None:
-    """With the name it was too long for a reason, and every other node hung up on the one that had it in its log."""
+def test_recorded_outcome_accepts_longest_name_and_reason(here: Recovered) -> None:
+    """Name and reason together exceed the reason limit. Without truncation, peers would reject the entry."""
     longest = fill(LAST)._replace(who="x" * limits.WHO_LENGTH_MAX, why="y" * limits.REASON_LENGTH_MAX)
     assert longest.bounds_error(0) == ""
     assert len(here.apply(longest).decision.reason) == limits.REASON_LENGTH_MAX
 
 
-def test_the_gap_only_grows() -> None:
+def test_lost_range_only_grows() -> None:
     first = extend_range(None, 5, 9)
     assert first == (1, 5, 9)
     assert extend_range(first, 7, 8) == (2, 5, 10), "it ends later each time: nodes of before are known by that"

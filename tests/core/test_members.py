@@ -1,4 +1,4 @@
-"""The set of members: its steps, and what is no step."""
+"""Valid and invalid membership changes, and the membership codec."""
 
 from __future__ import annotations
 
@@ -36,12 +36,12 @@ def of(count: int) -> Members:
 
 
 @pytest.mark.parametrize("count", [0, 2, 4, 6, 8])
-def test_a_cluster_is_founded_with_one_of_four_numbers(count: int) -> None:
+def test_bootstrap_rejects_invalid_node_count(count: int) -> None:
     with pytest.raises(ConfigError, match=f"cannot be created with {count} nodes"):
         of(count)
 
 
-def test_an_id_is_never_given_again() -> None:
+def test_member_ids_are_never_reused() -> None:
     three = of(3)
     assert (three.voters, three.next_id) == ({1, 2, 3}, 4)
     four = three.added(name(4), data(4), "", "").removed(name(4)).added(name(4), data(5), "", "")
@@ -50,7 +50,7 @@ def test_an_id_is_never_given_again() -> None:
     assert (replaced.named("n2"), replaced.voters) == (Member(4, name(2), data(9), False, "", ""), {1, 3})
 
 
-def test_each_step_follows_and_two_at_once_do_not() -> None:
+def test_only_single_step_changes_are_valid() -> None:
     three = of(3)
     added = three.added(name(4), data(4), "", "")
     steps = [
@@ -89,7 +89,7 @@ def test_invalid_membership_steps_are_refused() -> None:
             step()
 
 
-def test_earlier_names_are_remembered_up_to_a_bound() -> None:
+def test_membership_history_is_bounded() -> None:
     members = of(3)
     for number in range(limits.MEMBERS_PAST_MAX):
         members = members.added(name(4), data(10 + number), "", "").removed(name(4))
@@ -98,7 +98,7 @@ def test_earlier_names_are_remembered_up_to_a_bound() -> None:
     assert of(3).replaced(name(3), data(9), "", "").past == (), "the names are the same"
 
 
-def test_the_codec_gives_back_what_it_was_given() -> None:
+def test_membership_round_trips() -> None:
     members = of(3).added(name(4), data(4), "h4:1", "h4:2")
     assert decode(encode(members)) == from_list(to_list(members)) == members
     assert described(members) == "n1, n2, n3, n4 (learner)"

@@ -1,4 +1,4 @@
-"""The protocol of asking as a table: what this node knows, what comes of what it does, and what it then tells."""
+"""Table-driven tests of outcome queries: the node's state, the steps that it takes, and its response."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ COMMITTED, ABORTED, UNDECIDED, FORGOTTEN = State.COMMITTED, State.ABORTED, State
 
 
 class Here:
-    """What one node has applied."""
+    """One node's applied state."""
 
     def __init__(self) -> None:
         self.ledger = Ledger()
@@ -55,13 +55,14 @@ PAID = Decide(T, COMMIT, ("a",), "", "", NOW_MS, "a" * 16)
 RETIRED = (decide(COMMIT, "a"), Complete(((T, ("a",)),)), AdvanceHorizon(NOW_MS + 1))
 MOVED = (AdvanceHorizon(NOW_MS + 9),)
 LOWERED = [LowerHorizon(NOW_MS + 9, NOW_MS - 9, "ann", NOW_MS), decide(COMMIT, "a")]
-"""By an operator, and then a transaction began."""
+"""An operator lowers the horizon, and then a transaction begins."""
 DAMAGED = (decide(COMMIT, "a"), Heuristic(T, "a", "gone", NOW_MS))
 
 
 class Asked(NamedTuple):
-    """``known``: applied before; ``ask``; ``does``: each step, and what comes of it; ``told``: a state, a value,
-    or an error.
+    """One test case: after the commands in ``known``, the query ``ask`` takes the steps in ``does``.
+
+    ``told`` is the expected state, value or error.
     """
 
     known: tuple[Command, ...]
@@ -99,11 +100,11 @@ APPLIED = "applied"
 LOST = NotKnown()
 
 TABLE: dict[str, Asked] = {
-    # what is recorded is final: at once, by any node
+    # A recorded outcome is final, so any node returns it immediately.
     "status of a commit": Asked((decide(COMMIT, "a"),), status(), (), COMMITTED),
     "status of an abort": Asked((decide(ABORT),), status(), (), ABORTED),
     "resolve of a commit": Asked((decide(COMMIT, "a"),), resolve(), (), COMMITTED),
-    # what lies below the horizon is forgotten when that was confirmed: it may have been lowered
+    # FORGOTTEN needs a read barrier, because the horizon may have been lowered.
     "status of what is forgotten": Asked(RETIRED, status(), ((ReadBarrier, MAJORITY),), FORGOTTEN),
     "resolve of what is forgotten": Asked(RETIRED, resolve(), ((ReadBarrier, MAJORITY),), FORGOTTEN),
     "resolve of what is forgotten without a majority": Asked(RETIRED, resolve(), ((ReadBarrier, NOBODY),), Unavailable),
@@ -118,11 +119,11 @@ TABLE: dict[str, Asked] = {
     "status of nothing": Asked((), status(), ((ReadBarrier, MAJORITY),), UNDECIDED),
     "status of what this node lacked": Asked((), status(), ((ReadBarrier, decide(COMMIT, "a")),), COMMITTED),
     "status without a majority": Asked((), status(), ((ReadBarrier, NOBODY),), Unavailable),
-    # what is undecided is aborted, and told is what the ledger answers
+    # Resolve proposes ABORT and returns the ledger's result.
     "resolve of nothing": Asked((), resolve(), ((Propose, APPLIED),), ABORTED),
     "resolve that lost to a commit": Asked((), resolve(), ((Propose, decide(COMMIT, "a")),), COMMITTED),
     "resolve that is not confirmed": Asked((), resolve(), ((Propose, LOST),), InDoubt),
-    # what a branch has to do
+    # The outcome from a branch's perspective.
     "a branch of the commit": Asked((decide(COMMIT, "a"),), status("a"), (), COMMITTED),
     "a branch that the commit does not name": Asked((decide(COMMIT, "a"),), status("b"), (), ABORTED),
     "a branch of what is forgotten": Asked(RETIRED, status("a"), ((ReadBarrier, MAJORITY),), ABORTED),
@@ -184,7 +185,7 @@ TABLE: dict[str, Asked] = {
 
 
 def came_of(here: Here, step: ReadBarrier | Propose, result: Any) -> Any:
-    """What is sent back for ``step``. A command, or a list of them: other nodes', which the ledger got before."""
+    """Return the result for ``step``. Any given commands come from other nodes and are applied first."""
     if isinstance(result, RaftcoordError):
         return result
     for command in result if type(result) is list else ():
@@ -197,7 +198,7 @@ def came_of(here: Here, step: ReadBarrier | Propose, result: Any) -> Any:
 
 
 @pytest.mark.parametrize("asked", TABLE.values(), ids=TABLE)
-def test_each_query_takes_its_steps_and_returns_its_answer(asked: Asked) -> None:
+def test_query_yields_expected_steps_and_result(asked: Asked) -> None:
     here = Here()
     for command in asked.known:
         here.apply(command)
@@ -229,7 +230,7 @@ def test_each_query_takes_its_steps_and_returns_its_answer(asked: Asked) -> None
 CLOCKS = limits.ClockBounds()
 
 
-def test_a_txid_begins_once_and_within_the_bounds_of_time() -> None:
+def test_check_new_rejects_used_old_and_future_txids() -> None:
     here = Here()
     outcome_queries.check_new(here, T, (), NOW_MS, CLOCKS)
     outcome_queries.check_new(here, T, (), NOW_MS - limits.ClockBounds.future_ms_max, CLOCKS)
@@ -249,10 +250,8 @@ def test_a_txid_begins_once_and_within_the_bounds_of_time() -> None:
         outcome_queries.check_new(here, T, (), NOW_MS, CLOCKS)
 
 
-def test_new_txid_is_not_advised_if_the_transaction_may_be_committed() -> None:
-    """An earlier release gives no digest, and a person records none: whether the same is submitted again
-    cannot be told.
-    """
+def test_txid_used_error_warns_of_possible_commit() -> None:
+    """Without a digest (an earlier release, or an operator's record), a resubmission cannot be recognised."""
     here = Here()
     here.apply(decide(COMMIT, "a"))
     with pytest.raises(TxidUsed, match="If that was this very transaction, it is done"):
@@ -265,15 +264,15 @@ def test_new_txid_is_not_advised_if_the_transaction_may_be_committed() -> None:
         outcome_queries.check_new(other, T, (), NOW_MS, CLOCKS)
 
 
-def test_resolve_refuses_a_txid_too_far_in_the_future() -> None:
+def test_resolve_rejects_far_future_txid() -> None:
     here, far = Here(), TxId.new(NOW_MS + limits.DECIDE_FUTURE_MS_MAX + 1, bytes(10))
     with pytest.raises(FutureTxid):
         next(outcome_queries.resolve(here, far, NOW_MS))
     assert type(next(outcome_queries.resolve(here, far, NOW_MS + 1))) is Propose
 
 
-def test_the_ledger_is_looked_at_anew_after_a_step() -> None:
-    """A copy may have taken its place meanwhile."""
+def test_query_rereads_ledger_after_each_step() -> None:
+    """A ledger copy may have replaced the object during the step."""
     here = Here()
     question = outcome_queries.status(here, T)
     assert next(question) == ReadBarrier()
@@ -284,7 +283,7 @@ def test_the_ledger_is_looked_at_anew_after_a_step() -> None:
     assert end.value.value.state is COMMITTED
 
 
-def test_a_commit_of_other_branches_is_another_transaction() -> None:
+def test_different_branches_imply_different_transaction() -> None:
     here = Here()
     decision = here.apply(decide(COMMIT, "a", "b")).decision
     assert not outcome_queries.is_other_transaction(decision, ("b", "a"), here)

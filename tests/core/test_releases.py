@@ -1,4 +1,4 @@
-"""Two releases in one cluster: who is refused, what may be written, and when the version goes up."""
+"""Mixed-release clusters: node compatibility, allowed commands and version upgrades."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ THIS = NodeRelease("this", 3, 4, 0)
             NodeRelease("next", 4, 5, 4),
             THIS._replace(version=3),
             "",
-        ),  # this node has not applied yet that it was raised
+        ),  # this node has not applied the upgrade yet
         (
             EARLIER,
             THIS._replace(version=4),
@@ -60,9 +60,7 @@ THIS = NodeRelease("this", 3, 4, 0)
         ),
     ],
 )
-def test_two_releases_run_together_if_both_read_the_clusters_version(
-    theirs: NodeRelease, own: NodeRelease, why: str
-) -> None:
+def test_releases_must_both_support_cluster_version(theirs: NodeRelease, own: NodeRelease, why: str) -> None:
     if not why:
         check_fits("n3", theirs, own)
         return
@@ -70,7 +68,7 @@ def test_two_releases_run_together_if_both_read_the_clusters_version(
         check_fits("n3", theirs, own)
 
 
-def test_a_node_says_its_version_when_its_cluster_has_an_id() -> None:
+def test_node_reports_version_after_bootstrap() -> None:
     ledger = Ledger()
     assert release_of("x", ledger) == NodeRelease("x", OLDEST, NEWEST, 0)
     ledger.apply(SetClusterId("ab" * 8), 1, 2)
@@ -93,13 +91,13 @@ def test_new_commands_need_a_raised_cluster_version() -> None:
     check_version(SetClusterId(""), OLDEST)
 
 
-def test_each_command_that_the_release_before_does_not_know_has_its_version() -> None:
-    """Except the one that raises it: nobody could propose that."""
+def test_new_commands_declare_minimum_version() -> None:
+    """RaiseVersion is exempt, because otherwise it could never be proposed."""
     known_before = {*range(1, 8), *range(9, 13)}
     assert {kind for number, kind in KINDS.items() if number not in known_before} == SINCE.keys() | {RaiseVersion}
 
 
-def test_a_version_that_this_release_does_not_know_halts_the_node() -> None:
+def test_unknown_cluster_version_halts_node() -> None:
     entry = encode_entry(1, 2, 3, [encode_command(RaiseVersion(NEWEST + 1))])
     with pytest.raises(
         Halt, match=r"version 7 of the cluster, and this release knows 6\. The log was written by a newer"
@@ -107,14 +105,14 @@ def test_a_version_that_this_release_does_not_know_halts_the_node() -> None:
         open_entry(entry).commands()
 
 
-def test_the_version_never_goes_back() -> None:
+def test_cluster_version_never_decreases() -> None:
     ledger = Ledger()
     assert [ledger.apply(RaiseVersion(to), 1, at).changed for at, to in enumerate((4, 4, 3), 2)] == [True, False, False]
     assert ledger.version == 4
 
 
-def test_ledger_at_the_old_version_uses_nothing_unknown_to_older_releases() -> None:
-    """It refuses a row with a field of which it has never heard."""
+def test_old_version_ledger_stores_no_new_fields() -> None:
+    """An older release rejects a row with an unknown field."""
     _, text, _ = snapshot_row(SnapshotHead("demo", 1, 1, START))
     assert json.loads(text).keys() == {"cluster_name", "index", "term"}
 
@@ -122,7 +120,7 @@ def test_ledger_at_the_old_version_uses_nothing_unknown_to_older_releases() -> N
 def asked(
     others: dict[NodeName, NodeRelease | None], version: int, fate: Any = None
 ) -> tuple[list[object], dict[str, int]]:
-    """What is proposed at a leader with these other members, and its answer."""
+    """Run the upgrade at a leader with these peers, and return its proposals and result."""
     here: Any = SimpleNamespace(ledger=Ledger())
     here.ledger.apply(RaiseVersion(version), 1, 2)
     question = raise_version(here, others)
@@ -139,7 +137,7 @@ def asked(
         return steps, end.value
 
 
-def test_the_version_is_raised_when_every_member_has_said_that_it_reads_the_next() -> None:
+def test_upgrade_requires_support_from_all_members() -> None:
     own = release_of("this", Ledger())
     later = NodeRelease("next", NEWEST, NEWEST + 1, NEWEST)
     assert asked({N2: own, N3: later}, 3) == ([RaiseVersion(NEWEST)], {"was": 3, "version": NEWEST})

@@ -1,6 +1,4 @@
-"""Nodes of two releases apply the same log: a limit that counts there is the same in both, or the cluster's
-version decides.
-"""
+"""Different releases apply the same log, so a limit that affects it may change only with the cluster version."""
 
 from __future__ import annotations
 
@@ -32,13 +30,13 @@ REPLICATED = {
     "TIME_MS_MAX": (1 << 47) - 1,
     "WHO_LENGTH_MAX": 64,
 }
-"""Those that the replicated state looks at.
+"""The limits that the replicated state depends on.
 
 To change one: docs/internals/architecture.md, "change what a replicated command does".
 """
 
 
-def test_replicated_limits_do_not_change_with_the_release_alone() -> None:
+def test_replicated_limits_are_unchanged() -> None:
     folder = Path(core.__file__).parent
     trees = [ast.parse(path.read_text("utf-8")) for path in (*folder.glob("tables/*.py"), folder / "ledger.py")]
     used = {

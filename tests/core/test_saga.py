@@ -1,4 +1,4 @@
-"""A saga: transcripts of what is done in which order, and every order of events for three steps."""
+"""Sagas: expected transcripts, and every order of events for three steps."""
 
 from __future__ import annotations
 
@@ -153,7 +153,7 @@ def shown(effect: Effect) -> str:
 
 
 @pytest.mark.parametrize("name", TRANSCRIPTS)
-def test_it_goes_as_written(name: str) -> None:
+def test_saga_matches_transcript(name: str) -> None:
     saga = Saga(STEPS)
     written = TRANSCRIPTS[name].strip().splitlines()
     told = [f"{line[:32]}{', '.join(map(shown, saga.handle(event_of(line[:32])))) or '-'}" for line in written]
@@ -165,13 +165,13 @@ def test_it_goes_as_written(name: str) -> None:
 
 
 class Told:
-    """A saga, what has happened to it, and what it has done so far."""
+    """A saga with the events it has received and the effects it has produced."""
 
     def __init__(self) -> None:
         self.saga = Saga(STEPS)
         self.asked: tuple[str, ...] = ()
         self.done: frozenset[str] = frozenset()
-        """What may have done its work."""
+        """The steps that may have been executed."""
         self.answered: frozenset[str] = frozenset()
         self.proposal: ProposeDecide | None = None
         self.result: DecideResult | None = None
@@ -217,7 +217,7 @@ class Told:
         match event:
             case BranchVoted(step, vote):
                 made.answered |= {step}
-                if vote != Vote.yes() and self.proposal is None:  # what comes later is told the abort all the same
+                if vote != Vote.yes() and self.proposal is None:  # later voters still receive the abort
                     made.done -= {step}
             case Lost(step):
                 made.answered |= {step}
@@ -257,7 +257,7 @@ class Told:
                 self.replies += 1
 
 
-def test_in_every_order_of_events_all_is_done_or_all_that_was_done_is_taken_back() -> None:
+def test_saga_commits_or_fully_compensates_in_any_order() -> None:
     seen: set[object] = set()
     ends = 0
     todo = [Told().after(Started(frozenset(here))) for here in ((), STEPS[:1], STEPS[1:], STEPS)]
@@ -283,7 +283,7 @@ def test_in_every_order_of_events_all_is_done_or_all_that_was_done_is_taken_back
 # -- results ------------------------------------------------------------------------------------------------------
 
 
-def test_a_later_step_gets_what_an_earlier_one_returned() -> None:
+def test_later_step_receives_earlier_result() -> None:
     results = {"orders": {"number": 17, "items": [{"id": "a"}, {"id": "b"}]}, "stock": None}
     assert filled({"order": {"$result": "orders.number"}, "n": [1, {"$result": "orders.items.1.id"}]}, results) == {
         "order": 17,
@@ -298,7 +298,7 @@ def test_a_later_step_gets_what_an_earlier_one_returned() -> None:
 @pytest.mark.parametrize(
     "wrong", ["orders.price", "orders.items.2", "orders.items.x", "orders.items.²", "stock.number", "orders.number.x"]
 )
-def test_reference_to_a_missing_result_names_it(wrong: str) -> None:
+def test_missing_result_error_names_reference(wrong: str) -> None:
     results = {"orders": {"number": 17, "items": [1, 2]}, "stock": None}
     with pytest.raises(NoSuchResult, match="has returned no '"):
         filled([{"$result": wrong}], results)
@@ -314,6 +314,6 @@ def test_reference_to_a_missing_result_names_it(wrong: str) -> None:
         {"a": 1, "b": {"$result": "nobody.x"}},
     ],
 )
-def test_a_reference_that_can_never_be_filled_is_refused_before_anything_begins(steps: dict[str, object]) -> None:
+def test_unresolvable_reference_is_rejected_before_start(steps: dict[str, object]) -> None:
     with pytest.raises(LocalProtocolError, match="which is not a result of an earlier step"):
         check_references(steps)

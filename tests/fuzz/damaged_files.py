@@ -9,7 +9,7 @@ from tests.fuzz.shapes import altered, ints, values
 
 @st.composite
 def spoiled(draw: st.DrawFn, raw: bytes) -> bytes:
-    """The file after a few edits of bytes, mostly where it holds something."""
+    """Generate the file with a few bytes changed, mostly in its non-empty regions."""
     edited = bytearray(raw)
     used = [at for at, byte in enumerate(raw) if byte]
     for _ in range(draw(st.integers(1, 3))):

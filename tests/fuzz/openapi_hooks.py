@@ -1,7 +1,6 @@
-"""For schemathesis (scripts/openapi): how long its requests may take.
+"""Schemathesis hooks (scripts/openapi) that limit request timeouts.
 
-A valid time becomes one in which a healthy cluster answers, so that a thousand requests take minutes. What is invalid
-stays as it is.
+Valid timeouts are shortened, so that a thousand requests take minutes. Invalid values are left unchanged.
 """
 
 from __future__ import annotations
@@ -11,7 +10,7 @@ from typing import Any
 import schemathesis
 
 _WAITS_MS = {"/v1/await": 20, "/v1/watch": 20, "/v1/submit": 400, "/v1/saga": 400}
-"""They wait for somebody who does not come."""
+"""These requests wait for an event that never occurs."""
 
 
 def _bounded(path: str, given: Any) -> None:
@@ -23,9 +22,7 @@ def _bounded(path: str, given: Any) -> None:
 
 
 def _once_each(body: Any) -> None:
-    """A schema cannot say that a saga asks each participant once: of those that are named again, the
-    first step stays.
-    """
+    """Keep only each participant's first saga step, because the schema cannot express uniqueness."""
     steps = body.get("steps") if isinstance(body, dict) else None
     if isinstance(steps, list) and all(isinstance(step, dict) and len(step) == 1 for step in steps):
         body["steps"] = list({next(iter(step)): step for step in reversed(steps)}.values())[::-1]

@@ -28,7 +28,7 @@ datas = opaque.map(lambda entry: engine.REGULAR + entry) | st.just(engine.NO_OP)
 
 @st.composite
 def appends(draw: st.DrawFn) -> list[Any]:
-    """AppendEntries whose entries follow each other."""
+    """Generate an AppendEntries message with consecutive entries."""
     term, previous = draw(st.integers(1, 4)), draw(indexes)
     previous_term = draw(st.integers(0, term))
     entries, entry_term = [], previous_term
@@ -52,4 +52,4 @@ checked = st.one_of(
     _listed(st.just(6), terms, terms, flags),
     _listed(st.just(7), st.lists(opaque | st.binary(max_size=8) | damaged(opaque), max_size=2)),
 )
-"""Messages as a node could send them, of small terms and indexes, so that they concern each other."""
+"""Well-formed messages. Terms and indexes are small, so that the messages interact."""

@@ -1,6 +1,6 @@
-"""What is thrown at the code: junk of every shape, and good input that was damaged in a few places.
+"""Fuzzing strategies: arbitrary values, and valid input with a few mutations.
 
-Damaged good input reaches the checks behind the first one; mere junk hardly ever does.
+Mutated valid input gets past the first validation check, which random input rarely does.
 """
 
 from __future__ import annotations
@@ -34,14 +34,14 @@ EDGES: Final = (
 )
 
 ints = st.integers(-3, 9) | st.sampled_from([*EDGES, *(-edge for edge in EDGES if edge <= 1 << 63)])
-"""Integers that MessagePack can write, mostly small, often at an edge."""
+"""Integers that MessagePack can encode, biased towards small and boundary values."""
 
 texts = st.text(max_size=12) | st.sampled_from(["", "a", "n1", "bank-a", "x" * 33, "x" * 600, "\x00\n", "é\U0001f4a5"])
 leaves = st.none() | st.booleans() | ints | st.floats() | texts | st.binary(max_size=20)
 values: SearchStrategy[Any] = st.recursive(
     leaves, lambda inner: st.lists(inner, max_size=5) | st.dictionaries(texts, inner, max_size=4), max_leaves=12
 )
-"""Whatever a frame can carry."""
+"""Any value that a frame can carry."""
 
 hashables = st.none() | ints | st.booleans() | texts | st.binary(max_size=20)
 wild: SearchStrategy[Any] = st.recursive(
@@ -51,7 +51,7 @@ wild: SearchStrategy[Any] = st.recursive(
     lambda inner: st.lists(inner, max_size=5) | st.dictionaries(hashables, inner, max_size=4),
     max_leaves=12,
 )
-"""Whatever MessagePack can write."""
+"""Any value that MessagePack can encode."""
 
 _SPLICES: Final = (
     *(b"\x00", b"\xff", b"\xc1", b"\xc0", b"\xa1\xff"),
@@ -63,7 +63,7 @@ _SPLICES: Final = (
 
 @st.composite
 def damaged(draw: DrawFn, source: SearchStrategy[bytes], edits_max: int = 4) -> bytes:
-    """Bytes of ``source`` after 1 to ``edits_max`` edits: a flipped bit, something cut, put in, or repeated."""
+    """Generate bytes from ``source`` with 1 to ``edits_max`` bit flips, deletions, insertions or repetitions."""
     raw = bytearray(draw(source))
     for _ in range(draw(st.integers(1, edits_max))):
         at = draw(st.integers(0, len(raw)))
@@ -85,7 +85,7 @@ def damaged(draw: DrawFn, source: SearchStrategy[bytes], edits_max: int = 4) -> 
 
 @st.composite
 def altered(draw: DrawFn, source: SearchStrategy[Any], junk: SearchStrategy[Any] = values, edits_max: int = 2) -> Any:
-    """A value of ``source`` of which 1 to ``edits_max`` parts, at any depth, were replaced, dropped or added."""
+    """Generate a value from ``source`` with 1 to ``edits_max`` nested parts replaced, dropped or added."""
     value = draw(source)
     for _ in range(draw(st.integers(1, edits_max))):
         value = _altered_once(draw, value, junk)
@@ -93,13 +93,13 @@ def altered(draw: DrawFn, source: SearchStrategy[Any], junk: SearchStrategy[Any]
 
 
 def _altered_once(draw: DrawFn, value: Any, junk: SearchStrategy[Any]) -> Any:
-    """One edit, at a place that is drawn evenly among all parts of ``value``."""
+    """Apply one mutation at a uniformly chosen position in ``value``."""
     place = draw(st.sampled_from(_places(value)))
     return _edited(draw, value, place, junk)
 
 
 def _places(value: Any) -> list[tuple[Any, ...]]:
-    """Where the parts of ``value`` are: indexes and keys from the top."""
+    """List the path of indexes and keys to every part of ``value``."""
     match value:
         case list() | tuple():
             inner: list[tuple[Any, Any]] = list(enumerate(value))
@@ -131,13 +131,13 @@ def _edited(draw: DrawFn, value: Any, place: tuple[Any, ...], junk: SearchStrate
 
 @st.composite
 def pieces(draw: DrawFn, data: bytes) -> list[bytes]:
-    """``data`` cut at some places."""
+    """Split ``data`` at random positions."""
     cuts = sorted(draw(st.lists(st.integers(0, len(data)), max_size=6)))
     return [data[start:end] for start, end in zip([0, *cuts], [*cuts, len(data)], strict=True)]
 
 
 def as_request(altered_one: Any) -> tuple[str, list[Any]]:
-    """A method and its parameters, whatever was altered."""
+    """Coerce a mutated value into a method name and its parameters."""
     match altered_one:
         case [str(method), list(params)]:
             return method, params
@@ -147,7 +147,7 @@ def as_request(altered_one: Any) -> tuple[str, list[Any]]:
 
 
 def one_at_a_time(data: bytes) -> list[bytes]:
-    """``data`` byte by byte."""
+    """Split ``data`` into single bytes."""
     return [data[at : at + 1] for at in range(len(data))]
 
 
@@ -156,7 +156,7 @@ def one_at_a_time(data: bytes) -> list[bytes]:
 NOW_MS: Final = 1_750_000_000_000
 _STEPS: Final = (-9_000_000, -2000, -1000, -999, -5, -4, 0, 1, 2)
 TXIDS: Final = tuple(TxId.new(NOW_MS + step, bytes([number] * 10)) for number, step in enumerate(_STEPS))
-"""Few, so that they meet again; some are older than horizons that ``times`` gives."""
+"""A small pool, so that txids recur. Some are older than the horizons that ``times`` generates."""
 
 txids = st.sampled_from(TXIDS)
 times = st.sampled_from([0, 1, NOW_MS - 3000, NOW_MS - 1000, NOW_MS - 4, NOW_MS, NOW_MS + 1, (1 << 48) - 1])
@@ -165,7 +165,7 @@ names = st.sampled_from(["a", "b", "bank-a", "n1", "", *_HEX]) | texts
 
 
 def of_type(hint: Any) -> SearchStrategy[Any]:
-    """Values of a field's type: whatever fields a command has or will have."""
+    """Return a strategy for a command field's type, so that new fields are covered automatically."""
     if get_origin(hint) is tuple:
         parts = get_args(hint)
         if parts[1:] == (...,):
@@ -192,10 +192,10 @@ def fields(kind: type[Any]) -> SearchStrategy[Any]:
 
 
 commands: SearchStrategy[Command] = st.one_of([fields(kind) for kind in KINDS.values()])
-"""Every kind of command, of any content that its types allow. Not every one of them is allowed by the codec."""
+"""Commands of every kind with any well-typed content. The codec rejects some of them."""
 
 rows = commands.map(lambda command: msgpack.unpackb(encode_command(command), strict_map_key=False))
-"""Commands as MessagePack values, to be altered."""
+"""Commands as MessagePack values, ready for mutation."""
 
 packed: Callable[[Any], bytes] = msgpack.packb
 

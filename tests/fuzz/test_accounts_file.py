@@ -1,5 +1,4 @@
-"""The SQLite participant's file: whatever became of a cell or a byte, it is refused, or what it promised is
-still there.
+"""A corrupted SQLite participant file is either rejected or still holds its prepared branches.
 
 An account's amount bears no checksum (other programs read the file): it may have any value that an account can hold.
 """
@@ -40,7 +39,7 @@ cells = st.none() | ints.filter(lambda n: -(1 << 63) <= n < 1 << 63) | st.floats
 
 @pytest.fixture(scope="module")
 def good(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A file with accounts, one branch in doubt, and two that are finished."""
+    """Create a file with accounts, one in-doubt branch and two finished ones."""
     path = tmp_path_factory.mktemp("good") / "bank.db"
     with closing(bank_in(path)) as bank:
         bank.join("00000000000000aa")
@@ -75,7 +74,7 @@ def held_after(good: Path, damage: Callable[[Path], object]) -> None:
 
 
 def used(bank: SqliteParticipant) -> None:
-    """It serves every request with an answer, or stops with an error of ours."""
+    """Check that the participant answers every request or raises a raftcoord error."""
     try:
         bank.join("00000000000000aa")
         bank.run([])
@@ -98,14 +97,14 @@ def used(bank: SqliteParticipant) -> None:
 
 @examples(100)
 @given(st.data())
-def test_a_file_of_damaged_bytes_is_served_or_refused(good: Path, data: st.DataObject) -> None:
+def test_file_with_corrupt_bytes_works_or_is_rejected(good: Path, data: st.DataObject) -> None:
     made = data.draw(spoiled(good.read_bytes()) | st.binary(max_size=60))
     held_after(good, lambda path: path.write_bytes(made))
 
 
 @st.composite
 def statements(draw: st.DrawFn) -> tuple[str, list[Any]]:
-    """One change of one row, by SQL."""
+    """Generate an SQL statement that modifies one row."""
     table = draw(st.sampled_from(sorted(COLUMNS)))
     columns = COLUMNS[table]
     column = draw(st.sampled_from(columns))
@@ -123,7 +122,7 @@ def statements(draw: st.DrawFn) -> tuple[str, list[Any]]:
 
 @examples(100)
 @given(st.lists(statements(), min_size=1, max_size=2))
-def test_a_file_of_changed_cells_is_served_or_refused(good: Path, changes: list[tuple[str, list[Any]]]) -> None:
+def test_file_with_modified_row_works_or_is_rejected(good: Path, changes: list[tuple[str, list[Any]]]) -> None:
     def damage(path: Path) -> None:
         with closing(sqlite3.connect(path, isolation_level=None)) as db:
             for sql, parameters in changes:

@@ -1,4 +1,4 @@
-"""What a node says to a client and to a participant: read as what it is, or refused; never taken for an outcome."""
+"""Clients and participants parse or reject any node response, and never mistake garbage for an outcome."""
 
 from __future__ import annotations
 
@@ -126,7 +126,7 @@ def test_any_trace_is_explained_or_refused(said: list[Any]) -> None:
 
 @examples(200)
 @given(results)
-def test_an_answer_is_read_as_what_it_is_or_refused(result: Any) -> None:
+def test_any_response_is_parsed_or_rejected(result: Any) -> None:
     for read, is_good in (
         (
             lambda: answers.KNOWN.read(result),
@@ -149,7 +149,7 @@ def test_an_answer_is_read_as_what_it_is_or_refused(result: Any) -> None:
 
 
 class AnyNode:
-    """A node that says what comes next in its scripts, over and over. ``...``: it hangs up."""
+    """A fake node that cycles through scripted responses. ``...`` closes the connection."""
 
     def __init__(self, hellos: list[Any], answers: list[Any]) -> None:
         self.hellos = hellos
@@ -222,7 +222,7 @@ IS_GOOD = {
     said_back,
     st.lists(st.sampled_from(sorted(CALLS)), min_size=1, max_size=3),
 )
-def test_a_client_returns_what_is_well_formed_or_raises_an_error_of_ours(
+def test_client_returns_valid_result_or_raftcoord_error(
     greetings: list[Any], said: list[Any], calls: list[str]
 ) -> None:
     async def work() -> None:
@@ -264,7 +264,7 @@ requests = asked | altered(asked.map(list), ints | values).map(as_request)
 
 @examples(60)
 @given(st.lists(hellos, min_size=1, max_size=2), said_back, st.lists(requests, min_size=2, max_size=8))
-def test_a_worker_answers_whatever_it_is_asked_and_hears_whatever_it_is_told(
+def test_worker_handles_arbitrary_node_messages(
     greetings: list[Any], said: list[Any], requests_: list[tuple[str, list[Any]]]
 ) -> None:
     async def work() -> None:

@@ -56,7 +56,7 @@ _SCALARS = (
 
 @st.composite
 def edited(draw: st.DrawFn) -> str:
-    """The good text after some edits of a kind that YAML minds."""
+    """Generate a valid file with a few edits that are significant in YAML."""
     text = draw(st.sampled_from([GOOD, GOOD, "cluster: demo\n", ""]))
     for _ in range(draw(st.integers(1, 3))):
         if draw(st.integers(0, 3)) == 0:
@@ -117,7 +117,7 @@ def place() -> Iterator[Path]:
 
 
 def read(text: str, source: str = "cluster.yaml") -> Config | None:
-    """The cluster, or None if it was refused with the line."""
+    """Return the parsed Config, or None if the text was rejected with a line number."""
     try:
         config = Config.parse(text, source)
     except ConfigError as error:
@@ -133,7 +133,7 @@ def read(text: str, source: str = "cluster.yaml") -> Config | None:
 
 @examples(450)
 @given(edited() | dumped | remote | st.text(max_size=60))
-def test_any_text_is_a_cluster_or_an_error_that_names_the_line(text: str) -> None:
+def test_any_text_parses_or_error_names_line(text: str) -> None:
     config = read(text)
     if config is not None:
         assert Config.parse(config.to_yaml(), "cluster.yaml") == config
@@ -141,7 +141,7 @@ def test_any_text_is_a_cluster_or_an_error_that_names_the_line(text: str) -> Non
 
 @examples(200)
 @given(damaged(edited().map(lambda text: text.encode("utf-8"))) | st.binary(max_size=60))
-def test_any_file_is_a_cluster_or_an_error_that_names_it(place: Path, data: bytes) -> None:
+def test_any_file_loads_or_error_names_file(place: Path, data: bytes) -> None:
     place.write_bytes(data)
     refusal = None
     try:
@@ -153,7 +153,7 @@ def test_any_file_is_a_cluster_or_an_error_that_names_it(place: Path, data: byte
 
 @examples(300)
 @given(addresses | st.text(max_size=20))
-def test_an_address_can_be_written_and_read_and_dialled(text: str) -> None:
+def test_parsed_address_round_trips_and_is_usable(text: str) -> None:
     try:
         address = Address.parse(text)
     except ConfigError:

@@ -1,6 +1,4 @@
-"""Replicated commands: an entry is read as it was written, or the node halts on it and a peer that sends
-it is refused.
-"""
+"""A log entry either decodes exactly, or halts the node and is rejected when a peer sends it."""
 
 from __future__ import annotations
 
@@ -26,7 +24,7 @@ written = st.builds(
     numbers,
     st.lists(commands, max_size=3),
 )
-"""Entries as this version writes them, but for bounds that its codec has."""
+"""Entries in this release's format, which may exceed the codec's bounds."""
 
 loose = st.tuples(
     st.just(1), numbers, numbers, numbers, st.lists(rows | altered(rows, ints | wild, 1), min_size=1, max_size=3)
@@ -49,7 +47,7 @@ def written_again(entry: Sealed) -> bytes:
 
 
 def read(data: bytes) -> Sealed | None:
-    """The entry, if all of it can be read."""
+    """Return the entry if it decodes completely."""
     try:
         entry = open_entry(data)
         entry.commands()
@@ -60,7 +58,7 @@ def read(data: bytes) -> Sealed | None:
 
 @examples(400)
 @given(entries)
-def test_an_entry_is_read_or_halts_the_node(data: bytes) -> None:
+def test_any_entry_decodes_or_halts(data: bytes) -> None:
     entry = read(data)
     if entry is None:
         with pytest.raises(RemoteProtocolError):
@@ -80,22 +78,22 @@ def test_an_entry_is_read_or_halts_the_node(data: bytes) -> None:
 
 @examples(200)
 @given(written)
-def test_an_entry_of_ours_is_written_again_byte_for_byte(data: bytes) -> None:
+def test_entry_reencodes_to_same_bytes(data: bytes) -> None:
     entry = read(data)
     assert entry is None or written_again(entry) == data
 
 
 @examples(100)
 @given(commands)
-def test_a_command_that_is_read_is_the_one_that_was_written(command: Any) -> None:
+def test_command_round_trips(command: Any) -> None:
     entry = read(encode_entry(1, 2, 3, [encode_command(command)]))
     assert entry is None or entry.commands() == (command,)
     assert entry is None or type(entry.commands()[0]) is type(command)
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_every_kind_of_command_comes_through(kind: int) -> None:
-    """The claims above are about something: of each kind some are read."""
+def test_strategy_generates_every_command_kind(kind: int) -> None:
+    """The tests above are not vacuous: some commands of each kind do decode."""
     drawn = fields(KINDS[kind]).map(lambda command: encode_entry(1, 1, 1, [encode_command(command)]))
     first = settings(examples(9000), phases=[Phase.generate])  # not the smallest: that takes much longer to find
     find(drawn, lambda data: read(data) is not None, settings=first, random=Random(1))

@@ -1,7 +1,7 @@
-"""What a peer says: checked, or refused with RemoteProtocolError; and what is checked cannot make a replica raise.
+"""A peer message is either rejected with RemoteProtocolError, or handled by a replica without an exception.
 
-With one exception, which is the peer's contradiction and not its form: DOCUMENTED lists every reason for which a
-replica halts on a well-formed message of a peer that does not keep to Raft. Each protects what is committed.
+The only exceptions are well-formed messages that violate Raft. DOCUMENTED lists each such reason for a halt; all of
+them protect committed entries.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ FOUNDING: Final = founded({NodeName(f"n{n}"): (n, f"{n:032x}", "", "") for n in 
 
 @examples(300)
 @given(checked | altered(checked, ints | values) | values)
-def test_a_message_is_checked_or_refused(row: Any) -> None:
+def test_any_peer_message_decodes_or_is_rejected(row: Any) -> None:
     try:
         message = wire.decode(row)
     except RemoteProtocolError:
@@ -50,13 +50,13 @@ def test_a_message_is_checked_or_refused(row: Any) -> None:
 
 
 class Node:
-    """A replica of three, whose disk is quick, and two peers that say anything."""
+    """One replica of three, with an instant disk and two peers that send arbitrary messages."""
 
     def __init__(self, seed: int) -> None:
         stored = StoredLog([(engine.NO_OP, 1, 0)], 0, None, 1)
         self.now = 0.0
         guarded = PatchedRaft(f"{1:032x}", stored, TIMING, random.Random(seed), 0.0, NodeBounds())
-        # The boot is that of the entries of ``opaque``: a peer may take the name of what this node proposed.
+        # The boot id matches the entries of ``opaque``, so that a peer can imitate this node's proposals.
         self.replica = Group(guarded, Start(Ledger(), (1, 0), FOUNDING, from_peer=False), 7, 0.0, NodeBounds())
         self.refused = 0
         self.answered = 0
@@ -141,7 +141,7 @@ steps = st.tuples(
 
 @examples(250)
 @given(steps, st.integers(0, 3))
-def test_checked_messages_raise_only_for_documented_contradictions(done: list[Any], seed: int) -> None:
+def test_replica_halts_only_on_documented_raft_violations(done: list[Any], seed: int) -> None:
     node = Node(seed)
     try:
         for step in done:

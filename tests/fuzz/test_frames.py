@@ -1,4 +1,4 @@
-"""Frames: the same bytes are the same messages and the same error, in whatever pieces they arrive."""
+"""A byte stream decodes to the same messages and error however it is split into chunks."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ streams = whole | damaged(whole, edits_max=2)
 
 
 def read(parts: list[bytes]) -> tuple[list[Any], str]:
-    """All messages, and the error that ended the stream, or ""."""
+    """Return all messages, and the error that ended the stream or ""."""
     reader = frames.FrameReader(MAX_BYTES)
     got: list[Any] = []
     for part in parts:
@@ -49,7 +49,7 @@ def read(parts: list[bytes]) -> tuple[list[Any], str]:
 
 @examples(200)
 @given(streams, st.data())
-def test_a_stream_means_the_same_in_any_pieces(stream: bytes, data: st.DataObject) -> None:
+def test_decoding_is_independent_of_chunking(stream: bytes, data: st.DataObject) -> None:
     whole = read([stream])
     assert repr(read(one_at_a_time(stream))) == repr(whole)  # as text, because nan is not equal to itself
     assert repr(read(data.draw(pieces(stream)))) == repr(whole)

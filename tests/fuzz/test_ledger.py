@@ -1,6 +1,4 @@
-"""The ledger: total on whatever the codec lets through, and the same on every node, whatever is stored and
-shed meanwhile.
-"""
+"""The ledger applies any decodable command, with the same result regardless of flushes and evictions."""
 
 from __future__ import annotations
 
@@ -30,11 +28,11 @@ from tests.support.memory_store import Shelf
 
 TERM = 3
 KEPT = 2
-"""Decisions that ``shed`` leaves in memory: few, so that most are looked up."""
+"""How many decisions stay in memory after an eviction. It is small, so that most lookups read the disk."""
 
 
 def _through_the_codec(command: Command) -> list[Command]:
-    """What a node would read of it: nothing, if it would halt."""
+    """Return the command as a node would decode it, or nothing if the node would halt."""
     try:
         return list(open_entry(encode_entry(1, 1, 1, [encode_command(command)])).commands())
     except Halt:
@@ -63,21 +61,21 @@ binds = st.builds(Bind, st.sampled_from("ab"), identities, identities, st.just("
 busy = st.one_of(
     decides, decides, decides, completes, completes, retires, lowers, damages, seen, closes, settles, binds
 )
-"""Commands that concern each other, in a mix as a cluster has it."""
+"""Commands that interact with each other, in realistic proportions."""
 
 readable = (busy | busy | busy | commands).map(_through_the_codec)
 entries = st.lists(readable, min_size=1, max_size=3).map(lambda read: list(chain.from_iterable(read)))
-"""One entry has the commands of many who have asked at once."""
+"""An entry batches the commands of many concurrent clients."""
 steps = st.tuples(
     st.lists(decides.map(_through_the_codec), min_size=4, max_size=12),
     st.sampled_from(["shed", "restart", "take"]),
     st.lists(entries | entries | st.sampled_from(["take", "confirm", "shed", "restart"]), min_size=5, max_size=25),
 ).map(lambda parts: [*parts[0], parts[1], *parts[2]])
-"""An entry to apply, or something that only one of the two ledgers is put through."""
+"""An entry for both ledgers, or a storage operation for only one of them."""
 
 
 class Worn:
-    """A ledger that is stored, shed and loaded again as the steps say."""
+    """A ledger that is flushed, evicted and reloaded according to the generated steps."""
 
     def __init__(self) -> None:
         self.shelf = Shelf()
@@ -108,7 +106,7 @@ class Worn:
 
 
 def everything(ledger: Ledger) -> dict[str, Any]:
-    """All that a ledger says; the order of what is open and of damage is not promised."""
+    """Return a ledger's observable state, ignoring the order of open decisions and damage records."""
     return {
         "decisions": [ledger.decision(txid) for txid in TXIDS],
         "states": [ledger.state(txid) for txid in TXIDS],
@@ -124,7 +122,7 @@ def everything(ledger: Ledger) -> dict[str, Any]:
 
 @examples(180)
 @given(steps)
-def test_two_ledgers_given_the_same_commands_say_the_same(done: list[Any]) -> None:
+def test_same_commands_produce_same_ledger(done: list[Any]) -> None:
     plain, worn = Ledger(), Worn()
     for step in done:
         if isinstance(step, str):
@@ -142,7 +140,7 @@ def test_two_ledgers_given_the_same_commands_say_the_same(done: list[Any]) -> No
 
 @examples(150)
 @given(st.lists(readable, max_size=30))
-def test_the_first_decision_stands_for_ever(batches: list[list[Command]]) -> None:
+def test_first_decision_never_changes(batches: list[list[Command]]) -> None:
     ledger = Ledger()
     stood: dict[TxId, Any] = {}
     for index, command in enumerate((command for batch in batches for command in batch), 1):

@@ -1,7 +1,6 @@
-"""A node's files: whatever became of a cell, a byte or a length, the node starts with what was written or
-refuses to start.
+"""After any corruption of its files, a node either starts with intact data or refuses to start.
 
-Refused means CorruptionError, ConfigError or StorageError, and nothing that was there is changed.
+A refusal raises CorruptionError, ConfigError or StorageError, and leaves the files unchanged.
 """
 
 from __future__ import annotations
@@ -47,7 +46,7 @@ cells = st.none() | sql_ints | st.floats() | texts | st.binary(max_size=40)
 
 
 class Places:
-    """Directories that the examples damage copies of: of a node that was stopped, and of one that was killed."""
+    """Template data directories of a cleanly stopped node and of a killed node."""
 
     def __init__(self, root: Path) -> None:
         self.closed, self.killed, self.copy = root / "closed", root / "killed", root / "copy.snapshot"
@@ -68,7 +67,7 @@ class Places:
 
     @staticmethod
     def _cut_wal(running: Path, killed: Path) -> None:
-        """As a kill leaves it, but for the zeros behind the last commit: to copy 16 MiB takes long."""
+        """Copy the files as a kill leaves them, without the trailing zeros, because copying 16 MiB is slow."""
         shutil.copytree(running, killed)
         wal = killed / "node.db-wal"
         raw = wal.read_bytes()
@@ -86,7 +85,7 @@ def places(tmp_path_factory: pytest.TempPathFactory) -> Places:
 
 
 def held_after(places: Places, original: Path, damage: Callable[[Path], object]) -> None:
-    """Damage a copy: it opens and holds what was written, or is refused and left as it is."""
+    """Corrupt a copy, and check that it opens intact or is rejected without being modified."""
     with tempfile.TemporaryDirectory() as scratch:
         place = Path(scratch) / "n1"
         shutil.copytree(original, place)
@@ -104,7 +103,7 @@ def held_after(places: Places, original: Path, damage: Callable[[Path], object])
 
 
 def _decoded(place: Path) -> dict[str, bytes]:
-    """The files but for LOCK, which names who looked, and an empty log, which SQLite makes or not."""
+    """Return the files, except LOCK and an empty WAL, which opening alone may change."""
     found = files_of(place)
     found.pop("LOCK", None)
     if not found.get("node.db-wal", b"x"):
@@ -114,7 +113,7 @@ def _decoded(place: Path) -> dict[str, bytes]:
 
 @examples(140)
 @given(st.data())
-def test_a_node_of_damaged_bytes_is_whole_or_refused(places: Places, data: st.DataObject) -> None:
+def test_node_with_corrupt_bytes_is_intact_or_rejected(places: Places, data: st.DataObject) -> None:
     original = data.draw(st.sampled_from([places.closed, places.killed, places.killed]))
     name = data.draw(st.sampled_from(["node.db", "node.db", "node.db-wal", "journal-1", "journal-1", "node.mark"]))
     raw = (original / name).read_bytes() if (original / name).exists() else b"\x37\x7f\x06\x82"
@@ -125,7 +124,7 @@ def test_a_node_of_damaged_bytes_is_whole_or_refused(places: Places, data: st.Da
 
 @st.composite
 def statements(draw: st.DrawFn, tables: tuple[str, ...]) -> tuple[str, list[Any]]:
-    """One change of one row, by SQL."""
+    """Generate an SQL statement that modifies one row."""
     table = draw(st.sampled_from(tables))
     columns = COLUMNS[table]
     key = draw(st.sampled_from(columns))
@@ -154,11 +153,11 @@ def changed(path: Path, changes: list[tuple[str, list[Any]]]) -> None:
 
 @examples(70)
 @given(st.lists(statements(NODE), min_size=1, max_size=2))
-def test_a_node_db_of_changed_cells_is_whole_or_refused(places: Places, changes: list[tuple[str, list[Any]]]) -> None:
+def test_node_db_with_modified_row_is_intact_or_rejected(places: Places, changes: list[tuple[str, list[Any]]]) -> None:
     def damage(place: Path) -> None:
         changed(place / "node.db", changes)
 
-    # A row of damages or decisions that was deleted, and a key whose kind alone was changed, bear no trace.
+    # A deleted damage or decision row is undetectable, and so is a key whose type alone was changed.
     if any(sql.startswith("DELETE") or "CAST" in sql for sql, _ in changes):
         opens_or_refuses(places.closed, damage)
     else:
@@ -180,7 +179,7 @@ def opens_or_refuses(original: Path, damage: Callable[[Path], object]) -> None:
 
 @examples(150)
 @given(st.binary(max_size=24) | damaged(st.just(watermark._sealed(watermark.Reach(3, 9)))))
-def test_a_mark_is_read_or_refused(data: bytes) -> None:
+def test_any_watermark_is_parsed_or_rejected(data: bytes) -> None:
     with tempfile.TemporaryDirectory() as scratch:
         (Path(scratch) / watermark.MARK_FILE).write_bytes(data)
         with suppress(ValueError):
@@ -196,7 +195,7 @@ def scratch(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def judged(path: Path, info: SnapshotInfo) -> Any:
-    """What the snapshot says of itself, or None if it was refused."""
+    """Return the snapshot's metadata, or None if it was rejected."""
     try:
         return check_snapshot(path, info, cluster_name="demo", cluster="")
     except (CorruptionError, ConfigError) as error:
@@ -206,8 +205,8 @@ def judged(path: Path, info: SnapshotInfo) -> Any:
 
 @examples(100)
 @given(st.data())
-def test_a_snapshot_of_any_bytes_is_whole_or_refused(places: Places, scratch: Path, data: st.DataObject) -> None:
-    """Announced with the size and the checksum that it has: the sender may be at fault, not the wire."""
+def test_corrupt_snapshot_is_intact_or_rejected(places: Places, scratch: Path, data: st.DataObject) -> None:
+    """The announced size and checksum match, as when the corruption happened at the sender."""
     good = judged(places.copy, places.info)
     assert good is not None
     path = scratch / "copy-incoming.tmp"
@@ -219,7 +218,7 @@ def test_a_snapshot_of_any_bytes_is_whole_or_refused(places: Places, scratch: Pa
 
 @examples(80)
 @given(changes=st.lists(statements(("meta", "decisions", "damages")), min_size=1, max_size=2))
-def test_a_snapshot_of_changed_cells_is_refused_or_the_same(
+def test_snapshot_with_modified_row_is_intact_or_rejected(
     places: Places, scratch: Path, changes: list[tuple[str, list[Any]]]
 ) -> None:
     path = scratch / "copy-incoming.tmp"
@@ -234,9 +233,7 @@ def test_a_snapshot_of_changed_cells_is_refused_or_the_same(
     st.sampled_from([[], whole, whole[:-1], whole[:-2]]),
     st.lists(st.tuples(st.sampled_from([2, 2, 3]), copy_steps), max_size=9),
 )
-def test_the_steps_of_a_copy_in_any_order_make_the_file_that_was_announced_or_none(
-    scratch: Path, before: list[Any], more: list[Any]
-) -> None:
+def test_reordered_copy_steps_never_produce_wrong_file(scratch: Path, before: list[Any], more: list[Any]) -> None:
     incoming = SnapshotReceiver(scratch)
     incoming.drop()
     for sender, (step, params) in [*before, *more]:

@@ -1,6 +1,4 @@
-"""What a person gives to ``raftcoord submit`` and what reaches the accounts: read, or refused in words; never
-an exception.
-"""
+"""Any input to ``raftcoord submit`` or the SQLite participant is accepted or rejected with a message."""
 
 from __future__ import annotations
 
@@ -46,7 +44,7 @@ _JSON: Any = st.sampled_from(
 
 @st.composite
 def edited(draw: st.DrawFn) -> bytes:
-    """A submit file into which something was put that JSON minds."""
+    """Generate a submit file with an insertion that is significant in JSON."""
     text = json.dumps(draw(branches))
     at = draw(st.integers(0, len(text)))
     return (text[:at] + draw(_JSON | texts) + text[at + draw(st.integers(0, 3)) :]).encode("utf-8", "surrogatepass")
@@ -58,7 +56,7 @@ files = st.one_of(written.map(str.encode), edited(), damaged(written.map(str.enc
 
 @examples(300)
 @given(files)
-def test_any_file_is_branches_or_an_error_that_names_it(data: bytes) -> None:
+def test_any_submit_file_parses_or_error_names_file(data: bytes) -> None:
     with tempfile.TemporaryDirectory() as place:
         path = Path(place) / "t.json"
         path.write_bytes(data)
@@ -83,7 +81,7 @@ def test_any_file_is_branches_or_an_error_that_names_it(data: bytes) -> None:
 
 @examples(300)
 @given(payloads)
-def test_any_payload_is_operations_or_refused_in_words(payload: Any) -> None:
+def test_any_payload_parses_or_is_rejected_with_reason(payload: Any) -> None:
     accounts = {"alice": 100, "bob": AMOUNT_MAX}
     try:
         parsed = operations.parse(payload)
@@ -110,7 +108,7 @@ def bank(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SqliteParticipant
 
 @examples(60)
 @given(payloads, st.booleans())
-def test_a_participant_votes_on_any_payload(bank: SqliteParticipant, payload: Any, commit: bool) -> None:
+def test_participant_votes_on_any_payload(bank: SqliteParticipant, payload: Any, commit: bool) -> None:
     txid = TxId.new(NOW_MS)
     vote = bank.prepare(txid, payload)
     assert isinstance(vote, Vote)

@@ -1,8 +1,7 @@
-"""A whole consensus node and two peers that say anything: in hellos, in answers to its own, in messages, in copies
-of the ledger.
+"""A full consensus node receives arbitrary hellos, hello responses, messages and ledger copies from two peers.
 
-It refuses, hangs up, or halts for one of the documented contradictions (test_consensus_messages.py); and as long as it
-has not halted, it welcomes the next peer that is in order.
+The node rejects them, disconnects, or halts on a documented Raft violation (test_consensus_messages.py). Unless it has
+halted, it still accepts the next valid peer.
 """
 
 from __future__ import annotations
@@ -53,14 +52,14 @@ def hello_of(node: str) -> dict[str, Any]:
 
 
 hello = st.sampled_from(["n2", "n3"]).map(hello_of)
-"""What a peer says; ``...`` stands for the identity of the node under test, which is another one each time."""
+"""A peer's hello. ``...`` stands for the tested node's identity, which differs in each run."""
 
 strange = altered(hello, ints | values, 1).map(lambda said: said if isinstance(said, dict) else {"node": said})
 hellos = hello | hello | hello | hello | strange
 led = st.builds(
     lambda data, commit: [1, 1, commit, 1, 0, [[engine.NO_OP, 2, 1], [data, 3, 1]]], datas, st.integers(0, 3)
 )
-"""What the first leader of a new cluster sends."""
+"""The first message from a new cluster's leader."""
 
 heard = st.lists(checked | led, max_size=3) | altered(st.lists(checked, max_size=3), ints | values)
 messages = st.tuples(st.just("notify"), st.just("raft"), st.tuples(heard, st.just(NOW_MS)).map(list))
@@ -91,7 +90,7 @@ def config_in(directory: Path) -> Config:
 
 
 class Here(Runner):
-    """Syncs at once."""
+    """A disk runner that syncs immediately."""
 
     def run(self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None]) -> None:
         result, error = None, None
@@ -103,7 +102,7 @@ class Here(Runner):
 
 
 class Peer:
-    """Answers the hello of the node under test with ``answer``, and hears it out."""
+    """Responds to the tested node's hello with ``answer``, and ignores further messages."""
 
     def __init__(self, answer: dict[str, Any]) -> None:
         self.answer = answer
@@ -125,7 +124,7 @@ class Peer:
 
 
 async def greeted(details: dict[str, Any]) -> Connection | None:
-    """A connection to the node's peer port, if it takes this hello."""
+    """Connect to the node's peer port, or return None if it rejects the hello."""
     with suppress(RaftcoordError):
         conn, _ = await dial.connect(
             "127.0.0.1", 1, Peer({}), role="peer", details=details, label="peer", timeout=1,
@@ -149,8 +148,7 @@ async def say(conn: Connection, halted: list[Exception], kind: str, what: Any, p
             if what.startswith("copy_"):
                 event(f"{what}: {answer.code if isinstance(answer, RpcError) else answer!r}")
             assert not isinstance(answer, RpcError) or answer.code != codes.INTERNAL
-            # Damaged bytes may have promised a longer frame than they are: the node waits for the rest, and
-            # answers nothing.
+            # A corrupt length may announce a longer frame, so the node waits for the rest and does not respond.
             assert not isinstance(answer, TimeoutError) or conn.context == "damaged" or halted
         case "all":
             for step in what:
@@ -168,7 +166,7 @@ async def say(conn: Connection, halted: list[Exception], kind: str, what: Any, p
     st.lists(hellos, min_size=2, max_size=2),
     st.lists(st.tuples(hellos, opening, st.lists(said, min_size=2, max_size=8)), min_size=2, max_size=4),
 )
-def test_any_peer_input_leaves_the_node_running_or_halts_it_as_documented(
+def test_node_survives_peer_input_or_halts_as_documented(
     answers: list[dict[str, Any]], visits: list[tuple[dict[str, Any], list[Any], list[Any]]]
 ) -> None:
     async def work() -> None:
@@ -186,7 +184,7 @@ def test_any_peer_input_leaves_the_node_running_or_halts_it_as_documented(
                 on_halt=halted.append, runner=Here(),
             )  # fmt: skip
             await node.start()
-            await asyncio.sleep(1)  # until it has met the peers that are in order: before that it takes no part
+            await asyncio.sleep(1)  # the node takes part only after it has met its valid peers
             for details, first, sayings in visits:
                 conn = await known(told(details, ours))
                 for saying in [*first, *sayings] if conn is not None else ():
@@ -213,7 +211,7 @@ def told(details: dict[str, Any], ours: str) -> dict[str, Any]:
 
 
 async def known(details: dict[str, Any]) -> Connection | None:
-    """Greeted twice: at the first time the node has to write down who it is."""
+    """Connect twice, because the node must store the peer's identity on first contact."""
     conn = await greeted(details)
     if conn is not None:
         conn.close("to come again")

@@ -1,7 +1,6 @@
-"""The ports of a node: whatever is sent, every request is answered definitely or its connection ends; nothing
-else happens.
+"""For any input on a node's ports, each request gets a definite response or its connection is closed.
 
-What is a bug in the node would reach the event loop's exception handler, and fail these tests (memory.run).
+A bug in the node would reach the event loop's exception handler and fail these tests (memory.run).
 """
 
 from __future__ import annotations
@@ -51,13 +50,13 @@ refusals = st.builds(
     st.dictionaries(texts, values, max_size=2),
 )
 answers = st.one_of(votes, votes, st.just(True), altered(votes, ints | values), values, refusals, st.just(...))
-"""What a participant answers; ``...``: nothing, its connection ends."""
+"""A participant's responses. ``...`` closes the connection instead."""
 
 scripts = st.just([[1, ""], True]) | st.lists(answers, min_size=1, max_size=3)
 
 
 class Branch(End):
-    """A participant that answers what comes next in ``script``, over and over."""
+    """A participant that cycles through the responses in ``script``."""
 
     def __init__(self, name: str, script: list[Any]) -> None:
         self.name = name
@@ -77,9 +76,7 @@ class Branch(End):
 
 
 async def definite(asked: asyncio.Future[Any]) -> Any:
-    """The answer, or the error as a value: any but one that says that the node has a bug, or that the
-    connection ended.
-    """
+    """Return the response or its error. Fail on an internal error or a closed connection."""
     async with asyncio.timeout(2 * limits.TIMEOUT_MS_MAX / 1000):
         (answer,) = await asyncio.gather(asked, return_exceptions=True)
     assert not isinstance(answer, BaseException) or isinstance(answer, RpcError)
@@ -94,7 +91,7 @@ async def definite(asked: asyncio.Future[Any]) -> Any:
     st.lists(st.tuples(branch_names, scripts), max_size=4),
     st.booleans(),
 )
-def test_every_request_has_a_definite_answer(
+def test_every_request_gets_definite_response(
     asked: list[tuple[str, list[Any]]],
     asked_by_branch: list[tuple[str, list[Any]]],
     participants: list[tuple[str, list[Any]]],
@@ -126,7 +123,7 @@ def test_every_request_has_a_definite_answer(
 
 
 def is_a_yes(answer: Any) -> bool:
-    """Whether it may count as a vote to commit."""
+    """Return whether the response may count as a vote to commit."""
     return isinstance(answer, list) and len(answer) == 2 and type(answer[0]) is int and answer[0] in (1, 2)
 
 
@@ -146,7 +143,7 @@ hellos = st.one_of(
 
 @examples(60)
 @given(hellos, st.booleans())
-def test_any_hello_is_welcomed_or_refused(hello: tuple[str, dict[str, Any]], founded: bool) -> None:
+def test_any_hello_is_accepted_or_rejected(hello: tuple[str, dict[str, Any]], founded: bool) -> None:
     async def work() -> None:
         async with serving(Log("n1", founded=founded), clock=Clock()) as (served,):
             with suppress(RaftcoordError):
@@ -162,9 +159,7 @@ def test_any_hello_is_welcomed_or_refused(hello: tuple[str, dict[str, Any]], fou
 
 
 async def events_of(parts: list[bytes]) -> tuple[list[Any], bytes]:
-    """What a handler behind the door is told of a stream that comes in these parts and then ends; and what
-    is answered.
-    """
+    """Send a stream in these chunks, and return the handler's events and the response."""
     handler = Recorder()
     port = await server.listen("memory", 1, lambda: handler, max_frame_bytes=4096, label="port")
     _, raw = await asyncio.get_running_loop().create_connection(memory.Raw, "memory", 1)
@@ -178,7 +173,7 @@ async def events_of(parts: list[bytes]) -> tuple[list[Any], bytes]:
 
 @examples(100)
 @given(streams, st.data())
-def test_a_connection_hears_the_same_in_any_pieces(stream: bytes, data: st.DataObject) -> None:
+def test_connection_events_are_independent_of_chunking(stream: bytes, data: st.DataObject) -> None:
     cut = data.draw(pieces(stream))
 
     async def work() -> None:
@@ -195,7 +190,7 @@ def test_a_connection_hears_the_same_in_any_pieces(stream: bytes, data: st.DataO
 
 @examples(100)
 @given(streams)
-def test_any_bytes_at_the_client_port_are_answered_or_end_the_connection(stream: bytes) -> None:
+def test_client_port_responds_or_disconnects_on_any_bytes(stream: bytes) -> None:
     async def work() -> None:
         async with serving(Log("n1"), clock=Clock()) as (served,):
             caller = await Caller.of(served)
@@ -205,7 +200,7 @@ def test_any_bytes_at_the_client_port_are_answered_or_end_the_connection(stream:
             await asyncio.sleep(10)
             assert all(well_formed(message) for message in split(bytes(raw.heard)))
             raw.close()
-            assert not isinstance(await definite(caller.begin("node")), RpcError)  # nobody else was disturbed
+            assert not isinstance(await definite(caller.begin("node")), RpcError)  # other clients still work
 
     memory.run(work)
 
@@ -220,5 +215,5 @@ def split(heard: bytes) -> list[Any]:
 
 
 def well_formed(message: Any) -> bool:
-    """An answer, and not one that says that the node has a bug."""
+    """Return whether the message is a response other than an internal error."""
     return message[0] == 1 and (message[2] is None or message[2][0] != codes.INTERNAL)

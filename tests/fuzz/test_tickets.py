@@ -1,4 +1,4 @@
-"""A header is either refused, or has exactly one spelling."""
+"""A ticket or receipt header is accepted only in its canonical form."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ PIECES = [*"01afAZ.+- ,\n\r\0\u0663\ud800", "", "..", "9" * 5000, "+a" * 40, " a
 
 
 @pytest.mark.parametrize("original", [TICKET, RECEIPT], ids=["ticket", "receipt"])
-def test_changed_header_is_refused_or_read_exactly(original: Any) -> None:
+def test_mutated_header_is_rejected_or_round_trips(original: Any) -> None:
     chance, accepted = random.Random(1), 0
     for _ in range(20_000):
         text = original.header

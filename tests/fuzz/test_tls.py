@@ -1,6 +1,4 @@
-"""Whatever a stranger sends to a port with TLS, before the handshake, in it and after it, ends no more than
-its connection.
-"""
+"""Garbage sent to a TLS port, before, during or after the handshake, closes at most its own connection."""
 
 from __future__ import annotations
 
@@ -43,7 +41,7 @@ PEAK_GROWTH_MB_MAX = 16
 
 @cache
 def certificates() -> Path:
-    """Of the cluster "test"."""
+    """Create certificates for the cluster "test"."""
     directory = Path(mkdtemp())
     authority = Authority.init(directory / "certs", "test")
     for who in ("node:n1", "client:a"):
@@ -78,7 +76,7 @@ strangers = st.one_of(
 @examples(150)
 @given(strangers, st.data())
 @pytest.mark.nightly
-def test_any_bytes_before_the_handshake_end_that_connection_alone(stream: bytes, data: st.DataObject) -> None:
+def test_garbage_before_handshake_closes_one_connection(stream: bytes, data: st.DataObject) -> None:
     cut = data.draw(pieces(stream))
 
     async def work() -> None:
@@ -95,7 +93,7 @@ def test_any_bytes_before_the_handshake_end_that_connection_alone(stream: bytes,
 
 
 class Speaker:
-    """A client that has proven who it is, and says anything."""
+    """An authenticated client that sends arbitrary bytes."""
 
     def __init__(self, raw: memory.Raw) -> None:
         self.raw = raw
@@ -121,7 +119,7 @@ class Speaker:
 
 
 async def greeted(port: int) -> None:
-    """Another client is served."""
+    """Check that the node still serves another client."""
     hello = {"name": "t"}
     given = {"role": "client", "details": hello, "max_frame_bytes": 4096, "label": "t", "timeout": 5}
     conn, _ = await connect("127.0.0.1", port, End(), tls=client().dialer("n1"), **given)  # type: ignore[arg-type]
@@ -130,8 +128,8 @@ async def greeted(port: int) -> None:
 
 @examples(100)
 @given(streams, st.booleans())
-def test_any_bytes_after_the_handshake_end_that_connection_alone(stream: bytes, sealed: bool) -> None:
-    """``sealed``: as plain text in TLS; else in place of records."""
+def test_garbage_after_handshake_closes_one_connection(stream: bytes, sealed: bool) -> None:
+    """With ``sealed``, the bytes are sent inside TLS records; otherwise they replace the records."""
 
     async def work() -> None:
         async with serving(Log("n1"), clock=Clock(), certificates=certificates()) as (served,):
@@ -146,7 +144,7 @@ def test_any_bytes_after_the_handshake_end_that_connection_alone(stream: bytes, 
 
 
 def invented(rng: random.Random) -> bytes:
-    """A frame: most are requests, with whatever parameters; some are no frames."""
+    """Return a random frame: usually a request with arbitrary parameters, sometimes malformed bytes."""
     if rng.random() < 0.003:
         return rng.randbytes(rng.randrange(1, 60))
     method = rng.choice([each.method for each in OPERATIONS] + ["ping", "raft", "hello", "\0"])
@@ -158,14 +156,14 @@ def invented(rng: random.Random) -> bytes:
 
 
 def peak_mb() -> float:
-    """The most memory that this process has had."""
+    """Return this process's peak memory use."""
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / (1 << 20 if sys.platform == "darwin" else 1 << 10)
 
 
-def test_a_million_frames_leave_a_node_as_it_was() -> None:
-    """Before the handshake each is a stranger's; after it a client sends on until it is hung up on.
+def test_frame_flood_does_not_grow_memory() -> None:
+    """Unauthenticated frames each use a new connection; an authenticated client sends until it is disconnected.
 
-    A million at night.
+    The nightly run sends a million frames.
     """
     rng = random.Random(FRAMES)
 
@@ -198,8 +196,8 @@ def test_a_million_frames_leave_a_node_as_it_was() -> None:
     memory.run(work)
 
 
-def test_strangers_leave_no_memory_behind() -> None:
-    """A thousand that break off in the handshake, each at another byte."""
+def test_aborted_handshakes_do_not_leak_memory() -> None:
+    """A thousand clients disconnect during the handshake, each at a different byte."""
     hello = first_words()
 
     async def work() -> None:

@@ -23,7 +23,7 @@ class Clock:
         return self.now
 
 
-def test_an_observer_that_counts_is_given_every_event_until_it_is_detached() -> None:
+def test_observer_receives_events_until_detached() -> None:
     observers, seen = Observers(Clock()), Counter[type]()
 
     def count(event: Any) -> None:
@@ -40,7 +40,7 @@ def test_an_observer_that_counts_is_given_every_event_until_it_is_detached() -> 
     assert seen == {Asking: 2, Acknowledged: 1}
 
 
-def test_an_observer_that_raises_is_logged_once_and_the_others_continue(caplog: pytest.LogCaptureFixture) -> None:
+def test_observer_error_is_logged_once_and_isolated(caplog: pytest.LogCaptureFixture) -> None:
     observers, seen = Observers(Clock()), []
 
     def broken(event: Any) -> None:
@@ -57,9 +57,7 @@ def test_an_observer_that_raises_is_logged_once_and_the_others_continue(caplog: 
 
 
 @pytest.mark.parametrize("took_ms", [limits.OBSERVER_SLOW_MS - 1, limits.OBSERVER_SLOW_MS])
-def test_an_observer_that_is_slow_is_left_out_for_a_hundred_times_as_long(
-    took_ms: int, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_slow_observer_is_skipped_temporarily(took_ms: int, caplog: pytest.LogCaptureFixture) -> None:
     clock = Clock()
     observers, slow, quick = Observers(clock), [], []
 
@@ -81,7 +79,7 @@ def test_an_observer_that_is_slow_is_left_out_for_a_hundred_times_as_long(
     assert len(caplog.records) == is_slow
 
 
-def test_a_base_exception_of_an_observer_is_raised() -> None:
+def test_observer_base_exception_propagates() -> None:
     observers = Observers(Clock())
 
     def interrupted(event: Any) -> None:
@@ -92,7 +90,7 @@ def test_a_base_exception_of_an_observer_is_raised() -> None:
         observers.tell(ASKING)
 
 
-def test_an_observer_that_may_block_is_never_left_out() -> None:
+def test_observer_allowed_to_block_is_never_skipped() -> None:
     clock = Clock()
     observers, seen = Observers(clock), []
 

@@ -1,4 +1,4 @@
-"""The metrics of a participant for Prometheus, and their port."""
+"""A participant's Prometheus metrics and their HTTP port."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ HERE = Address("127.0.0.1", 0)
 
 
 def scraped(port: int) -> dict[tuple[str, ...], float]:
-    """Every sample of raftcoord, by its name and the values of its labels."""
+    """Return raftcoord's samples, keyed by name and label values."""
     text = urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=10).read().decode()
     samples = [sample for family in text_string_to_metric_families(text) for sample in family.samples]
     return {(each.name, *each.labels.values()): each.value for each in samples if each.name.startswith("raftcoord_")}
@@ -63,7 +63,7 @@ def test_votes_outcomes_and_prepared_branches_are_counted(tmp_path: Path) -> Non
     asyncio.run(test())
 
 
-def test_the_loss_of_all_nodes_is_visible(tmp_path: Path) -> None:
+def test_connected_nodes_gauge_drops_to_zero(tmp_path: Path) -> None:
     async def test() -> None:
         node = FakeNode()
         async with serving(Toy(tmp_path), node) as worker:
@@ -80,13 +80,13 @@ def tally() -> BranchTally:
     return BranchTally("bank-a", list, lambda: 0)
 
 
-def test_a_silent_connection_does_not_block_the_port() -> None:
+def test_idle_connection_does_not_block_metrics_port() -> None:
     with served(HERE, [tally()]) as port, socket.create_connection(("127.0.0.1", port)) as silent:
         silent.sendall(b"GET /metrics HTTP/1.1\r\n")
         assert ("raftcoord_branch_retries_total", "bank-a") in scraped(port)
 
 
-def test_the_error_names_a_port_that_is_in_use() -> None:
+def test_port_in_use_error_names_port() -> None:
     with (
         served(HERE, [tally()]) as port,
         pytest.raises(ConfigError, match=rf"127\.0\.0\.1:{port} for metrics cannot be opened: Address already in use"),
@@ -95,7 +95,7 @@ def test_the_error_names_a_port_that_is_in_use() -> None:
         pass
 
 
-def test_without_the_extra_the_error_says_how_to_install_it() -> None:
+def test_missing_prometheus_client_gives_install_hint() -> None:
     program = "import sys; sys.modules['prometheus_client'] = None; import raftcoord.telemetry.metrics"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
     assert done.stderr.splitlines()[-1].endswith(
@@ -111,7 +111,7 @@ def participant(directory: Path, config: Path, port: int) -> subprocess.Popen[by
     return subprocess.Popen(command, stdout=subprocess.PIPE, cwd=directory)
 
 
-def test_the_command_serves_metrics_until_it_is_stopped(tmp_path: Path) -> None:
+def test_participant_run_serves_metrics_until_stopped(tmp_path: Path) -> None:
     (port,) = free_ports(1)
 
     async def test() -> None:

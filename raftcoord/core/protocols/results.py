@@ -17,12 +17,12 @@ from raftcoord.errors import LocalProtocolError
 from raftcoord.types import Payload
 
 RESULT: Final = "$result"
-"""An object whose only key is this one is a reference."""
+"""The key that marks a single-key object as a result reference."""
 
 _QUOTED_MAX: Final = 80
 
 _DIGITS_MAX: Final = 9
-"""Digits of a position in a list. Python refuses to convert numbers of thousands of digits."""
+"""Maximum digits in a list index. Python refuses to convert numbers with thousands of digits."""
 
 
 class NoSuchResult(Exception):
@@ -30,7 +30,7 @@ class NoSuchResult(Exception):
 
 
 def check_references(steps: Mapping[str, Payload]) -> None:
-    """Raise LocalProtocolError unless every reference names an earlier step. ``steps``: in their order."""
+    """Raise LocalProtocolError unless every reference names an earlier step. ``steps`` is in execution order."""
     earlier: list[str] = []
     for step, payload in steps.items():
         for reference in _references(payload):
@@ -44,17 +44,17 @@ def check_references(steps: Mapping[str, Payload]) -> None:
 
 
 def named_in(payload: Payload, results: Mapping[str, Payload]) -> Iterator[Payload]:
-    """The value of each reference in ``payload``. Raises NoSuchResult."""
+    """Return the value of each reference in ``payload``. Raises NoSuchResult."""
     return (_result(reference, results) for reference in _references(payload))
 
 
 def filled(payload: Payload, results: Mapping[str, Payload]) -> Payload:
-    """``payload`` with each reference replaced by its value. Raises NoSuchResult."""
+    """Return ``payload`` with each reference replaced by its value. Raises NoSuchResult."""
     return replaced(payload, RESULT, lambda reference: _result(reference, results))
 
 
 def replaced(payload: Payload, key: str, stands_for: Callable[[str], Payload]) -> Payload:
-    """``payload`` with each object ``{key: text}`` replaced by ``stands_for(text)``."""
+    """Return ``payload`` with each object ``{key: text}`` replaced by ``stands_for(text)``."""
     match payload:
         case dict():
             if len(payload) == 1 and isinstance(text := payload.get(key), str):

@@ -34,7 +34,7 @@ from raftcoord.types import Verdict, Vote
 
 
 class Saga(Coordinator):
-    """A saga over ``steps``, the participants in their order. For the other arguments see Coordinator."""
+    """Coordinates a saga. ``steps`` lists the participants in order; the other arguments are as in Coordinator."""
 
     __slots__ = ("_to_undo",)
 
@@ -44,11 +44,11 @@ class Saga(Coordinator):
 
     @property
     def done(self) -> bool:
-        """Whether no event can have an effect any more."""
+        """Whether the saga has finished, so that further events have no effect."""
         return self.phase is Phase.DONE and not self._to_undo
 
     def handle(self, event: Event) -> list[Effect]:
-        """The effects of ``event``, in order."""
+        """Return the effects of ``event``, in order."""
         effects = super().handle(event)
         match event:
             case BranchAcknowledged():
@@ -83,7 +83,7 @@ class Saga(Coordinator):
         self._note(step, BallotEvent.CONNECTED)
         return [SendPrepare(step)]
 
-    # -- back -----------------------------------------------------------------------------------------------------
+    # -- compensation ---------------------------------------------------------------------------------------------
 
     def _conclude(self, result: DecideResult) -> list[Effect]:
         effects: list[Effect] = []

@@ -47,13 +47,13 @@ from raftcoord.types import State, Verdict, Vote, VoteKind
 
 
 class Started(NamedTuple):
-    """Begin. ``connected``: the branches whose participants are connected."""
+    """The transaction starts. ``connected`` lists the branches whose participants are connected."""
 
     connected: frozenset[str]
 
 
 class NotBegun(NamedTuple):
-    """Instead of Started: abort without asking for votes. ``branch``: the one that is not connected, or ""."""
+    """The transaction aborts before any prepare is sent. ``branch`` names a disconnected participant, or is ""."""
 
     reason: str
     branch: str = ""
@@ -72,7 +72,7 @@ class BranchVoted(NamedTuple):
 
 
 class Lost(NamedTuple):
-    """A branch that was asked will not answer: its session ended, or it failed. ``why``: a clause."""
+    """A branch will not vote, because its session ended or it failed. ``why`` becomes part of the abort reason."""
 
     branch: str
     why: str
@@ -84,13 +84,13 @@ class ConnectDeadline(NamedTuple):
 
 
 class PrepareDeadline(NamedTuple):
-    """Stop waiting for votes. ``after_ms``: the time that they had."""
+    """The wait for votes has timed out after ``after_ms``."""
 
     after_ms: int
 
 
 class ProposalDecided(NamedTuple):
-    """The ledger's answer to the proposal."""
+    """The ledger has applied the proposal and returned ``result``."""
 
     result: DecideResult
 
@@ -127,13 +127,13 @@ Event = (
 
 
 class SendPrepare(NamedTuple):
-    """Ask the branch for its vote. Answer once, with ``BranchVoted`` or ``Lost``."""
+    """Send a prepare request. The driver must report back once, with ``BranchVoted`` or ``Lost``."""
 
     branch: str
 
 
 class ProposeDecide(NamedTuple):
-    """Propose this decision to the ledger. Answer once, with ``ProposalDecided`` or ``ProposalNotKnown``."""
+    """Propose a decision. The driver must report back once, with ``ProposalDecided`` or ``ProposalNotKnown``."""
 
     verdict: Verdict
     branches: tuple[str, ...]
@@ -144,23 +144,23 @@ class ProposeDecide(NamedTuple):
 
 
 class Reply(NamedTuple):
-    """Tell the caller the recorded outcome."""
+    """Return the recorded outcome to the caller."""
 
     result: DecideResult
 
 
 class ReplyTxidUsed(NamedTuple):
-    """Tell the caller that another transaction has used the txid, and its outcome."""
+    """Report to the caller that another transaction has used the txid, and include its outcome."""
 
     result: DecideResult
 
 
 class ReplyInDoubt(NamedTuple):
-    """Tell the caller that the outcome is unknown."""
+    """Report to the caller that the outcome is unknown."""
 
 
 class Deliver(NamedTuple):
-    """Tell these branches the outcome until they acknowledge it. Answer each with ``BranchAcknowledged``."""
+    """Resend the outcome to each branch until it is acknowledged, then report ``BranchAcknowledged``."""
 
     verdict: Verdict
     branches: tuple[str, ...]
@@ -204,7 +204,7 @@ class BallotEvent(enum.Enum):
 
 
 class Meaning(enum.Enum):
-    """The ledger's answer, compared with the proposal."""
+    """How the recorded decision relates to this coordinator's proposal."""
 
     OURS = "COMMIT with our branches"
     ANOTHERS = "COMMIT of another transaction"
@@ -297,9 +297,9 @@ _IN_FAVOUR: Final = frozenset({Ballot.YES, Ballot.READ_ONLY})
 
 
 class Coordinator:
-    """One transaction over ``branches`` (at least one, without duplicates).
+    """The two-phase commit state machine for one transaction. ``branches`` must be non-empty and unique.
 
-    ``wait_completed``: reply only after the acknowledgements. ``digest``: of the payloads; see Decide.
+    With ``wait_completed``, the reply waits for all acknowledgements. ``digest`` is the payload digest (see Decide).
     """
 
     __slots__ = ("_digest", "_proposed", "_result", "_wait_completed", "_waiting_for", "ballots", "phase")
@@ -316,11 +316,11 @@ class Coordinator:
 
     @property
     def done(self) -> bool:
-        """Whether no event can have an effect any more."""
+        """Whether the transaction has finished, so that further events have no effect."""
         return self.phase is Phase.DONE
 
     def handle(self, event: Event) -> list[Effect]:
-        """The effects of ``event``, in order."""
+        """Return the effects of ``event``, in order."""
         move = MOVES.get((self.phase, type(event)))
         if move is None:
             broken(f"a coordinator that is {self.phase.value} was given {type(event).__name__}")

@@ -1,4 +1,4 @@
-"""The audit log: what operators did, who, when and why.
+"""The audit log of operator actions.
 
 The newest ACTS_MAX entries are kept, regardless of the horizon.
 """
@@ -28,9 +28,7 @@ from raftcoord.types import TxId
 
 
 class AuditEntry(NamedTuple):
-    """An action of an operator. ``key``: a txid made at that time, so keys sort by time; ``why``: "" if no reason was
-    given.
-    """
+    """One operator action. ``key`` is a fresh txid, so entries sort by time. ``why`` is an optional reason."""
 
     key: TxId
     who: str
@@ -75,7 +73,7 @@ class AuditLog(Table):
         return len(self._acts)
 
     def newest(self) -> Iterator[AuditEntry]:
-        """The entries, newest first."""
+        """Return the entries, newest first."""
         return iter(sorted(self._acts.values(), reverse=True))
 
     def _act(self, command: AuditEntry, term: int, index: int) -> Done:

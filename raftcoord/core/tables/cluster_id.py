@@ -22,7 +22,7 @@ from raftcoord.types import is_identity
 
 
 class SetClusterId(NamedTuple):
-    """Give the cluster its id (16 hex digits). The first one wins."""
+    """Set the cluster id (16 hex digits). Only the first such command takes effect."""
 
     cluster: str
 
@@ -38,7 +38,7 @@ class SetClusterId(NamedTuple):
 
 
 class ReplaceIdentity(NamedTuple):
-    """Replace the ``identity`` (32 hex digits) of node ``name``. The last one wins."""
+    """Set the ``identity`` (32 hex digits) of node ``name``, replacing any earlier value."""
 
     name: str
     identity: str
@@ -55,7 +55,7 @@ class ReplaceIdentity(NamedTuple):
 
 
 class ClusterIdTable(Table):
-    """``cluster``: the cluster's id, "" before it is founded; ``enrolled``: node name -> identity."""
+    """Stores the cluster id ("" before bootstrap) and the enrolled node identities, keyed by node name."""
 
     name = "founding"
     fields: ClassVar[dict[str, TableField]] = {"cluster": TableField(""), "enrolled": TableField({})}
@@ -80,7 +80,7 @@ class ClusterIdTable(Table):
 
     @classmethod
     def check_change(cls, before: Mapping[str, Any], change: TableChange) -> None:
-        """The cluster's id never changes."""
+        """Raise Halt if the change would overwrite the cluster id."""
         old = before["cluster"]
         new = change.fields.get("cluster", old)
         check(old in ("", new), f"the cluster's id would change from {old} to {new}")

@@ -33,11 +33,11 @@ SETTLED: Final = "its damage was acknowledged"
 
 
 class Damage(NamedTuple):
-    """A branch that ended outside the protocol. ``acknowledged_by``: who has dealt with it; "": not yet.
+    """A branch that ended outside the protocol. ``acknowledged_by`` names the operator who handled it, or is "".
 
-    ``settled_ms``: when it was acknowledged by ``Settle``; 0: it was not, or an older release acknowledged it. Older
-    releases recorded the operator's word as the branch's acknowledgement. This record then is the only thing that keeps
-    the branch from getting ABORTED for a forgotten COMMIT, so it stays permanently.
+    ``settled_ms`` is when ``Settle`` acknowledged the damage. It is 0 before that, and also if an older release
+    acknowledged it. Older releases marked such a branch as complete, so only this record keeps it from receiving
+    ABORTED for a forgotten COMMIT. Those records are therefore kept permanently.
     """
 
     txid: TxId
@@ -76,7 +76,7 @@ class Heuristic(NamedTuple):
 
 
 class Acknowledge(NamedTuple):
-    """``who`` has dealt with the damage of one branch. Older releases proposed this command; Settle has replaced it."""
+    """Acknowledge one branch's damage. Only older releases propose this command; Settle replaces it."""
 
     txid: TxId
     branch: str
@@ -100,10 +100,10 @@ class Acknowledge(NamedTuple):
 
 
 class Settle(NamedTuple):
-    """``who`` has dealt with the damage of these branches.
+    """Record that operator ``who`` has handled the damage of the given (txid, branches) pairs.
 
-    ``damages``: (txid, branches) pairs; unknown ones are ignored. Outstanding branches of a COMMIT are closed. The
-    horizon deletes the records.
+    Unknown pairs are ignored. Outstanding branches of a COMMIT are closed. The records are deleted once the horizon
+    passes them.
     """
 
     damages: BranchesByTxid

@@ -28,20 +28,21 @@ from raftcoord.core.tables.table import Many, Rows, hex_of
 from raftcoord.types import VERDICTS, State, TxId, Verdict, first_txid_of, maker
 
 GROUPED: Final = 5
-"""The version of the cluster from which on decisions are stored in groups."""
+"""The first cluster version that stores decisions in groups."""
 
 COMMIT_FLAG: Final = 1
 OPEN_FLAG: Final = 2
 CLOSED_FLAG: Final = 4
-"""The verdict is COMMIT; a branch is outstanding; it is a COMMIT and an operator closed a branch. The horizon deletes a
-decision unless its flags are 3, or 4 and more.
+"""Row flags, meaning: the verdict is COMMIT; a branch is outstanding; an operator closed a branch.
+
+A COMMIT with an outstanding or closed branch is kept even below the horizon.
 """
 GROUP_FLAG: Final = 8
 
 SPAN_BITS: Final = 10
 SPAN_MS: Final = 1 << SPAN_BITS
 GROUP_MAX: Final = 512
-"""Decisions in a group. To look one up, all of them are read."""
+"""Maximum number of decisions in a group. A lookup decodes the whole group."""
 
 _COLUMNS_WITHOUT_CAUSES: Final = 7
 _TXID_BYTES: Final = 16
@@ -64,14 +65,14 @@ class Closing(NamedTuple):
 
 
 STATES: Final = (State.ABORTED, State.COMMITTED)
-"""By verdict."""
+"""Transaction states, indexed by verdict."""
 
 
 class Decision(NamedTuple):
-    """A recorded decision. ``outstanding``: the branches that have not acknowledged it; (term, index): its log entry.
+    """A decision, as recorded by the log entry at (term, index).
 
-    ``closed``: branches that are not outstanding because an operator closed them. ``digest``, ``cause``,
-    ``code``: see Decide.
+    ``outstanding`` lists the branches that have not acknowledged it, and ``closed`` those that an operator has closed.
+    See Decide for ``digest``, ``cause`` and ``code``.
     """
 
     txid: TxId
@@ -95,7 +96,7 @@ class Decision(NamedTuple):
 
     @property
     def retirable(self) -> bool:
-        """Whether the horizon deletes it."""
+        """Whether the decision may be deleted once the horizon passes it."""
         return not (self.outstanding or self.closed) or self.verdict is Verdict.ABORT
 
 
@@ -108,7 +109,7 @@ def _row(decision: Decision) -> tuple[bytes, int, bytes, int]:
         record: bytes = _pack(decision[1:])
     elif digest is not None:
         record = _pack((verdict, branches, outstanding, reason, branch, at_ms, term, index, closed, digest))
-    elif closed:  # without one, the record is that of format 1
+    elif closed:  # without closed branches, the record keeps format 1
         record = _pack((verdict, branches, outstanding, reason, branch, at_ms, term, index, closed))
     else:
         record = _pack((verdict, branches, outstanding, reason, branch, at_ms, term, index))
@@ -121,7 +122,7 @@ def _sealed(key: bytes, flags: int, record: bytes) -> tuple[bytes, int, bytes, i
 
 
 def _is_right(key: bytes, flags: int, record: bytes, crc: int) -> bool:
-    """The flags are the start value, which saves a call for each of a million rows when a node starts."""
+    """Verify a row's checksum. Seeding the CRC with the flags saves one call per row at startup."""
     return crc32(record, crc32(key, flags)) == crc
 
 
@@ -142,10 +143,10 @@ def _decision(txid: bytes, flags: int, record: bytes, crc: int) -> Decision:
 
 
 def decision_rows(decisions: Iterable[Decision], stored_index: int) -> list[tuple[bytes, int, bytes, int]]:
-    """The rows that store ``decisions``.
+    """Encode ``decisions`` as rows, grouping them where possible.
 
-    ``stored_index``: the log index up to which the ledger was stored before. A decision that was recorded after it has
-    no row yet, so it can go into a group if it is final.
+    ``stored_index`` is the log index up to which the ledger is already stored. A later decision has no row yet, so it
+    can join a group if it is final.
     """
     rows: list[tuple[bytes, int, bytes, int]] = []
     final: list[Decision] = []
@@ -171,7 +172,7 @@ def _group(decisions: list[Decision]) -> tuple[bytes, int, bytes, int]:
         *decisions, strict=True
     )
     columns = [branches, reasons, branch, at_ms, terms, indexes, digests]
-    if any(causes):  # without them, the record is that of format 5
+    if any(causes):  # without causes, the record keeps format 5
         columns += causes, codes
     record = _pack(
         (b"".join(txids), *[column[:1] if column.count(column[0]) == len(column) else column for column in columns])
@@ -180,7 +181,7 @@ def _group(decisions: list[Decision]) -> tuple[bytes, int, bytes, int]:
 
 
 def decisions_in(key: bytes, flags: int, record: bytes, crc: int) -> list[Decision]:
-    """The decisions in a right row, in the order of their txids."""
+    """Decode the decisions in a row whose checksum has been verified, in txid order."""
     if not flags & GROUP_FLAG:
         return [_decision(key, flags, record, crc)]
     joined, *columns = _unpackb(record, use_list=False)
@@ -197,15 +198,13 @@ def decisions_in(key: bytes, flags: int, record: bytes, crc: int) -> list[Decisi
 
 
 def end_of_span(txid: bytes) -> bytes:
-    """The bytes that sort after every txid of the span of time in which ``txid`` is, and before every later one."""
+    """Return the exclusive upper key bound of the time span that contains ``txid``."""
     span = (int.from_bytes(txid[:6]) >> SPAN_BITS) + 1
     return first_txid_of(span << SPAN_BITS) if span < _SPANS else ABOVE_ALL
 
 
 def groups_around(txid: bytes) -> tuple[str, tuple[bytes, ...]]:
-    """The condition in SQL, from "INDEXED BY" on, for the groups that may hold the decision of ``txid``, and
-    its parameters.
-    """
+    """Return the SQL fragment ("INDEXED BY ...") and parameters that select the groups that may hold ``txid``."""
     condition = (
         "INDEXED BY decisions_by_flags WHERE flags IN (8, 9) AND txid > ? AND txid < ? AND substr(txid, 17) <= ?"
     )

@@ -51,23 +51,23 @@ from raftcoord.types import VERDICTS, BranchesByTxid, State, TxId, Verdict, make
 
 
 class DecideResult(NamedTuple):
-    """The ledger's answer to Decide: the decision recorded for the txid. None if the state is FORGOTTEN."""
+    """The result of a Decide command. ``decision`` is the recorded decision, or None if the state is FORGOTTEN."""
 
     state: State
     decision: Decision | None
     first: bool
-    """Whether this command recorded it."""
+    """Whether this command recorded the decision."""
 
 
 Result = DecideResult | Done
-"""The result of a rule."""
+"""The result of applying a command."""
 
 _make_result: Final = maker(DecideResult)
 
 FORGOTTEN: Final = DecideResult(State.FORGOTTEN, None, False)
 
 DECIDE_NUMBER: Final = 1
-"""The number of Decide in the log."""
+"""The type code of Decide in log entries."""
 
 _OPTIONAL_FIELDS: Final = {(str,), (str, str), (str, str, str), (NoneType, str), (NoneType, str, str)}
 """The valid types of digest, cause and code in the log. Fields at the end that are None are omitted."""
@@ -76,12 +76,15 @@ _OPTIONAL_FIELDS: Final = {(str,), (str, str), (str, str, str), (NoneType, str),
 
 
 class Decide(NamedTuple):
-    """Propose a decision. The first for a txid is recorded; later ones get that one as their result.
+    """Propose a decision. The first proposal for a txid is recorded, and later ones return that decision.
 
-    ``branches``: those that must be told (for a COMMIT, the yes-voters); ``branch``: the one that caused an abort, or
-    ""; ``at_ms``: the proposer's clock, for people only; ``digest``: of the payloads if the client chose the txid and
-    may submit the transaction again, else None; ``cause``: of an abort, the value of an AbortCause; ``code``: the
-    participant's code for it. Both are None in decisions from before version CAUSES.
+    Attributes:
+        branches: The branches that must receive the outcome. For a COMMIT, these are the yes voters.
+        branch: The branch that caused an abort, or "".
+        at_ms: The proposer's clock, for display only.
+        digest: The payload digest if the client chose the txid and may resubmit, else None.
+        cause: An abort's AbortCause value. None before version CAUSES.
+        code: The participant's error code. None before version CAUSES.
     """
 
     txid: TxId
@@ -95,7 +98,7 @@ class Decide(NamedTuple):
     code: str | None = None
 
     def for_version(self, version: int) -> Self:
-        """The command without the fields that members of a cluster of this version may be unable to read."""
+        """Return the command without the fields that members of a cluster of this version may be unable to read."""
         return self if self.cause is None or version >= CAUSES else self._replace(cause=None, code=None)
 
     def bounds_error(self, horizon_ms_max: int) -> str:
@@ -112,7 +115,7 @@ class Decide(NamedTuple):
 
     @classmethod
     def read(cls, row: tuple[Any, ...]) -> Self | None:
-        """Every node reads every decision here. A match statement would take five times as long."""
+        """Decode a log row. This is a hot path, where a match statement would be five times slower."""
         digest = cause = code = None
         if len(row) != 7:
             if tuple(map(type, row[7:])) not in _OPTIONAL_FIELDS:
@@ -137,11 +140,9 @@ make_decide: Final = maker(Decide)
 
 
 def plain_decides(rows: Sequence[Any]) -> list[Decide] | None:
-    """The commands in ``rows`` if all of them are valid decisions without optional fields and within their
-    bounds; else None.
+    """Decode ``rows`` in bulk, or return None unless all are valid, in-bounds decisions without optional fields.
 
-    Most entries are like that, and every node reads them. Checking column by column takes a fifth of the time of
-    ``read`` and ``bounds_error``.
+    Most entries qualify. Checking column by column is five times faster than ``read`` and ``bounds_error``.
     """
     try:
         kinds, txids, verdicts, branches, reasons, branch, at_ms = zip(*rows, strict=True)
@@ -164,7 +165,7 @@ def plain_decides(rows: Sequence[Any]) -> list[Decide] | None:
 
 
 class Complete(NamedTuple):
-    """These branches have acknowledged the outcome. ``acks``: (txid, branches) pairs; unknown ones are ignored."""
+    """Record acknowledgements of the outcome, given as (txid, branches) pairs. Unknown pairs are ignored."""
 
     acks: BranchesByTxid
 
@@ -180,11 +181,10 @@ class Complete(NamedTuple):
 
 
 class Close(NamedTuple):
-    """Operator ``who`` closes branches of COMMITs that will never come back: the cluster no longer waits for them.
-    ``why``: the reason.
+    """Stop waiting for permanently lost branches of COMMITs, on behalf of operator ``who``.
 
-    ``branches``: (txid, branches) pairs. Branches that are not outstanding, or not of a COMMIT, are ignored. The
-    decision is kept permanently, so a branch that comes back after all gets COMMIT.
+    ``branches`` holds (txid, branches) pairs. Only outstanding branches of a COMMIT are affected. The decision is kept
+    permanently, so a branch that returns after all still receives COMMIT.
     """
 
     branches: BranchesByTxid
@@ -213,9 +213,9 @@ class Close(NamedTuple):
 
 
 class Decisions(Table):
-    """The decisions of one ledger. Txids below ``bound`` are older than the horizon, which horizon.py moves.
+    """The decision table. Txids below ``bound`` are older than the horizon, which horizon.py moves.
 
-    ``gap``: the first txid whose decision may be lost, and the first one after the gap (lost_range.py).
+    ``gap`` is the half-open range of txids whose decisions may be lost (lost_range.py).
     """
 
     name = "decisions"
@@ -239,14 +239,14 @@ class Decisions(Table):
         self.recorded = [0, 0]
         """How many aborts and how many commits were recorded since this object was created."""
 
-    # -- asking ---------------------------------------------------------------------------------------------------
+    # -- lookups --------------------------------------------------------------------------------------------------
 
     def is_old(self, txid: TxId) -> bool:
-        """Whether ``txid`` is older than the horizon."""
+        """Return whether ``txid`` is older than the horizon."""
         return txid < self.bound
 
     def decision(self, txid: TxId) -> Decision | None:
-        """The recorded decision, or None if there is none so far or it was forgotten."""
+        """Return the recorded decision, or None if there is none so far or it was forgotten."""
         found = self._decisions.get(txid)
         if found is None and txid < self.floor:
             found = self._open.get(txid) or self._unstored.get(txid) or self._on_disk(txid)
@@ -255,32 +255,30 @@ class Decisions(Table):
         return found
 
     def _on_disk(self, txid: TxId) -> Decision | None:
-        """The stored decision, unless it was forgotten before the horizon was lowered. The disk has such rows until
-        that is stored.
-        """
+        """Read a decision from disk, hiding forgotten rows that remain until a lowered horizon is stored."""
         found: Decision | None = self._older(txid)
         if found is not None and found.retirable and any(low <= txid < high for low, high in self._lowered):
             return None
         return found
 
     def state(self, txid: TxId) -> State:
-        """COMMITTED, ABORTED, FORGOTTEN, or UNDECIDED as far as this node has applied the log."""
+        """Return the transaction's state as of this node's last applied entry."""
         found = self.decision(txid)
         if found is not None:
             return found.state
         return State.FORGOTTEN if txid < self.bound or self.in_gap(txid) else State.UNDECIDED
 
     def in_gap(self, txid: TxId) -> bool:
-        """Whether the decision of ``txid`` may be lost, so that a missing decision proves nothing."""
+        """Return whether the decision of ``txid`` may be lost, so that a missing decision proves nothing."""
         since, until = self.gap
         return since <= txid < until
 
     def open_decisions(self) -> Iterator[Decision]:
-        """Decisions with an outstanding branch, in the order in which they were recorded."""
+        """Iterate over the decisions that have an outstanding branch, in log order."""
         return iter(tuple(self._open.values()))
 
     def open_since(self, index: int) -> list[Decision]:
-        """The open decisions recorded after log index ``index``, oldest first. 0: all.
+        """Return the open decisions recorded after log index ``index``, oldest first.
 
         ``index`` must be 0 or one that this object has applied: ``_open`` is ordered by index from then on. The cost
         depends on the number of results, not of open decisions.
@@ -294,7 +292,7 @@ class Decisions(Table):
         return found
 
     def open_decision(self, txid: TxId) -> Decision | None:
-        """The decision if a branch of it is outstanding, else None. Always answered from memory."""
+        """Return the decision if it has an outstanding branch, else None. This never reads the disk."""
         return self._open.get(txid)
 
     @property
@@ -315,12 +313,12 @@ class Decisions(Table):
     # -- the rules ------------------------------------------------------------------------------------------------
 
     def are_new(self, txids: Sequence[TxId]) -> bool:
-        """Whether all of ``txids`` are certainly undecided here, as far as memory shows."""
+        """Return whether the in-memory state proves that all ``txids`` are undecided."""
         return min(txids) >= self._known_from and self._decisions.keys().isdisjoint(txids)
 
     @property
     def _known_from(self) -> bytes:
-        """From this txid on, a decision that is not in memory does not exist."""
+        """The lowest txid from which all decisions are in memory."""
         return max(self.floor, self.bound, self.gap[1])
 
     def decide_all(self, commands: Sequence[Decide], term: int, index: int) -> list[DecideResult]:
@@ -356,7 +354,7 @@ class Decisions(Table):
         return self._record(command, term, index)
 
     def fill(self, command: Decide, term: int, index: int) -> DecideResult:
-        """Record the outcome of a transaction in the gap. Returns the earlier decision if there is one."""
+        """Record the outcome of a transaction in the lost range, or return its existing decision."""
         known = self.decision(command.txid)
         if known is not None:
             return DecideResult(known.state, known, False)
@@ -441,10 +439,7 @@ class Decisions(Table):
                 del table[txid]
 
     def lower(self, bound: bytes) -> bool:
-        """Lower the horizon.
-
-        Returns False, and changes nothing, if a decision between the old and the new one is open.
-        """
+        """Lower the horizon. Return False, changing nothing, if a decision in the affected range is open."""
         high = self.bound
         if any(bound <= txid < high for txid in self._open):
             return False

@@ -29,7 +29,7 @@ from raftcoord.errors import check
 from raftcoord.types import TxId, first_txid_of
 
 LOWERED: Final = "horizon"
-"""A lowering is recorded among the damages, already acknowledged, under this name instead of a branch."""
+"""The pseudo branch name of the pre-acknowledged damage record that documents a lowered horizon."""
 
 
 class AdvanceHorizon(NamedTuple):
@@ -77,23 +77,23 @@ class LowerHorizon(NamedTuple):
 
 
 def _record_of(command: LowerHorizon) -> TxId:
-    """The key of the lowering in the table of damages."""
+    """Return the key under which the damage table records this command."""
     return TxId.new(command.at_ms, command.was_ms.to_bytes(10, "big"))
 
 
 def is_lowering(damage: Damage) -> bool:
-    """Whether it is the record of a lowering, and not the damage of a branch with the same name."""
+    """Return whether ``damage`` documents a lowered horizon rather than a real branch named "horizon"."""
     is_acknowledged_at_once = bool(damage.acknowledged_by) and not damage.settled_ms
     return damage.branch == LOWERED and is_acknowledged_at_once and damage.txid.ms == damage.at_ms
 
 
 def _bound_of(horizon_ms: int) -> bytes:
-    """The smallest txid that is not older than the horizon."""
+    """Return the smallest txid that is not older than the horizon."""
     return first_txid_of(horizon_ms) if horizon_ms < 1 << 48 else b"\xff" * 17
 
 
 class Horizon(Table):
-    """The horizon, as Unix time in ``ms``. When it moves forwards, it tells every table."""
+    """Stores the horizon as Unix time in ``ms``, and notifies every table when it advances."""
 
     name = "horizon"
     fields: ClassVar[dict[str, TableField]] = {"horizon_ms": TableField(0)}
@@ -125,7 +125,7 @@ class Horizon(Table):
 
     @classmethod
     def check_change(cls, before: Mapping[str, Any], change: TableChange) -> None:
-        """The horizon moves back only with a LowerHorizon command."""
+        """Raise Halt if the horizon would move back without a LowerHorizon command."""
         old = before["horizon_ms"]
         new = change.fields.get("horizon_ms", old)
         check(new >= old or change.before is not None, f"the horizon would move back from {old} to {new} ms")

@@ -60,11 +60,11 @@ from raftcoord.types import State, TicketState, TxId, Verdict, is_identity
 
 
 class Lease(NamedTuple):
-    """The lease of a program or a transaction. ``who``: the program's name; ``renewed``: the number of its
-    last renewal.
+    """The lease of a program or transaction. ``renewed`` is the sequence number of its last renewal.
 
-    ``branches``: None for a program. For a transaction ``id`` is the txid, and these are the participants that may be
-    asked to prepare. A transaction over databases has none, because its uncommitted changes are invisible.
+    ``who`` names the program. For a program's lease, ``branches`` is None. For a transaction's lease, ``id`` is the
+    txid and ``branches`` lists the participants that may receive a prepare. A database transaction lists none, because
+    its uncommitted changes are invisible.
     """
 
     id: str
@@ -78,10 +78,15 @@ class Lease(NamedTuple):
 
 
 class Ticket(NamedTuple):
-    """A request for ``names`` under a lease, and its state. ``since``: its place in the order; ``token`` 0: not held.
+    """A request for the locks ``names`` under a lease.
 
-    ``why``: the reason if it was lost; ``at_ms``: when it was taken, by the clock of the node that got the request;
-    ``flow`` 0: it is held by a transaction whose remaining work does not depend on a program; ``wounds``: see Acquire.
+    Attributes:
+        flow: The requesting thread or task, or 0 for a transaction that no longer depends on its program.
+        at_ms: The request time, by the clock of the node that received it.
+        since: The sequence number that determines the queue position.
+        token: The fencing token, or 0 if the locks are not held.
+        why: The reason, if the locks were lost.
+        wounds: See Acquire.
     """
 
     lease: str
@@ -101,11 +106,10 @@ class Ticket(NamedTuple):
 
 
 class Acquire(NamedTuple):
-    """Take ticket ``number`` under ``lease``. The first ticket creates the lease. ``names``: without duplicates.
+    """Request the distinct locks ``names`` as ticket ``number`` of ``lease``. The first ticket creates the lease.
 
-    ``wounds``: take the locks from tickets that began later, if those have this flag, too. ``branches``: see Lease. For
-    a transaction, ``number`` identifies the coordinator: a second coordinator of the same txid has another number and
-    gets nothing.
+    With ``wounds``, the ticket preempts younger tickets that also set this flag. See Lease for ``branches``. For a
+    transaction, ``number`` identifies the coordinator, so a second coordinator of the same txid is rejected.
     """
 
     lease: str
@@ -121,13 +125,13 @@ class Acquire(NamedTuple):
 
     @property
     def is_valid(self) -> bool:
-        """Whether such a ticket can exist. Nodes propose no others; if the log has one, it has no effect."""
+        """Whether the request is well-formed. Nodes never propose an invalid one, and applying one has no effect."""
         is_lease = is_identity(self.lease) and (self.branches is None or self._is_of_transaction)
         return is_lease and 0 < self.number < 1 << 63 and self.flow > 0 and 0 < len(self.names) == len(set(self.names))
 
     @property
     def _is_of_transaction(self) -> bool:
-        """A transaction's ticket is exclusive, and cannot be wounded while the transaction may commit."""
+        """Whether the request suits a transaction: exclusive, not preemptible, and with a txid as its lease."""
         return _is_txid(self.lease) and not self.shared and not self.wounds
 
     def bounds_error(self, horizon_ms_max: int) -> str:
@@ -177,7 +181,7 @@ def _is_txid(lease: str) -> bool:
 
 
 class Release(NamedTuple):
-    """Give up these tickets. Lost ones remain until the next renewal."""
+    """Release the given tickets. Lost tickets remain until the next renewal."""
 
     lease: str
     numbers: tuple[int, ...]
@@ -194,14 +198,14 @@ class Release(NamedTuple):
 
 
 class Released(NamedTuple):
-    """The result of Release. ``lost``: those of the tickets whose locks had been taken away."""
+    """The result of Release. ``lost`` lists the tickets whose locks had already been revoked."""
 
     changed: bool
     lost: tuple[Ticket, ...]
 
 
 class Renew(NamedTuple):
-    """Renew the lease. Of its tickets with a number below ``below``, the program needs only those in ``numbers``."""
+    """Renew the lease, and drop its tickets that are numbered below ``below`` and not listed in ``numbers``."""
 
     lease: str
     below: int
@@ -219,7 +223,7 @@ class Renew(NamedTuple):
 
 
 class Expire(NamedTuple):
-    """End these leases, unless they were renewed: (lease, the last renewal that the leader has applied)."""
+    """Expire leases, given as (lease, last renewal applied by the leader), unless they were renewed since."""
 
     leases: tuple[tuple[str, int], ...]
 
@@ -237,8 +241,7 @@ class Expire(NamedTuple):
 
 
 class Break(NamedTuple):
-    """An operator takes the lock ``name`` away from holders with a token up to ``newest``. ``why``: the reason,
-    which they get.
+    """Revoke the lock ``name`` from holders with a token up to ``newest``, who receive ``why`` as the reason.
 
     Later holders keep it. So does a transaction that may still commit, because it relies on the lock.
     """
@@ -267,7 +270,7 @@ def _are_numbers(values: Any) -> bool:
 
 
 class _Queue:
-    """The tickets that hold one lock or wait for it: their ``since`` values, sorted."""
+    """The holders and waiters of one lock, as sorted lists of their tickets' ``since`` values."""
 
     __slots__ = ("exclusive", "shared")
 
@@ -279,7 +282,7 @@ class _Queue:
         return len(self.exclusive) + len(self.shared)
 
     def add(self, since: int, shared: bool) -> None:
-        """Add the ticket with the largest ``since``."""
+        """Append a ticket. Its ``since`` must be the largest so far."""
         (self.shared if shared else self.exclusive).append(since)
 
     def remove(self, since: int, shared: bool) -> None:
@@ -287,23 +290,23 @@ class _Queue:
         del tickets[bisect_left(tickets, since)]
 
     def is_free_for(self, since: int, shared: bool) -> bool:
-        """Whether no earlier ticket conflicts with this one."""
+        """Return whether no earlier ticket conflicts with this one."""
         if self.exclusive and self.exclusive[0] < since:
             return False
         return shared or not self.shared or self.shared[0] > since
 
     def has_after(self, since: int, shared: bool) -> bool:
-        """Whether a later ticket conflicts with this one."""
+        """Return whether a later ticket conflicts with this one."""
         return self.exclusive[-1:] > [since] or (not shared and self.shared[-1:] > [since])
 
     def first(self) -> list[int]:
-        """The tickets that conflict with no earlier one."""
+        """Return the tickets that conflict with no earlier one."""
         if not self.exclusive:
             return self.shared
         return self.shared[: bisect_left(self.shared, self.exclusive[0])] or self.exclusive[:1]
 
     def before(self, since: int, shared: bool) -> list[int]:
-        """The tickets that this one waits for directly."""
+        """Return the tickets that this one waits for directly."""
         at = bisect_left(self.exclusive, since)
         last = self.exclusive[at - 1 : at] if at else []
         if shared:
@@ -318,7 +321,7 @@ _NUMBER_BYTES: Final = 8
 
 
 def _key(key: tuple[str, int]) -> tuple[bytes, ...]:
-    """Number 0 is the lease itself."""
+    """Encode (lease, ticket number) as a row key. Number 0 denotes the lease itself."""
     lease, number = key
     return lease.encode(), number.to_bytes(_NUMBER_BYTES, "big")
 
@@ -335,7 +338,7 @@ def _read(lease: bytes, number: bytes, fields: tuple[Any, ...]) -> Lease | Ticke
 
 
 class LockTable(Table):
-    """The locks of all programs and transactions; see the module."""
+    """The locks of all programs and transactions. The module docstring describes the rules."""
 
     name = "locks"
     rows: ClassVar[Rows] = keyed_records(
@@ -355,9 +358,9 @@ class LockTable(Table):
         self.transactions: dict[TxId, Lease] = {}
         """The leases of transactions. This dict is never replaced, so others may keep a reference."""
         self.settled: list[tuple[str, int]] | None = None
-        """Tickets that stopped waiting since the reader emptied this list; None: there is no reader."""
+        """Tickets that have stopped waiting since the consumer last drained this list, or None without a consumer."""
         self.number: int = stored.fields.get("lock_number", 0)
-        """The last number that was given out. Every later token is larger."""
+        """The last sequence number issued. Every later token is larger."""
         self._tickets: dict[int, Ticket] = {}  # by ``since``
         self._of_lease: dict[str, dict[int, int]] = {}  # lease -> number -> since
         self._of_flow: dict[int, list[int]] = {}
@@ -373,33 +376,33 @@ class LockTable(Table):
             if ticket.state <= TicketState.HELD:
                 self._enqueue(ticket)
 
-    # -- what is asked --------------------------------------------------------------------------------------------
+    # -- lookups --------------------------------------------------------------------------------------------------
 
     def __len__(self) -> int:
         return len(self._tickets)
 
     def __iter__(self) -> Iterator[Ticket]:
-        """All tickets, in order."""
+        """Return all tickets, in order."""
         return iter(self._tickets.values())
 
     def ticket(self, lease: str, number: int) -> Ticket | None:
-        """The ticket with this number."""
+        """Return ticket ``number`` of ``lease``, or None."""
         since = self._of_lease.get(lease, {}).get(number)
         return None if since is None else self._tickets[since]
 
     def queue(self, name: str) -> list[Ticket]:
-        """The tickets that hold the lock ``name`` or wait for it, in order."""
+        """Return the tickets that hold the lock ``name`` or wait for it, in order."""
         queue = self._queues.get(name)
         return [] if queue is None else [self._tickets[since] for since in sorted(queue.exclusive + queue.shared)]
 
     def holders(self, name: str) -> list[Ticket]:
-        """The tickets that hold the lock ``name``."""
+        """Return the tickets that hold the lock ``name``."""
         queue = self._queues.get(name)
         first = [] if queue is None else [self._tickets[since] for since in queue.first()]
         return [ticket for ticket in first if ticket.token]
 
     def full(self, command: Acquire) -> str:
-        """A message if there is no room for this ticket, else ""."""
+        """Return an error message if the request would exceed a limit, else ""."""
         for name in command.names:
             if name in self._queues and len(self._queues[name]) >= limits.LOCK_QUEUE_MAX:
                 return f"{limits.LOCK_QUEUE_MAX} tickets hold the lock {name!r} or wait for it, which is the limit"
@@ -438,14 +441,14 @@ class LockTable(Table):
         return CHANGED
 
     def _may_take(self, command: Acquire) -> bool:
-        """Whether the lease belongs to the caller. A transaction has one ticket, and none after it is decided."""
+        """Return whether the lease allows a new ticket. A transaction gets only one, and only while undecided."""
         known = self.leases.get(command.lease)
         if command.branches is None:
             return known is None or known.branches is None
         return known is None and self.ledger[Decisions].state(TxId.parse(command.lease)) is State.UNDECIDED
 
     def _of_program(self, lease: str) -> Lease | None:
-        """The lease with this id, or None if there is none or it belongs to a transaction."""
+        """Return the lease with this id, or None if there is none or it belongs to a transaction."""
         known = self.leases.get(lease)
         return None if known is None or known.branches is not None else known
 
@@ -490,10 +493,7 @@ class LockTable(Table):
         return Done(bool(held))
 
     def undecided(self, name: str) -> dict[str, TxId]:
-        """The undecided transactions that hold the lock ``name``, by lease.
-
-        Without those whose decision may be lost.
-        """
+        """Return the undecided transactions that hold lock ``name``, keyed by lease, excluding the lost range."""
         open_decision = self.ledger[Decisions].open_decision
         held = (
             (ticket.lease, TxId.parse(ticket.lease))
@@ -514,7 +514,7 @@ class LockTable(Table):
             and command.txid in self.transactions
             and command.verdict is Verdict.ABORT
         ):
-            # The command may name other branches. One that does not fit asks for the outcome itself.
+            # The command may add branches. Any beyond the limit must query the outcome themselves.
             named = dict.fromkeys((*self._may_have_prepared(command.txid), *command.branches))
             command = command._replace(branches=tuple(named)[: limits.BRANCHES_MAX])
         result = rule(command, term, index)
@@ -531,7 +531,7 @@ class LockTable(Table):
         return result
 
     def may_be_lost(self, txid: TxId) -> bool:
-        """Whether a transaction that held its locks may have been decided before the cluster was recovered."""
+        """Return whether a transaction that held its locks may have been decided before the cluster was recovered."""
         decisions = self.ledger[Decisions]
         is_lost = decisions.in_gap(txid) and not decisions.is_old(txid) and decisions.decision(txid) is None
         return is_lost and self._of_transaction(txid).token > 0
@@ -541,7 +541,7 @@ class LockTable(Table):
         return self._tickets[since]
 
     def _may_have_prepared(self, txid: TxId) -> tuple[str, ...]:
-        """The participants that may have been asked to prepare. A transaction asks none before it has its locks."""
+        """Return the participants that may have received a prepare, which is sent only once the locks are held."""
         return (self.transactions[txid].branches or ()) if self._of_transaction(txid).token else ()
 
     def _detach(self, ticket: Ticket) -> None:
@@ -550,10 +550,10 @@ class LockTable(Table):
             self._leave_flow(ticket)
             self._put(ticket._replace(flow=0))
 
-    # -- how they are done ----------------------------------------------------------------------------------------
+    # -- helpers --------------------------------------------------------------------------------------------------
 
     def _next(self, index: int) -> int:
-        """The number of this moment: the log index, or more if that was already used."""
+        """Issue the next sequence number, which is at least the log index."""
         self.number = self.pending.fields["lock_number"] = max(index, self.number + 1)
         return self.number
 
@@ -572,7 +572,7 @@ class LockTable(Table):
         self._tickets[ticket.since] = self.pending.puts[ticket.lease, ticket.number] = ticket
 
     def _delete_row(self, key: tuple[str, int]) -> None:
-        """A ticket that was never stored needs no delete on disk. Most locks are held only for a moment."""
+        """Delete a row, skipping the disk if the row was never stored, as with most short-lived locks."""
         self.pending.puts.pop(key, None)
         if key in self._unstored:
             self._unstored.remove(key)
@@ -613,7 +613,7 @@ class LockTable(Table):
         self._settle(ticket)
 
     def _dequeue(self, tickets: list[Ticket], index: int) -> None:
-        """Remove the tickets from their queues, and give the locks to those that waited only for them."""
+        """Remove the tickets from their queues, and grant the locks to any waiters that this unblocks."""
         left: set[str] = set()
         for ticket in tickets:
             if ticket.state > TicketState.HELD:
@@ -633,7 +633,7 @@ class LockTable(Table):
                 self._hold(ticket, self._next(index))
 
     def _end_tickets(self, lease: str, numbers: list[int], index: int) -> Done:
-        """Delete these tickets."""
+        """Delete the tickets and grant their locks to the next waiters."""
         gone = self._delete_tickets(lease, numbers)
         self._dequeue(gone, index)
         return Done(bool(gone))
@@ -656,7 +656,7 @@ class LockTable(Table):
         return gone
 
     def _lose(self, tickets: list[Ticket], state: TicketState, why: str, index: int) -> None:
-        """Take the locks away. The tickets remain with the reason until their programs have read it."""
+        """Revoke the tickets' locks. The tickets keep the reason until their programs have read it."""
         for ticket in tickets:
             self._put(ticket._replace(state=state, why=why, token=0))
             self._settle(ticket)
@@ -665,7 +665,7 @@ class LockTable(Table):
     # -- deadlock -------------------------------------------------------------------------------------------------
 
     def _deadlocked_with(self, flow: int) -> set[int]:
-        """The flows in a deadlock with this one, or an empty set."""
+        """Return the flows in a deadlock with this one, or an empty set."""
         if not any(self._is_in_the_way(self._tickets[since]) for since in self._of_flow.get(flow, ())):
             return set()  # no flow waits for this one; without this test, long queues would make the search expensive
         waiting_for: dict[int, set[int]] = {flow: set()}
@@ -689,7 +689,7 @@ class LockTable(Table):
         return any(self._queues[name].has_after(ticket.since, ticket.shared) for name in ticket.names)
 
     def _awaited_by(self, flow: int) -> Iterator[int]:
-        """The flows that this one waits for directly."""
+        """Return the flows that this one waits for directly."""
         for ticket in self._waiting(flow):
             for name in ticket.names:
                 for since in self._queues[name].before(ticket.since, ticket.shared):
@@ -701,9 +701,7 @@ class LockTable(Table):
         return [ticket for ticket in tickets if not ticket.token]
 
     def _end_deadlock(self, flows: set[int], index: int) -> None:
-        """End the deadlock: the flow that began last loses its place, because the others have waited or
-        worked longer.
-        """
+        """Break a deadlock by cancelling the youngest flow's waits, because the others have waited or worked longer."""
         by_age = sorted(flows, key=lambda flow: self._of_flow[flow][0])
         waiting = [ticket for flow in by_age for ticket in self._waiting(flow)]
         itself = ", and holds it" if len(by_age) == 1 else ""
@@ -711,7 +709,7 @@ class LockTable(Table):
         self._lose(self._waiting(by_age[-1]), TicketState.DEADLOCK, told[: limits.REASON_LENGTH_MAX], index)
 
     def _wound(self, ticket: Ticket, index: int) -> None:
-        """Take the locks from tickets that began later, if both sides have the flag ``wounds``."""
+        """Preempt younger conflicting tickets that also have the ``wounds`` flag."""
 
         def began(one: Ticket) -> int:
             return self._of_flow[one.flow][0] if one.flow else one.since
@@ -736,7 +734,7 @@ class LockTable(Table):
 
 
 def _concerned(command: Command) -> Iterable[TxId]:
-    """The transactions that ``command`` may decide or complete."""
+    """Return the transactions that ``command`` may decide or complete."""
     match command:
         case Decide(txid) | RecordLostOutcome(txid):
             return (txid,)

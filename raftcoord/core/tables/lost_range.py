@@ -33,11 +33,10 @@ from raftcoord.types import VERDICTS, TxId, Verdict, first_txid_of
 
 
 class RecordLostOutcome(NamedTuple):
-    """Record the outcome of a transaction in the lost range, which operator ``who`` has found out. ``why``: how it is
-    known.
+    """Record the outcome of a transaction in the lost range, as determined by operator ``who``.
 
-    ``branches``: those that must still be told a COMMIT. The first outcome for a txid wins. Outside the lost range this
-    does nothing.
+    ``why`` gives the evidence, and ``branches`` lists the branches that must still receive a COMMIT. The first outcome
+    for a txid wins. Outside the lost range the command has no effect.
     """
 
     txid: TxId
@@ -71,10 +70,7 @@ class RecordLostOutcome(NamedTuple):
 
 
 class LostRange(NamedTuple):
-    """The txids that were made from ``since_ms`` until before ``until_ms`` (Unix time).
-
-    ``number``: of the recovery; later ones have higher numbers.
-    """
+    """The txids created in [``since_ms``, ``until_ms``), in Unix time. ``number`` increases with each recovery."""
 
     number: int
     since_ms: int
@@ -82,10 +78,10 @@ class LostRange(NamedTuple):
 
 
 def extend_range(gap: LostRange | None, since_ms: int, until_ms: int, now_ms: int = 0) -> LostRange:
-    """The lost range after another recovery, at ``now_ms``.
+    """Return the lost range after another recovery at ``now_ms``.
 
-    Nodes of the lost cluster are recognised by the number (consensus/peers.py). It is the time, because the same backup
-    may be restored twice. Earlier releases compare the ends of the lost range, so these grow as well.
+    The recovery number identifies nodes of the lost cluster (consensus/peers.py). It is a timestamp, because the same
+    backup may be restored twice. Earlier releases compare the end of the range instead, so that always grows too.
     """
     if gap is None:
         return LostRange(max(1, now_ms), since_ms, until_ms)
@@ -102,7 +98,7 @@ def _read(value: Any) -> LostRange | None:
 
 
 class LostRangeTable(Table):
-    """``extent`` None: no decision was ever lost."""
+    """Stores the lost range in ``extent``, which is None if the cluster was never recovered."""
 
     name = "gap"
     fields: ClassVar[dict[str, TableField]] = {
@@ -120,7 +116,7 @@ class LostRangeTable(Table):
 
     @classmethod
     def check_change(cls, before: Mapping[str, Any], change: TableChange) -> None:
-        """No command changes the lost range."""
+        """Raise Halt on any change, because only a recovery may modify the lost range."""
         check(not change.fields, "the lost range would be changed while the cluster runs")
 
     commands: ClassVar[dict[int, CommandKind]] = {13: CommandKind(RecordLostOutcome, _fill, since=4)}

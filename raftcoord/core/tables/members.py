@@ -35,9 +35,10 @@ FORMAT: Final = 1
 
 
 class Member(NamedTuple):
-    """One node. ``identity``: of its data, 32 hex digits; ``voter`` False: a learner.
+    """A voter or learner in the cluster. ``identity`` (32 hex digits) identifies its data directory.
 
-    ``peer``, ``client``: the addresses (``host:port``) with which it joined. Those in cluster.yaml take precedence.
+    ``peer`` and ``client`` are the ``host:port`` addresses with which it joined. Addresses in cluster.yaml take
+    precedence.
     """
 
     id: int
@@ -49,9 +50,9 @@ class Member(NamedTuple):
 
 
 class Members(NamedTuple):
-    """A set of members.
+    """One version of the cluster membership.
 
-    ``next_id``: the id for the next new member; ``past``: the names in earlier sets, newest last.
+    ``next_id`` is the id for the next new member. ``past`` lists the names in earlier memberships, newest last.
     """
 
     epoch: int
@@ -75,27 +76,27 @@ class Members(NamedTuple):
         return next((member for member in self.members if not member.voter), None)
 
     def named(self, name: str) -> Member | None:
-        """The member with this name."""
+        """Return the member with this name."""
         return next((member for member in self.members if member.name == name), None)
 
     def with_id(self, number: int) -> Member | None:
-        """The member with this id."""
+        """Return the member with this id."""
         return next((member for member in self.members if member.id == number), None)
 
     def with_identity(self, identity: str) -> Member | None:
-        """The member whose data has this identity."""
+        """Return the member whose data has this identity."""
         return next((member for member in self.members if member.identity == identity), None)
 
     # -- steps ----------------------------------------------------------------------------------------------------
 
     def confirmed(self) -> Members:
-        """The same members in a new epoch."""
+        """Return the same members in a new epoch."""
         return self._replace(epoch=self.epoch + 1)
 
     def added(self, name: NodeName, identity: str, peer: str, client: str) -> Members:
-        """With a new learner.
+        """Return the membership with a new learner added.
 
-        Raises LocalProtocolError if the name or the identity is taken, or if there is no room.
+        Raises LocalProtocolError if the name or identity is taken, a learner exists already, or the cluster is full.
         """
         if self.named(name) is not None:
             raise LocalProtocolError(f"node {name} is a member already")
@@ -103,13 +104,13 @@ class Members(NamedTuple):
         return self._next((*self.members, Member(self.next_id, name, identity, False, peer, client)), self.next_id + 1)
 
     def promoted(self) -> Members:
-        """With the learner as a voter. Raises LocalProtocolError if there is no learner."""
+        """Return the membership with the learner promoted to voter. Raises LocalProtocolError without a learner."""
         if self.learner is None:
             raise LocalProtocolError("there is no learner to promote")
         return self._next(tuple(member._replace(voter=True) for member in self.members))
 
     def removed(self, name: NodeName) -> Members:
-        """Without the member ``name``.
+        """Return the membership without node ``name``.
 
         Raises LocalProtocolError if there is no such member, or if it is the last voter.
         """
@@ -120,7 +121,7 @@ class Members(NamedTuple):
         return self._next(left)
 
     def replaced(self, name: NodeName, identity: str, peer: str, client: str) -> Members:
-        """With a new learner instead of the member ``name``.
+        """Return the membership with node ``name`` replaced by a new learner.
 
         Raises LocalProtocolError as ``removed`` and ``added`` do.
         """
@@ -157,8 +158,9 @@ class Members(NamedTuple):
 
 
 def founded(names: Mapping[NodeName, tuple[int, str, str, str]]) -> Members:
-    """The first set. ``names``: each node's id, identity, peer and client address. Raises ConfigError for a bad
-    number of nodes.
+    """Build the initial membership from each node's (id, identity, peer address, client address).
+
+    Raises ConfigError if the number of nodes is not allowed.
     """
     if len(names) not in limits.NODES_ALLOWED:
         raise ConfigError(
@@ -170,7 +172,7 @@ def founded(names: Mapping[NodeName, tuple[int, str, str, str]]) -> Members:
 
 
 def follows(old: Members, new: Members) -> bool:
-    """Whether ``new`` is one valid step after ``old``."""
+    """Return whether ``new`` is one valid step after ``old``."""
     before, after = ({member.id: member for member in each.members} for each in (old, new))
     fresh = [number for number in after if number not in before]
     same = all(
@@ -190,7 +192,7 @@ def follows(old: Members, new: Members) -> bool:
 
 
 def described(members: Members) -> str:
-    """The members as text for people, such as "n1, n2, n3, n4 (learner)"."""
+    """Format the members for display, such as "n1, n2, n3, n4 (learner)"."""
     rows = sorted((member.name, "" if member.voter else " (learner)") for member in members.members)
     return ", ".join(name + note for name, note in rows)
 
@@ -199,20 +201,21 @@ def described(members: Members) -> str:
 
 
 def encode(members: Members) -> bytes:
-    """The set as MessagePack: [FORMAT, epoch, next id, [[id, name, identity, voter, peer, client], ...], [[name,
-    ...], ...]].
+    """Encode the membership as MessagePack.
+
+    The layout is [FORMAT, epoch, next id, [[id, name, identity, voter, peer, client], ...], [[name, ...], ...]].
     """
     return msgpack.packb(to_list(members))  # type: ignore[no-any-return]
 
 
 def to_list(members: Members) -> list[Any]:
-    """The set as lists, numbers and text."""
+    """Convert the membership to nested lists for serialisation."""
     rows = [list(member) for member in members.members]
     return [FORMAT, members.epoch, members.next_id, rows, [list(names) for names in members.past]]
 
 
 def decode(data: bytes) -> Members | None:
-    """The set encoded in ``data``, or None if this release would not have written it."""
+    """Decode a membership, or return None if this release would not have written ``data``."""
     try:
         value = msgpack.unpackb(data, use_list=True, strict_map_key=True)
     except Exception:
@@ -221,7 +224,7 @@ def decode(data: bytes) -> Members | None:
 
 
 def from_list(value: object) -> Members | None:
-    """The inverse of ``to_list``, or None if ``value`` is not a valid set."""
+    """Rebuild a membership from the output of ``to_list``, or return None if ``value`` is invalid."""
     match value:
         case [int(form), int(epoch), int(next_id), [*rows], [*past]] if (
             form == FORMAT
@@ -266,7 +269,7 @@ def _is_name(value: object) -> bool:
 
 
 def _is_whole(made: Members) -> bool:
-    """Whether ids, names and identities are unique, there is a voter, and there is at most one learner."""
+    """Return whether ids, names and identities are unique, there is a voter, and there is at most one learner."""
     members = made.members
     different = all(
         len({member[field] for member in members}) == len(members)
@@ -279,7 +282,7 @@ def _is_whole(made: Members) -> bool:
 
 
 def _stored(lists: object) -> Members | None:
-    """The inverse of ``to_list`` for a stored value. Raises ValueError if it is not a valid set."""
+    """Decode a stored membership. Raises ValueError if it is invalid."""
     members = None if lists is None else from_list(lists)
     if members is None and lists is not None:
         raise ValueError("not a set of members")
@@ -287,7 +290,7 @@ def _stored(lists: object) -> Members | None:
 
 
 class ClusterMembers(Table):
-    """The members as of the last applied entry; None: unknown. Log entries hold a whole set instead of a command."""
+    """Stores the last applied membership, or None. Log entries carry a whole membership instead of a command."""
 
     name = "members"
     fields: ClassVar[dict[str, TableField]] = {
@@ -301,5 +304,5 @@ class ClusterMembers(Table):
         self.members: Members | None = stored.fields.get("members")
 
     def change(self, members: Members) -> None:
-        """Apply a committed entry that holds a set."""
+        """Apply a committed membership change."""
         self.members = self.pending.fields["members"] = members

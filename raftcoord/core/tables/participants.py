@@ -22,9 +22,9 @@ from raftcoord.types import is_identity
 
 
 class Binding(NamedTuple):
-    """The ``identity`` (32 hex digits) in the durable state of participant ``name``.
+    """Binds participant ``name`` to the ``identity`` (32 hex digits) in its durable state.
 
-    ``who``: the operator who replaced the identity ``before``, or "" for the first admission.
+    ``who`` is the operator who replaced the identity ``before``, or "" for the first admission.
     """
 
     name: str
@@ -35,10 +35,10 @@ class Binding(NamedTuple):
 
 
 class Bind(NamedTuple):
-    """Bind ``name`` to the state with this ``identity``, if it is bound to ``before``; else change nothing.
+    """Bind ``name`` to ``identity`` if it is currently bound to ``before`` (compare-and-set).
 
-    Identities have 32 hex digits. ``before`` "": the name is not bound yet (the first admission, with ``who`` "").
-    ``identity`` "": delete the binding. ``who``: the operator who replaces or deletes it.
+    Identities have 32 hex digits. On first admission, ``before`` and ``who`` are "". An empty ``identity`` deletes the
+    binding. ``who`` is the operator who replaces or deletes it.
     """
 
     name: str
@@ -80,7 +80,7 @@ class Participants(Table):
     def __init__(self, ledger: Tables, stored: Part) -> None:
         super().__init__(ledger, stored)
         self.by_name: Mapping[str, Binding] = {binding.name: binding for binding in stored.rows}
-        """A change creates a new mapping."""
+        """The bindings, keyed by name. Each change replaces the mapping."""
 
     def _bind(self, command: Bind, term: int, index: int) -> Done:
         name, identity, before, who, at_ms = command

@@ -47,28 +47,25 @@ class Command(Protocol):
     """A replicated command: a NamedTuple whose fields are what the log holds."""
 
     def __iter__(self) -> Iterator[Any]:
-        """The fields in order."""
+        """Return the fields in order."""
 
     def bounds_error(self, horizon_ms_max: int) -> str:
-        """A message if a field is out of bounds, else "". Checked before a command is proposed, because a log entry
-        cannot be undone.
+        """Return an error message if a field is out of bounds, else "".
 
-        ``horizon_ms_max``: the latest time to which the horizon may move.
+        This is checked before proposing, because a log entry cannot be undone. ``horizon_ms_max`` is the latest time to
+        which the horizon may move.
         """
 
     @classmethod
     def read(cls, row: tuple[Any, ...]) -> Self | None:
-        """Decode a row of the log, whose first value is the number of the command.
-
-        None: no release writes such a row.
-        """
+        """Decode a log row that starts with the command's type code. Return None if the row is malformed."""
 
 
 class CommandKind(NamedTuple):
-    """A kind of command. ``rule(table, command, term, index)`` applies the one in the log entry at (term, index).
+    """A command type and its handler, which is called as ``rule(table, command, term, index)``.
 
-    ``since``: the first version of the cluster in which it may be proposed (version.py). If the table has rows, the
-    larger ``since`` of the two counts.
+    ``since`` is the first cluster version that allows the command (version.py). If the table's ``Rows.since`` is
+    higher, that applies instead.
     """
 
     type: type[Any]
@@ -77,12 +74,12 @@ class CommandKind(NamedTuple):
 
 
 def out_of_bounds(command: Command) -> str:
-    """The message of ``bounds_error`` for a field that is too long, too large or negative."""
+    """Return the message of ``bounds_error`` for a field that is too long, too large or negative."""
     return f"a {type(command).__name__} with a field beyond its bound"
 
 
 def unreadable(what: str) -> Halt:
-    """The error for a log entry that this release cannot read."""
+    """Return the error for a log entry that this release cannot read."""
     return Halt(
         f"the log holds what this version cannot read: {what}. The log was written by a newer version of raftcoord; "
         "start this node with that version"
@@ -90,7 +87,7 @@ def unreadable(what: str) -> Halt:
 
 
 def txid_of(raw: bytes) -> TxId:
-    """The txid in a row. Raises Halt if it is invalid."""
+    """Return the txid in a row. Raises Halt if it is invalid."""
     try:
         return received_txid(raw)
     except LocalProtocolError as error:
@@ -98,7 +95,7 @@ def txid_of(raw: bytes) -> TxId:
 
 
 def are_strings(values: Any) -> bool:
-    """Whether a field of a row is a list of strings."""
+    """Return whether a field of a row is a list of strings."""
     if type(values) is not tuple:
         return False
     for value in values:  # noqa: SIM110  # faster than a generator, because most are empty
@@ -108,7 +105,7 @@ def are_strings(values: Any) -> bool:
 
 
 def pairs_within(pairs: BranchesByTxid) -> bool:
-    """Whether the numbers and names of the branches are within their limits."""
+    """Return whether the numbers and names of the branches are within their limits."""
     return all(
         len(branches) <= limits.BRANCHES_MAX and all(len(branch) <= limits.NAME_LENGTH_MAX for branch in branches)
         for _, branches in pairs
@@ -116,7 +113,7 @@ def pairs_within(pairs: BranchesByTxid) -> bool:
 
 
 def pairs_of(rows: tuple[Any, ...]) -> BranchesByTxid:
-    """The (txid, branches) pairs in a row. Raises Halt if they are malformed."""
+    """Return the (txid, branches) pairs in a row. Raises Halt if they are malformed."""
     return tuple(_pair(row) for row in rows)
 
 
@@ -130,10 +127,10 @@ def _pair(row: Any) -> tuple[TxId, tuple[str, ...]]:
 
 
 class Many(NamedTuple):
-    """For a table that is only partly in memory: the newest rows by key, and the ``pinned`` ones.
+    """Describes a partly cached table, which keeps only its newest and its pinned rows in memory.
 
-    ``pinned``: selects these, as SQL that begins with "WHERE" or "INDEXED BY"; ``forgettable``: an SQL condition for
-    the rows that ``TableChange.forget_below`` may delete.
+    ``pinned`` is an SQL fragment, starting with "WHERE" or "INDEXED BY", that selects the pinned rows. ``forgettable``
+    is an SQL condition for the rows that ``TableChange.forget_below`` may delete.
     """
 
     pinned: str
@@ -141,14 +138,18 @@ class Many(NamedTuple):
 
 
 class Rows(NamedTuple):
-    """How items are stored as rows of an SQL table, in node.db and in copies of the ledger.
+    """How a table's items are stored as SQL rows, in node.db and in ledger copies.
 
-    ``sql``: the exact text that creates the table; ``indexes``: name -> SQL, only in node.db; ``since``: as in
-    CommandKind. ``columns``: the first ``keys`` of them are the key, and the last is a checksum.
-
-    ``pack(item)``: the row; ``is_right(*row)``: whether its checksum matches; ``unpack(*row)``: the item of such a row,
-    which may raise what msgpack raises; ``key``: the key columns for an item's key; ``called(*row)``: a name for the
-    row in error messages.
+    Attributes:
+        sql: The exact CREATE TABLE statement.
+        columns: The column names. The first ``keys`` form the key, and the last is a checksum.
+        pack: Converts an item to a row.
+        is_right: Verifies a row's checksum.
+        unpack: Converts a verified row to an item. May raise msgpack's exceptions.
+        key: Converts an item's key to the key columns.
+        called: Describes a row in error messages.
+        since: The first cluster version that has this table.
+        indexes: CREATE INDEX statements, keyed by name. They apply only to node.db.
     """
 
     sql: str
@@ -174,10 +175,11 @@ def keyed_records(
     called: Callable[..., str],
     since: int,
 ) -> Rows:
-    """Rows with a key and a record in MessagePack, which is enough for most tables.
+    """Define the usual row format: key columns, a MessagePack record and a checksum.
 
-    ``columns``: of the key. All but the last must have values of a fixed length, so that different keys have different
-    checksums. ``write(item)``: key and fields; ``read(*key columns, fields)``: the item; ``called``: see Rows.
+    All key ``columns`` but the last must have a fixed length, so that different keys have different checksums.
+    ``write(item)`` returns the key and fields, and ``read(*key_columns, fields)`` rebuilds the item. See Rows for
+    ``called``.
     """
 
     def crc(keys: tuple[bytes, ...], record: bytes) -> int:
@@ -208,7 +210,7 @@ def keyed_records(
 
 
 def hex_of(txid: object) -> str:
-    """A txid in an error message, or the damaged value instead of it."""
+    """Format a possibly corrupt txid for an error message."""
     return txid.hex() if isinstance(txid, bytes) else repr(txid)
 
 
@@ -217,12 +219,13 @@ def _as_it_is(value: Any) -> Any:
 
 
 class TableField(NamedTuple):
-    """A value that is stored outside the rows. ``default``: its value before any command, the same in every release.
+    """A single value stored outside the table's rows. Its ``default`` must be the same in every release.
 
-    ``write``, ``read``: convert to JSON and back; ``read`` raises ValueError for an invalid value. ``epoch``: for a
-    long value that seldom changes. It then has its own row in node.db, while the others are written with every commit.
-    ``epoch`` gives each version of the value a number, from 1. Every commit stores that number, so a lost or outdated
-    row is detected.
+    ``write`` and ``read`` convert to and from JSON; ``read`` raises ValueError for an invalid value.
+
+    Fields are normally written with every commit. A large, rarely changed value can define ``epoch``, which numbers its
+    versions from 1. The value then gets its own row in node.db, and each commit stores only the number, so that a lost
+    or outdated row is detected.
     """
 
     default: Any
@@ -237,10 +240,10 @@ def _nothing_older(key: Any) -> Any:
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """The stored part of one table. If it has ``Many``: the rows from ``floor`` on, and the pinned ones.
+    """A table's content as loaded from disk. A partly cached table gets its pinned rows and those from ``floor`` on.
 
-    ``older``: reads any stored item by its key; None if there is none. It must include every change that was reported
-    with ``stored``.
+    ``older`` looks up any stored item by key, or returns None. It must reflect every change that was reported with
+    ``stored``.
     """
 
     fields: Mapping[str, Any] = field(default_factory=dict)
@@ -254,10 +257,9 @@ EMPTY: Final = Part()
 
 @dataclass(slots=True)
 class TableChange:
-    """Changes of one table, stored in one commit in this order: ``before``, deletes, puts, forget_below.
+    """One table's changes, stored in one commit in this order: ``before``, deletes, puts, ``forget_below``.
 
-    ``puts``: items by key; ``deletes``: keys; ``forget_below``: delete the forgettable rows below this key;
-    ``fields``: new values.
+    ``forget_below`` deletes the forgettable rows below that key. ``fields`` holds new field values.
     """
 
     puts: dict[Any, Any] = field(default_factory=dict)
@@ -274,7 +276,7 @@ class TableChange:
 
 
 Changes = Mapping[str, TableChange]
-"""By table name. Tables without a change are omitted."""
+"""Changes, keyed by table name. Unchanged tables are omitted."""
 
 NO_CHANGES: Final[Changes] = {}
 
@@ -284,17 +286,17 @@ T = TypeVar("T", bound="Table")
 
 
 class Tables(Protocol):
-    """The ledger as a table sees it: in ``__init__`` only the tables before it in TABLES, in a rule all of them."""
+    """A table's view of the ledger. During ``__init__``, only the tables that precede it in TABLES are available."""
 
     def __getitem__(self, table: type[T]) -> T:
-        """The table of this class."""
+        """Return the instance of the given table class."""
 
     def __iter__(self) -> Iterator[Table]:
-        """All tables."""
+        """Iterate over all tables."""
 
 
 class Table:
-    """Base class of the tables; see the module. ``stored``: the initial content."""
+    """Base class of the ledger's tables. ``stored`` is the content loaded from disk."""
 
     name: ClassVar[str]
     commands: ClassVar[dict[int, CommandKind]] = {}
@@ -306,18 +308,18 @@ class Table:
         self.pending = TableChange()
 
     def take_change(self) -> TableChange:
-        """The changes since the last call."""
+        """Return the changes since the last call."""
         taken, self.pending = self.pending, TableChange()
         return taken
 
     def stored(self, change: TableChange) -> None:
-        """Report that ``change`` is on disk, so that ``Part.older`` includes it."""
+        """Notify the table that ``change`` is on disk and visible through ``Part.older``."""
 
     def forget_before(self, bound: bytes) -> None:
-        """Forget what is finished and belongs to txids below ``bound``, because the horizon has moved."""
+        """Drop finished records with txids below ``bound``, the new horizon."""
 
     def shed(self, stored_index: int, rows_max: int) -> None:
-        """Free memory. Every change up to log index ``stored_index`` is on disk.
+        """Evict cached rows. All changes up to log index ``stored_index`` must be on disk.
 
         If a table with ``Many`` has more than ``rows_max`` rows in memory, it keeps half of that number.
         """

@@ -1,4 +1,4 @@
-"""The cluster's version, which says what all members can read.
+"""The cluster version, which identifies the formats that all members can read.
 
 Releases differ in the commands that they write to the log, and in the tables of node.db and of ledger copies. One
 number covers all of that. Each command and each table names the version that introduced it, and a release can read the
@@ -49,7 +49,7 @@ that report this version in their hello also exchange these fields, whatever the
 """
 
 _FIRST: Final = 3
-"""The version of a cluster that was never raised, and of a ledger that names none. Never change it."""
+"""The default version of a ledger that stores none. This value must never change."""
 
 
 class RaiseVersion(NamedTuple):
@@ -71,7 +71,7 @@ class RaiseVersion(NamedTuple):
 
 
 class ClusterVersion(Table):
-    """``number``: the cluster's version."""
+    """Stores the cluster version in ``number``."""
 
     name = "version"
     fields: ClassVar[dict[str, TableField]] = {"version": TableField(_FIRST)}

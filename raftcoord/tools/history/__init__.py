@@ -1,1 +1,1 @@
-"""Checks whether the answers that clients got can come from one write-once ledger."""
+"""Checks that the responses that clients received are consistent with a single write-once ledger."""

@@ -1,4 +1,4 @@
-"""The checker: can a write-once ledger, replicated by one log, have given all the answers in a history?
+"""Checks that a client history is consistent with a write-once ledger replicated through one log.
 
 ``judge`` finds a violation if and only if no order of events is possible in which the ledger and the log give these
 answers. Tests compare it with a general search. A record that contradicts itself also counts as a violation.
@@ -37,7 +37,7 @@ from raftcoord.types import State, TxId
 
 @dataclass(frozen=True, slots=True)
 class Judgement:
-    """The violations, and how many operations and transactions were judged.
+    """The violations found, and the numbers of operations and transactions checked.
 
     An empty history is valid, but proves nothing.
     """
@@ -48,16 +48,15 @@ class Judgement:
 
     @property
     def valid(self) -> bool:
-        """Whether a write-once ledger can have given all answers."""
+        """Whether the history is consistent with a write-once ledger."""
         return not self.violations
 
 
 def judge(operations: Iterable[RecordedCall], *, unseen_resolves: bool, horizon_ms: int) -> Judgement:
-    """Judge a history, in any order. operations.py says which calls it must contain.
+    """Check a history, given in any order. operations.py lists the calls that it must contain.
 
-    ``unseen_resolves``: resolves may be missing, such as those of participants. Then an ABORTED needs no writer in the
-    history. ``horizon_ms``: the highest horizon of any node at the end (``horizon_ms`` in its ``node`` answer), or 0 if
-    there was none.
+    Set ``unseen_resolves`` if resolves, such as the participants', may be missing; an ABORTED then needs no writer in
+    the history. ``horizon_ms`` is the highest horizon that any node reports at the end, or 0 if none was set.
     """
     premises = Premises(unseen_resolves, horizon_ms)
     evidences: dict[TxId, Evidence] = {}
@@ -85,7 +84,7 @@ def judge(operations: Iterable[RecordedCall], *, unseen_resolves: bool, horizon_
 
 
 def _with_index(evidences: Iterable[Evidence]) -> list[tuple[TxId, RecordedCall]]:
-    """The calls that returned an index; of those with the decision's index one for each transaction."""
+    """Return the calls that reported a log index, keeping one call per transaction for the decision's index."""
     found: list[tuple[TxId, RecordedCall]] = []
     for e in evidences:
         if e.entry is not None:
@@ -122,7 +121,7 @@ def _falling_terms(evidences: Iterable[Evidence], p: Premises) -> Iterator[Histo
 
 _CALL: Final = 0
 _RETURN: Final = 1
-"""Calls come before returns at the same time, because they are concurrent."""
+"""Sort keys. At equal times, calls sort before returns, so that the operations count as concurrent."""
 
 Bound = tuple[float, int, int, int, RecordedCall, RecordedCall, Evidence]
 """(time, _CALL or _RETURN, a number to sort by, index, call, the call that returned the index, evidence).
@@ -133,7 +132,7 @@ is inferred at a return. At a call, it marks the last one that returned UNDECIDE
 
 
 def _bounds(evidences: Iterable[Evidence], p: Premises) -> list[Bound]:
-    """All bounds, sorted by time."""
+    """Return all bounds on the commit index, sorted by time."""
     found: list[Bound] = []
 
     def add(at: float, side: int, index: int, of: RecordedCall, answered: RecordedCall) -> None:
@@ -185,8 +184,10 @@ def _out_of_order(evidences: Iterable[Evidence], p: Premises) -> Iterator[Histor
 
 
 def _disorder(proof: Bound, committed: int, late: RecordedCall, answered: RecordedCall) -> HistoryViolation:
-    """``late`` was called after the return in ``proof``, but the index that ``answered`` returned was
-    committed before.
+    """Build an "out of order" violation.
+
+    ``late`` began after the call in ``proof`` returned, yet ``answered`` reports an index that was already committed
+    then.
     """
     _, _, _, _, by, by_answered, e = proof
     of = "" if e.txid == late.txid else f" of transaction {e.txid}"
@@ -214,4 +215,4 @@ LOG_RULES: Final[dict[str, LogRule]] = {
     "falling terms": _falling_terms,
     "out of order": _out_of_order,
 }
-"""The rules by kind of violation, for transactions that break none of the rules in rules.py."""
+"""Cross-transaction rules, keyed by violation kind. They apply to transactions that pass rules.py."""

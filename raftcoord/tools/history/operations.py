@@ -70,12 +70,12 @@ class RecordedCall:
     index: int = 0
 
     def complete(self, at: float, state: State, term: int = 0, index: int = 0) -> None:
-        """The call returned ``state`` at ``at``."""
+        """Record that the call returned ``state`` at time ``at``."""
         check(self.ending is Ending.OPEN, f"{self} has ended twice")
         self.ending, self.returned, self.state, self.term, self.index = Ending.ANSWERED, at, state, term, index
 
     def not_attempted(self, at: float) -> None:
-        """The call was refused at ``at``, and certainly has no effect."""
+        """Record that the call was rejected at time ``at`` without any effect."""
         check(self.ending is Ending.OPEN, f"{self} has ended twice")
         self.ending, self.returned = Ending.NOT_ATTEMPTED, at
 
@@ -86,14 +86,14 @@ class RecordedCall:
 
     @property
     def answer(self) -> str:
-        """The answer in words, or how the call ended without one."""
+        """The response as text, or how the call ended if there was no response."""
         if self.ending is not Ending.ANSWERED:
             return str(self.ending.value)
         return f"{self.state} at term {self.term} index {self.index}" if self.index else f"{self.state}"
 
 
 def flaw_of(call: RecordedCall) -> str:
-    """Why the record contradicts itself, as a clause that begins with a verb, or ""."""
+    """Describe an inconsistency in the record, as a clause that begins with a verb, or return ""."""
     if not call.called <= call.returned:  # this also finds NaN
         return "returned before it was called"
     if (call.proposed is None) is (call.kind is CallKind.DECIDE):

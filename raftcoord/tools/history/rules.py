@@ -1,4 +1,4 @@
-"""The rules for the answers about one transaction. An answer that breaks one cannot come from a write-once ledger.
+"""Per-transaction rules. A response that breaks one cannot come from a write-once ledger.
 
 The model. A transaction is undecided until one call writes COMMIT or ABORT, once. At some time the horizon may pass the
 transaction, decided or not; after that nothing is written. A decide writes the verdict that it proposes, a resolve
@@ -31,7 +31,7 @@ from typing import Final, NamedTuple
 from raftcoord.tools.history.operations import CallKind, Ending, RecordedCall, flaw_of
 from raftcoord.types import State, TxId, Verdict
 
-# Local names, because a look-up in an enum is slow, and ``add`` is called for every operation.
+# Module-level aliases, because enum lookups are slow and ``add`` runs for every operation.
 _COMMITTED: Final = State.COMMITTED
 _ABORTED: Final = State.ABORTED
 _UNDECIDED: Final = State.UNDECIDED
@@ -44,7 +44,7 @@ _COMMIT: Final = Verdict.COMMIT
 _ABORT: Final = Verdict.ABORT
 
 _NONE: Final[list[RecordedCall]] = []
-"""The empty list of most transactions. It is shared, and never changed."""
+"""A shared empty list that saves an allocation for most transactions. It must never be modified."""
 
 
 def _with(calls: list[RecordedCall], o: RecordedCall) -> list[RecordedCall]:
@@ -78,13 +78,13 @@ class Evidence:
     def __init__(self, txid: TxId) -> None:
         self.txid = txid
         self.committed: RecordedCall | None = None
-        """The first return of COMMITTED."""
+        """The first call to return COMMITTED."""
         self.aborted: RecordedCall | None = None
-        """The first return of ABORTED."""
+        """The first call to return ABORTED."""
         self.entry: RecordedCall | None = None
-        """A call that returned an outcome with its entry."""
+        """A call that returned an outcome with a log position."""
         self.other_entry: RecordedCall | None = None
-        """A call that returned an outcome with another entry."""
+        """A call that returned an outcome with a different log position than ``entry``."""
         self.undecided: RecordedCall | None = None
         """The last call that returned UNDECIDED."""
         self.undecided_high: RecordedCall | None = None
@@ -92,7 +92,7 @@ class Evidence:
         self.undecided_all = _NONE
         """All calls that returned UNDECIDED with an index."""
         self.forgotten: RecordedCall | None = None
-        """The first return of FORGOTTEN."""
+        """The first call to return FORGOTTEN."""
         self.forgotten_low: RecordedCall | None = None
         """The call that returned FORGOTTEN with the lowest index."""
         self.forgotten_all = _NONE
@@ -108,7 +108,7 @@ class Evidence:
 
     @property
     def outcome(self) -> RecordedCall | None:
-        """The first return of an outcome, or of COMMITTED if both were returned."""
+        """The first call to return an outcome. COMMITTED takes precedence if both outcomes were returned."""
         return self.committed or self.aborted
 
     def add(self, o: RecordedCall) -> None:
@@ -167,10 +167,10 @@ class Evidence:
 
 
 class Premises(NamedTuple):
-    """Facts that the history does not show.
+    """Assumptions that cannot be derived from the history.
 
-    ``unseen_resolves``: resolves may be missing in the history, and each can have written ABORT. ``horizon_ms``: the
-    highest horizon that was ever set, or 0 if there was none.
+    If ``unseen_resolves`` is true, an unrecorded resolve may have written any ABORT. ``horizon_ms`` is the highest
+    horizon ever set, or 0.
     """
 
     unseen_resolves: bool
@@ -178,9 +178,9 @@ class Premises(NamedTuple):
 
 
 class HistoryViolation(NamedTuple):
-    """Answers that a write-once ledger cannot have given.
+    """Responses that no write-once ledger could have given.
 
-    ``kind``: the broken rule. ``operations``: the contradicting calls.
+    ``kind`` names the broken rule, and ``operations`` holds the conflicting calls.
     """
 
     kind: str
@@ -213,7 +213,7 @@ def _two_entries(e: Evidence, p: Premises) -> Found:
 
 
 def first_writer(e: Evidence, p: Premises) -> tuple[RecordedCall | None, bool]:
-    """The first call that can have written the outcome, and whether an unseen resolve can have written it."""
+    """Return the first call that can have written the outcome, and whether an unseen resolve can have written it."""
     if e.committed is not None:
         return e.commit_by, False
     return e.abort_by, p.unseen_resolves
@@ -239,7 +239,7 @@ RULES: Final[dict[str, Rule]] = {
     "two entries": _two_entries,
     "outcome without a writer": _no_writer,
 }
-"""The rules by kind of violation. Only the first broken one is reported."""
+"""The rules, keyed by violation kind. Only the first broken rule is reported."""
 
 
 def _without_outcome(e: Evidence, p: Premises) -> Found:
@@ -321,11 +321,11 @@ ABSENCE_RULES: Final[dict[str, Rule]] = {
     "forgotten at an earlier entry": _forgotten_at_earlier_entry,
     "forgotten before undecided": _forgotten_before_undecided,
 }
-"""Further rules, for transactions with an answer UNDECIDED or FORGOTTEN."""
+"""Additional rules for transactions that were reported as UNDECIDED or FORGOTTEN."""
 
 
 def first_violation(e: Evidence, p: Premises) -> HistoryViolation | None:
-    """The first rule that the answers about a transaction break."""
+    """Return the first rule violation in a transaction's responses, or None."""
     for kind, rule in RULES.items():
         if (found := rule(e, p)) is not None:
             return HistoryViolation(kind, e.txid, *found)

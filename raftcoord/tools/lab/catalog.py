@@ -19,23 +19,21 @@ __all__ = ["PROTOCOLS", "CommitProtocol", "Costs", "Price"]
 
 Count = Callable[[int], int]
 MakeMachine = Callable[[Sites, str, bool], SiteMachine]
-"""See CommitProtocol.machine."""
+"""A factory for a site's state machine, with the arguments of ``CommitProtocol.machine``."""
 
 
 class Price(NamedTuple):
-    """The cost of one transaction with N participants, without faults. ``formula``: text for users; ``count``: the
-    function to compute it.
-    """
+    """One cost of a fault-free transaction with N participants. ``formula`` is displayed; ``count`` computes it."""
 
     formula: str
     count: Count
 
 
 class Costs(NamedTuple):
-    """The costs of one transaction according to the source. ``delays``: message delays until all participants know the
-    outcome, or None.
+    """The published costs of one transaction.
 
-    Where a paper counts messages only, the forced writes are the log records that the protocol needs.
+    ``delays`` is the number of message delays until all participants have the outcome, or None if unpublished. Where a
+    paper counts only messages, ``forced`` counts the log records that the protocol needs.
     """
 
     messages: Price
@@ -44,11 +42,14 @@ class Costs(NamedTuple):
 
 
 class CommitProtocol(NamedTuple):
-    """``about``: the module whose docstring names the source, the guarantees and their limits.
+    """A commit protocol that the lab can run.
 
-    ``tables``: one for each role, "coordinator" and "participant"; none for raftcoord's own code. ``make``: creates a
-    site that needs more than its table. ``commit``, ``abort``: the costs according to the source; in the abort, one
-    participant votes no.
+    Attributes:
+        about: The module whose docstring gives the protocol's source, guarantees and limits.
+        tables: Transition tables, keyed by role ("coordinator" and "participant"). Empty for raftcoord itself.
+        make: A factory for sites that need more than a table.
+        commit: The published costs of a commit.
+        abort: The published costs of an abort in which one participant votes no.
     """
 
     name: str
@@ -66,7 +67,7 @@ class CommitProtocol(NamedTuple):
         return not self.tables
 
     def machine(self, sites: Sites, me: str, can_commit: bool) -> SiteMachine:
-        """The machine for the site ``me``. ``can_commit``: its vote."""
+        """Create the state machine for site ``me``, which votes yes if ``can_commit`` is true."""
         if self.make is not None:
             return self.make(sites, me, can_commit)
         table = self.tables["coordinator" if me == sites.coordinator else "participant"]
@@ -145,7 +146,7 @@ PROTOCOLS: Final = {protocol.name: protocol for protocol in _ALL}
 
 
 def protocol_named(name: str) -> CommitProtocol:
-    """The protocol with that name in ``PROTOCOLS``, or the object ``module:attribute``.
+    """Look up a protocol in ``PROTOCOLS``, or import it if ``name`` has the form ``module:attribute``.
 
     Raises ConfigError if there is none.
     """
@@ -167,7 +168,7 @@ def protocol_named(name: str) -> CommitProtocol:
 
 
 def rules(protocol: CommitProtocol) -> dict[str, list[dict[str, str]]]:
-    """The tables of the protocol in words, by role."""
+    """Return the protocol's transition tables as readable text, keyed by role."""
     if protocol.is_own_code:
         rows = [(f"{phase.value}, {event.__name__}", move.value) for (phase, event), move in MOVES.items()]
         return {"coordinator": [{"when": when, "then": then} for when, then in rows]}
@@ -189,6 +190,6 @@ def _in_words(state: str, row: Transition) -> str:
 
 
 def about(protocol: CommitProtocol) -> list[str]:
-    """The paragraphs of the protocol's description."""
+    """Return the paragraphs of the protocol's description."""
     text = inspect.cleandoc(protocol.about.__doc__ or "")
     return [paragraph for paragraph in re.split(r"\n\s*\n", text) if paragraph]

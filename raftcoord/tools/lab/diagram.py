@@ -19,16 +19,16 @@ MOMENTS_MAX: Final = 90
 """The largest number of lines in a diagram."""
 
 _LANE: Final = 17
-"""The characters between two lanes of a text diagram."""
+"""Lane width in a text diagram (characters)."""
 _TIME: Final = 12
 _WIDTH_PX: Final = 790
-"""The width of the page (px). Each lane gets its share, within these limits:"""
+"""The page width (px), which is divided among the lanes within the limits of ``_LANE_PX``."""
 _LANE_PX: Final = (85, 150)
 _LEFT_PX: Final = 110
 _TOP_PX: Final = 34
 _STEP_PX: Final = 17
 _WAIT_S: Final = 0.05
-"""Longer waits are labelled (s)."""
+"""Gaps longer than this are labelled in the diagram (s)."""
 
 STYLE: Final = """
 .sequence { width: auto; height: auto; font: 12px system-ui, sans-serif; }
@@ -51,7 +51,7 @@ path, line { fill: none; }
 
 
 class SequenceDiagram:
-    """The diagram of ``transaction`` in ``course``."""
+    """The sequence diagram of one transaction in a recorded run."""
 
     def __init__(self, course: Course, transaction: str) -> None:
         self._course = course
@@ -73,14 +73,14 @@ class SequenceDiagram:
         self._lane_px = min(wide, max(narrow, (_WIDTH_PX - _LEFT_PX) // len(self.sites)))
 
     def at(self, at_s: float) -> str:
-        """A time as text, relative to the beginning of the transaction."""
+        """Format a time relative to the start of the transaction."""
         after_s = at_s - self._begin_s
         return f"{after_s * 1000:,.1f} ms" if abs(after_s) < 1 else f"{after_s:,.2f} s"
 
     # -- text ---------------------------------------------------------------------------------------------------------
 
     def text(self) -> list[str]:
-        """The diagram as text. A message is shown when it arrives; one that never arrives ends with an x."""
+        """Render the diagram as text. Messages appear at their arrival time, and lost ones end with an x."""
         arrived, changed, lost = range(3)  # the order of simultaneous events
         lines = [
             (letter.heard_s, arrived, self._arrow(letter))
@@ -100,7 +100,7 @@ class SequenceDiagram:
         return [head, *shown[:MOMENTS_MAX], *self.more(len(shown))]
 
     def more(self, moments: int) -> list[str]:
-        """A note about the lines that are not shown."""
+        """Return footnotes that count the omitted lines and messages."""
         found = []
         if moments > MOMENTS_MAX:
             found.append(f"later moments that are left out: {moments - MOMENTS_MAX}")
@@ -126,7 +126,7 @@ class SequenceDiagram:
     # -- SVG ----------------------------------------------------------------------------------------------------------
 
     def svg(self, *, alone: bool = False) -> Markup:
-        """The diagram as SVG. ``alone``: as a complete file, with its colours."""
+        """Render the diagram as SVG. With ``alone``, include the styles needed for a standalone file."""
         times = sorted({round(at_s, 5) for at_s in self._times()})[:MOMENTS_MAX]
         heights: dict[float, float] = {}
         waits: list[tuple[float, float]] = []
@@ -221,14 +221,14 @@ def _duration(seconds: float) -> str:
 
 
 def _head(x1: float, y1: float, x2: float, y2: float) -> str:
-    """The two strokes of an arrowhead."""
+    """Return the SVG path of an arrowhead."""
     angle = math.atan2(y2 - y1, x2 - x1)
     ends = [(x2 - 7 * math.cos(angle + turn), y2 - 7 * math.sin(angle + turn)) for turn in (0.45, -0.45)]
     return f"M{ends[0][0]:.1f} {ends[0][1]:.1f}L{x2:.1f} {y2:.1f}L{ends[1][0]:.1f} {ends[1][1]:.1f}"
 
 
 def _without_repetitions(letters: Sequence[Letter]) -> tuple[list[Letter], int]:
-    """For equal messages, the first that arrives and the first that does not, and the number of others."""
+    """Keep the first delivered and first lost copy of each message. Return them and the number dropped."""
     shown: dict[tuple[str, str, str, bool], Letter] = {}
     for letter in letters:
         shown.setdefault((letter.name, letter.sender, letter.to, letter.heard_s < math.inf), letter)
@@ -236,7 +236,7 @@ def _without_repetitions(letters: Sequence[Letter]) -> tuple[list[Letter], int]:
 
 
 def _changes(reached: Iterable[Reached]) -> list[Reached]:
-    """The states without entries that repeat the previous state of a site."""
+    """Return the state changes, dropping entries that repeat a site's previous state."""
     last: dict[str, str] = {}
     found = []
     for each in reached:

@@ -1,4 +1,4 @@
-"""The part of one site in one transaction, as a table: (state, event) -> what the site does.
+"""A site's state machine for one transaction, defined by a table: (state, event) -> transition.
 
 A site is always in some state. An event happens: a message, a timeout or a restart. If the table of the protocol has a
 row for that state and event, the site does what the row says. Otherwise nothing changes, because the message was late
@@ -31,7 +31,7 @@ INITIAL: Final = "initial"
 COMMITTED: Final = "committed"
 ABORTED: Final = "aborted"
 FORGOTTEN: Final = "forgotten"
-"""The last state of a coordinator, when no site will ask it again."""
+"""A coordinator's final state, reached when no site can still need the outcome."""
 
 VOTES_S: Final = 0.5
 """How long a coordinator waits for votes (s)."""
@@ -42,7 +42,7 @@ RETRY_S: Final = 0.5
 
 
 class Sites(NamedTuple):
-    """The sites that take part in a transaction. ``helpers``: sites that only replicated protocols have."""
+    """The sites that take part in a transaction. Only replicated protocols use ``helpers``."""
 
     coordinator: str
     participants: tuple[str, ...]
@@ -53,11 +53,11 @@ class Sites(NamedTuple):
 
 
 class Begin(NamedTuple):
-    """The application asks this coordinator to commit."""
+    """Event: the application requests a commit from this coordinator."""
 
 
 class Hear(NamedTuple):
-    """A message has arrived. ``body``: its content, if the protocol needs more than its name."""
+    """Event: a message has arrived. ``body`` is its optional payload."""
 
     name: str
     sender: str
@@ -65,11 +65,11 @@ class Hear(NamedTuple):
 
 
 class TimeIsUp(NamedTuple):
-    """The time of the last ``WaitFor`` has passed."""
+    """Event: the timer set by the last ``WaitFor`` has expired."""
 
 
 class ComeBack(NamedTuple):
-    """The site was down. ``record``: the last log record of this transaction."""
+    """Event: the site has restarted. ``record`` is the transaction's last log record."""
 
     record: Any
 
@@ -80,8 +80,10 @@ SiteEvent = Begin | Hear | TimeIsUp | ComeBack
 
 
 class WriteLog(NamedTuple):
-    """``forced``: the record is on disk before the next effect. Otherwise it reaches the disk later, unless the power
-    fails before that.
+    """Effect: append a log record.
+
+    A ``forced`` record is on disk before the next effect runs. Other records are flushed later, and a power cut can
+    lose them.
     """
 
     record: Any
@@ -89,13 +91,13 @@ class WriteLog(NamedTuple):
 
 
 class Become(NamedTuple):
-    """The site enters this state, which the judge can see."""
+    """Effect: enter ``state`` and record the change in the run's trace."""
 
     state: str
 
 
 class Tell(NamedTuple):
-    """Send a message."""
+    """Effect: send a message."""
 
     name: str
     to: str
@@ -103,7 +105,7 @@ class Tell(NamedTuple):
 
 
 class WaitFor(NamedTuple):
-    """Send ``TimeIsUp`` after that time (s), unless another ``WaitFor`` follows. 0: wait for nothing."""
+    """Effect: schedule ``TimeIsUp`` after ``seconds``, replacing any running timer. 0 cancels the timer."""
 
     seconds: float
 
@@ -112,10 +114,10 @@ SiteEffect = WriteLog | Become | Tell | WaitFor
 
 
 class SiteMachine(Protocol):
-    """The program of a site."""
+    """The interface of a site's state machine."""
 
     def handle(self, event: SiteEvent) -> list[SiteEffect]:
-        """The effects of ``event``, in order."""
+        """Return the effects of ``event``, in order."""
 
 
 # -- tables -------------------------------------------------------------------------------------------------------
@@ -137,7 +139,7 @@ class Whom(enum.Enum):
 
 
 class Says(NamedTuple):
-    """A message to a group of sites. ``awaits``: the message that each of them should answer with."""
+    """A message to a group of sites. ``awaits`` names the reply expected from each recipient."""
 
     name: str
     to: Whom
@@ -145,7 +147,7 @@ class Says(NamedTuple):
 
 
 class Transition(NamedTuple):
-    """The action of a site. ``log``: "", "lazy" or "forced"; ``waits_s``: how long it waits afterwards (s)."""
+    """One row of a transition table. ``log`` is "", "lazy" or "forced"; ``waits_s`` sets the next timeout (s)."""
 
     to: str
     says: Says | None = None
@@ -157,7 +159,7 @@ Transitions = Mapping[tuple[str, str], Transition]
 
 
 class TableMachine:
-    """A site that follows ``table``. ``can_commit``: its vote."""
+    """A state machine driven by a transition table. The site votes yes if ``can_commit`` is true."""
 
     def __init__(self, table: Transitions, sites: Sites, me: str, *, can_commit: bool = True) -> None:
         self.state = INITIAL
@@ -166,7 +168,7 @@ class TableMachine:
         self._me = me
         self._can_commit = can_commit
         self._said: dict[str, set[str]] = {}
-        """The senders of each message."""
+        """The senders seen so far, keyed by message name."""
         self._awaited: tuple[str, Collection[str]] = ("", ())
         self._timeouts = 0
         """The number of timeouts in this state."""
@@ -176,7 +178,7 @@ class TableMachine:
             case Begin():
                 return self.happens("start")
             case Hear("prepare", sender):
-                self._said.setdefault("yes", set()).add(sender)  # the sender of the request votes yes itself
+                self._said.setdefault("yes", set()).add(sender)  # a prepare request implies its sender's yes vote
                 return self.happens("can prepare" if self._can_commit else "cannot prepare", sender=sender)
             case Hear(name, sender):
                 self._said.setdefault(name, set()).add(sender)
@@ -194,7 +196,7 @@ class TableMachine:
         return (*(["my turn"] if mine else []), f"timeout {self._timeouts}", "timeout")
 
     def happens(self, *names: str, sender: str = "") -> list[SiteEffect]:
-        """Apply the row for the first of ``names`` that the table has.
+        """Apply the transition for the first event in ``names`` that has one in the current state.
 
         Then check whether all expected messages have arrived.
         """

@@ -36,7 +36,11 @@ _STYLE: Final = f"""
 
 @dataclass
 class LabFindings:
-    """``records`` and ``prices``: by name of the protocol. ``ended_early``: "Ctrl-C" or another reason, or ""."""
+    """The results of a lab session.
+
+    ``records`` and ``prices`` are keyed by protocol name. ``ended_early`` is the reason for an early stop, such as
+    "Ctrl-C", or "".
+    """
 
     protocols: Sequence[CommitProtocol]
     seeds: range
@@ -51,7 +55,7 @@ class LabFindings:
         return min((record.seeds for record in self.records.values()), default=0)
 
     def to_json(self) -> dict[str, Any]:
-        """The results as a JSON object."""
+        """Return the results as a JSON object."""
         return {
             "seeds": [self.seeds.start, self.seeds.stop],
             "seeds_run": self.seeds_run,
@@ -78,7 +82,7 @@ class LabFindings:
 
 
 def differences(findings: LabFindings) -> list[str]:
-    """The costs that differ from the protocol's paper."""
+    """Return the costs that differ from the protocol's paper."""
     return [
         f"{protocol.name}: {what} are {measured}, and the paper says {formula}, which is {paper}"
         for protocol in findings.protocols
@@ -105,7 +109,7 @@ _AFTER_S: Final = (0.1, 0.5, 1.0, 2.0, 5.0, 15.0)
 
 
 def rows(findings: LabFindings) -> list[list[str]]:
-    """The results of each protocol under the same faults, for the columns ``HEADS``."""
+    """Return one table row of fault results per protocol, matching ``HEADS``."""
     found = []
     for protocol in findings.protocols:
         record = findings.records[protocol.name]
@@ -120,7 +124,7 @@ COST_HEADS: Final = ("protocol", "messages", "forced writes", "delays", "message
 
 
 def cost_rows(findings: LabFindings) -> list[list[str]]:
-    """The costs for the columns ``COST_HEADS``, such as "4N = 16, measured 16"."""
+    """Return one table row of published and measured costs per protocol, matching ``COST_HEADS``."""
 
     def cell(formula: str, paper: int | None, measured: int | None) -> str:
         if paper is None:
@@ -135,7 +139,7 @@ def cost_rows(findings: LabFindings) -> list[list[str]]:
 
 
 def page(findings: LabFindings) -> str:
-    """The complete file."""
+    """Render the report as a complete HTML document."""
     kinds = ", ".join(findings.kinds) or "none"
     early = f", then {findings.ended_early}" if findings.ended_early else ""
     return document(
@@ -164,15 +168,11 @@ def page(findings: LabFindings) -> str:
 
 
 def _chart(title: str, unit: str, along: Sequence[str], lines: Mapping[str, Sequence[float]]) -> Markup:
-    """A line for each protocol, with its name at the end. Equal lines are drawn once, with all names. ``along``: the
-    labels of the x axis, one for each value.
-    """
+    """Plot one labelled line per protocol, merging identical lines. ``along`` holds the x-axis labels."""
     together: dict[tuple[float, ...], list[str]] = {}
     for name, values in lines.items():
         together.setdefault(tuple(round(value, 3) for value in values), []).append(name)
-    numbers = {
-        name: number for number, name in enumerate(PROTOCOLS)
-    }  # a protocol from outside the lab has the first colour
+    numbers = {name: number for number, name in enumerate(PROTOCOLS)}  # custom protocols use the first colour
     drawn = [PlotLine(", ".join(names), f"k{numbers.get(names[0], 0)}", at) for at, names in together.items()]
     places = [((number + 0.5) / len(along), text) for number, text in enumerate(along)]
     scale = linear(value for values in lines.values() for value in values)
@@ -233,14 +233,14 @@ def _protocol(findings: LabFindings, protocol: CommitProtocol) -> Iterable[Marku
 
 
 def seconds(value: float | None) -> str:
-    """A time as text, for a table."""
+    """Format a duration for a table cell."""
     if value is None:
         return "-"
     return "no end" if value == math.inf else f"{value:.2f} s"
 
 
 def _paragraph(text: str) -> Markup:
-    """A paragraph as HTML. Indented text is a list, with two or more spaces between each name and its description."""
+    """Render a paragraph as HTML. Indented text becomes a list, with names and descriptions split at two spaces."""
     if not text.startswith(" "):
         return element("p", " ".join(text.split()))
     items = re.split(r"^    (?=\S)", text, flags=re.MULTILINE)[1:]
@@ -251,7 +251,7 @@ def _paragraph(text: str) -> Markup:
 
 
 def story(fate: Fate) -> str:
-    """The result of a transaction in one or two sentences."""
+    """Summarise a transaction's result at each site in one line."""
     said: dict[str, list[str]] = {}
     for site, outcome in sorted(fate.outcomes.items()):
         said.setdefault(outcome, []).append(site)
@@ -266,7 +266,7 @@ def story(fate: Fate) -> str:
 
 
 def replay_command(name: str, seed: int, kinds: Iterable[str]) -> str:
-    """The command that repeats that run."""
+    """Return the command line that replays the given run."""
     given = list(kinds)
     option = "" if given == list(FAULTS) else f" --faults {','.join(given) or 'none'}"
     return f"raftcoord lab replay {name} {seed}{option}"

@@ -58,8 +58,10 @@ _SYNC_S: Final = 0.0005
 
 
 def play(protocol: CommitProtocol, scenario: Scenario, *, steady: bool = False, letters: bool = False) -> Course:
-    """Run the scenario. ``steady``: every message takes the same time, so that delays can be counted. ``letters``:
-    record every message.
+    """Run the scenario and return its trace.
+
+    With ``steady``, all messages have the same latency, so that message delays can be counted. With ``letters``, every
+    message is recorded.
     """
     if protocol.is_own_code:
         return play_own_code(scenario, steady=steady, letters=letters)
@@ -79,7 +81,7 @@ def play(protocol: CommitProtocol, scenario: Scenario, *, steady: bool = False, 
 
 
 class LabPremises:
-    """The sites of one run, with the methods of the simulator's World that faults need."""
+    """The sites of one run. Implements the part of the simulator's ``World`` interface that faults use."""
 
     def __init__(self, protocol: CommitProtocol, course: Course, *, steady: bool) -> None:
         scenario = course.scenario
@@ -96,15 +98,15 @@ class LabPremises:
         self.sites = {name: LabSite(self, name) for name in names}
 
     def rng(self, purpose: str) -> random.Random:
-        """A separate generator for each purpose."""
+        """Return an independent random generator for ``purpose``."""
         return Steady() if self._steady else random.Random(f"{self.course.scenario.seed}/lab {purpose}")
 
     def machine(self, site: str, transaction: str) -> SiteMachine:
-        """The part of that site in that transaction."""
+        """Create the state machine of ``site`` for ``transaction``."""
         return self._protocol.machine(self.course.scenario.sites, site, self._refused_by[transaction] != site)
 
     def begin(self, transaction: str) -> None:
-        """The application asks the coordinator for a commit, if it is up."""
+        """Deliver the application's commit request to the coordinator, if it is running."""
         site = self.sites[self.course.scenario.sites.coordinator]
         site.process.call(site.happens, transaction, Begin())
 
@@ -124,7 +126,7 @@ class LabPremises:
         self.sites[name].process.resume()
 
     def send(self, sender: str, transaction: str, effect: Tell) -> None:
-        """Send a message to another site. A message of a site to itself costs nothing."""
+        """Send a message. Messages from a site to itself bypass the network and are not counted."""
         there = self.sites[effect.to]
         heard = Hear(effect.name, sender, effect.body)
         if effect.to == sender:
@@ -132,7 +134,7 @@ class LabPremises:
             return
         letter = Letter(effect.name, transaction, sender, effect.to, self.loop.now)
         self.course.letters.append(letter)
-        # The process may be another one when the message arrives.
+        # Look up the process on arrival, because the site may have restarted by then.
         self.network.carry(sender, effect.to, lambda: there.process.call(there.hears, letter, heard))
 
 
@@ -150,7 +152,7 @@ class LabSite:
         self.start()
 
     def start(self) -> None:
-        """Start the process, which continues from the log."""
+        """Start the site's process and recover its transactions from the log."""
         loop = self.premises.loop
         self._lives += 1
         self.process = Process(loop, self.name)
@@ -165,19 +167,19 @@ class LabSite:
             self.process.call(self.happens, transaction, ComeBack(record))
 
     def hears(self, letter: Letter, heard: Hear) -> None:
-        """In the process of the site: a message has arrived."""
+        """Record a message's arrival time and dispatch it. Runs in the site's process."""
         letter.heard_s = self.premises.loop.now
         self.happens(letter.transaction, heard)
 
     def happens(self, transaction: str, event: SiteEvent) -> None:
-        """In the process of the site: an event for its part in that transaction."""
+        """Pass an event to the transaction's state machine. Runs in the site's process."""
         if transaction not in self._parts:
             self._parts[transaction] = _Part(self, transaction)
         self._parts[transaction].happens(event)
 
 
 class _ParticipantDisk:
-    """A disk as fast as that of a simulated participant of raftcoord, for a fair comparison."""
+    """A disk with the same latency as raftcoord's simulated participants have, for a fair comparison."""
 
     def __init__(self, loop: SimLoop, process: Process, rng: random.Random) -> None:
         self._loop = loop
@@ -196,14 +198,14 @@ class _ParticipantDisk:
 
 
 class _Part:
-    """The part of a site in one transaction: its machine, the remaining effects, and the events that wait for them."""
+    """Drives a site's state machine for one transaction, queueing events until earlier effects have finished."""
 
     def __init__(self, site: LabSite, transaction: str) -> None:
         self._site = site
         self._transaction = transaction
         self._machine = site.premises.machine(site.name, transaction)
         self._events: deque[tuple[SiteEvent, int]] = deque()
-        """The waiting events, each with the timer that was running."""
+        """Queued events, each with the timer number at its arrival."""
         self._effects: deque[SiteEffect] = deque()
         self._writes = False
         self._timer = 0
@@ -241,7 +243,7 @@ class _Part:
                     premises.loop.at(premises.loop.now + seconds, site.process, self._time_is_up, self._timer)
 
     def _write(self, record: Any) -> None:
-        """A forced record also writes all earlier ones to disk."""
+        """Append a forced record, which also flushes all earlier records."""
         self._site.log.append((self._transaction, record))
         self._site.synced = len(self._site.log)
 

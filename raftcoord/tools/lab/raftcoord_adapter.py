@@ -66,7 +66,7 @@ _WARM_UP: Final = LabTransaction("t0", 0.0, "")
 
 
 class _Watcher(Invariants):
-    """The checks of the simulator. It also records the states of participants for the judge."""
+    """The simulator's invariant checker, extended to record state changes and forced writes for the lab."""
 
     course: Course
     names: dict[TxId, str]
@@ -100,7 +100,7 @@ class _Watcher(Invariants):
             self.course.writes.append(ForcedWrite(self.world.loop.now - self.begin_s, machine, self.names[txid]))
 
     def reached(self, site: str, txid: TxId, state: str) -> None:
-        """A site has entered that state."""
+        """Record that ``site`` has entered ``state``."""
         self.course.reached.append(Reached(self.world.loop.now - self.begin_s, site, self.names[txid], state))
 
 
@@ -112,7 +112,7 @@ class _SteadyWorld(World):
 
 
 def play_own_code(scenario: Scenario, *, steady: bool = False, letters: bool = False) -> Course:
-    """As ``play``, for raftcoord. ``letters``: record the messages of the processes, which takes time."""
+    """Run the scenario on raftcoord itself, like ``play``. Recording messages (``letters``) slows the run down."""
     with apart(None) as root:
         return _play(scenario, root, steady, letters or steady)
 
@@ -207,9 +207,9 @@ def _begin(
 
 
 def _operations(number: int, *, refuses: bool) -> Payload:
-    """The payloads of each transaction.
+    """Return a participant's payload for transaction ``number``.
 
-    Each has a separate account, so that transactions do not wait for each other.
+    Each transaction uses its own account, so that transactions never wait for each other.
     """
     operation = {"op": "add", "key": ACCOUNTS[number - 1], "amount": 1}
     return [{**operation, "amount": -1_000_000, "min": 0} if refuses else operation]
@@ -230,15 +230,15 @@ _ANSWERS: Final = {"commit": "ack", "abort": "ack", "resolve": "outcome"}
 _FRAME_BYTES_MAX: Final = 1 << 30
 _APPEND: Final = 1
 _APPENDED: Final = 2
-"""The numbers of append_entries and next_node_idx (consensus/wire.py)."""
+"""Wire type codes of append_entries and next_node_idx (consensus/wire.py)."""
 
 
 class OwnLetters:
-    """Reads the messages about a transaction from the simulated ``network``, and records them for the lab.
+    """Decodes raftcoord's transaction messages on the simulated network, and records them for the lab.
 
-    It omits heartbeats and the client's messages, because in the other protocols the application runs at the
-    coordinator. It also omits completions, which nodes replicate later for many transactions at once. Messages held
-    back by a cut link count as lost. ``sites``: the site of each machine; ``names``: the names of the transactions.
+    Heartbeats are omitted. So are client messages, because in the other protocols the application runs at the
+    coordinator, and completions, which nodes replicate later in batches. Messages held by a partition count as lost.
+    ``sites`` maps machines to sites, and ``names`` maps txids to transaction names.
     """
 
     def __init__(self, network: Network, course: Course, sites: Mapping[str, str], names: Mapping[TxId, str]) -> None:
@@ -247,7 +247,7 @@ class OwnLetters:
         self._sites = sites
         self._names = names
         self._asked: dict[tuple[End, int], tuple[str, str]] = {}
-        """For each open request, its kind and transaction."""
+        """The method and transaction of each pending request."""
         self._entries: dict[int, str] = {}
         """The transaction that each log entry decides, by index."""
         self._appended: set[tuple[str, int]] = set()

@@ -1,4 +1,4 @@
-"""One run: its transactions, votes and faults, which are the same for every protocol, and the record of what happened.
+"""Scenarios (transactions, votes and faults, identical for every protocol) and the traces of their runs.
 
 Faults occur in the milliseconds in which a transaction is decided, because that is where protocols differ. Sites have
 the same names in all protocols: the coordinator c, the participants p1, p2, ..., and the helpers h1 and h2, which only
@@ -29,9 +29,9 @@ PARTICIPANTS: Final = (2, 5)
 
 TRANSACTIONS: Final = 4
 GAP_S: Final = 1.0
-"""The time between the beginnings of two transactions (s)."""
+"""Interval between transaction starts (s)."""
 DECIDING_S: Final = 0.006
-"""The time after its beginning in which a fault can hit a transaction (s). Most protocols need less than that."""
+"""Faults begin within this time after a transaction starts (s). Most protocols decide faster than this."""
 AWAY_S: Final = (0.5, 5.0)
 REFUSAL_RATE: Final = 0.15
 END_S: Final = 15.0
@@ -42,19 +42,19 @@ A participant that is in doubt then counts as in doubt indefinitely.
 
 
 STEADY_S: Final = 0.02
-"""For counting delays, a message always takes half of this time (s), and everything else almost nothing."""
+"""Latency setting for counting message delays (s). Each message takes half of it; other delays are negligible."""
 
 
 class Steady(random.Random):
     """A random generator that always returns the same value, so that every message takes the same time."""
 
     def random(self) -> float:
-        """Always 0.5."""
+        """Return 0.5."""
         return 0.5
 
 
 class LabTransaction(NamedTuple):
-    """``refused_by``: the participant that cannot commit it, or ""."""
+    """A scheduled transaction. ``refused_by`` names the participant that votes no, or is ""."""
 
     name: str
     at_s: float
@@ -62,7 +62,7 @@ class LabTransaction(NamedTuple):
 
 
 class Scenario(NamedTuple):
-    """One run. Times are in seconds from its beginning."""
+    """The sites, transactions and faults of one run. Times are in seconds from the start."""
 
     seed: int
     sites: Sites
@@ -81,7 +81,7 @@ DrawFault = Callable[[random.Random, Sites, Span], Fault]
 
 
 def _anybody(rng: random.Random, sites: Sites) -> str:
-    """Choose a site: in half of the cases the coordinator, whose faults have the largest effect."""
+    """Choose a site. Half the time this is the coordinator, whose faults have the largest effect."""
     return sites.coordinator if rng.random() < 0.5 else rng.choice([*sites.participants, *sites.helpers])
 
 
@@ -90,7 +90,7 @@ def _one(kind: str) -> DrawFault:
 
 
 def _split(rng: random.Random, sites: Sites, span: Span) -> Fault:
-    """Choose one side of a split network."""
+    """Return a network partition fault with randomly chosen sides."""
     everybody = [sites.coordinator, *sites.participants, *sites.helpers]
     return Fault(*span, "split", tuple(sorted(rng.sample(everybody, rng.randrange(1, len(everybody))))))
 
@@ -109,18 +109,18 @@ FAULTS: Final[dict[str, tuple[str, DrawFault]]] = {
         lambda rng, sites, span: Fault(*span, "slow", (), rng.choice((0.1, 0.4, 1.0))),
     ),
 }
-"""Kind -> (description, function that draws one)."""
+"""Each fault's description and random generator, keyed by kind."""
 
 
 def check_faults(kinds: Sequence[str]) -> None:
-    """Raise ConfigError unless each is a kind of fault of the lab."""
+    """Raise ConfigError if ``kinds`` contains a fault kind that the lab does not support."""
     unknown = [kind for kind in kinds if kind not in FAULTS]
     if unknown:
         raise ConfigError(f"the lab has no fault {unknown[0]!r}; choose from: {', '.join(FAULTS)}, or all, or none")
 
 
 def draw(seed: int, kinds: Sequence[str]) -> Scenario:
-    """The run for that seed, with one or two faults of these kinds."""
+    """Generate the scenario for ``seed``, with one or two faults of the given kinds."""
     rng = random.Random(f"{seed}/lab")
     sites = sites_of(rng.randint(*PARTICIPANTS))
     transactions = tuple(
@@ -135,18 +135,18 @@ def draw(seed: int, kinds: Sequence[str]) -> Scenario:
     for _ in range(rng.randint(1, 2) if kinds else 0):
         at_s = rng.choice(transactions).at_s + rng.uniform(0.0, DECIDING_S)
         fault = FAULTS[rng.choice(list(kinds))][1](rng, sites, (at_s, at_s + rng.uniform(*AWAY_S)))
-        if all(fault.kind != "outage" or other.kind != "outage" for other in faults):  # a minority may be lost, no more
+        if all(fault.kind != "outage" or other.kind != "outage" for other in faults):  # at most one permanent outage
             faults.append(fault)
     return Scenario(seed, sites, transactions, tuple(sorted(faults)))
 
 
 def sites_of(participants: int) -> Sites:
-    """The names of all sites for that number of participants."""
+    """Return the site names for the given number of participants."""
     return Sites(COORDINATOR, tuple(f"p{number}" for number in range(1, participants + 1)), HELPERS)
 
 
 def alone(participants: int, refused_by: str = "") -> Scenario:
-    """A run with one transaction and no faults."""
+    """Return a scenario with one transaction and no faults."""
     return Scenario(0, sites_of(participants), (LabTransaction("t1", 0.0, refused_by),), ())
 
 
@@ -155,7 +155,7 @@ def alone(participants: int, refused_by: str = "") -> Scenario:
 
 @dataclass(slots=True)
 class Letter:
-    """A message. ``heard_s``: when it arrived; infinite if it never did."""
+    """A recorded message. ``heard_s`` is its arrival time, or infinity if it was lost."""
 
     name: str
     transaction: str
@@ -167,7 +167,7 @@ class Letter:
 
 @dataclass(frozen=True, slots=True)
 class Reached:
-    """A site has entered another state of a transaction."""
+    """A site's state change in one transaction."""
 
     at_s: float
     site: str
@@ -177,7 +177,7 @@ class Reached:
 
 @dataclass(frozen=True, slots=True)
 class ForcedWrite:
-    """A site has waited for its disk."""
+    """A log write that a site had to wait for."""
 
     at_s: float
     site: str
@@ -186,7 +186,7 @@ class ForcedWrite:
 
 @dataclass(slots=True)
 class Absence:
-    """A site does nothing because it is down or suspended."""
+    """A period during which a site was down or suspended."""
 
     site: str
     since_s: float
@@ -203,9 +203,10 @@ class Remark:
 
 @dataclass(slots=True)
 class Course:
-    """Times are in seconds from the beginning of the scenario. ``cut_short``: why the run was ended early, or "".
+    """The trace of one run. Times are in seconds from the start of the scenario.
 
-    ``is_violated``: raftcoord's own code broke an invariant of the simulator.
+    ``cut_short`` is the reason for an early stop, or "". ``is_violated`` is true if raftcoord violated a simulator
+    invariant.
     """
 
     protocol: str
@@ -228,17 +229,17 @@ _STOPPED: Final = {
     "power": (2, "loses its power"),
     "outage": (3, "is lost permanently"),
 }
-"""For the faults that stop a site: how severe they are, and the remark.
+"""Severity and timeline text of each fault kind that stops a site.
 
-A stopped site is only hit by a more severe fault.
+Only a more severe fault affects a site that is already stopped.
 """
 
 
 class Trouble:
-    """Causes the faults of ``course`` in ``place``. ``begin_s``: the virtual time of its beginning.
+    """Injects a scenario's faults into ``place``, with times relative to the virtual time ``begin_s``.
 
-    ``machines``: the machines of each existing site. The first one is the site itself. The others are only on the same
-    side when the network is split.
+    ``machines`` lists each site's machines. The first is the site itself; the others only share its side of a network
+    partition.
     """
 
     def __init__(
@@ -249,7 +250,7 @@ class Trouble:
         self._machines = machines
         self._begin_s = begin_s
         self._stopped: dict[str, tuple[int, Absence]] = {}
-        """The sites that do nothing now, with the severity of the fault."""
+        """The fault severity and downtime record of each stopped site."""
         self._usual_s = place.network.latency_s
         for fault in course.scenario.faults:
             if fault.kind == "split" or machines.keys() >= set(fault.who):
@@ -305,7 +306,7 @@ class Trouble:
             self._place.kill(self._machines[site][0], power_cut=kind == "power")
 
     def _continue(self, site: str, kind: str) -> None:
-        """Unless another fault has stopped it in the meantime, or it continues already."""
+        """Resume or restart a site, unless it is already running or a more severe fault has stopped it."""
         severity, absence = self._stopped.get(site, (0, None))
         if absence is None or severity != _STOPPED[kind][0]:
             return
@@ -319,6 +320,6 @@ class Trouble:
         return here, [site for site in self._machines if site not in fault.who]
 
     def _links(self, here: Sequence[str], there: Sequence[str]) -> list[tuple[str, str]]:
-        """Both directions of every link between the machines of these sites."""
+        """Return both directions of every link between the two groups of sites."""
         ours, theirs = ([name for site in sites for name in self._machines[site]] for sites in (here, there))
         return [pair for a in ours for b in theirs for pair in ((a, b), (b, a))]

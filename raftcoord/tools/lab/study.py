@@ -25,16 +25,16 @@ from raftcoord.tools.lab.scenario import Course, Reached, alone, check_faults, d
 from raftcoord.tools.sim.pool import SEED_S_MAX, Ended, SeedJob, run_seeds
 
 HELD_UP_S: Final = 0.1
-"""A commit without faults takes a twentieth of this time (s)."""
+"""A participant in doubt for longer than this counts as held up (s). A fault-free commit takes about 5 ms."""
 
 _DECIDED: Final = (COMMITTED, ABORTED)
 
 
 class Fate(NamedTuple):
-    """The result of one transaction. ``outcomes``: the state of each site; ``in_doubt_s``: how long each participant
-    was in doubt.
+    """The result of one transaction.
 
-    ``refused_by``: the participant that could not commit it, or "".
+    ``outcomes`` holds each site's outcome, and ``in_doubt_s`` how long each participant was in doubt. ``refused_by``
+    names the participant that voted no, or is "".
     """
 
     transaction: str
@@ -56,12 +56,12 @@ class Fate(NamedTuple):
 
     @property
     def held_up_s(self) -> list[float]:
-        """The times of all participants that were held up (s)."""
+        """The in-doubt durations that exceed ``HELD_UP_S`` (s)."""
         return [each for each in self.in_doubt_s.values() if each > HELD_UP_S]
 
 
 class Ruling(NamedTuple):
-    """The judgement of one run."""
+    """The evaluated result of one run."""
 
     protocol: str
     seed: int
@@ -71,9 +71,7 @@ class Ruling(NamedTuple):
 
     @property
     def severity(self) -> tuple[int, int, float]:
-        """Number of contradictions, number of transactions with a participant in doubt indefinitely, longest time of
-        the others (s).
-        """
+        """A sort key: (contradictions, permanently blocked transactions, longest finite in-doubt time in s)."""
         held_up = [max(fate.held_up_s, default=0.0) for fate in self.fates]
         return (
             sum(fate.contradicted for fate in self.fates) + self.is_violated,
@@ -83,12 +81,12 @@ class Ruling(NamedTuple):
 
     @property
     def worst(self) -> Fate:
-        """The worst transaction."""
+        """A contradicted transaction if there is one, else the transaction that was in doubt longest."""
         return max(self.fates, key=lambda fate: (fate.contradicted, max(fate.held_up_s, default=0.0)))
 
 
 def judge(course: Course) -> Ruling:
-    """Judge each transaction of a run."""
+    """Evaluate each transaction of a run."""
     fates = []
     for transaction in course.scenario.transactions:
         reached = [each for each in course.reached if each.transaction == transaction.name]
@@ -99,7 +97,7 @@ def judge(course: Course) -> Ruling:
 
 
 def _outcomes(reached: Iterable[Reached]) -> dict[str, str]:
-    """The first outcome of each site. It counts, because the site may have reported it to others."""
+    """Return each site's first outcome, which is binding because the site may already have reported it."""
     found: dict[str, str] = {}
     for each in reached:
         if each.state in _DECIDED:
@@ -108,7 +106,7 @@ def _outcomes(reached: Iterable[Reached]) -> dict[str, str]:
 
 
 def _in_doubt_s(course: Course, site: str, reached: Iterable[Reached]) -> float:
-    """The time from the vote to the outcome (s)."""
+    """Return the seconds between a site's vote and its outcome, excluding the site's own downtime."""
     since_s, until_s = math.inf, math.inf
     for each in reached:
         if each.site != site or each.state in (INITIAL, FORGOTTEN):
@@ -131,9 +129,7 @@ def _in_doubt_s(course: Course, site: str, reached: Iterable[Reached]) -> float:
 
 @dataclass
 class Record:
-    """The results of one protocol. All numbers count transactions, except ``held_up_s``, which has one time for each
-    participant.
-    """
+    """One protocol's results, aggregated over seeds. ``held_up_s`` has one duration per held-up participant."""
 
     protocol: str
     seeds: int = 0
@@ -148,7 +144,7 @@ class Record:
     worst: Ruling | None = None
 
     def add(self, ruling: Ruling) -> None:
-        """Count one more seed."""
+        """Add one run's result to the totals."""
         self.seeds += 1
         if ruling.cut_short:
             self.cut_short[ruling.seed] = ruling.cut_short
@@ -166,11 +162,11 @@ class Record:
         return self.held_up_s.count(math.inf)
 
     def held_up_s_at(self, percent: float) -> float | None:
-        """That percentile of the times for which participants were held up (s), including infinite ones, or None."""
+        """Return a percentile of ``held_up_s``, including infinite values, or None if the list is empty."""
         return percentile(self.held_up_s, percent) if self.held_up_s else None
 
     def to_json(self) -> dict[str, Any]:
-        """The results as a JSON object. An infinite or missing time is null."""
+        """Return the results as a JSON object. An infinite or missing time is null."""
         times = {f"held_up_s_p{percent}": self.held_up_s_at(percent) for percent in (50, 99)}
         return {
             "protocol": self.protocol,
@@ -187,7 +183,7 @@ class Record:
 
 
 def _badness(ruling: Ruling) -> tuple[float, ...]:
-    """The order of runs. Among equally bad ones, the run with the fewest participants is the easiest to follow."""
+    """Return a sort key for finding the worst run. Ties favour fewer participants, which are easier to follow."""
     contradicted, for_ever, longest_s = ruling.severity
     participants = max((len(fate.in_doubt_s) for fate in ruling.fates), default=0)
     return (contradicted, for_ever, -participants, longest_s, -ruling.seed)
@@ -201,15 +197,14 @@ def study(
     workers: int | None = None,
     run_s_max: float = SEED_S_MAX,
 ) -> Iterator[list[Ruling]]:
-    """Yields the judgements of all protocols for each seed. Raises ConfigError before the first run.
+    """Run all protocols on each seed, and yield one list of results per seed.
 
-    So all protocols have run the same seeds at any time, also after an early end. A run that takes too long or raises
-    an exception is counted, and does not hold up the others.
-
-    ``workers``: number of processes, one per core if None. ``run_s_max``: longest wall time of one run (s).
+    Grouping by seed keeps the protocols comparable after an early stop. A run that raises or exceeds ``run_s_max``
+    seconds is recorded and does not block the others. ``workers`` is the number of processes (default: one per core).
+    Raises ConfigError before the first run if the arguments are invalid.
     """
     check_faults(kinds)
-    # Each run has the number of its seed, times the number of protocols, plus that of its protocol.
+    # Run number = seed * number of protocols + protocol index.
     runs = range(seeds.start * len(protocols), seeds.stop * len(protocols))
     job = SeedJob(partial(_run, protocols, kinds), "the lab")
     return _by_seed(protocols, run_seeds(job, runs, workers=workers, seed_s_max=run_s_max))
@@ -224,7 +219,7 @@ def _run(protocols: Sequence[str], kinds: Sequence[str], run: int) -> Ruling:
 
 
 def _by_seed(protocols: Sequence[str], ended: Iterator[Ended]) -> Iterator[list[Ruling]]:
-    """The judgements of a seed, once they are complete."""
+    """Yield each seed's results once every protocol has finished that seed."""
     found: dict[int, list[Ruling]] = {}
     with closing(ended):  # type: ignore[type-var]
         for run, result, failure in ended:
@@ -236,7 +231,7 @@ def _by_seed(protocols: Sequence[str], ended: Iterator[Ended]) -> Iterator[list[
 
 
 def _read(protocol: str, seed: int, fates: list[Any], cut_short: str, is_violated: bool) -> Ruling:
-    """Read a judgement from the JSON of another process."""
+    """Rebuild a run's result from the JSON sent by a worker."""
     return Ruling(protocol, seed, tuple(Fate(*fate) for fate in fates), cut_short, is_violated)
 
 
@@ -253,9 +248,7 @@ _SAMPLES_OWN: Final = 5
 
 
 class Bill(NamedTuple):
-    """The costs of one transaction. ``delays``: message delays from the first message until the last participant knows
-    the outcome.
-    """
+    """The measured costs of one transaction. ``delays`` counts message delays until all participants have decided."""
 
     messages: int
     forced: int
@@ -263,7 +256,7 @@ class Bill(NamedTuple):
 
 
 def bill(protocol: CommitProtocol, participants: int = COUNTED, *, refused: bool = False) -> Bill | None:
-    """Count the costs in a run in which each message takes the same time. ``refused``: one participant votes no.
+    """Count a transaction's costs at constant message latency. With ``refused``, one participant votes no.
 
     Returns None if a participant never gets an outcome.
     """
@@ -278,9 +271,7 @@ def bill(protocol: CommitProtocol, participants: int = COUNTED, *, refused: bool
 
 
 def latency_ms(protocol: CommitProtocol, participants: int) -> float:
-    """The median time (ms) from the first message until the last participant knows the outcome; NaN if
-    one never does.
-    """
+    """Return the median time until all participants have the outcome (ms), or NaN if one never receives it."""
     found: list[float] = []
     while len(found) < (_SAMPLES_OWN if protocol.is_own_code else _SAMPLES):
         took_s = _took_s(play(protocol, alone(participants)._replace(seed=len(found)), letters=True))
@@ -306,7 +297,7 @@ def _took_s(course: Course) -> float:
 class Prices(NamedTuple):
     """The measured costs of one protocol.
 
-    ``latency_ms``: one value for each of ``SIZES``. None: the run did not end.
+    ``latency_ms`` has one value per entry of ``SIZES``. None marks a run that did not finish.
     """
 
     commit: Bill | None
@@ -326,7 +317,7 @@ def measure(protocols: Sequence[str], workers: int | None = None) -> dict[str, P
 
 
 _EACH: Final = 2 + len(SIZES)
-"""The measurements of each protocol: a commit, an abort, and the latencies."""
+"""The number of measurements per protocol: one commit, one abort, and one latency per size."""
 
 
 def _measured(protocols: Sequence[str], run: int) -> Bill | float | None:
@@ -339,7 +330,7 @@ def _measured(protocols: Sequence[str], run: int) -> Bill | float | None:
 
 
 def costs(protocol: CommitProtocol, prices: Prices) -> list[tuple[str, str, int | None, int | None]]:
-    """Rows of (quantity, formula in the source, its value for ``COUNTED`` participants, measured value)."""
+    """Return rows of (quantity, published formula, its value for ``COUNTED`` participants, measured value)."""
     found: list[tuple[str, str, int | None, int | None]] = []
     for said, counted, of in ((protocol.commit, prices.commit, ""), (protocol.abort, prices.abort, " of an abort")):
         for what, price, measured in (

@@ -1,7 +1,7 @@
 """The deterministic simulator runs the real code with a virtual clock, a simulated network and simulated disks.
 
-``Simulation(seed, Settings(...)).run()`` returns a ``Report``. If the run broke a promise,
-``Report.violation`` says which.
+``Simulation(seed, Settings(...)).run()`` returns a ``Report``. If the run violated an invariant, ``Report.violation``
+describes the violation.
 """
 
 from raftcoord.tools.sim.simulation import Report, Settings, Simulation

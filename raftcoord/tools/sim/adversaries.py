@@ -22,13 +22,13 @@ _EVERY_S: Final = 0.001
 
 
 class Adversary:
-    """Calls ``step`` every millisecond until ``until`` (virtual time, s).
+    """Base class for adversaries. Calls ``step`` every millisecond until the virtual time ``until`` (s).
 
-    Call ``done`` when the adversary has succeeded.
+    Subclasses call ``done`` once they have produced their target scenario.
     """
 
     step: Callable[[], None]
-    """Inspects the cluster and acts when the time has come. It may set another method as the next step."""
+    """The current stage: a method that inspects the cluster, acts if it can, and may install the next stage."""
 
     def __init__(self, world: World, rng: random.Random, until: float, done: Callable[[], None]) -> None:
         self.world = world
@@ -40,7 +40,7 @@ class Adversary:
         self._poll()
 
     def stop(self) -> None:
-        """Remove every delay."""
+        """Stop polling and release all held links."""
         self.until = 0.0
         for pair in sorted(self._held):
             self.release(pair)
@@ -56,22 +56,22 @@ class Adversary:
     # -- the nodes -----------------------------------------------------------------------------------------------------
 
     def replica(self, name: str) -> Group | None:
-        """The replicated state of that node; None if the node is down."""
+        """Return the node's replicated state, or None if the node is down."""
         machine = self.world.machines[name]
         return machine.consensus.group if machine.consensus is not None and machine.runs else None
 
     @property
     def leader(self) -> str:
-        """The name of a node that leads, or ""."""
+        """The name of a current leader, or "" if there is none."""
         replicas = {name: self.replica(name) for name in self.world.nodes}
         return next((name for name, replica in replicas.items() if replica and replica.raft.is_leader), "")
 
     def others(self, *names: str) -> list[str]:
-        """The names of all other nodes."""
+        """Return the names of all nodes except ``names``."""
         return [name for name in self.world.nodes if name not in names]
 
     def decide(self, name: str, count: int, gap_s: float) -> None:
-        """Have a client make ``count`` decisions at that node, one every ``gap_s`` seconds."""
+        """Start a client that sends ``count`` decisions to node ``name``, one every ``gap_s`` seconds."""
         process, client = self.world.client(f"adversary at {name}", at=name)
         process.spawn(self._decide(client, count, gap_s), "decide")
 
@@ -88,14 +88,14 @@ class Adversary:
     # -- links ---------------------------------------------------------------------------------------------------------
 
     def hold(self, *pairs: tuple[str, str]) -> None:
-        """Hold back all messages from the first to the second machine of each pair."""
+        """Hold back all messages on the given (source, destination) links."""
         for pair in pairs:
             if pair not in self._held:
                 self._held.add(pair)
                 self.network.clog(*pair)
 
     def release(self, *pairs: tuple[str, str]) -> None:
-        """Deliver them."""
+        """Resume delivery on the given (source, destination) links."""
         for pair in pairs:
             if pair in self._held:
                 self._held.discard(pair)
@@ -103,10 +103,10 @@ class Adversary:
 
 
 class LaggingVoter(Adversary):
-    """Cuts off a voter while a new node learns the log slowly and under load.
+    """Isolates a voter while a learner catches up slowly under load.
 
-    Entries on the new node must not count as if the voter had them. The new node votes as soon as it has caught up, so
-    it is delayed first, and the voter is cut off while the new node catches up.
+    The learner's entries must not count towards the quorum in place of the voter's. A learner becomes a voter as soon
+    as it has caught up, so the adversary first delays the learner and then isolates the voter during catch-up.
     """
 
     def __init__(self, world: World, rng: random.Random, until: float, done: Callable[[], None]) -> None:
@@ -114,7 +114,7 @@ class LaggingVoter(Adversary):
         super().__init__(world, rng, until, done)
 
     def _wait(self) -> None:
-        """Wait until there is a learner."""
+        """Once a learner exists, delay its messages and schedule the isolation of the voters."""
         leader = self.leader
         replica = self.replica(leader) if leader else None
         learner = None if replica is None or replica.members is None else replica.members.learner
@@ -151,11 +151,11 @@ class LaggingVoter(Adversary):
 
 
 _ACKNOWLEDGED_S: Final = 0.02
-"""The longest delay of the acknowledgement from "behind" to its new leader (s)."""
+"""Time allowed for the lagging node's acknowledgement to reach the new leader (s)."""
 
 
 class LateCopy(Adversary):
-    """See the module's head."""
+    """Delays a ledger copy until a new leader has replicated the same entries. The comment above lists the steps."""
 
     def __init__(self, world: World, rng: random.Random, until: float, done: Callable[[], None]) -> None:
         self._leader = ""
@@ -169,7 +169,7 @@ class LateCopy(Adversary):
         super().__init__(world, rng, until, done)
 
     def stop(self) -> None:
-        """Remove every delay."""
+        """Stop watching for the ledger copy and release all held links."""
         self._waits = False
         super().stop()
 
@@ -182,7 +182,7 @@ class LateCopy(Adversary):
             self._behind = self.rng.choice(self.others(leader))
             for name in self.others(self._behind):
                 self.hold((self._behind, name), (name, self._behind))
-            for end in list(self.network.ends):  # otherwise, messages on their way would arrive later
+            for end in list(self.network.ends):  # otherwise, in-flight messages would arrive later
                 if end.out.src == self._behind and end.out.dst in self.world.nodes:
                     self.network.break_connection(end)
             self.step = self._silence
@@ -236,7 +236,7 @@ class LateCopy(Adversary):
 
 
 class LateEntries(Adversary):
-    """Delays the entries of a deposed leader until its successor has sent other entries for the same places.
+    """Delays a deposed leader's entries until its successor has sent different entries for the same indexes.
 
     1  The leader's messages stop. It keeps appending entries, and the others elect a new leader.
     2  One node, "behind", has uncommitted entries of the new leader where the old leader has its own.
@@ -247,7 +247,7 @@ class LateEntries(Adversary):
         self._deposed = ""
         self._term = 0
         self._last = 0
-        """The last entry that the old leader has appended in its term."""
+        """Index of the last entry that the deposed leader appended in its term."""
         self.step = self._silence
         super().__init__(world, rng, until, done)
 

@@ -1,6 +1,4 @@
-"""The default participants of a simulation, which are banks, the transfers between them, and the audit of
-their total.
-"""
+"""The simulator's default workload: bank participants, transfers between them, and a total-balance audit."""
 
 from __future__ import annotations
 
@@ -21,7 +19,7 @@ OPENING: Final = 1_000
 
 
 def bank(directory: Path, env: Env, lock_waiters_max: int = limits.LOCK_WAITERS_MAX) -> Participant:
-    """The default participant."""
+    """Create the default participant, an SQLite bank with opening balances."""
     made = SqliteParticipant(
         directory / "bank.db", wall_ms=env.wall_ms, entropy=env.rng.randbytes, lock_waiters_max=lock_waiters_max
     )
@@ -30,19 +28,19 @@ def bank(directory: Path, env: Env, lock_waiters_max: int = limits.LOCK_WAITERS_
 
 
 def vault(directory: Path, env: Env) -> Participant:
-    """The default participant with several instances."""
+    """Create one instance of a bank whose instances share a database."""
     return SharedParticipant(directory / "vault.db", env, dict.fromkeys(ACCOUNTS, OPENING))
 
 
 def conserved(participants: Mapping[str, Participant]) -> str:
-    """Check that the banks hold the original total. Returns the error, or ""."""
+    """Check that the banks' total balance is unchanged. Return an error message, or "" on success."""
     banks = [made for made in participants.values() if isinstance(made, SqliteParticipant | SharedParticipant)]
     total, expected = sum(made.total() for made in banks), len(banks) * len(ACCOUNTS) * OPENING
     return "" if total == expected else f"the banks hold {total}, and had {expected}"
 
 
 def transfers(banks: Sequence[str], rng: random.Random) -> dict[str, Payload]:
-    """A transfer from one bank to the others that balances exactly. Some transfers are impossible."""
+    """Generate the payloads of a zero-sum transfer between banks. Some are deliberately invalid."""
     chosen = rng.sample(list(banks), k=min(len(banks), rng.choice((2, 2, 2, 3))))
     amount = rng.randrange(1, 60) * (len(chosen) - 1)
     least = {"min": 0} if rng.random() < 0.8 else {}
@@ -61,7 +59,7 @@ def transfers(banks: Sequence[str], rng: random.Random) -> dict[str, Payload]:
 
 
 def sharing(payloads: Mapping[str, Payload], banks: Sequence[str], rng: random.Random) -> dict[str, Payload]:
-    """A transfer that has one branch in common with ``payloads`` and the other at another bank; {} if there is none."""
+    """Generate a transfer that shares one branch with ``payloads`` and adds another bank, or {} if impossible."""
     plain = [name for name in payloads if name in banks and all(each.get("op") == "add" for each in payloads[name])]
     others = [bank for bank in banks if bank not in payloads]
     if not plain or not others:
@@ -71,7 +69,7 @@ def sharing(payloads: Mapping[str, Payload], banks: Sequence[str], rng: random.R
 
 
 def _adds(amount: int, rng: random.Random) -> list[dict[str, Any]]:
-    """Add ``amount`` to one account, or spread it over several, so that the branch needs several locks."""
+    """Return operations that add ``amount``, sometimes across several accounts so that they need several locks."""
     keys = rng.sample(ACCOUNTS, k=rng.choice((1, 1, 2, 3)))
     parts = [amount // len(keys)] * (len(keys) - 1)
     amounts = [*parts, amount - sum(parts)]

@@ -25,7 +25,7 @@ _T = TypeVar("_T")
 
 
 class _Greenlets:
-    """Two stacks in one thread. A switch takes less than a microsecond."""
+    """Switches between two stacks in one thread, using greenlets. A switch takes less than a microsecond."""
 
     def __init__(self, work: Callable[[], None]) -> None:
         made = import_module("greenlet")
@@ -33,17 +33,17 @@ class _Greenlets:
         self._inner = made.greenlet(work)
 
     def enter(self) -> None:
-        """Called by the loop: run ``work`` until it calls ``leave``."""
+        """Switch from the event loop to ``work``, and return when ``work`` calls ``leave``."""
         self._inner.parent = self._here()
         self._inner.switch()
 
     def leave(self) -> None:
-        """Called by ``work``: run the loop until it calls ``enter``."""
+        """Switch from ``work`` to the event loop, and return when the loop calls ``enter``."""
         self._inner.parent.switch()
 
 
 class _Threads:
-    """The same with a thread, for environments without greenlet.
+    """Thread-based fallback for environments without greenlet.
 
     On a busy machine, each switch waits for a processor.
     """
@@ -85,7 +85,7 @@ class Blocking:
         self._has_ended = False
 
     async def run(self) -> None:
-        """Run ``work`` to its end. Raises whatever ``work`` raises."""
+        """Run ``work`` to completion and propagate any exception that it raises."""
         try:
             while (wanted := self._hand_over()) is not None:
                 self._result = self._error = None
@@ -101,7 +101,7 @@ class Blocking:
                 self._sides.enter()
 
     def wait(self, wanted: Coroutine[Any, Any, _T]) -> _T:
-        """Called by ``work``: block until the loop has run ``wanted``, and return its result."""
+        """Block ``work`` until the event loop has run the coroutine ``wanted``, and return its result."""
         if not self._is_over:
             self._wanted = wanted
             self._sides.leave()
@@ -113,7 +113,7 @@ class Blocking:
         return cast("_T", self._result)
 
     def _hand_over(self) -> Coroutine[Any, Any, Any] | None:
-        """Run ``work`` until it blocks again. Returns the awaitable that it waits for, or None when it has finished."""
+        """Run ``work`` until it blocks again. Return the coroutine that it waits for, or None if it has finished."""
         self._wanted = None
         self._sides.enter()
         return self._wanted

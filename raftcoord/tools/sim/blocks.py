@@ -1,8 +1,7 @@
-"""Transaction blocks of living programs: ``raftcoord sim run --seeds 0:500 --settings
-raftcoord.tools.sim.blocks:settings``.
+"""Simulator settings for transaction blocks in programs that never crash.
 
-Nodes, participants and databases are restarted or stall, and no fault hits a program. So the checks of
-living_programs.py apply during the whole run.
+Run with ``raftcoord sim run --seeds 0:500 --settings raftcoord.tools.sim.blocks:settings``. Nodes, participants and
+databases restart or stall, but no fault targets a program, so the checks in living_programs.py apply throughout.
 """
 
 from __future__ import annotations

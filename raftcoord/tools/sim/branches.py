@@ -1,7 +1,6 @@
-"""Checks the promises about branches: COMMIT only after every durable yes vote, one outcome for all, and an
-answer for each.
+"""Branch invariants: COMMIT requires every durable yes vote, and all branches end with the same outcome.
 
-This part of invariants.py knows votes, participant replies and decisions. It knows nothing of Raft messages or terms.
+This layer of the invariant checker tracks votes, participant replies and decisions, but not Raft messages or terms.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from raftcoord.types import Payload, State, TxId, Verdict, Vote, VoteKind
 
 
 class Branches(SyncedDisks):
-    """The branches of all transactions. Calls ``on_violation`` once, with the first violation."""
+    """Tracks and checks the branches of all transactions. Calls ``on_violation`` once, with the first violation."""
 
     def __init__(
         self,
@@ -42,55 +41,47 @@ class Branches(SyncedDisks):
         damage.
         """
         self.untouched: set[TxId] = set()
-        """Transactions whose only caller received the answer that nothing had been attempted."""
+        """Transactions that were reported to their only caller as not attempted."""
         self.given_up: set[tuple[TxId, str]] = set()
-        """Called participants that their program will not commit. They may abort before the decision."""
+        """Participant calls that the program has abandoned. These branches may abort before the decision."""
         self.sagas = False
-        """Whether clients submit sagas.
-
-        The steps of a saga run one after the other, and none begins after the decision.
-        """
+        """Whether clients submit sagas. Saga steps run sequentially, and no step begins after the decision."""
         self.locking: frozenset[str] = frozenset()
         """Participants that lock the accounts in a payload from the yes vote until the outcome."""
         self.locks: dict[TxId, frozenset[str]] = {}
-        """The locks that each transaction names."""
+        """Requested lock names, keyed by txid."""
         self.program_with: Callable[[frozenset[str]], str] = lambda names: ""
-        """Returns the program that holds one of these locks, as far as the program can know, or ""."""
+        """Callback that describes a program holding one of the given locks and unaware of any loss, or returns ""."""
         self.forgotten: set[TxId] = set()
-        """Transactions for which a node has answered FORGOTTEN. They can never be decided again."""
+        """Transactions that a node has reported as FORGOTTEN. They must never be decided again."""
         self.reused: set[TxId] = set()
-        """Transactions that a careless client submitted twice with different payloads. A later vote is not the one that
-        counted.
-        """
+        """Txids that were submitted twice with different payloads. Their latest vote may not be the deciding one."""
         self.on_decided: Callable[[TxId, ModelDecision], None] = lambda txid, decided: None
         self.on_command: Callable[[Command], None] = lambda command: None
         """Called with each committed command."""
         self.databases: frozenset[str] = frozenset()
-        """The names of branches in databases.
-
-        ``is_carried_out(txid, name)`` returns whether that branch is committed there.
-        """
+        """Names of the database branches. ``is_carried_out(txid, name)`` reports whether such a branch committed."""
         self.is_carried_out: Callable[[TxId, str], bool] = lambda txid, name: False
         self._participants = frozenset(participants)
         self._asked: dict[TxId, set[str]] = {}
         self._asked_by: dict[TxId, str] = {}
-        """The node that asked for the votes of a submitted transaction.
+        """The node that sent each submitted transaction's prepare requests.
 
-        A program may repeat its call at another node.
+        Participant calls are not tracked, because a program may retry them at another node.
         """
         self._votes: dict[tuple[TxId, str], VoteKind] = {}
         self._willing: dict[tuple[TxId, str], list[Payload]] = {}
-        """Requests that a participant has not refused."""
+        """Payloads that received a yes or read-only vote, keyed by (txid, participant)."""
         self._doubts: dict[str, set[TxId]] = {name: set() for name in participants}
         self._unsure: dict[str, dict[TxId, Request]] = {name: {} for name in participants}
-        """The last outcome of each transaction that a participant received when its disk failed."""
+        """Commit and abort requests with an unknown effect after a disk failure, keyed by participant and txid."""
         self._keys: dict[tuple[TxId, str], set[str]] = {}
         self._ended: dict[tuple[TxId, str], Verdict] = {}
 
     # -- decisions ---------------------------------------------------------------------------------------------------
 
     def abort_names_all(self, name: str, command: Decide) -> None:
-        """An ABORT must name every participant that was asked: it may have prepared even if its vote never arrived."""
+        """Check that an ABORT lists every participant that may have prepared, even if its vote never arrived."""
         txid = command.txid
         if txid not in self.submitted or txid in self.reused or is_presumed(command.reason):
             return  # decided by a caller, not by the only coordinator
@@ -106,7 +97,7 @@ class Branches(SyncedDisks):
         )
 
     def check_complete(self, command: Command) -> None:
-        """A branch may be marked complete only when it is."""
+        """Check that a Complete command lists only branches that have actually committed."""
         if not isinstance(command, Complete):
             return
         for txid, branches in command.acks:
@@ -144,11 +135,10 @@ class Branches(SyncedDisks):
         self.on_decided(txid, made)
 
     def on_submitted(self, who: str, txid: TxId, payloads: Mapping[str, Payload]) -> None:
-        """A client submitted these payloads and received COMMITTED, so the participants must have prepared these
-        and no others.
+        """Check that the participants prepared exactly the payloads for which a client received COMMITTED.
 
-        A cluster that was founded without one of its nodes stores no digests with its decisions. A node of such a
-        cluster cannot always detect other payloads under the same txid.
+        The check is skipped while the cluster version is too old to store payload digests, as after a bootstrap with a
+        node missing. Such a cluster cannot always detect different payloads under the same txid.
         """
         if self.ledger_model[VersionModel].version < DIGESTS:
             return
@@ -165,7 +155,7 @@ class Branches(SyncedDisks):
     # -- participants ------------------------------------------------------------------------------------------------
 
     def on_asked(self, name: str, batch: Sequence[Request]) -> None:
-        """A participant has received these requests."""
+        """Record the prepare requests that participant ``name`` has received."""
         for request in batch:
             if isinstance(request, Prepare):
                 self._asked.setdefault(request.txid, set()).add(name)
@@ -173,7 +163,7 @@ class Branches(SyncedDisks):
                     self._in_turn(name, request.txid)
 
     def on_asking(self, node: str, txid: TxId, step: str, known: bool) -> None:
-        """A node asks a branch to prepare. ``known``: the node had already applied a decision."""
+        """Check a node's outgoing prepare request. ``known`` is true if the node has already applied a decision."""
         first = self._asked_by.setdefault(txid, node) if txid in self.submitted else node
         self.must(
             first == node or txid in self.reused,
@@ -185,7 +175,7 @@ class Branches(SyncedDisks):
             self.violate("in turn", f"{node} begins the step of {step} in a saga that it knows to be decided", txid)
 
     def _in_turn(self, name: str, txid: TxId) -> None:
-        """A saga step may begin only after all steps before it are complete."""
+        """Check that all earlier saga steps finished before the step at participant ``name`` begins."""
         steps = () if txid in self.reused else self.submitted.get(txid, ())
         before = steps[: steps.index(name)] if name in steps else ()
         for step in before:
@@ -193,11 +183,11 @@ class Branches(SyncedDisks):
             self.must(done, "in turn", f"{name} is to do its step, and {step} has not done the one before", txid)
 
     def on_failed_batch(self, name: str, batch: Sequence[Request]) -> None:
-        """The participant failed during these requests. Each of them may have taken effect."""
+        """Record that a participant failed during ``batch``, so each request may or may not have taken effect."""
         self._unsure[name].update({request.txid: request for request in batch if not isinstance(request, Prepare)})
 
     def on_answered(self, name: str, replies: Sequence[tuple[Request, Reply]], prepared: Collection[TxId]) -> None:
-        """A participant replies. Everything that it reports must be durable."""
+        """Check a participant's replies against the ledger and against its durable list of prepared branches."""
         if self.events.wanted:
             for request, reply in replies:
                 self.events.tell(BranchAnswered(name, request, reply))
@@ -242,11 +232,11 @@ class Branches(SyncedDisks):
             self.violate("nobody alone", f"{name} voted yes, received no outcome, and is no longer prepared", min(gone))
 
     def _is_past(self, txid: TxId, name: str) -> bool:
-        """Whether that branch was committed and forgotten before another program used the same txid."""
+        """Return whether the branch was committed and forgotten before another program reused its txid."""
         return self.model.state(txid) is State.FORGOTTEN and self._ended.get((txid, name)) is Verdict.COMMIT
 
     def _lock(self, name: str, txid: TxId, payload: Any) -> None:
-        """A yes vote locks its accounts until the outcome. No other yes vote may use them until then."""
+        """Check that no other prepared transaction at this participant holds an account in ``payload``."""
         keys = self._keys[txid, name] = {operation["key"] for operation in payload}
         for other in sorted(self._doubts[name]):
             shared = keys & self._keys.get((other, name), set()) if other != txid else set()
@@ -258,8 +248,7 @@ class Branches(SyncedDisks):
             )
 
     def _alone(self, name: str, txid: TxId) -> None:
-        """A transaction with locks may prepare only when no other program holds them and every earlier holder
-        has finished.
+        """Check that a transaction prepares only after all other holders of its locks have finished.
 
         A forgotten transaction holds no locks. With a retention of seconds, a slow clock can still let such a
         transaction prepare.
@@ -270,7 +259,7 @@ class Branches(SyncedDisks):
             self.must(not other, "isolated", f"{name} votes yes, which needs {', '.join(sorted(names))}; {other}", txid)
 
     def check_leases(self, command: Command) -> None:
-        """The lease of a transaction ends with this command, and never because time has passed."""
+        """Check that an Expire command never ends a transaction's lease, which must last until the decision."""
         for lease, _ in command.leases if isinstance(command, Expire) else ():
             txid = next((txid for txid in self.locks if str(txid) == lease), None)
             self.must(
@@ -281,7 +270,7 @@ class Branches(SyncedDisks):
             )
 
     def left_to_do(self, names: frozenset[str], but: TxId | None = None) -> str:
-        """Another transaction with one of these locks that some participant has prepared and not finished, or ""."""
+        """Describe a prepared transaction other than ``but`` that holds one of these locks, or return ""."""
         for bank, doubts in self._doubts.items():
             for txid in sorted(doubts - self.reused):
                 held = names & self.locks.get(txid, frozenset())
@@ -305,22 +294,19 @@ class Branches(SyncedDisks):
             self.must(good, "together", f"{name} aborted, and the ledger says {self.says(txid)}", txid)
 
     def says(self, txid: TxId) -> str:
-        """The decision in the ledger, in words."""
+        """Describe the ledger's decision for ``txid``, for use in violation messages."""
         known = self.model.decided.get(txid)
         return (
             "nothing" if known is None else f"{known.verdict.name} for {', '.join(sorted(known.branches)) or 'nobody'}"
         )
 
     def on_reuse(self, txid: TxId) -> None:
-        """Another program is about to submit a transaction under the same txid."""
+        """Record that another program is about to submit a transaction with the same txid."""
         self.reused.add(txid)
         self.untouched.discard(txid)
 
     def on_untouched(self, txid: TxId) -> None:
-        """The only client that can commit this transaction received the answer that nothing was attempted.
-
-        It must stay so.
-        """
+        """Record that the transaction was reported to its only client as not attempted, so it must never commit."""
         if txid not in self.reused:
             self.untouched.add(txid)
             known = self.model.decided.get(txid)
@@ -331,24 +317,22 @@ class Branches(SyncedDisks):
         self.violate("one outcome", "COMMIT, although its caller received the answer that nothing was attempted", txid)
 
     def in_doubt(self) -> dict[str, set[TxId]]:
-        """For each participant, the transactions that it has prepared and not finished."""
+        """Return the prepared but unfinished transactions, keyed by participant."""
         return {name: doubts for name, doubts in self._doubts.items() if doubts}
 
     def carried_out(self, txid: TxId, name: str) -> bool:
-        """Whether that participant has committed, even if it could not say so, or had nothing to commit."""
+        """Return whether the participant voted read-only or committed, even if its acknowledgement was lost."""
         if (txid, name) not in self._ended and isinstance(self._unsure.get(name, {}).get(txid), Commit):
             return self._votes.get((txid, name)) is VoteKind.YES and txid not in self._doubts[name]
         return self._votes.get((txid, name)) is VoteKind.READ_ONLY or self.ended(txid, name) is Verdict.COMMIT
 
     def ended(self, txid: TxId, name: str) -> Verdict | None:
-        """The outcome of that branch, if it has one."""
+        """Return the branch's outcome, or None if the branch has not finished."""
         return self._ended.get((txid, name))
 
 
 def _is_same(given: Payload, asked: Payload, token: int) -> bool:
-    """Whether a participant received the payload that was submitted, with the ``token`` of the transaction's
-    locks filled in.
-    """
+    """Return whether the received payload equals the submitted one, with the fencing ``token`` substituted."""
     if given == {"$lock": "token"}:
         return bool(asked == token > 0)
     if isinstance(given, dict):

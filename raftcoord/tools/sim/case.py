@@ -1,4 +1,4 @@
-"""Prepares a failed seed for the person who investigates it: the smallest plan that still fails, and its timeline."""
+"""Reduces a failing seed to a minimal fault plan and a timeline, for debugging."""
 
 from __future__ import annotations
 
@@ -23,8 +23,10 @@ _GIT_S_MAX: Final = 5.0
 
 @dataclass(frozen=True)
 class Case:
-    """``plan``: the smallest failing plan, out of ``drawn`` faults. ``replay``: the command that runs the
-    complete seed again.
+    """A minimised, reproducible invariant violation.
+
+    ``plan`` is the smallest failing subset of the ``drawn`` original faults. ``replay`` is the command line that reruns
+    the full seed.
     """
 
     seed: int
@@ -39,7 +41,7 @@ class Case:
     replay: str
 
     def to_json(self) -> dict[str, Any]:
-        """The case as a JSON object."""
+        """Return the case as a JSON object."""
         return {
             "seed": self.seed,
             "invariant": self.invariant,
@@ -54,9 +56,9 @@ class Case:
 
 
 def explain(seed: int, recipe: Recipe) -> Case:
-    """Run the seed again, shrink its plan and trace the result.
+    """Rerun a failing seed, shrink its fault plan and trace the result.
 
-    Raises RaftcoordError if the seed now keeps every promise.
+    Raises RaftcoordError if the violation does not reproduce.
     """
     with recipe.surroundings():
         shrunk = shrink(seed, recipe.made())
@@ -83,7 +85,7 @@ def explain(seed: int, recipe: Recipe) -> Case:
 
 
 def command(verb: str, what: str, recipe: Recipe, more: Sequence[str] = ()) -> str:
-    """The command line that runs that recipe."""
+    """Return the ``raftcoord sim`` command line that runs ``recipe``."""
     options: list[str] = []
     if recipe.nodes is not None:
         options += ["--nodes", str(recipe.nodes)]
@@ -99,7 +101,7 @@ def command(verb: str, what: str, recipe: Recipe, more: Sequence[str] = ()) -> s
 
 
 def built_from() -> str:
-    """The versions of raftcoord and Python, and the commit when it runs from a repository.
+    """Return the raftcoord and Python versions, plus the git commit when running from a checkout.
 
     A seed gives the same run only with the same code and Python.
     """
@@ -132,8 +134,9 @@ _SHORTEST_S: Final = 1.0
 
 @dataclass(frozen=True)
 class Shrunk:
-    """``settings`` and ``plan`` still cause ``violation``. ``drawn``: the original number of faults; ``runs``: the runs
-    that were needed.
+    """The result of shrinking: ``settings`` and ``plan`` still reproduce ``violation``.
+
+    ``drawn`` is the original number of faults, and ``runs`` is the number of simulations that shrinking took.
     """
 
     seed: int
@@ -145,13 +148,11 @@ class Shrunk:
 
 
 def shrink(seed: int, settings: Settings, *, runs_max: int = RUNS_MAX) -> Shrunk | None:
-    """Reduce a failing plan to the faults that are needed to break the same promise. None if the seed keeps
-    every promise.
+    """Reduce a failing plan to the faults needed to violate the same invariant. Return None if the seed passes.
 
-    It first removes all faults after the violation. Then it applies delta debugging (Zeller and Hildebrandt, 2002,
-    section 3): it leaves out a half, a quarter and so on, as long as the rest still fails. At last, it shortens the
-    simulation. The search is limited by ``runs_max``, the number of runs, and not by time, so the same case always
-    gives the same plan.
+    Faults after the violation are dropped first. Delta debugging (Zeller and Hildebrandt, 2002, section 3) then removes
+    halves, quarters and so on while the remainder still fails. Finally the duration is shortened. The search is bounded
+    by ``runs_max`` simulations rather than by time, so its result is deterministic.
     """
     return _Shrinking(seed, settings, runs_max).shrunk()
 
@@ -166,7 +167,7 @@ class _Shrinking:
         self._violation: Violation | None = None
         self._tried: dict[tuple[Fault, ...], bool] = {}
         self._other: tuple[tuple[Fault, ...], Violation] | None = None
-        """The smallest plan that broke another promise."""
+        """The smallest plan that violated a different invariant."""
 
     def shrunk(self) -> Shrunk | None:
         first = self._run(None)
@@ -201,7 +202,7 @@ class _Shrinking:
         return plan
 
     def _shorten(self, plan: tuple[Fault, ...], broken_s: float) -> None:
-        """Shorten the time for faults and clients if the plan still fails."""
+        """Reduce the simulation's duration if the plan still fails with the shorter one."""
         latest = max((fault.until for fault in plan), default=0.0)
         for end in (latest + _MARGIN_S, max(latest, broken_s) + _MARGIN_S):
             shorter = replace(self._settings, duration_s=max(_SHORTEST_S, round(end, 1)))
@@ -216,7 +217,7 @@ class _Shrinking:
             return False
         try:
             found = self._run(plan, settings).violation
-        except Exception:  # without that fault, the simulation itself fails, which is another case
+        except Exception:  # the reduced plan crashes the simulator, which is a different failure
             found = None
         same = found is not None and found.invariant == self._invariant
         if same:

@@ -1,10 +1,10 @@
-"""A simulated database server that handles prepared branches as PostgreSQL and MariaDB do, and nothing else.
+"""A minimal simulated database server that handles prepared transactions like PostgreSQL and MariaDB.
 
-It accepts exactly the statements that the dialects send (databases/postgresql, databases/mariadb). It has one table of
-marks and one number, to which each branch adds. Everything that it confirms is durable. It also reproduces the
-misleading answers of the real servers (database_kinds.py).
+It accepts exactly the statements that the dialects send (databases/postgresql, databases/mariadb). It stores a marker
+table and a single balance that every branch updates. Acknowledged writes are durable, except where database_kinds.py
+reproduces a real server's misleading responses.
 
-Whenever a branch ends, ``Effects`` (database_world.py) is called at that moment.
+Each commit and rollback is reported immediately to ``Effects`` (database_world.py).
 """
 
 from __future__ import annotations
@@ -23,26 +23,26 @@ if TYPE_CHECKING:
     from raftcoord.tools.sim.database_world import Effects
 
 _DELAY_S: Final = 0.001
-"""The longest delay of a statement to the server, or of the reply (s)."""
+"""Maximum one-way network delay between client and server (s)."""
 
 _NOTICED_S: Final = 0.1
 """The longest time until the server notices that a session has ended (s)."""
 
 UPDATE: Final = "UPDATE account SET amount = amount + "
-"""The statement with which a program changes the number."""
+"""Prefix of the statement that updates the balance."""
 
 READ: Final = "SELECT amount FROM account"
-"""The statement with which it reads the number."""
+"""The query that reads the balance."""
 
 
 Table = tuple[tuple[re.Pattern[str], Callable[..., Result]], ...]
-"""The handler of each statement, by the statement's first words."""
+"""Statement handlers, as (SQL pattern, handler) pairs."""
 
 
 class SimBranch:
-    """A transaction with a gid.
+    """A database transaction, identified by its gid.
 
-    ``owner``: the session that locks out all others; ``gone_at``: when that session ended.
+    ``owner`` is the session with exclusive access to the transaction, and ``gone_at`` is when that session ended.
     """
 
     def __init__(self, gid: str, owner: SimConnection | None) -> None:
@@ -65,7 +65,7 @@ class SimView(NamedTuple):
 
 
 class SimConnection:
-    """A connection of ``process`` to ``server``. ``by``: the kind of program that holds it."""
+    """A connection from ``process`` to ``server``. ``by`` is the client's role, such as "program" or "resolver"."""
 
     def __init__(self, server: SimServer, process: Process, by: str) -> None:
         self.server = server
@@ -76,7 +76,7 @@ class SimConnection:
         self.branch: SimBranch | None = None
         """The open transaction of this connection."""
         self.locks: set[str] = set()
-        """The names of its locks, which end with the session."""
+        """Named locks that this session holds. They are released when the session ends."""
         self.view: SimView | None = None
         """The snapshot that this connection reads from."""
         self._waiting: Any = None
@@ -93,7 +93,7 @@ class SimConnection:
         return await answer  # type: ignore[no-any-return]
 
     def answered(self, result: Result | SqlError) -> None:
-        """The reply of the server has arrived."""
+        """Deliver the server's response to the waiting caller."""
         answer, self._waiting = self._waiting, None
         if answer is None or answer.done():
             return
@@ -103,7 +103,7 @@ class SimConnection:
             answer.set_result(result)
 
     def lost(self) -> None:
-        """The connection was closed, by either side."""
+        """Mark the connection as closed and fail any pending statement."""
         self.open = False
         answer, self._waiting = self._waiting, None
         if answer is not None and not answer.done():
@@ -120,19 +120,19 @@ class SimConnection:
 
 
 class SimServer:
-    """See the module's head. ``epoch_ms``: the wall time when it was 0.0 s."""
+    """Base class of the simulated database servers. ``epoch_ms`` is the wall-clock time at virtual time zero."""
 
     kind: str
     """"postgresql" or "mariadb"."""
     statements: Table
-    """The statements that it accepts in addition to ``_COMMON``."""
+    """Dialect-specific statement handlers, which are tried before the common ones."""
 
     def __init__(self, loop: SimLoop, name: str, rng: random.Random, effects: Effects, epoch_ms: int) -> None:
         self.loop = loop
         self.name = name
         self.amount = 0
         self.marks: dict[str, float] = {owners.SINCE: -1.0}
-        """Each mark with the time when it was written (virtual s)."""
+        """The marker table: virtual write times (s), keyed by gid."""
         self.prepared: dict[str, SimBranch] = {}
         self.process = Process(loop, name)
         self.on_unlisted: Callable[[SimServer, str], None] = lambda server, gid: None
@@ -150,7 +150,7 @@ class SimServer:
         return self.process.alive
 
     def delay(self) -> float:
-        """The delay of the next message (s)."""
+        """Return a random network delay for the next message (s)."""
         return self.rng.random() * _DELAY_S
 
     def connect(self, process: Process, by: str) -> SimConnection:
@@ -161,7 +161,7 @@ class SimServer:
         self._connections[made] = None
         return made
 
-    # -- its life -------------------------------------------------------------------------------------------------
+    # -- lifecycle ------------------------------------------------------------------------------------------------
 
     def kill(self) -> None:
         """Kill the server. Unprepared transactions are rolled back, and all sessions end."""
@@ -172,22 +172,22 @@ class SimServer:
         self._connections.clear()
 
     def start(self) -> None:
-        """Start the server again. It lists the prepared branches."""
+        """Restart the server, which makes all prepared branches visible again."""
         if not self.runs:
             self.process = Process(self.loop, self.name)
             for branch in self.prepared.values():
                 branch.listed, branch.gone_at = True, float("-inf")
 
     def arm(self, passes: int, ends: Callable[[], None]) -> None:
-        """Call ``ends`` after that many more statements, before or after the last one is executed."""
+        """Schedule the fault ``ends`` to fire just before or after the statement that follows the next ``passes``."""
         self._armed = (passes, ends)
 
     def disarm(self) -> None:
-        """Cancel ``arm``."""
+        """Cancel the fault scheduled by ``arm``."""
         self._armed = None
 
     def left(self, connection: SimConnection) -> None:
-        """The client has closed the connection. A running server notices it soon."""
+        """Handle a client disconnect, which the server detects after a short random delay."""
         if connection in self._connections:
             when = self.loop.now + self.rng.random() * _NOTICED_S
             self.loop.at(when, self.process, self._noticed, connection)
@@ -206,10 +206,10 @@ class SimServer:
         elif branch.gid:
             self._effects.on_rollback(self, branch.gid, by)
 
-    # -- what is said to it ---------------------------------------------------------------------------------------
+    # -- statement execution --------------------------------------------------------------------------------------
 
     def receive(self, connection: SimConnection, statement: Statement) -> None:
-        """A statement arrives, together with those that precede it."""
+        """Execute a statement, after any that are pipelined ahead of it, and send the response."""
         if connection not in self._connections:
             return
         ends = self._ends_now()
@@ -233,11 +233,11 @@ class SimServer:
             self.process.call(self._answer, connection, result)
 
     def _answer(self, connection: SimConnection, result: Result | SqlError) -> None:
-        """Reply in the process of the client, whose code must outlive the server."""
+        """Schedule the response in the client's process, so that delivery survives a server crash."""
         self.loop.at(self.loop.now + self.delay(), connection.process, connection.answered, result)
 
     def _ends_now(self) -> Callable[[], None] | None:
-        """Call what ``arm`` has planned for this statement, if anything."""
+        """Count one statement and return the armed fault if it is now due, else None."""
         if self._armed is None:
             return None
         passes, ends = self._armed
@@ -251,7 +251,7 @@ class SimServer:
                 return carry_out(self, connection, *found.groups())
         raise NotImplementedError(f"the simulated {self.kind} cannot do: {sql}")
 
-    # -- both -----------------------------------------------------------------------------------------------------
+    # -- statements common to both dialects -----------------------------------------------------------------------
 
     def _work(self, connection: SimConnection, amount: str) -> Result:
         branch = self.begun(connection)
@@ -288,7 +288,7 @@ class SimServer:
         return done(0)
 
     def begun(self, connection: SimConnection) -> SimBranch:
-        """The open transaction of the connection, or a new one."""
+        """Return the connection's open transaction, beginning one if necessary."""
         if connection.branch is None:
             connection.branch = SimBranch("", connection)
         return connection.branch
@@ -303,7 +303,7 @@ class SimServer:
         return done(0)
 
     def revert(self, branch: SimBranch) -> None:
-        """The commit is lost: the branch is prepared again, as it was on disk."""
+        """Simulate a lost commit by returning the branch to the prepared state."""
         self.amount -= branch.amount
         if branch.marked is not None:
             self.marks.pop(branch.marked, None)
@@ -324,11 +324,11 @@ class SimServer:
         return done(0, "PREPARE TRANSACTION")
 
     def owner_rows(self) -> list[tuple[str]]:
-        """The cluster to which the marks belong."""
+        """Return the marker rows that identify the owning cluster."""
         return [(gid,) for gid in sorted(self.marks) if owners.FIRST <= gid < owners.LAST]
 
     def add_mark(self, connection: SimConnection, gid: str) -> Result:
-        """Write a mark outside of any branch."""
+        """Insert a marker outside any branch."""
         self.marks.setdefault(gid, self.loop.now)
         return done(1)
 
@@ -349,7 +349,7 @@ class SimServer:
         return rows([(mark,) for mark in found[int(skipped) :][:1]])
 
     def delete_marks(self, connection: SimConnection, first: str, last: str, limit: str | None = None) -> Result:
-        """Delete the marks from ``first`` up to but not including ``last``: the first ``limit`` of them, or all."""
+        """Delete up to ``limit`` markers (default: all) in the range [``first``, ``last``)."""
         gone = sorted(mark for mark in self.marks if first <= mark < last)[: None if limit is None else int(limit)]
         for mark in gone:
             del self.marks[mark]
@@ -357,17 +357,17 @@ class SimServer:
 
 
 def done(touched: int, tag: str | None = None) -> Result:
-    """The reply to a statement that returns no rows."""
+    """Build the result of a statement that returns no rows."""
     return Result([], tag, touched)
 
 
 def rows(found: list[Any]) -> Result:
-    """The reply to a query."""
+    """Build a query result from the given rows."""
     return Result(found, None, len(found))
 
 
 def table(*entries: tuple[str, Callable[..., Result]]) -> Table:
-    """The handlers of a server's statements, by the first words of the statement."""
+    """Compile (SQL pattern, handler) pairs into a dispatch table."""
     return tuple((re.compile(pattern, re.DOTALL), carry_out) for pattern, carry_out in entries)
 
 

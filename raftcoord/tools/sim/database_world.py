@@ -55,9 +55,9 @@ _Handed = tuple[list[HandedOutcome], asyncio.Future[list[TxId]]]
 
 
 class DatabaseWorld:
-    """The databases of ``world`` and the processes that use them. ``readers``: how many programs read both databases.
+    """The simulated databases and the processes that use them.
 
-    ``calls``: the payload for each participant that a program calls. ``joins``: see Settings.
+    ``calls`` generates the payloads for a program's participant calls. See ``Settings`` for ``readers`` and ``joins``.
     """
 
     def __init__(
@@ -81,7 +81,7 @@ class DatabaseWorld:
         self.outcomes: dict[str, int] = {}
         self._safety_s = self._rng.choice(_SAFETY_S)
         self.stopped = False
-        """Whether programs begin no more transactions."""
+        """Whether programs have stopped starting new transactions."""
         self._pauses: dict[str, tuple[int, float]] = {}
         self.effects.watch(self.servers)
         self.living = LivingPrograms(world.loop, invariants, self._safety_s == max(_SAFETY_S))
@@ -170,16 +170,16 @@ class DatabaseWorld:
     # -- faults ---------------------------------------------------------------------------------------------------
 
     def pause_later(self, name: str, passes: int, seconds: float) -> None:
-        """Suspend a program after that many more steps."""
+        """Suspend a program for ``seconds`` once it has passed ``passes`` more crash points."""
         self._pauses[name] = (passes, seconds)
 
     def away(self, name: str, seconds: float) -> None:
-        """Kill a server, a program or a resolver, and start it again later."""
+        """Kill a server, program or resolver, and restart it after ``seconds``."""
         if self.kill(name):
             self._world.loop.after(seconds, self.start_process, name)
 
     def still(self, name: str, seconds: float) -> None:
-        """Suspend such a process, and let it continue later."""
+        """Suspend a server, program or resolver for ``seconds``."""
         self.pause(name)
         self._world.loop.after(seconds, self.resume, name)
 
@@ -195,7 +195,7 @@ class DatabaseWorld:
         return True
 
     def pause(self, name: str) -> None:
-        """As SIGSTOP."""
+        """Suspend a process, like SIGSTOP."""
         if name in self.servers:
             self._world.log(name, "is silent")
             self.servers[name].process.paused = True
@@ -203,7 +203,7 @@ class DatabaseWorld:
             self._world.pause(name)
 
     def resume(self, name: str) -> None:
-        """As SIGCONT."""
+        """Resume a suspended process, like SIGCONT."""
         if name not in self.servers:
             if name in self._world.machines:
                 self._world.resume(name)
@@ -212,7 +212,7 @@ class DatabaseWorld:
             self.servers[name].process.resume()
 
     def point(self, process: Process, label: str) -> None:
-        """A program has reached the moment ``label``."""
+        """Kill or suspend a program at the crash point ``label`` if a fault is due there."""
         self._world.at_point(process, label)
         armed = self._pauses.get(process.name)
         if armed is None:
@@ -237,7 +237,7 @@ class DatabaseWorld:
                 self._world.set_clock(name, 0)
 
     def _unlisted(self, server: SimServer, gid: str) -> None:
-        """MariaDB has lost a branch. An operator restarts it, as the damage report advises."""
+        """Schedule a restart of a MariaDB server that has lost a branch, as the damage report advises."""
         self.effects.on_unlisted(server, gid)
         self._world.loop.after(_RESTART_S * (0.5 + self._rng.random()), self._restart, server.name)
 
@@ -245,10 +245,10 @@ class DatabaseWorld:
         self.kill(name)
         self._world.loop.after(0.2, self.start_process, name)
 
-    # -- the end --------------------------------------------------------------------------------------------------
+    # -- final checks ---------------------------------------------------------------------------------------------
 
     def unsettled(self) -> str:
-        """The first thing that is not finished yet, or ""."""
+        """Describe the first stopped server or still-prepared branch, or return "" if there is none."""
         for server in self.servers.values():
             if not server.runs:
                 return f"{server.name} does not run"
@@ -267,22 +267,20 @@ class DatabaseWorld:
         self.effects.audit()
 
     def read_together(self, program: str, shown: Mapping[str, int]) -> None:
-        """A program has read both databases in one snapshot, which must show each transaction completely
-        or not at all.
-        """
+        """Check that a cross-database snapshot shows each transaction completely or not at all."""
         what = f"a snapshot of {program} shows one side only: {dict(shown)}"
         self._invariants.must(sum(shown.values()) == 0, "together", what)
         outcome = "snapshot read" if shown else "snapshot not in time"
         self.outcomes[outcome] = self.outcomes.get(outcome, 0) + 1
 
     def counted(self, program: str, txid: TxId, outcome: str) -> None:
-        """A program has received the outcome of a transaction."""
+        """Log and count the transaction outcome that a program received."""
         self.effects.log(program, f"its transaction ends: {outcome}", txid)
         self.outcomes[f"block {outcome}"] = self.outcomes.get(f"block {outcome}", 0) + 1
 
     @property
     def states(self) -> dict[str, int]:
-        """The situations that occurred."""
+        """Coverage counters for the report."""
         return {
             "branches committed by a resolver": self.effects.by_resolver[Verdict.COMMIT],
             "branches rolled back by a resolver": self.effects.by_resolver[Verdict.ABORT],
@@ -291,7 +289,7 @@ class DatabaseWorld:
 
 
 class _Pollers:
-    """The threads of resolver/handoff.py as tasks. The sweep's stack carries out the outcomes between two sweeps."""
+    """Runs the polling threads of resolver/handoff.py as tasks. Polled outcomes are applied between sweeps."""
 
     def __init__(self, process: Process, client: AsyncClient, resource: Resource) -> None:
         self._process = process
@@ -301,7 +299,7 @@ class _Pollers:
         self._handed: asyncio.Queue[_Handed] = asyncio.Queue()
 
     async def next(self, until: float) -> _Handed | None:
-        """The next outcomes, with the future for those that get finished; None at ``until``."""
+        """Return the next batch of outcomes and a future for the finished txids, or None at the deadline ``until``."""
         for link in self._requests.nodes.links:
             if self._resource.takes_outcomes and link not in self._links:
                 self._links.append(link)
@@ -343,7 +341,7 @@ class Effects:
     def __init__(self, invariants: Invariants) -> None:
         self.unlisted: set[str] = set()
         self.read: set[TxId] = set()
-        """Transactions whose txid a program has read. The nodes decide those, whether they have one branch or two."""
+        """Transactions whose txid the program has read. These need a ledger decision even with a single branch."""
         self.by_resolver = {Verdict.COMMIT: 0, Verdict.ABORT: 0}
         self._invariants = invariants
         self._committed: set[tuple[TxId, str]] = set()
@@ -352,15 +350,15 @@ class Effects:
         self._rolled_back: set[tuple[TxId, str]] = set()
         self._aborted: set[TxId] = set()
         self._reported: set[tuple[TxId, str]] = set()
-        """The branches that programs have written and that were reported to them as committed."""
+        """Written branches whose transaction was reported to the program as committed."""
         self._servers: dict[str, SimServer] = {}
 
     def log(self, who: str, what: str, txid: TxId | None) -> None:
-        """Record an event of a branch of that transaction. ``who``: a server or a program."""
+        """Add an event from the server or program ``who`` to the transaction's timeline."""
         note(self._invariants.events, who, what, txid)
 
     def watch(self, servers: dict[str, SimServer]) -> None:
-        """Begin to check."""
+        """Register ``servers`` with the invariant checker and subscribe to decisions."""
         self._servers = servers
         self._invariants.databases = frozenset(servers)
         self._invariants.is_carried_out = lambda txid, name: (txid, name) in self._committed
@@ -373,14 +371,14 @@ class Effects:
         self._invariants.on_decided = decided
 
     def is_ours(self, gid: str) -> bool:
-        """Whether the gid belongs to this cluster."""
+        """Return whether the gid belongs to this cluster."""
         read = gids.parse(gid)
         return read is not None and read.cluster not in FOREIGN
 
-    # -- what the servers tell ------------------------------------------------------------------------------------
+    # -- server events --------------------------------------------------------------------------------------------
 
     def on_commit(self, server: SimServer, gid: str, by: str, *, prepared: bool) -> None:
-        """The branch was committed. ``prepared``: it had been prepared before."""
+        """Check a branch commit against the ledger. ``prepared`` is false for a one-phase commit."""
         read = gids.parse(gid)
         self.log(server.name, f"commits {gid} for a {by}", read and read.txid)
         must = self._invariants.must
@@ -400,7 +398,7 @@ class Effects:
         self._committed.add((txid, name))
 
     def on_rollback(self, server: SimServer, gid: str, by: str) -> None:
-        """The branch was rolled back. It may have been prepared or not."""
+        """Check the rollback of a prepared or unprepared branch against the ledger."""
         read = gids.parse(gid)
         self.log(server.name, f"rolls {gid} back for a {by}", read and read.txid)
         must, model = self._invariants.must, self._invariants.model
@@ -419,19 +417,19 @@ class Effects:
         self._rolled_back.add((txid, name))
 
     def on_reverted(self, server: SimServer, gid: str) -> None:
-        """The server was killed before its last commits were on disk, so the branch is prepared again."""
+        """Record that a crash lost an unflushed commit, which leaves the branch prepared."""
         read = gids.parse(gid)
         self.log(server.name, f"has lost its commit of {gid}, and lists it as prepared", read and read.txid)
         if read is not None:
             self._committed.discard((read.txid, str(read.branch)))
 
     def on_unlisted(self, server: SimServer, gid: str) -> None:
-        """A server has confirmed a statement and lost the branch."""
+        """Record that a server acknowledged a commit but lost track of the branch."""
         read = gids.parse(gid)
         self.log(server.name, f"answers OK, and has lost sight of {gid}", read and read.txid)
         self.unlisted.add(gid)
 
-    # -- what the ledger says -------------------------------------------------------------------------------------
+    # -- ledger and program events --------------------------------------------------------------------------------
 
     def _on_decided(self, txid: TxId, made: ModelDecision) -> None:
         if made.verdict is not Verdict.COMMIT:
@@ -445,30 +443,30 @@ class Effects:
             must(prepared, "votes first", f"COMMIT that names {name}, where it is not prepared", txid)
 
     def on_command(self, command: Command) -> None:
-        """A command was committed."""
+        """Check that the ledger records damage only for branches that a server really lost."""
         if isinstance(command, Heuristic) and command.branch in self._servers:
             lost = any(gid.endswith(f"{command.txid}.{command.branch}") for gid in self.unlisted)
             what = f"{command.branch} is recorded as damaged, but is not"
             self._invariants.must(lost, "complete", what, command.txid)
 
     def committed(self, txid: TxId, written: Iterable[str]) -> None:
-        """A program received COMMITTED for its transaction."""
+        """Record that a program received COMMITTED for the branches in ``written``."""
         self._reported.update((txid, name) for name in written)
 
     def finished(self, txid: TxId, names: Iterable[str]) -> None:
-        """A program's ``finish`` for these branches has succeeded."""
+        """Check that none of these branches is still prepared after a successful ``finish``."""
         for name in names:
             is_over = (txid, name) in self._committed or (txid, name) in self._rolled_back
             self._invariants.must(is_over, "complete", f"finish has succeeded, and {name} is still prepared", txid)
 
     def audit(self) -> None:
-        """At the end: check that databases and participants hold everything that programs received as committed."""
+        """Check, at the end of the run, that every branch reported as committed has actually committed."""
         for txid, name in sorted(self._reported - self._committed):
             what = f"a program received COMMITTED, and {name} does not have it"
             self._invariants.must(self._invariants.carried_out(txid, name), "together", what, txid)
 
     def aborted(self, txid: TxId) -> None:
-        """A program received Aborted."""
+        """Check that a transaction reported as aborted has no COMMIT decision."""
         self._aborted.add(txid)
         known = self._invariants.model.decided.get(txid)
         good = known is None or known.verdict is Verdict.ABORT

@@ -39,11 +39,10 @@ _ASKS_SYNCED: Final = "PRAGMA synchronous"
 
 
 def wal_end(wal: Path, known: tuple[bytes, int] = (b"", 0)) -> tuple[bytes, int]:
-    """Returns the salts of a write-ahead log and the end of its valid frames, or (b"", 0) if there is no log.
+    """Return a write-ahead log's salts and the end offset of its valid frames, or (b"", 0) if there is no log.
 
-    ``known``: the result of an earlier call for the same file, from which the search continues.
-
-    Source: "WAL-mode File Format", https://sqlite.org/walformat.html.
+    Pass an earlier result for the same file as ``known`` to resume the scan there. Source: "WAL-mode File Format",
+    https://sqlite.org/walformat.html.
     """
     try:
         file = os.open(wal, os.O_RDONLY | os.O_CLOEXEC)
@@ -66,7 +65,8 @@ def wal_end(wal: Path, known: tuple[bytes, int] = (b"", 0)) -> tuple[bytes, int]
 
 
 def _backfilled(directory: Path) -> int:
-    """The number of frames that a checkpoint has copied to node.db. The checkpoint syncs them before it copies them.
+    """Return the number of frames that a checkpoint has copied to node.db. The checkpoint syncs them before it copies
+    them.
 
     Source: nBackfill in the "WAL-index File Format", https://sqlite.org/walformat.html.
     """
@@ -75,12 +75,12 @@ def _backfilled(directory: Path) -> int:
 
 
 class SimJournalDisk(JournalDisk):
-    """The disk with the journal in ``directory``. ``point(label)`` marks a labelled moment; ``fails`` is an error for
-    the next call.
+    """A journal disk that tracks unsynced writes and can inject errors.
 
-    ``before``: the disk of a killed process whose files were copied there. Data that this process had not synced is
-    still not synced. ``_unsynced``: for each file number, the old content under each write that is not synced, the
-    oldest write first.
+    ``point(label)`` is called at each crash point. Setting ``fails`` makes the next write or sync fail.
+
+    ``before`` is the disk of the killed process whose files were copied to ``directory``; its unsynced writes stay
+    unsynced. ``_unsynced`` holds the bytes that each unsynced write replaced, oldest first, keyed by inode.
     """
 
     def __init__(self, directory: Path, before: SimJournalDisk | None = None) -> None:
@@ -94,7 +94,7 @@ class SimJournalDisk(JournalDisk):
                 self._unsynced[path.stat().st_ino] = before._unsynced.get(source.stat().st_ino, [])
 
     def write(self, descriptor: int, data: bytes, at: int) -> None:
-        """As JournalDisk.write. A write that fails has stored a random part."""
+        """Write ``data`` and remember the bytes it replaces. A failing write stores a random prefix."""
         file = self._unsynced.setdefault(os.fstat(descriptor).st_ino, [])
         file.append((at, os.pread(descriptor, len(data), at).ljust(len(data), b"\0")))
         if self.fails is not None and self.fails[1] < 0.5:
@@ -113,9 +113,7 @@ class SimJournalDisk(JournalDisk):
         raise OSError(code, os.strerror(code))
 
     def lose(self, copy: Path, rng: random.Random) -> None:
-        """Apply a power cut to ``copy``: each sector of the journal that was not synced has its new or its
-        old content.
-        """
+        """Simulate a power cut in ``copy`` by reverting a random subset of the unsynced journal sectors."""
         for path in _journal_in(self._directory):
             with (copy / path.name).open("r+b") as file:
                 for at, before in reversed(self._unsynced.get(path.stat().st_ino, [])):
@@ -131,9 +129,10 @@ def _journal_in(directory: Path) -> list[Path]:
 
 
 class SimDisk:
-    """The state of the disk during one life of a node. ``fault`` is called at each write and can make it fail.
+    """A node's disk state between two restarts.
 
-    ``before``: the disk of the previous life, if its files are there.
+    ``fault`` is called before each write and can make it fail. ``before`` is the disk from before the restart, if its
+    files survived.
     """
 
     def __init__(self, directory: Path, before: SimDisk | None = None) -> None:
@@ -149,12 +148,12 @@ class SimDisk:
         self.on_installed: Callable[[SnapshotInfo], None] = lambda info: None
 
     def about_to_commit(self, synced: bool) -> None:
-        """Called before each commit to node.db: record what is synced, unless this commit syncs as well."""
+        """Record the synced WAL position before the first unsynced commit to node.db."""
         if not synced and self.all_synced:
             self.synced, self.all_synced = wal_end(self.wal, self.synced), False
 
     def image(self, target: Path, rng: random.Random, *, power_cut: bool) -> None:
-        """The files for the next life: a copy of the directory, without the data that the power cut destroyed."""
+        """Copy the files to ``target`` for the next restart, dropping random unsynced data after a power cut."""
         _copy(self.directory, target)
         if power_cut:
             self.journal.lose(target, rng)
@@ -174,7 +173,7 @@ def _copy(source: Path, target: Path) -> None:
 
 
 def _cut(path: Path, synced: int, end: int, rng: random.Random) -> None:
-    """Choose how much of the unsynced end of a write-ahead log is lost: all, a part, or nothing."""
+    """Zero all, part or none of a write-ahead log's unsynced tail, at random."""
     kept = synced + rng.choice((0, rng.randrange(end - synced + 1), end - synced))
     with path.open("r+b") as wal:
         wal.seek(kept)
@@ -182,14 +181,14 @@ def _cut(path: Path, synced: int, end: int, rng: random.Random) -> None:
 
 
 def _syncs(connection: Any) -> bool:
-    """Whether a commit on this connection waits for the disk (PRAGMA synchronous FULL or higher)."""
+    """Return whether a commit on this connection waits for the disk (PRAGMA synchronous FULL or higher)."""
     return bool(connection.execute(_ASKS_SYNCED).fetchone()[0] >= 2)
 
 
 def image_of_participant(
     participant: Participant, source: Path, target: Path, rng: random.Random, *, power_cut: bool
 ) -> None:
-    """The files for the next life of a participant. After a power cut, data that SQLite had not synced is lost."""
+    """Copy a participant's files for its next restart, dropping random unsynced data after a power cut."""
     _copy(source, target)
     if power_cut and isinstance(participant, SqliteParticipant) and not _syncs(participant._file._db):
         for wal in sorted(target.glob("*-wal")):
@@ -208,7 +207,7 @@ class _FailingConnection:
         self._stored = stored
 
     def execute(self, statement: str, *arguments: Any) -> Any:
-        """As sqlite3.Connection.execute, until the statement that fails."""
+        """Execute the statement, or raise the injected error when it is due."""
         if statement in ("ROLLBACK", _ASKS_SYNCED):
             return self.connection.execute(statement, *arguments)
         self._left -= 1
@@ -234,7 +233,7 @@ class _ShortOfRoom:
         self._rng = rng
 
     def execute(self, statement: str, *arguments: Any) -> Any:
-        """As sqlite3.Connection.execute. A COMMIT can fail."""
+        """Execute the statement. A COMMIT may raise an injected disk error."""
         code = self._code() if statement == "COMMIT" else sqlite3.SQLITE_OK
         if code == sqlite3.SQLITE_OK or (code != sqlite3.SQLITE_FULL and self._rng.random() < 0.5):
             done = self._connection.execute(statement, *arguments)
@@ -249,8 +248,9 @@ class _ShortOfRoom:
 
 
 def fail_participant(participant: Participant | None, code: Callable[[], int], rng: random.Random) -> bool:
-    """Make each further commit of this participant fail with ``code()``, an SQLite result code. Only SQLITE_FULL
-    guarantees that nothing was stored. Returns False for a participant whose disk cannot fail.
+    """Make the participant's commits fail with the SQLite result code that ``code()`` returns.
+
+    Only SQLITE_FULL guarantees that nothing was stored. Return False if the participant has no simulated disk.
     """
     if not isinstance(participant, SqliteParticipant):
         return False
@@ -282,7 +282,7 @@ class SimNodeDb(NodeDb):
                 yield
             return
         with super()._committing(state, synced=synced):
-            is_synced = synced and _syncs(self._writer)  # what SQLite does, whatever the writer asked for
+            is_synced = synced and _syncs(self._writer)  # trust SQLite's setting, not only the argument
             self.disk.about_to_commit(is_synced)
             yield
         self.disk.all_synced |= is_synced
@@ -293,29 +293,29 @@ class SimNodeDb(NodeDb):
         self.disk.on_installed(info)
 
     def repair(self) -> None:
-        """Cancel a failure that has not happened yet."""
+        """Cancel any pending injected failure."""
         while isinstance(self._writer, _FailingConnection):
             self._writer = self._writer.connection
         self.disk.journal.fails = None
 
     def abandon(self) -> None:
-        """The process is dead: close the files without writing."""
+        """Close the files of a killed process without writing to them."""
         self._refusal = "its process is dead"
         with suppress(sqlite3.Error, OSError):
             self._parts.close()
 
     def fail(self, rng: random.Random, code: int) -> None:
-        """Make the next write fail at some point. A write that fails at its end may be stored or not."""
+        """Make the next write fail at a random point. If it fails at COMMIT, it may still have been stored."""
         self._writer = _FailingConnection(self._writer, rng.randrange(6), code, stored=rng.random() < 0.5)  # type: ignore[assignment]
         self.disk.journal.fails = (errno.ENOSPC if code == sqlite3.SQLITE_FULL else errno.EIO, rng.random())
 
 
 class SimRunner(Runner):
-    """Runs the writes of a node as its sync thread does: later, in order, one at a time.
+    """Runs a node's disk writes as the sync thread does: deferred, in order and one at a time.
 
-    ``sync_s``: the usual duration of a sync (s). ``point(label)`` marks a labelled moment at which the process can be
-    killed. ``quick_share``: the probability that the disk is fast. Then small writes run in the event loop and take no
-    time, unless a fault has raised ``sync_s``.
+    ``sync_s`` is the typical sync duration (s), and ``point(label)`` is called at each crash point. With probability
+    ``quick_share`` the disk is fast: small writes then run instantly in the event loop, unless a fault raises
+    ``sync_s``.
     """
 
     def __init__(
@@ -344,7 +344,7 @@ class SimRunner(Runner):
         return self.sync_s <= self._quick_s
 
     def timed(self, sync: Callable[[], Any]) -> Any:
-        if not self.is_quick:  # ``_work`` marks the moments
+        if not self.is_quick:  # ``_work`` already calls the crash points
             return sync()
         self._point("before-sync")
         result = sync()

@@ -24,16 +24,14 @@ See = Callable[[float, str, object], None]
 
 @dataclass(frozen=True, slots=True)
 class Began:
-    """The simulation is set up. ``root``: the directory of all its files."""
+    """Emitted once the simulation is set up. ``root`` is its working directory."""
 
     root: str
 
 
 @dataclass(frozen=True, slots=True)
 class Noted:
-    """``who`` did ``what``, or it happened to ``who``. ``aloud``: it concerns the whole cluster, such as a
-    fault or a start.
-    """
+    """A free-text timeline entry about ``who``. ``aloud`` marks cluster-wide events, such as faults and starts."""
 
     who: str
     what: str
@@ -43,7 +41,7 @@ class Noted:
 
 @dataclass(frozen=True, slots=True)
 class Logged:
-    """A log line of the product, level INFO or higher."""
+    """A raftcoord log record of level INFO or higher."""
 
     level: int
     message: str
@@ -59,7 +57,7 @@ class Born:
 
 @dataclass(frozen=True, slots=True)
 class AtNode:
-    """An event of that node."""
+    """A telemetry event together with the node that emitted it."""
 
     node: str
     event: object
@@ -67,7 +65,7 @@ class AtNode:
 
 @dataclass(frozen=True, slots=True)
 class EntryCommitted:
-    """A log entry is committed. Reported once, by the first node that knows it."""
+    """Emitted once per log entry, when the first node marks it as committed."""
 
     index: int
     term: int
@@ -85,7 +83,7 @@ class OutcomeMade:
 
 @dataclass(frozen=True, slots=True)
 class BranchAnswered:
-    """A participant replies to a request."""
+    """Emitted when a participant replies to a request."""
 
     participant: str
     request: Request
@@ -93,12 +91,12 @@ class BranchAnswered:
 
 
 def observers() -> Observers:
-    """The observers of one simulation. However long an observer takes, no virtual time passes."""
+    """Create the observer registry for a simulation. Observers consume no virtual time."""
     return Observers(lambda: 0.0)
 
 
 def note(events: Observers, who: str, what: str, txid: TxId | None = None, *, aloud: bool = False) -> None:
-    """See Noted."""
+    """Emit a ``Noted`` event if any observer is attached."""
     if events.wanted:
         events.tell(Noted(who, what, txid, aloud))
 
@@ -114,7 +112,7 @@ class _Listener(logging.Handler):
 
 @contextmanager
 def listening(events: Observers | None) -> Iterator[None]:
-    """Send the log lines of the product to the observers only. None: there is no observer, and nothing is logged."""
+    """Redirect raftcoord's log records to ``events``, or suppress them if ``events`` is None."""
     logger = logging.getLogger("raftcoord")
     level, propagate = logger.level, logger.propagate
     listener = logging.NullHandler() if events is None else _Listener(events)

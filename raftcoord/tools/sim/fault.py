@@ -1,4 +1,4 @@
-"""The types that describe a fault and a kind of fault. The kinds themselves are in faults.py, one function for each."""
+"""Types that describe faults and fault kinds. faults.py defines the kinds, one function each."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 SERVERS: Final = ("ledger", "orders")
 PROGRAMS: Final = ("p1", "p2")
 RESOLVERS: Final = ("r1", "r2")
-"""The database servers, the programs that commit over them, and the resolvers, of which one or two run."""
+"""Machine names of the database servers, their client programs, and the resolvers (one or two per run)."""
 
 NODE_POINTS: Final = (
     *("before-stage", "after-stage", "before-sync", "in-sync", "after-sync", "before-apply", "after-apply"),
@@ -22,18 +22,18 @@ NODE_POINTS: Final = (
 )
 PARTICIPANT_POINTS: Final = ("before-prepare", "after-prepare", "before-commit", "after-commit", "before-send-reply")
 PROGRAM_POINTS: Final = ("before-statement", "after-statement", "before-send-reply", "after-send-reply")
-"""The moments at which a program can be ended."""
+"""Crash points at which a program can be killed."""
 
 FAILINGS: Final = ("slow", "fails", "nonsense", "repeats", "hangs up")
-"""The failures of a service over HTTP: it takes up to 3 s, answers with 500 or nonsense, executes a request twice, or
-executes it without an answer.
+"""Failure modes of an HTTP service: a delay of up to 3 s, a 500, a malformed response, duplicate execution, or
+execution without a response.
 """
 
 
 class Fault(NamedTuple):
-    """One fault of a plan.
+    """One scheduled fault, which affects the machines in ``who`` from ``at`` to ``until`` (virtual seconds).
 
-    ``at``, ``until``: virtual time (s); ``who``: machines; the kind defines ``value`` and ``label``.
+    The meaning of ``value`` and ``label`` depends on the kind.
     """
 
     at: float
@@ -59,7 +59,10 @@ class Draw(NamedTuple):
 
 
 class Who(NamedTuple):
-    """The machines that a fault can hit. ``names``: single machines or groups; ``how_many``: None for any number."""
+    """The machines that a fault can target.
+
+    ``names`` lists eligible machines or groups. ``how_many`` is the required number of targets, or None for any number.
+    """
 
     draw: Callable[[Draw], Sequence[str]]
     names: tuple[str, ...]
@@ -67,7 +70,7 @@ class Who(NamedTuple):
 
 
 CLUSTER, SERVICES, DATABASES = "cluster", "services", "databases"
-"""What a kind of fault needs: only a cluster, participants over HTTP, or databases and the programs that use them."""
+"""The setup that a fault kind requires: only a cluster, HTTP participants, or databases with client programs."""
 
 NODES, PARTICIPANTS = "nodes", "participants"
 """Groups of machines."""
@@ -84,13 +87,13 @@ def _minority(draw: Draw) -> list[str]:
 
 
 def _instance(draw: Draw) -> list[str]:
-    """Choose an instance of a participant with several: its work must move to another instance."""
+    """Choose a participant instance, preferably of a multi-instance participant so that its work must fail over."""
     several = [name for name in draw.participants if "." in name or f"{name}.2" in draw.participants]
     return [draw.rng.choice(several or list(draw.participants))]
 
 
 def one_of(*names: str) -> Who:
-    """Choose one of these machines."""
+    """Return a target selector that picks one of the given machines."""
     return Who(lambda draw: [draw.rng.choice(names)], names)
 
 
@@ -113,7 +116,7 @@ VALUE_MAX: Final = 1e9
 
 
 class FaultValue(NamedTuple):
-    """The value of a fault, from ``lowest`` to ``highest``."""
+    """A fault's numeric parameter: its random generator and its valid range."""
 
     draw: Callable[[Draw], float]
     lowest: float = 0.0
@@ -121,7 +124,7 @@ class FaultValue(NamedTuple):
 
 
 def some(*values: float, highest: float = VALUE_MAX) -> FaultValue:
-    """Choose one of these values."""
+    """Return a fault parameter that picks one of the given values."""
     return FaultValue(lambda draw: draw.rng.choice(values) if len(values) > 1 else values[0], 0.0, highest)
 
 
@@ -129,20 +132,24 @@ BELOW_1: Final = math.nextafter(1.0, 0.0)
 NOTHING: Final = FaultValue(lambda draw: 0.0)
 SHARE: Final = FaultValue(lambda draw: draw.rng.random(), 0.0, BELOW_1)
 CLOCK_ERROR_MS: Final = FaultValue(lambda draw: draw.rng.uniform(-1.0, 1.0) ** 3 * 7.2e6, -VALUE_MAX)
-"""A minute or an hour: nodes often accept a small error and refuse a large one."""
+"""A clock error of up to two hours, biased towards small values because nodes reject large errors."""
 PASSES: Final = FaultValue(lambda draw: float(draw.rng.randrange(8)))
-"""How often a process passes a moment before it is ended there."""
+"""How many times a process passes a crash point before it is killed there."""
 STATEMENTS: Final = FaultValue(lambda draw: float(draw.rng.randrange(24)))
 """How many statements a program executes before the fault: two to four transactions."""
 
 
 class FaultKind(NamedTuple):
-    """The complete description of a kind of fault.
+    """The definition of a fault kind.
 
-    ``summary``: text for users; ``begin``: the function that causes the fault; ``most``: the largest number in one
-    plan; ``longest``: the longest duration (s), or a function that draws beginning and end; ``labels``: the possible
-    labels, for all or for each group of machines. ``needs_several``: the kind is only for clusters with several nodes,
-    because a single node cannot lose its disk and keep its promises. ``scene``: what the simulation must contain.
+    Attributes:
+        summary: The description shown to users.
+        begin: The function that injects the fault.
+        most: The maximum number of such faults in one plan.
+        longest: The maximum duration (s), or a function that draws the start and end times.
+        labels: The valid labels, optionally keyed by machine group.
+        needs_several: Whether the kind needs a multi-node cluster. A single node cannot survive a lost disk.
+        scene: The setup that the simulation must include.
     """
 
     name: str
@@ -157,13 +164,13 @@ class FaultKind(NamedTuple):
     scene: str = CLUSTER
 
     def labels_for(self, who: Collection[str], participants: Collection[str]) -> tuple[str, ...]:
-        """The possible labels of such a fault on ``who``."""
+        """Return the valid labels for a fault of this kind that targets ``who``."""
         if isinstance(self.labels, Mapping):
             return self.labels[PARTICIPANTS if set(who) <= set(participants) else NODES]
         return self.labels
 
     def drawn(self, draw: Draw) -> Fault:
-        """Draw one fault of this kind. The order of the draws determines what a seed means."""
+        """Draw a random fault of this kind. Reordering the draws changes the plan of every seed."""
         times = None if isinstance(self.longest, float) else self.longest(draw)
         who = tuple(self.who.draw(draw))
         labels = self.labels_for(who, draw.participants)

@@ -1,10 +1,10 @@
-"""The kinds of faults, and the function that draws a plan of faults from a seed.
+"""Fault kinds, and the functions that generate a fault plan from a seed.
 
-Each kind is one function, with its complete description in the decorator. Add a new kind as the last one of its scene:
-the order determines what a seed means.
+Each kind is one function, configured by its decorator. Add new kinds last within their ``scene``, because reordering
+them changes the plan of every seed.
 
-A seed uses a random subset of the kinds, because a fault that is always present hides the effects of its absence. Any
-fault can be removed from a plan without moving the others, so a failing plan can be shrunk (case.py).
+Each seed uses a random subset of the kinds (swarm testing), because an ever-present fault can mask bugs. Removing a
+fault from a plan does not affect the others, so a failing plan can be shrunk (case.py).
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ _DISK_ERRORS: Final = (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR | (4 << 8), sql
 """No space; a failed fsync (SQLITE_IOERR_FSYNC); a failed write (SQLITE_IOERR_WRITE)."""
 
 KINDS: Final[dict[str, FaultKind]] = {}
-"""All kinds, by name."""
+"""All fault kinds, keyed by name."""
 
 
 def _kind(
@@ -85,10 +85,7 @@ def _kind(
     needs_several: bool = False,
     scene: str = CLUSTER,
 ) -> Callable[[Begin], Begin]:
-    """Decorator for the function that causes a kind of fault (see FaultKind).
-
-    The docstring is the description for users.
-    """
+    """Register the decorated function as a fault kind (see FaultKind). Its docstring is shown to users."""
 
     def add(begin: Begin) -> Begin:
         text = " ".join((begin.__doc__ or name).split()).rstrip(".")
@@ -294,7 +291,7 @@ def _disk_error(run: Nemesis, fault: Fault) -> None:
             db.fail(rng, code)
 
     def start() -> None:
-        """The node halted because of its disk. A slow disk may report its error later."""
+        """Restart the node after its disk error. Check again later if a slow disk has not failed yet."""
         has_halted = machine.faulty and not machine.runs
         run.world.start(machine.name)
         if machine.faulty:
@@ -303,7 +300,7 @@ def _disk_error(run: Nemesis, fault: Fault) -> None:
             run.at(run.world.loop.now + 0.001, cut_power)
 
     def cut_power() -> None:
-        """The journal that the node has just read may not be on disk yet."""
+        """Cut the power right after the restart, while the recovered journal may still be unsynced."""
         if not run.is_healed:
             run.down(machine.name, run.world.loop.now + 0.1, power_cut=True)
 
@@ -362,14 +359,14 @@ def _replace_emptied(run: Nemesis, name: str) -> None:
     if world.machines[name].runs:  # it was started in the meantime
         return
     shutil.rmtree(world.next_directory(name), ignore_errors=True)
-    # An empty node with a wrong cluster.yaml would found a separate cluster.
+    # An empty node with a wrong cluster.yaml would bootstrap a separate cluster.
     world.machines[name].names = None
     world.wiped(name)
     world.start(name)
     run.at(world.loop.now + _REPLACE_AFTER_S + run.rng.random(), operators.replace, world, name)
 
 
-# -- copies, strangers, operators ---------------------------------------------------------------------------------
+# -- ledger copies, rogue peers, operators ------------------------------------------------------------------------
 
 
 @_kind("break-copy", 2, 8.0)
@@ -554,21 +551,21 @@ SWARM_RATE: Final = 0.3
 """The probability that a kind is part of a plan."""
 
 DATABASES_RATE: Final = 0.5
-"""The same for faults of databases, in a seed that has databases."""
+"""The probability that a database fault kind is part of a plan, in seeds with databases."""
 
 
 def draw(
     rng: random.Random, nodes: Sequence[str], participants: Sequence[str], end: float, kinds: Sequence[str]
 ) -> list[Fault]:
-    """The plan of one seed, in order of time. ``kinds``: the kinds that may occur."""
+    """Generate a seed's cluster faults from the allowed ``kinds``, sorted by time."""
     plan = _drawn(CLUSTER, SWARM_RATE, Draw(rng, nodes, participants, end), kinds)
-    # The promises hold while only a minority loses its disks, so at most one node loses its disk or is removed.
+    # The invariants tolerate only a minority of lost disks, so at most one node loses its disk or is removed.
     lost = [fault for fault in plan if fault.kind in ("flip-bit", "wipe", "node-remove")]
     return sorted(fault for fault in plan if fault not in lost[1:])
 
 
 def draw_for_databases(rng: random.Random, resolvers: Sequence[str], end: float, kinds: Sequence[str]) -> list[Fault]:
-    """The faults of the databases of one seed, in order of time."""
+    """Generate a seed's database faults, sorted by time."""
     return sorted(_drawn(DATABASES, DATABASES_RATE, Draw(rng, (), (), end, resolvers), kinds))
 
 
@@ -586,7 +583,7 @@ def _drawn(scene: str, rate: float, stage: Draw, kinds: Sequence[str]) -> list[F
 
 
 def draw_for_services(rng: random.Random, services: Sequence[str], end: float, kinds: Sequence[str]) -> list[Fault]:
-    """The faults of the services over HTTP of one seed, in order of time."""
+    """Generate a seed's HTTP service faults, sorted by time."""
     kind = KINDS["bad-service"]
     stage = Draw(rng, (), services, end)
     count = rng.randint(0, kind.most) if kind.name in kinds else 0

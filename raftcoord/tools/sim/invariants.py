@@ -1,4 +1,4 @@
-"""The promises that are checked after every step, whatever fails.
+"""The invariants that the simulator checks after every step, under any fault.
 
     one outcome            a txid has one outcome, on all nodes, in all answers, at all times
     nothing lost           a confirmed decision is committed; a synced write survives any crash
@@ -54,7 +54,7 @@ The heartbeat may have been sent much earlier.
 """
 
 _CLOCK_SLACK_MS: Final = 100
-"""How much clocks drift in that time (ms)."""
+"""Allowance for clock drift during ``CLOCKS_WITHIN_S`` (ms)."""
 
 
 class Invariants(Branches):
@@ -76,28 +76,28 @@ class Invariants(Branches):
         self._majority = len(nodes) // 2 + 1
         self._replicas: dict[str, Group] = {}
         self._ids: dict[int, str] = {}
-        """The identity that each node id was given to."""
+        """Node identities, keyed by node id."""
         self._members: Members | None = None
         """The members according to the last committed change."""
 
     def on_halt(self, name: str, error: BaseException, *, expected: bool) -> None:
-        """A node has stopped itself. Only a fault of its disk justifies that."""
+        """Check that a node halted only because of an injected disk fault."""
         self.must(expected, "no halt", f"{name} halted: {error}")
 
     # -- consensus -----------------------------------------------------------------------------------------------------
 
     def on_heard(self, name: str, sender: int, message: dict[str, Any]) -> None:
-        """A message has arrived."""
+        """Forward a received Raft message to the node checks."""
         if self.node_checks is not None:
             self.node_checks.heard(name, sender, message)
 
     def on_link(self, name: str, peer: int, up: bool) -> None:
-        """A link was opened or closed."""
+        """Forward a link state change to the node checks."""
         if self.node_checks is not None:
             self.node_checks.linked(name, peer, up)
 
     def on_messages(self, name: str, replica: Group, messages: list[tuple[int, dict[str, Any]]]) -> None:
-        """A node sends these messages. Everything that they show must be on disk."""
+        """Check that the term, vote and entries behind a node's outgoing messages are already on its disk."""
         disk = self._disks[name]
         term, vote = disk.hard
         for to, message in messages:
@@ -125,7 +125,7 @@ class Invariants(Branches):
                 self._acknowledges(name, replica, to, message)
 
     def _acknowledges(self, name: str, replica: Group, to: int, message: dict[str, Any]) -> None:
-        """The leader counts acknowledged entries as stored, so they must be equal to the entries in its log."""
+        """Check that the entries a follower acknowledges match the leader's log."""
         members = replica.members
         member = None if members is None else members.with_id(to)
         leader = None if member is None else self._replicas.get(member.name)
@@ -141,20 +141,21 @@ class Invariants(Branches):
         )
 
     def on_begun(self, name: str, txid: TxId, known: bool) -> None:
-        """A node begins to coordinate a transaction."""
+        """Check that a node does not start a transaction that is already running there or decided."""
         self.must(
             not known, "runs once", f"{name} runs a transaction that it runs already, or knows to be decided", txid
         )
 
     def on_copied(self, name: str, replica: Group) -> None:
-        """A copy of the ledger has replaced the applied state of that node."""
+        """Check a node's state after it has installed a ledger copy."""
         self.compare(name, replica.ledger, replica.applied_index)
         if self.node_checks is not None:
             self.node_checks.copied(name, replica)
 
     def on_proposed(self, name: str, command: Command) -> None:
-        """A node makes this proposal itself. The check uses the clocks of the machines, because a node's knowledge of
-        them can be old.
+        """Check a command that the node itself proposes.
+
+        Horizon moves are compared with the machines' actual clocks, because the node's view of them may be stale.
         """
         if isinstance(command, Decide) and command.verdict is Verdict.ABORT:
             self.abort_names_all(name, command)
@@ -167,7 +168,7 @@ class Invariants(Branches):
             )
 
     def on_step(self, name: str, replica: Group, local: float) -> None:
-        """The node has finished a step. ``local``: its own clock (s)."""
+        """Check the Raft invariants after a node's step. ``local`` is the time on the node's clock (s)."""
         self._replicas[name] = replica
         if self.node_checks is not None:
             self.node_checks.look(name, replica, local)
@@ -196,7 +197,7 @@ class Invariants(Branches):
 
     def _committed(self, name: str, replica: Group, index: int) -> None:
         term = replica.log.term_at(index)
-        if term is None:  # compacted: a copy was installed, or an earlier life applied it
+        if term is None:  # compacted: covered by a ledger copy, or applied before a restart
             return
         if index < len(self.log):
             self.must(
@@ -259,9 +260,7 @@ class Invariants(Branches):
                 self.decided(command.txid, made)
 
     def _changed(self, members: Members) -> None:
-        """A change of members is committed: an id belongs to one identity for ever, and the voters change by
-        one at most.
-        """
+        """Check a committed membership change: node ids are never reused, and at most one voter changes."""
         for member in members.members:
             known = self._ids.setdefault(member.id, member.identity)
             self.must(
@@ -277,19 +276,19 @@ class Invariants(Branches):
     # -- answers -------------------------------------------------------------------------------------------------------
 
     def on_hidden(self, who: str, txid: TxId, why: str, since: int) -> None:
-        """A node refused to return an outcome. ``since``: the last committed entry at the time of the question."""
+        """Check that a node did not reject a query for a transaction decided by commit index ``since``."""
         known = self.model.decided.get(txid)
         hidden = known is not None and known.index <= since
         self.must(not hidden, "one outcome", f"{who} asked for a decided transaction, and was refused: {why}", txid)
 
     def on_answer(self, who: str, txid: TxId, state: State, term: int, index: int, since: int = 0) -> None:
-        """A node returned this outcome. ``since``: the last committed entry at the time of the question."""
+        """Check a state returned to a client against the model. ``since`` is the commit index at request time."""
         known = self.model.decided.get(txid)
         match state:
             case State.COMMITTED | State.ABORTED:
                 good = known is not None and (known.verdict is Verdict.COMMIT) == (state is State.COMMITTED)
             case State.FORGOTTEN:
-                # Valid for the time between question and answer only: the horizon can be lowered.
+                # Valid only between request and response, because the horizon can be lowered.
                 good = index > since and self.model.state(txid, index) is State.FORGOTTEN
                 self.forgotten.add(txid)
             case _:
@@ -303,7 +302,7 @@ class Invariants(Branches):
 
 
 def _takes_part(message: dict[str, Any]) -> bool:
-    """Whether the sender of this message votes, stands for election or counts for a majority."""
+    """Return whether the sender of this message votes, stands for election or counts for a majority."""
     match message["type"]:
         case "response_vote" | "request_vote":
             return True

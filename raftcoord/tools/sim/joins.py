@@ -1,6 +1,7 @@
-"""Services that join their callers: ``raftcoord sim run --seeds 0:500 --settings raftcoord.tools.sim.joins:settings``.
+"""Simulator settings for joined services.
 
-Most transactions leave their branches to the resolvers, and wait for them with ``finish`` (programs.py).
+Run with ``raftcoord sim run --seeds 0:500 --settings raftcoord.tools.sim.joins:settings``. Most transactions leave
+their branches to the resolvers, and wait for them with ``finish`` (programs.py).
 """
 
 from __future__ import annotations

@@ -26,7 +26,7 @@ from raftcoord.types import TxId, Verdict
 
 @dataclass(frozen=True)
 class Cast:
-    """See the module's head. ``databases`` None: this world has no databases; ``lockers`` None: nobody takes locks."""
+    """The components of one simulation. ``databases`` and ``lockers`` are None in runs that do not use them."""
 
     world: World
     invariants: Invariants
@@ -39,11 +39,11 @@ class Cast:
 LIVENESS_S: Final = 15.0
 LINKS_S: Final = 2.5
 PROMPT_S: Final = 0.04
-"""In virtual seconds; see the module's docstring."""
+"""The liveness limits that the module docstring describes, in virtual seconds."""
 
 _LOOK_S: Final = 0.05
 _BEAT_ENTRIES: Final = 20
-"""More entries than a cluster without faults commits between two heartbeats."""
+"""An upper bound on the entries that a fault-free cluster commits between two heartbeats."""
 _PROBES: Final = 5
 
 
@@ -72,7 +72,7 @@ class LivenessCheck:
             linked = not down
             patience = LINKS_S * (
                 1 + invariants.disks_lost
-            )  # the others connect to a new node again after its enrolment
+            )  # peers reconnect to a replaced node only after its enrolment
             late = took >= patience and not world.changing
             invariants.must(linked or not late, "links", f"{took:.2f} s after the last fault {down}")
             why = self._unsettled()
@@ -83,9 +83,9 @@ class LivenessCheck:
         return 0.0
 
     def _unlinked(self) -> str:
-        """The name of a link that is down, or "".
+        """Describe a peer link that is down, or return "" if all are up.
 
-        The links of a replaced node open after its enrolment, which takes longer.
+        Replaced nodes are ignored, because their links open only after enrolment.
         """
         new = {name for name in self._world.nodes if self._is_new(name)} | self._world.changing
         for name in self._world.nodes:
@@ -100,7 +100,7 @@ class LivenessCheck:
         return name in self._invariants.wiped or consensus is None or not consensus.group.raft.admitted
 
     def _unsettled(self) -> str:
-        """The first thing that is not finished yet, or ""."""
+        """Describe the first piece of unfinished work, or return "" if the cluster has settled."""
         world, model = self._world, self._invariants.model
         if not self._workload.idle:
             return "a request has no answer"
@@ -132,7 +132,7 @@ class LivenessCheck:
     # -- the audit -----------------------------------------------------------------------------------------------------
 
     def audit(self) -> None:
-        """Check that the result is correct."""
+        """Run the final checks on ledgers, client history, participants and databases."""
         world, invariants = self._world, self._invariants
         invariants.must(
             not malformed_peers.executed, "nothing unknown", f"a stranger's pickle was {malformed_peers.executed}"
@@ -153,7 +153,7 @@ class LivenessCheck:
             self._probe()
 
     def _probe(self) -> None:
-        """Make single decisions at a follower while the cluster is idle: most must take one round of messages.
+        """Check that most decisions sent to a follower of an idle cluster take a single message round.
 
         This is not checked when the log is truncated before the next heartbeat: a node that would receive an entry with
         that heartbeat needs a copy of the ledger instead.

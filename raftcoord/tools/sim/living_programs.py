@@ -1,4 +1,4 @@
-"""The checks for programs that are alive. blocks.py has the settings that exercise them.
+"""Invariants for programs that keep running. blocks.py has the settings that exercise them.
 
     kept        no resolver or participant aborts the transaction of a living program before its timeout
     released    a called participant carries out its abort soon after the program has given the call up
@@ -30,7 +30,10 @@ _RECOVERY_S: Final = 3.0
 
 
 class LivingPrograms:
-    """The checks. ``resolver_waits``: the resolvers leave a new branch to its program for the usual time."""
+    """Checks that a running program's transactions are not aborted early, and that abandoned calls are released.
+
+    ``resolver_waits`` is true if the resolvers give new branches the normal grace period.
+    """
 
     def __init__(self, loop: SimLoop, invariants: Invariants, resolver_waits: bool) -> None:
         self.plan: Iterable[Fault] = ()
@@ -40,15 +43,15 @@ class LivingPrograms:
         self._deadlines: dict[TxId, float] = {}
 
     def begun(self, txid: TxId, timeout: float) -> None:
-        """A program has begun a block."""
+        """Record the deadline of a transaction block that has just begun."""
         self._deadlines[txid] = self._loop.now + timeout
 
     def ended(self, txid: TxId) -> None:
-        """The block has ended."""
+        """Stop tracking a finished transaction block."""
         self._deadlines.pop(txid, None)
 
     def on_command(self, command: Command) -> None:
-        """A command was committed."""
+        """Check that a presumed abort does not precede the transaction's timeout."""
         if not isinstance(command, Decide) or command.txid not in self._deadlines:
             return
         left_s = self._deadlines.pop(command.txid) - self._loop.now  # only the first decision counts
@@ -57,7 +60,7 @@ class LivingPrograms:
             self._invariants.must(left_s <= 0, "kept", what, command.txid)
 
     def given_up(self, txid: TxId, participants: Iterable[str]) -> None:
-        """The program will not commit the calls of these participants."""
+        """Record abandoned participant calls, and schedule a check that their reservations are released."""
         for name in participants:
             self._invariants.given_up.add((txid, name))
             self._loop.after(_RELEASE_S, self._check_released, txid, name, self._loop.now)

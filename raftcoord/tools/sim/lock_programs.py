@@ -1,15 +1,14 @@
-"""Programs in a simulation that take locks: exclusive, shared and nested.
+"""Simulated programs that acquire exclusive, shared and nested locks.
 
-They are suspended and killed while they hold locks. Whenever a program gets a lock, every earlier holder must know that
-it has lost it, and must have a smaller token. Transactions name the same locks (workload.py), and must have
-finished by then.
+The programs are suspended and killed while they hold locks. Whenever a program acquires a lock, every earlier holder
+must have detected its loss and must have a smaller fencing token. Transactions that held the lock (workload.py) must
+have finished.
 
-At the end, without any faults, all programs want the same locks in different orders. Each must get them. Otherwise the
-simulation does not end in time, whether because of a lost notification, an unresolved deadlock or a transaction that
-keeps its locks.
+After the faults stop, all programs request the same locks in different orders, and each must succeed. A lost
+notification, an unresolved deadlock or a transaction that keeps its locks then shows up as a liveness violation.
 
-A program that waits for a lock can lose it to one that began earlier, and learn this later. In that case, only the
-tokens are compared.
+With wound-wait, a program can lose a lock to an older program and detect this only later. In that case only the tokens
+are compared.
 """
 
 from __future__ import annotations
@@ -61,13 +60,13 @@ class LockPrograms:
             self._start(name)
 
     def stop(self) -> None:
-        """No more faults: each program takes the locks that all want once, and ends."""
+        """Start the fault-free final phase, in which all programs compete for the same locks and then exit."""
         self._stopped = True
         for name in self._programs:
             self._world.resume(name)
 
     def unsettled(self) -> str:
-        """A program that still waits for a lock, or keeps one that it does not need; or ""."""
+        """Describe a program that still waits for a lock or a transaction that still holds one, or return ""."""
         if self._left:
             return f"{', '.join(sorted(self._left))} waits for a lock"
         for name in self._world.nodes:
@@ -109,7 +108,7 @@ class LockPrograms:
                     return True
         except RaftcoordError as error:
             self._count(f"{type(error).__name__} in the end")
-            if isinstance(error, NotYet):  # a node was missing when the cluster was founded: do what the message says
+            if isinstance(error, NotYet):  # the cluster was bootstrapped with a node missing
                 with suppress(RaftcoordError):
                     await client.raise_version(timeout=1.0)
             await asyncio.sleep(rng.random() * 0.1)
@@ -151,7 +150,7 @@ class LockPrograms:
                 self._holding = [each for each in self._holding if each is not holding]
 
     def _check(self, now: _Holding, before: int) -> None:
-        """``before``: the newest token of an earlier holder when this program asked for the lock."""
+        """Check a newly acquired lock. ``before`` is the highest released token at the time of the request."""
         note(self._world.events, now.program, f"has {', '.join(now.lock.names)} with token {now.token}")
         self._invariants.must(
             now.token > before, "tokens grow", f"{now.program} has {now.lock} with token {now.token}, after {before}"
@@ -161,9 +160,7 @@ class LockPrograms:
         self._must_be_alone(now)
 
     def _must_be_alone(self, now: _Holding) -> None:
-        """Check that no other program holds the locks: when a program gets them, and when ``lock.check()``
-        confirms them.
-        """
+        """Check that no other program holds a conflicting lock."""
         for other in self._holding:
             if other is now or set(other.lock.names).isdisjoint(now.lock.names) or (other.shared and now.shared):
                 continue
@@ -173,16 +170,16 @@ class LockPrograms:
             self._invariants.must(other.token < now.token or self._was_wounded(now), "tokens grow", both)
 
     def _was_wounded(self, one: _Holding) -> bool:
-        """Whether an older program took the locks away before this program learned that it had them."""
+        """Return whether an older program preempted the locks before this program received its grant."""
         running = [machine.consensus for machine in self._world.machines.values() if machine.consensus is not None]
-        if not running:  # no ledger can show that it still has them
+        if not running:  # no node is up, so the lock table is unavailable
             return one.wound
         newest = max(running, key=lambda consensus: consensus.group.applied_index).ledger[LockTable]
         held = {ticket.token for name in one.lock.names for ticket in newest.holders(name)}
         return one.wound and one.token not in held
 
     def _cut_off(self, name: str, rng: random.Random) -> float:
-        """Delay the replies to that program, and then cut it off. Returns the delay (s)."""
+        """Delay the responses to a program, then block its requests. Return the delay (s)."""
         loop, network, nodes = self._world.loop, self._world.network, self._world.nodes
         late_s, silent_s = rng.uniform(0.1, 0.8), rng.uniform(1.0, 4.0)
         if self._stopped:
@@ -201,7 +198,7 @@ class LockPrograms:
         return late_s
 
     def _fail(self, name: str, rng: random.Random) -> None:
-        """Suspend the program, or kill it and start it again, while it works."""
+        """Suspend the program, or kill and restart it, while it holds locks."""
         loop, world = self._world.loop, self._world
         if self._stopped:
             return

@@ -1,5 +1,6 @@
-"""Locks in the simulator: ``raftcoord sim run --seeds 0:500 --settings raftcoord.tools.sim.locks:settings``. See
-lock_programs.py.
+"""Simulator settings for locks (see lock_programs.py).
+
+Run with ``raftcoord sim run --seeds 0:500 --settings raftcoord.tools.sim.locks:settings``.
 """
 
 from __future__ import annotations
@@ -15,6 +16,4 @@ __all__ = ["settings"]
 settings: Final = replace(
     Settings(), locks=4, clients=3, databases=0.0, kinds=tuple(kind for kind in KINDS if kind != "drift")
 )
-"""No clocks that differ by ten percent: with those a lease guarantees nothing, and a fencing token everything that it
-guarantees elsewhere.
-"""
+"""Clock drift is excluded: leases are unsafe when clock rates differ by 10%, although fencing tokens still work."""

@@ -29,20 +29,18 @@ if TYPE_CHECKING:
     from raftcoord.tools.sim.network import Network
 
 PASS_DELAY_S_MAX: Final = 0.0001
-"""The longest random delay before a process with work gets its next pass (s). That pass handles everything that has
-arrived by then.
-"""
+"""Maximum random delay before a runnable process is scheduled (s). It then runs all its ready callbacks."""
 
 ROUNDING_S: Final = 1e-6
 """The extra delay of a timer (s), which ensures that the clock of the process has reached the requested time."""
 
 
 class Killed(BaseException):
-    """Raised inside the work of a process when it is killed there. ``except Exception`` does not catch it."""
+    """Unwinds the stack of a process that is killed mid-callback. ``except Exception`` does not catch it."""
 
 
 class Callback:
-    """A scheduled call. It replaces asyncio's Handle and TimerHandle, which take longer than many of the callbacks."""
+    """A scheduled call. This is a lightweight replacement for asyncio's Handle and TimerHandle."""
 
     __slots__ = ("args", "callback", "context", "is_cancelled", "local")
 
@@ -57,24 +55,22 @@ class Callback:
 
     def cancel(self) -> None:
         self.is_cancelled = True
-        self.callback, self.args = _nothing, ()  # release what they refer to
+        self.callback, self.args = _nothing, ()  # drop the references
 
     def cancelled(self) -> bool:
         return self.is_cancelled
 
     def when(self) -> float:
-        """Part of asyncio: the time of a timer, on the clock of its process."""
+        """Return the scheduled time on the process's clock, like ``asyncio.TimerHandle.when``."""
         return self.local
 
 
 def _nothing() -> None:
-    """Replaces a cancelled callback."""
+    """Stand in for a cancelled callback."""
 
 
 class Process:
-    """One simulated process. ``name``: also the name of its machine, which outlives it. ``rate``: seconds of its
-    clock per second.
-    """
+    """A simulated process, named after its machine. Its clock advances ``clock_rate`` seconds per virtual second."""
 
     def __init__(self, loop: SimLoop, name: str, *, clock_offset_s: float = 0.0, clock_rate: float = 1.0) -> None:
         self.name = name
@@ -84,7 +80,7 @@ class Process:
         self.due = False
         """Whether a pass of this process is scheduled."""
         self.on_kill: list[Callable[[], None]] = []
-        """Called first when the process is killed."""
+        """Callbacks to run when the process is killed."""
         self._loop = loop
         self.clock_offset_s = clock_offset_s
         self.clock_rate = clock_rate
@@ -94,11 +90,11 @@ class Process:
         return f"<Process {self.name}{'' if self.alive else ' dead'}{' paused' if self.paused else ''}>"
 
     def local(self, now: float) -> float:
-        """The time on the monotonic clock of this process (s) at the virtual time ``now``."""
+        """Return the time on the monotonic clock of this process (s) at the virtual time ``now``."""
         return self.clock_offset_s + now * self.clock_rate
 
     def universal(self, local: float) -> float:
-        """The virtual time at which the clock of this process shows ``local``."""
+        """Return the virtual time at which the clock of this process shows ``local``."""
         return (local - self.clock_offset_s) / self.clock_rate
 
     def spawn(self, work: Coroutine[Any, Any, Any], name: str) -> asyncio.Task[Any]:
@@ -114,12 +110,12 @@ class Process:
             self._loop.enqueue(self, Callback(callback, args))
 
     def resume(self) -> None:
-        """Continue after a pause."""
+        """Resume the suspended process."""
         self.paused = False
         self._loop.wake(self)
 
     def kill(self) -> None:
-        """End the process immediately."""
+        """Kill the process immediately."""
         if self.alive:
             self.alive = False
             self._loop.bury(self)
@@ -128,7 +124,7 @@ class Process:
 
 
 class _Acting:
-    """A context in which all scheduled calls belong to that process."""
+    """Context manager that assigns all newly scheduled calls to one process."""
 
     __slots__ = ("_before", "_loop", "_process")
 
@@ -144,7 +140,10 @@ class _Acting:
 
 
 class SimLoop(asyncio.AbstractEventLoop):
-    """See the module's head. ``rng``: for the delays of passes. ``on_error``: an unhandled exception."""
+    """A deterministic event loop on virtual time.
+
+    ``rng`` draws the scheduling delays, and ``on_error`` receives unhandled exceptions.
+    """
 
     def __init__(
         self, rng: random.Random, on_error: Callable[[Process | None, BaseException | None, str], None]
@@ -231,7 +230,7 @@ class SimLoop(asyncio.AbstractEventLoop):
             heapq.heappush(self._heap, (self.now + self._random() * PASS_DELAY_S_MAX, self._order, process, None))
 
     def enqueue(self, process: Process, handle: Callback) -> None:
-        """Mark ``handle`` as ready to run in that process."""
+        """Add ``handle`` to the ready queue of ``process``."""
         if process.alive:
             process.ready.append(handle)
             if not process.due:
@@ -240,32 +239,32 @@ class SimLoop(asyncio.AbstractEventLoop):
             self._grave.append(handle)
 
     def at(self, when: float, process: Process, callback: Callable[..., Any], *args: Any) -> None:
-        """Call ``callback`` in that process at the virtual time ``when`` (s)."""
+        """Schedule ``callback`` in ``process`` at the virtual time ``when`` (s)."""
         self._order += 1
         handle = Callback(callback, args)
         heapq.heappush(self._heap, (when if when > self.now else self.now, self._order, process, handle))
 
     def after(self, seconds: float, callback: Callable[..., Any], *args: Any) -> None:
-        """Call ``callback`` outside of all processes, after that virtual time."""
+        """Schedule ``callback`` in the simulator's own process after ``seconds`` of virtual time."""
         self.at(self.now + seconds, self.world, callback, *args)
 
     def acting(self, process: Process) -> _Acting:
-        """Returns a context in which all scheduled calls belong to ``process``."""
+        """Return a context in which all scheduled calls belong to ``process``."""
         return _Acting(self, process)
 
     def bury(self, process: Process) -> None:
-        """The process is dead: keep its objects and run none of them."""
+        """Keep references to a dead process's tasks and callbacks, so that their finalizers do not run."""
         self._grave.append((process, list(process.ready), list(asyncio.all_tasks(self))))
         process.ready.clear()
 
     def finish(self) -> None:
-        """The simulation is over: objects that are released from now on have no effect."""
+        """Mark the loop as closed, so that finalizers can no longer schedule calls."""
         self._closed = True
         self._grave.append(self._heap)
         self._heap = []
 
     def drop(self) -> None:
-        """Release everything that ran here. Code that ends because of this cannot schedule anything."""
+        """Close all coroutines and release the retained objects. Call ``finish`` first."""
         check(self._closed, "the loop is dropped while it may run")
         hook, sys.unraisablehook = sys.unraisablehook, lambda _: None
         asyncio._set_running_loop(self)
@@ -277,9 +276,7 @@ class SimLoop(asyncio.AbstractEventLoop):
             sys.unraisablehook = hook
 
     def _end_coroutines(self) -> None:
-        """Close the coroutines of all tasks, and those that this creates, so that none is left for the
-        garbage collector.
-        """
+        """Close every task's coroutine, including tasks created during cleanup, before garbage collection does."""
         ended: list[asyncio.Task[Any]] = []
         while left := asyncio.all_tasks(self).difference(ended):
             for task in left:
@@ -287,11 +284,11 @@ class SimLoop(asyncio.AbstractEventLoop):
                 with suppress(BaseException):
                     task.get_coro().close()
 
-    # -- what asyncio asks for ---------------------------------------------------------------------------------------
+    # -- asyncio event loop interface --------------------------------------------------------------------------------
 
     def time(self) -> float:
-        """The monotonic clock of the current process (s)."""
-        process = self.current  # the same as Process.local, which is the most frequent call
+        """Return the monotonic clock of the current process (s)."""
+        process = self.current  # Process.local, inlined because this is the hottest path
         return process.clock_offset_s + self.now * process.clock_rate
 
     def call_soon(  # type: ignore[override]
@@ -312,7 +309,7 @@ class SimLoop(asyncio.AbstractEventLoop):
     def call_at(  # type: ignore[override]
         self, when: float, callback: Callable[..., Any], *args: Any, context: Context | None = None
     ) -> Callback:
-        """Part of asyncio. ``when``: a time on the clock of the current process."""
+        """Schedule ``callback`` at time ``when`` on the current process's clock."""
         process = self.current
         handle = Callback(callback, args, context, when)
         if not self._closed:
@@ -322,7 +319,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         return handle
 
     def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:  # type: ignore[override]
-        """Part of asyncio. All executors are the same: ``func`` runs a little later, without interruption."""
+        """Run ``func`` atomically after a short random delay. ``executor`` is ignored."""
         future: asyncio.Future[Any] = self.create_future()
 
         def run() -> None:
@@ -351,7 +348,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         return asyncio.Task(coro, loop=self, name=name, context=context)
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
-        """Part of asyncio: handles an exception that a callback did not catch."""
+        """Report an unhandled exception to ``on_error``, unless the process is dead or the loop is closed."""
         error = context.get("exception")
         if self._closed or isinstance(error, Killed) or not self.current.alive:
             return

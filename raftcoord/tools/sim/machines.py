@@ -1,4 +1,4 @@
-"""The machines of a simulation, and the labelled moments at which a process can be killed. world.py controls them."""
+"""Simulated machines, their crash points and message faults. world.py controls them."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ from raftcoord.types import NodeName
 
 @dataclass
 class Machine:
-    """A machine and its process. ``lives``: how often the process was started."""
+    """A simulated machine and its current process. ``lives`` counts how many times the process was started."""
 
     name: str
     directory: Path
     process: Process | None = None
     lives: int = 0
     offset_ms: int = 0
-    """How far its wall clock is ahead (ms)."""
+    """How far the machine's wall clock is ahead (ms)."""
     were_ms: list[tuple[float, int]] = field(default_factory=list)
-    """The earlier errors of its clock: (virtual time (s) until which it lasted, how far the clock was ahead)."""
+    """Earlier clock offsets, as (virtual end time in s, offset in ms)."""
     clock_offset_s: float = 0.0
     clock_rate: float = 1.0
     disk: SimDisk | None = None
@@ -41,9 +41,9 @@ class Machine:
     damaged: bool = False
     """Whether a fault has damaged its disk, so that the node may refuse to start."""
     names: tuple[str, ...] | None = None
-    """The names in a wrong cluster.yaml; None if its cluster.yaml is correct."""
+    """The node names in a deliberately wrong cluster.yaml, or None if the file is correct."""
     faulty: bool = False
-    """Whether a fault of its disk is planned, so that the node may halt."""
+    """Whether a disk error has been injected, which allows the node to halt."""
 
     @property
     def runs(self) -> bool:
@@ -51,26 +51,21 @@ class Machine:
         return self.process is not None and self.process.alive
 
     def ahead_ms(self, since: float) -> int:
-        """The furthest that its wall clock has been ahead since that virtual time (ms)."""
+        """Return the largest wall-clock offset since the virtual time ``since`` (ms)."""
         return max([self.offset_ms, *(ahead_ms for until, ahead_ms in self.were_ms if until >= since)])
 
 
 @dataclass
 class Points:
-    """The moments at which a process will be killed: (name, label) -> how often it passes that moment first, and
-    how it ends.
-    """
+    """Pending crashes. ``armed`` maps (process name, crash point) to (hits to skip, whether to cut the power)."""
 
     armed: Final[dict[tuple[str, str], tuple[int, bool]]] = field(default_factory=dict)
     passed: dict[str, int] = field(default_factory=dict)
-    """How often a process was killed at each label."""
+    """The number of kills at each crash point."""
 
 
 def serving(participants: Iterable[str], instances: Mapping[str, int]) -> dict[str, str]:
-    """The machines of all participants, with the name that each serves.
-
-    A name with ``instances`` has that many machines.
-    """
+    """Return participant names keyed by machine name, with one machine per participant instance."""
     return {
         name if number == 1 else f"{name}.{number}": name
         for name in participants
@@ -80,10 +75,10 @@ def serving(participants: Iterable[str], instances: Mapping[str, int]) -> dict[s
 
 @dataclass
 class MessageFaults:
-    """Repeats or damages complete messages between nodes, above the network and below Raft. Rates are from 0 to 1.
+    """Duplicates or corrupts whole messages between the network layer and Raft.
 
-    ``repeat_rate``: how often a message between nodes arrives twice, which Raft must tolerate. ``flip_rate``: how often
-    a chunk of a ledger copy is written with a flipped bit.
+    ``repeat_rate`` is the probability that a peer message arrives twice. ``flip_rate`` is the probability that a ledger
+    copy chunk has a flipped bit.
     """
 
     rng: random.Random
@@ -93,7 +88,7 @@ class MessageFaults:
     flipped: int = 0
 
     def flip(self, params: list[Any]) -> list[Any]:
-        """The parameters of a chunk, possibly with a flipped bit."""
+        """Return the parameters of a chunk, possibly with a flipped bit."""
         if not self.flip_rate or self.rng.random() >= self.flip_rate or len(params) != 2 or not params[1]:
             return params
         self.flipped += 1
@@ -104,16 +99,16 @@ class MessageFaults:
 
 
 class FaultyConsensus(Consensus):
-    """Consensus with these faults applied to the messages that it receives."""
+    """A Consensus that applies ``MessageFaults`` to incoming messages."""
 
     mischief: MessageFaults
 
     def introduce_to(self, node: NodeName) -> dict[str, Any]:
-        """The hello that this node would send to ``node``. Strangers copy it."""
+        """Return the hello that this node would send to ``node``, so that a rogue peer can impersonate it."""
         return self._peers.introduce(node)
 
     def on_message(self, node: int, message: dict[str, Any]) -> None:
-        """As Consensus.on_message. Some messages arrive twice."""
+        """Handle a peer message, occasionally twice."""
         super().on_message(node, message)
         mischief = self.mischief
         if mischief.repeat_rate and mischief.rng.random() < mischief.repeat_rate:
@@ -121,5 +116,5 @@ class FaultyConsensus(Consensus):
             super().on_message(node, message)
 
     def on_copy(self, node: int, step: str, params: list[Any], reply: Callable[[Any], None]) -> None:
-        """As Consensus.on_copy. Some chunks are damaged."""
+        """Handle a ledger copy request, occasionally corrupting the chunk first."""
         super().on_copy(node, step, self.mischief.flip(params) if step == "copy_chunk" else params, reply)

@@ -1,9 +1,8 @@
-"""Connections of programs that break the protocol: garbage, pickles, administrative commands, truncated frames.
+"""Rogue peers that violate the protocol with garbage, pickles, administrative commands and truncated frames.
 
-Whatever a stranger sends, the node must keep running, execute nothing, and let nothing reach the other nodes. Some
-strangers know the correct hello of a node and continue from there: they announce terms that no election reaches, and
-send log entries that no node can apply. Convincing lies, such as votes and plausible entries, are not tested, because
-Raft does not tolerate them.
+The node must keep running, execute nothing and replicate nothing that a rogue peer sends. Some rogue peers complete a
+valid handshake, then announce impossible terms or send entries that no node can apply. Byzantine faults, such as forged
+votes and plausible entries, are not tested, because Raft does not tolerate them.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ from raftcoord.tools.sim.world import World
 from raftcoord.types import NodeName
 
 executed: Final[list[str]] = []
-"""The calls that a pickle of a stranger has made. It must stay empty."""
+"""Calls made by unpickling a rogue peer's payload. This list must stay empty."""
 
 PICKLE: Final = b"craftcoord.tools.sim.malformed_peers\nnote\n(Vloaded\ntR."
 """A pickle (protocol 0) that calls ``note`` when it is loaded."""
@@ -41,33 +40,33 @@ UNKNOWN_COMMAND: Final = 99
 _BEFORE_LEAVING_S: Final = 0.1
 
 _LIE_MS: Final = 172_800_000
-"""How far the clock of a stranger may be ahead of the member that it imitates (ms): two days."""
+"""How far a rogue peer's reported clock may be ahead of the member it impersonates (ms): two days."""
 
 
 def note(what: str) -> bytes:
-    """Called when a node loads a stranger's pickle."""
+    """Record that a node has unpickled a rogue peer's payload."""
     executed.append(what)
     return b""
 
 
 class _Deaf:
-    """This end of a connection. It ignores all messages."""
+    """A connection handler that ignores all messages."""
 
     def on_open(self, conn: Connection) -> None:
-        """Nothing."""
+        """Ignore the new connection."""
 
     def on_hello(self, conn: Connection, role: str, details: dict[str, Any]) -> dict[str, Any]:
-        """Nothing."""
+        """Accept any hello."""
         return {}
 
     def on_request(self, conn: Connection, request_id: int, method: str, params: list[Any]) -> None:
-        """Nothing."""
+        """Ignore the request."""
 
     def on_notify(self, conn: Connection, method: str, params: list[Any]) -> None:
-        """Nothing."""
+        """Ignore the notification."""
 
     def on_closed(self, conn: Connection, reason: str) -> None:
-        """Nothing."""
+        """Ignore the disconnect."""
 
 
 def _entry(*commands: Any) -> bytes:
@@ -85,7 +84,7 @@ _BEYOND: Final = (
 
 
 def _wrong_numbers(rng: random.Random, term: int, last: int, last_term: int) -> Any:
-    """Well-formed messages with impossible numbers. A node could not undo the effect of accepting one."""
+    """Return a well-formed message with impossible values, which would do permanent harm if accepted."""
     later = term + 5  # no log has an entry of that term
     bad = rng.choice(
         (
@@ -110,13 +109,13 @@ def _wrong_numbers(rng: random.Random, term: int, last: int, last_term: int) -> 
 
 
 def _rows(rng: random.Random) -> Any:
-    """Messages that no node would send to another."""
+    """Return a random malformed peer message."""
     return rng.choice(
         (
             [[7, [PICKLE]]],  # a pickle as a proposal
             [[7, [_entry([UNKNOWN_COMMAND, b"x"])]]],  # a command of an unknown kind
             [[7, [_entry([1, b"short", 1, [], "", "", 0])]]],  # a decision with an invalid txid
-            [[7, [b"\x95\x01"]]],  # cut off
+            [[7, [b"\x95\x01"]]],  # truncated
             [["add", "127.0.0.9:1"]],  # PySyncObj's administrative commands
             [["remove", "n1"]],
             [["set_version", 1]],
@@ -132,7 +131,7 @@ def _rows(rng: random.Random) -> Any:
 
 
 def visit(world: World, name: str, value: float) -> None:
-    """A stranger connects to node ``name``."""
+    """Start a rogue peer that connects to node ``name``."""
     rng = random.Random(f"{world.seed}/stranger {value}")
     process, _ = world.client("stranger")
     process.spawn(_visit(world, name, rng), "visit")
@@ -190,21 +189,21 @@ async def _as_a_peer(world: World, name: str, rng: random.Random) -> None:
             if rng.random() < 0.5
             else _wrong_numbers(rng, consensus.term, consensus.applied_index, consensus.applied_term)
         )
-        clock = rng.choice((wall_ms, wall_ms + _LIE_MS, 0, "now"))  # it has no effect with messages that are refused
+        clock = rng.choice((wall_ms, wall_ms + _LIE_MS, 0, "now"))  # must be ignored in rejected messages
         conn.notify("raft", [rows, clock])
     await asyncio.sleep(_BEFORE_LEAVING_S)
     conn.close("enough")
 
 
-# -- twins: a second state under the name of a participant -------------------------------------------------------------
+# -- impostors: a second identity under a participant's name -----------------------------------------------------------
 
 _STAYS_S: Final = 0.2
 
 
 def pretend(world: World, bank: str, value: float) -> None:
-    """Another state connects under the name of ``bank``.
+    """Connect to every node as participant ``bank``, but with a different identity.
 
-    The ledger binds that name to one state. No node may admit another state, however far the node is behind.
+    The ledger binds each name to one identity, so even a lagging node must reject the connection.
     """
     rng = random.Random(f"{world.seed}/twin {value}")
     process, _ = world.client("twin")
@@ -214,7 +213,7 @@ def pretend(world: World, bank: str, value: float) -> None:
 async def _pretend(world: World, bank: str, rng: random.Random) -> None:
     identity = rng.randbytes(16).hex()
     for name in rng.sample(list(world.nodes), len(world.nodes)):
-        if not _bound(world, bank):  # the ledger would rightly bind the name to the first state
+        if not _bound(world, bank):  # an unbound name is legitimately given to the first identity
             return
         node = world.config.node(name)
         conn: Connection | None = None

@@ -31,7 +31,7 @@ from raftcoord.core.tables.version import CAUSES, DIGESTS, RaiseVersion
 from raftcoord.types import State, TxId, Verdict
 
 LAST: Final = 1 << 62
-"""After the last entry, whatever its index."""
+"""A sentinel index greater than that of any log entry."""
 
 M = TypeVar("M", bound="TableModel")
 
@@ -40,7 +40,7 @@ Difference = tuple[TxId | None, str]
 
 
 class TableModel(abc.ABC):
-    """The model of one table.
+    """The reference model of one ledger table.
 
     It receives every command, and can use the models of the other tables through ``models``.
     """
@@ -49,23 +49,24 @@ class TableModel(abc.ABC):
         self.models = models
 
     def apply(self, command: Command, term: int, index: int) -> Any:
-        """Apply the next command, of any table. Returns a result or None."""
+        """Apply the next committed command, which may belong to any table. Return its result or None."""
         return None
 
-    def follow(self, members: Members) -> None:  # noqa: B027 - only the table of the members looks at it
-        """The next entry contains this set of members."""
+    def follow(self, members: Members) -> None:  # noqa: B027 - only MembersModel overrides this
+        """Apply a membership change."""
 
     @abc.abstractmethod
     def expected(self) -> Any:
-        """The content that the table of a node must have."""
+        """Return the contents that a node's table must have."""
 
     @abc.abstractmethod
     def found(self, ledger: Ledger) -> Any:
-        """The content of the table in ``ledger``, in the same form as ``expected``."""
+        """Return the content of the table in ``ledger``, in the same form as ``expected``."""
 
     def difference(self, ledger: Ledger, txids: Iterable[TxId]) -> Difference | None:
-        """The difference between ``ledger`` and this model, or None. ``txids``: every transaction that was ever
-        decided, also later.
+        """Return how ``ledger`` differs from this model, or None if they agree.
+
+        ``txids`` lists every transaction ever decided, including those decided after the model's last entry.
         """
         found, expected = self.found(ledger), self.expected()
         return None if found == expected else (None, f"has {found}, not {expected}")
@@ -94,7 +95,7 @@ class FoundingModel(TableModel):
 
 
 class MembersModel(TableModel):
-    """The last set of members in the log; None for the original set, which is not in the log."""
+    """Models the latest membership in the log. The initial membership is not logged, and is represented by None."""
 
     def __init__(self, models: LedgerModel) -> None:
         super().__init__(models)
@@ -138,7 +139,7 @@ class VersionModel(TableModel):
 
 
 class ParticipantsModel(TableModel):
-    """The identity that each name is bound to; "" if it was released."""
+    """Models the identity bound to each participant name ("" once the name is released)."""
 
     def __init__(self, models: LedgerModel) -> None:
         super().__init__(models)
@@ -158,7 +159,7 @@ class ParticipantsModel(TableModel):
 
 
 class ActsModel(TableModel):
-    """All actions, the newest last."""
+    """Models the audit log, oldest entry first."""
 
     def __init__(self, models: LedgerModel) -> None:
         super().__init__(models)
@@ -176,7 +177,7 @@ class ActsModel(TableModel):
 
 
 class DamagesModel(TableModel):
-    """The operator who has acknowledged each damage; "" if nobody has."""
+    """Models the damage records and the operator who acknowledged each ("" if unacknowledged)."""
 
     def __init__(self, models: LedgerModel) -> None:
         super().__init__(models)
@@ -197,7 +198,7 @@ class DamagesModel(TableModel):
                         self._settled.add(key)
 
     def forget(self, before_ms: int) -> None:
-        """The horizon has moved to ``before_ms``."""
+        """Drop settled damage records older than the new horizon ``before_ms``."""
         for key in [key for key in self._settled if key[0].ms < before_ms]:
             self._settled.remove(key)
             del self.damages[key]
@@ -210,7 +211,7 @@ class DamagesModel(TableModel):
 
 
 class GapModel(TableModel):
-    """No gap, whatever is proposed: a simulated cluster never loses a majority for good."""
+    """Expects no lost range, because a simulated cluster never loses a majority permanently."""
 
     def expected(self) -> Any:
         return {"gap": None}
@@ -220,7 +221,7 @@ class GapModel(TableModel):
 
 
 class HorizonModel(TableModel):
-    """All positions of the horizon."""
+    """Models the horizon, including its earlier positions."""
 
     def __init__(self, models: LedgerModel) -> None:
         super().__init__(models)
@@ -243,16 +244,16 @@ class HorizonModel(TableModel):
 
     @property
     def ms(self) -> int:
-        """Its position after the last command."""
+        """The current horizon (ms)."""
         return self._moves[-1][1]
 
     @property
     def ms_max(self) -> int:
-        """Its highest position so far."""
+        """The highest horizon so far (ms)."""
         return max(ms for _, ms in self._moves)
 
     def ms_after(self, index: int) -> int:
-        """Its position after entry ``index``."""
+        """Return the horizon as of log entry ``index`` (ms)."""
         return self._moves[bisect_right(self._moves, (index, LAST)) - 1][1]
 
     def expected(self) -> Any:
@@ -279,11 +280,9 @@ class DecisionsModel(TableModel):
         self.decided: dict[TxId, ModelDecision] = {}
         self.outstanding: dict[TxId, set[str]] = {}
         self.acknowledged: dict[TxId, dict[str, int]] = {}
-        """The entry that completed each branch of a decision."""
+        """The log index at which each branch was completed, keyed by txid and branch."""
         self.lost: dict[TxId, int] = {}
-        """Transactions that were forgotten and are above the horizon again since an entry lowered it. They can be
-        decided again.
-        """
+        """Forgotten transactions that can be decided again, with the index of the entry that lowered the horizon."""
         self.closed: dict[TxId, dict[str, int]] = {}
 
     def apply(self, command: Command, term: int, index: int) -> ModelDecision | None:
@@ -314,7 +313,7 @@ class DecisionsModel(TableModel):
         return None
 
     def lower(self, low_ms: int, high_ms: int, index: int) -> bool:
-        """Entry ``index`` lowers the horizon, unless a transaction between the two times is open."""
+        """Lower the horizon at entry ``index``. Return False if a COMMIT in the affected range is incomplete."""
         within = [txid for txid in self.decided if low_ms <= txid.ms < high_ms]
         if any(self.state(txid) is State.COMMITTED and self.open_branches(txid) for txid in within):
             return False
@@ -335,7 +334,7 @@ class DecisionsModel(TableModel):
             self.acknowledged.setdefault(txid, {})[branch] = index
 
     def open_branches(self, txid: TxId, index: int = LAST) -> set[str]:
-        """The branches that were not complete after entry ``index``."""
+        """Return the branches that were not complete after entry ``index``."""
         known = self.decided.get(txid)
         if known is None or known.index > index:
             return set()
@@ -345,12 +344,12 @@ class DecisionsModel(TableModel):
         return {branch for branch in known.branches if done.get(branch, LAST) > index or branch not in done}
 
     def closed_branches(self, txid: TxId, index: int = LAST) -> set[str]:
-        """The branches that an operator had closed by entry ``index``."""
+        """Return the branches that an operator had closed by entry ``index``."""
         closed = self.closed.get(txid)
         return set() if closed is None else {branch for branch, at in closed.items() if at <= index}
 
     def state(self, txid: TxId, index: int = LAST) -> State:
-        """The state of ``txid`` on every node that has applied the entries up to ``index``."""
+        """Return the state of ``txid`` on every node that has applied the entries up to ``index``."""
         known = self.decided.get(txid)
         if known is not None and (known.index > index or self.lost.get(txid, index + 1) <= index):
             known = None
@@ -365,9 +364,7 @@ class DecisionsModel(TableModel):
         return State.COMMITTED if known.verdict is Verdict.COMMIT else State.ABORTED
 
     def difference_of(self, ledger: Ledger, txid: TxId, index: int = LAST) -> str:
-        """The difference in ``txid`` for a ledger that has applied the entries up to ``index``: a
-        description, or "".
-        """
+        """Describe how ``ledger`` differs from the model for ``txid`` as of entry ``index``, or return ""."""
         state, found = self.state(txid, index), ledger.decision(txid)
         good = ledger.state(txid) is state and (found is None) == (state in (State.FORGOTTEN, State.UNDECIDED))
         if good and found is not None:
@@ -385,16 +382,16 @@ class DecisionsModel(TableModel):
         return (min(missing), "does not list as open what the log leaves open") if missing else None
 
     def expected(self) -> Any:
-        """The open transactions."""
+        """Return the open transactions."""
         return {txid for txid, left in self.outstanding.items() if left and self.state(txid) is not State.FORGOTTEN}
 
     def found(self, ledger: Ledger) -> Any:
-        """The transactions that the ledger lists as open."""
+        """Return the transactions that the ledger lists as open."""
         return {decision.txid for decision in ledger.open_decisions()}
 
 
 class TicketModel:
-    """A ticket. ``token`` 0: it is waiting; ``lost``: it has lost its place until the next renewal."""
+    """Models one lock request. ``token`` is 0 while it waits; a ``lost`` request remains until a renewal drops it."""
 
     def __init__(self, command: Acquire, since: int) -> None:
         self.key: tuple[str, int] = (command.lease, command.number)
@@ -409,19 +406,19 @@ class TicketModel:
         self.lost = False
 
     def awaits(self, other: TicketModel) -> bool:
-        """Whether the other ticket comes first and excludes this one."""
+        """Return whether this request must wait for ``other``, an earlier conflicting request."""
         both_shared = self.shared and other.shared
         return not other.lost and other.since < self.since and not both_shared and bool(self.names & other.names)
 
     def hold(self, token: int) -> None:
-        """A node continues the transaction, whatever its program waits for."""
+        """Grant the locks. A submitted transaction leaves its flow, because it proceeds without its program."""
         self.token = token
         if self.branches:
             self.flow = 0
 
 
 class LocksModel(TableModel):
-    """The holder of each lock, and since when. It compares every ticket with every other."""
+    """Models the lock table naively, by comparing every lock request with every other."""
 
     def __init__(self, models: LedgerModel) -> None:
         super().__init__(models)
@@ -469,7 +466,7 @@ class LocksModel(TableModel):
         self.tokens.update((ticket.txid, ticket.token) for ticket in self.tickets if ticket.txid and ticket.token)
 
     def asked(self, txid: TxId) -> frozenset[str]:
-        """The participants that may have received a prepare request, because the transaction had its locks."""
+        """Return the participants that may have received a prepare request, because the transaction had its locks."""
         return next((each.branches for each in self.tickets if each.txid == txid and each.token), frozenset())
 
     def _is_taken(self, command: Acquire) -> bool:
@@ -486,7 +483,7 @@ class LocksModel(TableModel):
         return self.models[DecisionsModel].state(txid) is not State.UNDECIDED
 
     def _end_transactions(self) -> None:
-        """Decided transactions no longer wait for their program. Remove those whose branches are all complete."""
+        """Detach decided transactions from their flows, and release their locks once all branches are complete."""
         model = self.models[DecisionsModel]
         still_open = model.expected()
         left = []
@@ -502,7 +499,7 @@ class LocksModel(TableModel):
         return by.awaits(other) and other.wounds and self._began(other) > self._began(by)
 
     def _began(self, ticket: TicketModel) -> int:
-        """The time when the flow of that ticket began."""
+        """Return the sequence number of the oldest live request in the ticket's flow."""
         same = [each.since for each in self.tickets if each.flow and each.flow == ticket.flow and not each.lost]
         return min(same, default=ticket.since)
 
@@ -524,7 +521,7 @@ class LocksModel(TableModel):
                 ticket.hold(self._next(index))
 
     def _ring(self, flow: int) -> set[int]:
-        """The flows that form a deadlock with ``flow``, directly or through others."""
+        """Return the flows that form a deadlock with ``flow``, directly or through others."""
         waits = [ticket for ticket in self.tickets if not ticket.token and not ticket.lost]
         edges = {(ticket.flow, other.flow) for ticket in waits for other in self.tickets if ticket.awaits(other)}
         edges = {edge for edge in edges if 0 not in edge}
@@ -560,7 +557,7 @@ class LedgerModel:
         self._models: dict[type[TableModel], TableModel] = {model: model(self) for model in chosen}
 
     def __getitem__(self, model: type[M]) -> M:
-        """The model of that class."""
+        """Return the instance of the given table model class."""
         return cast("M", self._models[model])
 
     def replay(self, data: bytes, term: int, index: int) -> None:
@@ -578,13 +575,13 @@ class LedgerModel:
         return next((one for one in made if one is not None), None)
 
     def difference(self, ledger: Ledger, txids: Iterable[TxId]) -> Difference | None:
-        """The difference between a node's ledger and the replay of its log, or None."""
+        """Return the difference between a node's ledger and the replay of its log, or None."""
         found = (model.difference(ledger, txids) for model in self._models.values())
         return next((one for one in found if one is not None), None)
 
 
 def replayed(entries: Sequence[bytes], log: Sequence[tuple[int, int]], upto: int) -> LedgerModel:
-    """The model after the entries up to ``upto``. ``log``: entries, each preceded by its term."""
+    """Return a new model with the entries up to ``upto`` applied. ``log`` holds each entry's (term, checksum)."""
     model = LedgerModel()
     for index in range(2, upto + 1):
         model.replay(entries[index], log[index][0], index)

@@ -1,4 +1,4 @@
-"""Causes the faults of a plan, and repairs everything at the end."""
+"""Injects the faults of a plan, and heals them all at the end."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from raftcoord.tools.sim.world import World
 
 
 class Nemesis:
-    """Executes one plan in one simulation. ``injected`` counts the faults by kind.
+    """Executes a fault plan. ``injected`` counts the faults by kind.
 
-    The functions in faults.py cause the faults, with the methods of this class.
+    The fault functions in faults.py use this class's methods.
     """
 
     def __init__(self, world: World, plan: Sequence[Fault], databases: DatabaseWorld | None = None) -> None:
@@ -48,22 +48,22 @@ class Nemesis:
 
     @property
     def databases(self) -> DatabaseWorld:
-        """The databases, for the faults that hit them."""
+        """The simulated databases. Only database faults may use this property."""
         assert self._databases is not None
         return self._databases
 
     def at(self, when: float, what: Callable[..., object], *args: object) -> None:
-        """Call ``what`` at that virtual time (s)."""
+        """Schedule a callback at the virtual time ``when`` (s)."""
         self.world.loop.at(when, self.world.loop.world, what, *args)
 
     def counting(self, what: str) -> Callable[[], None]:
-        """Returns the function that an adversary calls when it has succeeded."""
+        """Return a callback that increments the ``injected`` counter named ``what``."""
         return partial(self.injected.update, [what])
 
     # -- links ---------------------------------------------------------------------------------------------------------
 
     def clog(self, pairs: list[tuple[str, str]], until: float) -> None:
-        """Hold back all messages from the first to the second machine of each pair."""
+        """Hold back all messages on the given (source, destination) links until ``until``."""
         for pair in pairs:
             self.network.clog(*pair)
             self.at(until + self.rng.random() * 0.1, self.network.unclog, *pair)  # one link at a time
@@ -73,7 +73,7 @@ class Nemesis:
         self.clog([pair for other in others for pair in ((name, other), (other, name))], until)
 
     def others(self, name: str) -> list[str]:
-        """All machines except this one."""
+        """Return the names of all machines except ``name``."""
         return [other for other in self.world.machines if other != name]
 
     def usual_latency(self) -> None:
@@ -114,7 +114,7 @@ class Nemesis:
             self.world.kill(name)
             self.world.start(name)
 
-    # -- the end -------------------------------------------------------------------------------------------------------
+    # -- healing -------------------------------------------------------------------------------------------------------
 
     def heal(self) -> None:
         """End all faults: links work, processes run, clocks are correct."""

@@ -2,7 +2,7 @@
 
 It gives the guarantees of TCP: the bytes of a connection arrive once and in order, or the connection breaks. It also
 has the faults of a real network: delays, links that hold back data in one or both directions (``clog``), and broken
-connections that lose the data on their way. All layers above it are real: frames, hellos, reconnection.
+connections that lose the data in flight. All layers above it are real: frames, hellos, reconnection.
 
 A machine has the name of its process and outlives it. After the death of a process, its machine resets its connections
 at once. After a power cut, it does so when it is back.
@@ -35,8 +35,7 @@ _LATE_S: Final = 0.01
 class Pipe:
     """One direction of a connection.
 
-    ``held``: data that a clogged link holds back. ``sent_at``: the time of each write that the other end has
-    not read yet.
+    ``held`` buffers data while the link is clogged. ``sent_at`` holds the send time of each unread write.
     """
 
     __slots__ = ("dst", "held", "held_bytes", "last_at", "sent_at", "src")
@@ -71,7 +70,7 @@ class End(asyncio.Transport):
         self._early: list[bytes | None] = []
         self._unread: list[bytes | None] | None = None  # data that arrived while reading was paused
 
-    # -- what the protocol calls -------------------------------------------------------------------------------------
+    # -- asyncio transport interface ---------------------------------------------------------------------------------
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
         if not self._closing and self.process.alive:
@@ -111,10 +110,10 @@ class End(asyncio.Transport):
         for data in unread:
             self.process.call(self.received, data)
 
-    # -- what the network calls ----------------------------------------------------------------------------------------
+    # -- network callbacks, run in the process that owns this end ------------------------------------------------------
 
     def received(self, data: bytes | None) -> None:
-        """In the process of this end: data has arrived, or the end of the stream (None)."""
+        """Deliver incoming data to the protocol. None signals end of stream."""
         if self.gone or self._closing:
             return
         if self.protocol is None:
@@ -128,14 +127,14 @@ class End(asyncio.Transport):
             self.close()
 
     def connected(self, protocol: asyncio.Protocol) -> None:
-        """In the process of this end: the connection is open. Deliver the data that has already arrived."""
+        """Attach ``protocol`` to the new connection and deliver any data that has already arrived."""
         self.protocol = protocol
         protocol.connection_made(self)
         for data in self._early:
             self.received(data)
 
     def lost(self, error: Exception | None) -> None:
-        """In the process of this end: the connection is closed."""
+        """Mark the connection as closed and notify the protocol."""
         if not self.gone:
             self.gone = self._closing = True
             self._network.forget(self)
@@ -143,7 +142,7 @@ class End(asyncio.Transport):
                 self.protocol.connection_lost(error)
 
     def press(self) -> None:
-        """Tell the protocol whether too much data is waiting to be sent."""
+        """Pause or resume the protocol's writing according to the size of the send buffer."""
         if self.gone or self.protocol is None:
             return
         if not self._paused and self.out.held_bytes > self._high:
@@ -155,7 +154,7 @@ class End(asyncio.Transport):
 
 
 class Listener:
-    """A listening port, in place of asyncio.Server."""
+    """A listening port that stands in for asyncio.Server."""
 
     def __init__(
         self, network: Network, process: Process, address: tuple[str, int], factory: Callable[[], Any]
@@ -170,7 +169,7 @@ class Listener:
         return self._address
 
     async def start_serving(self) -> None:
-        """Part of asyncio. The port is already open."""
+        """Do nothing, because the port is already open."""
 
     def close(self) -> None:
         if self._network.listeners.get(self._address) is self:
@@ -178,12 +177,12 @@ class Listener:
 
 
 class Network:
-    """All links. ``rng``: draws the delays."""
+    """The simulated links between all machines. ``rng`` draws the packet delays."""
 
     def __init__(self, loop: SimLoop, rng: random.Random) -> None:
         self.listeners: dict[tuple[str, int], Listener] = {}
         self.ends: dict[End, None] = {}
-        """All ends that can still send or receive."""
+        """All open connection endpoints."""
         self.dark: set[str] = set()
         """Machines without power. They do not even send a reset."""
         self.digest = 0
@@ -192,17 +191,17 @@ class Network:
         """Called before a process sends data. It may kill the process."""
         self.after_write: Callable[[End, bytes], None] = lambda end, data: None
         self.services: dict[str, WebService] = {}
-        """The services over HTTP, by the name of the participant."""
+        """HTTP services, keyed by participant name."""
         self.latency_s = 0.0005
         """The normal delay of a link (s)."""
         self.jitter_s = 0.001
-        """The largest random addition to the delay (s)."""
+        """Maximum random jitter added to the delay (s)."""
         self._loop = loop
         self._rng = rng
-        self._clogged: Counter[tuple[str, str]] = Counter()  # how often each link is clogged
+        self._clogged: Counter[tuple[str, str]] = Counter()  # nesting count of ``clog`` calls per link
         self._waiting: dict[tuple[str, str], list[Pipe]] = {}
         self._syns: dict[tuple[str, str], list[Callable[[], None]]] = {}
-        self._late: list[tuple[float, float, Pipe]] = []  # (when it was read, when it was sent, where)
+        self._late: list[tuple[float, float, Pipe]] = []  # (read time, send time, pipe)
         loop.network = self
 
     # -- connecting ----------------------------------------------------------------------------------------------------
@@ -217,14 +216,14 @@ class Network:
         return self.listeners[address]
 
     async def connect(self, process: Process, factory: Callable[[], Any], host: str, port: int) -> tuple[End, Any]:
-        """Connect ``process`` to that port, as asyncio's create_connection."""
+        """Connect ``process`` to ``host`` and ``port``, like asyncio's ``create_connection``."""
         future: asyncio.Future[tuple[End, Any]] = self._loop.create_future()
         machine = self.machine_of(host, port)
         self.carry(process.name, machine, lambda: self._arrive(process, future, factory, (host, port), machine))
         return await future
 
     def machine_of(self, host: str, port: int) -> str:
-        """The machine that listens at an address, or was the last to do so."""
+        """Return the machine that listens at an address, or was the last to do so."""
         listener = self.listeners.get((host, port))
         return listener.process.name if listener is not None else f"{host}:{port}"
 
@@ -262,7 +261,7 @@ class Network:
         there.call(accept)
 
     def carry(self, src: str, dst: str, what: Callable[[], None]) -> None:
-        """Send a packet outside of any connection. Calls ``what`` when it arrives."""
+        """Send a connectionless packet, and call ``what`` when it arrives."""
         if (src, dst) in self._clogged:
             self._syns.setdefault((src, dst), []).append(what)
         else:
@@ -274,7 +273,7 @@ class Network:
     # -- data ----------------------------------------------------------------------------------------------------------
 
     def written(self, end: End, data: bytes) -> None:
-        """A process writes data to its end."""
+        """Send data written by a process, calling the write hooks before and after."""
         self.on_write(end, data)
         self.send(end, data)
         self.after_write(end, data)
@@ -306,13 +305,13 @@ class Network:
         process.call(end.received, data)
 
     def read(self, pipe: Pipe) -> None:
-        """A process reads the oldest data of that pipe."""
+        """Record that the oldest write in ``pipe`` has been read, and track it if it was late."""
         sent_at = pipe.sent_at.popleft()
         if self._loop.now - sent_at > _LATE_S:
             self._late.append((self._loop.now, sent_at, pipe))
 
     def sent_since(self, src: str, dst: str, read_since: float) -> float:
-        """A lower bound for the time at which ``src`` sent the data that ``dst`` has read since ``read_since``."""
+        """Return the earliest possible send time of data from ``src`` that ``dst`` read after ``read_since``."""
         recent = takewhile(lambda late: late[0] >= read_since, reversed(self._late))
         return min([read_since - _LATE_S, *(at for _, at, pipe in recent if (pipe.src, pipe.dst) == (src, dst))])
 
@@ -355,7 +354,7 @@ class Network:
             self.unclog(src, dst)
 
     def break_connection(self, end: End) -> None:
-        """Reset the connection of ``end``. Data on its way is lost."""
+        """Reset the connection at both endpoints. In-flight data is lost."""
         self._reset(end, 0.0)
         self._reset(end.other, self._delay())
 
@@ -365,9 +364,9 @@ class Network:
         self._loop.after(delay_s, end.process.call, end.lost, error)
 
     def killed(self, process: Process, *, dark: bool) -> None:
-        """The process is dead.
+        """Close the connections of a killed process.
 
-        ``dark``: its machine has no power, so the other ends learn it only when the machine is back.
+        If ``dark`` is true, the machine has lost power, and peers see the disconnect only after power returns.
         """
         if dark:
             self.dark.add(process.name)
@@ -378,7 +377,7 @@ class Network:
                 self._loop.after(KEEPALIVE_S, self._hang_up, end)
 
     def lit(self, machine: str) -> None:
-        """The machine has power again, and resets connections that the other ends consider open."""
+        """Restore a machine's power and reset its half-open connections."""
         self.dark.discard(machine)
         for end in [end for end in self.ends if end.process.name == machine and not end.process.alive]:
             self._loop.after(0.2 + self._rng.random() * 0.5, self._hang_up, end)
@@ -389,13 +388,13 @@ class Network:
             del self.ends[end]
             if end.other.gone:
                 return
-            if self._rng.random() < 0.5:  # data that it sent earlier still arrives
+            if self._rng.random() < 0.5:  # orderly close: in-flight data still arrives
                 self.send(end, None)
             else:
                 self._reset(end.other, self._delay())
 
     def forget(self, end: End) -> None:
-        """Remove that end."""
+        """Stop tracking a closed endpoint."""
         self.ends.pop(end, None)
 
 

@@ -1,6 +1,6 @@
-"""Checks the promises of nodes that are not about safety: no repeated work, no needless elections, no late answers.
+"""Node invariants beyond safety: no repeated work, no needless elections and no late responses.
 
-again         a leader does not send entries again that are still on their way (H2)
+again         a leader does not send entries again that are still in flight (H2)
 cut off       a leader without contact to a majority soon steps down (H11)
 handed-over   when a ledger copy replaces the log of a node, the node forwards its open proposals to the leader again
 deposed       a node that hears its leader does not vote, and no node stands without the consent of a majority (H12),
@@ -20,17 +20,17 @@ from raftcoord.consensus.proposals import NEVER
 from raftcoord.limits import NodeBounds
 
 _DRIFT: Final = 0.8
-"""How much slower the clock of a node may run than that of the simulation."""
+"""Lower bound on a node's clock rate, relative to virtual time."""
 
 _LATE_S: Final = 1.0
 _STALL_S: Final = 0.2
 _BOUNDS_EVERY: Final = 16
 _ROOM: Final = 600
-"""How many entries or decisions may be on their way to the disk when a bound is checked."""
+"""Slack in the memory bounds, for entries or decisions that are still being written to disk."""
 
 _NO_VOTERS: Final[tuple[frozenset[int], float]] = (frozenset(), 0.0)
 _NOBODY: Final = (0, float("-inf"))
-"""No leader: no term, and never heard from."""
+"""The (term, last contact time) placeholder for a node without a leader."""
 
 _TELL_A_TERM: Final = frozenset({"append_entries", "pre_vote_reply", "next_node_idx"})
 """Messages whose term the receiver adopts if it is higher. A request for a vote is not one of them."""
@@ -39,8 +39,9 @@ Must = Callable[[bool, str, str], None]
 
 
 class NodeChecks:
-    """Calls ``must(condition, invariant, what)``. ``now()``: virtual time (s); ``election``: shortest and longest
-    election timeout (s); ``bounds``: the bounds of every node.
+    """Checks each node's timing and resource use, and reports through ``must(condition, invariant, what)``.
+
+    ``now()`` returns the virtual time (s), and ``election`` is the (minimum, maximum) election timeout (s).
     """
 
     def __init__(
@@ -55,35 +56,35 @@ class NodeChecks:
         self._must = must
         self._now = now
         self._election_min, self._election_max = election
-        self._led_by: dict[str, tuple[int, float]] = {}  # (term, when a leader of that term was last heard)
-        self._leader: dict[str, int] = {}  # the leader that it heard from last
+        self._led_by: dict[str, tuple[int, float]] = {}  # (term, time of last contact with that term's leader)
+        self._leader: dict[str, int] = {}  # each node's most recent leader
         self._granted: dict[tuple[str, int], set[int]] = {}  # (node, term) -> nodes that would vote for it
         self._successor: dict[str, tuple[int, int]] = {}  # (term, node) that may stand because its leader has resigned
         self._voted: dict[tuple[str, int], set[int]] = {}  # (node, term) -> nodes that voted for it
         self._sent: dict[tuple[str, int], tuple[int, int]] = {}  # (leader, peer) -> (term, highest index sent)
         self._acked: dict[tuple[str, int], float] = {}  # (leader, peer) -> time of the last acknowledgement
-        self._led_since: dict[str, tuple[int, float, float]] = {}  # (term, since when, last look)
+        self._led_since: dict[str, tuple[int, float, float]] = {}  # (term, leader since, last check)
         self._terms: dict[str, int] = {}
         self._looked: dict[str, float] = {}
         self._stalled: dict[str, float] = {}  # when a suspended process continued
         self._deaf: set[str] = set()  # nodes that are not admitted (H16) and ignore all messages
-        self._told: dict[str, int] = {}  # the highest term in the messages that it received
-        self._requested: dict[str, int] = {}  # the same for requests to vote: it may have adopted that term
+        self._told: dict[str, int] = {}  # highest term that each node has received
+        self._requested: dict[str, int] = {}  # highest term in vote requests, which it may have adopted
         self._asked: dict[
             tuple[str, int], tuple[int, int, float]
-        ] = {}  # (node, term of the request) -> what the node knew at that time
+        ] = {}  # (node, requested term) -> (own term, leader's term, last contact) when the request arrived
         self._elected: set[tuple[str, int]] = set()
         self._changed: dict[
             str, tuple[frozenset[int], float]
         ] = {}  # the voters according to a node's log, and since when
         self._looks = 0
         self._unplaced: dict[str, set[bytes]] = {}
-        """Entries that were on their way to a leader when a copy of the ledger was installed."""
+        """Entries that were in flight to a leader when a copy of the ledger was installed."""
         self._place: dict[str, tuple[int | None, int]] = {}
         self._applied: dict[str, int] = {}  # the applied index after the last step
 
     def born(self, name: str) -> None:
-        """The node has started. It has neither received nor sent anything."""
+        """Reset the state tracked for a node that has just started."""
         self._led_by.pop(name, None)
         self._told.pop(name, None)
         self._requested.pop(name, None)
@@ -94,24 +95,25 @@ class NodeChecks:
                 del table[key]
 
     def linked(self, name: str, peer: int, up: bool) -> None:
-        """A link was opened or closed, so messages may be lost. A node that loses the link to its leader has no leader
-        until it receives the next message from one.
+        """Record a link state change, which may drop messages.
+
+        A node that loses the link to its leader counts as leaderless until a leader contacts it again.
         """
         self._sent.pop((name, peer), None)
         if not up and self._leader.get(name) == peer and name in self._led_by:
             self._led_by[name] = (self._led_by[name][0], float("-inf"))
 
     def copied(self, name: str, replica: Group) -> None:
-        """A ledger copy has replaced the log.
+        """Record the in-flight proposals that a node must resend after installing a ledger copy.
 
-        The entries that would have answered open proposals may be part of the copy.
+        The copy may have replaced the entries that would have completed those proposals.
         """
         flying = replica.proposals.flying.values()
         self._unplaced[name] = {batch.entry for batch in flying if batch.only_term is None}
         self._place.pop(name, None)
 
     def heard(self, name: str, sender: int, message: dict[str, Any]) -> None:
-        """A message has arrived."""
+        """Record a Raft message that node ``name`` has received."""
         if name in self._deaf:
             return
         if message["type"] in _TELL_A_TERM:
@@ -120,7 +122,7 @@ class NodeChecks:
             case "append_entries":
                 term = message["term"]
                 own = max(self._terms.get(name, 0), self._told.get(name, 0), self._requested.get(name, 0))
-                if term >= max(self._led_by.get(name, _NOBODY)[0], own):  # otherwise it no longer leads
+                if term >= max(self._led_by.get(name, _NOBODY)[0], own):  # otherwise the sender is a stale leader
                     self._led_by[name] = (term, self._now())
                     self._leader[name] = sender
             case "resignation" if (f"n{sender}", message["term"]) in self._elected:
@@ -141,7 +143,7 @@ class NodeChecks:
                     self._sent.pop((name, sender), None)
 
     def sends(self, name: str, replica: Group, to: int, message: dict[str, Any]) -> None:
-        """A message is sent."""
+        """Check a Raft message that node ``name`` is sending."""
         match message["type"]:
             case "append_entries" if message["entries"]:
                 self._entries(name, to, message)
@@ -153,7 +155,7 @@ class NodeChecks:
                 good = message["term"] <= max(term, known) or self._now() - at >= self._election_min * _DRIFT
                 self._must(good, "deposed", f"{name} votes for n{to} although it hears the leader of term {term}")
             case "request_vote" if len(replica.raft.voters) > 1:
-                self._led_by.pop(name, None)  # a candidate has no leader, whatever messages are on their way
+                self._led_by.pop(name, None)  # a candidate has no leader, whatever messages are in flight
                 willing = self._granted.get((name, message["term"]), set()) & replica.raft.voters
                 has_majority = len(willing - {replica.node}) + 1 >= replica.raft.majority
                 is_successor = self._successor.get(name) == (message["term"], replica.node)
@@ -177,7 +179,7 @@ class NodeChecks:
         place = (replica.reachable_leader, replica.raft.term)
         before, self._place[name] = self._place.get(name), place
         if place != before or place[0] is None:
-            return  # it forwards the proposal in the next step
+            return  # the node forwards its proposals in its next step
         waiting = self._unplaced.pop(name) & {batch.entry for batch in replica.proposals.flying.values()}
         self._must(
             not waiting or place[0] == replica.node,
@@ -186,7 +188,7 @@ class NodeChecks:
         )
 
     def look(self, name: str, replica: Group, local: float) -> None:
-        """The node has finished a step. ``local``: its own clock (s)."""
+        """Run the checks after a node's step. ``local`` is the time on the node's clock (s)."""
         if name in self._unplaced:
             self._handed_over(name, replica)
         self._answered(name, replica)
@@ -218,7 +220,7 @@ class NodeChecks:
 
     def _leads(self, name: str, raft: Engine, now: float) -> None:
         term = raft.term
-        if (name, term) not in self._elected:  # among the voters at that time; they may change while it leads
+        if (name, term) not in self._elected:  # checked once, because the voters may change during the term
             self._elected.add((name, term))
             votes = 1 + len(self._voted.get((name, term), set()) & raft.voters - {raft.id})
             self._must(votes >= raft.majority, "elected", f"{name} leads in term {term} with {votes} votes")

@@ -1,4 +1,4 @@
-"""Operators who change the members, correct the horizon and close branches, and nodes with a wrong cluster.yaml.
+"""Simulated operator actions: membership changes, horizon repairs, closed branches and a wrong cluster.yaml.
 
 replace       a new node with the name of a lost one takes its place
 leave         a member is removed while it is running or down, or it returns afterwards with its old data. Then its
@@ -42,15 +42,13 @@ STRANGE: Final = "n9"
 
 
 def replace(world: World, name: str) -> None:
-    """The operator accepts the new node with the name ``name``, and repeats the command until it has succeeded."""
+    """Start an operator that replaces node ``name``, retrying until the command succeeds."""
     process, client = world.client("operator")
     process.spawn(_replace(world, name, client), "replace")
 
 
 async def _replace(world: World, name: str, client: AsyncClient) -> None:
-    """A node may have been accepted by a change that was never committed, so the fact that it takes part
-    proves nothing.
-    """
+    """Retry until a committed membership lists the node as a voter. An uncommitted change could still be lost."""
     while not _votes(world.machines[name]):
         try:
             await client.replace_node(name, timeout=_TIMEOUT_S)
@@ -61,7 +59,7 @@ async def _replace(world: World, name: str, client: AsyncClient) -> None:
 
 
 def _votes(machine: Machine) -> bool:
-    """Whether a committed set of members that this node has applied lists it as a voter."""
+    """Return whether the node is a voter in the committed membership that it has applied."""
     consensus = machine.consensus
     members = None if consensus is None else consensus.ledger.members
     member = None if members is None or consensus is None else members.with_id(consensus.group.node)
@@ -69,8 +67,9 @@ def _votes(machine: Machine) -> bool:
 
 
 def leave(world: World, name: str, value: float) -> None:
-    """The operator removes ``name`` and adds a new node with that name. ``value``: from 0 to 1, chooses what the old
-    node does meanwhile.
+    """Start an operator that removes node ``name`` and adds it back with an empty disk.
+
+    ``value``, from 0 to 1, selects whether the old node is killed, keeps running or restarts with its old data.
     """
     world.changing.add(name)
     world.removed.add(name)
@@ -91,7 +90,7 @@ async def _leave(world: World, name: str, client: AsyncClient, value: float) -> 
     world.kill(name)
     shutil.rmtree(world.next_directory(name), ignore_errors=True)
     world.wiped(name, removed=True)
-    world.machines[name].names = None  # an empty node with a wrong cluster.yaml would found a separate cluster
+    world.machines[name].names = None  # with a wrong cluster.yaml, an empty node would bootstrap a new cluster
     world.start(name)
     await asyncio.sleep(rng.random() * 0.5)
     await _until_done(world, client, "add", name)
@@ -99,7 +98,7 @@ async def _leave(world: World, name: str, client: AsyncClient, value: float) -> 
 
 
 async def _until_done(world: World, client: AsyncClient, step: str, name: str) -> None:
-    """Repeat the command, which is safe, until the node is removed or votes."""
+    """Retry the idempotent add or remove command until the membership reflects it."""
     while True:
         try:
             call = client.add_node if step == "add" else client.remove_node
@@ -114,7 +113,7 @@ async def _until_done(world: World, client: AsyncClient, step: str, name: str) -
 
 
 def other_names(nodes: Sequence[str], name: str, rng: random.Random) -> tuple[str, ...]:
-    """The names in a wrong cluster.yaml of ``name``: one more, one less or a different one."""
+    """Return node names for a wrong cluster.yaml, with nodes added, missing or replaced."""
     others = [node for node in nodes if node != name]
     gone = rng.choice(others)
     left = [node for node in others if node != gone]
@@ -122,7 +121,7 @@ def other_names(nodes: Sequence[str], name: str, rng: random.Random) -> tuple[st
 
 
 def config_of(config: Config, names: Sequence[str]) -> Config:
-    """``config`` as read from a file with these node names."""
+    """Return a copy of ``config`` that lists the given node names."""
     known = {str(node.name): node for node in config.nodes}
     first = config.nodes[0]
     addresses = (Address("127.0.0.99", first.peer.port), Address("127.0.0.99", first.client.port))
@@ -131,10 +130,7 @@ def config_of(config: Config, names: Sequence[str]) -> Config:
 
 
 async def start(world: World, machine: Machine) -> None:
-    """Start the node of ``machine``.
-
-    With a wrong file it must refuse to start, and with the correct one it must start.
-    """
+    """Start the machine's node, and check that it refuses to start if and only if its cluster.yaml is wrong."""
     node, db, consensus = machine.node, machine.db, machine.consensus
     if node is None or db is None or consensus is None:
         return
@@ -167,7 +163,7 @@ async def start(world: World, machine: Machine) -> None:
     finally:
         if late is not None:
             late.cancel()
-    # Otherwise these were the members for some time.
+    # A file that matches a membership in effect during a node removal is not an error.
     if wrong and not consensus.file_is_old and set(machine.names or ()) != set(world.nodes) - world.removed:
         world.broken(f"{machine.name} takes part with a cluster.yaml that names {machine.names}")
 
@@ -177,27 +173,27 @@ async def start(world: World, machine: Machine) -> None:
 
 _TRIES_MAX: Final = 60
 _BEHIND_S: Final = 4.0
-"""The shortest time without contact (s): until nodes accept transactions beyond the new horizon, or longer."""
+"""Maximum isolation time of a follower (s). It lasts until nodes accept txids above the lowered horizon."""
 
 
 def move_horizon(world: World, name: str, ahead_ms: int) -> None:
-    """Node ``name`` proposes a horizon in the future, as a leader of an older release with a wrong clock did."""
+    """Make node ``name`` propose a future horizon, as leaders with a wrong clock did in older releases."""
     machine = world.machines[name]
     if machine.consensus is not None and machine.process is not None:
         command = AdvanceHorizon(world.now_ms + ahead_ms)
         deadline = machine.process.local(world.loop.now) + 60.0
         with suppress(RaftcoordError):
-            machine.consensus.group.propose(command, deadline, lambda result: None)  # no event, so no check
+            machine.consensus.group.propose(command, deadline, lambda result: None)  # bypasses the invariant check
 
 
 def lower_horizon(world: World) -> None:
-    """The operator lowers the horizon, and repeats the command until it has succeeded or the horizon is correct."""
+    """Start an operator that lowers the horizon, with a bounded number of retries."""
     process, client = world.client("operator")
     process.spawn(_lower(world, client), "lower")
 
 
 def leave_behind(world: World) -> None:
-    """Cut a follower off for a while. It does not learn that the horizon was lowered, and keeps answering requests."""
+    """Isolate a follower temporarily, so that it keeps serving requests with a stale horizon."""
     rng = world.rng(f"left behind {world.loop.now}")
     followers = [name for name in world.nodes if (node := world.machines[name].consensus) and not node.is_leader]
     if not followers or rng.random() < 0.3:
@@ -223,9 +219,9 @@ async def _lower(world: World, client: AsyncClient) -> None:
 
 
 def close_branches(world: World, bank: str, value: float) -> None:
-    """An operator closes the branches that wait for ``bank``, as far as one node knows them.
+    """Start an operator that closes outstanding branches of ``bank``, as listed by a random node.
 
-    The participant seems to be lost, and comes back later. This does not change the outcome for anyone.
+    The participant is presumed lost but returns later. No outcome may change as a result.
     """
     rng = random.Random(f"{world.seed}/close {value}")
     process, client = world.client("closing")

@@ -1,7 +1,7 @@
-"""Participants over HTTP in the simulator: ``raftcoord sim run --seeds 0:500 --settings
-raftcoord.tools.sim.over_http:settings``.
+"""Simulator settings for HTTP participants.
 
-Money moves between a bank and two services, which keep the same accounts and are reached over HTTP (services.py).
+Run with ``raftcoord sim run --seeds 0:500 --settings raftcoord.tools.sim.over_http:settings``. Money moves between a
+bank and two HTTP services that keep the same accounts (services.py).
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ __all__ = ["settings"]
 
 
 def over_http(directory: Path, env: Env) -> Participant:
-    """The standard bank as a service on another machine. Its state is not in ``directory``."""
+    """Create a participant backed by a bank service on another machine. Its state is kept outside ``directory``."""
     loop = cast("SimLoop", asyncio.get_running_loop())
     services, name = loop.network.services, directory.name
     if name not in services:

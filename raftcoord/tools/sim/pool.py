@@ -28,25 +28,25 @@ from typing import Any, Final, NamedTuple
 from raftcoord.errors import ConfigError, RaftcoordError
 
 SEED_S_MAX: Final = 120.0
-"""The longest time for one seed (s), without the time that it waits for a processor.
+"""Time limit for one seed (s), excluding time spent waiting for a CPU.
 
 Most seeds take far less than a second.
 """
 
 WORKERS_MAX: Final = 256
 _START_S_MAX: Final = 300.0
-"""The longest time for a worker to start and to end (s). Both take long on a busy machine."""
+"""Time limit for a worker's startup or shutdown (s). Both are slow on a busy machine."""
 _CHUNK_MAX: Final = 8
 _LOOK_S: Final = 0.25
 _GRACE_S: Final = 3.0
-"""The time that a worker has to remove its files after it was told to end (s)."""
+"""Grace period for a terminated worker to remove its files (s)."""
 
 
 class SeedJob(NamedTuple):
-    """The work for each seed. It is sent to other processes, and so are the results of ``run``, as JSON.
+    """The function to run for each seed. The job must be picklable, and its results JSON-serialisable.
 
-    ``around``: entered once in each worker; it can raise a ConfigError. ``blamed``: the likely cause of any
-    other error.
+    Each worker enters the context manager ``around`` once; it may raise ConfigError. Error messages attribute any other
+    exception to ``blamed``.
     """
 
     run: Callable[[int], Any]
@@ -55,7 +55,7 @@ class SeedJob(NamedTuple):
 
 
 class Ended(NamedTuple):
-    """``failure``: the reason for a missing result, or ""."""
+    """The result of one seed. ``failure`` explains a missing result, and is "" otherwise."""
 
     seed: int
     result: Any
@@ -67,8 +67,8 @@ def run_seeds(
 ) -> Iterator[Ended]:
     """Run every seed and yield each result as it arrives.
 
-    ``workers``: number of processes, one per core if None. ``seed_s_max``: longest time of one seed (s), without the
-    time that it waits for a processor. Raises ConfigError before the first run if the job is invalid.
+    ``workers`` is the number of processes (default: one per core). ``seed_s_max`` is the time limit per seed (s),
+    excluding time spent waiting for a CPU. Raises ConfigError before the first run if the job is invalid.
     """
     wanted = _cores() if workers is None else workers
     if not 1 <= wanted <= WORKERS_MAX:
@@ -89,12 +89,12 @@ class _Pool:
         self._chunk = max(1, min(_CHUNK_MAX, len(seeds) // (workers * 4)))
         self._wanted = min(workers, len(seeds))
         self._again: deque[int] = deque()
-        """Seeds that are left from a worker that died."""
+        """Seeds to reassign because their worker died."""
         self._seed_s_max = seed_s_max
         self._workers: list[SeedWorker] = []
 
     def results(self) -> Iterator[Ended]:
-        """See ``run_seeds``."""
+        """Start the workers and yield their results, replacing any worker that dies or hangs."""
         try:
             for _ in range(self._wanted):
                 self._hire()
@@ -128,7 +128,7 @@ class _Pool:
             message = json.loads(worker.conn.recv_bytes())
         except (EOFError, OSError):
             code = worker.end()
-            if worker.dismissed:  # it has returned all of its results, however long it takes to end
+            if worker.dismissed:  # normal exit: the worker has returned all its results
                 self._workers.remove(worker)
             else:
                 yield self._lose(worker, f"ended its process with exit code {code}")
@@ -150,7 +150,7 @@ class _Pool:
         return list(taken)
 
     def _lose(self, worker: SeedWorker, why: str) -> Ended:
-        """Replace a worker that has died or hangs. Its current seed is the cause."""
+        """Replace a dead or hung worker, and return a failure for the seed that it was running."""
         worker.dismiss()
         worker.end()
         self._workers.remove(worker)
@@ -176,17 +176,17 @@ class SeedWorker:
         self.heard()
 
     def heard(self) -> None:
-        """The worker has sent a sign of life."""
+        """Restart the worker's inactivity timer."""
         self._since, self._queued_s = time.monotonic(), queued_s(self.process.pid)
 
     @property
     def waited_s(self) -> float:
-        """The time since the last sign of life (s), without the time that the worker waited for a processor."""
+        """Seconds since the worker's last message, excluding time spent waiting for a CPU."""
         return time.monotonic() - self._since - (queued_s(self.process.pid) - self._queued_s)
 
     def start(self) -> None:
         """Start the worker so that it ignores Ctrl-C, which its parent handles."""
-        resource_tracker.ensure_running()  # here, because starting it enables Ctrl-C again
+        resource_tracker.ensure_running()  # start it first, because starting it unblocks SIGINT
         before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
         try:
             self.process.start()
@@ -195,19 +195,19 @@ class SeedWorker:
             signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
     def give(self, seeds: list[int]) -> None:
-        """Assign these seeds. Without seeds, the worker ends."""
+        """Send seeds to the worker. An empty list makes the worker exit."""
         self.todo.extend(seeds)
         self.dismissed = not seeds
-        with suppress(OSError):  # it is dead, which the pool will notice at once
+        with suppress(OSError):  # the worker has died, which the pool detects on its next read
             self.conn.send_bytes(json.dumps(seeds).encode())
 
     def dismiss(self) -> None:
-        """Tell the worker to end, if it was started: Ctrl-C can come earlier."""
+        """Send SIGTERM to the worker, unless Ctrl-C arrived before it was started."""
         if self.process.pid is not None:
             self.process.terminate()
 
     def end(self) -> int | None:
-        """Wait for the worker to end, and kill it if necessary. Returns its exit code."""
+        """Wait for the worker to exit, killing it if necessary, and return its exit code."""
         if self.process.pid is not None:
             self.process.join(_GRACE_S)
             self.process.kill()
@@ -217,7 +217,7 @@ class SeedWorker:
 
 
 def queued_s(pid: int | None) -> float:
-    """The total time that a process has waited for a processor (s); 0 where the system does not report it."""
+    """Return the total time that a process has waited for a CPU (s), or 0 where the system does not report it."""
     try:
         return int(Path(f"/proc/{pid}/schedstat").read_text().split()[1]) / 1e9
     except (OSError, IndexError):
@@ -230,7 +230,7 @@ def queued_s(pid: int | None) -> float:
 def _work(conn: connection.Connection, job: SeedJob) -> None:
     signal.signal(signal.SIGTERM, _told_to_end)
     warnings.filterwarnings("ignore", "coroutine .* was never awaited")  # a killed process leaves such coroutines
-    sys.unraisablehook = lambda _: None  # and so does a worker that ends during a simulation
+    sys.unraisablehook = lambda _: None  # silence finalizer errors when the worker exits mid-simulation
 
     def say(what: str, value: Any) -> None:
         conn.send_bytes(json.dumps({what: value}).encode())
@@ -250,4 +250,4 @@ def _work(conn: connection.Connection, job: SeedJob) -> None:
 
 
 def _told_to_end(number: int, frame: FrameType | None) -> None:
-    sys.exit(1)  # and not os._exit: the exit handlers remove the files of the simulation
+    sys.exit(1)  # not os._exit, because cleanup handlers must remove the simulation's files

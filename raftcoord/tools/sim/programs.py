@@ -1,7 +1,7 @@
-"""Programs that use two simulated databases, with the real transaction block and the real snapshot of the client.
+"""Simulated programs that run the client's real transaction blocks and snapshots against two databases.
 
-They also call participants. Their sessions and those of the resolvers behave as session.py requires of a driver. The
-labelled moments around each statement are those at which a program can be killed or suspended.
+The programs also call participants. Their sessions, and the resolvers' sessions, implement the driver interface in
+session.py. A program can be killed or suspended at a crash point before and after each statement.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _ANSWER_S: Final = limits.RESOURCE_ANSWER_MS / 1000
 
 
 class _Base(BaseSession):
-    """The common part of all sessions."""
+    """Base class of the simulated driver sessions."""
 
     connection: SimConnection
 
@@ -45,16 +45,16 @@ class _Base(BaseSession):
         self.at_once = self.database.drivers[0].session_class().at_once
 
     def is_closed(self) -> bool:
-        """Whether the connection is closed, as far as this side knows."""
+        """Return whether the client has seen the connection close."""
         return not self.connection.open
 
     def is_autocommit(self) -> bool:
-        """True only for the resolver."""
+        """Return False. Only the resolver's session uses autocommit."""
         return False
 
 
 class ProgramSession(_Base, AsyncDriverSession):
-    """The session of a program. ``point(label)`` marks a labelled moment."""
+    """A program's database session. ``point(label)`` is called at each crash point."""
 
     def __init__(self, connection: SimConnection, branch: Branch, point: Callable[[str], None]) -> None:
         super().__init__(connection, branch)
@@ -70,14 +70,14 @@ class ProgramSession(_Base, AsyncDriverSession):
         return result
 
     async def clean(self) -> None:
-        """Nothing to do: the end of the branch leaves nothing open."""
+        """Do nothing, because a finished branch leaves no transaction open."""
 
     async def close(self) -> None:
         self.connection.hang_up()
 
 
 class ReaderSession(ProgramSession):
-    """The session of a program that only reads. No fault hits it at a labelled moment."""
+    """A read-only program's database session. It has no crash points."""
 
     def __init__(self, connection: SimConnection, branch: Branch) -> None:
         super().__init__(connection, branch, lambda label: None)
@@ -88,7 +88,7 @@ class ReaderSession(ProgramSession):
 
 
 class ResolverSession(_Base, DriverSession):
-    """The session of a resolver, which blocks with ``blocking``."""
+    """A resolver's synchronous database session, which waits through ``blocking``."""
 
     def __init__(self, connection: SimConnection, branch: Branch, blocking: Blocking) -> None:
         super().__init__(connection, branch)
@@ -98,7 +98,7 @@ class ResolverSession(_Base, DriverSession):
         return True
 
     def execute(self, statement: Statement) -> Result:
-        """See DriverSession. A silent database is hung up on, as timeouts.py does it for a real one."""
+        """Execute a statement. Disconnect if the server does not respond in time, as timeouts.py does."""
         return self._blocking.wait(self._ask(statement))
 
     async def _ask(self, statement: Statement) -> Result:
@@ -110,7 +110,7 @@ class ResolverSession(_Base, DriverSession):
             raise ConnectionLost("the simulated database did not answer") from None
 
     def clean(self) -> None:
-        """Nothing to do: autocommit leaves nothing open."""
+        """Do nothing, because autocommit leaves no transaction open."""
 
     def close(self) -> None:
         self.connection.hang_up()
@@ -120,11 +120,11 @@ class ResolverSession(_Base, DriverSession):
 
 
 _GAP_S: Final = 0.4
-"""The normal pause between two transactions of a program (s)."""
+"""Mean interval between a program's transactions (s)."""
 
 
 class Program:
-    """One life of a program."""
+    """An application process that runs random transactions until it is killed or stopped."""
 
     def __init__(self, databases: DatabaseWorld, process: Process, client: AsyncClient, rng: random.Random) -> None:
         self._databases = databases
@@ -134,13 +134,13 @@ class Program:
         self._pool: dict[str, SimConnection] = {}
 
     async def live(self) -> None:
-        """Run one transaction after the other."""
+        """Run transactions in a loop until the workload stops."""
         while not self._databases.stopped:
             await asyncio.sleep(self._rng.expovariate(1 / _GAP_S))
             tx = self._client.transaction(timeout=self._rng.choice((0.3, 1.0, 3.0)))
             txid = tx._coordinator.minted  # not through tx.txid: reading that changes how the block commits
             if self._databases.joins and self._rng.random() < self._databases.joins:
-                with suppress(RaftcoordError):  # the sweeps finish what is left
+                with suppress(RaftcoordError):  # the resolvers finish any remaining branches
                     await self._call_services(txid)
                 continue
             self._databases.living.begun(txid, tx._coordinator.timeout)
@@ -189,7 +189,7 @@ class Program:
         return "committed"
 
     async def _call(self, tx: AsyncTransaction, txid: TxId, calls: Mapping[str, Payload]) -> bool:
-        """Call the participants. False: a savepoint has taken the calls back."""
+        """Call the participants. Return False if the calls were rolled back to a savepoint."""
         take_back = tx.mark_calls()
         for participant, payload in calls.items():
             try:
@@ -231,7 +231,7 @@ class Program:
             session.hang_up()
 
     def _session(self, name: str) -> ProgramSession:
-        """A session, sometimes over the previous connection."""
+        """Return a session for server ``name``, sometimes reusing the previous connection."""
         connection = self._pool.pop(name, None)
         if connection is None or not connection.open or self._rng.random() < 0.5:
             if connection is not None:
@@ -262,18 +262,18 @@ class _OutOfStock(Exception):
 
 
 _SNAPSHOT_GAP_S: Final = 0.1
-"""The normal pause between two snapshots of a program (s)."""
+"""Mean interval between a reader's snapshots (s)."""
 
 
 class _Snapshot(AsyncSnapshot):
-    """A snapshot over sessions, where a real program has connections."""
+    """An AsyncSnapshot built from simulated sessions instead of driver connections."""
 
     def __init__(self, client: AsyncClient, sessions: Sequence[ReaderSession], timeout: float) -> None:
         self._begin(client, sessions, timeout, client._requests.nodes.lost_until_ms)
 
 
 class SnapshotReader:
-    """One life of a program that reads both databases in one snapshot.
+    """A program that reads both databases in one snapshot.
 
     Each transaction adds an amount to one database and subtracts it from the other. So the values in a snapshot add up
     to zero, unless it shows a transaction in one database only.
@@ -286,7 +286,7 @@ class SnapshotReader:
         self._rng = rng
 
     async def live(self) -> None:
-        """Read one snapshot after the other."""
+        """Read and check snapshots in a loop until the workload stops."""
         while not self._databases.stopped:
             await asyncio.sleep(self._rng.expovariate(1 / _SNAPSHOT_GAP_S))
             try:
@@ -297,7 +297,7 @@ class SnapshotReader:
                 self._databases.read_together(self._process.name, shown)
 
     async def _read(self) -> dict[str, int]:
-        """The value from each database. If the end of the block raises an error, the values do not count."""
+        """Return each database's balance. The values are valid only if the snapshot block exits without an error."""
         shown: dict[str, int] = {}
         sessions = [
             ReaderSession(server.connect(self._process, "reader"), Branch(name))

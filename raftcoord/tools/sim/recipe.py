@@ -1,5 +1,4 @@
-"""The description of a series of simulations: the settings, and the context in which they run. It can be sent to other
-processes.
+"""Recipes: picklable descriptions of the settings and context for a series of simulations.
 
 Names have the form ``module:attribute``, as in an entry point. An invalid recipe raises a ConfigError before
 anything runs.
@@ -23,15 +22,15 @@ from raftcoord.tools.sim.simulation import Settings
 
 NODES_ALLOWED: Final = (3, 5)
 DURATION_S: Final = (1.0, 600.0)
-"""The shortest and longest duration (virtual s). Faults begin after 0.6 s, and all are drawn before the first one."""
+"""Minimum and maximum duration (virtual s). Faults start after 0.6 s, and the whole plan is generated up front."""
 
 
 @dataclass(frozen=True)
 class Recipe:
-    """For a value of None, the settings or the default apply.
+    """The configuration of a series of simulations. Fields that are None fall back to the settings.
 
-    ``around``: names a function that returns a context manager. Each process enters it once, around all its
-    simulations. ``settings``: names a Settings object or a function that returns one, for example with a user's own
+    ``around`` names a function that returns a context manager, which each process enters once around all its
+    simulations. ``settings`` names a Settings object or a function that returns one, for example with custom
     participants.
     """
 
@@ -42,7 +41,7 @@ class Recipe:
     settings: str = ""
 
     def made(self) -> Settings:
-        """The settings. Raises ConfigError."""
+        """Build the Settings that this recipe describes. Raises ConfigError if they are invalid."""
         made = named(self.settings) if self.settings else Settings()
         if callable(made):
             made = _call(self.settings, made)
@@ -61,7 +60,7 @@ class Recipe:
         return made
 
     def surroundings(self) -> AbstractContextManager[Any]:
-        """The context manager for the simulations. Raises ConfigError."""
+        """Return the context manager for the simulations. Raises ConfigError."""
         if not self.around:
             return nullcontext()
         made = named(self.around)
@@ -79,7 +78,7 @@ class Recipe:
 
 
 def check_kinds(kinds: Sequence[str]) -> None:
-    """Raise ConfigError unless each is a kind of fault."""
+    """Raise ConfigError if ``kinds`` contains an unknown fault kind."""
     unknown = [kind for kind in kinds if kind not in KINDS]
     if unknown:
         raise ConfigError(f"unknown fault {unknown[0]!r}; choose from: {', '.join(KINDS)}")
@@ -92,7 +91,7 @@ def named(name: str) -> Any:
         raise ConfigError(f"{name!r} must have the form module:attribute")
     try:
         found: Any = importlib.import_module(module_name)
-    except Exception as error:  # the import runs code of the user
+    except Exception as error:  # the import runs user code
         raise ConfigError(f"module {module_name} cannot be imported: {type(error).__name__}: {error}") from error
     for part in path.split("."):
         if not hasattr(found, part):
@@ -120,7 +119,7 @@ def _call(name: str, made: Any) -> Any:
 
 @dataclass(frozen=True)
 class Plan:
-    """The content of a file."""
+    """A fault plan as stored in a file."""
 
     seed: int
     nodes: int
@@ -129,7 +128,7 @@ class Plan:
 
 
 def plan_to_json(seed: int, settings: Settings, faults: Sequence[Fault]) -> dict[str, Any]:
-    """The plan as a JSON object."""
+    """Return the plan as a JSON object."""
     return {
         "seed": seed,
         "nodes": settings.nodes,

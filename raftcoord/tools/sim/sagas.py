@@ -35,7 +35,7 @@ CREATE TABLE IF NOT EXISTS own (name TEXT PRIMARY KEY, value TEXT);
 
 
 class SteppingBank(Participant):
-    """A bank whose transfers are visible immediately. ``directory``: the place of its file."""
+    """A bank that applies saga steps immediately and compensates them on abort. Its file is in ``directory``."""
 
     def __init__(self, directory: Path, env: Env) -> None:
         directory.mkdir(parents=True, exist_ok=True)
@@ -45,20 +45,20 @@ class SteppingBank(Participant):
         self._db.executemany("INSERT OR IGNORE INTO accounts VALUES (?, ?)", [(name, _OPENING) for name in _ACCOUNTS])
 
     def total(self) -> int:
-        """The total of its accounts."""
+        """Return the sum of all balances."""
         ((total,),) = self._db.execute("SELECT sum(amount) FROM accounts")
         return int(total)
 
     def identity(self) -> str:
-        """Created with the file."""
+        """Return the identity that was generated when the database file was created."""
         return self._keep("identity", "")
 
     def join(self, cluster: str) -> None:
-        """Ignored: a simulation has only one cluster."""
+        """Store the cluster id without checking it, because a simulation has only one cluster."""
         self._keep("cluster", cluster)
 
     def prepare(self, txid: TxId, payload: Payload) -> Vote:
-        """Change the account now."""
+        """Apply the step to the account immediately, and vote."""
         state, before = self._look(txid)
         match TABLE[state, Ask.PREPARE].action:
             case Action.REFUSE:
@@ -78,14 +78,14 @@ class SteppingBank(Participant):
         return Vote.yes({"moved": abs(payload["amount"])})
 
     def commit(self, txid: TxId) -> None:
-        """Nothing is left to do."""
+        """Mark the step as committed. ``prepare`` has already updated the balance."""
         state, _ = self._look(txid)
         if TABLE[state, Ask.COMMIT].action is Action.NOT_PREPARED:
             raise NotPrepared(table.not_prepared(state, txid))
         self._note(txid, BranchState.COMMITTED)
 
     def abort(self, txid: TxId) -> None:
-        """Change the account back."""
+        """Compensate the step by reversing its balance change."""
         state, payload = self._look(txid)
         action = TABLE[state, Ask.ABORT].action
         if action is Action.ALREADY_COMMITTED:
@@ -96,7 +96,7 @@ class SteppingBank(Participant):
             self._note(txid, BranchState.ABORTED)
 
     def prepared(self) -> Collection[TxId]:
-        """The steps that may still be undone."""
+        """Return the steps that may still be undone."""
         return [TxId.parse(txid) for (txid,) in self._db.execute("SELECT txid FROM branches WHERE state = 'prepared'")]
 
     def close(self) -> None:
@@ -114,7 +114,7 @@ class SteppingBank(Participant):
         self._db.execute("COMMIT")
 
     def _keep(self, name: str, value: str) -> str:
-        """Store the value unless there is one. Returns the stored value."""
+        """Store ``value`` unless ``name`` is already set, and return the stored value."""
         self._db.execute("INSERT OR IGNORE INTO own VALUES (?, ?)", (name, value))
         return str(self._db.execute("SELECT value FROM own WHERE name = ?", (name,)).fetchone()[0])
 
@@ -129,15 +129,12 @@ class SteppingBank(Participant):
         return int(self._db.execute("SELECT amount FROM accounts WHERE name = ?", (name,)).fetchone()[0])
 
     def _move(self, name: str, amount: int) -> None:
-        """Change the balance.
-
-        It can become negative, because others may have spent an amount that is now taken back.
-        """
+        """Add ``amount`` to the balance. Compensation can make it negative if the money was already spent."""
         self._db.execute("UPDATE accounts SET amount = amount + ? WHERE name = ?", (amount, name))
 
 
 def steps(banks: Sequence[str], rng: random.Random) -> dict[str, Payload]:
-    """From one bank to another, or to two, with the second step going through the first of them."""
+    """Generate the steps of a transfer between two banks, sometimes with a no-op step at a third bank in between."""
     chosen = rng.sample(list(banks), k=min(len(banks), rng.choice((2, 2, 3))))
     amount = rng.randrange(1, 120)
     first, *middle, last = chosen

@@ -29,8 +29,8 @@ def hunt(
 ) -> Iterator[SeedResult]:
     """Run every seed and yield each result as it arrives.
 
-    ``workers``: number of processes, one per core if None. ``seed_s_max``: longest wall time of one seed (s). Raises
-    ConfigError before the first run if the recipe is invalid.
+    ``workers`` is the number of processes (default: one per core), and ``seed_s_max`` is the time limit per seed (s).
+    Raises ConfigError before the first run if the recipe is invalid.
     """
     recipe.check()
     job = SeedJob(partial(_run, recipe), recipe.around, recipe.surroundings)
@@ -75,14 +75,15 @@ def run_one(seed: int, settings: Settings) -> SeedResult:
     )
 
 
-# -- the results together ----------------------------------------------------------------------------------------------
+# -- aggregated results ------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True)
 class SeedResult:
     """The result of one seed.
 
-    ``invariant``: the broken promise, or ""; ``failure``: the reason for a missing verdict, or "".
+    ``invariant`` names the violated invariant, and ``failure`` explains why the run did not finish. Both are "" on
+    success.
     """
 
     seed: int
@@ -100,17 +101,17 @@ class SeedResult:
 
     @property
     def held(self) -> bool:
-        """Whether the seed kept every promise."""
+        """Whether the seed finished without a violation."""
         return not self.invariant and not self.failure
 
 
 class Summary:
-    """Adds up the results of a hunt. Their order does not matter, and no error is left out."""
+    """Aggregates seed results, independently of their order. Every failure is kept."""
 
     def __init__(self) -> None:
         self.seeds = 0
         self.broken: list[SeedResult] = []
-        """The seeds that broke a promise."""
+        """The seeds that violated an invariant."""
         self.failed: list[SeedResult] = []
         """The seeds without a verdict: the simulation raised an exception, died or took too long."""
         self.injected: Counter[str] = Counter()
@@ -120,14 +121,11 @@ class Summary:
         self.wall_s = 0.0
         """The total time of all simulations, in all processes (s)."""
         self.digest = 0
-        """A digest of all digests.
-
-        If it differs between two hunts over the same seeds, they ran different simulations.
-        """
+        """Combined digest of all runs. A different value for the same seeds means that the simulations differed."""
         self._settled: list[float] = []
 
     def add(self, result: SeedResult) -> None:
-        """Count one more seed."""
+        """Add one seed's result to the totals."""
         self.seeds += 1
         if result.failure:
             self.failed.append(result)
@@ -149,7 +147,7 @@ class Summary:
 
     @property
     def held(self) -> bool:
-        """Whether all seeds kept every promise."""
+        """Whether all seeds finished without a violation."""
         return not self.broken and not self.failed
 
     @property
@@ -170,14 +168,14 @@ class Summary:
         return f"HELD: {seeds}, {self.decisions:,} decisions, every promise kept" if self.seeds else "nothing was run"
 
     def parts(self) -> dict[str, int]:
-        """The number of seeds for each kind of result. Each seed counts once."""
+        """Return the number of seeds for each kind of result. Each seed counts once."""
         parts = {"held": len(self._settled), "broken": len(self.broken), "without a verdict": len(self.failed)}
         check(sum(parts.values()) == self.seeds, f"{self.seeds} seeds are not {parts}")
         return {name: count for name, count in parts.items() if count or name == "held"}
 
     @property
     def by_invariant(self) -> dict[str, list[int]]:
-        """For each broken promise, the seeds that broke it."""
+        """The failing seeds, keyed by violated invariant."""
         found: dict[str, list[int]] = {}
         for result in _sorted(self.broken):
             found.setdefault(result.invariant, []).append(result.seed)
@@ -189,7 +187,7 @@ class Summary:
         return [kind for kind in KINDS if not self.injected[kind]]
 
     def settled(self) -> dict[str, float]:
-        """The time after the last fault until nothing was in doubt (virtual s). The limit is LIVENESS_S."""
+        """Return percentiles of the recovery time after the last fault (virtual s). The limit is LIVENESS_S."""
         ordered = sorted(self._settled)
         if not ordered:
             return {}
@@ -197,7 +195,7 @@ class Summary:
         return {name: round(ordered[math.ceil(share * len(ordered)) - 1], 3) for name, share in at.items()}
 
     def to_json(self) -> dict[str, Any]:
-        """The summary as a JSON object."""
+        """Return the summary as a JSON object."""
         return {
             "held": self.held,
             "verdict": self.verdict,

@@ -1,8 +1,8 @@
-"""Services over HTTP in the simulator, and the connection to them. over_http.py has simulations that use them.
+"""Simulated HTTP services and their transport. over_http.py has the settings that use them.
 
-The participant is the real one of ``raftcoord participant http``, including the status and body of each answer. Only
-the socket is replaced. A service keeps accounts on a separate machine. It can execute a request without an answer,
-execute it twice, or execute it so late that the abort has overtaken it or the process that sent it is dead.
+The participant is the real ``raftcoord participant http``, including its status and body handling; only the socket is
+replaced. Each service keeps accounts on a separate machine. It can execute a request without responding, execute it
+twice, or execute it after the abort has overtaken it or its sender has died.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from raftcoord.tools.sim.loop import Process, SimLoop
 from raftcoord.types import TxId
 
 _USUAL_S: Final = 0.002
-"""The longest delay in one direction (s)."""
+"""Maximum one-way delay without faults (s)."""
 _SLOW_S: Final = 3.0
 _LOOK_MS: Final = 3
 _NONSENSE: Final[tuple[dict[str, Any] | list[Any], ...]] = (
@@ -39,17 +39,16 @@ _NONSENSE: Final[tuple[dict[str, Any] | list[Any], ...]] = (
 
 
 class WebAnswer(NamedTuple):
-    """The status and body of an answer."""
+    """The status and body of an HTTP response."""
 
     status: int
     body: bytes
 
 
 class WebService:
-    """One service. ``trouble``: the probability of each of ``fault.FAILINGS`` for a request.
+    """A simulated HTTP service. ``trouble`` maps each failure mode to its probability per request.
 
-    ``_unheard``: prepared transactions whose answer never arrived. The worker finds them at its next
-    comparison (SWEEP_S).
+    ``_unheard`` holds prepared transactions whose response was lost. The worker finds them in its next sweep (SWEEP_S).
     """
 
     def __init__(self, state: SqliteParticipant, rng: random.Random, loop: SimLoop) -> None:
@@ -61,14 +60,14 @@ class WebService:
         self._unheard: set[TxId] = set()
 
     def unsettled(self) -> str:
-        """The work that is left, or ""."""
+        """Describe any in-flight request or prepared transaction, or return "" if there is none."""
         if self._on_the_way:
             return "has requests on the way"
         left = set(self.state.prepared()) - self._unheard
         return f"has {min(left)} prepared" if left else ""
 
     async def ask(self, verb: str, question: dict[str, Any], timeout_s: float) -> WebAnswer:
-        """Send one request and return the answer. The request can still arrive after the timeout, or arrive twice."""
+        """Send a request and return the response. The request may arrive twice, or after the timeout."""
         asker, answered = self._loop.current, self._loop.create_future()
         failing = next((kind for kind, rate in self.trouble.items() if self._rng.random() < rate), "")
         for _ in range(2 if failing == "repeats" else 1):
@@ -127,7 +126,7 @@ class WebService:
 
 
 _CALL: Final[ContextVar[Blocking]] = ContextVar("call")
-"""The stack of the current call, which can block."""
+"""The ``Blocking`` runner of the current HTTP call."""
 
 
 class _Calls(Executor):
@@ -148,8 +147,9 @@ class _Calls(Executor):
 
 
 class _WayThere(Service):
-    """The connection to a service. Requests without a transaction are answered at once, because they block the only
-    thread of the worker.
+    """The transport to a simulated service.
+
+    Requests outside a transaction complete immediately, because they would block the worker's only thread.
     """
 
     def __init__(self, there: WebService) -> None:
@@ -168,7 +168,7 @@ class _WayThere(Service):
 
 
 class ServedOverHttp(HttpParticipant):
-    """The participant behind ``there``. ``state``: the state of the service, for the checks."""
+    """An HttpParticipant connected to a simulated service. ``state`` exposes the service's data to the checks."""
 
     look_s: ClassVar = 0.0
 
@@ -177,6 +177,6 @@ class ServedOverHttp(HttpParticipant):
         self.state = there.state
 
     def due_ms(self) -> int | None:
-        """Time passes while no answer arrives."""
+        """Return the next poll time, slightly delayed so that virtual time advances while a response is pending."""
         due_ms = super().due_ms()
         return None if due_ms is None else due_ms + _LOOK_MS

@@ -1,8 +1,7 @@
-"""A participant with several instances, which share one database on a separate machine that never fails.
+"""A multi-instance participant whose instances share one database on a machine that never fails.
 
-Everything that one instance has answered is known to all others from then on, as required of instances that share their
-state. The state is a SqliteParticipant that the instances use in turn. An instance that finds an account locked votes
-no at once, because no instance waits for another.
+A change acknowledged by one instance is immediately visible to all others. The shared state is a SqliteParticipant that
+one instance uses at a time. Instances never wait for each other: if an account is locked, they vote no.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ class _Shared:
         self._participant: SqliteParticipant | None = None
 
     def used_by(self, env: Env) -> SqliteParticipant:
-        """The participant, for one call of an instance with this ``env``."""
+        """Return the shared participant, switched to the calling instance's ``env``."""
         self._env = env
         if self._participant is None:
             self._participant = SqliteParticipant(
@@ -45,11 +44,11 @@ class _Shared:
 
 
 _SHARED: Final[WeakValueDictionary[Path, _Shared]] = WeakValueDictionary()
-"""By path, which differs in each simulation: a file can belong to one participant only."""
+"""Shared databases, keyed by path, because only one participant may open a file. Paths are unique per simulation."""
 
 
 class SharedParticipant(Participant):
-    """One instance. ``path``: the shared database; ``accounts``: the balances at the beginning."""
+    """One instance of the participant. ``path`` is the shared database, and ``accounts`` the opening balances."""
 
     def __init__(self, path: Path, env: Env, accounts: Mapping[str, int]) -> None:
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -61,11 +60,11 @@ class SharedParticipant(Participant):
         return self._shared.used_by(self._env)
 
     def total(self) -> int:
-        """The sum of all committed amounts."""
+        """Return the sum of all committed amounts."""
         return self._used().total()
 
     def identity(self) -> str:
-        """The identity of the database."""
+        """Return the identity of the database."""
         return self._used().identity()
 
     def join(self, cluster: str) -> None:
@@ -81,7 +80,7 @@ class SharedParticipant(Participant):
         self._used().abort(txid)
 
     def prepared(self) -> Collection[TxId]:
-        """The prepared transactions of all instances."""
+        """Return the prepared transactions of all instances."""
         return self._used().prepared()
 
     def close(self) -> None:

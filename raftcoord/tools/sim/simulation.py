@@ -45,11 +45,15 @@ INSTANCES: Final = {"vault": 2}
 
 @dataclass(frozen=True)
 class Settings:
-    """``duration_s``: how long faults occur (virtual s); ``kinds``: the kinds of faults; ``gap_s``: pause between two
-    requests of a client.
+    """The parameters of a simulation.
 
-    ``participants``: the function that creates each participant, by name; ``payloads(names, rng)``: the branches of a
-    transaction; ``audit(participants)``: returns the error that it finds at the end, or "".
+    Attributes:
+        duration_s: How long faults are injected (virtual s).
+        gap_s: The mean interval between a client's requests (s).
+        kinds: The fault kinds that may occur.
+        participants: Participant factories, keyed by name.
+        payloads: ``payloads(names, rng)`` generates the branches of a transaction.
+        audit: ``audit(participants)`` checks the final state, and returns an error message or "".
     """
 
     nodes: int = 3
@@ -61,13 +65,13 @@ class Settings:
     payloads: MakePayloads = transfers
     audit: Audit = conserved
     instances: Mapping[str, int] = field(default_factory=lambda: dict(INSTANCES))
-    """The number of instances of a participant, if not one. They share a directory, which survives all crashes."""
+    """Instance counts, keyed by participant (default: 1). Instances share a directory that survives all crashes."""
     sagas: bool = False
     """Whether clients submit each transaction as a saga (sagas.py)."""
     services: tuple[str, ...] = ()
-    """The participants that are services over HTTP (over_http.py)."""
+    """Names of the participants that are HTTP services (over_http.py)."""
     locks: int = 0
-    """The number of programs that take locks (locks.py). With one or more, transactions name locks, too."""
+    """The number of lock-taking programs (locks.py). If nonzero, transactions request locks too."""
     databases: float = 0.25
     """The share of seeds with databases (database_world.py)."""
     readers: int = 0
@@ -77,13 +81,13 @@ class Settings:
 
     @property
     def machines(self) -> list[str]:
-        """The machines of the participants."""
+        """The names of the participants' machines."""
         return list(serving(self.participants, self.instances))
 
 
 @dataclass
 class Report:
-    """The result of one simulation. ``violation`` None: it kept every promise."""
+    """The result of one simulation. ``violation`` is None if all invariants held."""
 
     seed: int
     plan: list[Fault]
@@ -100,12 +104,15 @@ class Report:
 
     @property
     def held(self) -> bool:
-        """Whether the simulation kept every promise."""
+        """Whether all invariants held."""
         return self.violation is None
 
 
 class Simulation:
-    """One run of one seed. ``plan`` None: draw it from the seed. ``trace``: add a timeline to the report."""
+    """One run of one seed.
+
+    Without a ``plan``, the faults are generated from the seed. ``trace`` adds a timeline to the report.
+    """
 
     def __init__(
         self, seed: int, settings: Settings, *, plan: Sequence[Fault] | None = None, trace: bool = False
@@ -231,7 +238,7 @@ def _shown(loop: SimLoop, see: See) -> Observer:
 
 
 def _states(world: World, invariants: Invariants) -> dict[str, int]:
-    """The situations that occurred. A hunt that reaches few of them proves little."""
+    """Return coverage counters, which show whether the run reached the states worth testing."""
     return {
         "leaders elected": len(invariants.leaders),
         "entries committed": len(invariants.log) - 2,
@@ -248,9 +255,9 @@ def _states(world: World, invariants: Invariants) -> dict[str, int]:
 
 @contextmanager
 def apart(events: Observers | None) -> Iterator[Path]:
-    """A context in which a run depends on nothing but its seed. Yields an empty directory for its files.
+    """Isolate a run from the host, so that it depends only on its seed. Yield an empty working directory.
 
-    ``events``: receives the log of the product; None: nothing is logged.
+    Log records go to ``events``, or are suppressed if it is None.
     """
     # In memory, if possible: the disks are simulated, so the files need no sync.
     memory = "/dev/shm" if Path("/dev/shm").is_dir() else None

@@ -20,16 +20,17 @@ _PROCESS_ID: Final = 4711
 
 
 class _Disk(NamedTuple):
-    """The free space of every simulated disk, constant for the same reason: the error for a full disk contains it."""
+    """A constant ``shutil.disk_usage`` result, which keeps disk-full error messages deterministic."""
 
     free: int = 1 << 40
 
 
 @dataclass(frozen=True)
 class SmallLimits:
-    """``retention_ms`` None: the simulation forgets nothing. ``lock_waiters_max``: the limit of each bank.
+    """The randomised limits of one simulation.
 
-    ``rush_s``: the period (s) after which each node is busy for half of that time; 0: never.
+    If ``retention_ms`` is None, no transaction is forgotten during the run. ``lock_waiters_max`` applies to each bank.
+    Nodes are CPU-bound for the first half of every ``rush_s`` seconds; 0 disables this load.
     """
 
     retention_ms: int | None
@@ -40,7 +41,7 @@ class SmallLimits:
     rush_s: float
 
     def busy_s(self, now: float) -> float:
-        """The CPU time that a node has used by ``now``."""
+        """Return the CPU time that a node has used by ``now``."""
         if not self.rush_s:
             return 0.0
         rushes, since_s = divmod(now, self.rush_s)
@@ -48,7 +49,7 @@ class SmallLimits:
 
 
 def small_limits(seed: int) -> SmallLimits:
-    """Draw the limits of this seed. The order of the draws determines what a seed means."""
+    """Draw the limits for ``seed``. Reordering the draws changes the limits of every seed."""
     rng = random.Random(f"{seed}/knobs")
     forgets = rng.random() < 0.35
     greedy = rng.random() < 0.15  # truncate the log as soon as possible
@@ -85,7 +86,7 @@ def small_limits(seed: int) -> SmallLimits:
         open_ms=rng.choice((700, 5_000)),
         aborted_ms=rng.choice((1_000, 10_000)),
         damage_ms=rng.choice((1_500, 10_000)),
-        retry_ms_max=2_000,  # no person waits for it
+        retry_ms_max=2_000,  # short enough for a simulated run
         forget_ms=rng.choice((1_500, 60_000)),
         retention_ms_min=1,
     )
@@ -96,7 +97,7 @@ def small_limits(seed: int) -> SmallLimits:
 
 @contextmanager
 def one_machine() -> Iterator[None]:
-    """A context in which the properties of the real machine are replaced by constants."""
+    """Patch the host's process id and free disk space with constants while the context is active."""
     with ExitStack() as stack:
         for where, name, value in ((os, "getpid", lambda: _PROCESS_ID), (shutil, "disk_usage", lambda path: _Disk())):
             stack.callback(setattr, where, name, getattr(where, name))

@@ -1,6 +1,6 @@
-"""Records what each node has synced to its disk, and checks that it is still there after every crash.
+"""Records what each node has synced to disk, and checks that the data survives every crash.
 
-This part of invariants.py knows the disks and the committed log. It knows nothing of votes, messages or participants.
+This layer of the invariant checker tracks disks and the committed log, but not votes, messages or participants.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _RECENT: Final = 12
 
 
 class Violation(Exception):
-    """A broken promise. ``invariant``: its name; ``txid``: the transaction, if it concerns one."""
+    """A violated invariant. ``invariant`` is its name, and ``txid`` the affected transaction, if any."""
 
     def __init__(self, invariant: str, what: str, txid: TxId | None = None) -> None:
         super().__init__(f"{invariant}: {what}")
@@ -54,7 +54,7 @@ class _SyncedDisk:
 
 
 class SyncedDisks:
-    """The disks of all nodes. Calls ``on_violation`` once, with the first violation, and ``events`` with events."""
+    """Checks the durability of all nodes' disks. Calls ``on_violation`` once, with the first violation."""
 
     def __init__(
         self, nodes: Sequence[str], on_violation: Callable[[Violation], None], events: Observers | None = None
@@ -67,31 +67,31 @@ class SyncedDisks:
         self.entries: list[bytes] = [b"", b""]
         self.violation: Violation | None = None
         self.node_checks: NodeChecks | None = None
-        """Set by the owner, which knows the clocks."""
+        """Optional timing checks. The simulation sets them, because they need its clock."""
         self.copies_installed = self.disks_lost = 0
         self.wiped: set[str] = set()
         """Nodes that have lost their disk and were not accepted again yet."""
         self.taken_in: set[str] = set()
-        """The identities in all sets of members that were ever in a log."""
+        """Every node identity that has appeared in a logged membership."""
         self._on_violation = on_violation
         self._disks = {name: _SyncedDisk() for name in nodes}
         self._lost: dict[str, _SyncedDisk] = {}
-        """Lost disks. A majority had their entries when they were acknowledged."""
+        """The contents of lost disks, which still count towards the majority for entries that they acknowledged."""
         self._identity: dict[str, str] = {}
         self._introduced: dict[str, dict[str, str]] = {name: {} for name in nodes}
-        """The names whose identities each node has on its disk."""
+        """The peer identities on each node's disk, keyed by node and peer name."""
         self._partaking: set[str] = set()
-        """Identities that have taken part."""
+        """Identities that have voted, campaigned or acknowledged entries."""
         self._recent: deque[TxId] = deque(maxlen=_RECENT)
         """The transactions that the last committed commands decided or completed."""
         self._failed: dict[str, Write] = {}
-        """Failed writes, which may be stored or not."""
+        """Each node's last failed write, which may or may not be on disk."""
         self._seen: dict[str, tuple[int, str, int, int]] = {}
         # By (index, term): (checksum, previous term).
         self._known: dict[tuple[int, int], tuple[int, int]] = {(1, _ANCHOR_TERM): (0, 0)}
 
     def violate(self, invariant: str, what: str, txid: TxId | None = None) -> None:
-        """Report a broken promise."""
+        """Report an invariant violation. Only the first one is kept."""
         if self.violation is None:
             self.violation = Violation(invariant, what, txid)
             self._on_violation(self.violation)
@@ -104,7 +104,7 @@ class SyncedDisks:
     # -- disks ---------------------------------------------------------------------------------------------------------
 
     def on_stored(self, name: str, write: Write) -> None:
-        """A synced write is on that node's disk."""
+        """Record a write that node ``name`` has synced."""
         disk = self._disks[name]
         if write.truncate_from is not None:
             del disk.terms[write.truncate_from :]
@@ -116,11 +116,11 @@ class SyncedDisks:
         self._introduced[name].update(write.peers or {})
 
     def on_failed(self, name: str, write: Write) -> None:
-        """A write has failed, and the node halts."""
+        """Record a failed write, after which the node halts."""
         self._failed[name] = write
 
     def _learn(self, index: int, term: int, data: bytes, previous: int, name: str) -> None:
-        """Record an entry that is on that node's disk, whether or not its write was confirmed."""
+        """Record an entry found on a node's disk, confirmed or not, and check Raft's log matching property."""
         entry = (zlib.crc32(data), previous)
         if self._known.setdefault((index, term), entry) != entry:
             self.violate("log matching", f"{name} stored another entry {index} of term {term} than a node before it")
@@ -128,7 +128,7 @@ class SyncedDisks:
             self.taken_in.update(member.identity for member in members_in(data).members)
 
     def on_installed(self, name: str, index: int, term: int) -> None:
-        """On that node's disk, a copy of the ledger replaces the log up to (index, term)."""
+        """Check and record a ledger copy that replaces a node's log up to (index, term)."""
         self.copies_installed += 1
         committed = index < len(self.log) and self.log[index][0] == term
         self.must(committed, "snapshot = replay", f"{name} installed a copy up to {index}, which is not committed")
@@ -139,7 +139,7 @@ class SyncedDisks:
             disk.terms = [0, *(term for term, _ in self.log[1 : index + 1])]
 
     def on_wiped(self, name: str, *, removed: bool) -> None:
-        """That node's disk is empty now. ``removed``: the node is no longer a member, so its data does not count."""
+        """Record that a node's disk was wiped. A ``removed`` node's old data no longer counts towards a majority."""
         self._identity.pop(name, None)
         lost, self._disks[name] = self._disks[name], _SyncedDisk()
         if not removed:
@@ -149,7 +149,7 @@ class SyncedDisks:
         self.wiped.add(name)
 
     def on_born(self, name: str, db: SimNodeDb, consensus: Consensus) -> None:
-        """A node was opened. Everything that it synced earlier must be there."""
+        """Check that a restarted node still has all the data that it had synced."""
         disk, stored = self._disks[name], db.load()
         self._identity[name], self._introduced[name] = stored.node_uuid.hex(), dict(stored.peers)
         last = stored.log[-1].index
@@ -193,15 +193,16 @@ class SyncedDisks:
 
     @property
     def all_took_part(self) -> bool:
-        """Whether each disk shows that its node has taken part. Until then, each node waits for all others, and no disk
-        may be lost.
+        """Whether every node has stored a term.
+
+        Until then the cluster is still bootstrapping and needs all nodes, so no disk may be lost.
         """
         return all(disk.hard[0] > 0 or disk.terms[-1] > 0 for disk in self._disks.values())
 
-    # -- who is who ----------------------------------------------------------------------------------------------------
+    # -- node identities -----------------------------------------------------------------------------------------------
 
     def takes_part(self, name: str, by: str) -> None:
-        """Whether a node counts for a majority: it is a member, or every other node has its identity on disk (H16)."""
+        """Check that a node may vote or acknowledge: it is a member, or all peers have stored its identity (H16)."""
         identity = self._identity[name]
         if identity in self.taken_in:
             return
@@ -221,7 +222,7 @@ class SyncedDisks:
     # -- the ledger ----------------------------------------------------------------------------------------------------
 
     def touched(self, command: Command) -> None:
-        """A command is committed. Compare the transactions that it changes on every node."""
+        """Remember the transactions that a committed command changes, for ``compare_recent``."""
         match command:
             case Decide(txid):
                 self._recent.append(txid)
@@ -229,14 +230,14 @@ class SyncedDisks:
                 self._recent.extend(txid for txid, _ in acks)
 
     def compare_recent(self, name: str, ledger: Ledger, applied: int) -> None:
-        """Compare the recently changed transactions in the ledger of that node, after entry ``applied``."""
+        """Compare the recently changed transactions in a node's ledger with the model, as of entry ``applied``."""
         recent = dict.fromkeys(self._recent)  # a transaction can be listed several times
         for txid in recent if applied < len(self.log) else ():
             if wrong := self.model.difference_of(ledger, txid, applied):
                 self.violate("snapshot = replay", f"{name} {wrong}, up to entry {applied}", txid)
 
     def compare(self, name: str, ledger: Ledger, applied: int) -> None:
-        """The ledger of that node after entry ``applied`` must equal the replay of the log up to that entry."""
+        """Check that a node's ledger equals a replay of the log up to entry ``applied``."""
         if applied >= len(self.log):
             self.violate("verified", f"{name} has applied {applied}, and only {len(self.log) - 1} are committed")
             return

@@ -1,4 +1,4 @@
-"""The history of one simulation in the order of virtual time, for the person who investigates a violation.
+"""A chronological trace of one simulation, for debugging a violation.
 
 Tracing does not change a run: the observer draws no random numbers and schedules nothing, and the digest of the run
 is the same.
@@ -32,14 +32,14 @@ from raftcoord.tools.sim.simulation import Report, Settings, Simulation
 from raftcoord.types import TxId, Vote, VoteKind
 
 _OF_THIS_MACHINE: Final = re.compile(r"; [\d,]+ bytes are free on its disk(?=\.)")
-"""Parts of error messages that describe the disk of the real machine. They would differ in each run."""
+"""Matches host-specific disk details in error messages, which would differ between runs."""
 
 LINES_MAX: Final = 20_000
-"""The longest timeline of one run. Further lines are only counted."""
+"""Maximum number of timeline lines per run. Later lines are dropped."""
 
 
 class Line(NamedTuple):
-    """``at``: virtual time (s). ``txid``: the transaction, or None. ``always``: show the line for every transaction."""
+    """A timeline entry at virtual time ``at`` (s). Entries marked ``always`` appear in every transaction's view."""
 
     at: float
     who: str
@@ -48,13 +48,13 @@ class Line(NamedTuple):
     always: bool = False
 
     def text(self, *, named: bool) -> str:
-        """The line as text. ``named``: with its txid."""
+        """Format the line, including its txid if ``named`` is true."""
         about = f"  [{self.txid}]" if named and self.txid is not None and str(self.txid) not in self.what else ""
         return f"{self.at:9.4f}  {self.who:9} {self.what}{about}"
 
 
 class Traced:
-    """A simulation with its timeline."""
+    """Runs a simulation and records its timeline."""
 
     def __init__(self, seed: int, settings: Settings, plan: Sequence[Fault] | None = None) -> None:
         self.lines: list[Line] = []
@@ -69,11 +69,11 @@ class Traced:
         self._conclude(self.report)
 
     def everything(self) -> list[str]:
-        """All lines."""
+        """Return the full timeline as text lines."""
         return [line.text(named=True) for line in self.lines]
 
     def about(self, txid: TxId | None) -> list[str]:
-        """The history of that transaction, with the faults, leaders, starts and kills of that time."""
+        """Return the timeline of one transaction, together with faults, elections, starts and kills."""
         return [line.text(named=False) for line in self.lines if line.always or _is_about(line, txid)]
 
     def _conclude(self, report: Report) -> None:
@@ -85,7 +85,7 @@ class Traced:
         report.timeline = self.everything()
 
     def _see(self, at: float, acting: str, event: object) -> None:
-        """Receives the events of the simulation; see events.py."""
+        """Append the timeline lines for a simulation event (see events.py)."""
         for who, what, txid, always in self._told(acting, event):
             if len(self.lines) < LINES_MAX:
                 what = " ".join(what.replace(self._root, "").removeprefix(f"{who}: ").split())

@@ -1,4 +1,4 @@
-"""Shows the checks (invariants.py) what the real nodes and participants do, step by step.
+"""Reports each step of the real nodes and participants to the invariant checker (invariants.py).
 
 ``point(label)`` marks a moment at which a process can be killed:
 
@@ -45,11 +45,10 @@ _MOMENTS: Final = {Turning: "before-stage", Applying: "before-apply", Applied: "
 
 
 class NodeWindow:
-    """An observer of a node. It reports each event to ``watcher`` and then to ``events``, and calls ``point`` at
-    labelled moments.
+    """Forwards a node's events to ``watcher``, then to ``events``, and finally calls ``point`` at crash points.
 
-    The order matters, because ``point`` can end the process. ``broken`` receives exceptions of the watcher, which would
-    otherwise be lost among the observers.
+    The order matters, because ``point`` can kill the process. The watcher's exceptions are reported to ``broken``,
+    because the observer registry would swallow them.
     """
 
     def __init__(
@@ -91,7 +90,7 @@ class NodeWindow:
         }
 
     def __call__(self, event: object) -> None:
-        """Receive an event of the node."""
+        """Handle one node event."""
         kind = type(event)
         show = self._shown.get(kind)
         if show is not None:
@@ -107,7 +106,7 @@ class NodeWindow:
 
 
 class WatchedParticipant(Participant):
-    """Wraps a participant and reports what it does."""
+    """Wraps a participant and reports its requests and replies to the invariant checker."""
 
     def __init__(self, name: str, real: Participant, point: Point, watcher: Invariants) -> None:
         self.real = real
@@ -132,15 +131,15 @@ class WatchedParticipant(Participant):
         self.real.abort(txid)
 
     def prepared(self) -> Collection[TxId]:
-        """As the real one. After a failure of the disk, this shows which requests took effect."""
+        """Return the prepared txids, and report them so that the checker sees what survived a disk failure."""
         found = self.real.prepared()
         self._watcher.on_answered(self._name, (), self._state.prepared())
         return found
 
     def run(self, batch: Sequence[Request]) -> Sequence[tuple[Request, Reply]]:
-        """As the real one, with a labelled moment before and after."""
+        """Run a batch on the wrapped participant, with a crash point before and after."""
         self._watcher.on_asked(self._name, batch)
-        if self._state is not self.real:  # a service may have finished long before its answer arrives
+        if self._state is not self.real:  # a service may finish long before its response arrives
             self._watcher.on_failed_batch(self._name, batch)
         kinds = sorted({"prepare" if isinstance(request, Prepare) else "commit" for request in batch})
         for kind in kinds:

@@ -1,8 +1,7 @@
-"""The clients of a simulation. They transfer money between banks, and make the mistakes of careless or
-unlucky programs.
+"""Simulated clients that transfer money between banks and make typical application mistakes.
 
-They repeat requests, ask for an ABORT during a commit, give up early, run the first phase themselves, and name
-participants that do not exist. ``records`` has every request and answer, for the check of the history.
+They repeat requests, propose ABORT during a commit, cancel early, run the prepare phase themselves, and address unknown
+participants. ``records`` holds every request and response for the history checker.
 """
 
 from __future__ import annotations
@@ -31,22 +30,17 @@ Audit = Callable[[Mapping[str, Participant]], str]
 
 _RECENT: Final = 24
 _NEAR_MS: Final = 1_000
-"""The largest distance between the horizon and the transactions that a client asks about (ms)."""
+"""Maximum distance from the horizon of the txids that clients query to test that boundary (ms)."""
 
 _LATE_S: Final = 2.0
-"""How long after the timeout and the grace period a client may still wait for a suspended node, and for its
-identity (s).
-"""
+"""Extra time, beyond timeout and grace period, that a client may wait for a suspended node or its identity (s)."""
 
 _OWN_BRANCHES: Final = ("pg", "my")
 """The branches of a client that runs the first phase itself."""
 
 
 class Workload:
-    """The clients of a simulation.
-
-    ``gap_s``: normal pause between two requests of a client (s). For the rest, see Settings.
-    """
+    """The clients of a simulation. ``Settings`` describes the parameters."""
 
     def __init__(
         self, world: World, invariants: Invariants, payloads: MakePayloads, audit: Audit, clients: int, gap_s: float
@@ -54,15 +48,13 @@ class Workload:
         self.audit = audit
         self._payloads = payloads
         self.records: list[RecordedCall] = []
-        """Every request with its result. Times are positions in the order of events, so that equal virtual times do not
-        count as concurrent.
-        """
+        """Every request with its result. Times are event sequence numbers, so they are never equal."""
         self._events = 0
         self.outcomes: dict[str, int] = {}
         self.sagas = False
         """Whether clients submit sagas."""
         self.locks: tuple[str, ...] = ()
-        """The locks that transactions use, a few in each."""
+        """The lock names from which each transaction picks one or two."""
         self._world = world
         self._invariants = invariants
         self._gap_s = gap_s
@@ -81,7 +73,7 @@ class Workload:
             process.spawn(self._live(name, process, client, self._world.rng(f"{name} work")), "work")
 
     def stop(self) -> None:
-        """Send no new requests."""
+        """Stop sending new requests."""
         self._stopped = True
 
     def finish(self) -> None:
@@ -124,7 +116,7 @@ class Workload:
             if self._stopped:
                 return
             task = process.spawn(self._counted(rng.choice(kinds)(name, client, rng)), "request")
-            if rng.random() < (0.3 if self.locks else 0.05):  # the program dies and does not wait for the answer
+            if rng.random() < (0.3 if self.locks else 0.05):  # the program exits without awaiting the response
                 await asyncio.sleep(rng.random() * 0.02)
                 task.cancel()
             elif rng.random() < 0.7:
@@ -137,7 +129,7 @@ class Workload:
         finally:
             self._open -= 1
 
-    # -- what they do --------------------------------------------------------------------------------------------------
+    # -- client actions ------------------------------------------------------------------------------------------------
 
     async def _transfer(self, name: str, client: AsyncClient, rng: random.Random) -> None:
         txid = self._mint(name, rng)
@@ -162,7 +154,7 @@ class Workload:
             self._invariants.on_submitted(name, txid, payloads)
 
     def _fenced(self, payloads: Mapping[str, Payload], locks: Sequence[str]) -> dict[str, Payload]:
-        """The same payloads with fencing by ``locks``. The token is not known yet."""
+        """Return the payloads with a fence operation for each lock, using a placeholder for the token."""
         fences = [{"op": "fence", "key": lock, "token": {"$lock": "token"}} for lock in locks]
         banks = self._invariants.locking
         return {name: [*fences, *payload] if name in banks else payload for name, payload in payloads.items()}
@@ -186,7 +178,7 @@ class Workload:
             await self.complete(client, txid, 2.0)
 
     async def _burst(self, name: str, client: AsyncClient, rng: random.Random) -> None:
-        """Make many decisions in such quick succession that the ledger is not stored in between, or several at once."""
+        """Send a burst of decisions, either in one batch or faster than the ledger is flushed."""
         if rng.random() < 0.7:
             await self._at_once(name, client, rng)
             return
@@ -202,7 +194,7 @@ class Workload:
         One txid may occur twice, or may have been sent before. Another program may propose ABORT for one at
         the same time.
         """
-        txids = [self._mint(name, rng)]  # only one counts as recent, so that they do not displace the transfers
+        txids = [self._mint(name, rng)]  # only one goes into ``_recent``, so transfers are not evicted
         txids += [TxId.new(txids[0].ms, rng.randbytes(10)) for _ in range(rng.randrange(2, 8))]
         rng.shuffle(txids)
         if rng.random() < 0.3:
@@ -232,7 +224,7 @@ class Workload:
     async def complete(
         self, client: AsyncClient, txid: TxId, timeout: float, branches: Sequence[str] | None = _OWN_BRANCHES
     ) -> None:
-        """Mark the caller's own branches as complete. ``branches`` None: all of them."""
+        """Mark the caller's own branches as complete, or all branches if ``branches`` is None."""
         self._invariants.completed_by_caller.update((txid, branch) for branch in branches or _OWN_BRANCHES)
         with suppress(RaftcoordError):
             await client.complete(txid, branches, timeout=timeout)
@@ -241,7 +233,7 @@ class Workload:
         if not self._recent:
             return
         txid = rng.choice(self._recent)
-        if rng.random() < 0.1:  # also for a transaction that is not decided or has other branches
+        if rng.random() < 0.1:  # complete an unknown branch, possibly of an undecided transaction
             await self.complete(client, txid, 1.0, ("elsewhere",))
             return
         timeout = rng.uniform(0.2, 3.0)
@@ -251,7 +243,7 @@ class Workload:
             await self._request(name, "status", txid, None, timeout, lambda: client.status(txid, timeout=timeout))
 
     async def _ask_at_the_horizon(self, name: str, client: AsyncClient, rng: random.Random) -> None:
-        """Ask about transactions just below or above the horizon."""
+        """Query a transaction just below or above the horizon."""
         horizon_ms = self._invariants.horizon.ms
         if not horizon_ms:
             return
@@ -268,7 +260,7 @@ class Workload:
             await self._request(name, "status", txid, None, 1.0, lambda: client.status(txid, timeout=1.0))
 
     async def _repeat(self, name: str, client: AsyncClient, rng: random.Random) -> None:
-        """Use a txid again, at another node and with another payload. It must not run twice."""
+        """Reuse a txid at another node with a different payload. The transaction must not run twice."""
         submitted = [txid for txid in self._recent if txid in self._invariants.submitted]
         if not submitted or rng.random() < 0.5:
             await self._twins(name, client, rng)
@@ -278,7 +270,7 @@ class Workload:
         await self._submit_elsewhere(rng, txid, self._payloads(self._world.banks, rng))
 
     async def _twins(self, name: str, client: AsyncClient, rng: random.Random) -> None:
-        """Two programs submit under one txid at once, possibly to different participants.
+        """Submit the same txid from two clients concurrently, possibly with different participants.
 
         At most one COMMIT can result.
         """
@@ -298,7 +290,7 @@ class Workload:
             await self._submit("another", other, rng, txid, payloads)
 
     async def _mistake(self, name: str, client: AsyncClient, rng: random.Random) -> None:
-        """A caller decides for a participant that never prepared. The ledger must record this damage."""
+        """Occasionally commit a branch that was never prepared. The ledger must record this as damage."""
         if rng.random() < 0.8:
             return
         txid = self._mint(name, rng)
@@ -324,10 +316,7 @@ class Workload:
         timeout: float,
         send: Callable[[], Awaitable[Any]],
     ) -> Any:
-        """Returns the result of ``send``, or None if it raises an error.
-
-        ``timeout``: the timeout of the request (s).
-        """
+        """Send a request, then record and check its response and duration. Return the response, or None on error."""
         since, began = len(self._invariants.log) - 1, self._world.loop.now
         operation = RecordedCall(name, CallKind(kind), txid, self._event(), asked)
         self.records.append(operation)
@@ -362,7 +351,7 @@ class Workload:
         return answer
 
     def _note(self, name: str, what: str, txid: TxId) -> None:
-        """Record a request of a client, and its answer."""
+        """Add a client's request or response to the timeline."""
         note(self._world.events, name, what, txid)
 
     def _event(self) -> int:
@@ -370,7 +359,7 @@ class Workload:
         return self._events
 
     def _mint(self, name: str, rng: random.Random) -> TxId:
-        """A txid from the clock of that client's machine."""
+        """Generate a txid from the client machine's clock."""
         ahead_ms = self._world.machines[name].offset_ms
         txid = TxId.new(self._world.now_ms + ahead_ms, rng.randbytes(10))
         self._recent.append(txid)

@@ -1,7 +1,7 @@
 """The environment of one simulation: machines with clocks and disks, and the processes that run on them.
 
-Nodes, participants and clients are the real ones. A machine outlives its processes: each life of a node or participant
-starts from the files that survived the previous one (disk.py).
+Nodes, participants and clients run the real code. After a restart, a node or participant starts from the files that
+survived the crash (disk.py).
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ EPOCH_MS: Final = 1_700_000_000_000
 
 CLUSTER: Final = "sim"
 _RESTART_S: Final = 0.2
-"""How soon a participant that ended is started again (s)."""
+"""Delay before a participant that has exited is restarted (s)."""
 
 _SYNC_S: Final = 0.0005
 """The normal duration of a sync (s)."""
@@ -51,9 +51,7 @@ _PEER_PORT: Final = 7401
 _CLIENT_PORT: Final = 7501
 
 MakeParticipant = Callable[[Path, Env], Participant]
-"""Creates a participant with its files in that directory, which outlives it, and with that clock and
-random generator.
-"""
+"""A participant factory. It receives a persistent data directory and an Env with a clock and random generator."""
 
 
 class SimConfig(Config):
@@ -63,7 +61,7 @@ class SimConfig(Config):
 
 
 class World:
-    """``root``: an empty directory for the files of this simulation."""
+    """The machines, network and event loop of one simulation. ``root`` is an empty working directory."""
 
     def __init__(
         self,
@@ -98,7 +96,7 @@ class World:
         self.events = events
         self._root = root
         self.broken = on_error
-        """Reports a violation that is not among the invariants."""
+        """Callback that reports an unexpected error as a violation."""
         self._participants = participants
         names = [NodeName(f"n{number}") for number in range(1, nodes + 1)]
         members = tuple(
@@ -113,25 +111,25 @@ class World:
         self.banks = list(participants)
         self.clients: list[str] = []
         self.ahead_max_ms = 0
-        """The largest time that any clock was ever ahead (ms)."""
+        """The largest offset that any clock has had (ms)."""
 
     @property
     def now_ms(self) -> int:
-        """The wall time of a clock that is right (ms)."""
+        """The true wall-clock time (ms)."""
         return EPOCH_MS + int(self.loop.now * 1000)
 
     def log(self, who: str, what: str) -> None:
-        """Record an action of a process, or an event that affects it."""
+        """Add a cluster-wide event about process ``who`` to the timeline."""
         note(self.events, who, what, aloud=True)
 
     def rng(self, purpose: str) -> random.Random:
-        """A separate random generator for each purpose, so that they do not influence each other."""
+        """Return an independent random generator, seeded from the simulation's seed and ``purpose``."""
         return random.Random(f"{self.seed}/{purpose}")
 
-    # -- lives ---------------------------------------------------------------------------------------------------------
+    # -- process lifecycle ---------------------------------------------------------------------------------------------
 
     def start(self, name: str) -> None:
-        """Start the process of a machine that has none."""
+        """Start the machine's process, unless it is already running or its first start is delayed."""
         machine = self.machines[name]
         if machine.runs or name in self.waiting:
             return
@@ -170,7 +168,7 @@ class World:
             )
         except CorruptionError as error:
             process.kill()
-            machine.lives -= 1  # the next life uses the same files
+            machine.lives -= 1  # the next start reuses the same files
             self.log(name, f"refuses to start: {error}")
             self.watcher.on_halt(name, error, expected=machine.damaged)
             return
@@ -215,7 +213,7 @@ class World:
         process.spawn(self._serve(machine.name, machine.worker), "worker")
 
     async def _serve(self, name: str, worker: Worker) -> None:
-        """Run a participant. When it ends because of an error, its operator starts it again."""
+        """Run a participant's worker, and schedule a restart if the participant or its storage fails."""
         try:
             await worker.run()
         except (StorageError, ParticipantFailed) as error:
@@ -227,9 +225,9 @@ class World:
             self.broken(f"{name}: its worker ended: {error!r}")
 
     def client(self, name: str, at: str = "", prefer: str = "") -> tuple[Process, AsyncClient]:
-        """Start a process with the real client. ``at``: the only node that it knows; all nodes if empty.
+        """Start a process with a real client that connects to node ``at`` (default: all nodes).
 
-        ``prefer``: as for AsyncClient; chosen at random if empty.
+        ``prefer`` is passed to AsyncClient, and is chosen at random if empty.
         """
         machine = self.machines.setdefault(name, Machine(name, self._root))
         machine.lives += 1
@@ -245,7 +243,7 @@ class World:
         )
 
     def another_client(self, at: str) -> AsyncClient:
-        """A further client in the current process, connected to one node. Use it with ``async with``."""
+        """Create an extra client in the current process, connected to node ``at``. Use it with ``async with``."""
         node = self.config.node(at)
         machine = self.machines.setdefault("another", Machine("another", self._root))
         machine.lives += 1
@@ -253,7 +251,7 @@ class World:
         return AsyncClient([endpoint], cluster_name=CLUSTER, name="another", env=self.env(machine), learn_members=False)
 
     def env(self, machine: Machine) -> Env:
-        """The clock and the random generator for this life."""
+        """Return the clocks and random generator for the machine's current process."""
         return Env(
             lambda: self._true_ms(machine) + machine.offset_ms,
             self.rng(f"{machine.name} {machine.lives}"),
@@ -263,7 +261,7 @@ class World:
         )
 
     def _true_ms(self, machine: Machine) -> int:
-        """The time that the clock of a machine would show without any change (ms)."""
+        """Return the machine's wall-clock time without its injected offset (ms)."""
         process = machine.process
         local = process.local(self.loop.now) if process is not None else self.loop.now
         return EPOCH_MS + int((local - machine.clock_offset_s) * 1000)
@@ -276,18 +274,20 @@ class World:
         machine.offset_ms = offset_ms
 
     def clocks(self, reader: str, within_s: float) -> list[int]:
-        """The latest time that ``reader`` may assume for the clock of each node (ms), whether that node is
-        running or not.
+        """Return the latest time that node ``reader`` may assume for each node's clock, running or not (ms).
 
-        An earlier setting counts if ``reader`` may have read a message of that period within ``within_s`` on
-        its own clock.
+        An earlier clock offset counts if ``reader`` may have received a message sent under it in the last ``within_s``
+        seconds of its own clock.
         """
         read_since = self.loop.now - within_s / self.machines[reader].clock_rate
         since = {name: self.network.sent_since(name, reader, read_since) for name in self.nodes}
         return [self._true_ms(self.machines[name]) + self.machines[name].ahead_ms(at) for name, at in since.items()]
 
     def kill(self, name: str, *, power_cut: bool = False) -> bool:
-        """End the process at once. ``power_cut``: unsynced data is lost, and the other machines get no notice."""
+        """Kill the machine's process, and return whether it was running.
+
+        With ``power_cut``, unsynced data is lost and peers are not notified.
+        """
         machine = self.machines[name]
         process = machine.process
         if process is None or not process.alive:
@@ -310,26 +310,26 @@ class World:
         return True
 
     def pause(self, name: str) -> None:
-        """As SIGSTOP."""
+        """Suspend the machine's process, like SIGSTOP."""
         process = self.machines[name].process
         if process is not None and process.alive:
             self.log(name, "is paused")
             process.paused = True
 
     def resume(self, name: str) -> None:
-        """As SIGCONT."""
+        """Resume the machine's process, like SIGCONT."""
         process = self.machines[name].process
         if process is not None and process.alive and process.paused:
             self.log(name, "continues")
             process.resume()
 
     def wiped(self, name: str, *, removed: bool = False) -> None:
-        """The disk of a machine without a process is empty now. ``removed``: the node is no longer a member."""
+        """Report that a stopped machine's disk was wiped. ``removed`` means that the node has left the cluster."""
         self.log(name, "is emptied" if removed else "has lost its disk")
         self.watcher.on_wiped(name, removed=removed)
 
     def next_directory(self, name: str) -> Path:
-        """The directory for the next life of a machine without a process."""
+        """Return the data directory that a stopped machine will use at its next start."""
         return self._directory(name, self.machines[name].lives + 1)
 
     def _directory(self, name: str, life: int) -> Path:
@@ -338,7 +338,7 @@ class World:
             return self._root / serves  # the shared state of its instances is on another machine
         return self._root / f"{name}.{life}" / name
 
-    # -- what goes wrong -----------------------------------------------------------------------------------------------
+    # -- crash points and errors ---------------------------------------------------------------------------------------
 
     def _point_of(self, process: Process) -> Callable[[str], None]:
         armed = self.points.armed
@@ -350,7 +350,7 @@ class World:
         return point
 
     def at_point(self, process: Process, label: str) -> None:
-        """``process`` has reached the moment ``label``, and may be killed there."""
+        """Kill ``process`` if a crash is due at the crash point ``label``."""
         armed = self.points.armed
         key = (process.name, label)
         if not armed or key not in armed or not process.alive:
@@ -384,7 +384,7 @@ class World:
             self.broken(f"{name}: {message}: {error!r}")
 
     def run(self, what: Callable[[], Any]) -> None:
-        """Run code of the simulation itself, outside of ``run_until``."""
+        """Call ``what`` outside ``run_until``, with the simulated loop set as the running loop."""
         asyncio._set_running_loop(self.loop)
         try:
             what()
@@ -392,7 +392,7 @@ class World:
             asyncio._set_running_loop(None)
 
     def close(self) -> None:
-        """The simulation is over: close all files."""
+        """Close all files and shut down the event loop."""
         for name in (*self.nodes, *self.serves):
             machine = self.machines[name]
             if machine.db is not None:

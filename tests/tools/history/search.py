@@ -19,9 +19,7 @@ from raftcoord.types import State, TxId, Verdict
 
 
 class Register(NamedTuple):
-    """A transaction: its verdict and the entry of that, the entry at which the horizon passed it, and the entry of the
-    last UNDECIDED.
-    """
+    """A transaction's verdict, with the log indexes of its decision, its expiry and its last UNDECIDED response."""
 
     verdict: Verdict | None = None
     decided_at: int = 0
@@ -52,7 +50,7 @@ WRITES = {
 
 
 class Search:
-    """The search in one history."""
+    """An exhaustive search over one history."""
 
     def __init__(self, history: Sequence[RecordedCall], unseen_resolves: bool, horizon_ms: int) -> None:
         self.history = history
@@ -65,7 +63,7 @@ class Search:
         self.txids = tuple(dict.fromkeys(operation.txid for operation in history))
 
     def finds_an_order(self) -> bool:
-        """Whether there is an order of events in which every answer is right."""
+        """Return whether some order of events explains every response."""
         if not self._entries_are_of_one_log():
             return False
         start = World(frozenset(), tuple((txid, Register()) for txid in self.txids), 0)

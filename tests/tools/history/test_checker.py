@@ -1,4 +1,4 @@
-"""The checker finds and explains every answer that a ledger cannot give, and accepts all others."""
+"""The checker detects and explains every impossible response, and accepts all others."""
 
 from __future__ import annotations
 
@@ -39,12 +39,12 @@ def refused(made: RecordedCall, at: float) -> RecordedCall:
 
 
 def submitted(at: float, state: State, term: int = 0, index: int = 0, *, txid: TxId = TXID) -> RecordedCall:
-    """A submit that ended at ``at``, one unit of time after its call."""
+    """Return a submit that ended at ``at``, one time unit after it began."""
     return told(opened(CallKind.SUBMIT, at - 1, txid=txid), at, state, term, index)
 
 
 def asked(called: float, at: float, state: State, term: int = 0, index: int = 0, *, txid: TxId = TXID) -> RecordedCall:
-    """A status, called by client 7."""
+    """Return a status call by client 7."""
     return told(opened(CallKind.STATUS, called, client=7, txid=txid), at, state, term, index)
 
 
@@ -64,7 +64,7 @@ def violation(*operations: RecordedCall, unseen_resolves: bool = False, horizon_
 # -- one transaction ----------------------------------------------------------------------------------------------
 
 
-def test_two_outcomes_are_found_and_explained() -> None:
+def test_conflicting_outcomes_are_detected_and_explained() -> None:
     one, other = submitted(2, COMMITTED, 1, 5), told(opened(CallKind.RESOLVE, 3, client=4), 4.25, ABORTED)
     found = violation(other, one)
     assert (found.kind, found.txid, found.operations) == ("two outcomes", TXID, (one, other))
@@ -75,15 +75,15 @@ def test_two_outcomes_are_found_and_explained() -> None:
 
 
 @pytest.mark.parametrize("entry", [(1, 6), (2, 5)])
-def test_an_outcome_at_two_entries_is_found(entry: tuple[int, int]) -> None:
+def test_outcome_at_two_log_positions_is_detected(entry: tuple[int, int]) -> None:
     assert violation(submitted(2, COMMITTED, 1, 5), asked(2, 3, COMMITTED, *entry)).kind == "two entries"
 
 
-def test_an_outcome_without_its_entry_contradicts_no_entry() -> None:
+def test_outcome_without_log_position_is_valid() -> None:
     assert judged(submitted(2, ABORTED), asked(2, 3, ABORTED, 1, 5), asked(2, 3, ABORTED, 1, 5)).valid
 
 
-def test_undecided_after_an_outcome_is_found_unless_the_calls_overlap() -> None:
+def test_undecided_after_outcome_is_valid_only_if_concurrent() -> None:
     outcome = submitted(2, COMMITTED)
     late = asked(2.5, 3, UNDECIDED)
     found = violation(outcome, late)
@@ -94,22 +94,22 @@ def test_undecided_after_an_outcome_is_found_unless_the_calls_overlap() -> None:
     assert judged(submitted(2, COMMITTED), asked(2, 3, UNDECIDED)).valid
 
 
-def test_undecided_after_forgotten_is_found() -> None:
+def test_undecided_after_forgotten_is_detected() -> None:
     assert (
         violation(asked(0, 1, FORGOTTEN), asked(2, 3, UNDECIDED), horizon_ms=2000).kind == "undecided after forgotten"
     )
 
 
-def test_an_outcome_after_forgotten_is_valid_if_it_was_decided_before() -> None:
+def test_earlier_outcome_may_be_reported_after_forgotten() -> None:
     assert judged(submitted(1, COMMITTED), asked(2, 3, FORGOTTEN), asked(4, 5, COMMITTED), horizon_ms=2000).valid
 
 
-def test_a_decision_after_forgotten_is_found() -> None:
+def test_decision_after_forgotten_is_detected() -> None:
     late = submitted(9, COMMITTED)
     assert violation(late, asked(2, 3, FORGOTTEN), horizon_ms=2000).kind == "decided after forgotten"
 
 
-def test_forgotten_above_the_highest_horizon_is_found() -> None:
+def test_forgotten_above_horizon_is_detected() -> None:
     young = asked(2, 3, FORGOTTEN)
     assert violation(young, horizon_ms=1000).kind == "forgotten too early"
     assert "no horizon was ever set" in violation(young).what
@@ -121,27 +121,27 @@ def test_forgotten_above_the_highest_horizon_is_found() -> None:
     [opened(CallKind.SUBMIT, 0), opened(CallKind.RESOLVE, 0), decide(Verdict.COMMIT, 0)],
     ids=lambda made: made.kind.value,
 )
-def test_undecided_is_no_answer_to_a_call_that_decides(made: RecordedCall) -> None:
+def test_deciding_call_must_not_return_undecided(made: RecordedCall) -> None:
     assert violation(told(made, 1, UNDECIDED)).kind == "no outcome"
 
 
 # -- who can have made it so --------------------------------------------------------------------------------------
 
 
-def test_a_commit_without_a_writer_is_found() -> None:
+def test_commit_without_writer_is_detected() -> None:
     for unseen in (False, True):
         found = violation(asked(2, 3, COMMITTED), opened(CallKind.RESOLVE, 0), unseen_resolves=unseen)
         assert found.kind == "outcome without a writer"
         assert "no call in this history can have written that" in found.what
 
 
-def test_an_abort_without_a_writer_is_found_unless_resolves_may_be_missing() -> None:
+def test_abort_without_writer_needs_unseen_resolves() -> None:
     commit = decide(Verdict.COMMIT, 0)
     assert violation(asked(2, 3, ABORTED), commit).kind == "outcome without a writer"
     assert judged(asked(2, 3, ABORTED), commit, unseen_resolves=True).valid
 
 
-def test_the_caller_must_state_both_premises() -> None:
+def test_horizon_and_unseen_resolves_are_required() -> None:
     parameters = inspect.signature(judge).parameters
     assert parameters["unseen_resolves"].default is inspect.Parameter.empty
     assert parameters["horizon_ms"].default is inspect.Parameter.empty
@@ -158,19 +158,19 @@ def test_the_caller_must_state_both_premises() -> None:
     ],
     ids=str,
 )
-def test_an_open_call_can_take_effect_at_any_time(writer: RecordedCall, state: State) -> None:
+def test_open_call_can_take_effect_late(writer: RecordedCall, state: State) -> None:
     assert judged(writer, asked(1e9, 1e9 + 1, state)).valid
     assert violation(writer, asked(-2, -1, state)).kind == "outcome without a writer"
 
 
 @pytest.mark.parametrize("state", [COMMITTED, ABORTED])
-def test_a_call_that_was_not_attempted_has_no_effect(state: State) -> None:
+def test_rejected_call_has_no_effect(state: State) -> None:
     refusal = refused(opened(CallKind.SUBMIT, 0), 1)
     assert violation(refusal, asked(2, 3, state)).kind == "outcome without a writer"
     assert judged(refusal, asked(2, 3, UNDECIDED)).valid
 
 
-def test_a_losing_decide_returns_the_recorded_outcome() -> None:
+def test_losing_decide_returns_recorded_outcome() -> None:
     resolve = told(opened(CallKind.RESOLVE, 0), 1, ABORTED, 1, 5)
     assert judged(resolve, told(decide(Verdict.COMMIT, 2), 3, ABORTED, 1, 5)).valid
     assert violation(resolve, told(decide(Verdict.COMMIT, 2), 3, COMMITTED, 1, 6)).kind == "two outcomes"
@@ -179,20 +179,20 @@ def test_a_losing_decide_returns_the_recorded_outcome() -> None:
 # -- as of an entry -----------------------------------------------------------------------------------------------
 
 
-def test_undecided_at_the_entry_of_the_decision_or_later_is_found() -> None:
+def test_undecided_at_or_after_decision_index_is_detected() -> None:
     for index in (5, 6):
         found = violation(submitted(9, COMMITTED, 1, 5), asked(0, 9, UNDECIDED, 1, index))
         assert found.kind == "undecided at a later entry"
     assert judged(submitted(9, COMMITTED, 1, 5), asked(0, 9, UNDECIDED, 1, 4)).valid
 
 
-def test_forgotten_at_an_entry_before_the_decision_is_found() -> None:
+def test_forgotten_before_decision_index_is_detected() -> None:
     found = violation(submitted(9, COMMITTED, 1, 5), asked(0, 9, FORGOTTEN, 1, 4), horizon_ms=2000)
     assert found.kind == "forgotten at an earlier entry"
     assert judged(submitted(9, COMMITTED, 1, 5), asked(0, 9, FORGOTTEN, 1, 5), horizon_ms=2000).valid
 
 
-def test_undecided_at_an_entry_after_forgotten_is_found() -> None:
+def test_undecided_after_forgotten_index_is_detected() -> None:
     found = violation(asked(0, 9, UNDECIDED, 1, 5), asked(0, 9, FORGOTTEN, 1, 5), horizon_ms=2000)
     assert found.kind == "forgotten before undecided"
     assert judged(asked(0, 9, UNDECIDED, 1, 5), asked(0, 9, FORGOTTEN, 1, 6), horizon_ms=2000).valid
@@ -201,19 +201,19 @@ def test_undecided_at_an_entry_after_forgotten_is_found() -> None:
 # -- one log ------------------------------------------------------------------------------------------------------
 
 
-def test_an_index_has_one_term() -> None:
+def test_two_terms_at_one_index_are_detected() -> None:
     found = violation(submitted(2, COMMITTED, 1, 5), submitted(2, COMMITTED, 2, 5, txid=OTHER))
     assert found.kind == "two terms"
     assert str(TXID) in found.what
     assert judged(submitted(2, COMMITTED, 1, 5), submitted(2, COMMITTED, 1, 5, txid=OTHER)).valid, "one batch"
 
 
-def test_terms_do_not_fall_along_the_log() -> None:
+def test_decreasing_terms_are_detected() -> None:
     found = violation(submitted(2, COMMITTED, 2, 5), submitted(2, COMMITTED, 1, 6, txid=OTHER))
     assert (found.kind, found.txid) == ("falling terms", OTHER)
 
 
-def test_undecided_at_an_outdated_entry_is_found() -> None:
+def test_undecided_at_stale_index_is_detected() -> None:
     found = violation(submitted(2, COMMITTED, 1, 5), asked(3, 4, UNDECIDED, 1, 4, txid=OTHER))
     assert (found.kind, found.txid) == ("out of order", OTHER)
     assert found.what == (
@@ -223,7 +223,7 @@ def test_undecided_at_an_outdated_entry_is_found() -> None:
     assert judged(submitted(2, COMMITTED, 1, 5), asked(2, 4, UNDECIDED, 1, 4, txid=OTHER)).valid
 
 
-def test_a_decision_at_an_outdated_entry_is_found() -> None:
+def test_decision_at_stale_index_is_detected() -> None:
     early, late = opened(CallKind.SUBMIT, 0, txid=OTHER), opened(CallKind.SUBMIT, 3, txid=OTHER)
     shown, told_late = submitted(2, COMMITTED, 1, 5), asked(4, 5, COMMITTED, 1, 4, txid=OTHER)
     found = violation(shown, late, told_late)
@@ -256,14 +256,14 @@ def test_a_decision_at_an_outdated_entry_is_found() -> None:
     ],
     ids=str,
 )
-def test_a_record_that_contradicts_itself_is_a_violation(flaw: dict[str, Any]) -> None:
+def test_inconsistent_record_is_a_violation(flaw: dict[str, Any]) -> None:
     fields: dict[str, Any] = {"client": 3, "kind": CallKind.RESOLVE, "txid": TXID, "called": 0.0}
     found = violation(RecordedCall(**(fields | flaw)))
     assert found.kind == "invalid record"
     assert found.what.startswith("the history cannot be judged: the record of client 3's ")
 
 
-def test_a_call_ends_once() -> None:
+def test_call_cannot_end_twice() -> None:
     for made in (submitted(2, COMMITTED), refused(opened(CallKind.SUBMIT, 0), 1)):
         with pytest.raises(Halt, match="ended twice"):
             made.complete(3, ABORTED)
@@ -271,7 +271,7 @@ def test_a_call_ends_once() -> None:
             made.not_attempted(3)
 
 
-def test_an_empty_history_is_valid_and_has_no_operations() -> None:
+def test_empty_history_is_valid() -> None:
     assert judged() == Judgement((), 0, 0)
     assert judged(submitted(2, COMMITTED), asked(2, 3, COMMITTED)) == Judgement((), 2, 1)
 
@@ -283,7 +283,7 @@ def test_every_broken_transaction_is_reported() -> None:
 
 
 def calls_of(count: int) -> int:
-    """The number of function calls that judge ``count`` operations on one transaction, and as many on others."""
+    """Count the function calls needed to check ``count`` operations on one transaction and as many on others."""
     history = [submitted(count + 1, COMMITTED, 1, 2 * count)]
     history += [asked(n, n + 0.5, UNDECIDED, 1, n) for n in range(1, count)]
     others = (TxId.new(2000 + n, bytes(10)) for n in range(count))
@@ -302,5 +302,5 @@ def calls_of(count: int) -> int:
     return calls
 
 
-def test_the_work_grows_linearly_with_the_history() -> None:
+def test_checker_scales_linearly() -> None:
     assert calls_of(2_000) < 2.1 * calls_of(1_000)

@@ -24,7 +24,7 @@ POOL = 4_000
 SEEDS = st.integers(0, 2**64 - 1)
 ALL_RULES = (rules.RULES, rules.ABSENCE_RULES, checker.LOG_RULES)
 NOT_SEARCHED = "invalid record"
-"""A record that contradicts itself is not a history. test_checker.py has these."""
+"""Inconsistent records are not valid search input. test_checker.py covers them."""
 
 
 def judged(history: History) -> checker.Judgement:
@@ -48,7 +48,7 @@ def told(kind: CallKind, txid: TxId, called: float, returned: float, state: Stat
 
 
 def corners() -> list[History]:
-    """Rare cases with three transactions, in which an index is not returned but inferred."""
+    """Return rare three-transaction histories in which an index must be inferred."""
     a, b, c = (TxId.new(ms, bytes(10)) for ms in (1000, 2000, 3000))
     late = told(CallKind.STATUS, c, 5, 6, State.UNDECIDED, 5)
     undecided_beyond = [
@@ -69,14 +69,14 @@ def corners() -> list[History]:
 
 @cache
 def pool() -> tuple[tuple[History, bool], ...]:
-    """Histories, half of them falsified, each with the result of the search."""
+    """Return random histories, half of them corrupted, each with the search's result."""
     histories = [*(made(seed, false=seed % 2 == 0) for seed in range(POOL)), *corners()]
     return tuple((history, Search(*history).finds_an_order()) for history in histories)
 
 
 @pytest.fixture(scope="module", autouse=True)
 def _made_first() -> None:
-    """Create the pool first, so that its time does not count for one of the tests."""
+    """Build the history pool up front, so that its time is not charged to a test."""
     pool()
 
 
@@ -86,7 +86,7 @@ def disagreements() -> Iterator[History]:
 
 @settings(deadline=None, max_examples=300)
 @given(SEEDS)
-def test_the_answers_of_a_ledger_are_valid(seed: int) -> None:
+def test_correct_history_is_accepted(seed: int) -> None:
     history = made(seed, false=False)
     assert judged(history).violations == (), shown(history)
     assert Search(*history).finds_an_order(), shown(history)
@@ -94,24 +94,24 @@ def test_the_answers_of_a_ledger_are_valid(seed: int) -> None:
 
 @settings(deadline=None, max_examples=600)
 @given(SEEDS)
-def test_the_checker_and_the_search_agree_on_falsified_histories(seed: int) -> None:
+def test_checker_matches_search_on_corrupted_histories(seed: int) -> None:
     history = made(seed, false=True)
     assert judged(history).valid is Search(*history).finds_an_order(), shown(history)
 
 
-def test_the_checker_and_the_search_agree_on_the_pool_and_on_rare_cases() -> None:
+def test_checker_matches_search_on_fixed_histories() -> None:
     assert not any(valid for _, valid in pool()[POOL:])
     assert [shown(history) for history in disagreements()] == []
 
 
-def test_the_order_in_which_operations_are_recorded_does_not_matter() -> None:
+def test_recording_order_does_not_matter() -> None:
     rng = random.Random(1)
     for history, valid in pool()[:500]:
         rng.shuffle(history.operations)
         assert judged(history).valid is valid
 
 
-def test_the_pool_has_enough_histories_of_every_kind() -> None:
+def test_sample_histories_cover_every_rule() -> None:
     false = [valid for _, valid in pool()[:POOL:2]]
     assert 0.3 < sum(false) / len(false) < 0.7, sum(false) / len(false)
     kinds = Counter(violation.kind for history, _ in pool() for violation in judged(history).violations)
@@ -130,9 +130,7 @@ def test_the_pool_has_enough_histories_of_every_kind() -> None:
 @pytest.mark.parametrize(
     ("table", "kind"), [(table, kind) for table in ALL_RULES for kind in table if kind != NOT_SEARCHED]
 )
-def test_every_rule_of_the_checker_is_necessary(
-    table: dict[str, Any], kind: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_every_checker_rule_is_necessary(table: dict[str, Any], kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delitem(table, kind)
     assert next(disagreements(), None) is not None
 
@@ -177,13 +175,13 @@ MUTANTS: Mapping[str, tuple[tuple[str, str], ...]] = {
         ("and not unseen:", ":"),
     ),
 }
-"""Mistakes that a later change might make, by what the checker uses of the changed module."""
+"""Source mutations, keyed by the name that the checker takes from the mutated module."""
 
 
 @pytest.mark.parametrize(
     ("used", "right", "wrong"), [(used, *mutant) for used, mutants in MUTANTS.items() for mutant in mutants]
 )
-def test_a_changed_checker_disagrees_with_the_search(
+def test_mutated_checker_disagrees_with_search(
     used: str, right: str, wrong: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     module = checker if used == "LOG_RULES" else rules
@@ -201,7 +199,7 @@ def test_a_changed_checker_disagrees_with_the_search(
 # -- the search itself --------------------------------------------------------------------------------------------
 
 
-def test_the_search_knows_a_register_that_is_written_once() -> None:
+def test_search_models_write_once_register() -> None:
     txid = TXIDS[0]
 
     def found(*operations: RecordedCall) -> bool:

@@ -17,7 +17,7 @@ from raftcoord.types import State, TxId, Verdict
 
 TXIDS = tuple(TxId.new(ms, bytes([ms // 1000] * 10)) for ms in (1000, 2000))
 HORIZONS = (0, 1500, 2500)
-"""Nothing forgotten, the first transaction, both."""
+"""Horizons that forget no transaction, the first one, or both."""
 
 BARRIER = "barrier"
 RETIRE = "retire"
@@ -44,7 +44,7 @@ UNDECIDED = (State.UNDECIDED, 0, 0)
 
 @dataclass
 class Call:
-    """A running call. ``tries``: proposals that may still be committed. ``answer``: the answer to a proposal."""
+    """A running call. ``tries`` counts its proposals that may still commit, and ``answer`` is a proposal's result."""
 
     operation: RecordedCall
     tries: int
@@ -148,7 +148,7 @@ class Cluster:
 
 
 def played(rng: random.Random, operations: int = 6) -> History:
-    """A right history with up to ``operations`` calls."""
+    """Generate a valid history with up to ``operations`` calls."""
     cluster = Cluster(rng, unseen_resolves=rng.random() < 0.5)
     steps: list[Callable[[], None]] = [cluster.commit, cluster.commit, cluster.apply, cluster.end, cluster.end]
     while len(cluster.calls) < operations or rng.random() < 0.95:
@@ -161,7 +161,7 @@ def played(rng: random.Random, operations: int = 6) -> History:
 
 
 def falsified(rng: random.Random, history: History) -> History:
-    """The history with one to three changed answers. It can still be one that a ledger can give."""
+    """Return the history with one to three responses changed. The result may still be valid."""
     operations = [replace(operation) for operation in history.operations]
     for _ in range(rng.choice([1, 2, 3])):
         told = [operation for operation in operations if operation.ending is Ending.ANSWERED]
@@ -211,7 +211,7 @@ def _another_transaction(rng: random.Random, o: RecordedCall, other: RecordedCal
 
 
 Lie = Callable[[random.Random, RecordedCall, RecordedCall], None]
-"""About the first operation; the second is one that it may be measured by."""
+"""Mutations of the first operation, which may use the second as a reference."""
 
 LIES: tuple[Lie, ...] = (
     _another_state,

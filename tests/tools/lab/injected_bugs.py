@@ -1,4 +1,4 @@
-"""Mistakes that people make in commit protocols, each with a seed whose run shows it."""
+"""Common mistakes in commit protocols, each with a seed that exposes it."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Mistake(NamedTuple):
 
     @property
     def right(self) -> CommitProtocol:
-        """The same protocol without it."""
+        """The same protocol without the mistake."""
         return PROTOCOLS[self.protocol.name]
 
 

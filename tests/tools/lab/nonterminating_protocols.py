@@ -1,4 +1,4 @@
-"""Protocols that come to no end: one talks for ever, one hears nothing, one never returns from an event."""
+"""Protocols that never finish: one sends messages endlessly, one ignores them, and one hangs in its handler."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""docs/internals/protocols.md is true: its five runs with each protocol, and what a commit costs."""
+"""The five example runs and the commit costs in docs/internals/protocols.md match the lab's results."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ CELLS = {
 COSTS = re.findall(r"^\| `([\w-]+)` \| ([^\n]* / \d[^\n]*) \|$", PAGE.partition("Cost of a commit")[2], re.MULTILINE)
 
 
-def test_a_commit_costs_what_the_page_says() -> None:
+def test_commit_costs_match_docs() -> None:
     findings = LabFindings(list(PROTOCOLS.values()), range(1), (), {})
     for protocol in findings.protocols:
         findings.prices[protocol.name] = Prices(bill(protocol), bill(protocol, refused=True), ())
@@ -52,14 +52,14 @@ def test_a_commit_costs_what_the_page_says() -> None:
 
 
 def fate_of(name: str, run: NamedRun) -> tuple[Fate, int]:
-    """And the number of messages."""
+    """Return the transaction's result and the number of messages."""
     course = play(PROTOCOLS[name], draw(run.seed, run.kinds), letters=True)
     (fate,) = (each for each in judge(course).fates if each.transaction == run.transaction)
     return fate, sum(letter.transaction == run.transaction for letter in course.letters)
 
 
 def in_words(fate: Fate, messages: int, run: NamedRun) -> str:
-    """A cell of the table."""
+    """Format a result as a cell of the documented table."""
     if run.faults == "none":
         return f"{fate.word}, {messages} messages"
     longest_s = max(fate.held_up_s, default=0.0)
@@ -69,24 +69,24 @@ def in_words(fate: Fate, messages: int, run: NamedRun) -> str:
     return f"{word}, {longest_s:.1f} s" if longest_s else f"{word}, at once"
 
 
-def test_the_page_has_every_kind_of_fault() -> None:
+def test_docs_list_every_fault_kind() -> None:
     assert dict(re.findall(r"^\| `(\w+)` \| ([^|\n]*) \|$", PAGE, re.MULTILINE)) == {
         kind: what for kind, (what, _) in FAULTS.items()
     }
 
 
-def test_there_are_five_and_every_protocol_has_each() -> None:
+def test_docs_show_five_runs_per_protocol() -> None:
     assert [run.name for run in RUNS] == list("ABCDE")
     assert list(CELLS) == list(PROTOCOLS)
     assert {len(cells) for cells in CELLS.values()} == {5}
 
 
 @pytest.mark.parametrize("name", [name for name in PROTOCOLS if name != "raftcoord"])
-def test_a_replay_shows_what_the_page_says(name: str) -> None:
+def test_replay_matches_docs(name: str) -> None:
     assert CELLS[name] == [in_words(*fate_of(name, run), run) for run in RUNS]
 
 
-def test_the_picture_is_of_that_run() -> None:
+def test_documented_diagram_matches_replay() -> None:
     run = RUNS[1]
     course = play(PROTOCOLS["3pc"], draw(run.seed, run.kinds))
     drawn = SequenceDiagram(course, run.transaction).svg(alone=True)
@@ -94,8 +94,8 @@ def test_the_picture_is_of_that_run() -> None:
 
 
 @pytest.mark.nightly
-def test_raftcoord_has_one_outcome_in_each_of_them_and_nobody_waits_for_ever() -> None:
-    """Its times change with its code, so the page has bounds."""
+def test_raftcoord_stays_consistent_and_never_blocks() -> None:
+    """The docs give upper bounds, because raftcoord's timings change with its code."""
     for run, cell in zip(RUNS, CELLS["raftcoord"], strict=True):
         fate, messages = fate_of("raftcoord", run)
         assert fate.word in ("committed", "aborted")

@@ -1,4 +1,4 @@
-"""The lab's report can be read as it opens."""
+"""The lab's HTML report renders correctly in a browser."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.browser import CHROMIUM, browser  # tests/support/browser.py
 
 
 @pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed")
-def test_no_column_of_a_table_is_cut_off(tmp_path: Path) -> None:
+def test_report_tables_are_not_clipped(tmp_path: Path) -> None:
     held_up_s = [2.5] * 1_000 + [math.inf] * 50
     records = {name: Record(name, held_up_s=held_up_s) for name in PROTOCOLS}
     file = tmp_path / "lab.html"

@@ -1,4 +1,4 @@
-"""The protocols of the lab do what their papers say, and the judge sees it when they do not."""
+"""The lab's protocols behave as their papers describe, and deviations are detected."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def ruling(protocol: CommitProtocol, seed: int, faults: tuple[str, ...]) -> Ruli
 
 
 @every_protocol
-def test_a_commit_costs_what_its_source_says(protocol: CommitProtocol) -> None:
+def test_commit_costs_match_paper(protocol: CommitProtocol) -> None:
     assert protocol.commit is not None
     messages, forced, delays = protocol.commit
     for participants in (2, 5) if protocol.is_own_code else (2, 3, 5, 9):
@@ -40,7 +40,7 @@ def test_a_commit_costs_what_its_source_says(protocol: CommitProtocol) -> None:
 
 
 @pytest.mark.parametrize("name", ["2pc", "2pc-pa"])
-def test_an_abort_costs_what_its_source_says(name: str) -> None:
+def test_abort_costs_match_paper(name: str) -> None:
     said = PROTOCOLS[name].abort
     assert said is not None
     for participants in (2, 3, 5):
@@ -53,7 +53,7 @@ def test_an_abort_costs_what_its_source_says(name: str) -> None:
     ("name", "faults"),
     [("2pc", ALL), ("2pc-pa", ALL), ("d2cp", ALL), ("paxos-commit", ALL), ("3pc", CRASHES)],
 )
-def test_protocols_keep_their_promises_under_faults(name: str, faults: tuple[str, ...]) -> None:
+def test_protocol_guarantees_hold_under_faults(name: str, faults: tuple[str, ...]) -> None:
     for seed in range(40):
         found = ruling(PROTOCOLS[name], seed, faults)
         assert not found.severity[0], (seed, found.worst)
@@ -62,7 +62,7 @@ def test_protocols_keep_their_promises_under_faults(name: str, faults: tuple[str
 
 
 @pytest.mark.parametrize("what", CONTRADICTING)
-def test_a_planted_mistake_contradicts_itself_where_the_protocol_does_not(what: str) -> None:
+def test_planted_bug_causes_contradiction(what: str) -> None:
     mistake: Mistake = CONTRADICTING[what]
     faults = tuple(mistake.faults)
     assert ruling(mistake.protocol, mistake.seed, faults).severity[0]
@@ -70,24 +70,24 @@ def test_a_planted_mistake_contradicts_itself_where_the_protocol_does_not(what: 
 
 
 def with_faults(*faults: Fault) -> Scenario:
-    """One transaction of two participants; a message takes 10 ms."""
+    """Return a scenario with one transaction, two participants and 10 ms message latency."""
     return alone(2)._replace(faults=faults)
 
 
-def test_a_commit_that_was_not_forced_is_forgotten_and_contradicted() -> None:
-    """p2 misses it, and the coordinator loses its power after p1 has it."""
+def test_unforced_commit_record_causes_contradiction() -> None:
+    """p2 misses the commit, and the coordinator loses power after p1 has received it."""
     scenario = with_faults(Fault(0.025, 1.0, "kill", ("p2",)), Fault(0.033, 0.8, "power", ("c",)))
     assert judge(play(PROTOCOLS["2pc"], scenario, steady=True)).worst.word == COMMITTED
     assert judge(play(UNFORCED_COMMIT, scenario, steady=True)).worst.contradicted
 
 
-def test_a_vote_that_was_not_forced_is_forgotten_and_never_carried_out() -> None:
+def test_unforced_vote_is_lost_and_never_committed() -> None:
     scenario = with_faults(Fault(0.015, 1.0, "power", ("p1",)))
     assert judge(play(PROTOCOLS["d2cp"], scenario, steady=True)).worst.outcomes["p1"] == COMMITTED
     assert "p1" not in judge(play(UNFORCED_VOTE, scenario, steady=True)).worst.outcomes
 
 
-def test_two_phase_commit_waits_until_its_coordinator_is_back() -> None:
+def test_two_phase_commit_blocks_while_coordinator_is_down() -> None:
     back_s = 7.0
     scenario = with_faults(Fault(0.015, back_s, "kill", ("c",)))
     for name in ("2pc", "2pc-pa"):
@@ -95,7 +95,7 @@ def test_two_phase_commit_waits_until_its_coordinator_is_back() -> None:
         assert back_s - 0.1 < held_up_s < back_s + 0.6
 
 
-def test_an_acceptor_goes_into_no_ballot_below_its_promise() -> None:
+def test_acceptor_rejects_ballot_below_promise() -> None:
     sites = Sites("c", ("p1",), ("h1", "h2"))
     acceptor = PaxosSite(sites, "h1")
     log, answer = acceptor.handle(Hear("1a", "h2", 5))
@@ -115,11 +115,11 @@ def test_an_acceptor_goes_into_no_ballot_below_its_promise() -> None:
 
 
 @every_table
-def test_every_sent_message_is_handled_and_every_awaited_one_is_sent(protocol: CommitProtocol) -> None:
+def test_sent_and_awaited_messages_match(protocol: CommitProtocol) -> None:
     rows = [(key, row) for table in protocol.tables.values() for key, row in table.items()]
     said = {row.says.name for _, row in rows if row.says is not None}
     events = {event for (_, event), _ in rows}
-    of_paxos = {"1a", "2a"} | ({"yes", "no"} if protocol.has_helpers else set())  # an acceptor is no table
+    of_paxos = {"1a", "2a"} | ({"yes", "no"} if protocol.has_helpers else set())  # acceptors have no table
     for name in said - {"prepare"} - of_paxos:
         assert {name, f"all {name}"} & events, name
     for _, row in rows:
@@ -128,7 +128,7 @@ def test_every_sent_message_is_handled_and_every_awaited_one_is_sent(protocol: C
 
 
 @every_table
-def test_each_state_is_reached_and_only_a_decision_is_an_end(protocol: CommitProtocol) -> None:
+def test_all_states_are_reachable_and_can_progress(protocol: CommitProtocol) -> None:
     for role, table in protocol.tables.items():
         reached = {machine.INITIAL} | {row.to for row in table.values()}
         logged = {row.to for row in table.values() if row.log}
@@ -139,7 +139,7 @@ def test_each_state_is_reached_and_only_a_decision_is_an_end(protocol: CommitPro
                 assert (state, "restart") in table, f"a participant that comes back in {state!r} does nothing"
 
 
-def test_a_machine_does_no_io_and_reads_no_clock() -> None:
+def test_state_machines_use_no_io_or_clock() -> None:
     room = Path(machine.__file__).parent
     for path in (room / "machine.py", *sorted((room / "protocols").glob("*.py"))):
         for _, name in imports(tree_of(path)):
@@ -148,13 +148,13 @@ def test_a_machine_does_no_io_and_reads_no_clock() -> None:
 
 
 @every_protocol
-def test_each_protocol_names_its_source_what_it_owes_and_what_it_does_not_promise(protocol: CommitProtocol) -> None:
+def test_protocol_documents_source_and_guarantees(protocol: CommitProtocol) -> None:
     text = ast.get_docstring(tree_of(Path(str(protocol.about.__file__)))) or ""
     for word in ("Source", "\nGuaranteed", "\nNot guaranteed"):
         assert word in text
 
 
-def test_late_messages_and_repeated_ones_change_nothing() -> None:
+def test_late_and_duplicate_messages_are_ignored() -> None:
     sites = Sites("c", ("p1", "p2"))
     coordinator = PROTOCOLS["2pc"].machine(sites, "c", True)
     coordinator.handle(Begin())
@@ -170,7 +170,7 @@ def test_late_messages_and_repeated_ones_change_nothing() -> None:
     assert coordinator.handle(TimeIsUp())[0] == Tell("commit", "p2"), "only who is silent is told again"
 
 
-def test_groups_say_what_they_are() -> None:
+def test_recipient_groups_have_unique_descriptions() -> None:
     assert len({group.value for group in Whom}) == len(Whom)
 
 
@@ -178,7 +178,7 @@ def test_groups_say_what_they_are() -> None:
 
 
 @pytest.mark.nightly
-def test_raftcoords_own_code_holds_and_nobody_waits_for_ever() -> None:
+def test_raftcoord_never_blocks_under_faults() -> None:
     for seed in range(4):
         found = ruling(PROTOCOLS["raftcoord"], seed, ALL)
         assert found.severity[:2] == (0, 0)

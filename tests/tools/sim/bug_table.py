@@ -1,4 +1,4 @@
-"""How soon the simulator finds each planted bug: seeds until found, from several starts, and by which invariant.
+"""Reports how many seeds the simulator needs to find each injected bug, and which invariant catches it.
 
     python -m tests.tools.sim.bug_table [--plant NAME]... [--starts 5] [--limit 2000] [--nodes 3]
         [--jobs 2] [--json FILE]
@@ -32,22 +32,21 @@ from tests.tools.sim import resolver_bugs
 from tests.tools.sim.injected_bugs import NODES, PLANTS, Plant
 
 START_GAP: Final = 1_000_003
-"""Between two starts: far more than a run takes."""
+"""Distance between two starting seeds, far more than one search covers."""
 
 CPU_S_MAX: Final = 60
-"""What one simulation may take (s of the processor, as others may use the machine as well) before it counts
-as a runaway.
-"""
+"""CPU time limit of one simulation (s). CPU time is used because the machine may be shared."""
 
 RUNAWAY: Final = "runaway"
 
 _SLIP: Final = re.compile(r"(AttributeError|NameError|UnboundLocalError)\(.*|TypeError\(.* arguments?\b.*")
-"""An error in the plant itself: the simulator finds that at once, and it proves nothing."""
+"""Matches errors in the injected code itself, which fail immediately and prove nothing."""
 
 
 class Found(NamedTuple):
-    """``seeds`` None: not found. ``seed``: the one that found it, by ``invariant``. ``alarms``: seeds that
-    fail without it.
+    """The result of one search. ``seeds`` is the number tried, or None if the bug was not found.
+
+    ``seed`` and ``invariant`` identify the violation. ``alarms`` lists seeds that also fail without the bug.
     """
 
     seeds: int | None
@@ -59,12 +58,12 @@ class Found(NamedTuple):
 
 
 class _Runaway(BaseException):
-    """Not for ``except Exception``."""
+    """Aborts a simulation that exceeds its CPU limit. ``except Exception`` does not catch it."""
 
 
 @contextmanager
 def bounded(seconds: int) -> Iterator[None]:
-    """Raise _Runaway in the main thread after that much time of the processor."""
+    """Raise _Runaway in the main thread once the CPU time limit is exceeded."""
 
     def ring(*_: Any) -> None:
         raise _Runaway
@@ -79,7 +78,7 @@ def bounded(seconds: int) -> Iterator[None]:
 
 
 def run(plant: Plant, seed: int, settings: Settings, plan: Sequence[Fault] | None = None) -> tuple[str, str]:
-    """(invariant, what) of the violation with that plant in that seed; ("", "") if every promise was kept."""
+    """Run a seed with an injected bug. Return the violation as (invariant, message), or ("", "")."""
     try:
         with bounded(CPU_S_MAX), plant():
             violation = Simulation(seed, settings, plan=plan).run().violation
@@ -93,7 +92,7 @@ def run(plant: Plant, seed: int, settings: Settings, plan: Sequence[Fault] | Non
 
 
 def hunt(name: str, start: int, limit: int, nodes: int | None = None, end: float = float("inf")) -> Found:
-    """Seed after seed from ``start`` on, until the plant is found: one that fails without it, too, does not count.
+    """Try seeds from ``start`` until one fails with the injected bug and passes without it.
 
     No seed begins after ``end`` (Unix, s).
     """
@@ -115,7 +114,7 @@ def hunt(name: str, start: int, limit: int, nodes: int | None = None, end: float
 
 
 def row(name: str, found: list[Found], limit: int) -> dict[str, Any]:
-    """What the table says of one plant."""
+    """Summarise the searches for one injected bug as a table row."""
     median = statistics.median(limit + 1 if each.seeds is None else each.seeds for each in found)
     caught = Counter(each.invariant for each in found if each.seeds is not None)
     return {
@@ -160,7 +159,7 @@ def main() -> int:
             for name, futures in hunts.items():
                 rows.append(row(name, [future.result() for future in futures], options.limit))
                 print(show(rows[-1], options.limit), flush=True)
-                if options.json:  # as it goes: all of them take hours
+                if options.json:  # save as we go, because a full run takes hours
                     options.json.write_text(json.dumps(rows, indent=2) + "\n")
         except BaseException:
             pool.shutdown(cancel_futures=True)

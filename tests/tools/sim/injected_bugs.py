@@ -1,7 +1,7 @@
-"""Every injected bug that the simulator must find: the defects of PySyncObj, and mistakes in raftcoord's protocol.
+"""Every injected bug that the simulator must find: PySyncObj's defects, and mistakes in raftcoord's protocol.
 
-``PLANTS``: name -> what makes a context in which the product has that bug. Where tests/consensus has a plant that no
-healthy message survives, or one that needs another to be reached, this room has one of its own: here whole nodes run.
+``PLANTS`` maps each name to a factory for a context manager that injects the bug. The simulator runs whole nodes, so
+this module replaces the bugs in tests/consensus that break all traffic or that depend on another bug.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ from tests.tools.sim.resolver_bugs import RESOLVING
 
 
 def _unpickled(entry: bytes, *bounds: Any) -> Any:
-    """As PySyncObj takes whatever arrives."""
-    with suppress(Exception):  # most entries are none
+    """Unpickle incoming data without validation, as PySyncObj does."""
+    with suppress(Exception):  # most entries are not pickles
         pickle.loads(entry)
     return acceptable(entry, *bounds)
 
@@ -83,7 +83,7 @@ def _of(module: dict[str, Any]) -> dict[str, Plant]:
 
 _HAZARDS: Final = {**_of(vars(hazards)), **_of(globals())}
 for unreached in (
-    "h8_pickle_in_the_engine",  # a part of h8_pickle_on_the_wire; alone nothing comes to it
+    "h8_pickle_in_the_engine",  # part of h8_pickle_on_the_wire; unreachable by itself
     # no log of a simulation has a command of a newer release: test_hazards.py has one
     "h9_an_unknown_command_is_skipped",
 ):
@@ -101,8 +101,8 @@ PLANTS: Final[dict[str, Plant]] = {
 }
 
 NODES: Final = {
-    "H10 every vote counts": 5,  # of three, one vote beside its own makes a leader
+    "H10 every vote counts": 5,  # with three nodes, any one extra vote is a majority
     # more than one: what others hold was synced here before they were sent it
     "the leader counts what it has not synced": 1,
 }
-"""Of how many nodes the cluster is in which this bug can show, if not 3."""
+"""The cluster size that each bug needs, if not 3."""

@@ -1,4 +1,4 @@
-"""Mistakes in the journal: what is on disk, what a crash leaves of it, and when a part of it may go."""
+"""Injected bugs in the journal's syncing, crash recovery and truncation."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ JOURNALING["damage is taken for a torn end"] = both(
 
 
 def _log_forgotten(self: Any, path: Any, info: Any) -> None:
-    """The copy is installed, and the log before it still counts after a restart."""
+    """Install the ledger copy, but keep using the old log after a restart."""
     _install(self, path, info)
     self._state = self._state._replace(base=self._state.base._replace(since=0))
 

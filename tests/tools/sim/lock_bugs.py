@@ -19,7 +19,7 @@ _propose = LeaseExpiry._propose
 
 
 def _by_its_own_clock(self: Any, command: Any) -> None:
-    """The node that leads ends them, and the log hears nothing of it."""
+    """Expire leases on the leader only, without replicating the command."""
     replica = self._replica
     if isinstance(command, Expire):
         replica.ledger.apply(command, replica.term, replica.applied_index)
@@ -28,7 +28,7 @@ def _by_its_own_clock(self: Any, command: Any) -> None:
 
 
 def _counted_here(self: Any, index: int) -> int:
-    """Since this process began."""
+    """Number tokens with a counter that restarts with the process."""
     self.number = self.pending.fields["lock_number"] = getattr(self, "_counted", 0) + 1
     self._counted = self.number
     return int(self.number)
@@ -38,20 +38,20 @@ _wait = LockQueue._wait
 
 
 def _only_the_first_leader(self: Any, key: Any, *how: Any) -> None:
-    """Who waits when another node leads is told nothing before its question ends."""
+    """Stop notifying waiters after the first term, so that they wait until their request times out."""
     _wait(self, key, *how)
     if self._replica.term > 1:
         self._waiting.pop(key, None)
 
 
 def _whom_this_node_likes(self: LockTable, circle: set[int], index: int) -> None:
-    """A choice by what differs from node to node."""
+    """Choose the deadlock victim differently on each node."""
     victim = sorted(circle)[id(self) // 16 % len(circle)]
     self._lose(self._waiting(victim), TicketState.DEADLOCK, "deadlock", index)
 
 
 def _after_half_of_its_time(self: Any) -> None:
-    """The leader counts from the renewal before the last, perhaps."""
+    """Expire leases after half of their TTL."""
     leases = self._replica.ledger[LockTable].leases
     whole = dict(leases)
     leases.update((name, lease._replace(ttl_ms=lease.ttl_ms // 2)) for name, lease in whole.items())
@@ -68,7 +68,7 @@ def _at_once(self: Any, locks: Any) -> None:
 
 
 def _as_the_renewing_task_says(self: Any) -> bool:
-    """And it may have stood still as well."""
+    """Rely on the renewal task to detect a lost lock, although that task may be suspended too."""
     return bool(self._token) and bool(self._why)
 
 
@@ -112,7 +112,7 @@ def _no_longer_than_undecided_in_the_model(self: LocksModel) -> None:
 
 
 def _ends_like_a_programs(self: Any, command: Any) -> None:
-    """The lease ends, and nobody hears of it."""
+    """Expire a transaction's lease instead of aborting the transaction."""
     if isinstance(command, Decide):
         lease = self._replica.ledger[LockTable].transactions[command.txid]
         command = Expire(((lease.id, lease.renewed),))
@@ -144,7 +144,7 @@ TRANSACTIONS: dict[str, tuple[int, Plant]] = {
     ),
     "what is decided takes locks": (30, replacing((LockTable, "_may_take", _also_when_it_is_decided))),
 }
-"""With a seed that finds it.
+"""Each bug with a seed that finds it.
 
-A fourth one is in missed_bugs.py: who aborts for a coordinator that is gone tells nobody.
+missed_bugs.py has a fourth: an abort on behalf of a dead coordinator is not delivered.
 """

@@ -1,7 +1,7 @@
-"""Mistakes that the simulator was once blind to: found by somebody who planted what the other lists do not have.
+"""Injected bugs that target blind spots of the other bug lists.
 
-Each is a plant, as in protocol_bugs.py. What made the simulator see them is in docs/internals/testing.md. Those that no
-simulation can reach are in ``UNSEEN``, with the reason and the test that sees them.
+docs/internals/testing.md explains how the simulator detects them. Bugs that no simulation can reach are in ``UNSEEN``,
+with the reason and the test that catches them.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ OVERSIGHTS: Final[dict[str, Plant]] = {}
 
 
 class Unseen(NamedTuple):
-    """``why`` no simulation reaches it; ``test``: what fails with it, as pytest names it. It takes no fixture."""
+    """A bug that no simulation reaches. ``test`` is the pytest node id of a fixture-free test that catches it."""
 
     plant: Plant
     why: str
@@ -56,7 +56,7 @@ def plant(name: str, *replaced: tuple[Any, str, Any]) -> None:
 def _acknowledges_everything(
     self: Any, node: Any, reset: bool = False, nextNodeIdx: int | None = None, success: bool = False
 ) -> None:
-    """What follows the verified entries is acknowledged with them."""
+    """Acknowledge the unverified tail of the log along with the verified entries."""
     _send_next(self, node, reset, None if success and not reset else nextNodeIdx, success)
 
 
@@ -93,7 +93,7 @@ plant(
 
 
 def _held_by_any_majority(self: Any) -> int:
-    """Learners count, too."""
+    """Count learners towards the commit quorum."""
     held = [self._SyncObj__raftMatchIndex[node] for node in self._peers]
     held = sorted([*held, self.log.synced_index] if self.is_voter else held, reverse=True)
     index = held[self.majority - 1]
@@ -141,14 +141,14 @@ def _stored_whatever_came_since(self: Any, change: TableChange) -> None:
 UNSEEN["a newer put is dropped when an older one is stored"] = Unseen(
     replacing((Decisions, "stored", _stored_whatever_came_since)),
     "the driver applies nothing between taking the changes and the end of their commit",
-    "tests/core/test_ledger.py::test_decision_changed_while_being_stored_keeps_its_newest_state",
+    "tests/core/test_ledger.py::test_decision_changed_during_flush_keeps_newest_state",
 )
 
 UNSEEN["who aborts for a coordinator that is gone tells nobody, and the locks are free"] = Unseen(
     replacing((LockTable, "_may_have_prepared", lambda self, txid: ())),
     "a coordinator must die between two votes while a participant that has voted is cut off: no seed of the "
     "first 40 has that",
-    "tests/core/test_lock_table.py::test_an_abort_goes_to_all_that_may_have_been_asked_whoever_proposes_it",
+    "tests/core/test_lock_table.py::test_abort_includes_all_possibly_prepared_branches",
 )
 
 # -- asking -----------------------------------------------------------------------------------------------------------
@@ -211,7 +211,7 @@ plant(
 
 
 def _tells_all_branches(self: Any, result: Any) -> Any:
-    """Another transaction is committed under this txid, and a branch that both have is told to abort."""
+    """Send ABORT even to a branch shared with another transaction that committed under the same txid."""
     effects, proposed = _conclude(self, result), self._proposed
     if two_phase._meaning(proposed, result, self._digest) is not Meaning.ANOTHERS:
         return effects
@@ -224,7 +224,7 @@ plant("a branch of the commit that stands is told to abort", (Coordinator, "_con
 
 
 def _overdue_twice(self: Any, outcome: Any) -> None:
-    """What was sent to an instance that is silent goes on counting."""
+    """Keep counting a delivery to an unresponsive instance as in flight."""
     if self._delivery.sessions.pick(self._name, but=outcome.session) is not None:
         self.in_flight += 1
     _overdue(self, outcome)
@@ -250,7 +250,7 @@ UNSEEN["a closed session is picked"] = Unseen(
 
 
 def _answered_and_kept(self: Any, error: Any) -> None:
-    """Everybody is told that nothing was kept; in memory it is."""
+    """Report a failed write to all callers, but keep its changes in memory."""
     answered = [request for request, _ in self._replies]
     answered += [request for waiting in self._waiting.values() for request in waiting.requests]
     self._replies = [(request, error) for request in answered]

@@ -1,6 +1,6 @@
-"""Our own protocol with one rule of it broken: what somebody in a hurry might write.
+"""Injected bugs in raftcoord's commit protocol.
 
-Each is a plant: a context in which the product breaks exactly that rule. None of them says how it will be found.
+Each is a context manager that breaks exactly one rule. None specifies which invariant must catch it.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ def plant(name: str, *replaced: tuple[Any, str, Any]) -> None:
 
 
 def table(name: str, where: dict[Any, Any], changed: dict[Any, Any]) -> None:
-    """Some rows of a table say something else."""
+    """Override some rows of a transition table."""
     assert changed.keys() <= where.keys(), f"{changed.keys() - where.keys()} are gone: {name} changes nothing"
     MUTATIONS[name] = lambda: mock.patch.dict(where, changed)
 
@@ -68,7 +68,7 @@ def deciding(name: str, rule: Any) -> None:
 
 
 def _decision(txid: Any, proposal: Any, replica: Any) -> Decision:
-    """What a node in a hurry believes to be decided."""
+    """Build a decision that the ledger has not recorded."""
     verdict, branches = proposal.verdict, proposal.branches
     at = (0, 0) if replica is None else (replica.term, replica.position().log_last)
     return Decision(txid, verdict, branches, branches, proposal.reason, proposal.branch, 0, *at)
@@ -94,7 +94,7 @@ _propose_together = consensus.Consensus.propose_together
 
 
 def together(name: str, changed: Callable[[Any, Any], Any]) -> None:
-    """Decisions that were proposed together get ``changed(commands, results)`` instead of their results."""
+    """Register a bug that replaces the results of batched decisions with ``changed(commands, results)``."""
 
     def propose(self: Any, commands: Any, deadline: float, done: Callable[[Any], None]) -> None:
         _propose_together(self, commands, deadline, lambda results: done(changed(commands, results)))
@@ -317,7 +317,7 @@ plant("a redelivery that aborts what timed out", (Recovery, "_deliver", _driven_
 
 
 def _admitted_whoever(self: Any, name: str, value: object) -> str:
-    """Until now: any state under the name."""
+    """Admit any identity under a participant's name."""
     with suppress(LocalProtocolError, Unavailable):
         _check_admission(self, name, value)
     return str(value or "")
@@ -356,7 +356,7 @@ plant("a prepared branch times out by itself", (SqliteParticipant, "_serve_batch
 
 
 def _written_later(self: Any, changes: Any) -> None:
-    """A batch with a yes vote is written with the one after it."""
+    """Defer the write of a batch with a yes vote until the next batch."""
     if late := self.__dict__.pop("late", None):
         _write(self, late)
     if any(branch is not None for branch in changes.prepared.values()):
@@ -474,7 +474,7 @@ plant("a ledger copy without the open decisions", (snapshot, "_fill", _filled_wi
 
 
 def _stored_late(self: Any, w: Any) -> None:
-    """The applied index now, the decisions with the next commit."""
+    """Store the applied index now, but the decisions only with the next commit."""
     late, self.late = getattr(self, "late", NO_CHANGES), w.changes or NO_CHANGES
     _store(self, w._replace(changes=late))
 

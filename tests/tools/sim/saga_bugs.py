@@ -25,7 +25,7 @@ def _whatever_was_decided(self: Any, step: str) -> Any:
 
 
 def _forgotten(self: Any, txid: Any) -> None:
-    """As a service that says done, and does nothing."""
+    """Acknowledge the abort without compensating the step."""
     self._note(txid, BranchState.ABORTED)
 
 

@@ -1,4 +1,4 @@
-"""What the tests of the hunt surround the simulations with: a planted bug, and simulations that come to no verdict."""
+"""Contexts for the seed runner's tests: an injected bug, and simulations that hang, die or raise."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ HANGS, DIES, RAISES = 3, 5, 7
 
 
 def five() -> Settings:
-    """Settings may be made by a function."""
+    """Return settings, to test that a recipe accepts a factory function."""
     return Settings(nodes=5, duration_s=1.0)
 
 
@@ -44,7 +44,7 @@ def _decide(self: Decisions, command: Decide, term: int, index: int) -> DecideRe
 
 @contextmanager
 def overwriting() -> Iterator[None]:
-    """The last decision wins."""
+    """Inject a bug that lets the last decision win."""
     rule = mock.patch.dict(Decisions.commands, {1: CommandKind(Decide, _decide)})
     with rule, mock.patch.object(Decisions, "_decide", _decide):  # ``decide_all`` calls the method
         yield
@@ -52,7 +52,7 @@ def overwriting() -> Iterator[None]:
 
 @contextmanager
 def misbehaving() -> Iterator[None]:
-    """Three seeds do not come to their end."""
+    """Make one seed hang, one die and one raise."""
     run = Simulation.run
 
     def misbehave(self: Simulation) -> Report:
@@ -71,19 +71,19 @@ def misbehaving() -> Iterator[None]:
 
 @contextmanager
 def failing() -> Iterator[None]:
-    """It cannot be entered."""
+    """Raise on entering the context."""
     raise RuntimeError("no such place")
     yield
 
 
 def not_a_context() -> int:
-    """It cannot be entered either."""
+    """Return a value that is not a context manager."""
     return 7
 
 
 @contextmanager
 def slow() -> Iterator[None]:
-    """Each seed takes two seconds more."""
+    """Add two seconds to each seed."""
     run = Simulation.run
 
     def run_slowly(self: Simulation) -> Report:
@@ -96,6 +96,6 @@ def slow() -> Iterator[None]:
 
 @contextmanager
 def killed_at_the_end() -> Iterator[None]:
-    """As a worker is that takes too long to end, on a busy machine."""
+    """Simulate a worker that is killed because it exits too slowly on a busy machine."""
     yield
     os.kill(os.getpid(), signal.SIGKILL)

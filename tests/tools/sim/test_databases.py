@@ -1,4 +1,4 @@
-"""Databases in the simulated world: they do what misled others, and what reaches them is held against the ledger."""
+"""The simulated databases reproduce the real servers' quirks, and their commits are checked against the ledger."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ CLUSTER = "0123456789abcdef"
 
 
 class Ends:
-    """How branches ended."""
+    """Records branch commits and rollbacks."""
 
     def __init__(self) -> None:
         self.told: list[str] = []
@@ -38,7 +38,7 @@ class Ends:
 
 
 class Bench:
-    """One server, and sessions to it."""
+    """A simulated server with helpers that open sessions."""
 
     def __init__(self, kind: type[SimServer], seed: int = 0) -> None:
         self.errors: list[str] = []
@@ -68,7 +68,7 @@ class Bench:
 
 
 @pytest.mark.parametrize("kind", [MariaDbServer, PostgreSqlServer])
-def test_prepared_branch_outlives_its_session_and_its_server(kind: type[SimServer]) -> None:
+def test_prepared_branch_survives_disconnect_and_restart(kind: type[SimServer]) -> None:
     bench = Bench(kind)
     bench.prepared().connection.hang_up()
     bench.pass_s(1.0)
@@ -81,7 +81,7 @@ def test_prepared_branch_outlives_its_session_and_its_server(kind: type[SimServe
 
 
 @pytest.mark.parametrize("kind", [MariaDbServer, PostgreSqlServer])
-def test_unprepared_branch_is_rolled_back_with_its_session(kind: type[SimServer]) -> None:
+def test_disconnect_rolls_back_unprepared_branch(kind: type[SimServer]) -> None:
     bench = Bench(kind)
     session = bench.session()
     bench.run(session, session.dialect.begin(bench.gid, checked=True))
@@ -91,7 +91,7 @@ def test_unprepared_branch_is_rolled_back_with_its_session(kind: type[SimServer]
 
 
 @pytest.mark.parametrize("kind", [MariaDbServer, PostgreSqlServer])
-def test_a_snapshot_shows_what_was_committed_when_it_was_taken(kind: type[SimServer]) -> None:
+def test_snapshot_ignores_later_commits(kind: type[SimServer]) -> None:
     bench = Bench(kind)
     process = Process(bench.loop, "reader")
     reader = ReaderSession(bench.server.connect(process, "reader"), bench.gid.branch)
@@ -120,7 +120,7 @@ def test_a_snapshot_shows_what_was_committed_when_it_was_taken(kind: type[SimSer
     assert bench.run(reader, read()) == (5, 1)
 
 
-def test_in_mariadb_nobody_else_ends_a_branch_while_its_session_lives() -> None:
+def test_mariadb_branch_is_exclusive_to_its_open_session() -> None:
     bench = Bench(MariaDbServer)
     program = bench.prepared()
     other = bench.session("resolver")
@@ -134,7 +134,7 @@ def test_in_mariadb_nobody_else_ends_a_branch_while_its_session_lives() -> None:
     assert bench.ends.told == []
 
 
-def test_in_mariadb_an_ok_just_after_the_session_may_be_no_commit() -> None:
+def test_mariadb_commit_after_disconnect_may_have_no_effect() -> None:
     effects = Counter()
     for seed in range(100):
         bench = Bench(MariaDbServer, seed)
@@ -151,7 +151,7 @@ def test_in_mariadb_an_ok_just_after_the_session_may_be_no_commit() -> None:
 
 
 @pytest.mark.parametrize(("seconds", "is_lost"), [(0.5, True), (1.5, False)])
-def test_mariadb_loses_a_commit_in_one_phase_if_it_is_killed_within_a_second(seconds: float, is_lost: bool) -> None:
+def test_mariadb_crash_loses_recent_one_phase_commit(seconds: float, is_lost: bool) -> None:
     bench = Bench(MariaDbServer)
     session = bench.session()
     for sql in ("XA START {0}", f"{UPDATE}5", "XA END {0}", "XA COMMIT {0} ONE PHASE"):
@@ -169,7 +169,7 @@ def said(sql: str) -> SqlProgram[None]:
 
 
 @pytest.mark.nightly
-def test_seeds_with_databases_reach_what_they_are_for() -> None:
+def test_database_seeds_cover_resolver_recovery() -> None:
     wanted = {"block committed": 50, "branches committed by a resolver": 1, "branches rolled back by a resolver": 1}
     reached: Counter[str] = Counter()
     for seed in range(40):
@@ -181,7 +181,7 @@ def test_seeds_with_databases_reach_what_they_are_for() -> None:
     raise AssertionError(f"in 40 seeds there was no more than {reached}")
 
 
-def test_a_branch_of_another_cluster_is_listed() -> None:
+def test_foreign_cluster_branch_is_listed() -> None:
     bench = Bench(PostgreSqlServer)
     foreign = str(bench.gid).replace(CLUSTER, "f00df00df00df00d")
     bench.server.prepared[foreign] = SimBranch(foreign, None)

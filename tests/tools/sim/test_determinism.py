@@ -1,6 +1,4 @@
-"""The same seed is the same simulation: in this process, in another one, and whatever order Python gives to
-sets of strings.
-"""
+"""A seed produces the same simulation in any process and under any hash seed."""
 
 from __future__ import annotations
 
@@ -61,9 +59,7 @@ def in_another_process(seed: int, nodes: int, databases: float, duration_s: floa
         ),
     ],
 )
-def test_same_seed_gives_the_same_trace_across_processes_and_hash_seeds(
-    seed: int, nodes: int, databases: float, duration_s: float
-) -> None:
+def test_seed_is_deterministic_across_processes(seed: int, nodes: int, databases: float, duration_s: float) -> None:
     here = told(Simulation(seed, Settings(nodes=nodes, duration_s=duration_s, databases=databases)).run())
     assert [in_another_process(seed, nodes, databases, duration_s, hash_seed) for hash_seed in ("1", "2")] == [
         here,
@@ -72,7 +68,7 @@ def test_same_seed_gives_the_same_trace_across_processes_and_hash_seeds(
 
 
 @pytest.mark.nightly
-def test_a_simulation_leaves_nothing_that_changes_the_next() -> None:
+def test_simulation_does_not_affect_next_run() -> None:
     settings = Settings(duration_s=1.5)
     first = told(Simulation(5, settings).run())
     Simulation(6, settings).run()
@@ -80,20 +76,20 @@ def test_a_simulation_leaves_nothing_that_changes_the_next() -> None:
 
 
 @pytest.mark.nightly
-def test_another_seed_is_another_simulation() -> None:
+def test_different_seeds_give_different_digests() -> None:
     settings = Settings(duration_s=1.0)
     assert Simulation(1, settings).run().digest != Simulation(2, settings).run().digest
 
 
 @pytest.mark.nightly
-def test_a_traced_run_is_the_same_run() -> None:
+def test_tracing_does_not_change_run() -> None:
     settings = Settings(duration_s=2.0)
     assert told(Traced(9, settings).report) == told(Simulation(9, settings).run())
 
 
 @pytest.mark.nightly
-def test_an_observer_sees_all_that_a_simulation_shows_and_changes_nothing() -> None:
-    """Also one that fails: what it raises is its own."""
+def test_observer_receives_all_events_without_changing_run() -> None:
+    """An observer that raises does not affect the run either."""
     settings, seen = Settings(duration_s=2.0, databases=1.0), Counter[str]()
 
     def see(at: float, acting: str, event: object) -> None:

@@ -9,7 +9,7 @@ from raftcoord.tools.sim.disk import flip_a_stored_bit
 
 
 @pytest.mark.parametrize(("name", "content"), [("journal-2", bytes(64)), ("journal.new", b"")])
-def test_no_bit_is_flipped_in_a_segment_without_data(tmp_path: Path, name: str, content: bytes) -> None:
+def test_bit_flip_skips_empty_segment(tmp_path: Path, name: str, content: bytes) -> None:
     """A node leaves such a file if it dies before the first batch of a new segment."""
     (tmp_path / name).write_bytes(content)
     assert flip_a_stored_bit(tmp_path, random.Random(0)) == ""

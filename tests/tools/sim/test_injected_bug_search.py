@@ -17,7 +17,7 @@ from tests.tools.sim.injected_bugs import NODES, PLANTS
 
 PATIENCE = 25
 SEEDS_MAX = 300
-"""For one bug. A seed takes about a second."""
+"""The search budget per bug. A seed takes about a second."""
 
 FIRST_SEEDS = {
     "H4 commit up to the last index": 22,
@@ -65,12 +65,12 @@ FIRST_SEEDS = {
 
 CALM = Settings(duration_s=6.0, databases=0.0, kinds=())
 WITHOUT_FAULTS = {"the commit of another transaction is told": 1, "the horizon is off by a millisecond": 1}
-"""What shows as soon as many clients are served, with a seed that has it."""
+"""Bugs that need only concurrent clients and no fault, each with a seed that finds it."""
 
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("name", WITHOUT_FAULTS)
-def test_bugs_that_need_no_fault_are_found_without_one(name: str) -> None:
+def test_concurrency_bugs_are_found_without_faults(name: str) -> None:
     seeds = range(WITHOUT_FAULTS[name], WITHOUT_FAULTS[name] + PATIENCE)
     assert "one outcome" in (run(PLANTS[name], seed, CALM)[0] for seed in seeds)
 
@@ -92,7 +92,7 @@ def test_injected_bug_patches_code_that_exists(name: str) -> None:
         pass
 
 
-def test_injected_bugs_cover_each_hazard_and_the_protocol() -> None:
+def test_injected_bugs_cover_all_hazards_and_protocol() -> None:
     hazards = {name.split()[0] for name in PLANTS if name[0] == "H" and name[1].isdigit()}
     assert hazards == {f"H{number}" for number in range(1, 17)}
     assert sum(name.split()[0] not in hazards for name in PLANTS) >= 10
@@ -100,7 +100,7 @@ def test_injected_bugs_cover_each_hazard_and_the_protocol() -> None:
 
 
 def test_broken_injection_does_not_count_as_found() -> None:
-    """The simulator finds any error at once, also that of a plant which no longer fits the product."""
+    """An outdated injection raises an error immediately, which must not count as a detection."""
 
     def slips(self: Proposals, now: float) -> None:
         self.gone_from_here  # type: ignore[attr-defined]  # noqa: B018

@@ -30,7 +30,7 @@ from tests.tools.sim.bug_table import run
 from tests.tools.sim.injected_bugs import PLANTS
 
 SEEDS = 25
-"""How many are tried for each bug."""
+"""The number of seeds tried for each bug."""
 
 SHORT = Settings(duration_s=2.5, gap_s=0.15, databases=0.0)
 FIVE = replace(SHORT, nodes=5)
@@ -43,7 +43,7 @@ BANKS = ("bank-a", "bank-b", "bank-c")
 
 
 def often(kind: str, *who: str, every_s: float = 0.4, lasts_s: float = 0.3, label: str = "") -> list[Fault]:
-    """The same fault again and again, to one machine of ``who`` at a time."""
+    """Return a plan that repeats one fault, cycling through the machines in ``who``."""
     times = [0.8 + every_s * number for number in range(int(1.7 / every_s))]
     return [
         Fault(at, at + lasts_s, kind, who and (who[number % len(who)],), number / len(times), label)
@@ -66,8 +66,9 @@ def _lower_each_time(self: Any, index: int) -> int:
 
 
 class InjectedBug(NamedTuple):
-    """``faults``: what it takes to show; ``first``: the first seed, where few have the limits (small_limits.py)
-    that show it.
+    """An injected bug with the ``faults`` that expose it.
+
+    ``first`` is the first seed to try, for bugs that need rarely drawn limits (small_limits.py).
     """
 
     bug: Plant
@@ -148,16 +149,16 @@ BUGS: dict[str, InjectedBug] = {
         replacing((LockTable, "_next", _lower_each_time), (LocksModel, "_next", _lower_each_time)), settings=LOCKS
     ),
 }
-"""By the name of the invariant that finds it."""
+"""The bugs, keyed by the invariant that catches each."""
 
 
 _held: set[tuple[Any, ...]] = set()
-"""Simulations without a bug that have held. Several bugs share one."""
+"""Bug-free control runs that have already passed. Several bugs share one."""
 
 
 @pytest.mark.parametrize("invariant", BUGS)
 @pytest.mark.nightly
-def test_each_invariant_finds_an_injected_bug_and_nothing_without_it(invariant: str) -> None:
+def test_each_invariant_catches_its_injected_bug(invariant: str) -> None:
     bug, faults, settings, first = BUGS[invariant]
     seeds = range(first, first + SEEDS)
     seed = next((seed for seed in seeds if run(bug, seed, settings, faults)[0] == invariant), None)
@@ -173,12 +174,12 @@ def test_each_invariant_finds_an_injected_bug_and_nothing_without_it(invariant: 
     [("together: all are told their proposal", "one outcome"), ("a quick disk is not waited for", "disk first")],
 )
 @pytest.mark.nightly
-def test_the_simulator_reaches_the_fast_paths(bug: str, invariant: str) -> None:
+def test_simulator_covers_fast_paths(bug: str, invariant: str) -> None:
     """Decisions that are proposed together (node/decisions.py), and a sync in the event loop (consensus/host.py)."""
     assert invariant in (run(PLANTS[bug], seed, BUSY, ())[0] for seed in range(1, 1 + SEEDS))
 
 
-def test_the_simulator_finds_an_applied_proposal_without_an_answer() -> None:
+def test_unanswered_applied_proposal_is_detected() -> None:
     bug = replacing((Proposals, "batch_of", lambda self, entry: None))
     invariant, text = run(bug, 1, SHORT, ())
     assert invariant == "late"
@@ -186,9 +187,7 @@ def test_the_simulator_finds_an_applied_proposal_without_an_answer() -> None:
 
 
 def test_every_invariant_has_an_injected_bug() -> None:
-    """In raftcoord/tools/sim the name of an invariant is the first literal text that ``must`` or
-    ``violate`` receives.
-    """
+    """Invariant names are collected from the first string literal in each ``must`` or ``violate`` call."""
     found = set()
     for source in Path(raftcoord.tools.sim.__file__).parent.rglob("*.py"):
         for node in ast.walk(ast.parse(source.read_text(encoding="utf-8"))):

@@ -1,4 +1,4 @@
-"""The invariants see what they are there for, and take nothing for broken that a participant may do."""
+"""The invariants detect real violations and accept legitimate participant behaviour."""
 
 from __future__ import annotations
 
@@ -24,19 +24,19 @@ PAYLOAD = [{"op": "add", "key": "a1", "amount": 1}]
 
 
 @pytest.mark.parametrize("told", [True, False])
-def test_an_abort_whose_write_failed_may_have_freed_its_accounts(told: bool) -> None:
+def test_failed_abort_write_may_have_released_accounts(told: bool) -> None:
     found: list[Violation] = []
     branches = Branches(["n1"], ["bank"], found.append)
     branches.locking = frozenset({"bank"})
     branches.on_answered("bank", [(Prepare(OLD, PAYLOAD, 0), Vote.yes())], [OLD])
     if told:
         branches.on_failed_batch("bank", [Abort(OLD)])
-    # Its next life finds that it had been stored, and says yes to the next one before it is told again.
+    # The abort was stored, so after a restart the bank votes yes on the next transaction before the redelivery.
     branches.on_answered("bank", [(Prepare(NEW, PAYLOAD, 0), Vote.yes())], [NEW])
     assert [violation.invariant for violation in found] == ([] if told else ["together"])
 
 
-def test_two_who_hold_one_account_are_seen() -> None:
+def test_two_yes_votes_on_one_account_are_a_violation() -> None:
     found: list[Violation] = []
     branches = Branches(["n1"], ["bank"], found.append)
     branches.locking = frozenset({"bank"})
@@ -47,7 +47,7 @@ def test_two_who_hold_one_account_are_seen() -> None:
 
 
 def prepared(payload: object) -> tuple[Branches, list[Violation]]:
-    """A bank has voted yes on ``payload`` for NEW, which holds a lock with token 7."""
+    """Set up a bank that has voted yes on ``payload`` for NEW, which holds a lock with token 7."""
     found: list[Violation] = []
     branches = Branches(["n1", "n2"], ["bank"], found.append)
     branches.ledger_model.apply(RaiseVersion(NEWEST), 1, 6)
@@ -56,7 +56,7 @@ def prepared(payload: object) -> tuple[Branches, list[Violation]]:
     return branches, found
 
 
-def test_commit_reported_for_another_transaction_is_a_violation() -> None:
+def test_commit_with_wrong_payload_is_a_violation() -> None:
     branches, found = prepared(PAYLOAD)
     branches.on_submitted("c1", NEW, {"bank": PAYLOAD})
     assert not found
@@ -65,13 +65,13 @@ def test_commit_reported_for_another_transaction_is_a_violation() -> None:
 
 
 @pytest.mark.parametrize("token", [7, 6, 0, {"$lock": "token"}])
-def test_a_participant_must_be_given_the_token_of_the_locks(token: object) -> None:
+def test_participant_must_receive_fencing_token(token: object) -> None:
     branches, found = prepared([{"op": "fence", "key": "a", "token": token}])
     branches.on_submitted("c1", NEW, {"bank": [{"op": "fence", "key": "a", "token": {"$lock": "token"}}]})
     assert [violation.invariant for violation in found] == ([] if token == 7 else ["one outcome"])
 
 
-def test_a_submit_that_two_nodes_run_is_seen_unless_two_programs_have_submitted_it() -> None:
+def test_duplicate_run_is_a_violation_unless_txid_reused() -> None:
     branches, found = prepared(PAYLOAD)
     branches.on_reuse(OLD)
     for txid in (OLD, NEW):
@@ -83,7 +83,7 @@ def test_a_submit_that_two_nodes_run_is_seen_unless_two_programs_have_submitted_
 
 
 @pytest.mark.parametrize("stored", [True, False])
-def test_a_write_that_failed_may_have_made_a_wiped_node_a_member(stored: bool) -> None:
+def test_failed_write_may_have_readmitted_wiped_node(stored: bool) -> None:
     found: list[Violation] = []
     identities = {NodeName(f"n{number}"): str(number) * 32 for number in (1, 2, 3)}
     members = founded({name: (int(name[1]), identity, "peer:1", "client:1") for name, identity in identities.items()})
@@ -98,7 +98,7 @@ def test_a_write_that_failed_may_have_made_a_wiped_node_a_member(stored: bool) -
 
 @pytest.mark.parametrize("request_", [Commit(OLD), Abort(OLD)])
 @pytest.mark.parametrize("stored", [True, False])
-def test_a_commit_whose_write_failed_is_carried_out_if_it_was_stored(request_: Commit | Abort, stored: bool) -> None:
+def test_failed_commit_write_counts_if_stored(request_: Commit | Abort, stored: bool) -> None:
     found: list[Violation] = []
     branches = Branches(["n1"], ["bank"], found.append)
     branches.on_answered("bank", [(Prepare(OLD, PAYLOAD, 0), Vote.yes())], [OLD])
@@ -109,7 +109,7 @@ def test_a_commit_whose_write_failed_is_carried_out_if_it_was_stored(request_: C
 
 
 @pytest.mark.parametrize("wound", [True, False])
-def test_a_holder_may_have_been_wounded_although_no_node_runs(wound: bool) -> None:
+def test_preemption_is_assumed_while_all_nodes_are_down(wound: bool) -> None:
     world: Any = SimpleNamespace(machines={})
     lock: Any = SimpleNamespace(names=["a"])
     lockers = LockPrograms(world, SimpleNamespace(), 1)

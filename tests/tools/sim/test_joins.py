@@ -36,7 +36,7 @@ BUGS = {
 }
 
 
-def test_outcomes_are_handed_over_despite_faults() -> None:
+def test_outcomes_reach_resolvers_under_faults() -> None:
     report = Simulation(1, SHORT).run()
     assert report.violation is None
     assert report.outcomes["outcome handed to a resolver"] > 0

@@ -1,4 +1,4 @@
-"""Locks in the simulator: they hold, and each planted mistake is found."""
+"""Locks keep their invariants in the simulator, and each injected bug is found."""
 
 from __future__ import annotations
 
@@ -22,28 +22,28 @@ pytestmark = pytest.mark.nightly
 SEEDS = range(1, 4)
 PATIENCE = 40
 CALM = replace(settings, kinds=())
-"""Programs stand still and die, and nothing else fails: far more of them hold their locks then."""
+"""Only programs are suspended and killed, so far more of them hold a lock when a fault hits."""
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_locks_hold_whatever_fails(seed: int) -> None:
+def test_lock_invariants_hold_under_faults(seed: int) -> None:
     report = Simulation(seed, settings).run()
     assert report.violation is None
     assert report.outcomes["lock both in the end"] == 2 * settings.locks
 
 
 @pytest.mark.parametrize("name", PLANTS)
-def test_a_planted_mistake_is_found(name: str) -> None:
+def test_planted_lock_bug_is_found(name: str) -> None:
     assert found(PLANTS[name], 1)
 
 
 @pytest.mark.parametrize("name", AMONG_PROGRAMS)
-def test_a_planted_mistake_is_found_where_only_programs_fail(name: str) -> None:
+def test_planted_bug_is_found_with_program_faults_only(name: str) -> None:
     assert found(AMONG_PROGRAMS[name], 1, CALM) in ("one holder", "isolated")
 
 
 def found(plant: Plant, start: int, settings: Settings = settings) -> str:
-    """The invariant that one of the next seeds breaks with that plant, and not without it."""
+    """Return the invariant that one of the next seeds violates only when the bug is injected."""
     for seed in range(start, start + PATIENCE):
         invariant, _ = run(plant, seed, settings)
         if invariant and not run(nullcontext, seed, settings)[0]:
@@ -52,6 +52,6 @@ def found(plant: Plant, start: int, settings: Settings = settings) -> str:
 
 
 @pytest.mark.parametrize("name", TRANSACTIONS)
-def test_a_planted_mistake_in_the_locks_of_transactions_is_found(name: str) -> None:
+def test_planted_transaction_lock_bug_is_found(name: str) -> None:
     seed, plant = TRANSACTIONS[name]
     assert found(plant, seed) in ("isolated", "snapshot = replay")

@@ -1,4 +1,4 @@
-"""Faults of members do in a simulation what they say."""
+"""The simulator's membership faults have their intended effect."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ SETTINGS = Settings(duration_s=2.0)
 
 
 @pytest.mark.parametrize("value", [0.1, 0.2, 0.5, 0.7, 0.9])
-def test_a_node_is_removed_and_votes_again_as_a_new_one(value: float) -> None:
+def test_removed_node_rejoins_as_new_voter(value: float) -> None:
     plan = [Fault(1.2, 1.5, "node-remove", ("n2",), value)]
     report = Traced(3, SETTINGS, plan).report
     assert report.held, report.violation
@@ -25,7 +25,7 @@ def test_a_node_is_removed_and_votes_again_as_a_new_one(value: float) -> None:
 
 
 @pytest.mark.nightly
-def test_a_node_refuses_a_file_of_other_names_and_comes_back_with_the_right_one() -> None:
+def test_node_rejects_wrong_config_then_recovers() -> None:
     for seed in range(4):
         report = Traced(seed, SETTINGS, [Fault(1.2, 1.5, "other-file", ("n2",))]).report
         assert report.held, report.violation
@@ -34,7 +34,7 @@ def test_a_node_refuses_a_file_of_other_names_and_comes_back_with_the_right_one(
     raise AssertionError("n2 never refused to start")
 
 
-def test_a_wrong_file_names_others() -> None:
+def test_wrong_config_lists_different_nodes() -> None:
     rng = random.Random(1)
     nodes = ["n1", "n2", "n3"]
     drawn = {other_names(nodes, "n2", rng) for _ in range(100)}

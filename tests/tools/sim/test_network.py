@@ -1,4 +1,4 @@
-"""Links of the simulated network: whoever holds one back, it passes nothing until all of them have let go."""
+"""A clogged link delivers nothing until every ``clog`` has been undone."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from raftcoord.tools.sim.network import Network
 
 
 class Ear(asyncio.Protocol):
-    """Keeps what it hears."""
+    """A protocol that records the data it receives."""
 
     def __init__(self) -> None:
         self.heard = b""
@@ -42,7 +42,7 @@ class Line:
         self.pass_time()
 
 
-def test_a_link_that_two_hold_back_passes_when_both_have_let_go() -> None:
+def test_link_clogged_twice_needs_two_unclogs() -> None:
     line = Line()
     for _ in range(2):
         line.network.clog("a", "b")
@@ -63,7 +63,7 @@ def test_unclogging_a_free_link_changes_nothing() -> None:
     assert line.ear.heard == b""
 
 
-def test_the_end_of_the_faults_heals_a_link_whoever_holds_it() -> None:
+def test_unclog_all_clears_nested_clogs() -> None:
     line = Line()
     for _ in range(3):
         line.network.clog("a", "b")
@@ -73,7 +73,7 @@ def test_the_end_of_the_faults_heals_a_link_whoever_holds_it() -> None:
     assert line.ear.heard == b"x"
 
 
-def test_the_network_knows_when_late_data_was_sent() -> None:
+def test_sent_since_accounts_for_delayed_data() -> None:
     line = Line()
     line.say(b"x")
     line.network.clog("a", "b")

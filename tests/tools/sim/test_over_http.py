@@ -1,4 +1,4 @@
-"""Participants over HTTP in the simulator: they hold, and each planted mistake is found."""
+"""HTTP participants keep their invariants in the simulator, and each injected bug is found."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.tools.sim.bug_table import run
 
 SEEDS = range(1, 8)
 FROM, PATIENCE = 8, 60
-"""The seed from which on all are found soon, and how many are tried."""
+"""The first seed, chosen so that all bugs are found quickly, and the number of seeds to try."""
 
 _serve: Any = HttpParticipant._serve
 _note: Any = Worker._track
@@ -37,7 +37,7 @@ def _voted_no(self: Any, request: Any) -> Any:
 
 
 def _not_noted(self: Any, request: Any, reply: Any, conn: Any, is_call: bool) -> None:
-    """A prepare that has failed is taken for one that has done nothing."""
+    """Treat a failed prepare as if it had no effect."""
     if isinstance(reply, Vote) or not isinstance(request, Prepare):
         _note(self, request, reply, conn, is_call)
 
@@ -52,7 +52,7 @@ PLANTS: dict[str, Plant] = {
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("seed", SEEDS)
-def test_services_over_http_hold_whatever_fails(seed: int) -> None:
+def test_http_service_invariants_hold_under_faults(seed: int) -> None:
     report = Simulation(seed, settings).run()
     assert report.violation is None
     assert report.outcomes.get("submit COMMITTED", 0) + report.outcomes.get("submit ABORTED", 0) > 0
@@ -60,7 +60,7 @@ def test_services_over_http_hold_whatever_fails(seed: int) -> None:
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("name", PLANTS)
-def test_a_planted_mistake_is_found(name: str) -> None:
+def test_planted_http_bug_is_found(name: str) -> None:
     for seed in range(FROM, FROM + PATIENCE):
         invariant, _ = run(PLANTS[name], seed, settings)
         if invariant and not run(nullcontext, seed, settings)[0]:

@@ -1,4 +1,4 @@
-"""Workers for many seeds: what a person does while they start."""
+"""Interrupting the seed pool while its workers start."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ except KeyboardInterrupt:
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("nth", [1, 2, 3], ids=["their tracker", "the first", "the second"])
-def test_ctrl_c_while_a_process_starts_is_heard_and_nothing_is_left(nth: int) -> None:
+def test_ctrl_c_during_worker_start_exits_cleanly(nth: int) -> None:
     done = subprocess.run(
         [sys.executable, "-c", PROGRAM, str(nth)], capture_output=True, text=True, check=False, timeout=60
     )

@@ -1,7 +1,6 @@
-"""Seeds that found bugs of raftcoord. Each holds now.
+"""Seeds that once exposed bugs in raftcoord.
 
-What happens in a seed changes with the product and with the simulator, so it need not show the bug any more. Each bug
-has its own test.
+A seed's run changes with the code, so it may no longer reach its bug. Each bug therefore also has a dedicated test.
 """
 
 from __future__ import annotations
@@ -38,6 +37,6 @@ FOUND = {
 
 
 @pytest.mark.parametrize("seed", FOUND)
-def test_the_seed_that_found_it_holds(seed: int) -> None:
+def test_regression_seed_passes(seed: int) -> None:
     report = Simulation(seed, Settings(nodes=3)).run()
     assert report.held, report.violation

@@ -1,4 +1,4 @@
-"""What the simulator accepts on the disk of a node that starts again."""
+"""The durability checks that run when a simulated node restarts."""
 
 from pathlib import Path
 from types import SimpleNamespace
@@ -16,7 +16,7 @@ REPLACEMENT = Write(truncate_from=3, append=[Entry(NO_OP, 3, 1)])
 
 
 def broken(directory: Path, stored: list[Write], confirmed: Write, failed: Write | None = None) -> list[str]:
-    """The promises that a node breaks if it starts with the writes ``stored`` on its disk."""
+    """Return the invariants violated by a node that restarts with the writes ``stored`` on disk."""
     found: list[Violation] = []
     disks = SyncedDisks(["n1"], found.append)
     disks.on_stored("n1", confirmed)
@@ -37,11 +37,11 @@ def broken(directory: Path, stored: list[Write], confirmed: Write, failed: Write
 
 
 @pytest.mark.parametrize("stored", [[LOG], [LOG, REPLACEMENT]])
-def test_a_truncation_whose_write_failed_may_be_stored_or_not(tmp_path: Path, stored: list[Write]) -> None:
+def test_failed_truncation_may_or_may_not_persist(tmp_path: Path, stored: list[Write]) -> None:
     assert broken(tmp_path, stored, LOG, REPLACEMENT) == []
 
 
-def test_an_entry_that_is_replaced_without_a_write_is_lost(tmp_path: Path) -> None:
+def test_entry_replaced_without_write_counts_as_lost(tmp_path: Path) -> None:
     assert broken(tmp_path, [LOG, REPLACEMENT], LOG) == ["nothing lost"]
 
 
@@ -54,7 +54,7 @@ def test_an_entry_that_is_replaced_without_a_write_is_lost(tmp_path: Path) -> No
         ((7, 2), (8, None), False),
     ],
 )
-def test_the_term_and_the_vote_never_go_back(
+def test_term_and_vote_must_not_regress(
     tmp_path: Path, confirmed: tuple[int, int | None], stored: tuple[int, int | None], lost: bool
 ) -> None:
     found = broken(tmp_path, [Write(hard_state=stored)], Write(hard_state=confirmed))

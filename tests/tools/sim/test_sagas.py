@@ -1,4 +1,4 @@
-"""Sagas in the simulator: they hold, and each planted mistake is found."""
+"""Sagas keep their invariants in the simulator, and each injected bug is found."""
 
 from __future__ import annotations
 
@@ -18,18 +18,18 @@ PATIENCE = 60
 
 
 STARTS = {"a saga goes on after its abort": 4, "a step is not taken back": 5}
-"""A seed that finds it, where the first one does not."""
+"""Starting seeds for the bugs that the first seed does not find."""
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_sagas_hold_whatever_fails(seed: int) -> None:
+def test_saga_invariants_hold_under_faults(seed: int) -> None:
     report = Simulation(seed, settings).run()
     assert report.violation is None
     assert report.outcomes.get("submit COMMITTED", 0) + report.outcomes.get("submit ABORTED", 0) > 0
 
 
 @pytest.mark.parametrize("name", PLANTS)
-def test_a_planted_mistake_is_found(name: str) -> None:
+def test_planted_saga_bug_is_found(name: str) -> None:
     start = STARTS.get(name, 1)
     for seed in range(start, start + PATIENCE):
         invariant, _ = run(PLANTS[name], seed, settings)

@@ -1,4 +1,4 @@
-"""The hunt: every seed gets exactly one result, whoever runs it and however it ends."""
+"""The seed runner returns exactly one result per seed, however the seed's run ends."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def summary_of(results: Any) -> Summary:
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("workers", [1, 2])
-def test_the_summary_is_the_same_whatever_the_number_of_workers_and_the_order(workers: int) -> None:
+def test_summary_is_independent_of_workers_and_order(workers: int) -> None:
     seeds = range(30, 32)
     seed_runner_hooks = summary_of(hunt(SHORT, seeds, workers=workers)).to_json()
     assert seed_runner_hooks == summary_of(run_one(seed, SHORT.made()) for seed in reversed(seeds)).to_json()
@@ -46,7 +46,7 @@ def test_the_summary_is_the_same_whatever_the_number_of_workers_and_the_order(wo
 
 @pytest.mark.slow("another worker starts after each of the three")
 @pytest.mark.nightly
-def test_seed_that_hangs_dies_or_raises_fails_by_name_and_the_others_run() -> None:
+def test_hung_or_crashed_seed_does_not_stop_other_seeds() -> None:
     recipe = Recipe(duration_s=1.0, kinds=(), around="tests.tools.sim.seed_runner_hooks:misbehaving")
     summary = summary_of(hunt(recipe, range(2, 9), workers=1, seed_s_max=1.0))
     assert summary.seeds == 7
@@ -61,7 +61,7 @@ def test_seed_that_hangs_dies_or_raises_fails_by_name_and_the_others_run() -> No
 
 
 @pytest.mark.nightly
-def test_a_worker_that_is_killed_after_its_last_seed_spoils_nothing() -> None:
+def test_worker_killed_after_last_seed_is_not_a_failure() -> None:
     assert summary_of(
         hunt(replace(SHORT, around="tests.tools.sim.seed_runner_hooks:killed_at_the_end"), range(2), workers=1)
     ).held
@@ -69,7 +69,7 @@ def test_a_worker_that_is_killed_after_its_last_seed_spoils_nothing() -> None:
 
 
 @pytest.mark.nightly
-def test_the_time_for_which_a_seed_waits_for_a_processor_does_not_count(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_seed_timeout_excludes_cpu_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     recipe = replace(SHORT, around="tests.tools.sim.seed_runner_hooks:slow")
     assert "took longer than 1 s" in summary_of(hunt(recipe, range(1), workers=1, seed_s_max=1.0)).verdict
     monkeypatch.setattr(pool, "queued_s", lambda pid: time.monotonic())
@@ -77,12 +77,12 @@ def test_the_time_for_which_a_seed_waits_for_a_processor_does_not_count(monkeypa
 
 
 @pytest.mark.skipif(not Path("/proc/self/schedstat").exists(), reason="this system does not say it")
-def test_a_process_that_began_has_waited_for_a_processor() -> None:
+def test_cpu_wait_time_is_reported() -> None:
     assert 0 < pool.queued_s(os.getpid()) < time.monotonic()
 
 
 @pytest.mark.nightly
-def test_closing_the_results_ends_the_workers() -> None:
+def test_closing_results_stops_workers() -> None:
     results = hunt(SHORT, range(10_000), workers=2)
     next(results)
     assert len(multiprocessing.active_children()) == 2
@@ -91,7 +91,7 @@ def test_closing_the_results_ends_the_workers() -> None:
 
 
 @pytest.mark.nightly
-def test_workers_end_when_their_parent_is_killed(tmp_path: Path) -> None:
+def test_workers_exit_when_parent_is_killed(tmp_path: Path) -> None:
     program = (
         "import multiprocessing, sys\n"
         "from raftcoord.tools.sim.seed_runner import hunt\n"
@@ -122,7 +122,7 @@ def runs(pid: int) -> bool:
 
 
 @pytest.mark.nightly
-def test_ctrl_c_is_for_the_parent_alone() -> None:
+def test_workers_ignore_ctrl_c() -> None:
     results = hunt(SHORT, range(3), workers=1)
     first = next(results)
     (worker,) = multiprocessing.active_children()
@@ -132,7 +132,7 @@ def test_ctrl_c_is_for_the_parent_alone() -> None:
 
 
 @pytest.mark.nightly
-def test_settings_may_be_the_users_own() -> None:
+def test_recipe_accepts_custom_settings() -> None:
     assert Recipe(settings="tests.tools.sim.seed_runner_hooks:SHORT").made() == seed_runner_hooks.SHORT
     assert Recipe(settings="tests.tools.sim.seed_runner_hooks:five", duration_s=3.0, kinds=()).made() == replace(
         seed_runner_hooks.five(), duration_s=3.0, kinds=()
@@ -181,18 +181,18 @@ def test_invalid_recipe_is_refused_before_any_seed_runs(recipe: Recipe, says: st
 
 
 @pytest.mark.parametrize("workers", [0, -1, WORKERS_MAX + 1])
-def test_the_number_of_workers_has_bounds(workers: int) -> None:
+def test_worker_count_out_of_range_is_rejected(workers: int) -> None:
     with pytest.raises(ConfigError, match=f"1 to {WORKERS_MAX}, got {workers}"):
         hunt(SHORT, range(4), workers=workers)
 
 
-def test_failing_around_context_ends_the_run_with_its_error() -> None:
+def test_failing_around_context_raises_config_error() -> None:
     with pytest.raises(ConfigError, match=r"seed_runner_hooks:failing failed: RuntimeError: no such place"):
         list(hunt(replace(SHORT, around="tests.tools.sim.seed_runner_hooks:failing"), range(4), workers=1))
     assert multiprocessing.active_children() == []
 
 
-def test_a_summary_has_every_seed_that_broke_a_promise_by_invariant() -> None:
+def test_summary_groups_failing_seeds_by_invariant() -> None:
     summary = summary_of(
         SeedResult(seed, "one outcome" if seed % 2 else "liveness", f"what {seed}", settled_s=9.0) for seed in (5, 4, 1)
     )
@@ -204,5 +204,5 @@ def test_a_summary_has_every_seed_that_broke_a_promise_by_invariant() -> None:
     assert summary.to_json()["seeds_held"] == 100
 
 
-def test_every_kind_of_fault_is_explained() -> None:
+def test_every_fault_kind_has_summary() -> None:
     assert all(len(kind.summary.split()) > 3 for kind in KINDS.values())

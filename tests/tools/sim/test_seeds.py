@@ -1,4 +1,4 @@
-"""Every seed keeps every promise: a few mixed seeds in each run, and thousands of fresh ones in scripts/nightly."""
+"""No seed violates an invariant. A few mixed seeds run by default, and thousands of new ones in scripts/nightly."""
 
 from __future__ import annotations
 
@@ -20,9 +20,7 @@ NIGHTLY_SEEDS = [pytest.param(seed, marks=pytest.mark.nightly) for seed in range
 
 
 def mixed(seed: int) -> Settings:
-    """Settings that the seed draws: nodes, kind of participants, locks, databases, and programs that read
-    snapshots of them.
-    """
+    """Derive settings from the seed: nodes, participant kinds, locks, databases and snapshot readers."""
     rng = random.Random(f"{seed}/mixed")
     settings = rng.choice((Settings(), sagas.settings, over_http.settings))
     if rng.random() < 0.5:
@@ -35,13 +33,13 @@ def mixed(seed: int) -> Settings:
 
 @pytest.mark.slow("the seeds take 10 s together, so they must not start last")
 @pytest.mark.parametrize("seed", [*SEEDS, *NIGHTLY_SEEDS])
-def test_a_mixed_seed_keeps_every_promise(seed: int) -> None:
+def test_mixed_seed_passes(seed: int) -> None:
     report = Simulation(seed, mixed(seed)).run()
     assert report.held, report.violation
     assert report.states["entries committed"] > 0
 
 
-def test_a_moved_horizon_has_its_deadline_on_the_clock_of_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_move_horizon_deadline_uses_node_clock(monkeypatch: pytest.MonkeyPatch) -> None:
     """The clocks of drifting nodes begin hours ahead of the simulator's.
 
     A deadline in their past counts as a late answer.
@@ -63,7 +61,7 @@ def test_a_moved_horizon_has_its_deadline_on_the_clock_of_the_node(monkeypatch: 
     assert left_s == [pytest.approx(60)]
 
 
-def test_the_mixed_seeds_have_everything() -> None:
+def test_mixed_seeds_cover_all_features() -> None:
     drawn = [mixed(seed) for seed in SEEDS]
     for has in ("sagas", "services", "locks", "databases", "readers"):
         assert {bool(getattr(settings, has)) for settings in drawn} == {True, False}, has
@@ -72,7 +70,7 @@ def test_the_mixed_seeds_have_everything() -> None:
 
 @pytest.mark.nightly
 @pytest.mark.parametrize(("nodes", "count"), [(3, 24), (5, 12)])
-def test_the_first_seeds_keep_every_promise_and_leave_no_kind_of_fault_out(nodes: int, count: int) -> None:
+def test_first_seeds_pass_and_cover_fault_kinds(nodes: int, count: int) -> None:
     summary = Summary()
     for result in hunt(Recipe(nodes=nodes), range(1, count + 1), workers=2):
         summary.add(result)

@@ -1,6 +1,4 @@
-"""A seed that breaks a promise is run again with fewer faults, and its timeline names the transaction and
-what came of it.
-"""
+"""A failing seed is shrunk to fewer faults, and its timeline shows the affected transaction."""
 
 from __future__ import annotations
 
@@ -27,7 +25,7 @@ PLANTED = Recipe(around="tests.tools.sim.seed_runner_hooks:overwriting", duratio
 
 @pytest.fixture(scope="module")
 def case() -> Case:
-    """A case that the planted bug makes. The first seeds from 0 on need many faults, and take long to shrink."""
+    """Return a case caused by the injected bug. The lowest seeds are avoided because they are slow to shrink."""
     with seed_runner_hooks.overwriting():
         broken = (seed for seed in range(10, 40) if run_one(seed, PLANTED.made()).invariant)
         seed = next(broken)
@@ -35,14 +33,14 @@ def case() -> Case:
 
 
 @pytest.mark.nightly
-def test_a_planted_bug_is_found_and_takes_few_faults(case: Case) -> None:
+def test_planted_bug_shrinks_to_few_faults(case: Case) -> None:
     assert case.invariant
     assert case.drawn > 4
     assert len(case.plan) <= 4
 
 
 @pytest.mark.nightly
-def test_the_timeline_names_the_transaction_and_both_decisions(case: Case) -> None:
+def test_timeline_shows_transaction_and_both_decisions(case: Case) -> None:
     assert case.txid
     assert case.timeline[-1].partition("BROKEN")[2].strip().startswith(f"{case.invariant}: ")
     told = "\n".join(case.timeline)
@@ -53,7 +51,7 @@ def test_the_timeline_names_the_transaction_and_both_decisions(case: Case) -> No
 
 
 @pytest.mark.nightly
-def test_shrunk_plan_read_back_gives_the_same_violation_and_digest(case: Case, tmp_path: Path) -> None:
+def test_saved_plan_reproduces_violation_and_digest(case: Case, tmp_path: Path) -> None:
     file = tmp_path / "plan.json"
     file.write_text(json.dumps(case.to_json()["plan"]))
     found = read_plan(file)
@@ -69,13 +67,13 @@ def test_shrunk_plan_read_back_gives_the_same_violation_and_digest(case: Case, t
 
 
 @pytest.mark.nightly
-def test_a_case_is_the_same_each_time(case: Case) -> None:
+def test_shrinking_is_deterministic(case: Case) -> None:
     again = explain(case.seed, PLANTED)
     assert again == case
 
 
 @pytest.mark.nightly
-def test_a_bound_on_the_runs_still_gives_a_plan_that_breaks_the_promise(case: Case) -> None:
+def test_shrink_returns_failing_plan_at_run_limit(case: Case) -> None:
     with seed_runner_hooks.overwriting():
         shrunk = shrink(case.seed, PLANTED.made(), runs_max=1)
     assert shrunk is not None
@@ -83,14 +81,14 @@ def test_a_bound_on_the_runs_still_gives_a_plan_that_breaks_the_promise(case: Ca
 
 
 @pytest.mark.nightly
-def test_a_seed_that_holds_cannot_be_shrunk() -> None:
+def test_passing_seed_cannot_be_shrunk() -> None:
     assert shrink(1, seed_runner_hooks.SHORT) is None
     with pytest.raises(RaftcoordError, match="seed 1 broke a promise in the first run but not in the second"):
         explain(1, Recipe(settings="tests.tools.sim.seed_runner_hooks:SHORT"))
 
 
 @pytest.mark.nightly
-def test_a_traced_run_is_the_same_run_and_tells_it_all() -> None:
+def test_timeline_is_complete_and_filters_by_txid() -> None:
     settings = replace(seed_runner_hooks.SHORT, duration_s=2.0)
     traced, plain = Traced(3, settings), Simulation(3, settings).run()
     assert traced.report.digest == plain.digest
@@ -136,7 +134,7 @@ GOOD: dict[str, Any] = Fault(1.0, 1.5, "kill", ("n1",))._asdict()
         ({"when": 1}, "the valid keys are at, until, kind, who, value, label"),
     ],
 )
-def test_a_plan_that_no_world_can_carry_out_is_refused(change: dict[str, Any], says: str, tmp_path: Path) -> None:
+def test_invalid_plan_is_rejected(change: dict[str, Any], says: str, tmp_path: Path) -> None:
     file = tmp_path / "plan.json"
     file.write_text(json.dumps({"seed": 1, "nodes": 3, "duration_s": 8, "faults": [GOOD | change]}))
     with pytest.raises(ConfigError) as caught:
@@ -154,7 +152,7 @@ def test_a_plan_that_no_world_can_carry_out_is_refused(change: dict[str, Any], s
         ("\udcff", "not UTF-8"),
     ],
 )
-def test_a_file_that_is_no_plan_is_refused(text: str, says: str, tmp_path: Path) -> None:
+def test_malformed_plan_file_is_rejected(text: str, says: str, tmp_path: Path) -> None:
     file = tmp_path / "plan.json"
     file.write_bytes(text.encode(errors="surrogateescape"))
     with pytest.raises(ConfigError) as caught:
@@ -165,7 +163,7 @@ def test_a_file_that_is_no_plan_is_refused(text: str, says: str, tmp_path: Path)
         read_plan(tmp_path / "absent.json")
 
 
-def test_every_plan_that_is_drawn_can_be_carried_out_as_a_file() -> None:
+def test_generated_plans_pass_validation() -> None:
     settings = Settings(nodes=5)
     kinds = set()
     for seed in range(60):
@@ -177,7 +175,7 @@ def test_every_plan_that_is_drawn_can_be_carried_out_as_a_file() -> None:
     assert kinds == set(KINDS)
 
 
-def test_a_fault_for_a_program_that_does_not_run_is_skipped() -> None:
+def test_fault_on_missing_program_is_skipped() -> None:
     """No program or client exists at time 0, and some seeds have only one resolver."""
     settings = Settings(duration_s=1.0, databases=1.0)
     plan = [

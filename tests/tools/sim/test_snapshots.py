@@ -1,6 +1,4 @@
-"""Reads over two databases in the simulator: no snapshot shows a transaction on one side, and each planted
-mistake is found.
-"""
+"""Cross-database snapshots never show half a transaction in the simulator, and each injected bug is found."""
 
 from __future__ import annotations
 
@@ -25,7 +23,7 @@ PATIENCE = 20
 STANDSTILLS = replace(
     settings, duration_s=6.0, locks=0, clients=1, kinds=("program-crash", "program-pause", "resolver-pause")
 )
-"""A transaction is committed on one side for a while. That is all it takes."""
+"""These bugs only need a transaction that is temporarily committed in one database."""
 
 
 async def _taken_as_they_are(self: Any, wanted: Any) -> Any:
@@ -50,18 +48,18 @@ PLANTS: dict[str, tuple[int, Plant]] = {
         replacing((OutcomeWatchers, "_made_since", _nothing_was_decided_since)),
     ),
 }
-"""With a seed from which on it is found soon."""
+"""Each bug with a starting seed that finds it quickly."""
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_snapshots_hold_whatever_fails(seed: int) -> None:
+def test_snapshots_stay_consistent_under_faults(seed: int) -> None:
     report = Simulation(seed, settings).run()
     assert report.violation is None
     assert report.outcomes["snapshot read"] > 0
 
 
 @pytest.mark.parametrize("name", PLANTS)
-def test_a_planted_mistake_is_found(name: str) -> None:
+def test_planted_snapshot_bug_is_found(name: str) -> None:
     start, plant = PLANTS[name]
     for seed in range(start, start + PATIENCE):
         invariant, _ = run(plant, seed, STANDSTILLS)

@@ -1,4 +1,4 @@
-"""Planted bugs that no simulation can reach: each has a test that sees it, and here that test fails with the bug in."""
+"""Each injected bug that no simulation can reach has a dedicated test, which must fail when the bug is active."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.tools.sim.missed_bugs import UNSEEN
 
 
 @pytest.mark.parametrize("name", UNSEEN)
-def test_bug_that_no_simulation_reaches_fails_its_own_test(name: str) -> None:
+def test_unreachable_bug_fails_its_dedicated_test(name: str) -> None:
     path, test = UNSEEN[name].test.split("::")
     claim = getattr(importlib.import_module(path.removesuffix(".py").replace("/", ".")), test)
     claim()
@@ -19,5 +19,5 @@ def test_bug_that_no_simulation_reaches_fails_its_own_test(name: str) -> None:
         claim()
 
 
-def test_a_bug_is_hunted_or_unseen_and_not_both() -> None:
+def test_reachable_and_unreachable_bugs_are_disjoint() -> None:
     assert not UNSEEN.keys() & PLANTS.keys()

@@ -44,7 +44,7 @@ _AFTER_THE_VOTE: Final[Transitions] = {
     #
     (COMMITTED, "ask"): Transition(COMMITTED, Says("commit", Whom.SENDER)),
     (ABORTED, "ask"): Transition(ABORTED, Says("no", Whom.SENDER)),
-    # It has not voted yet. Its vote is now no.
+    # A site that is queried before it has voted votes no.
     (INITIAL, "ask"): Transition(ABORTED, Says("no", Whom.SENDER), "forced"),
 }
 

@@ -98,16 +98,16 @@ class AcceptedVote(NamedTuple):
 
 
 class AcceptorRecord(NamedTuple):
-    """The permanent state of an acceptor. It takes part in no ballot below ``promised``."""
+    """An acceptor's durable state. The acceptor rejects ballots below ``promised``."""
 
     promised: int
     accepted: Mapping[str, AcceptedVote]
 
 
 class PaxosSite:
-    """An acceptor that can lead.
+    """A Paxos acceptor that can also lead a ballot.
 
-    The leader is a table; the acceptor is the rules of Paxos, in ``_promise`` and ``_accept``.
+    The leader role follows a transition table. ``_promise`` and ``_accept`` implement the acceptor role.
     """
 
     def __init__(self, sites: Sites, me: str) -> None:
@@ -154,7 +154,7 @@ class PaxosSite:
     # -- the acceptor -------------------------------------------------------------------------------------------------
 
     def _hear_vote(self, participant: str, vote: str) -> list[SiteEffect]:
-        """Handle 2a of ballot 0. The acceptor answers when it has all votes, or a single no."""
+        """Handle a vote (message 2a of ballot 0). Reply once all votes have arrived, or on a no vote."""
         if self._disk.promised > 0:
             return []
         accepted = {**self._disk.accepted, participant: AcceptedVote(0, vote)}
@@ -203,7 +203,7 @@ class PaxosSite:
         self._promises, self._votes = {}, {}
 
     def _proposal(self) -> dict[str, str]:
-        """For each instance, the vote accepted in the highest ballot, or "no" if there is none."""
+        """Return each instance's vote from the highest accepted ballot, or "no" if none was accepted."""
         nothing = AcceptedVote(-1, "no")
         return {
             name: max(accepted.get(name, nothing) for accepted in self._promises.values()).vote

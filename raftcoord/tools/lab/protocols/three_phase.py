@@ -36,9 +36,9 @@ from raftcoord.tools.lab.machine import (
 WAITING: Final = "waiting"
 PRECOMMITTED: Final = "precommitted"
 ABORTING: Final = "waiting, for all"
-"""A participant in "waiting" acts for the coordinator, and has told the others to enter "waiting" as well."""
+"""A "waiting" participant has taken over as coordinator, and is moving the others to "waiting"."""
 COMMITTING: Final = "precommitted, for all"
-"""The same from "precommitted"."""
+"""A "precommitted" participant has taken over as coordinator, and is moving the others to "precommitted"."""
 RETURNED: Final = "returned"
 """The site was down, and must ask for the outcome."""
 
@@ -68,10 +68,10 @@ COORDINATOR: Final[Transitions] = {
     (WAITING, "restart"): Transition(RETURNED, _ASK, waits_s=RETRY_S),
     #
     (PRECOMMITTED, "all ack"): Transition(COMMITTED, Says("commit", Whom.PARTICIPANTS), "forced"),
-    # A site that has not acknowledged has stopped. It will ask when it is back.
+    # A site that has not acknowledged is presumed down. It will query the outcome after its restart.
     (PRECOMMITTED, "timeout"): Transition(COMMITTED, Says("commit", Whom.PARTICIPANTS), "forced"),
     #
-    # Another site has acted in its place.
+    # A participant has taken over as coordinator.
     (WAITING, "abort"): Transition(ABORTED, log="forced"),
     (WAITING, "commit"): Transition(COMMITTED, log="forced"),
     (PRECOMMITTED, "abort"): Transition(ABORTED, log="forced"),
@@ -84,7 +84,7 @@ PARTICIPANT: Final[Transitions] = {
     (INITIAL, "can prepare"): Transition(WAITING, Says("yes", Whom.COORDINATOR), "forced", PATIENCE_S),
     (INITIAL, "cannot prepare"): Transition(ABORTED, Says("no", Whom.COORDINATOR), "forced"),
     (INITIAL, "abort"): Transition(ABORTED, log="forced"),
-    # It has never voted, so no site can have committed, and it may refuse.
+    # This participant has not voted, so no site can have committed and aborting is safe.
     (INITIAL, "ask"): Transition(ABORTED, Says("abort", Whom.SENDER), "forced"),
     (INITIAL, "be waiting"): Transition(ABORTED, Says("abort", Whom.SENDER), "forced"),
     #

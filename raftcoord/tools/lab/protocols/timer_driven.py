@@ -37,7 +37,7 @@ COLLECTING: Final = "collecting"
 RESERVED: Final = "reserved"
 
 TRIES_S: Final = VOTES_S / 3
-"""The coordinator submits three times within the time that others wait for votes (s)."""
+"""Interval between prepare attempts (s). Three attempts fit into the other protocols' vote timeout."""
 RESERVATION_S: Final = 2.0
 """How long a reservation lasts (s)."""
 
@@ -73,7 +73,7 @@ PARTICIPANT: Final[Transitions] = {
     (RESERVED, "restart"): Transition(RESERVED, waits_s=RESERVATION_S),
     #
     (COMMITTED, "commit"): Transition(COMMITTED, Says("ack", Whom.SENDER)),
-    # There is nothing left to confirm. Only a person can correct the result.
+    # The reservation has expired, so the inconsistency needs manual repair.
     (ABORTED, "commit"): Transition(ABORTED, Says("ack", Whom.SENDER)),
     (ABORTED, "abort"): Transition(ABORTED, Says("ack", Whom.SENDER)),
 }
