@@ -1,8 +1,8 @@
-"""The reasons that nodes record for an abort, and how to find the cause in a text of an earlier release.
+"""Abort reasons that nodes record, and the parser for reasons written by earlier releases.
 
-From cluster version 6 on, the cause and the code of an abort are fields of the vote, the decision and the answer.
-Earlier releases store and send only a text. ``cause_of`` recognises their texts, and is used for nothing else. They
-also search the texts that this release writes, so the wording of the functions here must stay as it is.
+Since cluster version 6, an abort's cause and code are fields of the vote, the decision and the response. Earlier
+releases store and send only the reason text, and ``cause_of`` exists only to parse it. Those releases also parse the
+reasons that this release writes, so the wording here must not change.
 """
 
 from __future__ import annotations
@@ -23,21 +23,21 @@ LOST_REASON: Final = (
     "branches did, and record its outcome (raftcoord txn record)"
 )
 LOST_CODE: Final = "lost"
-"""The code of a FORGOTTEN answer whose decision may be lost. An ordinary FORGOTTEN has no code."""
+"""The code of a FORGOTTEN response whose decision may be lost. An ordinary FORGOTTEN has no code."""
 
 
 def presumed_abort(who: str = "") -> str:
-    """The reason of an abort that was proposed because ``who`` asked for the outcome ("": a program asked)."""
+    """Return the reason for a presumed abort. ``who`` requested the outcome ("" for an application)."""
     return f"it was undecided when {who} asked for its outcome {PRESUMED}" if who else PRESUMED_ABORT
 
 
 def is_presumed(reason: str) -> bool:
-    """Whether ``reason`` comes from ``presumed_abort``."""
+    """Return whether ``reason`` comes from ``presumed_abort``."""
     return reason.endswith(PRESUMED)
 
 
 def not_connected(branch: str) -> str:
-    """The participant is not connected to the node that runs the transaction."""
+    """Return the abort reason for a participant that is not connected to the coordinating node."""
     return (
         f"participant {branch!r} is not connected to this node: start it, or correct the name; if it is connected to "
         "other nodes (raftcoord status), restart it with a cluster.yaml that names this one"
@@ -45,32 +45,32 @@ def not_connected(branch: str) -> str:
 
 
 def no_vote(branch: str, why: str) -> str:
-    """The participant was asked and sent no vote."""
+    """Return the abort reason for a prepare request that failed without a vote."""
     return f"participant {branch!r} gave no vote: {why}"
 
 
 def too_late(branch: str, after_ms: int) -> str:
-    """The participant was asked and did not answer in time."""
+    """Return the abort reason for a prepare request that timed out."""
     return f"participant {branch!r} did not vote within {after_ms} ms"
 
 
 def lock_not_free(names: str, why: str) -> str:
-    """Another program held the lock."""
+    """Return the abort reason for a lock timeout."""
     return f"{_LOCK}{names} was not free in time: {why}"
 
 
 def deadlock(names: str, why: str) -> str:
-    """The transaction was aborted to end a deadlock."""
+    """Return the abort reason for a deadlock victim."""
     return f"{_DEADLOCK}{names}: {why}"
 
 
 def not_now(why: str) -> str:
-    """A participant refused a request before it had done anything."""
+    """Mark ``why`` as retryable: the participant refused the request before doing any work."""
     return why if why.endswith(LATER) else f"{why}; {LATER}"
 
 
 def cause_of(reason: str, branch: str | None) -> AbortCause:
-    """The cause of an abort that has none as a field. ``reason`` and ``branch`` are as recorded."""
+    """Infer the cause from the recorded ``reason`` and ``branch``, for an abort that has no cause field."""
     if branch and code_of(reason):
         return AbortCause.VOTED_NO
     if reason.endswith(PRESUMED):

@@ -7,11 +7,11 @@ from typing import Final, TypeVar
 _N = TypeVar("_N", int, float)
 
 _DOUBLINGS_MAX: Final = 32
-"""Enough to reach any limit in use. Without a bound, a long outage would overflow a float."""
+"""Cap on the exponent. It is high enough for every limit in use, and prevents float overflow in a long outage."""
 
 
 def backoff(attempt: int, first: _N, most: _N) -> _N:
-    """The pause after failure number ``attempt``, counted from 0: ``first``, doubled each time, up to ``most``.
+    """Return the delay after failure number ``attempt`` (from 0). It starts at ``first`` and doubles up to ``most``.
 
     The caller adds jitter, because only it knows which random generator to use.
     """

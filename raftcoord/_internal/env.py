@@ -1,7 +1,7 @@
 """The wall clock, random numbers and CPU time that a node uses. A simulator passes its own ``Env``.
 
-Deadlines and pauses use the event loop's ``loop.time()``. The wall clock is used for txids, for the horizon and for
-times that people see.
+Deadlines and delays use the event loop's ``loop.time()``. The wall clock is used for txids, the horizon and displayed
+timestamps.
 """
 
 from __future__ import annotations
@@ -16,17 +16,21 @@ from typing import Final
 from raftcoord.limits import ClockBounds
 
 _STEADY: Final = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
-"""On Linux, only this clock includes the time for which the machine was suspended. None includes the time for which a
-virtual machine was paused by its host.
+"""On Linux, only CLOCK_BOOTTIME counts the time during which the machine was suspended. No clock counts the time during
+which a host paused its virtual machine.
 """
 
 
 @dataclass(frozen=True)
 class Env:
-    """``wall_ms``: Unix time in milliseconds. ``rng``: for jitter and ids, but not for secrets.
+    """Sources of time and randomness.
 
-    ``clocks``: how much the clocks of other machines may differ. ``busy_s``: the CPU time that the calling thread has
-    used (s). ``steady_s``: a clock that nobody adjusts, and that also runs while this process is suspended (s).
+    Attributes:
+        wall_ms: Returns the Unix time in milliseconds.
+        rng: The generator for jitter and ids. It must not be used for secrets.
+        clocks: The maximum clock skew between machines.
+        busy_s: Returns the calling thread's CPU time in seconds.
+        steady_s: A monotonic clock in seconds that keeps running while the process is suspended.
     """
 
     wall_ms: Callable[[], int]
@@ -37,9 +41,9 @@ class Env:
 
     @classmethod
     def real(cls) -> Env:
-        """The machine's clock, and random numbers of the operating system.
+        """Return an Env that uses the system clock and the operating system's random numbers.
 
-        A generator in this process would be copied by a fork, and the child would make the same ids as its parent.
+        A fork would copy an in-process generator, and the child would then generate the same ids as its parent.
         """
         return cls(wall_ms, random.SystemRandom(), busy_s=time.thread_time)
 
@@ -53,5 +57,5 @@ _time_ns: Final = partial(time.time_ns)
 
 
 def wall_ms() -> int:
-    """Unix time in ms. It keeps running in tests that freeze the time."""
+    """Return the Unix time in milliseconds, even while a test freezes the clock."""
     return _time_ns() // 1_000_000

@@ -16,7 +16,10 @@ Kind = Literal["step", "call", "http", "prepare", "decision", "commit", "lookup"
 
 
 class Point(NamedTuple):
-    """``name``: of the function, participant or resource. ``key``: the idempotency key that a function receives."""
+    """A point at which a test can inject a failure.
+
+    ``name`` identifies the function, participant or resource. ``key`` is the function's idempotency key.
+    """
 
     when: When
     kind: Kind
@@ -28,26 +31,31 @@ class Point(NamedTuple):
 
 
 class Hook:
-    """Its methods can raise or block. ``coordinator`` is a ClientCoordinator, or a weak proxy of one."""
+    """Callbacks that inject failures by raising or blocking.
+
+    Each ``coordinator`` argument is a ClientCoordinator or a weak proxy of one.
+    """
 
     is_repeatable = False
-    """Give each run the same points: handle one branch at a time, always look for readers, and pause the workers."""
+    """If true, every run reaches the same points: branches are handled one at a time, the check for read-only branches
+    always runs, and workers are paused.
+    """
 
     def begun(self, coordinator: Any) -> None:
         """Called for each new transaction."""
 
     async def in_transaction(self, point: Point, coordinator: Any) -> None:
-        """It may suspend only where the coordinator's own I/O does."""
+        """Handle a point inside a transaction. This method may suspend only where the coordinator's own I/O does."""
 
     async def awaiting(self, call: Coroutine[Any, Any, Any]) -> Any:
-        """Awaits a call that may reach points in another thread."""
+        """Await a call that may reach failure points in another thread."""
         return await call
 
     def in_job(self, point: Point) -> None:
         """Called in the thread that runs an undo or task."""
 
     def times_out(self, point: Point) -> bool:
-        """Whether the call of a fake provider must fail at this point. It does not block."""
+        """Return whether a fake provider's call must time out at this point. This method does not block."""
         return False
 
 

@@ -27,7 +27,10 @@ def isolate_event_loops() -> None:
 
 @functools.cache
 def _trace_switches(hub: Any) -> None:
-    """Wrapping ``select`` is not enough: a loop also yields when it logs, takes a lock or starts a thread."""
+    """Install a greenlet tracer that saves and restores the running loop when the hub switches greenlets.
+
+    Wrapping ``select`` is not enough: a loop also yields when it logs, takes a lock or starts a thread.
+    """
     waiting: weakref.WeakKeyDictionary[Any, asyncio.AbstractEventLoop] = weakref.WeakKeyDictionary()
     greenlet = sys.modules["greenlet"]
     earlier = greenlet.gettrace()

@@ -1,13 +1,13 @@
-"""Logging to stderr, and the rotation of log files.
+"""Logging to stderr, and log rotation.
 
-``raftcoord up`` and ``raftcoord node start`` redirect stdout and stderr of each process to a file, and put its name in
-the environment. The file holds log lines and everything else on stderr, such as the message of a node that stops. A
-full file is renamed to NAME.log.1, the previous one to NAME.log.2 and so on; the oldest is deleted.
+``raftcoord up`` and ``raftcoord node start`` redirect each process's stdout and stderr to a file, and pass its path in
+the environment. The file receives log lines and all other output, such as a node's exit message. A full file is renamed
+to NAME.log.1, the previous one to NAME.log.2 and so on; the oldest is deleted.
 
-There are at most LOG_FILES_KEPT + 1 files of LOG_BYTES_MAX and one line, however many processes write to them, and even
-if one is killed. If a process is stopped while it renames a file, the others keep writing to that file. No line is
-lost, because a process writes to the old file until it has opened the new one. If rotation fails, the file keeps
-growing until it succeeds.
+There are at most LOG_FILES_KEPT + 1 files, each limited to LOG_BYTES_MAX plus one line. This holds for any number of
+writers, even if one is killed. If a process is suspended during a rotation, the others keep writing to the full file.
+No line is lost, because a process writes to the old file until it has opened the new one. If rotation fails, the file
+keeps growing until a later attempt succeeds.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ if portable.IS_UNIX:
     import fcntl
 
 FILE_VARIABLE: Final = "RAFTCOORD_LOG_FILE"
-"""Names the file to which stdout and stderr of this process are redirected, if the process is to rotate it."""
+"""The environment variable that names the redirected log file, if this process should rotate it."""
 
 FORMAT_VARIABLE: Final = "RAFTCOORD_LOG_FORMAT"
-"""``json``: one JSON object per line. ``text`` or not set: lines for people."""
+"""The environment variable that selects the log format: ``text`` (default) or ``json`` (one object per line)."""
 
 LEVEL_VARIABLE: Final = "RAFTCOORD_LOG_LEVEL"
-"""The lowest level that is logged: one of _LEVELS; ``info`` if it is not set."""
+"""The environment variable that sets the minimum log level: a key of _LEVELS, ``info`` by default."""
 
 _LEVELS: Final = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
 
@@ -44,9 +44,7 @@ _STDOUT, _STDERR = 1, 2
 
 _LOCK_TRIES: Final = 20
 _LOCK_PAUSE_S: Final = 0.0005
-"""How often, and after which pauses (s), a process tries to lock the full file, which another process may be renaming:
-10 ms in all.
-"""
+"""Seconds between attempts to lock a full log that another process may be rotating. All attempts total 10 ms."""
 
 log: Final = logging.getLogger("raftcoord.logs")
 
@@ -54,8 +52,7 @@ log: Final = logging.getLogger("raftcoord.logs")
 def to_stderr(form: str, *, bytes_max: int = limits.LOG_BYTES_MAX, **about: str) -> None:
     """Log to stderr in the format ``form`` (see logging.Formatter). Only the first call has an effect.
 
-    ``about``: fields that each JSON line has, if the environment selects JSON. Raises ConfigError for an unknown
-    format or level.
+    In JSON format, the fields in ``about`` are added to every line. Raises ConfigError for an unknown format or level.
     """
     wanted, level = os.environ.get(FORMAT_VARIABLE, "text"), os.environ.get(LEVEL_VARIABLE, "info")
     if wanted not in ("text", "json"):
@@ -69,7 +66,7 @@ def to_stderr(form: str, *, bytes_max: int = limits.LOG_BYTES_MAX, **about: str)
 
 
 def on_hangup(end: Callable[[], object]) -> None:
-    """Handle SIGHUP: reopen the log file. If stderr is a terminal, which has been closed, call ``end`` instead."""
+    """Reopen the log file after SIGHUP. If stderr is a terminal, the terminal was closed, so call ``end`` instead."""
     if os.isatty(_STDERR):
         end()
         return
@@ -81,7 +78,7 @@ def on_hangup(end: Callable[[], object]) -> None:
 
 
 def make_room(path: Path, *, bytes_max: int = limits.LOG_BYTES_MAX) -> None:
-    """Rotate the log at ``path`` if it is full, before a process starts that writes to it."""
+    """Rotate the log at ``path`` if it is full. Call this before starting a process that writes to the log."""
     with contextlib.suppress(OSError):
         descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         try:
@@ -92,13 +89,13 @@ def make_room(path: Path, *, bytes_max: int = limits.LOG_BYTES_MAX) -> None:
 
 
 def files(path: Path) -> list[Path]:
-    """The existing log files of a process, the oldest first."""
+    """Return the existing log files of a process, the oldest first."""
     rotated = [_numbered(path, number) for number in range(limits.LOG_FILES_KEPT, 0, -1)]
     return [file for file in (*rotated, path) if file.exists()]
 
 
 def last_lines(path: Path, count: int) -> list[str]:
-    """The last ``count`` lines of a log, including rotated files. Raises OSError if a file cannot be read."""
+    """Return the last ``count`` lines of a log, including rotated files. Raises OSError if a file cannot be read."""
     lines: list[bytes] = []
     for file in reversed(files(path)):
         if len(lines) >= count:
@@ -119,7 +116,7 @@ class Follow:
             self._file.seek(0, os.SEEK_END)
 
     def new_lines(self) -> list[str]:
-        """Complete lines since the last call. Raises OSError if the log cannot be read."""
+        """Return the complete lines written since the last call. Raises OSError if the log cannot be read."""
         new = b""
         while True:
             if self._file is not None:
@@ -142,7 +139,7 @@ class Follow:
 
 
 class LogFile:
-    """The log file at ``path``, which is stdout and stderr of this process."""
+    """The log file to which this process's stdout and stderr are redirected."""
 
     def __init__(self, path: Path, bytes_max: int) -> None:
         self._path = path
@@ -152,7 +149,7 @@ class LogFile:
     def keep_bounded(self) -> None:
         """Switch to a new file if the current one is full. Call this before writing a line.
 
-        Another process may be renaming the file. It may also be stopped, so only the first call waits for it.
+        Only the first call waits for another process that is rotating the file, because that process may be suspended.
         """
         try:
             if os.fstat(_STDERR).st_size >= self._bytes_max:
@@ -163,10 +160,7 @@ class LogFile:
             pass
 
     def reopen(self) -> None:
-        """Switch to the file that has the name now; create it if it is missing.
-
-        If that raises OSError, the old file stays open.
-        """
+        """Reopen the log by its path, creating it if necessary. On OSError, the old file stays open."""
         descriptor = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
         os.dup2(descriptor, _STDOUT)
         os.dup2(descriptor, _STDERR)
@@ -184,9 +178,9 @@ class _Bounded(logging.StreamHandler):  # type: ignore[type-arg]
 
 
 def _own_file(bytes_max: int) -> LogFile | None:
-    """The file that the environment names, if stderr is that file.
+    """Return the log file named by FILE_VARIABLE, or None if stderr is not redirected to it.
 
-    The variable is removed, so that child processes do not get it.
+    The variable is removed, so that child processes do not inherit it.
     """
     path = Path(os.environ.pop(FILE_VARIABLE, ""))
     try:
@@ -196,9 +190,9 @@ def _own_file(bytes_max: int) -> LogFile | None:
 
 
 def _rotate(descriptor: int, path: Path, tries: int = _LOCK_TRIES) -> bool:
-    """Rename the full file that is open as ``descriptor``, unless another process has done it.
+    """Rotate the file that is open as ``descriptor``, unless it was already rotated.
 
-    False if one is doing it now.
+    Returns False if another process holds the rotation lock.
     """
     if not _is_locked(descriptor, tries):
         return False
@@ -224,7 +218,7 @@ def _is_locked(descriptor: int, tries: int) -> bool:
 
 
 def _is_named(descriptor: int, path: Path) -> bool:
-    """Whether the open file is the one at ``path``."""
+    """Return whether the open file is the one at ``path``."""
     with contextlib.suppress(FileNotFoundError):
         return os.path.samestat(os.fstat(descriptor), path.stat())
     return False

@@ -1,4 +1,4 @@
-"""An event loop that outlives the calls in it, so that they can share asynchronous clients."""
+"""A long-lived event loop in a background thread, which lets separate calls share asynchronous clients."""
 
 from __future__ import annotations
 
@@ -12,10 +12,7 @@ from typing import Any, Final
 from raftcoord._internal import greenlets, portable
 
 CANCEL_S: Final = 1.0
-"""How long cancelled tasks have to end (s).
-
-Some clients ignore a cancellation, or wait for a server that reads nothing.
-"""
+"""Seconds to wait for cancelled tasks. Some clients ignore cancellation, or block on a server that is not reading."""
 
 
 class LoopThread:
@@ -34,10 +31,10 @@ class LoopThread:
         self._starting = threading.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._inner: LoopThread | None = None
-        """For synchronous code that a coroutine calls: it blocks this loop, and can call ``run`` again."""
+        """A second loop for nested ``run`` calls from synchronous code that is blocking this loop."""
         self._calls: set[asyncio.Task[Any]] = set()
         self._ended: Future[None] = Future()
-        """Done when the event loop has stopped. A call that began at that moment has no other way to end."""
+        """Resolved when the event loop has stopped. This wakes calls that were submitted just as it stopped."""
 
     def run(self, work: Coroutine[Any, Any, Any]) -> Any:
         """Return the result of ``work``.
@@ -68,7 +65,7 @@ class LoopThread:
             self.run(self._cancel(lambda: self._calls))
 
     def stop(self) -> None:
-        """Cancel all tasks and end the thread."""
+        """Cancel all tasks and stop the thread."""
         if self._inner is not None:
             self._inner.stop()
         if self._loop is not None:
@@ -82,7 +79,7 @@ class LoopThread:
     def _serve(self, loop: asyncio.AbstractEventLoop) -> None:
         try:
             loop.run_forever()
-            loop.set_exception_handler(lambda *_: None)  # it would log each task that has ignored its cancellation
+            loop.set_exception_handler(lambda *_: None)  # the default logs each task that ignored its cancellation
             loop.close()
         finally:
             self._ended.set_result(None)
@@ -98,7 +95,7 @@ class LoopThread:
 
         def forget(task: asyncio.Task[None]) -> None:
             self._calls.discard(task)
-            work.close()  # a task that is cancelled before its first step has not started it
+            work.close()  # the coroutine never started if the task was cancelled before its first step
             if not result.done():
                 result.set_exception(CancelledError())
 

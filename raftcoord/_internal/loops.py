@@ -1,4 +1,4 @@
-"""Event loops: uvloop's if it is installed (the extra "fast"), otherwise asyncio's. And waiting in them."""
+"""Helpers for event loops. They use uvloop if it is installed (the "fast" extra), and asyncio's loop otherwise."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _LOOK_S: Final = 0.01
 
 
 def fast() -> Callable[[], asyncio.AbstractEventLoop] | None:
-    """The factory of uvloop's event loops, or None without uvloop. ``asyncio.Runner`` accepts both."""
+    """Return uvloop's loop factory, or None if uvloop cannot be used. ``asyncio.Runner`` accepts either value."""
     if greenlets.current() is not None:  # uvloop would block every other greenlet
         return None
     try:
@@ -28,7 +28,7 @@ def fast() -> Callable[[], asyncio.AbstractEventLoop] | None:
 
 
 def unfrozen() -> asyncio.AbstractEventLoop:
-    """An asyncio loop whose clock keeps running while a test freezes the time; see ``env.monotonic``."""
+    """Return an asyncio loop whose clock keeps running while a test freezes the time; see ``env.monotonic``."""
     greenlets.isolate_event_loops()
     loop = asyncio.new_event_loop()
     loop.time = monotonic  # type: ignore[method-assign]
@@ -36,7 +36,7 @@ def unfrozen() -> asyncio.AbstractEventLoop:
 
 
 def run(main: Coroutine[Any, Any, _T]) -> _T:
-    """``asyncio.run`` on the fast loop."""
+    """Run ``main`` like ``asyncio.run``, using uvloop if it is available."""
     greenlets.isolate_event_loops()
     with asyncio.Runner(loop_factory=fast()) as runner:
         return runner.run(main)
@@ -51,9 +51,7 @@ async def wait_until(condition: Callable[[], _T], seconds: float) -> _T: ...
 
 
 async def wait_until(condition: Callable[[], Any], seconds: float) -> Any:
-    """Check every 10 ms until ``condition()`` returns something true, and return that; after ``seconds``, its
-    last result.
-    """
+    """Poll ``condition()`` every 10 ms until it is true or ``seconds`` have passed, and return its last result."""
     loop = asyncio.get_running_loop()
     until_s = loop.time() + seconds
     while True:

@@ -21,16 +21,13 @@ from raftcoord._internal import portable
 from raftcoord.errors import ConfigError
 
 UMASK: Final = 0o077
-"""For every process of raftcoord, so that files that libraries create are private too."""
+"""The umask of every raftcoord process, so that files created by libraries are private too."""
 
 _OTHERS: Final = 0o077
 
 
 def make_directory(directory: Path) -> None:
-    """Create ``directory`` (0700) and its parents if they are missing.
-
-    An existing one stays as it is. Raises OSError.
-    """
+    """Create ``directory`` (0700) and any missing parents. An existing directory is unchanged. Raises OSError."""
     missing = [each for each in (directory, *directory.parents) if not each.exists()]
     directory.parent.mkdir(parents=True, exist_ok=True)
     directory.mkdir(mode=0o700, exist_ok=True)
@@ -48,7 +45,7 @@ def make_file(path: Path) -> None:
 
 
 def replace_file(path: Path, text: str, mode: int = 0o600) -> None:
-    """Replace ``path`` with ``text`` atomically, and return when that survives a power failure. Raises OSError.
+    """Replace the contents of ``path`` with ``text``, atomically and durably. Raises OSError.
 
     The file keeps its owner if root replaces it, so that a service can still read it.
     """
@@ -68,14 +65,14 @@ def replace_file(path: Path, text: str, mode: int = 0o600) -> None:
 
 
 def remove_file(path: Path) -> None:
-    """Delete ``path`` if it exists, and return when that survives a power failure. Raises OSError."""
+    """Durably delete ``path`` if it exists. Raises OSError."""
     with suppress(FileNotFoundError):
         path.unlink()
         sync_name(path)
 
 
 def sync_name(path: Path) -> None:
-    """Sync the directory of ``path``, which was created, renamed or deleted. Raises OSError."""
+    """Sync the parent directory after ``path`` was created, renamed or deleted. Raises OSError."""
     try:
         descriptor = os.open(path.parent, os.O_RDONLY)
     except PermissionError:  # Windows, or a directory that this user can write but not read
@@ -87,13 +84,13 @@ def sync_name(path: Path) -> None:
 
 
 def mode_for_others(path: Path) -> str:
-    """The mode of ``path``, such as "0755", if other users have any access to it; else "". Raises OSError."""
+    """Return the mode of ``path``, such as "0755", if other users have any access to it; else "". Raises OSError."""
     mode = stat.S_IMODE(path.stat().st_mode)
     return f"{mode:04o}" if mode & _OTHERS else ""
 
 
 def secret_mode_for_others(path: Path) -> str:
-    """The same for a secret that this process reads. A file of root may be readable for its group, as in containers."""
+    """Like ``mode_for_others``, for a secret. A root-owned file may be group-readable, as is usual in containers."""
     status = path.stat()
     if not portable.IS_UNIX:  # the mode does not show who has access
         return ""
@@ -116,7 +113,7 @@ def check_access(directory: Path) -> None:
 
 
 def restrict(path: Path) -> bool:
-    """Remove all access of other users to ``path``. Returns whether they had any.
+    """Remove group and world permissions from ``path``, and return whether it had any.
 
     Raises ConfigError if this user may not do that, and OSError if the disk fails.
     """
@@ -140,16 +137,14 @@ def restrict(path: Path) -> bool:
 
 
 def restrict_directory(directory: Path) -> list[Path]:
-    """``restrict`` a directory that belongs to raftcoord, and its files. Returns the paths that had been open to
-    other users.
-    """
+    """Apply ``restrict`` to a raftcoord directory and its files, and return the paths that were changed."""
     return [path for path in (directory, *plain_files(directory)) if restrict(path)]
 
 
 def plain_files(directory: Path) -> Iterator[Path]:
-    """The regular files in ``directory``, sorted.
+    """Yield the regular files in ``directory`` in sorted order.
 
-    Links are left out, because their targets may belong to somebody else.
+    Symbolic links are skipped, because their targets may belong to another user.
     """
     with os.scandir(directory) as entries:
         found = sorted(entry.name for entry in entries if entry.is_file(follow_symlinks=False))
@@ -157,5 +152,5 @@ def plain_files(directory: Path) -> Iterator[Path]:
 
 
 def chmod_command(path: Path) -> str:
-    """The command that removes the access of other users to ``path``."""
+    """Return the shell command that makes ``path`` private to its owner."""
     return f"chmod go-rwx {path}"

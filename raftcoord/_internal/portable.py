@@ -13,7 +13,7 @@ from raftcoord.errors import ConfigError
 IS_UNIX: Final = hasattr(os, "fork")
 
 KEEPIDLE: Final = "TCP_KEEPIDLE" if hasattr(socket, "TCP_KEEPIDLE") else "TCP_KEEPALIVE"
-"""The name of the socket option for the idle time before the first probe. macOS has the second one."""
+"""The socket option for the idle time before the first keepalive probe. macOS calls it TCP_KEEPALIVE."""
 
 
 def require_unix(what: str) -> None:
@@ -26,17 +26,17 @@ def require_unix(what: str) -> None:
 
 
 def at_fork(**hooks: Callable[[], object]) -> None:
-    """``os.register_at_fork``, on systems that can fork."""
+    """Call ``os.register_at_fork`` if this system can fork."""
     if IS_UNIX:
         os.register_at_fork(**hooks)
 
 
 def sync(descriptor: int, *, data_only: bool = False) -> None:
-    """Return when the file is on disk. ``data_only``: its modification time need not be. Raises OSError."""
+    """Flush a file to disk. With ``data_only``, its modification time need not be flushed. Raises OSError."""
     if sys.platform == "darwin":
         import fcntl
 
-        fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)  # fsync does not flush the disk's cache there
+        fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)  # on macOS, fsync does not flush the disk's cache
     elif data_only:
         os.fdatasync(descriptor)
     else:

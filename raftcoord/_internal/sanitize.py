@@ -18,23 +18,23 @@ from typing import Any, Final
 from raftcoord import limits
 
 FOREIGN_LENGTH_MAX: Final = 500
-"""Characters of a text from another program in one log line: REASON_LENGTH_MAX."""
+"""Maximum characters of untrusted text in one log line. It equals REASON_LENGTH_MAX."""
 FOREIGN_LINES_MAX: Final = 10
-"""Lines of one kind that other programs can cause in a log in a burst. After that, one line a second is written."""
+"""Burst size for each kind of log line that other programs can trigger. The sustained rate is one line per second."""
 LOG_RECORD_LENGTH_MAX: Final = 8_000
-"""Characters of one log record, including its traceback."""
+"""Maximum characters in one log record, including its traceback."""
 
 
 _CUT: Final = " ..."
 _URL: Final = re.compile(r"(?<=://)(?:\S*@)?([^\s/?#]*)[^\s'\")]*")
-"""A URL after its scheme. Any part but the host can be a secret."""
+"""Matches the part of a URL after the scheme. Anything but the host may be secret."""
 _JOINER: Final = re.compile("[\u200c\u200d]")
 _VIRAMA: Final = 9
 """The combining class of the signs that join consonants in Indic scripts."""
 
 
 def is_printable(text: str) -> bool:
-    """``str.isprintable``, which also accepts the joiners U+200C and U+200D where they shape adjacent letters.
+    """Like ``str.isprintable``, but also accept the joiners U+200C and U+200D where they shape adjacent letters.
 
     That is next to a virama and between Arabic letters. Elsewhere they are invisible, and could make two names
     look the same.
@@ -53,7 +53,7 @@ def _joins(before: str, after: str) -> bool:
 
 
 def sanitize(text: object, length_max: int = FOREIGN_LENGTH_MAX) -> str:
-    """``text`` on one line, cut at ``length_max`` characters. Characters that are not printable are escaped."""
+    """Return ``text`` as one line, truncated to ``length_max`` characters and with unprintable characters escaped."""
     whole = text if type(text) is str else str(text)
     made = whole[:length_max]
     if not is_printable(made):
@@ -62,7 +62,7 @@ def sanitize(text: object, length_max: int = FOREIGN_LENGTH_MAX) -> str:
 
 
 def error_for_observers(error: object) -> str:
-    """An error of the application's code or of a target, for reports. Of each URL, only the scheme and host remain."""
+    """Format an application or outbox target error for reports, reducing each URL to its scheme and host."""
     text = _URL.sub(r"\1", str(error)[: 10 * limits.REASON_LENGTH_MAX])
     return sanitize(text, limits.REASON_LENGTH_MAX - len(_CUT))
 
@@ -79,9 +79,9 @@ class OneLine(logging.Formatter):
 
 
 class JsonLine(logging.Formatter):
-    """Formats a log record as one line of JSON in ASCII, with bounded texts.
+    """Formats a log record as one line of ASCII JSON, truncating long values.
 
-    ``about``: fields of every line, such as the node.
+    The fields in ``about``, such as the node name, are added to every line.
     """
 
     def __init__(self, about: dict[str, str]) -> None:
@@ -102,10 +102,7 @@ def _bounded(text: str) -> str:
 
 
 def shown_lines(text: str) -> str:
-    """``text`` for a log: its first line, then the others, each marked with "| ".
-
-    All are bounded and free of control characters.
-    """
+    """Sanitize and truncate multi-line ``text`` for a log, prefixing each continuation line with "| "."""
     first, *others = text[:LOG_RECORD_LENGTH_MAX].split("\n")
     lines = [
         sanitize(first, LOG_RECORD_LENGTH_MAX),
@@ -115,10 +112,10 @@ def shown_lines(text: str) -> str:
 
 
 class RateLimitedLogger:
-    """A logger for events that other programs cause. It writes each kind of line at a limited rate, and
-    counts the rest.
+    """A rate-limited logger for events that other programs can trigger.
 
-    ``clock``: seconds, monotonic. The kind is the line without its arguments. Text arguments go through ``shown``.
+    Each format string has its own limit, and suppressed lines are counted. Text arguments are sanitized. ``clock``
+    returns monotonic seconds.
     """
 
     def __init__(self, log: logging.Logger, clock: Callable[[], float]) -> None:
@@ -152,7 +149,7 @@ class RateLimitedLogger:
 
 
 class _TokenBucket:
-    """A token bucket for one kind of line: bursts of FOREIGN_LINES_MAX, refilled by one a second."""
+    """A token bucket that holds FOREIGN_LINES_MAX tokens and gains one per second."""
 
     __slots__ = ("_at", "_left", "_left_out")
 
@@ -162,7 +159,7 @@ class _TokenBucket:
         self._left_out = 0
 
     def take(self, now: float) -> int | None:
-        """Returns how many lines were left out since the last one, or None if this one must be left out too."""
+        """Take a token and return the number of lines suppressed since the last one, or None if no token is left."""
         self._left = min(float(FOREIGN_LINES_MAX), self._left + now - self._at)
         self._at = now
         if self._left < 1.0:

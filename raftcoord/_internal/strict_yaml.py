@@ -1,4 +1,4 @@
-"""A strict YAML reader whose errors name file, line, key or value, and what to write instead.
+"""A strict YAML reader. Each error gives the file, the line, the key or value, and a suggested fix.
 
 It has no defaults and converts nothing: ``on`` is not True, and ``050`` is not 40. It refuses duplicate keys and tags
 that create objects. Errors show no URL, because it may contain a password.
@@ -28,21 +28,21 @@ _NUMBER: Final = re.compile(r"-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?", re.ASCII)
 _BOOLEANS: Final = {word: word.lower() == "true" for word in ("true", "True", "TRUE", "false", "False", "FALSE")}
 
 _NESTING_MAX: Final = 20
-"""Levels of nested lists and mappings. A cluster.yaml has 4."""
+"""Maximum nesting depth of lists and mappings. A cluster.yaml has a depth of 4."""
 
 _TOKENS_MAX: Final = 50_000
-"""Names, values and punctuation marks in a document.
+"""Maximum number of YAML tokens in a document.
 
 PyYAML reads this many in a second. A drill of 1,000 steps has 15,000.
 """
 
 
 class _TooLarge(Exception):
-    """The document exceeds a limit that every valid one meets."""
+    """The document exceeds the nesting or token limit."""
 
 
 class _Loader(yaml.SafeLoader):
-    """Stops at the first token beyond the limits, because PyYAML's time grows with the square of the nesting."""
+    """A loader that enforces the limits while scanning, because PyYAML's run time is quadratic in the nesting depth."""
 
     def fetch_more_tokens(self) -> None:
         """Read the next token."""
@@ -54,7 +54,7 @@ class _Loader(yaml.SafeLoader):
 
 
 class Document(NamedTuple):
-    """Shared by all values of a document: the file's name, an example for each key, and the environment variables."""
+    """The context shared by a document's values: the file name, an example for each key, and the environment."""
 
     source: str
     examples: Mapping[str, str]
@@ -62,17 +62,17 @@ class Document(NamedTuple):
 
 
 def variables(written: str) -> frozenset[str]:
-    """The names of the variables in a value as written in the file."""
+    """Return the names of the environment variables that an unexpanded value refers to."""
     return frozenset(found[1] for found in _VARIABLE.finditer(written) if found[1])
 
 
 def holds_variable(text: str) -> bool:
-    """Whether ``text`` contains ``${``, except as the escape ``$${``."""
+    """Return whether ``text`` contains ``${``, except as the escape ``$${``."""
     return any(found[0] != "$${" for found in _VARIABLE.finditer(text))
 
 
 def expand(text: str, environ: Mapping[str, str]) -> str:
-    """``text`` with each ``${NAME}`` replaced from ``environ``. Raises ConfigError with the name of the variable."""
+    """Replace each ``${NAME}`` in ``text`` from ``environ``. Raises ConfigError if a variable is unset or empty."""
 
     def value_of(found: re.Match[str]) -> str:
         name, end = found[1], found[2]
@@ -98,15 +98,15 @@ def expand(text: str, environ: Mapping[str, str]) -> str:
 
 
 def escape(text: str) -> str:
-    """``text`` in the form from which ``expand`` restores it."""
+    """Escape ``${`` in ``text``, so that ``expand`` returns the original text."""
     return text.replace("${", "$${")
 
 
 def read(text: str, source: str, examples: Mapping[str, str], environ: Mapping[str, str] | None = None) -> Value:
     """Parse the single document in ``text``. Raises ConfigError.
 
-    ``source``: the file's name. ``examples``: what to write, by key. ``environ``: the variables; None: those of
-    this process.
+    Error messages use ``source`` as the file name, and take a sample line for each key from ``examples``. ``environ``
+    defaults to ``os.environ``.
     """
     line = 1
     try:
@@ -142,9 +142,7 @@ def read(text: str, source: str, examples: Mapping[str, str], environ: Mapping[s
 
 
 def _check_invisible(text: str, source: str, line: int) -> None:
-    """Raise ConfigError if the text up to ``line`` contains an invisible character, which would explain why it
-    is not YAML.
-    """
+    """Raise ConfigError if an invisible character up to ``line`` could explain a syntax error."""
     for number, written in enumerate(text.splitlines()[:line], 1):
         for character in written:
             if (
@@ -160,7 +158,7 @@ def _check_invisible(text: str, source: str, line: int) -> None:
 
 
 class Value:
-    """One value of the document. ``what``: its name in errors."""
+    """A value in the document. Error messages refer to it by the label ``what``."""
 
     def __init__(self, node: yaml.Node, document: Document, what: str, line: int | None = None) -> None:
         self._node = node
@@ -170,15 +168,15 @@ class Value:
 
     @property
     def place(self) -> str:
-        """File and line."""
+        """The value's location, as FILE:LINE."""
         return f"{self._document.source}:{self._line}"
 
     def error(self, message: str) -> ConfigError:
-        """A ConfigError that starts with file and line."""
+        """Return a ConfigError whose message starts with this value's location."""
         return ConfigError(f"{self.place}: {message}")
 
     def mapping(self, required: Collection[str], optional: Collection[str] = ()) -> dict[str, Value]:
-        """The values by key. All ``required`` keys must be present; unknown and duplicate keys are errors."""
+        """Read the value as a mapping. Missing ``required`` keys, unknown keys and duplicate keys are errors."""
         if not isinstance(self._node, yaml.MappingNode):
             example = self._example(required) or "KEY: VALUE, with a space after the colon"
             raise self.error(f"{self._what} must be a mapping, but is {self._written()}; write {example}")
@@ -204,7 +202,7 @@ class Value:
             yield key, value
 
     def sequence(self, what: str) -> list[Value]:
-        """The items of a list. Errors call them ``what`` and their number."""
+        """Read the value as a list. Error messages label each item with ``what`` and its position."""
         if not isinstance(self._node, yaml.SequenceNode):
             raise self.error(
                 f"{self._what} must be a list, but is {self._written()}; write one item per line, each after '- '"
@@ -212,11 +210,11 @@ class Value:
         return [Value(item, self._document, f"{what} {number}") for number, item in enumerate(self._node.value, 1)]
 
     def text(self, example: str = "") -> str:
-        """A non-empty string. ``example``: what to write, if only a certain kind of text is valid."""
+        """Read the value as a non-empty string. If it has another type, the error suggests ``example``."""
         return self._checked_text(self._scalar("str", "text"), example)
 
     def text_as_written(self) -> str:
-        """The same without expanding variables."""
+        """Read the value as a non-empty string, without expanding variables."""
         return self._checked_text(self._raw("str", "text"), "")
 
     def _checked_text(self, scalar: str | None, example: str) -> str:
@@ -233,15 +231,15 @@ class Value:
         return scalar
 
     def integer(self, least: int, most: int, unit: str) -> int:
-        """An integer in decimal digits from ``least`` to ``most``."""
+        """Read the value as a decimal integer from ``least`` to ``most``."""
         return int(self._in_range(_INTEGER, "a whole number", least, most, unit))
 
     def number(self, least: float, most: float, unit: str) -> float:
-        """A decimal number from ``least`` to ``most``."""
+        """Read the value as a decimal number from ``least`` to ``most``."""
         return float(self._in_range(_NUMBER, "a number", least, most, unit))
 
     def boolean(self) -> bool:
-        """``true`` or ``false``; True and TRUE are valid too, as in YAML."""
+        """Read the value as ``true`` or ``false``. As in YAML, True and TRUE are valid too."""
         scalar = self._scalar("bool", "boolean")
         if scalar not in _BOOLEANS:
             raise self.error(f"{self._what} must be true or false, but is {self._written()}{self._unquoted()}")
@@ -260,7 +258,7 @@ class Value:
         return value
 
     def _unquoted(self) -> str:
-        """Advice for a value that is text only because of its quotes."""
+        """Return a hint to remove the quotes if the value is quoted, and otherwise ""."""
         is_quoted = isinstance(self._node, yaml.ScalarNode) and self._node.style in ("'", '"')
         return " in quotes; remove the quotes" if is_quoted else ""
 
@@ -298,7 +296,7 @@ class Value:
 
 
 def _shown(written: str) -> str:
-    """A value of the file for an error. A URL is cut after its scheme, because it may contain a password."""
+    """Format a value for an error message. A URL is cut after its scheme, because it may contain a password."""
     before, separator, _ = written.partition("://")
     if separator:
         written = f"{before}://..."

@@ -1,4 +1,4 @@
-"""Decoding of files that people edit. Editors on Windows add a byte-order mark, and some save UTF-16."""
+"""Decodes hand-edited files. Windows editors add a byte-order mark, and some save UTF-16."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ _UTF_16: Final = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 
 
 def decoded(raw: bytes, name: object) -> str:
-    """The text of the file ``name``, without a byte-order mark.
+    """Decode the contents of the file ``name``, dropping any byte-order mark.
 
-    ConfigError with the line if it is neither UTF-8 nor UTF-16.
+    Raises ConfigError with the line number if the contents are neither UTF-8 nor UTF-16.
     """
     try:
         return raw.decode("utf-16" if raw.startswith(_UTF_16) else "utf-8-sig")
@@ -23,19 +23,17 @@ def decoded(raw: bytes, name: object) -> str:
 
 
 def credential(text: str) -> str:
-    """A password, token or secret without a byte-order mark and surrounding white space."""
+    """Strip the byte-order mark and surrounding whitespace from a password, token or secret."""
     return text.strip().removeprefix("\ufeff").strip()
 
 
 def plain_lines(raw: bytes, name: object) -> str:
-    """The text of a file of credentials as raftcoord wrote it, without the white space and empty lines that
-    editors add.
-    """
+    """Decode a credentials file, removing the whitespace and empty lines that editors add."""
     return "".join(f"{line}\n" for line in map(credential, decoded(raw, name).splitlines()) if line)
 
 
 def secret_in(raw: bytes) -> bytes:
-    """The secret in a file, which may be text or random bytes. Windows PowerShell redirects text as UTF-16."""
+    """Extract a secret from a file's contents, which may be text or random bytes. PowerShell writes text as UTF-16."""
     if raw.startswith(_UTF_16) and (text := raw.decode("utf-16", "replace")).isascii():
         raw = text.encode()
     return raw.strip().removeprefix(codecs.BOM_UTF8).strip()

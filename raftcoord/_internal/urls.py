@@ -21,7 +21,7 @@ _ENCODED: Final = re.compile(r"(?:[A-Za-z0-9._~!$&'()*+,;=-]|%[0-9A-Fa-f]{2})*")
 """Text that needs no encoding in a URL's user and password (RFC 3986, section 3.2.1, without ':')."""
 _DELIMITERS: Final = re.compile(r"[@/?#:]")
 _PART_LENGTH_MIN: Final = 3
-"""Shorter parts of a password are not hidden: every text contains them."""
+"""Shorter password fragments are not masked, because they occur in almost any text."""
 
 
 @dataclass(frozen=True, repr=False)
@@ -46,7 +46,7 @@ class Url:
 
     @property
     def login(self) -> str:
-        """USER:PASSWORD, or ""."""
+        """The USER:PASSWORD part, or "" if there is none."""
         return self.authority.rpartition("@")[0]
 
     @property
@@ -59,7 +59,7 @@ class Url:
 
     @property
     def host_list(self) -> str:
-        """HOST:PORT,HOST:PORT."""
+        """The comma-separated HOST:PORT list."""
         return self.authority.rpartition("@")[2]
 
     def hosts(self) -> list[tuple[str, int | None]]:
@@ -87,7 +87,7 @@ def parse_host(text: str) -> tuple[str, int | None]:
     """
     if (found := _HOST.fullmatch(text)) is None:
         raise ValueError("invalid host or port")
-    return found[1] or found[2], urlsplit(f"//{text}").port  # which checks the IPv6 address and the port's range
+    return found[1] or found[2], urlsplit(f"//{text}").port  # urlsplit validates the IPv6 address and the port
 
 
 def lower_host(host: str) -> str:

@@ -1,4 +1,4 @@
-"""The one way in which raftcoord calls a function, hook or adapter of the application.
+"""Calls the application's functions, hooks and adapters, whether they are synchronous or asynchronous.
 
 Calling an ``async def`` function or a generator function runs none of its body. If raftcoord dropped the returned
 object, it would record work as done that never started. So every call goes through one of these functions:
@@ -33,7 +33,7 @@ from raftcoord._internal.loop_thread import LoopThread
 from raftcoord.errors import LocalProtocolError
 
 STEP_THREADS_MAX: Final = 1_024
-"""Threads in which asynchronous transactions wait for plain functions and for the home database."""
+"""Maximum threads for the blocking calls of asynchronous transactions: plain functions and home database queries."""
 
 
 _T = TypeVar("_T")
@@ -45,7 +45,7 @@ _own_loop: Final = LoopThread("raftcoord steps loop")
 _runner: Final[contextvars.ContextVar[Runner]] = contextvars.ContextVar("raftcoord_runner", default=_own_loop.run)
 
 _threads: ThreadPoolExecutor
-"""Not the loop's default executor: duplicates that wait for a key would use all its threads, and block the original."""
+"""A dedicated pool. Duplicate requests that wait for a key could fill the default executor and block the original."""
 
 
 def _create_threads() -> None:
@@ -68,7 +68,7 @@ def awaiting_with(runner: Runner) -> Iterator[None]:
 
 
 def run_in(loop: asyncio.AbstractEventLoop | None, work: Coroutine[Any, Any, Any]) -> Any:
-    """Await ``work`` in ``loop`` if that runs in another thread, and otherwise in the loop of the process."""
+    """Run ``work`` in ``loop`` if another thread is running that loop, and otherwise in the shared background loop."""
     if loop is None or not loop.is_running() or loop is asyncio._get_running_loop():
         return _own_loop.run(work)
     return asyncio.run_coroutine_threadsafe(work, loop).result()
@@ -84,7 +84,7 @@ def call(function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> A
 
 
 async def call_from_loop(function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
-    """Return the result of ``function`` without blocking the running event loop: a plain one runs in a thread."""
+    """Call ``function`` without blocking the event loop. A synchronous function runs in a thread."""
     if inspect.iscoroutinefunction(function):
         return await await_result(function, *arguments, **keywords)
     loop, context = asyncio.get_running_loop(), contextvars.copy_context()
@@ -172,7 +172,7 @@ def check_signature(function: object, parameters: Sequence[str], keywords: Seque
 
 
 def name_of(function: object) -> str:
-    """The name of ``function`` for a message."""
+    """Return the name of ``function`` for a message."""
     return getattr(function, "__qualname__", None) or f"{function!r:.80}"
 
 

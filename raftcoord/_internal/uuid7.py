@@ -1,4 +1,4 @@
-"""UUIDv7 (RFC 9562 section 5.7), strictly increasing within a process: the bytes of a txid."""
+"""Generates the UUIDv7 values (RFC 9562 section 5.7) used as txids. They strictly increase within a process."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ _LOW_BITS: Final = (1 << 62) - 1
 
 
 def _laid_out(ms: int, rand_a: int, rand_b: int) -> bytes:
-    """A UUIDv7 from its fields. ``rand_a`` has 12 bits, and ``rand_b`` 62."""
+    """Pack the fields of a UUIDv7. ``rand_a`` has 12 bits, and ``rand_b`` has 62."""
     return (ms << 80 | 7 << 76 | rand_a << 64 | 2 << 62 | rand_b).to_bytes(16, "big")
 
 
 def made(ms: int, tail80: int) -> bytes:
-    """The UUIDv7 of Unix time ``ms`` (milliseconds) whose other 74 bits are taken from ``tail80``."""
+    """Build a UUIDv7 from the Unix time ``ms``, taking the other 74 bits from ``tail80``."""
     return _laid_out(ms & (1 << 48) - 1, tail80 >> 64 & 0xFFF, tail80 & _LOW_BITS)
 
 
@@ -26,23 +26,23 @@ _CLOCK_BACK_MS: Final = 1_000
 
 
 class Generator:
-    """Strictly increasing UUIDv7s, for any number of threads and for signal handlers.
+    """Generates strictly increasing UUIDv7 values. It is safe to use from threads and signal handlers.
 
-    A UUIDv7 has 74 bits next to the time. Here they are a counter with a random start and a random step. Counting is a
-    single step of the interpreter, so it needs no lock, which could block a signal handler or a forked child forever.
+    The 74 bits after the timestamp hold a counter with a random start and a random step. Incrementing it is atomic in
+    the interpreter, so no lock is needed. A lock could deadlock a signal handler or a forked child.
 
-    If the clock is set back by less than a second, the ids keep the last time until the clock has caught up. If it is
-    set back by more, the ids follow it, because nodes refuse txids from the future.
+    If the clock is set back by less than a second, the ids keep the last timestamp until the clock catches up. After a
+    larger step they follow the clock, because nodes refuse txids from the future.
     """
 
     def __init__(self) -> None:
         self._pid = os.getpid()
         self._ms = 0
         chance = random.SystemRandom()
-        self._tails = count(chance.getrandbits(72), 1 + chance.getrandbits(32))  # below 74 bits, so it can count up
+        self._tails = count(chance.getrandbits(72), 1 + chance.getrandbits(32))  # under 74 bits, leaving room to count
 
     def next(self) -> bytes:
-        """The next id."""
+        """Return the next id."""
         # A forked child must not continue its parent's counter. Some servers fork without running Python's hooks.
         if os.getpid() != self._pid:
             self.__init__()  # type: ignore[misc]
@@ -58,5 +58,5 @@ _generator = Generator()
 
 
 def new() -> bytes:
-    """A new UUIDv7, 16 bytes."""
+    """Return a new 16-byte UUIDv7."""
     return _generator.next()

@@ -13,11 +13,11 @@ TESTED: Final = {
     "SQLAlchemy": ("2.0", "2.2"),
     "psycopg": ("3.1.8", "3.4"),
 }
-"""For each package, the first tested version and the first later one that is untested."""
+"""The tested range of each package: lower bound (inclusive) and upper bound (exclusive)."""
 
 
 def untested(*names: str) -> list[str]:
-    """One sentence for each installed package outside its range. ``names``: the packages to check (default: all)."""
+    """Return a warning for each of the named packages (default: all) whose installed version is untested."""
     found = []
     for name in names or TESTED:
         first, end = TESTED[name]

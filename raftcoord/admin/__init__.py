@@ -1,1 +1,1 @@
-"""Tasks of operators: backups and recovery, and the checks of ``raftcoord doctor``."""
+"""Operator tools: backup and recovery, joining nodes, job management, and ``raftcoord doctor``."""

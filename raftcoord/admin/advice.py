@@ -11,7 +11,7 @@ NO_DATA: Final = "the node has no data, and cannot be added or replaced until th
 
 
 def for_down_node(name: str, answers: Mapping[str, Any]) -> str:
-    """The next step for a member that does not respond. ``answers``: each node's status or error."""
+    """Return advice for an unreachable member. ``answers`` maps each node to its status or error."""
     start = f"on the machine of {name}, start its service or run `raftcoord node start {name}`"
     if leader_among(answers) is None:
         return start
@@ -22,7 +22,7 @@ def for_down_node(name: str, answers: Mapping[str, Any]) -> str:
 
 
 def for_no_leader(answers: Mapping[str, Any]) -> str:
-    """The next step if starting the nodes does not bring a leader back."""
+    """Return advice for a cluster that still has no leader after its nodes were started."""
     left = [name for name, each in answers.items() if isinstance(each, dict) and each["cluster"]]
     recover = "if most nodes have lost their data, stop all nodes and run `raftcoord recover` on"
     if left:
@@ -34,7 +34,7 @@ def for_no_leader(answers: Mapping[str, Any]) -> str:
 
 
 def for_non_member(name: str, is_grown: bool) -> str:
-    """The next step for a configured node that is not a member. ``name`` is an address if it comes from a URL."""
+    """Return advice for a configured node that is not a member. ``name`` is an address if it comes from a URL."""
     if ":" in name:
         return "remove it from RAFTCOORD_URL"
     if is_grown:

@@ -1,7 +1,7 @@
-"""An operator's changes to one page of undos or tasks: retry, hold, release and give up.
+"""Operator actions on a page of jobs: retry, hold, release and give up.
 
-Workers run at the same time, so each statement tests the row as it is then. A hold keeps the row's lease, and its
-worker still records the end of that try. The functions raise SqlError or ConnectionLost.
+Workers run concurrently, so each statement rechecks the row's current state. Holding a job keeps its lease, and the
+worker still records the result of the running attempt. The functions raise SqlError or ConnectionLost.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _FINISHED: Final = "has finished in the meantime"
 
 
 class Page(NamedTuple):
-    """Some selected rows of one table."""
+    """A batch of selected jobs from one table."""
 
     store: Store
     jobs: Jobs
@@ -35,18 +35,18 @@ class Page(NamedTuple):
 class Changes:
     count: int = 0
     running: list[str] = field(default_factory=list)
-    """The jobs with a try that may still start or take effect."""
+    """The ids of jobs with an attempt that may still start or take effect."""
     skipped: dict[str, str] = field(default_factory=dict)
-    """By id: why the job was not changed."""
+    """The reason for each job that was left unchanged, keyed by job id."""
 
 
 def retry(page: Page, changes: Changes) -> None:
-    """End the backoff of failed rows."""
+    """Retry the failed jobs now, skipping their remaining backoff."""
     changes.count += page.jobs.apply(Transition.RETRY, page.jobs.table.where(id=page.ids))
 
 
 def hold(page: Page, changes: Changes) -> None:
-    """Keep workers from leasing the rows."""
+    """Prevent workers from leasing the jobs."""
     ids = [job.id for job in page.read() if job.state in UNFINISHED and _can_hold(page, job, changes)]
     changes.count += page.jobs.apply(Transition.HOLD, page.jobs.table.where(id=ids))
     for job in page.read():
@@ -57,7 +57,10 @@ def hold(page: Page, changes: Changes) -> None:
 
 
 def release(page: Page, changes: Changes, *, is_forced: bool = False) -> None:
-    """Return held rows to the workers. ``is_forced``: an undo that was tried gets one try, even with an expired key."""
+    """Return held jobs to the workers.
+
+    With ``is_forced``, an undo that was already attempted gets one more attempt, even if its key has expired.
+    """
     jobs, is_step, ids = page.jobs, page.jobs is page.store.steps, []
     for job in (each for each in page.read() if each.state is JobState.HELD):
         if is_step and job.is_unproven and not is_forced:
@@ -70,7 +73,7 @@ def release(page: Page, changes: Changes, *, is_forced: bool = False) -> None:
 
 
 def give_up(page: Page, changes: Changes, *, who: str, why: str) -> None:
-    """Finish the rows without running them."""
+    """Mark the jobs as given up without running them."""
 
     def finish(rows: list[Job], transition: Transition, remark: str) -> None:
         for error in {job.last_error for job in rows}:
@@ -97,7 +100,10 @@ def _has_grace(store: Store, job: Job) -> bool:
 
 
 def _can_hold(page: Page, job: Job, changes: Changes) -> bool:
-    """It commits no claim, because that would exempt the step from the check against the ledger."""
+    """Return whether ``job`` can be held, and otherwise record it as skipped.
+
+    No claim is committed, because that would exempt the step from the check against the ledger.
+    """
     store = page.store
     if job.state is JobState.OPEN and (
         _has_grace(store, job) or not (store.is_unclaimed(job.id) or store.claim_owner(job.id) == UNDO)
@@ -107,7 +113,7 @@ def _can_hold(page: Page, job: Job, changes: Changes) -> bool:
 
 
 def _cannot_commit(page: Page, job: Job, changes: Changes) -> bool:
-    """Commit the claim of a step that may lack one. If that is not possible, the step is noted as skipped."""
+    """Claim a step for undo if necessary. If it can still commit, record it as skipped and return False."""
     store, is_open = page.store, job.state is JobState.OPEN
     if page.jobs is store.tasks or not (is_open or (job.state is JobState.HELD and not job.failures)):
         return True

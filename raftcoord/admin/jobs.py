@@ -1,4 +1,4 @@
-"""Undos and tasks for operators: selects, lists and changes them, and reads the history of a request key.
+"""Lets operators select, list and change undos and tasks, and read a request key's history.
 
 This reads the home databases directly and creates no table. Only ``details`` returns arguments and results, which can
 contain customers' data.
@@ -27,7 +27,7 @@ from raftcoord.storage.known_members import is_grown
 
 
 class Selection(NamedTuple):
-    """The unfinished jobs with these ``ids``, or else those that match all other fields. An empty field matches all."""
+    """A filter for unfinished jobs. ``ids`` takes precedence over the other fields, and an empty field matches all."""
 
     ids: Collection[str] = ()
     functions: Collection[str] = ()
@@ -47,14 +47,14 @@ class FunctionTotal(NamedTuple):
 
 
 class Homes:
-    """The home databases of a cluster. ``unreachable``: the error of each resource that may be another one."""
+    """A cluster's home databases. ``unreachable`` holds the error for each resource that could not be checked."""
 
     def __init__(self, stores: list[Store], unreachable: dict[str, str]) -> None:
         self._stores = stores
         self.unreachable = unreachable
 
     def _tables(self, selection: Selection) -> Iterator[tuple[Store, Jobs, str]]:
-        """The tables that ``selection`` can match, each with its condition."""
+        """Yield each table that ``selection`` can match, with its store and SQL condition."""
         for store in self._stores:
             with store.reporting():
                 _settle(store)
@@ -68,7 +68,7 @@ class Homes:
                     yield store, jobs, " AND ".join(parts)
 
     def unfinished(self, limit: int, **filters: Any) -> list[JobRow]:
-        """The oldest unfinished rows. ``filters``: the fields of Selection, except ``ids``."""
+        """Return the oldest unfinished jobs. ``filters`` takes the fields of Selection, except ``ids``."""
         found: list[JobRow] = []
         for store, jobs, condition in self._tables(Selection(**filters)):
             with store.reporting():
@@ -77,7 +77,7 @@ class Homes:
         return sorted(found, key=lambda row: row.at_ms)[:limit]
 
     def totals(self, **filters: Any) -> list[FunctionTotal]:
-        """Count the rows of ``unfinished`` by function, the largest number first."""
+        """Count the unfinished jobs by function, largest count first."""
         found = []
         for store, jobs, condition in self._tables(Selection(**filters)):
             place = store.resource.name, "step" if jobs is store.steps else "task"
@@ -87,7 +87,7 @@ class Homes:
         return sorted(found, key=lambda each: (-each.total, each))
 
     def select(self, selection: Selection, *, allows_finished: bool = False) -> list[Page]:
-        """The jobs that match now, so that a change after a confirmation includes no others.
+        """Return the jobs that match now, so that a later change affects only those that the operator confirmed.
 
         Raises LocalProtocolError for an id that is unknown or finished.
         """
@@ -102,9 +102,10 @@ class Homes:
         return pages
 
     def retry(self, ids: Collection[str] | None, *, by_name: bool = False) -> int:
-        """Retry the given failed jobs now (default: all). Returns their number.
+        """Retry the given failed jobs now (default: all), and return how many were changed.
 
-        A held row gets one try, but only if ``ids`` names it. ``by_name``: any function with the job's name may run it.
+        A held job gets one attempt, but only if it is listed in ``ids``. With ``by_name``, any function with the job's
+        name may run it.
         """
 
         def retry_one(page: Page, changes: Changes) -> None:
@@ -120,11 +121,11 @@ class Homes:
         return change(self.select(Selection(ids or ())), retry_one if ids else job_changes.retry).count
 
     def find(self, job_id: str) -> JobRow:
-        """An unfinished row. Raises LocalProtocolError."""
+        """Return an unfinished job. Raises LocalProtocolError if the job is unknown or finished."""
         return row_of(*self._find(job_id))
 
     def give_up(self, job_id: str, who: str, why: str) -> JobRow:
-        """Finish a row without running it. Raises LocalProtocolError if its transaction can still commit."""
+        """Give up a job without running it. Raises LocalProtocolError if its transaction can still commit."""
         pages = self.select(Selection([job_id]))
         changes = change(pages, partial(job_changes.give_up, who=who, why=why))
         (row,) = rows_of(pages)
@@ -143,7 +144,7 @@ class Homes:
         raise LocalProtocolError(f"there is no undo or task with the id {job_id!r:.60}; `raftcoord job ls` lists them")
 
     def history(self, key: str, scope: str | None) -> list[RequestHistory]:
-        """The requests with this key. ``scope``: None for all."""
+        """Return the history of each request with this key. If ``scope`` is None, all scopes are searched."""
         columns: dict[str, Value] = {"request_key": key} if scope is None else RequestId(key, scope).columns()
         found: list[RequestHistory] = []
         for store in self._stores:
@@ -154,7 +155,10 @@ class Homes:
 
 @contextmanager
 def homes_of(config: Config) -> Iterator[Homes]:
-    """Raises ConfigError or Unavailable if no home is found while a resource cannot be reached."""
+    """Open the cluster's home databases.
+
+    Raises ConfigError or Unavailable if none is found and some resource is unreachable.
+    """
     if not config.resources and (config.url or is_grown(config)):
         raise ConfigError(
             "keys, steps and tasks are stored in a database, so run this command where the application runs. With "
@@ -177,7 +181,7 @@ def homes_of(config: Config) -> Iterator[Homes]:
 
 
 def change(pages: Iterable[Page], action: Callable[[Page, Changes], None], changes: Changes | None = None) -> Changes:
-    """Apply a function of ``job_changes``. After an error, ``changes`` has the result of the earlier pages."""
+    """Apply a ``job_changes`` function to each page. After an error, ``changes`` reflects the earlier pages."""
     changes = changes or Changes()
     for page in pages:
         with page.store.reporting():
@@ -192,7 +196,7 @@ def rows_of(pages: Iterable[Page]) -> Iterator[JobRow]:
 
 
 def details(pages: Iterable[Page]) -> Iterator[tuple[JobRow, dict[str, Any]]]:
-    """Each job with its stored values as JSON. A value that is unknown or erased is left out."""
+    """Yield each job with its stored values as JSON. Unknown and erased values are omitted."""
     for page in pages:
         with page.store.reporting():
             found = page.read(has_values=True)
@@ -208,6 +212,6 @@ def details(pages: Iterable[Page]) -> Iterator[tuple[JobRow, dict[str, Any]]]:
 
 
 def _settle(store: Store) -> None:
-    """Without a worker, committed steps would look as if they had to be undone."""
+    """Settle pending claims. If no worker is running, committed steps would otherwise appear to need an undo."""
     while store.settle_claims():
         pass

@@ -1,4 +1,4 @@
-"""Compares the revocations of the nodes, and sends them the missing ones."""
+"""Compares the nodes' revocation lists, and sends each node its missing entries."""
 
 from __future__ import annotations
 
@@ -14,9 +14,12 @@ from raftcoord.tls.issued import IssuedCredential
 
 
 class Revocations(NamedTuple):
-    """``revoked``: the credentials that any node or this machine has revoked.
+    """The result of comparing revocation lists.
 
-    ``lacking``: the nodes that have not revoked all of them. ``silent``: the error of each node that did not respond.
+    Attributes:
+        revoked: The credentials that any node or this machine has revoked.
+        lacking: The nodes whose lists are incomplete.
+        silent: The error for each node that did not respond.
     """
 
     revoked: list[IssuedCredential]
@@ -25,7 +28,7 @@ class Revocations(NamedTuple):
 
 
 async def compare(client: AsyncClient, directory: Path) -> Revocations:
-    """Ask all nodes. ``directory``: that of this machine's certificates. Raises ConfigError if it cannot be read."""
+    """Compare the revocation lists of all nodes and the local ``directory``. Raises ConfigError."""
     answers = await client.ask_each(operations.REVOCATIONS)
     lists = {name: each for name, each in answers.items() if isinstance(each, dict)}
     revoked = {name: set(issued.parse(each["revoked"], issued.REVOKED, name)) for name, each in lists.items()}

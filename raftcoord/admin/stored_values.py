@@ -11,7 +11,10 @@ import msgpack
 
 
 def as_json(stored: str) -> Any:
-    """An object becomes a dict of its public attributes. Bytes become hex digits, and other types become text."""
+    """Decode a stored value to JSON types.
+
+    An object becomes a dict of its public attributes. Bytes become hex digits, and other types become text.
+    """
     try:
         return _plain(msgpack.unpackb(bytes.fromhex(stored)))
     except (ValueError, TypeError, AttributeError, OverflowError, RecursionError):

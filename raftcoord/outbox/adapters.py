@@ -1,4 +1,4 @@
-"""Chooses the adapter for the URL of a target."""
+"""Selects the adapter for a target URL."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def is_webhook(url: str) -> bool:
 def adapter_for(
     url: str, secret: bytes, config: Config, timeout: float = TIMEOUT_S, headers: Mapping[str, str] | None = None
 ) -> Adapter:
-    """The adapter for ``url``. The other arguments apply to webhooks; see Webhook.
+    """Return the adapter for ``url``. The other arguments apply to webhooks; see Webhook.
 
     Raises ConfigError. The message does not contain the URL, which can contain a password.
     """

@@ -1,4 +1,4 @@
-"""The former module of the adapters for Kafka, RabbitMQ and NATS."""
+"""Re-exports the Kafka, RabbitMQ and NATS adapters under their former import path."""
 
 from raftcoord.outbox.targets.common import ANSWER_S
 from raftcoord.outbox.targets.kafka import KafkaTopic

@@ -1,4 +1,4 @@
-"""Inserts the rows of ``put`` and ``is_new`` in the transaction of a driver, of SQLAlchemy or of Django.
+"""Inserts rows for ``put`` and ``is_new`` in the caller's driver, SQLAlchemy or Django transaction.
 
 A framework executes the statements itself, so that it begins its transaction and raises its own errors.
 """
@@ -22,16 +22,19 @@ from raftcoord.databases.sqlite.recorder import Recorder
 from raftcoord.errors import LocalProtocolError
 
 _schemas: Final[weakref.WeakKeyDictionary[Any, dict[str, str]]] = weakref.WeakKeyDictionary()
-"""The schema of each table by connection, so that only the first insert reads the catalog."""
+"""A per-connection cache of each table's schema, so that only the first insert reads the catalog."""
 
 _Rows = Sequence[Any] | None
-"""None: the statement has no result set."""
+"""A statement's rows, or None if it has no result set."""
 
 
 class Row(NamedTuple):
-    """A row for ``table``. ``function``: the caller's name without ``_async``, for errors.
+    """A row to insert into ``table``.
 
-    ``statements`` gets the table with its schema. ``may_exist``: a duplicate key is not an error.
+    Attributes:
+        function: The public function's name without ``_async``, for error messages.
+        statements: Builds the SQL, given the schema-qualified table name.
+        may_exist: Whether a duplicate key is tolerated.
     """
 
     function: str
@@ -71,7 +74,7 @@ async def insert_async(connection: Any, row: Row) -> bool:
         from asgiref.sync import sync_to_async
 
         def in_thread() -> bool:
-            # Each thread has its own connection for an alias, and the transaction is on that of Django's thread.
+            # Django connections are thread-local, and the transaction belongs to the sync thread's connection.
             return insert(sys.modules["django.db"].connections[connection.alias], row)
 
         return await sync_to_async(in_thread)()
@@ -88,7 +91,7 @@ async def insert_async(connection: Any, row: Row) -> bool:
 
 
 class _Place:
-    """The table of ``row`` on one connection. ``session``: None for a SQLite branch."""
+    """Locates the table for ``row`` on one connection and inserts the row. ``session`` is None for a SQLite branch."""
 
     def __init__(self, session: BaseSession | None, row: Row) -> None:
         self._row = row
@@ -96,7 +99,7 @@ class _Place:
         self._dialect = session.dialect if session else self._database.dialect
         self._known: dict[str, str] = {}
         if session is not None:
-            with suppress(TypeError):  # it has no weak references
+            with suppress(TypeError):  # the connection does not support weak references
                 self._known = _schemas.setdefault(session.lasting, {})
         self._schema = self._known.get(row.table, self._dialect.home)
 
@@ -150,7 +153,7 @@ async def _execute_async(connection: Any, sql: str, *, reads: bool) -> _Rows:
 
 
 def _through_sqlalchemy(given: Any, row: Row) -> bool:
-    """``given``: a synchronous session or connection. For an asynchronous engine this runs in SQLAlchemy's greenlet."""
+    """Insert ``row`` through a synchronous session or connection. With an async engine, this runs in a greenlet."""
     try:
         connection = given if _is_a(given, "sqlalchemy.engine", "Connection") else given.connection()
     except sys.modules["sqlalchemy.exc"].UnboundExecutionError:
@@ -178,7 +181,7 @@ def _through_sqlalchemy(given: Any, row: Row) -> bool:
 
 
 def _is_a(given: object, module: str, *classes: str) -> bool:
-    """``isinstance`` for classes of a module that need not be installed."""
+    """Check ``isinstance`` against classes of an optional module, without importing it."""
     return any(isinstance(given, getattr(sys.modules.get(module), name, ())) for name in classes)
 
 
@@ -198,7 +201,7 @@ def _is_django(given: object) -> bool:
 
 
 def _session(connection: Any) -> BaseSession | None:
-    """The session for a driver's connection, or None for a SQLite branch."""
+    """Return the session for a driver's connection, or None for a SQLite branch."""
     if isinstance(getattr(connection, "recorder", None), Recorder):
         return None
     try:

@@ -59,13 +59,13 @@ class BatchAdapter(abc.ABC):
 
     @abc.abstractmethod
     def send_many(self, messages: Sequence[OutboxMessage]) -> Sequence[NotDelivered | None]:
-        """Return None for each accepted message, and the error for each other one. Raise NotDelivered if all fail.
+        """Send a batch, and return None or an error for each message. Raise NotDelivered if the whole batch fails.
 
-        The messages have one topic and different keys, so that a refused one cannot be overtaken within its key.
+        The messages share a topic and have distinct keys, so a rejected message cannot be overtaken within its key.
         """
 
     def send(self, message: OutboxMessage) -> None:
-        """See Adapter."""
+        """Send ``message`` as a batch of one."""
         (error,) = self.send_many([message])
         if error is not None:
             raise error
@@ -76,11 +76,14 @@ class BatchAdapter(abc.ABC):
 
     @abc.abstractmethod
     def close(self) -> None:
-        """See Adapter."""
+        """Interrupt running sends and close the connection."""
 
 
 class CheckedAdapter:
-    """Calls an adapter from the relay's threads, and awaits what it returns. ``given``: see OutboxRelay."""
+    """Validates an adapter and calls it from the relay's threads, awaiting any asynchronous results.
+
+    ``given`` is the ``adapter`` argument of OutboxRelay.
+    """
 
     def __init__(self, given: Any) -> None:
         self._loop = LoopThread("raftcoord outbox")
@@ -97,7 +100,7 @@ class CheckedAdapter:
         except BaseException:
             self._loop.stop()
             raise
-        # A subclass that overrides ``send`` must get every message there.
+        # If a subclass overrides ``send``, batching is disabled so that the override sees every message.
         is_inherited = getattr(self._adapter.send, "__func__", None) is BatchAdapter.send
         self.has_batches = is_inherited and isinstance(self._adapter, BatchAdapter)
 
@@ -110,7 +113,7 @@ class CheckedAdapter:
         return given
 
     def send_many(self, messages: Sequence[OutboxMessage]) -> Sequence[NotDelivered | None]:
-        """See BatchAdapter. Without ``has_batches``, pass one message."""
+        """Send messages as ``BatchAdapter.send_many`` does. Pass exactly one unless ``has_batches`` is true."""
         if self.has_batches:
             return list(self._adapter.send_many(messages))
         (message,) = messages

@@ -18,14 +18,14 @@ log: Final = logging.getLogger("raftcoord.outbox")
 
 
 class LastError(NamedTuple):
-    """Why messages of a topic wait. ``at_ms``: when the relay last confirmed that, by its clock (Unix time, ms)."""
+    """The error that delays a topic's messages. ``at_ms`` is the relay's Unix time when it last confirmed the error."""
 
     text: str
     at_ms: int
 
 
 def read(session: DriverSession) -> dict[str, LastError]:
-    """The last error by topic; {} if the table is missing, or if the user has no right to read it."""
+    """Return each topic's last error, or {} if the table is missing or the user lacks the privilege to read it."""
     try:
         rows = execute(session, f"SELECT topic, reason, at_ms FROM {table_in(session)}_errors", reads=True).rows
     except SqlError as error:
@@ -36,7 +36,7 @@ def read(session: DriverSession) -> dict[str, LastError]:
 
 
 def ensure_table(session: DriverSession) -> None:
-    """Create the table if it is missing. An existing table needs no right to create tables."""
+    """Create the error table if it is missing. The CREATE privilege is needed only in that case."""
     outbox = table_in(session)
     try:
         execute(session, f"SELECT 1 FROM {outbox}_errors WHERE 1 = 0", reads=True)
@@ -47,22 +47,22 @@ def ensure_table(session: DriverSession) -> None:
 
 
 class ErrorWriter:
-    """Keeps the row of one topic up to date, for the relay that holds the topic's lock."""
+    """Keeps one topic's error row up to date while the relay holds the topic's lock."""
 
     def __init__(self, topic: str, bounds: limits.OutboxBounds) -> None:
         self._topic = topic
         self._bounds = bounds
         self._stored: str | None = None
-        """The text in the row; "" if there is no row, None if that is unknown."""
+        """The stored error text: "" if there is no row, None if unknown."""
         self._written_at = -math.inf
         self._has_warned = False
 
     def reset(self) -> None:
-        """Call this when the lock was taken, because another relay may have changed the row."""
+        """Discard the cached text after acquiring the lock, because another relay may have changed the row."""
         self._stored = None
 
     def update(self, session: DriverSession, text: str, now: float) -> None:
-        """Store ``text`` if that is due, or delete the row if it is "". ``now``: monotonic time (s)."""
+        """Store ``text``, or delete the row if it is empty. Writes are rate-limited; ``now`` is monotonic (s)."""
         is_same = text == self._stored
         pause_ms = self._bounds.error_refresh_ms if is_same else self._bounds.error_write_ms
         if (is_same and not text) or now < self._written_at + pause_ms / 1000:
@@ -90,7 +90,7 @@ class ErrorWriter:
             )
 
     def _write(self, session: DriverSession, text: str) -> bool:
-        """Returns whether anything was written."""
+        """Insert, update or delete the row, and return whether anything was written."""
         table, where = f"{table_in(session)}_errors", f"WHERE topic = '{self._topic}'"
         exists = bool(execute(session, f"SELECT 1 FROM {table} {where}", reads=True).rows)
         reason, now_ms = literal(session.database, error_for_observers(text)), time.time_ns() // 1_000_000

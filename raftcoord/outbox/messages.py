@@ -1,4 +1,4 @@
-"""The tables of the outbox, and ``put``, which writes a message into them.
+"""The outbox tables, and ``put``, which writes a message to them.
 
     put(connection, "orders", "customer-17", {"order": 4711})
 
@@ -29,15 +29,15 @@ from raftcoord.outbox import connections
 from raftcoord.types import Payload, TxId, checked_name
 
 TABLE: Final = "rc_outbox"
-"""The table of messages. The one of keys is called rc_outbox_keys."""
+"""The message table. The key locks are in rc_outbox_keys."""
 TABLES: Final = (TABLE, f"{TABLE}_keys", f"{TABLE}_errors")
 KEY_LENGTH_MAX: Final = 200
-"""The longest key (characters). It is part of an index."""
+"""Maximum key length in characters. The key must fit in an index."""
 BODY_BYTES_MAX: Final = 1 << 20
-"""The largest message as JSON (1 MiB)."""
+"""Maximum size of a JSON-encoded message (1 MiB)."""
 
 TOPICS_MAX: Final = 1_000
-"""Topics that ``first_messages`` returns. It runs a query for each."""
+"""Maximum number of topics that ``first_messages`` returns. Each topic costs one query."""
 
 
 class OutboxMessage(NamedTuple):
@@ -88,14 +88,14 @@ async def put_async(connection: Any, topic: str, key: str, body: Payload) -> str
 
 
 class PendingMessage:
-    """A message of ``put`` or ``tx.publish`` before it is written. Raises LocalProtocolError for invalid input."""
+    """A validated message that ``put`` or ``tx.publish`` has yet to write. Raises LocalProtocolError if invalid."""
 
     def __init__(self, topic: str, key: str, body: Payload) -> None:
         self._topic, self._key, self._json = checked_topic(topic), _checked_key(key), _as_json(body)
         self.id = str(TxId.new())
 
     def statements(self, database: Database, dialect: Dialect | None, table: str) -> tuple[str, ...]:
-        """The statements that write it to ``table``. ``dialect``: that of the connection, which can combine them."""
+        """Return the statements that insert the message into ``table``. A ``dialect`` may combine them into one."""
         outbox, now_ms = database.statements.outbox, time.time_ns() // 1_000_000
         where = f"'{self._topic}', {literal(database, self._key)}"
         into = f"{table} (id, topic, message_key, {outbox.body}, at_ms)"
@@ -108,12 +108,15 @@ class PendingMessage:
         return (lock, insert) if dialect is None else dialect.insert_after(lock, into, values)
 
     def insert(self, database: Database, schemas: list[str]) -> SqlProgram[None]:
-        """Write it in a branch. ``schemas``: the result of ``schemas_with_outbox``."""
+        """Insert the message within a branch. ``schemas`` is the result of ``schemas_with_outbox``."""
         for sql in self.statements(database, None, f"{schemas[0] if schemas else database.dialect.home}{TABLE}"):
             yield Statement(sql, given=True)
 
     def delete(self, database: Database, schemas: list[str]) -> SqlProgram[None]:
-        """Delete it in the same branch. The query takes no locks, unlike a DELETE by a column without an index."""
+        """Delete the message within the same branch.
+
+        Its number is selected first, because a DELETE on an unindexed column would lock other rows.
+        """
         table = f"{schemas[0] if schemas else database.dialect.home}{TABLE}"
         sql = f"SELECT number FROM {table} WHERE topic = '{self._topic}' AND id = '{self.id}'"
         for (number,) in (yield Statement(sql, reads=True)).rows:
@@ -121,7 +124,7 @@ class PendingMessage:
 
 
 def ensure_tables(session: DriverSession) -> None:
-    """Create the tables if they are missing. Existing tables need no right to create tables."""
+    """Create the outbox tables if they are missing. The CREATE privilege is needed only in that case."""
     if session.run(schemas_with_outbox(session.database)):
         return
     try:
@@ -132,7 +135,7 @@ def ensure_tables(session: DriverSession) -> None:
 
 
 def table_statements(database: Database, schema: str) -> Iterator[str]:
-    """The statements that create the tables. ``schema``: with a dot, or ""."""
+    """Yield the statements that create the outbox tables. ``schema`` is empty or ends with a dot."""
     # The name does not begin with raftcoord_: a SQLite branch does not record changes of tables with that prefix.
     outbox = database.statements.outbox
     name, key = outbox.name.format(limits.NAME_LENGTH_MAX), outbox.name.format(KEY_LENGTH_MAX)
@@ -150,7 +153,7 @@ def table_statements(database: Database, schema: str) -> Iterator[str]:
 
 
 def error_table_statement(database: Database, outbox: str) -> str:
-    """The statement that creates the table of last_errors.py next to the table ``outbox``."""
+    """Return the statement that creates the error table (see last_errors.py) for the table ``outbox``."""
     name, reason = map(database.statements.outbox.name.format, (limits.NAME_LENGTH_MAX, limits.REASON_LENGTH_MAX))
     return (
         f"CREATE TABLE IF NOT EXISTS {outbox}_errors (topic {name} NOT NULL PRIMARY KEY, reason {reason} NOT NULL, "
@@ -159,20 +162,20 @@ def error_table_statement(database: Database, outbox: str) -> str:
 
 
 def schemas_with_outbox(database: Database) -> SqlProgram[list[str]]:
-    """The schema of each outbox in the database, as a prefix for table names. Programs write to the first one.
+    """Return the schema prefix of each outbox in the database. Programs write to the first.
 
-    There is one, unless ``outbox init`` of an earlier release was run in several schemas.
+    There are several only if an earlier release ran ``outbox init`` in several schemas.
     """
     return database.dialect.places(TABLE, found_by_name=True)
 
 
 def table_in(session: DriverSession) -> str:
-    """The table that programs write their messages to, with its schema."""
+    """Return the schema-qualified name of the message table."""
     return f"{(session.run(schemas_with_outbox(session.database)) or [session.dialect.home])[0]}{TABLE}"
 
 
 class WaitingMessages(NamedTuple):
-    """The waiting messages of a topic. ``oldest_s``: the age of the oldest one, by this machine's clock."""
+    """A topic's backlog. ``oldest_s`` is the age of its oldest message, by this machine's clock."""
 
     topic: str
     messages: int
@@ -180,7 +183,7 @@ class WaitingMessages(NamedTuple):
 
 
 def waiting_in(session: DriverSession) -> list[WaitingMessages]:
-    """The waiting messages of a database, by topic."""
+    """Return the backlog of each topic in the database."""
     sql = f"SELECT topic, count(*), min(at_ms) FROM {table_in(session)} GROUP BY topic ORDER BY topic"
     now_ms = time.time_ns() // 1_000_000
     rows = execute(session, sql, reads=True).rows
@@ -190,7 +193,7 @@ def waiting_in(session: DriverSession) -> list[WaitingMessages]:
 
 
 def all_messages(session: DriverSession) -> list[OutboxMessage]:
-    """Every waiting message, for tests. A database without an outbox has none."""
+    """Return all unsent messages, or [] if the database has no outbox. This is meant for tests."""
     columns = f"number, id, topic, message_key, {session.database.statements.outbox.body}, at_ms"
     try:
         rows = execute(session, f"SELECT {columns} FROM {table_in(session)} ORDER BY number", reads=True).rows
@@ -202,7 +205,7 @@ def all_messages(session: DriverSession) -> list[OutboxMessage]:
 
 
 class FirstMessage(NamedTuple):
-    """The first waiting message of a topic. ``at_ms``: see ``OutboxMessage``."""
+    """A topic's oldest unsent message. ``at_ms`` is the Unix time at which it was written."""
 
     topic: str
     id: str
@@ -210,7 +213,7 @@ class FirstMessage(NamedTuple):
 
 
 def first_messages(session: DriverSession) -> Iterator[FirstMessage]:
-    """The first waiting message of each topic.
+    """Yield the first waiting message of each topic.
 
     Each query reads one row through the index, however many messages wait.
     """
@@ -226,7 +229,7 @@ def first_messages(session: DriverSession) -> Iterator[FirstMessage]:
 
 
 def count_up_to(session: DriverSession, topic: str, most: int) -> int:
-    """The number of waiting messages of ``topic``, or ``most`` if there are more.
+    """Count the unsent messages of ``topic``, stopping at ``most``.
 
     For a condition ``topic = ...`` without statistics, PostgreSQL would read all messages of the topic. So this reads
     the next ``most`` rows of the index, and counts those of the topic.
@@ -239,7 +242,7 @@ def count_up_to(session: DriverSession, topic: str, most: int) -> int:
 
 
 def forget_keys(session: DriverSession, topic: str, bounds: limits.OutboxBounds) -> int:
-    """Delete some rows of keys that were not used for long. Returns their number.
+    """Delete one page of key rows that have long been unused, and return how many were deleted.
 
     The first query takes no locks. MariaDB locks all rows that a locking query reads, and every writer of the
     topic would wait.
@@ -261,17 +264,17 @@ def forget_keys(session: DriverSession, topic: str, bounds: limits.OutboxBounds)
 
 
 def _keys(session: DriverSession, sql: str) -> list[str]:
-    """The keys that ``sql`` selects, as SQL literals."""
+    """Return the keys that ``sql`` selects, as SQL literals."""
     return [literal(session.database, text_of(key)) for (key,) in execute(session, sql, reads=True).rows]
 
 
 def literal(database: Database, text: str) -> str:
-    """``text`` as a literal in SQL. It can contain any characters."""
+    """Quote arbitrary ``text`` as an SQL literal."""
     return database.statements.outbox.text(text)
 
 
 def checked_topic(topic: object) -> str:
-    """``topic``, or LocalProtocolError if it is invalid."""
+    """Return ``topic`` if it is a valid name, and otherwise raise LocalProtocolError."""
     return checked_name(topic, "topic")
 
 
@@ -284,7 +287,10 @@ def _checked_key(key: object) -> str:
 
 
 def _check_items(body: Payload) -> None:
-    """A small list can repeat its sublists millions of times, and ``json.dumps`` would expand them all."""
+    """Raise ValueError if ``body`` expands to too many items.
+
+    A small list can repeat its sublists millions of times, and ``json.dumps`` would expand them all.
+    """
     items: list[Any] = [body]
     for item in items:
         if isinstance(item, dict | list | tuple):

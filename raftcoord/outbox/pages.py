@@ -20,9 +20,9 @@ from raftcoord.limits import OutboxBounds
 from raftcoord.outbox.messages import OutboxMessage, literal
 
 _ROWS_AT_FIRST: Final = 16
-"""Rows of the first page. Later pages depend on the size of the messages."""
+"""Size of the first page, in rows. Later pages adapt to the message size."""
 _PAUSE_FACTOR: Final = 20
-"""The pause after a read that reached the end of the table, as a multiple of its duration."""
+"""The delay before repeating a read that reached the end of the table, as a multiple of the read's duration."""
 _PAUSE_S_MAX: Final = 5.0
 _RAISE_S: Final = 0.5
 """How often the floor is raised (s)."""
@@ -36,7 +36,7 @@ class RowId(NamedTuple):
 
 
 class Pages:
-    """The messages of ``topic`` in ``table``. ``rows``: the length of the next page."""
+    """Pages through the messages of ``topic`` in ``table``. ``rows`` is the size of the next page."""
 
     def __init__(self, session: DriverSession, table: str, topic: str, bounds: OutboxBounds) -> None:
         self.rows = min(_ROWS_AT_FIRST, bounds.page_rows)
@@ -50,14 +50,16 @@ class Pages:
         self._below: dict[str, int] = {}
         """The keys that can have messages below the floor, with the number of their first message."""
         self._newest: tuple[int, int] | None = None
-        """The next limit for the floor, and the first value of ``OutboxSql.writers`` when it was read."""
+        """The highest number that the floor can rise to next, and the bound on the writers that were open when it was
+        read (see ``OutboxSql.writers``).
+        """
         self._raise_at = 0.0
         self._exhausted: frozenset[str] = frozenset()
         """The keys that the last read left out, if it reached the end of the table."""
         self._repeat_at = 0.0
 
     def again(self, failed: Collection[RowId]) -> list[OutboxMessage]:
-        """Those of the ``failed`` messages that still exist. Pass at most ``rows``."""
+        """Reread the ``failed`` messages, and return those that still exist. Pass at most ``rows`` messages."""
         numbers, ids = ", ".join([str(each.number) for each in failed]), {each.id for each in failed}
         found = [each for each in self._messages(f" AND number IN ({numbers})") if each.id in ids]
         if len(found) < len(failed):  # if numbers were reused, the key can have messages below the missing one
@@ -65,9 +67,10 @@ class Pages:
         return found
 
     def oldest(self, without: Collection[str], held: Mapping[str, int], now: float) -> list[OutboxMessage]:
-        """The oldest messages of all keys but ``without``. ``now``: monotonic time (s).
+        """Return a page of the oldest messages, excluding the keys in ``without``.
 
-        ``held``: those of these keys that have failed, with the number of their first message.
+        ``held`` maps each excluded key that has failed to the number of its first message. ``now`` is the monotonic
+        time in seconds.
         """
         self._move_floor(held, now)
         if self._exhausted and now < self._repeat_at and self._exhausted.issubset(without):
@@ -82,7 +85,7 @@ class Pages:
         return page
 
     def fit_to(self, page: Sequence[OutboxMessage]) -> None:
-        """Choose the length of the next page. Its messages probably have a similar size."""
+        """Choose the size of the next page, assuming that its messages are about as large as those in ``page``."""
         if page:
             fitting = len(page) * self._bounds.page_bytes // max(1, sum(len(each.body) for each in page))
             self.rows = max(1, min(fitting, 2 * self.rows, self._bounds.page_rows))
@@ -123,9 +126,10 @@ class Pages:
             self._raise_floor(*self._sql.writers)
 
     def _raise_floor(self, after_writers: str, oldest_writer: str) -> None:
-        """An open transaction can still commit a message with a lower number than the newest visible one.
+        """Raise the floor as far as is safe.
 
-        So the floor rises to a number only after all writers have ended that were open when that number was read.
+        An open transaction can still commit a message with a lower number than the newest visible one. The floor
+        therefore rises to a number only after every writer that was open when the number was read has finished.
         """
         if self._newest is None:
             newest = f"SELECT number {self._of_topic}{self._above_floor(())} ORDER BY number DESC LIMIT 1"
@@ -141,7 +145,7 @@ class Pages:
         self._floor = RowId(int(rows[0][0]), text_of(rows[0][1])) if rows and self._has_floor_row() else None
 
     def _has_floor_row(self) -> bool:
-        """False if the message at the floor was deleted by hand. New messages may then have lower numbers."""
+        """Return False if the message at the floor was deleted manually. New messages may then have lower numbers."""
         if self._floor is None:
             return True
         rows = self._query(f"SELECT id FROM {self._table} WHERE number = {self._floor.number}")

@@ -1,12 +1,11 @@
-"""Sends the messages of one topic to a target until each is accepted, and keeps the order of each key.
+"""Delivers one topic's messages to a target, retrying failures and preserving the order within each key.
 
-One thread works with the database (pages.py), the others call the target (sender.py). The first one deletes the
-accepted messages, reads the oldest remaining ones, and passes them on. If the target does not accept a message, its key
-is held back, and the other keys continue.
+The relay's main thread deletes accepted messages and reads the oldest remaining ones (pages.py). A thread pool sends
+them (sender.py). If the target rejects a message, its key is held back while other keys continue.
 
-A message is deleted after it was accepted, so that it is sent at least once. One relay at a time serves a topic
-(topic_lock.py). Even if two send, first arrivals are in order: each relay sends a message only after the earlier ones
-of its key were accepted.
+A message is deleted only after it was accepted, so delivery is at least once. One relay at a time serves a topic
+(topic_lock.py). Even if two relays overlap, first deliveries are in order, because each relay sends a message only
+after the earlier messages with that key were accepted.
 """
 
 from __future__ import annotations
@@ -48,17 +47,18 @@ __all__ = ["END_S", "THREADS", "Adapter", "NotDelivered", "OutboxRelay", "Unserv
 log: Final = logging.getLogger("raftcoord.outbox")
 
 END_S: Final = 8.0
-"""How long a relay waits at its end for the target to accept running messages (s). `docker stop` kills after 10 s."""
+"""Seconds that a relay waits for in-flight messages at shutdown. `docker stop` kills after 10 s."""
 _POLL_S: Final = 0.1
 _RETRY_S: Final = 1.0
-"""The pause before the relay connects again, or tries to get the lock again (s)."""
+"""Seconds to wait before reconnecting or retrying the topic lock."""
 _HANDOVER_S: Final = 0.3
 """A standby waits this long before it sends (s), so that the previous relay can detect that its session has ended."""
 _COUNTED_MAX: Final = 10_000
 """Waiting messages are counted for the log up to this number."""
 _RELEASED_PER_SUCCESS: Final = 2
-"""Held keys that are retried early after a successful retry. A target that has recovered gets all keys within a few
-rounds, and one that accepts only some messages is not flooded.
+"""Number of held keys that are retried early after each successful retry.
+
+A recovered target receives all keys within a few rounds, and a target that accepts only some is not flooded.
 """
 
 
@@ -70,9 +70,9 @@ class _Held:
     failures: int
     why: str
     due: float
-    """When to send again (s)."""
+    """The monotonic time of the next retry, in seconds."""
     not_before: float
-    """The earliest time to send again (s), even if the target accepts other keys. It may still work on this one."""
+    """The earliest retry time, even if other keys succeed. The target may still be processing this message."""
 
 
 class OutboxRelay:
@@ -117,11 +117,11 @@ class OutboxRelay:
         self._waits_for_database = False
         self._sender = Sender(self.topic, self._adapter, bounds)
         self._sending: dict[str, int] = {}
-        """The keys that the sender has, with the size of their messages (bytes)."""
+        """The keys in flight, each with the total size of its messages in bytes."""
         self._held: dict[str, _Held] = {}
-        """In the order of their last failures. A key stays here during its retry."""
+        """The held keys, ordered by their last failure. A key stays here during its retry."""
         self._accepted: list[RowId] = []
-        """Messages to delete."""
+        """Accepted messages that have yet to be deleted."""
         self._stopping = threading.Event()
         self._is_closed = False
         self._limited_log = RateLimitedLogger(log, time.monotonic)
@@ -204,7 +204,7 @@ class OutboxRelay:
         pages.delete(self._accepted)
 
     def _close(self) -> None:
-        """End the running calls of the adapter."""
+        """Close the adapter, which interrupts its running calls, and join the sender threads."""
         self._stopping.set()
         if not self._is_closed:
             self._is_closed = True
@@ -216,9 +216,9 @@ class OutboxRelay:
     # -- the database -------------------------------------------------------------------------------------------------
 
     def _find_table(self, session: DriverSession) -> str:
-        """Earlier releases created an outbox in each schema in which ``outbox init`` was run.
+        """Return the name of the first outbox table, and warn about any others.
 
-        Only the first one is used.
+        Earlier releases created an outbox in each schema in which ``outbox init`` was run.
         """
         first, *others = session.run(schemas_with_outbox(session.database)) or [session.dialect.home]
         table = f"{first}{TABLE}"
@@ -248,7 +248,7 @@ class OutboxRelay:
         if len(taken) < self._bounds.held_keys_max:
             page = pages.oldest(taken, {key: held.row.number for key, held in self._held.items()}, now)
             page = [each for each in page if each.key not in taken]  # the database may compare keys differently
-        if not lock.is_valid():  # the read was slow; the sender would return this page, and every later one
+        if not lock.is_valid():  # after a slow read, the sender would reject this page and every later one
             lock.check()
         for messages in (page, retries):  # separately, so that a retry that hangs does not delay a batch of new keys
             by_key: dict[str, list[OutboxMessage]] = {}
@@ -260,7 +260,7 @@ class OutboxRelay:
         return len(page) + len(retries) >= rows
 
     def _read_due(self, pages: Pages, now: float) -> list[OutboxMessage]:
-        """The failed messages whose pause is over."""
+        """Return the failed messages whose backoff has expired."""
         over = ((key, held.row) for key, held in self._held.items() if held.due <= now and key not in self._sending)
         due = dict(islice(over, pages.rows))
         if not due:
@@ -271,8 +271,9 @@ class OutboxRelay:
         return [found[key] for key in due if key in found]
 
     def _forget(self, session: DriverSession, now: float) -> None:
-        """Delete the rows of unused keys once a minute, and without a pause if there are many: each message may
-        have its own.
+        """Delete unused key rows once a minute.
+
+        A full page is followed by the next without delay, because every message may have its own key.
         """
         if now < self._forget_at or not session.database.statements.outbox.in_turn:
             return
@@ -379,7 +380,7 @@ class OutboxRelay:
 
 
 def _move(table: str, first: str) -> str:
-    """SQL for PostgreSQL that moves the messages of the outbox ``table`` to ``first``."""
+    """Return PostgreSQL statements that merge the outbox ``table`` into ``first``."""
     columns = "id, topic, message_key, body, at_ms"
     return (
         f"BEGIN; LOCK TABLE {table}; INSERT INTO {first} ({columns}) SELECT {columns} FROM {table} ORDER BY number; "

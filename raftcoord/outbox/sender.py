@@ -25,7 +25,7 @@ from raftcoord.outbox.pages import RowId
 log: Final = logging.getLogger("raftcoord.outbox")
 
 THREADS: Final = 16
-"""How many calls of the adapter run at the same time."""
+"""Maximum number of concurrent adapter calls."""
 _CHECK_S: Final = 0.1
 """How often a waiting thread checks whether the relay has stopped (s)."""
 
@@ -41,7 +41,7 @@ class Failure(NamedTuple):
 
 
 class Progress(NamedTuple):
-    """The result of a round. ``finished``: keys with all messages accepted; ``stopped``: keys with unsent ones."""
+    """The result of one round. ``finished`` keys had all messages accepted, and ``stopped`` keys have unsent ones."""
 
     accepted: Sequence[RowId] = ()
     finished: Sequence[str] = ()
@@ -50,7 +50,7 @@ class Progress(NamedTuple):
 
 
 class Throttle:
-    """Pauses all calls after TargetBusy. Then it admits one at a time, and one more per success and per second."""
+    """Pauses all calls after TargetBusy. Concurrency then restarts at one, and grows by one per success and second."""
 
     def __init__(self, bounds: OutboxBounds) -> None:
         self.paused_until = -math.inf
@@ -59,7 +59,7 @@ class Throttle:
         self._running = 0
         self._successes = 0
         self._refusals = 0
-        """Pauses since the last success."""
+        """Number of times that the topic was paused since the last success."""
 
     def enter(self, can_send: Callable[[], bool]) -> float | None:
         """Wait until a call is admitted, and return the time. Returns None as soon as ``can_send`` is false."""
@@ -90,7 +90,7 @@ class Throttle:
 
 
 class Sender:
-    """Runs jobs, and reports their rounds in ``progress``."""
+    """Sends messages in a thread pool, and puts the result of each round on the ``progress`` queue."""
 
     def __init__(self, topic: str, adapter: CheckedAdapter, bounds: OutboxBounds) -> None:
         self.progress: SimpleQueue[Progress] = SimpleQueue()
@@ -112,7 +112,7 @@ class Sender:
         self._threads.shutdown()
 
     def _run(self, job: deque[list[OutboxMessage]], can_send: Callable[[], bool]) -> None:
-        """``job``: a stack of messages for each key, with the next one on top."""
+        """Send ``job`` in rounds. It holds a stack of messages for each key, with the next message on top."""
         while job:
             if (began := self.throttle.enter(can_send)) is None:
                 self.progress.put(Progress(stopped=[stack[0].key for stack in job]))
@@ -155,7 +155,7 @@ class Sender:
 
 
 def _pause_s(error: NotDelivered) -> float:
-    """The requested pause, or 0 if it is not a number. An adapter may pass the header Retry-After, or None."""
+    """Return the requested retry delay, or 0 if it is not a number. Adapters may pass a raw Retry-After or None."""
     try:
         pause_s = float(error.pause_s)
     except (TypeError, ValueError):

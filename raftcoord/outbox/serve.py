@@ -1,4 +1,4 @@
-"""The commands of ``raftcoord outbox``: run the relays of a resource, create its tables, list its messages."""
+"""The ``raftcoord outbox`` commands, which run a resource's relays, create its tables and list its messages."""
 
 from __future__ import annotations
 
@@ -23,12 +23,9 @@ from raftcoord.processes import daemon
 log: Final = logging.getLogger("raftcoord.outbox")
 
 _BROKER_END_S: Final = 1.0
-"""How long to wait at the end for the acknowledgements of a broker (s).
-
-Consumers recognize a message that is sent again.
-"""
+"""Seconds to wait for a broker's acknowledgements at shutdown. Consumers can detect messages that are resent."""
 _JOIN_S: Final = END_S + 4.0
-"""How long to wait at the end for a relay (s), whose database may not answer."""
+"""Seconds to wait for a relay thread at shutdown, in case its database is unresponsive."""
 
 
 def serve(
@@ -40,10 +37,10 @@ def serve(
     timeout: float = TIMEOUT_S,
     headers: Mapping[str, Mapping[str, str]] | None = None,
 ) -> None:
-    """Send the messages of ``resource`` until SIGTERM or SIGINT, and log to stderr. ``targets``: a URL for each topic.
+    """Relay the messages of ``resource`` until SIGTERM or SIGINT, logging to stderr. Raises ConfigError.
 
-    Each topic has its own relay, so that a target that is down does not delay other topics. ``headers``: those of
-    each webhook, by topic. Raises ConfigError.
+    ``targets`` holds the URLs and ``headers`` the webhook headers, both keyed by topic. Each topic has its own relay,
+    so that a target that is down does not delay other topics.
     """
     stop = daemon.begin()
     with relaying(config, resource, targets, secret, stop, timeout, headers):
@@ -62,7 +59,7 @@ def relaying(
     timeout: float,
     headers: Mapping[str, Mapping[str, str]] | None = None,
 ) -> Iterator[None]:
-    """Run the relays of ``serve`` in threads until the block ends. One that fails sets ``stop``."""
+    """Run one relay thread per topic for the duration of the block. A relay that fails sets ``stop``."""
     url, unserved, relays = _url(config, resource), UnservedTopics(targets), list[OutboxRelay]()
     for topic, to in targets.items():
         adapter = adapter_for(to, secret, config, timeout, (headers or {}).get(topic))
@@ -85,7 +82,7 @@ def make_tables(config: Config, resource: str) -> None:
 
 
 def waiting(config: Config, resource: str) -> list[WaitingMessages]:
-    """The number and age of the waiting messages by topic. Raises ConfigError, SqlError or ConnectionLost."""
+    """Return the number and age of the waiting messages by topic. Raises ConfigError, SqlError or ConnectionLost."""
     session = drivers.connect(_url(config, resource))
     try:
         return waiting_in(session)

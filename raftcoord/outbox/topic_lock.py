@@ -21,8 +21,7 @@ if portable.IS_UNIX:
 
 
 class TopicLock:
-    """Connects to the database at ``url`` and tries to lock ``topic``. ``is_held``: whether no other relay
-    has the lock.
+    """Connects to the database at ``url`` and tries to lock ``topic``. ``is_held`` is true if that succeeded.
 
     PostgreSQL and MariaDB release the lock when the session ends. A connection pooler keeps the session, and with it
     the lock. So behind a pooler, a second connection holds the lock in an open transaction: the pooler reserves a
@@ -60,13 +59,13 @@ class TopicLock:
             os.close(self._file)
 
     def check(self) -> None:
-        """Extend the time for sending. Raises ConnectionLost or SqlError if the session with the lock has ended."""
+        """Verify the lock's session and extend its validity. Raises ConnectionLost or SqlError if it is gone."""
         began = monotonic()
         execute(self._holder or self.session, "SELECT 1", reads=True)
         self._valid_until = began + self._idle_s / 2 if self._file is None else math.inf
 
     def is_valid(self) -> bool:
-        """Whether messages can be sent. Any thread can call this."""
+        """Return whether messages can be sent. Any thread can call this."""
         return monotonic() < self._valid_until
 
     def _acquire(self) -> bool:

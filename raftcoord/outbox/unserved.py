@@ -17,28 +17,27 @@ from raftcoord.outbox.messages import count_up_to, first_messages
 log: Final = logging.getLogger("raftcoord.outbox")
 
 _COUNTED_MAX: Final = 1_000
-"""The relay counts the messages of a topic without a relay up to this number."""
+"""An unserved topic's messages are counted only up to this limit."""
 
 
 class UnservedTopics:
-    """Logs which topics of a database have waiting messages but no relay.
+    """Logs the topics that have unsent messages but no relay.
 
-    All relays of a process for that database share it. ``served``: their topics. The database does not show which
-    topics other relays serve. But while a relay sends the messages of a topic, the first one changes. If it is the same
-    after ``report_ms``, no relay sends them.
+    A process's relays share one instance per database, and ``served`` lists their topics. Relays in other processes are
+    not visible, so a topic counts as unserved if its oldest message is unchanged after ``report_ms``.
     """
 
     def __init__(self, served: Collection[str]) -> None:
         self._served = frozenset(served)
         self._first: dict[str, str] = {}
-        """The id of the first message of each other topic, when it was last read."""
+        """The oldest message's id at the previous check, for each topic that this process does not serve."""
         self._due = 0.0
         self._reading = threading.Lock()
         self._limited_log = RateLimitedLogger(log, time.monotonic)
 
     def report(self, session: DriverSession, now: float, bounds: OutboxBounds) -> None:
-        """Read the first message of each topic if that is due, and log the topics in which it has not changed."""
-        if not self._reading.acquire(blocking=False):  # another relay of this process does it
+        """If a check is due, log the topics whose oldest message has not changed since the previous check."""
+        if not self._reading.acquire(blocking=False):  # another relay in this process is already checking
             return
         try:
             if now >= self._due:

@@ -36,9 +36,9 @@ _log: Final = logging.getLogger("raftcoord.participants")
 
 _VERSION: Final = 1
 _VERSION_OF_SEVERAL: Final = 2
-"""The version of a file with the names of clusters. Earlier releases cannot read branches of a second cluster."""
+"""The format version of a file that stores cluster names. Earlier releases cannot read a second cluster's branches."""
 _NAMED: Final = "cluster:"
-"""Before the name of a cluster in the table meta."""
+"""The key prefix for cluster names in the meta table."""
 _BUSY_MS: Final = 1_000
 _HEADER_BYTES: Final = 100
 _TABLES: Final = {
@@ -59,12 +59,12 @@ _UNREADABLE: Final = (sqlite3.Error, UnicodeDecodeError)
 
 
 class BranchKey(TxId):
-    """The key of a branch of another cluster than the first: its txid and the 8 bytes of the cluster's id."""
+    """The key of a branch from an additional cluster: its txid, followed by the 8-byte cluster id."""
 
     __slots__ = ()
 
     def __new__(cls, raw: bytes) -> Self:
-        """Raise LocalProtocolError if the first 16 bytes are no txid."""
+        """Raise LocalProtocolError unless ``raw`` begins with a valid txid."""
         return bytes.__new__(cls, TxId(raw[:16]) + raw[16:])
 
     def __str__(self) -> str:
@@ -72,9 +72,9 @@ class BranchKey(TxId):
 
 
 class PreparedBranch(NamedTuple):
-    """A branch that got a yes.
+    """A branch that voted yes.
 
-    ``keys``: its locks; ``writes``: the amounts after a commit, None deletes the account.
+    ``keys`` are the locked accounts. ``writes`` holds the amounts to store on commit, where None deletes the account.
     """
 
     digest: bytes
@@ -84,7 +84,7 @@ class PreparedBranch(NamedTuple):
 
 @dataclass(slots=True)
 class Changes:
-    """All changes of a batch, for one call of ``write``. None deletes."""
+    """A batch's changes, which ``write`` commits together. A value of None deletes the row."""
 
     meta: dict[str, bytes] = field(default_factory=dict)
     amounts: dict[str, int | None] = field(default_factory=dict)
@@ -97,13 +97,13 @@ class Changes:
 
 
 class AccountsFile:
-    """The open file. All methods except ``query`` are for one thread."""
+    """An open accounts file. Only ``query`` is thread-safe."""
 
     def __init__(self, path: Path) -> None:
         """Open or create the file.
 
-        Raises ConfigError if it is in use, not writable, of a newer release or of another program; CorruptionError if
-        it is damaged.
+        Raises ConfigError if it is in use, is not writable, or was written by a newer release or another program.
+        Raises CorruptionError if it is damaged.
         """
         self.path = path
         self._lock = FileLock(path)
@@ -122,38 +122,35 @@ class AccountsFile:
         self._db, self._querying = opened
 
     def close(self) -> None:
-        """Release the file. Can be called again."""
+        """Close and unlock the file. This method is idempotent."""
         self._querying.close()
         self._db.close()
         self._lock.release()
 
     def __del__(self) -> None:
-        """Close the connections if ``close`` was not called.
-
-        Since Python 3.13, the sqlite3 module warns of open ones.
-        """
+        """Close the connections if ``close`` was not called, to avoid the ResourceWarning of Python 3.13 and later."""
         if hasattr(self, "_querying"):
             self.close()
 
     # -- reading --------------------------------------------------------------------------------------------------
 
     def meta(self, name: str) -> bytes:
-        """The stored value, or b""."""
+        """Return a value from the meta table, or b"" if it is missing."""
         return self._value("SELECT value FROM meta WHERE name = ?", name, bytes, "the entry {!r} in table meta") or b""
 
     def identity(self) -> str:
-        """The identity of the state: 32 hex digits, or "" in a new file. Raises CorruptionError for anything else."""
+        """Return the state's identity (32 hex digits), or "" for a new file. Raises CorruptionError if invalid."""
         stored = self.meta("identity").decode("ascii", "replace")
         if stored and not is_identity(stored):
             raise CorruptionError(_corrupt(self.path, "its identity is not 32 hex digits"))
         return stored
 
     def cluster_named(self, name: str) -> str:
-        """The id of the cluster with this name, or ""."""
+        """Return the id of the cluster with this name, or ""."""
         return self.meta(f"{_NAMED}{name}").decode("ascii", "replace")
 
     def name_of(self, cluster: str) -> str:
-        """The name that is stored for this id, or ""."""
+        """Return the stored name of the cluster with this id, or ""."""
         sql = "SELECT name FROM meta WHERE value = ? AND name LIKE ?"
         rows = self._read(sql, (cluster.encode(), f"{_NAMED}%"))
         return str(rows[0][0]).removeprefix(_NAMED) if rows else ""
@@ -163,7 +160,7 @@ class AccountsFile:
         self.write(Changes(meta={f"{_NAMED}{name}": cluster.encode()}))
 
     def amount(self, key: str) -> int | None:
-        """The amount of an account, or the newest token of a fence; None if it does not exist."""
+        """Return an account's balance or a fence's latest token, or None if ``key`` does not exist."""
         if key.startswith(FENCE):
             try:
                 return int(self.meta(key) or 0) or None
@@ -187,7 +184,8 @@ class AccountsFile:
             self._old_names[name] = name
 
     def stored_name(self, key: str) -> str:
-        """The name under which the account ``key`` is stored: normalized to NFC, or as an earlier release stored it.
+        """Return the name under which the account ``key`` is stored: normalized to NFC, or as an earlier release stored
+        it.
 
         If an earlier release stored two accounts whose names differ only in their normalization, both still exist.
         """
@@ -197,7 +195,7 @@ class AccountsFile:
         return self._old_names.get(key) or self._old_names.get(composed, composed)
 
     def finished(self, txid: TxId) -> Verdict | None:
-        """The outcome of a finished txid, or None if it is not recorded."""
+        """Return the outcome of a finished txid, or None if it is not recorded."""
         what = "the verdict of transaction {} in table 'finished'"
         found = self._value("SELECT verdict FROM finished WHERE txid = ?", txid, int, what)
         if found is not None and found not in _VERDICTS:
@@ -205,14 +203,14 @@ class AccountsFile:
         return None if found is None else Verdict(found)
 
     def finished_before(self, txid: bytes, at_ms: int, limit: int) -> list[bytes]:
-        """Up to ``limit`` of the oldest finished txids, if they are below ``txid`` and ended before ``at_ms``."""
+        """Return up to ``limit`` of the oldest txids that are below ``txid`` and finished before ``at_ms``."""
         rows = self._read("SELECT txid, at_ms FROM finished WHERE txid < ? ORDER BY txid LIMIT ?", (txid, limit))
         if any(type(raw) is not bytes or type(ended_ms) is not int for raw, ended_ms in rows):
             raise CorruptionError(_corrupt(self.path, "table 'finished' contains a txid or time of the wrong type"))
         return [raw for raw, ended_ms in rows if ended_ms < at_ms]
 
     def prepared(self) -> Iterator[tuple[TxId, PreparedBranch]]:
-        """Every prepared branch. Raises CorruptionError if one is damaged."""
+        """Yield every prepared branch. Raises CorruptionError if one is damaged."""
         for raw, record, crc in self._read("SELECT txid, record, crc FROM prepared ORDER BY txid"):
             try:
                 if zlib.crc32(raw + record) != crc:
@@ -236,10 +234,9 @@ class AccountsFile:
         )
 
     def _value(self, sql: str, key: str | bytes, kind: type[T], what: str) -> T | None:
-        """The value that ``sql`` selects for ``key``, or None. Raises CorruptionError if it has another type.
+        """Return the value that ``sql`` selects for ``key``, or None. Raises CorruptionError if it is not a ``kind``.
 
-        ``what`` describes the value, with {} for the key. It is formatted only for an error, because every
-        request comes here.
+        ``what`` describes the value, with {} for the key. It is formatted only on error, because this is a hot path.
         """
         rows = self._read(sql, (key,))
         if not rows:
@@ -346,7 +343,7 @@ def _connect(path: Path) -> sqlite3.Connection:
 
 
 def _restrict_access(path: Path) -> None:
-    """Take the access rights to the file from everyone except its owner."""
+    """Make the database and its auxiliary files accessible only to their owner."""
     for file in (path, *(path.with_name(f"{path.name}{side}") for side in ("-wal", "-shm", ".lock"))):
         try:
             if file.exists() and permissions.restrict(file):
@@ -412,7 +409,7 @@ def _translate(path: Path, error: sqlite3.Error | UnicodeDecodeError) -> Raftcoo
 
 
 def _is_text(path: Path) -> bool:
-    """Whether the file was never a database. The header of a SQLite file contains NUL bytes, even if it is damaged."""
+    """Return whether the file looks like text. A SQLite header contains NUL bytes even if it is damaged."""
     try:
         with path.open("rb") as file:
             return b"\0" not in file.read(_HEADER_BYTES)

@@ -1,14 +1,14 @@
-"""One participant that takes part in the transactions of several clusters.
+"""Lets one participant serve several clusters.
 
-The state has a part for each cluster, with the branches that this cluster has prepared. Each cluster has its own
-worker, which uses the participant through a ``ClusterPart``. So a branch is finished only by the cluster that prepared
-it, even after a crash, and two transactions with the same txid in two clusters are two branches.
+The participant's state has one part per cluster, which holds that cluster's branches. Each cluster has its own worker,
+which accesses the participant through a ``ClusterPart``. A branch is therefore finished only by the cluster that
+prepared it, even after a crash, and equal txids from two clusters do not collide.
 
-The part of the first cluster is what the participant has stored if it has served only one cluster. The state also has
-the id of each cluster by the name in its cluster.yaml. A cluster with that name and another id is refused, so that a
-wrong address in the file cannot mix two clusters.
+The first cluster's part uses the single-cluster storage layout. The state also maps each cluster's name in cluster.yaml
+to its id. A cluster with a known name but a different id is refused, so that a wrong address cannot mix up two
+clusters.
 
-All parts have the identity of the state. Each cluster binds the participant's name to it.
+All parts share the state's identity, and each cluster binds the participant's name to that identity.
 """
 
 from __future__ import annotations
@@ -27,36 +27,34 @@ from raftcoord.types import Payload, TxId, Vote
 _log: Final = logging.getLogger("raftcoord.participants")
 
 _POLL_MS: Final = 10
-"""How often a part checks whether a call of another part has answered one of its requests, such as one that
-waited for a lock.
-"""
+"""Interval at which a part polls for deferred replies. Another cluster's batch can produce one by releasing a lock."""
 
 
 class SeveralClusters(Participant):
     """A participant that can store the branches of several clusters."""
 
     _has_threads = False
-    """The result of ``_start_threads``."""
+    """Whether requests run in the participant's own threads; see ``_start_threads``."""
 
     @abc.abstractmethod
     def cluster_named(self, name: str) -> str:
-        """The id of the cluster with this name, as ``name_cluster`` has stored it, or ""."""
+        """Return the id of the cluster with this name, or "" if none is stored."""
 
     @abc.abstractmethod
     def name_of(self, cluster: str) -> str:
-        """The name that ``name_cluster`` has stored for this id, or ""."""
+        """Return the name that ``name_cluster`` has stored for this id, or ""."""
 
     @abc.abstractmethod
     def name_cluster(self, name: str, cluster: str) -> None:
-        """Store the id of the cluster ``name``, unless there is one."""
+        """Store the id of the cluster ``name``, unless an id is already stored."""
 
     @abc.abstractmethod
     def count_prepared(self) -> Mapping[str, int]:
-        """The number of prepared branches by the id of their cluster."""
+        """Return the number of prepared branches for each cluster id."""
 
     @abc.abstractmethod
     def _use(self, name: str) -> None:
-        """Use the part of the cluster ``name`` in this thread. "": the part of the cluster that ``join`` has stored."""
+        """Select the branches of cluster ``name`` for this thread. "" selects the cluster that ``join`` stored."""
 
     @contextmanager
     def using(self, name: str) -> Iterator[Self]:
@@ -69,11 +67,11 @@ class SeveralClusters(Participant):
 
 
 class ClusterPart(Participant):
-    """The participant ``whole`` for the cluster ``name``. All parts must be used in the same thread, unless
-    ``whole`` has its own threads.
+    """A view of the participant ``whole`` that is limited to the cluster ``name``.
 
-    ``is_first``: whether a state that has served one cluster until now belongs to this one. ``owners``: shared by all
-    parts of a participant; for each request without a reply, the part that got it.
+    All parts must be used from one thread, unless ``whole`` has its own threads. If ``is_first`` is true, existing
+    single-cluster state belongs to this part. ``owners`` is shared by all parts, and maps each pending request to the
+    part that received it.
     """
 
     def __init__(self, whole: SeveralClusters, name: str, is_first: bool, owners: dict[int, ClusterPart]) -> None:
@@ -87,18 +85,18 @@ class ClusterPart(Participant):
         self._on_reply: Callable[[], None] | None = None
 
     def identity(self) -> str:
-        """The identity of the whole state."""
+        """Return the identity that all parts share."""
         return self._whole.identity()
 
     def cluster(self) -> str:
-        """The id that the state has for the cluster of this name."""
+        """Return the stored id of this part's cluster, or ""."""
         if known := self._whole.cluster_named(self._name):
             return known
         only = self._whole.cluster()
         return only if self._is_first and only and not self._whole.name_of(only) else ""
 
     def join(self, cluster: str) -> None:
-        """Store the cluster's id for this name, or raise WrongCluster if there is another one."""
+        """Store the cluster's id under this part's name, or raise WrongCluster if a different id is stored."""
         known = self.cluster()
         if known not in ("", cluster):
             fix = "correct the addresses in its cluster.yaml"
@@ -110,7 +108,8 @@ class ClusterPart(Participant):
                 f"this participant's state belongs to cluster {known}, but {self._name!r} now refers to {cluster}: "
                 f"{fix}"
             )
-        # The name comes first. After a crash, a first part without a name would count as that of the first file.
+        # Store the name before joining. After a crash, an unnamed part would be assigned to the first configured
+        # cluster.
         self._whole.name_cluster(self._name, cluster)
         if self._whole.cluster_named(self._name) != cluster:
             raise WrongCluster(
@@ -124,27 +123,27 @@ class ClusterPart(Participant):
                 whole._start_threads(self._on_reply)
 
     def prepare(self, txid: TxId, payload: Payload) -> Vote:
-        """See ``Participant``."""
+        """Prepare a branch for this cluster."""
         with self._whole.using(self._joined()) as whole:
             return whole.prepare(txid, payload)
 
     def commit(self, txid: TxId) -> None:
-        """See ``Participant``."""
+        """Commit one of this cluster's branches."""
         with self._whole.using(self._joined()) as whole:
             whole.commit(txid)
 
     def abort(self, txid: TxId) -> None:
-        """See ``Participant``."""
+        """Abort one of this cluster's branches."""
         with self._whole.using(self._joined()) as whole:
             whole.abort(txid)
 
     def prepared(self) -> Collection[TxId]:
-        """The txids of the branches that this cluster has prepared."""
+        """Return the txids of the branches that this cluster has prepared."""
         with self._whole.using(self._joined()) as whole:
             return whole.prepared()
 
     def run(self, batch: Sequence[Request]) -> Sequence[tuple[Request, Reply]]:
-        """Serve the batch. Replies to requests of another cluster wait for the next call of its part."""
+        """Serve the batch. Replies for another cluster are queued until that cluster's part runs."""
         for request in batch:
             self._owners[id(request)] = self
         self._open += len(batch)
@@ -157,7 +156,7 @@ class ClusterPart(Participant):
         return replies
 
     def due_ms(self) -> int | None:
-        """When the participant is due, and soon while one of its requests waits."""
+        """Return when to call ``run`` next. While a request is pending, that is at most one poll interval away."""
         if self._replies:
             return wall_ms()
         with self._whole.using(self._joined()) as whole:
@@ -168,11 +167,11 @@ class ClusterPart(Participant):
         return soon if due is None else min(soon, due)
 
     def state_trouble(self) -> str:
-        """Why the state cannot be used now."""
+        """Return the reason why the shared state is unavailable, or ""."""
         return self._whole.state_trouble()
 
     def _start_threads(self, on_reply: Callable[[], None]) -> bool:
-        """The part is not known before ``join``, which passes ``on_reply`` on."""
+        """Save ``on_reply`` until ``join`` has determined which part to register it with."""
         self._on_reply = on_reply
         return self._whole._has_threads
 
@@ -189,15 +188,14 @@ class ClusterPart(Participant):
 
 
 def cluster_shown(name: str, cluster: str) -> str:
-    """The cluster with this id, for messages. ``name``: what ``name_of`` returned."""
+    """Describe a cluster for messages, using its ``name`` (from ``name_of``) if known, and otherwise its id."""
     return f"cluster {name!r}" if name not in ("", cluster) else f"the cluster with the id {cluster!r}"
 
 
 def warn_of_others(participant: Participant, name: str, clusters: Collection[str]) -> None:
-    """Log a warning if participant ``name`` has prepared branches of others than the ``clusters`` that it is
-    about to serve.
+    """Warn if participant ``name`` has prepared branches from a cluster that is not in ``clusters``.
 
-    The only cluster of a state has no name, and needs no warning: if another one is given, that is refused.
+    Single-cluster state has no cluster name and needs no warning, because it refuses any other cluster.
     """
     if not isinstance(participant, SeveralClusters):
         return
@@ -215,7 +213,7 @@ def warn_of_others(participant: Participant, name: str, clusters: Collection[str
 
 
 def parts_of(participant: Participant, clusters: Sequence[str]) -> list[Participant]:
-    """The participant for each of the ``clusters``, which are names. Raises ConfigError if it can serve only one."""
+    """Return one participant per cluster name. Raises ConfigError if ``participant`` cannot serve several."""
     if isinstance(participant, SeveralClusters):
         if len(clusters) == 1 and participant.cluster_named(clusters[0]) in ("", participant.cluster()):
             return [participant]

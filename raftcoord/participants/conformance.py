@@ -135,7 +135,7 @@ class ParticipantConformance:
     # -- 1, 2: a yes is a promise ------------------------------------------------------------------------------------
 
     def test_a_yes_is_listed_as_prepared_until_its_outcome(self, tmp_path: Path) -> None:
-        """Obligation 1."""
+        """Obligation 1: ``prepared`` lists a branch from its yes vote until its outcome."""
         for subject in self._subjects(tmp_path):
             done, undone = TxId.new(), TxId.new()
             subject.must_prepare(done, self.good_payload(1))
@@ -190,7 +190,7 @@ class ParticipantConformance:
     # -- 4: commit without a prepare ------------------------------------------------------------------------------
 
     def test_commit_of_an_unknown_txid_raises_not_prepared(self, tmp_path: Path) -> None:
-        """Obligation 4."""
+        """Obligation 4: committing an unknown txid raises NotPrepared."""
         for subject in self._subjects(tmp_path):
             before = subject.observe()
             with must_raise(NotPrepared, 4, "commit of a txid that was never prepared"):
@@ -198,7 +198,7 @@ class ParticipantConformance:
             must(subject.observe() == before, 4, "commit of an unknown txid changed the state")
 
     def test_commit_of_an_aborted_txid_raises_not_prepared(self, tmp_path: Path) -> None:
-        """Obligation 4."""
+        """Obligation 4: committing an aborted txid raises NotPrepared."""
         for subject in self._subjects(tmp_path):
             txid = TxId.new()
             subject.must_prepare(txid, self.good_payload(1))
@@ -211,7 +211,7 @@ class ParticipantConformance:
     # -- 5: tombstones --------------------------------------------------------------------------------------------
 
     def test_an_abort_refuses_the_prepare_that_comes_late(self, tmp_path: Path) -> None:
-        """Obligation 5."""
+        """Obligation 5: a prepare that arrives after the abort gets a no vote."""
         for subject in self._subjects(tmp_path):
             txid = TxId.new()
             subject.abort(txid)
@@ -221,7 +221,7 @@ class ParticipantConformance:
     # -- 6: idempotence, and never twice --------------------------------------------------------------------------
 
     def test_a_repeated_prepare_gets_the_same_yes(self, tmp_path: Path) -> None:
-        """Obligation 6."""
+        """Obligation 6: a repeated prepare returns the same vote and result."""
         for subject in self._subjects(tmp_path):
             txid = TxId.new()
             first = subject.must_prepare(txid, self.good_payload(1))
@@ -231,7 +231,7 @@ class ParticipantConformance:
             must(subject.prepared() == {txid}, 6, "a repeated prepare changed the prepared branches")
 
     def test_a_prepared_txid_with_another_payload_is_refused(self, tmp_path: Path) -> None:
-        """Obligation 6."""
+        """Obligation 6: a repeated prepare with a different payload gets a no vote."""
         for number, subject in enumerate(self._subjects(tmp_path)):
             txid, alone = TxId.new(), self._alone(tmp_path / f"alone{number}")
             subject.must_prepare(txid, self.good_payload(1))
@@ -245,7 +245,7 @@ class ParticipantConformance:
             must(subject.observe() == alone, 6, "the committed payload is not the one that was prepared first")
 
     def test_repeated_outcomes_change_nothing(self, tmp_path: Path) -> None:
-        """Obligation 6."""
+        """Obligation 6: ``commit`` and ``abort`` are idempotent."""
         for subject in self._subjects(tmp_path):
             done, undone = TxId.new(), TxId.new()
             subject.must_prepare(done, self.good_payload(1))
@@ -258,7 +258,7 @@ class ParticipantConformance:
             must(subject.observe() == after, 6, "a repeated commit or abort changed the state")
 
     def test_a_finished_txid_never_runs_again(self, tmp_path: Path) -> None:
-        """Obligation 6."""
+        """Obligation 6: preparing a finished txid gets a no vote."""
         for subject in self._subjects(tmp_path):
             done, undone = TxId.new(), TxId.new()
             subject.must_prepare(done, self.good_payload(1))
@@ -272,7 +272,7 @@ class ParticipantConformance:
     # -- 7: bad payloads ------------------------------------------------------------------------------------------
 
     def test_a_bad_payload_is_a_no_with_a_reason(self, tmp_path: Path) -> None:
-        """Obligation 7."""
+        """Obligation 7: an invalid payload gets a no vote with a reason."""
         for subject in self._subjects(tmp_path):
             txid, before = TxId.new(), subject.observe()
             try:
@@ -287,7 +287,7 @@ class ParticipantConformance:
             must(subject.prepared() == set() and subject.observe() == before, 7, "a bad payload changed the state")
 
     def test_no_payload_whatever_raises(self, tmp_path: Path) -> None:
-        """Obligation 7."""
+        """Obligation 7: ``prepare`` returns a vote for any payload, instead of raising."""
         for subject in self._subjects(tmp_path):
             for junk in _JUNK:
                 txid = TxId.new()
@@ -304,7 +304,7 @@ class ParticipantConformance:
     # -- 8: abort after a commit ------------------------------------------------------------------------------
 
     def test_abort_of_a_committed_txid_raises_and_changes_nothing(self, tmp_path: Path) -> None:
-        """Obligation 8."""
+        """Obligation 8: aborting a committed txid raises AlreadyCommitted."""
         for subject in self._subjects(tmp_path):
             txid = TxId.new()
             subject.must_prepare(txid, self.good_payload(1))
@@ -317,7 +317,7 @@ class ParticipantConformance:
     # -- 9: the cluster -------------------------------------------------------------------------------------------
 
     def test_the_first_cluster_is_remembered_and_any_other_refused(self, tmp_path: Path) -> None:
-        """Obligation 9."""
+        """Obligation 9: ``join`` stores the first cluster id and refuses any other."""
         for subject in self._subjects(tmp_path):
             with must_raise(WrongCluster, 9, "join of another cluster"):
                 subject.join(OTHER_CLUSTER)
@@ -349,14 +349,14 @@ class ParticipantConformance:
             must(subject.identity() == identity, 10, "the identity was lost in a crash")
 
     def test_another_state_has_another_identity(self, tmp_path: Path) -> None:
-        """Obligation 10."""
+        """Obligation 10: separate states have different identities."""
         identities = [identity for subject in self._subjects(tmp_path) if (identity := subject.identity())]
         must(len(set(identities)) == len(identities), 10, "two states have the same identity: use random digits")
 
     # -- 11: outages of the store ---------------------------------------------------------------------------------
 
     def test_participant_recovers_from_store_outage(self, tmp_path: Path) -> None:
-        """Obligation 11."""
+        """Obligation 11: the participant reports a store outage, and recovers without a restart."""
         directory, txid = tmp_path / "outage", TxId.new()
         directory.mkdir()
         subject = ParticipantUnderTest(self, directory, crashing=False)
@@ -409,7 +409,7 @@ class ParticipantConformance:
     # -- kill -9 --------------------------------------------------------------------------------------------------
 
     def test_a_yes_survives_kill_9(self, tmp_path: Path) -> None:
-        """Obligation 1."""
+        """Obligation 1: a prepared branch survives SIGKILL."""
         txid = TxId.new()
         subject = self._after_kill(tmp_path, [("prepare", txid, self.good_payload(1))])
         must(subject.prepared() == {txid}, 1, "a branch that voted yes was lost after kill -9")
@@ -417,7 +417,7 @@ class ParticipantConformance:
         subject.drop()
 
     def test_a_commit_survives_kill_9(self, tmp_path: Path) -> None:
-        """Obligation 3."""
+        """Obligation 3: a commit survives SIGKILL."""
         txid = TxId.new()
         subject = self._after_kill(tmp_path, [("prepare", txid, self.good_payload(1)), ("commit", txid, None)])
         seen, expected = subject.observe(), self._alone(tmp_path / "alone")
@@ -425,7 +425,7 @@ class ParticipantConformance:
         subject.drop()
 
     def test_a_tombstone_survives_kill_9(self, tmp_path: Path) -> None:
-        """Obligation 5."""
+        """Obligation 5: the abort of an unknown txid survives SIGKILL."""
         txid = TxId.new()
         subject = self._after_kill(tmp_path, [("abort", txid, None)])
         vote = subject.prepare(txid, self.good_payload(1))
@@ -453,7 +453,7 @@ class ParticipantConformance:
                 subject.drop()
 
     def _alone(self, directory: Path) -> object:
-        """The result of observe() for a new participant that has committed only good_payload(1)."""
+        """Return the result of observe() for a new participant that has committed only good_payload(1)."""
         directory.mkdir()
         subject, txid = ParticipantUnderTest(self, directory, crashing=False), TxId.new()
         subject.must_prepare(txid, self.good_payload(1))

@@ -73,11 +73,15 @@ class _ConcurrentChange(Exception):
 
 
 class DatabaseBacked(ManagedParticipant):
-    """The common part of ``DatabaseParticipant`` and the steps in steps.py.
+    """The base class of ``DatabaseParticipant`` and the saga steps.
 
-    ``name``: the participant's name, which is the key of its rows. ``url``: postgresql://, mariadb:// or
-    sqlite:///FILE. Raises ConfigError for a wrong URL or a missing driver, LocalProtocolError if ``payload`` is a type
-    that no payload can have.
+    Args:
+        name: The participant's name, under which its rows are stored.
+        url: The database URL, which begins with postgresql://, mariadb:// or sqlite:///.
+
+    Raises:
+        ConfigError: The URL is invalid, or its driver is not installed.
+        LocalProtocolError: The ``payload`` class uses an unsupported type.
     """
 
     schema: ClassVar[Sequence[str]] = ()
@@ -95,16 +99,16 @@ class DatabaseBacked(ManagedParticipant):
 
     @abc.abstractmethod
     def _finish(self, session: DriverSession, request: Commit | Abort, stored: StoredBranch) -> None:
-        """Carry out the outcome, in the transaction that records it."""
+        """Apply the outcome, in the transaction that records it."""
 
     # -- the interface --------------------------------------------------------------------------------------------
 
     def identity(self) -> str:
-        """The identity of the stored state: 32 hex digits."""
+        """Return the identity of the stored state: 32 hex digits."""
         return self._own().identity
 
     def cluster(self) -> str:
-        """The cluster that the state belongs to."""
+        """Return the cluster that the state belongs to."""
         return self._own().cluster
 
     def join(self, cluster: str) -> None:
@@ -114,22 +118,22 @@ class DatabaseBacked(ManagedParticipant):
         self._check_joined(cluster, self._own().cluster)
 
     def cluster_named(self, name: str) -> str:
-        """See ``SeveralClusters``."""
+        """Return the id of the cluster with this name, or "" if none is stored."""
         found = self._sessions.retry(self._records.of_cluster(name).own)
         return "" if found is None else found.cluster
 
     def name_of(self, cluster: str) -> str:
-        """See ``SeveralClusters``. A long name is not stored as such; this returns the id of its cluster."""
+        """Return the stored name of the cluster with this id, or "". If the name was too long, return the id."""
         identity = self.identity()
         return self._sessions.retry(lambda session: self._records.name_of(session, identity, cluster))
 
     def name_cluster(self, name: str, cluster: str) -> None:
-        """See ``SeveralClusters``."""
+        """Store the id of the cluster ``name``, unless an id is already stored."""
         records, identity = self._records.of_cluster(name), self.identity()
         self._sessions.retry(lambda session: records.name_cluster(session, identity, checked_cluster_id(cluster)))
 
     def count_prepared(self) -> Mapping[str, int]:
-        """See ``SeveralClusters``."""
+        """Return the number of prepared branches for each cluster id."""
         identity = self.identity()
         return self._sessions.retry(lambda session: self._records.count_prepared(session, identity))
 
@@ -139,10 +143,7 @@ class DatabaseBacked(ManagedParticipant):
         return records.of_cluster(cluster) if cluster else records
 
     def prepared(self) -> Collection[TxId]:
-        """The txids of all prepared branches.
-
-        Also deletes the records of branches that ended before the retention period.
-        """
+        """Return the txids of all prepared branches, and delete branches whose retention period has ended."""
 
         def read(session: DriverSession) -> set[TxId]:
             self._records.forget(session, clock_ms() - self._retention_ms)
@@ -151,7 +152,7 @@ class DatabaseBacked(ManagedParticipant):
         return self._known.refresh(lambda: self._sessions.retry(read), self.state_trouble)
 
     def state_trouble(self) -> str:
-        """Why the database cannot be used, or ""."""
+        """Return the reason why the database is unavailable, or ""."""
         return self._sessions.trouble
 
     def close(self) -> None:
@@ -162,15 +163,12 @@ class DatabaseBacked(ManagedParticipant):
     # -- batches --------------------------------------------------------------------------------------------------
 
     def _serve_together(self, batch: Sequence[Request]) -> Replies:
-        """Serve the start of the batch with one commit, which syncs the disk once.
-
-        If that fails, commit each separately.
-        """
+        """Serve a prefix of the batch with one commit and one disk sync. On failure, commit each request separately."""
         if len(batch) > 1:
             try:
                 return self._sessions.retry(lambda session: self._transaction(session, batch), PAUSES_S[:1])
             except TransactionEnded as error:
-                # The other requests are served again. This function may have committed some of its work, or
+                # Only the other requests are retried. This request's function may have committed some of its work, or
                 # may be slow.
                 return [(error.request, error.reply)]
             except Exception as error:
@@ -191,7 +189,7 @@ class DatabaseBacked(ManagedParticipant):
         return reply
 
     def _transaction(self, session: DriverSession, batch: Sequence[Request]) -> Replies:
-        """Serve the first requests in one local transaction, each inside its own savepoint."""
+        """Serve a prefix of the batch in one local transaction, with a savepoint for each request."""
         execute(session, session.database.statements.own.begin)
         replies: Replies = []
         until = monotonic() + GROUP_S
@@ -215,7 +213,7 @@ class DatabaseBacked(ManagedParticipant):
     def _serve_inside(self, session: DriverSession, request: Request) -> Reply:
         """Serve one request inside a savepoint.
 
-        If the savepoint is gone afterwards, the author's function has ended it.
+        If the savepoint no longer exists afterwards, the user's function has committed or rolled back.
         """
         reply: Reply = None
         try:
@@ -279,7 +277,7 @@ class DatabaseBacked(ManagedParticipant):
                 self._finish(session, request, StoredBranch.parse(text))
 
     def _touch_branch(self, session: DriverSession, txid: TxId, state: BranchState) -> None:
-        """Before a reply is repeated. The commit that wrote the row may never have reached the synchronous standby."""
+        """Rewrite the branch's row before repeating a reply, in case its first commit never reached the standby."""
         if not self._records.touch(session, txid, state):
             raise _ConcurrentChange
 
@@ -294,7 +292,7 @@ class DatabaseBacked(ManagedParticipant):
             raise _ConcurrentChange(str(error)) from None
 
     def _is_transient(self, session: DriverSession, error: Exception) -> bool:
-        """Whether a retry may succeed."""
+        """Return whether a retry may succeed."""
         if isinstance(error, TransactionEnded | ParticipantFailed):
             return False
         is_known = isinstance(error, _ConcurrentChange | CommitUnconfirmed | SqlError | ConnectionLost)

@@ -1,8 +1,8 @@
-"""Decides which request of a participant runs next, so that a slow one delays only itself.
+"""Schedules a participant's requests on threads, so that a slow request does not delay the others.
 
-- A free thread takes the next request, and each reply is available as soon as its request has ended.
-- The requests of one branch run one at a time, in order. An outcome that is repeated while it runs gets the same reply.
-- Outcomes that have failed before get at most half of the threads.
+- An idle thread takes the next request, and each reply is available as soon as its request completes.
+- A branch's requests run one at a time, in order. A duplicate of a running commit or abort shares its reply.
+- Retries of failed commits and aborts use at most half of the threads.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from raftcoord.types import TxId
 Replies = list[tuple[Request, Reply]]
 
 _FAILED_MAX: Final = 10_000
-"""How many failed outcomes are remembered. Another instance may finish them, so they do not always return."""
+"""Maximum number of failed outcomes to track. An entry is never cleared if another instance finishes the branch."""
 
 
 class FailedOutcomes:
@@ -33,7 +33,7 @@ class FailedOutcomes:
         return not isinstance(request, Prepare) and request.txid in self._txids
 
     def note(self, request: Request, reply: Reply) -> None:
-        """Take note of the reply to any request."""
+        """Record whether a commit or abort has failed. Prepare requests are ignored."""
         if isinstance(request, Prepare):
             return
         self._txids.pop(request.txid, None)
@@ -44,17 +44,17 @@ class FailedOutcomes:
 
 
 class RequestSource:
-    """The requests of one cluster, and their replies.
+    """One cluster's pending requests and replies.
 
-    ``serve`` runs in a thread of the dispatcher. It returns the reply with its request, or nothing if the request is
-    submitted again later. ``on_reply`` is called in that thread afterwards.
+    ``serve`` runs in a dispatcher thread. It returns a list with the (request, reply) pair, or an empty list if the
+    request will be resubmitted. ``on_reply`` is then called in the same thread.
     """
 
     def __init__(self, serve: Callable[[Request], Replies]) -> None:
         self.serve = serve
         self.on_reply: Callable[[], None] | None = None
         self.branches: dict[TxId, deque[Request]] = {}
-        """The first request of each branch is running, or waits for a thread."""
+        """Each branch's request queue. Its head is running or waiting for a thread."""
         self.failed = FailedOutcomes()
         self.replies: Replies = []
         self.crash: BaseException | None = None
@@ -83,7 +83,7 @@ class Dispatcher:
             self._start()
 
     def collect(self, source: RequestSource, wait_s: float = 0.0) -> Replies:
-        """The replies since the last call. If there is none yet, wait up to ``wait_s`` for one.
+        """Return the replies since the last call. If there is none yet, wait up to ``wait_s`` for one.
 
         Raises an exception that has escaped from ``serve``, such as SystemExit.
         """
@@ -97,7 +97,7 @@ class Dispatcher:
             return replies
 
     def wait(self, source: RequestSource) -> None:
-        """Wait until all requests of ``source`` have ended."""
+        """Wait until all of ``source``'s requests have completed."""
         with self._changed:
             self._changed.wait_for(lambda: not source.branches or self._is_closed)
 
@@ -112,7 +112,7 @@ class Dispatcher:
                 source.branches[txid] = deque([waiting[0]])
 
     def close(self, *, wait: bool) -> None:
-        """Start no more requests. ``wait``: return when the running ones have ended."""
+        """Stop starting requests. If ``wait`` is true, block until the running requests have completed."""
         with self._changed:
             self._is_closed = True
             self._changed.notify_all()

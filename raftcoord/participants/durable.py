@@ -1,9 +1,9 @@
-"""Commits of a participant that are as durable as the database can make them, including a synchronous standby.
+"""Commits a participant's transactions durably, including on a synchronous standby.
 
-PostgreSQL makes a commit visible on the primary even if the wait for the standby ends early: when the session is ended,
-or when the wait is cancelled. In the second case COMMIT succeeds with a warning. A vote based on such a commit is lost
-in a failover. So the participant retries the request, and writes the branch's row again: that commit also waits for all
-earlier ones.
+PostgreSQL makes a commit visible on the primary even if the wait for the standby is cut short by a terminated session
+or a cancellation. After a cancellation, COMMIT succeeds with a warning. A failover would lose a vote based on such a
+commit. The participant therefore retries the request and rewrites the branch's row, because that commit also waits for
+all earlier ones.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _BEFORE_COMMIT: Final = (
     "SELECT set_config('client_min_messages', 'warning', true), CASE WHEN current_setting('synchronous_commit') IN "
     "('off', 'local') THEN set_config('synchronous_commit', 'on', true) END"
 )
-"""For PostgreSQL. It runs in each transaction, because a pooler does not keep the settings of a session."""
+"""Enables warnings and synchronous commit in PostgreSQL. It runs per transaction, as poolers drop session settings."""
 
 
 def commit_durably(session: DriverSession, seconds: float) -> None:
@@ -37,8 +37,8 @@ def commit_durably(session: DriverSession, seconds: float) -> None:
                 execute(session, _BEFORE_COMMIT, "COMMIT")
     except ConnectionLost as error:
         raise CommitUnconfirmed(str(error)) from None
-    # The warning has no specific code. One from a deferred trigger costs only a retry, which does not fire the
-    # trigger again.
+    # The warning has no specific code. An unrelated warning from a deferred trigger costs only one retry, which does
+    # not fire the trigger again.
     if warnings:
         raise CommitUnconfirmed(
             "PostgreSQL returned a warning for COMMIT; the wait for a synchronous standby may have been cancelled"
@@ -47,7 +47,7 @@ def commit_durably(session: DriverSession, seconds: float) -> None:
 
 @contextmanager
 def _warnings(connection: Any) -> Iterator[list[object]]:
-    """A list that has, after the block, the messages that the server sent inside it."""
+    """Collect the notices that the server sends during the block. The yielded list is complete after the block."""
     found: list[object] = []
     if hasattr(connection, "add_notice_handler"):  # psycopg 3
         connection.add_notice_handler(found.append)

@@ -1,4 +1,4 @@
-"""Makes sure that only one process uses a file of accounts, whatever path it uses.
+"""Ensures that only one process uses an accounts file, regardless of the path by which it is opened.
 
 A FileLock locks ``<file>.lock`` next to the file, after it has followed symbolic links. On Linux it also locks the file
 itself, which does not interfere with SQLite: flock(2) and SQLite's locks are independent there. A file with several
@@ -18,7 +18,7 @@ from raftcoord.errors import ConfigError
 
 
 class FileLock:
-    """The exclusive right to use ``path``, until ``release`` or the end of the process.
+    """An exclusive lock on ``path``, held until ``release`` or process exit.
 
     Release it after SQLite's connections are closed. If this process closes any descriptor of the file, SQLite
     loses its locks.
@@ -77,7 +77,7 @@ class FileLock:
             fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
     def release(self) -> None:
-        """Allow other processes to use the file. Can be called again."""
+        """Release the lock. This method is idempotent."""
         for descriptor in (self._file, self._fd):
             if descriptor >= 0:
                 os.close(descriptor)

@@ -1,4 +1,4 @@
-"""The parameters of the functions that a participant's author writes."""
+"""Inspects the signatures of a participant's user-defined functions."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ def check_parameters(function: object, parameters: Sequence[str], keywords: Sequ
 
 
 def result_arguments(function: Callable[..., Any], result: Any, *, always: bool) -> tuple[list[Any], dict[str, Any]]:
-    """The arguments that pass ``result`` to a function of the second phase, after its first two.
+    """Return the extra positional and keyword arguments that pass ``result`` to a second-phase function.
 
-    ``always``: pass it to any function that can take it. Otherwise a parameter with a default other than None keeps it,
-    unless its name is ``result``.
+    With ``always``, the result goes to any function that can accept it. Otherwise, a parameter whose default is not
+    None keeps that default, unless it is named ``result``.
     """
     parameters = _parameters(function)[2:]
     for at, each in enumerate(parameters):
@@ -39,7 +39,7 @@ def result_arguments(function: Callable[..., Any], result: Any, *, always: bool)
 
 
 def _parameters(function: Callable[..., Any]) -> list[inspect.Parameter]:
-    """The parameters of ``function``, or of the function inside if a decorator passes on all arguments."""
+    """Return the parameters of ``function``, or of the wrapped function if a decorator forwards ``*args``."""
     for follow_wrapped in False, True:
         parameters = list(inspect.signature(function, follow_wrapped=follow_wrapped).parameters.values())
         at = next((at for at, each in enumerate(parameters) if each.kind is each.VAR_POSITIONAL), None)

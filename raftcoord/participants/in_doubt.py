@@ -1,16 +1,16 @@
-"""The branches that are in doubt, and when to ask a node for the outcome of each.
+"""Tracks in-doubt branches, and schedules the queries for their outcomes.
 
-The worker calls ``take`` for the queries that are due, and sends them. At most RESOLVES_MAX are open at a time.
-Times are seconds of the event loop's clock, and passed in.
+The worker calls ``take`` to get the queries that are due, and sends them. At most RESOLVES_MAX are in flight. The
+caller passes in all times, as seconds on the event loop's clock.
 
-A query is ``status`` or ``resolve``. ``status`` changes nothing: the coordinator may still be collecting votes.
-``resolve`` aborts the transaction if it is undecided. It is allowed from a certain time on, or as soon as the
-coordinator's connection has ended: no other node continues to collect the votes, and the branch would hold its locks
-for nothing. A branch of ``tx.call`` has PROGRAM as its coordinator, and keeps its time whatever happens to the nodes.
+A query is either ``status`` or ``resolve``. ``status`` is read-only, so it is safe while the coordinator collects
+votes. ``resolve`` aborts an undecided transaction. It is allowed after the branch's deadline, or once the coordinator
+disconnects: no other node continues to collect the votes, so the branch would hold its locks needlessly. A ``tx.call``
+branch has PROGRAM as its coordinator, and keeps its deadline regardless of node failures.
 
-After a restart the coordinator is not known. The queries then go to one node after another. The coordinator reports
-that it runs the transaction, and ``resolve`` is not sent before every node was asked. Every node reports that for a
-living program, so the search starts again if that node is lost.
+After a restart the coordinator is unknown, so the nodes are queried in rotation until one reports that it is running
+the transaction. ``resolve`` is not sent before every node has been queried. Any node reports a live program's
+transaction as running, so the search restarts if that node disconnects.
 """
 
 from __future__ import annotations
@@ -27,20 +27,24 @@ from raftcoord._internal.backoff import backoff
 from raftcoord.types import TxId
 
 RESOLVES_MAX: Final = 64
-"""Transactions in doubt about which a worker asks the nodes at the same time."""
+"""Maximum number of concurrent outcome queries per worker."""
 
 
 ANSWER_S_MAX: Final = 5.0
-"""How long a node has to answer (s) before the next one is asked."""
+"""Timeout for an outcome query, in seconds. After it, the next node is queried."""
 
 BACKOFF_S_MIN: Final = 0.2
 BACKOFF_S_MAX: Final = 5.0
 RUNNING_BACKOFF_S_MAX: Final = 1.0
-"""While a node reports that it runs the transaction. Only that node can end the wait, and nodes are asked in turn."""
+"""Backoff limit while a node reports the transaction as running. It is short because the queries rotate over all nodes,
+and only that node can end the wait.
+"""
 
 RUNS_S: Final = 60.0
-"""How long to wait for a coordinator after its last report that it runs a transaction (s). It is asked every few
-seconds. A paused process keeps its connection but does not answer, and the locks must not wait for it.
+"""Seconds to wait after a coordinator last reported a transaction as running.
+
+The coordinator is queried every few seconds. A suspended process stays connected without responding, and must not keep
+the branch's locks held.
 """
 
 PROGRAM: Final = object()
@@ -49,11 +53,11 @@ PROGRAM: Final = object()
 _HEAP_SLACK: Final = 1_024
 
 LEFT_S: Final = 30.0
-"""The pause between queries for a branch that waits for a person (s). There may be thousands of them."""
+"""Seconds between queries for a branch that needs an operator. There may be thousands of such branches."""
 
 
 class OutcomeQuery(NamedTuple):
-    """Ask a node for the outcome of ``txid``: with ``resolve``, or else with ``status``. ``number``: counts from 1."""
+    """A ``resolve`` or ``status`` query for the outcome of ``txid``. ``number`` is the attempt, starting at 1."""
 
     txid: TxId
     resolve: bool
@@ -73,18 +77,18 @@ class _InDoubtBranch:
 
     @property
     def may_run_anywhere(self) -> bool:
-        """Whether the coordinator is not known, and may be a node that was not asked yet."""
+        """Whether the coordinator is unknown and could be a node that has not been queried yet."""
         return self.coordinator is None and self.asked <= limits.MEMBERS_MAX
 
 
 class InDoubtBranches:
-    """The branches in doubt. ``rng`` is for jitter."""
+    """The query schedule for in-doubt branches. ``rng`` provides the backoff jitter."""
 
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
         self._doubts: dict[TxId, _InDoubtBranch] = {}
-        self._heap: list[tuple[float, TxId]] = []  # entries that differ from the ask_at of their branch are outdated
-        self._due: deque[TxId] = deque()  # due, but too many queries are open
+        self._heap: list[tuple[float, TxId]] = []  # an entry is stale if its time differs from the branch's ask_at
+        self._due: deque[TxId] = deque()  # due, but too many queries are in flight
         self._open = 0
 
     def __contains__(self, txid: TxId) -> bool:
@@ -94,21 +98,21 @@ class InDoubtBranches:
         return len(self._doubts)
 
     def txids(self) -> set[TxId]:
-        """All branches in doubt."""
+        """Return all branches in doubt."""
         return set(self._doubts)
 
     def add(self, txid: TxId, resolve_at: float, ask_at: float, coordinator: object = None) -> None:
-        """Ask for ``txid`` from ``ask_at`` on, and resolve it from ``resolve_at`` on. Does nothing if it was
-        added before.
+        """Track ``txid``, unless it is already tracked.
 
-        ``coordinator``: the connection on which the prepare arrived.
+        Queries start at ``ask_at``, and may resolve the transaction after ``resolve_at``. ``coordinator`` is the
+        connection on which the prepare arrived.
         """
         if txid not in self._doubts:
             self._doubts[txid] = _InDoubtBranch(resolve_at, ask_at, coordinator)
             self._push(ask_at, txid)
 
     def coordinator_lost(self, coordinator: object, resolve_at: float) -> None:
-        """The connection ``coordinator`` has ended: resolve its branches from ``resolve_at`` on, if not earlier."""
+        """Handle a closed ``coordinator`` connection by resolving its branches no later than ``resolve_at``."""
         for txid, doubt in self._doubts.items():
             if doubt.coordinator is coordinator and doubt.resolve_at > resolve_at:
                 doubt.resolve_at = resolve_at
@@ -119,13 +123,13 @@ class InDoubtBranches:
                     self._push(resolve_at, txid)
 
     def coordinator_found(self, txid: TxId, coordinator: object, now: float) -> None:
-        """The node at the other end of ``coordinator`` reports that it runs the transaction. Wait for its decision."""
+        """Record that ``coordinator`` is running the transaction, and extend the wait for its decision."""
         doubt = self._doubts.get(txid)
         if doubt is not None and doubt.coordinator is not PROGRAM:
             doubt.coordinator, doubt.runs, doubt.resolve_at = coordinator, True, now + RUNS_S
 
     def does_not_run(self, txid: TxId, node: object, now: float) -> None:
-        """The node does not run the transaction. If it was the coordinator, it has given up: resolve the branch."""
+        """Record that ``node`` is not running the transaction. If it was before, allow a resolve at once."""
         doubt = self._doubts.get(txid)
         if doubt is not None and doubt.coordinator is node and doubt.runs:
             doubt.runs, doubt.resolve_at = False, now
@@ -136,7 +140,7 @@ class InDoubtBranches:
             doubt.failed_at, doubt.last_error = min(doubt.failed_at, now), error
 
     def overdue(self, now: float) -> dict[TxId, str]:
-        """The last error of each branch whose deadline or first failure was limits.OVERDUE_MS ago."""
+        """Return the last error of each branch whose deadline or first failure is at least limits.OVERDUE_MS old."""
         before = now - limits.OVERDUE_MS / 1000
         return {
             txid: each.last_error
@@ -145,20 +149,20 @@ class InDoubtBranches:
         }
 
     def drop(self, txid: TxId) -> None:
-        """The branch has ended."""
+        """Stop tracking a finished branch."""
         doubt = self._doubts.pop(txid, None)
         if doubt is not None and doubt.open:
             self._open -= 1
 
     def take(self, now: float) -> list[OutcomeQuery]:
-        """The queries to send now. Each is open until ``retry`` or ``drop``."""
+        """Return the queries to send now. Each counts as in flight until ``retry`` or ``drop`` is called."""
         questions = []
         while self._heap and self._heap[0][0] <= now:
             ask_at, txid = heapq.heappop(self._heap)
             doubt = self._doubts.get(txid)
             if doubt is None or doubt.ask_at != ask_at:
                 continue
-            if doubt.open:  # no answer in time: the next query replaces this one
+            if doubt.open:  # the previous query timed out, so replace it
                 questions.append(self._ask(txid, doubt, now))
             else:
                 self._due.append(txid)
@@ -178,7 +182,7 @@ class InDoubtBranches:
         return OutcomeQuery(txid, now >= doubt.resolve_at and not doubt.may_run_anywhere, doubt.asked)
 
     def retry(self, txid: TxId, now: float, pause_s_min: float = 0.0) -> None:
-        """Ask again later: the query returned no outcome, or the participant could not carry it out."""
+        """Schedule another query with backoff, because the outcome is still unknown or could not be applied."""
         doubt = self._doubts.get(txid)
         if doubt is None:
             return
@@ -194,7 +198,7 @@ class InDoubtBranches:
         self._push(doubt.ask_at, txid)
 
     def next_at(self) -> float | None:
-        """When to call ``take`` next, or None if no branch is in doubt. A time in the past means now."""
+        """Return when to call ``take`` next, or None if no branch is in doubt. A time in the past means now."""
         if self._due and self._open < RESOLVES_MAX:
             return 0.0
         while self._heap:

@@ -215,9 +215,7 @@ class Participant(abc.ABC):
         return False
 
     def _stop_threads(self) -> Sequence[tuple[Request, Reply]]:
-        """Undo ``_start_threads``: drop the requests that have not started, and return the replies to the
-        running ones.
-        """
+        """Undo ``_start_threads``. Drop the queued requests, and return the replies to those that were running."""
         return ()
 
     def _serve(self, request: Request) -> Reply:

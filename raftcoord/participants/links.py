@@ -1,4 +1,4 @@
-"""A participant's connection to one node: it dials the node again and again, and passes its requests to the worker.
+"""A participant's connection to one node, which reconnects automatically and passes requests to the worker.
 
 Requests wait until the worker has checked that the node belongs to the right cluster.
 """
@@ -38,16 +38,17 @@ ALREADY_COMMITTED = "already_committed"
 
 
 def encodable(text: str) -> str:
-    """``text`` with escapes for lone surrogates, which cannot be sent. Python uses them for undecodable bytes
-    in file names.
-    """
+    """Escape lone surrogates, which cannot be sent. Python uses them for undecodable bytes in file names."""
     return text.encode(errors="backslashreplace").decode()
 
 
 class IncomingRequest:
-    """A request, and the connection for its reply. ``conn``: None if the worker itself made the request.
+    """A request and the connection for its reply.
 
-    ``is_call``: a prepare from ``tx.call``. ``sends_cause``: the node can read the cause and the code of a no vote.
+    Attributes:
+        conn: The connection, or None if the worker created the request itself.
+        is_call: Whether this is a prepare from ``tx.call``.
+        sends_cause: Whether the node supports the cause and code fields of a no vote.
     """
 
     __slots__ = ("conn", "is_call", "number", "request", "sends_cause")
@@ -68,17 +69,17 @@ class IncomingRequest:
 
     @property
     def is_abandoned(self) -> bool:
-        """Whether it is a prepare whose connection has ended, so that its vote cannot count.
+        """Whether this is a prepare whose connection has closed, so that its vote cannot count.
 
-        Outcomes are always carried out.
+        Commits and aborts are always applied.
         """
         return self.conn is not None and self.conn.closed and isinstance(self.request, Prepare)
 
     def reply_from_participant(self, reply: Reply) -> None:
-        """Send the participant's reply.
+        """Validate and send the participant's reply.
 
-        An error of a prepare is sent as ParticipantFailed, because the branch may be prepared. After Overloaded or
-        Unavailable, a node assumes that the participant did not get the request.
+        A failed prepare is reported as ParticipantFailed, because the branch may be prepared. After Overloaded or
+        Unavailable, the node would assume that the participant never received the request.
         """
         if isinstance(reply, Vote) and reply.result is not None:
             try:
@@ -118,7 +119,7 @@ class IncomingRequest:
 
 
 class WorkerLink:
-    """The connection of participant ``name`` to one node. ``details``: returns the contents of the next hello."""
+    """Connects participant ``name`` to one node. ``details`` returns the fields for each handshake."""
 
     def __init__(
         self,
@@ -131,12 +132,12 @@ class WorkerLink:
     ) -> None:
         self.address = address = Address(endpoint.host, endpoint.port)
         self.endpoint = endpoint
-        """With the name of the node, if that was given or the node was admitted."""
+        """The node's address. It includes the node's name if that was configured or the node has been admitted."""
         self.node = str(address)
         self.refused = ""
-        """Why the worker refused this node the last time, or ""."""
+        """The reason why the worker last refused this node, or ""."""
         self.said_cluster = ""
-        """The cluster in the last hello, or "". A node of another cluster sends no requests on that connection."""
+        """The cluster id sent in the last hello, or "". A node from a different cluster sends no requests."""
         self._details = details
         self._env = env
         self._worker = worker
@@ -167,11 +168,11 @@ class WorkerLink:
 
     @property
     def why_down(self) -> str:
-        """Why there is no connection."""
+        """The reason why the link is disconnected."""
         return self.refused or self._dialer.last_error
 
     def start(self) -> None:
-        """Start to dial."""
+        """Start connecting to the node."""
         self._dialer.start()
 
     async def stop(self) -> None:
@@ -179,9 +180,9 @@ class WorkerLink:
         await self._dialer.stop("the participant is stopping")
 
     def admit(self, conn: Connection) -> None:
-        """The node belongs to the right cluster: pass on the requests that waited for this."""
+        """Accept a node whose cluster has been verified, and forward its buffered requests to the worker."""
         self.refused = ""
-        if conn is not self._conn:  # it has ended
+        if conn is not self._conn:  # the connection has closed in the meantime
             return
         self._admitted = True
         self.endpoint = self.endpoint._replace(node=self.node)
@@ -194,7 +195,7 @@ class WorkerLink:
                 incoming.reply(error)
 
     def refuse(self, conn: Connection, why: str) -> None:
-        """The node belongs to another cluster: close the connection. The node logs the reason."""
+        """Close the connection to a node from the wrong cluster. The node logs the reason."""
         self.refused = why
         conn.close(why)
 
@@ -241,7 +242,7 @@ class WorkerLink:
                 self._worker._roster_reported(self, params)
 
     def on_closed(self, conn: Connection, reason: str) -> None:
-        """Tell the worker. The dialer makes the next connection."""
+        """Notify the worker of the disconnect. The dialer then reconnects."""
         if conn is self._conn:
             self._conn = None
             self._admitted = False

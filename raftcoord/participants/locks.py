@@ -1,4 +1,4 @@
-"""Exclusive locks on keys. Waiting transactions get them by age: the smallest txid first.
+"""Exclusive locks on keys. They are granted to the oldest waiting transaction, which has the smallest txid.
 
 Each key has a queue, and the transaction at its head owns the key. A transaction enters the queues of all its keys at
 once, and has its locks when it is at the head of each. From then on it keeps them, and newcomers wait behind it,
@@ -19,20 +19,20 @@ from raftcoord.types import TxId
 
 
 class Locks:
-    """The owners and the queues. A transaction calls ``acquire`` once, with all its keys."""
+    """A lock table with one queue per key. A transaction calls ``acquire`` once, with all its keys."""
 
     def __init__(self) -> None:
         self._queues: dict[str, list[TxId]] = {}
         self._keys: dict[TxId, tuple[str, ...]] = {}
-        self._behind: dict[TxId, int] = {}  # in how many queues a waiting transaction is not at the head
+        self._behind: dict[TxId, int] = {}  # the number of keys that each blocked transaction is waiting for
 
     def __contains__(self, txid: TxId) -> bool:
         return txid in self._keys
 
     def acquire(self, txid: TxId, keys: Iterable[str]) -> bool:
-        """Enter the queues of ``keys``.
+        """Request the locks on ``keys``, and return whether they were granted immediately.
 
-        Returns True if the locks are held now, else False until ``release`` returns ``txid``.
+        Otherwise, a later call of ``release`` returns ``txid`` when they are granted.
         """
         check(txid not in self._keys, f"transaction {txid} called acquire twice")
         wanted = tuple(dict.fromkeys(keys))
@@ -42,7 +42,7 @@ class Locks:
             insort(queue, txid, lo=self._granted(queue))
             if queue[0] != txid:
                 behind += 1
-            elif len(queue) > 1:  # it has displaced one that waits for another key
+            elif len(queue) > 1:  # the displaced head was still waiting for another key
                 self._behind[queue[1]] += 1
         self._keys[txid] = wanted
         if behind:
@@ -50,14 +50,11 @@ class Locks:
         return not behind
 
     def _granted(self, queue: list[TxId]) -> int:
-        """The number of transactions in the queue that have all their locks: 1 if the head has them, else 0."""
+        """Return 1 if the head of the queue holds all its locks, and otherwise 0."""
         return int(bool(queue) and queue[0] not in self._behind)
 
     def release(self, txid: TxId) -> list[TxId]:
-        """Release the locks of ``txid``, or end its wait.
-
-        Returns the transactions that have just got all their locks.
-        """
+        """Release the locks of ``txid`` or cancel its wait, and return the transactions that this unblocks."""
         granted = []
         for key in self._keys.pop(txid, ()):
             queue = self._queues[key]
@@ -75,12 +72,12 @@ class Locks:
         return granted
 
     def owner(self, key: str) -> TxId | None:
-        """The transaction at the head of the key's queue."""
+        """Return the transaction at the head of the key's queue."""
         queue = self._queues.get(key)
         return queue[0] if queue else None
 
     def blocker(self, txid: TxId) -> tuple[str, TxId]:
-        """The first key that the waiting ``txid`` does not own, and the owner."""
+        """Return the first key that ``txid`` is waiting for, and that key's owner."""
         for key in self._keys[txid]:
             head = self._queues[key][0]
             if head != txid:
@@ -88,8 +85,8 @@ class Locks:
         raise KeyError(txid)
 
     def waits_for_younger(self, txid: TxId) -> bool:
-        """Whether a younger transaction has a lock that ``txid`` waits for.
+        """Return whether a younger transaction holds a lock that ``txid`` is waiting for.
 
-        It cannot be overtaken by others that are younger.
+        Only the queue heads matter, because younger waiters cannot overtake ``txid``.
         """
         return any(self._queues[key][0] > txid for key in self._keys[txid])

@@ -1,4 +1,4 @@
-"""The base class of participants that call their author's functions and record the branches themselves.
+"""The base class for participants that call user-defined functions and manage the branch records for them.
 
 It schedules the requests, calls the functions and checks their results. Subclasses store the branches: database.py in
 a SQL database, and the redis package in Redis.
@@ -57,13 +57,11 @@ from raftcoord.types import Payload, TxId, Vote, checked_name
 
 _log: Final = logging.getLogger("raftcoord.participants")
 GROUP_S: Final = 0.05
-"""How long requests are added to one local transaction (s). Their replies wait for its commit."""
+"""The group commit window, in seconds. Requests in one group share a local transaction and wait for its commit."""
 
 
 class TransactionEnded(Exception):
-    """The local transaction cannot continue because of ``request``, whose function is not called again for
-    this ``reply``.
-    """
+    """``request`` has made the local transaction unusable. It gets ``reply``, and its function is not rerun."""
 
     def __init__(self, request: Request, reply: Vote | RaftcoordError) -> None:
         super().__init__(str(reply))
@@ -72,7 +70,7 @@ class TransactionEnded(Exception):
 
 
 class _ClusterBranches:
-    """The branches and requests of one cluster. ``backlog``: the requests that wait if ``concurrency`` is 1."""
+    """One cluster's branches and requests. ``backlog`` queues the requests when ``concurrency`` is 1."""
 
     def __init__(self, serve: Callable[[Request], Replies]) -> None:
         self.known = PreparedCache()
@@ -81,7 +79,7 @@ class _ClusterBranches:
         self.backlog: deque[Request] = deque()
         self.is_retrying = False
         self.is_served = False
-        """Whether a worker calls ``run`` again for the replies that are not ready."""
+        """Whether a worker is attached, and will call ``run`` again to collect deferred replies."""
 
 
 class _CurrentCall(threading.local):
@@ -95,14 +93,14 @@ class ManagedParticipant(SeveralClusters):
     """A participant that calls one function per phase. Finished branches are kept for ``retention_ms``."""
 
     _functions: ClassVar[Mapping[type[Request], str]]
-    """The names of the author's functions."""
+    """The name of the user-defined method for each request type."""
     _first_parameter: ClassVar = "connection"
     _always_passes_result: ClassVar = False
 
     payload: ClassVar[type | None] = None
-    """A dataclass, pydantic model or msgspec Struct that your functions get. An invalid payload gets a no vote.
+    """The payload class: a dataclass, pydantic model or msgspec Struct. An invalid payload gets a no vote.
 
-    None: your functions get the payload as the client sent it.
+    If it is None, your functions receive the payload as the client sent it.
     """
 
     concurrency: ClassVar[int] = 1
@@ -111,10 +109,10 @@ class ManagedParticipant(SeveralClusters):
     """
 
     outcome_timeout: ClassVar[float] = 60.0
-    """How long a function of the second phase may run (s). The first phase has the deadline of its transaction.
+    """The time limit for a second-phase function, in seconds. The first phase uses its transaction's deadline.
 
-    Then a warning is logged. With PostgreSQL and MariaDB the function's connection is closed, and it is called again
-    later. The limit also ends the wait for a primary that hangs.
+    Exceeding the limit logs a warning. With PostgreSQL and MariaDB, the connection is also closed and the function is
+    retried later. The limit also applies to waiting for an unresponsive primary.
     """
 
     def __init__(self, name: str, retention_ms: int) -> None:
@@ -136,7 +134,7 @@ class ManagedParticipant(SeveralClusters):
                 f"{self.outcome_timeout!r}"
             )
         for phase, name in self._functions.items():
-            if name == "commit":  # a step has no function for it
+            if name == "commit":  # steps have no commit function
                 continue
             function, parameters = getattr(self, name), [self._first_parameter, "payload"]
             if phase is Prepare or not callable(function):
@@ -191,11 +189,10 @@ class ManagedParticipant(SeveralClusters):
         self._serve_alone(Abort(txid))
 
     def run(self, batch: Sequence[Request]) -> Sequence[tuple[Request, Reply]]:
-        """Serve quick requests with one commit, or ``concurrency`` transactions at a time. Requests of one txid
-        stay in order.
+        """Serve a batch, either with one group commit or ``concurrency`` transactions at a time.
 
-        A prepare that another program blocks is retried later, so that it does not delay the others. A worker gets each
-        reply as soon as it is ready. Any other caller waits for the whole batch.
+        Requests for one txid stay in order. A prepare that another program blocks is retried later, so that it does not
+        delay the others. A worker gets each reply as soon as it is ready. Any other caller waits for the whole batch.
         """
         part = self._branches_in_use
         due = part.blocked.due(clock_ms())
@@ -224,22 +221,19 @@ class ManagedParticipant(SeveralClusters):
         return self._request_dispatcher.collect(part.source)
 
     def due_ms(self) -> int | None:
-        """Now if requests wait for the only thread, else when the next blocked prepare is retried."""
+        """Return the current time if requests are queued, and otherwise the next retry time of a blocked prepare."""
         part = self._branches_in_use
         return clock_ms() if part.backlog else part.blocked.next_ms()
 
     # -- batches --------------------------------------------------------------------------------------------------
 
     def _serve_for(self, cluster: str, request: Request) -> Replies:
-        """Serve one request in a thread of the dispatcher."""
+        """Serve one request for ``cluster`` in a dispatcher thread."""
         with self.using(cluster):
             return self._serve_each([request])
 
     def _serve_backlog(self, part: _ClusterBranches) -> Replies:
-        """Serve the next group of new requests, or retried ones, which are committed separately.
-
-        The two kinds take turns.
-        """
+        """Serve the next group, alternating between new requests and retries. Retries are committed separately."""
         new: list[Request] = []
         retried: list[Request] = []
         for request in part.backlog:
@@ -255,10 +249,7 @@ class ManagedParticipant(SeveralClusters):
         return replies
 
     def _serve_each(self, requests: Iterable[Request]) -> Replies:
-        """Commit the first requests separately, for as long as a group may take.
-
-        Prepares that are blocked now are left out.
-        """
+        """Serve requests with one commit each until the group commit window ends. Blocked prepares get no reply yet."""
         replies: Replies = []
         until = monotonic() + GROUP_S
         for request in requests:
@@ -287,32 +278,32 @@ class ManagedParticipant(SeveralClusters):
             return failure_of(self, request, error)
 
     def _reply_to_blocked(self, txid: TxId, error: DatabaseBusy) -> Vote | RaftcoordError:
-        """The reply to a prepare that stayed blocked.
+        """Return the reply to a prepare that stayed blocked until its deadline.
 
-        It is a no only if the branch is not prepared: a no gets no abort.
+        The vote is no only if the branch is certainly not prepared, because no abort follows a no vote.
         """
         if error.may_be_done or self._find_branch(txid)[0] is BranchState.PREPARED:
             return error
         return votes.busy(str(error))
 
     def _serve_together(self, batch: Sequence[Request]) -> Replies:
-        """Serve the start of the batch. A subclass can override this to use one commit."""
+        """Serve a prefix of the batch. A subclass can override this to use a single commit."""
         return self._serve_each(batch)
 
     def _reply_to_error(self, request: Request, error: Exception) -> RaftcoordError:
-        """A connection error comes from the author's function here, so it is not an outage of the store."""
+        """Return the failure reply. A connection error here comes from user code, so it is not a store outage."""
         return failure_of(self, request, error)
 
     # -- the author's functions -----------------------------------------------------------------------------------
 
     def _time_limit_s(self, request: Request) -> float:
-        """How long the function for ``request`` may run if it starts now."""
+        """Return the time limit in seconds for the function that handles ``request``, if it starts now."""
         if isinstance(request, Prepare):
             return max(request.deadline_ms - clock_ms(), 0) / 1000
         return self.outcome_timeout
 
     def _call(self, session: DriverSession | None, request: Request, /, *arguments: Any, **keywords: Any) -> Any:
-        """Call the author's function for ``request``. At its time limit, the connection of ``session`` is closed."""
+        """Call the user's function for ``request``. If it times out, ``session``'s connection is closed."""
         name, limit_s = self._functions[type(request)], self._time_limit_s(request)
         can_stop = session is not None and session.fileno() >= 0
         until = monotonic() + limit_s
@@ -324,7 +315,7 @@ class ManagedParticipant(SeveralClusters):
                 self._report_overrun(request, limit_s, is_stopped=can_stop)
 
     def _report_overrun(self, request: Request, limit_s: float, *, is_stopped: bool) -> None:
-        """Log that a function has reached its time limit, and end the local transaction if its connection is closed."""
+        """Log that a function has timed out, and raise TransactionEnded if its connection was closed."""
         is_first = isinstance(request, Prepare)
         limit = "the transaction's timeout" if is_first else f"outcome_timeout of {type(self).__name__}"
         why = (
@@ -339,7 +330,7 @@ class ManagedParticipant(SeveralClusters):
     def _call_to_finish(
         self, session: DriverSession | None, request: Commit | Abort, first: object, payload: Any, result: Any
     ) -> Any:
-        """Call the author's function of the second phase, and pass ``result`` if it takes it."""
+        """Call the user's second-phase function, passing ``result`` if the function accepts it."""
         name = self._functions[type(request)]
         more, keywords = result_arguments(getattr(self, name), result, always=self._always_passes_result)
         try:
@@ -353,7 +344,10 @@ class ManagedParticipant(SeveralClusters):
     def _finish_inside(
         self, session: DriverSession | None, request: Commit | Abort, connection: object, stored: StoredBranch
     ) -> None:
-        """Call a function that gets the connection. It must return None: a Vote or False is probably meant as a no."""
+        """Call a second-phase function with ``connection``.
+
+        The function must return None, because a Vote or False is probably a mistaken attempt to vote no.
+        """
         returned = self._call_to_finish(session, request, connection, *self._stored_arguments(request, stored))
         if returned is not None:
             raise ParticipantFailed(
@@ -362,7 +356,7 @@ class ManagedParticipant(SeveralClusters):
             )
 
     def _stored_arguments(self, request: Request, stored: StoredBranch) -> tuple[Any, Any]:
-        """The payload that the first phase got, and the result that it returned."""
+        """Restore the first phase's payload and result from the stored branch."""
         what = "payload"
         try:
             payload = stored.payload(self.payload, self._read)
@@ -376,7 +370,7 @@ class ManagedParticipant(SeveralClusters):
             ) from None
 
     def _with_result(self, stored: StoredBranch, returned: object, *, in_list: bool = False) -> StoredBranch:
-        """``stored`` with what the author's function ``returned``, if that can be sent and stored."""
+        """Return ``stored`` with the function's result. Raises ParticipantFailed if the result cannot be serialized."""
         name = self._functions[Prepare]
         if isinstance(returned, Vote):
             raise ParticipantFailed(

@@ -32,18 +32,15 @@ _KEYS: Final[dict[str, tuple[frozenset[str], frozenset[str]]]] = {  # op: (requi
 _EXAMPLE: Final = '[{"op": "add", "key": "alice", "amount": -10, "min": 0}]'
 
 FENCE: Final = "\x1f"
-"""Prefix of a fence's key in the file.
-
-Keys of accounts are printable, so they cannot start with it. Its amount is the token.
-"""
+"""The key prefix for fences, which store their token as the amount. It is unprintable, unlike any account key."""
 
 
 class PayloadRefused(Exception):
-    """The vote is no, and the message is its reason."""
+    """The payload gets a no vote, with this exception's message as the reason."""
 
 
 class AccountOperation(NamedTuple):
-    """A checked operation. ``amount`` is None for delete, and for an expect that the account does not exist."""
+    """A validated operation. ``amount`` is None for ``delete``, and for an ``expect`` of a missing account."""
 
     op: str
     key: str
@@ -52,7 +49,7 @@ class AccountOperation(NamedTuple):
 
 
 def parse(payload: Payload, stored_name: Callable[[str], str] = str) -> tuple[AccountOperation, ...]:
-    """The operations of a payload, in order. Raises PayloadRefused, which names the wrong operation and the problem.
+    """Parse a payload into operations. Raises PayloadRefused, which names the invalid operation and its problem.
 
     ``stored_name`` returns the name under which an account is stored.
     """
@@ -102,7 +99,7 @@ def _operation(number: int, item: Any, stored_name: Callable[[str], str]) -> Acc
 
 
 def is_amount(value: object) -> TypeGuard[int]:
-    """Whether ``value`` is an integer of 64 bits."""
+    """Return whether ``value`` is a signed 64-bit integer."""
     return type(value) is int and AMOUNT_MIN <= value <= AMOUNT_MAX
 
 

@@ -1,4 +1,4 @@
-"""Tells an outage of a participant's store from an error that waiting does not fix."""
+"""Distinguishes temporary outages of a participant's store from permanent errors."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from raftcoord.errors import ConfigError, LocalProtocolError, RaftcoordError, St
 _CONNECTION_ERRORS: Final = frozenset(
     ("ConnectionError", "ConnectionFailure", "ConnectionLost", "OperationalError", "TimeoutError", "gaierror")
 )
-"""Names of base classes. Drivers such as redis-py and PyMongo do not derive theirs from the built-in exceptions."""
+"""Class names of connection errors. Drivers such as redis-py and PyMongo do not subclass the built-in ones."""
 
 _UNREACHABLE: Final = (errno.EHOSTDOWN, errno.EHOSTUNREACH, errno.ENETDOWN, errno.ENETUNREACH)
 _PERMANENT: Final = (ConfigError, LocalProtocolError, LoginRefused, SqlError, sqlite3.Error)

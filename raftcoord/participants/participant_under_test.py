@@ -41,14 +41,14 @@ _DONE: Final = b"all steps are done"
 
 
 def must(condition: bool, obligation: int, what: str) -> None:
-    """Fail with ``what`` unless the condition holds. ``obligation``: the number of the broken one, or 0."""
+    """Fail with the message ``what`` unless ``condition`` is true. ``obligation`` is the rule's number, or 0."""
     if not condition:
         raise AssertionError(f"obligation {obligation}: {what}" if obligation else what)
 
 
 @contextmanager
 def must_raise(kind: type[RaftcoordError], obligation: int, what: str) -> Iterator[None]:
-    """Fail unless ``kind`` is raised inside."""
+    """Fail unless the block raises ``kind``."""
     try:
         yield
     except kind:
@@ -59,9 +59,9 @@ def must_raise(kind: type[RaftcoordError], obligation: int, what: str) -> Iterat
 
 
 class ParticipantUnderTest:
-    """A participant that ``suite`` makes from ``directory``.
+    """Wraps the participant that ``suite`` creates from ``directory``.
 
-    ``crashing``: it crashes and restarts before every call.
+    If ``crashing`` is true, the participant is crashed and restarted before every call.
     """
 
     def __init__(self, suite: ParticipantConformance, directory: Path, *, crashing: bool) -> None:
@@ -72,14 +72,14 @@ class ParticipantUnderTest:
         self.restart()
 
     def restart(self) -> None:
-        """Crash, and start again."""
+        """Simulate a crash, and recreate the participant from its directory."""
         self.drop()
         self._participant = participant = run_to_end(self._suite.make, self._directory)
         check_methods(participant)
         run_to_end(participant.join, CLUSTER)
 
     def drop(self) -> None:
-        """Crash."""
+        """Simulate a crash by discarding the participant without closing it."""
         if self._participant is not None:
             run_to_end(self._suite.crash, self._participant)
             alive = weakref.ref(self._participant)
@@ -152,7 +152,7 @@ def run_and_kill(importable: str, directory: Path, steps: list[Step]) -> None:
 
 
 def _main(importable: str, directory: str) -> None:
-    """The process of ``run_and_kill``. The steps are on stdin."""
+    """Run the steps from stdin and then kill this process. This is the child side of ``run_and_kill``."""
     module, _, attribute = importable.partition(":")
     make: Any = importlib.import_module(module)
     for name in attribute.split("."):

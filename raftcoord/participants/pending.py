@@ -1,4 +1,4 @@
-"""Work that a participant cannot finish while a database, a service or another program is in its way."""
+"""Tracks a participant's pending work while its store is unavailable or locked by another program."""
 
 from __future__ import annotations
 
@@ -21,10 +21,9 @@ _PAUSE_MS_MAX: Final = 800
 
 
 class PreparedCache:
-    """The prepared branches of a participant whose state is elsewhere, for times when that cannot be reached.
+    """A cache of prepared txids, used while the participant's external store is unreachable.
 
-    The worker keeps asking the nodes for the outcomes of these branches. A branch that is missing here is in
-    the next list.
+    The worker keeps querying the nodes for their outcomes. The next successful refresh adds any missing branch.
     """
 
     def __init__(self) -> None:
@@ -35,11 +34,11 @@ class PreparedCache:
         return txid in self._txids
 
     def add(self, txid: TxId) -> None:
-        """The participant has voted yes."""
+        """Add a branch that has voted yes."""
         self._txids.add(txid)
 
     def discard(self, txid: TxId) -> None:
-        """The branch has ended."""
+        """Remove a finished branch."""
         self._txids.discard(txid)
 
     def refresh(self, read: Callable[[], Collection[TxId]], trouble: Callable[[], str]) -> Collection[TxId]:
@@ -73,24 +72,24 @@ class BlockedPrepare(NamedTuple):
 
 
 class BlockedPrepares:
-    """Prepares that a lock of another program blocks. They are retried until their deadline, while other
-    requests continue.
+    """Prepare requests that are blocked by another program's lock.
 
-    Several threads can use it, as long as each request belongs to one thread.
+    They are retried until their deadline while other requests continue. Several threads can share an instance if each
+    request belongs to one thread.
     """
 
     def __init__(self) -> None:
-        self._blocked: dict[int, BlockedPrepare] = {}  # by id of the request
+        self._blocked: dict[int, BlockedPrepare] = {}  # keyed by id(request)
 
     def __contains__(self, request: Request) -> bool:
         return id(request) in self._blocked
 
     def pauses(self, request: Request) -> bool:
-        """Whether ``due`` will return ``request`` later."""
+        """Return whether ``request`` is waiting for its backoff to expire."""
         return request in self and self._blocked[id(request)].due_ms is not None
 
     def add(self, request: Prepare, error: DatabaseBusy, now_ms: int, last: BlockedPrepare | None) -> None:
-        """Retry ``request`` later. ``last``: what ``take`` returned for it."""
+        """Schedule a retry of ``request``. ``last`` is its previous attempt, as returned by ``take``."""
         attempt = last.attempt + 1 if last else 0
         pause_ms = backoff(attempt, _PAUSE_MS_MIN, _PAUSE_MS_MAX)
         due_ms = min(now_ms + pause_ms, request.deadline_ms - limits.LOCK_REFUSAL_MS)
@@ -98,16 +97,16 @@ class BlockedPrepares:
         self._blocked[id(request)] = BlockedPrepare(request, due_ms, attempt, error)
 
     def take(self, request: Prepare) -> BlockedPrepare | None:
-        """Remove ``request`` for its next attempt. Returns None if this is the first one."""
+        """Remove and return the record of ``request``'s previous attempt, or None if this is its first."""
         return self._blocked.pop(id(request), None)
 
     def due(self, now_ms: int) -> list[Prepare]:
-        """The requests whose pause is over. Each is returned once."""
+        """Return the requests whose backoff has expired. Each is returned only once."""
         due = [each for each in tuple(self._blocked.values()) if each.due_ms is not None and each.due_ms <= now_ms]
         for each in due:
             self._blocked[id(each.request)] = each._replace(due_ms=None)
         return [each.request for each in due]
 
     def next_ms(self) -> int | None:
-        """When the next request is due (Unix time, ms)."""
+        """Return the Unix time (ms) of the next retry, or None."""
         return min((each.due_ms for each in tuple(self._blocked.values()) if each.due_ms is not None), default=None)

@@ -1,4 +1,4 @@
-"""A participant's own database: its connections, and the rows that record its branches next to the author's tables.
+"""A participant's database connections, and the tables that record its branches next to the user's data.
 
     raftcoord_participants    a row per participant: its identity, its cluster, and the greatest txid that was deleted
     raftcoord_branches        a row per txid: prepared with its payload (stored.py), committed, or aborted
@@ -42,21 +42,20 @@ _TABLES: Final = (
 _DELETE_ROWS: Final = 1_000
 """Rows per DELETE."""
 _DELETES_MAX: Final = 30
-"""DELETEs in one call of ``forget``: enough for 1,000 transactions a second, because the worker calls
-every 30 seconds.
-"""
+"""Maximum DELETE statements per ``forget`` call. At one call per 30 s, this sustains 1,000 transactions a second."""
 
 _LOCK_WAIT_MS: Final = 250
-"""How long a statement waits for a lock of another program or instance (ms). It is short because other transactions
-wait behind it; the work is retried. MariaDB counts in whole seconds, and waits for one.
+"""Lock timeout in milliseconds. It is short because other transactions queue behind the statement, which is retried
+anyway. MariaDB supports only whole seconds, and waits for one.
 """
 
 PAUSES_S: Final = (0.0, 0.02, 0.1, 0.3)
-"""The pause before each attempt (s). A deadlock, a lock or a faster instance can make an attempt fail."""
+"""The delay before each attempt, in seconds. Attempts fail on deadlocks, locks, and races with other instances."""
 
 ANSWER_S: Final = 10.0
-"""How long the database has for one of raftcoord's own statements (s). Then the connection is replaced, which finds a
-new primary if the old one hangs. A COMMIT and the author's functions have other limits.
+"""Timeout for raftcoord's own statements, in seconds. COMMIT and user functions have separate limits.
+
+After a timeout the connection is replaced, which finds the new primary if the old one hangs.
 """
 
 _T = TypeVar("_T")
@@ -75,7 +74,7 @@ class CommitUnconfirmed(Exception):
 
 @contextmanager
 def answer_within(session: DriverSession, seconds: float | None) -> Iterator[None]:
-    """Give each statement inside this limit instead of the usual one. None: no limit."""
+    """Override the statement timeout for the duration of the block. None disables the timeout."""
     usual, session.answer_s = session.answer_s, seconds
     try:
         yield
@@ -84,13 +83,13 @@ def answer_within(session: DriverSession, seconds: float | None) -> Iterator[Non
 
 
 class ThreadSessions:
-    """The connections of participant ``name`` to the database at ``url``: one per thread, opened when it is needed.
+    """A participant's thread-local database connections, opened on demand.
 
-    A missing SQLite file is created. ``is_transient(session, error)`` returns whether a retry may succeed. Raises
-    ConfigError if the file cannot be created.
+    A missing SQLite file is created, or ConfigError is raised. ``is_transient(session, error)`` returns whether a retry
+    may succeed.
 
-    ``is_quick``: all work is short. Threads then use a SQLite file in turn, because its own lock can starve
-    one of them.
+    Pass ``is_quick`` if all transactions are short. A mutex then serializes access to a SQLite file, because SQLite's
+    own lock can starve a thread.
     """
 
     def __init__(
@@ -114,10 +113,7 @@ class ThreadSessions:
                 raise ConfigError(f"{why}; create the file's directory, or choose another file") from None
 
     def mine(self) -> DriverSession:
-        """This thread's connection.
-
-        Its commits are synced to disk. Raises StorageError if the database cannot be reached.
-        """
+        """Return this thread's connection, whose commits are synced to disk. Raises StorageError on failure."""
         session: DriverSession | None = getattr(self._local, "session", None)
         if session is not None and not session.is_closed():
             return session
@@ -138,9 +134,9 @@ class ThreadSessions:
         return session
 
     def retry(self, work: Callable[[DriverSession], _T], pauses_s: Sequence[float] = PAUSES_S) -> _T:
-        """Call ``work`` with this thread's connection, once after each pause, until an attempt succeeds.
+        """Call ``work`` with this thread's connection, making one attempt after each delay in ``pauses_s``.
 
-        Raises DatabaseBusy if none does, and any error that is not transient.
+        Returns the first successful result, or raises DatabaseBusy. An error that is not transient is raised at once.
         """
         last: Exception | None = None
         may_be_done = False
@@ -165,9 +161,9 @@ class ThreadSessions:
         raise busy from last
 
     def _drop(self, session: DriverSession) -> None:
-        """Close this thread's connection after an error or an interruption, which also ends its transaction.
+        """Close this thread's connection after an error or interruption, which rolls back its transaction.
 
-        A ROLLBACK is not enough: if a response was not read, the driver would take it for that of the next statement.
+        A ROLLBACK is not enough, because the driver would mistake an unread response for that of the next statement.
         """
         session.close()
         if session in self._open:
@@ -181,7 +177,7 @@ class ThreadSessions:
 
 
 class StateRecord(NamedTuple):
-    """The row of a participant. ``forgotten``: the greatest deleted txid in hex digits, or ""."""
+    """A row of raftcoord_participants. ``forgotten`` is the greatest deleted txid in hex, or ""."""
 
     identity: str
     cluster: str
@@ -189,14 +185,14 @@ class StateRecord(NamedTuple):
 
 
 class Records:
-    """The rows of the participant ``name``."""
+    """Reads and writes the rows that belong to participant ``name``."""
 
     def __init__(self, name: str) -> None:
         self._name = name
         self._mine = f"participant = '{name}'"
 
     def create(self, session: DriverSession) -> None:
-        """Create missing tables, and the row of a new participant. Existing tables need no right to create tables."""
+        """Create the tables and the participant's row if they are missing. Existing tables need no CREATE privilege."""
         try:
             known = self.own(session)
         except SqlError:
@@ -212,31 +208,31 @@ class Records:
                     raise
 
     def own(self, session: DriverSession) -> StateRecord | None:
-        """The participant's own row."""
+        """Return the participant's row in raftcoord_participants, or None."""
         sql = f"SELECT identity, cluster, forgotten FROM raftcoord_participants WHERE {self._mine}"
         rows = execute(session, sql, reads=True).rows
         return StateRecord(*rows[0]) if rows else None
 
     def join(self, session: DriverSession, cluster: str) -> None:
-        """Store the cluster's id unless there is one."""
+        """Store the cluster id, unless one is already stored."""
         execute(session, f"UPDATE raftcoord_participants SET cluster = '{cluster}' WHERE {self._mine} AND cluster = ''")
 
     def of_cluster(self, name: str) -> Records:
-        """The rows of this participant for the cluster ``name``."""
+        """Return this participant's Records for the cluster ``name``."""
         row = f"{self._name}@{name}"
         return Records(row if len(row) <= limits.NAME_LENGTH_MAX else f"@{sha256(row.encode()).hexdigest()[:31]}")
 
     def name_cluster(self, session: DriverSession, identity: str, cluster: str) -> None:
-        """Insert the row of ``of_cluster`` with the id of the cluster, unless there is one."""
+        """Insert this per-cluster row with the given cluster id, unless the row exists."""
         if self.own(session) is None:
             execute(
                 session, f"INSERT INTO raftcoord_participants VALUES ('{self._name}', '{identity}', '{cluster}', '')"
             )
 
     def name_of(self, session: DriverSession, identity: str, cluster: str) -> str:
-        """The name whose row of ``of_cluster`` has this id, the id if the row has only a hash of the name, or "".
+        """Return the stored name of the cluster with this id, or "". If only a hash is stored, return the id.
 
-        All rows of a participant have its identity.
+        The participant's rows are found by ``identity``, which they all share.
         """
         same = f"identity = '{identity}' AND cluster = '{cluster}' AND participant <> '{self._name}'"
         rows = execute(session, f"SELECT participant FROM raftcoord_participants WHERE {same}", reads=True).rows
@@ -268,16 +264,13 @@ class Records:
         execute(session, f"INSERT INTO raftcoord_branches VALUES ({values})")
 
     def store_result(self, session: DriverSession, txid: TxId, text: str) -> bool:
-        """Replace the text of a prepared branch. Returns False if the branch is not prepared any more."""
+        """Replace a prepared branch's stored payload and result. Returns False if it is no longer prepared."""
         # MariaDB does not count a row whose values stay the same, as when another instance has stored this result.
         change = f"UPDATE raftcoord_branches SET payload = '{text}', at_ms = at_ms + 1"
         return execute(session, f"{change} WHERE {self._mine} AND txid = '{txid}' AND state = 'prepared'").touched == 1
 
     def touch(self, session: DriverSession, txid: TxId, state: BranchState) -> bool:
-        """Write the row of a branch again, so that the commit waits for a standby.
-
-        Returns False if it has another state.
-        """
+        """Rewrite a branch's row, so that the commit waits for the standby. Returns False if it is not in ``state``."""
         which = f"{self._mine} AND txid = '{txid}' AND state = '{state.value}'"
         return execute(session, f"UPDATE raftcoord_branches SET at_ms = at_ms + 1 WHERE {which}").touched == 1
 
@@ -290,9 +283,9 @@ class Records:
         execute(session, f"{change} WHERE {self._mine} AND txid = '{txid}' AND state = 'aborted'")
 
     def end(self, session: DriverSession, txid: TxId, state: BranchState, now_ms: int, text: str | None = None) -> bool:
-        """End a prepared branch. Returns False if another instance has ended it.
+        """Move a prepared branch to its final ``state``. Returns False if another instance changed it first.
 
-        ``text``: end it only if ``find`` would return this text, which is the branch's payload and result.
+        If ``text`` is given, the stored payload and result must still equal it.
         """
         change = f"UPDATE raftcoord_branches SET state = '{state.value}', at_ms = {now_ms}, payload = ''"
         which = f"{self._mine} AND txid = '{txid}' AND state = 'prepared'"
@@ -301,14 +294,12 @@ class Records:
         return execute(session, f"{change} WHERE {which}").touched == 1
 
     def prepared(self, session: DriverSession) -> set[TxId]:
-        """The txids of all prepared branches."""
+        """Return the txids of all prepared branches."""
         sql = f"SELECT txid FROM raftcoord_branches WHERE {self._mine} AND state = 'prepared'"
         return {TxId.parse(txid) for (txid,) in execute(session, sql, reads=True).rows}
 
     def count_prepared(self, session: DriverSession, identity: str) -> dict[str, int]:
-        """The number of prepared branches by the id of their cluster, in all rows of the participant with
-        this identity.
-        """
+        """Count the prepared branches per cluster id, for the participant with this ``identity``."""
         sql = (
             "SELECT p.cluster, count(*) FROM raftcoord_participants p JOIN raftcoord_branches b "
             f"ON b.participant = p.participant AND b.state = 'prepared' WHERE p.identity = '{identity}' "

@@ -53,7 +53,7 @@ _AMOUNT: Final = re.compile(r"-?[0-9]{1,19}", re.ASCII)
 _SEVERAL_ACCOUNTS: Final = re.compile(r"=\s*-?[0-9]+\s*[,; ]")
 _RESTART_S: Final = 1.0
 _STOP_S: Final = 10.0
-"""How long a stopping process waits for the running requests of a participant's thread."""
+"""Seconds to wait at exit for a participant thread's running requests."""
 
 
 class _Cluster(NamedTuple):

@@ -51,7 +51,7 @@ from raftcoord.participants.operations import AccountOperation, PayloadRefused
 from raftcoord.types import Payload, TxId, Verdict, Vote, checked_cluster_id, first_txid_of
 
 FORGET_MIN: Final = 64
-"""Expired txids that a batch of a participant deletes in addition to its own size, which limits the work."""
+"""Each batch deletes at most this many expired txids, plus one per request."""
 
 
 __all__ = ["SqliteParticipant"]
@@ -100,11 +100,11 @@ class SqliteParticipant(SeveralClusters):
         self._lock_wait_ms = lock_wait_ms
         self._lock_waiters_max = lock_waiters_max
         self._suffix = b""
-        """The end of the keys of the cluster that is in use (``_use``)."""
+        """The suffix of the selected cluster's branch keys; see ``_use``."""
         self._failure: RaftcoordError | None = None
         self._changes = Changes()
-        self._replies: list[tuple[Request, Reply]] = []  # of the current batch
-        self._late: list[tuple[Request, Reply]] = []  # of earlier batches, for the next call of run
+        self._replies: list[tuple[Request, Reply]] = []  # replies from the current batch
+        self._late: list[tuple[Request, Reply]] = []  # replies from earlier batches, for the next call of run
         self._waiting: dict[TxId, _Waiting] = {}
         try:
             self._load()
@@ -225,10 +225,7 @@ class SqliteParticipant(SeveralClusters):
 
     @contextmanager
     def _ends_if_broken(self) -> Iterator[None]:
-        """The worker calls ``join`` again after a StorageError.
-
-        Raise another error if the file must be opened again.
-        """
+        """Convert a fatal write error to ParticipantFailed, because the worker would retry after a StorageError."""
         try:
             yield
         except WriteRefused:
@@ -302,7 +299,7 @@ class SqliteParticipant(SeveralClusters):
         replies = self.run([request])
         own = [reply for other, reply in replies if other is request]
         self._late = [(other, reply) for other, reply in replies if other is not request]
-        if not own:  # it waits for a lock, but this call cannot wait
+        if not own:  # the request is blocked on a lock, but this call cannot wait
             key = self._key(request.txid)
             vote = votes.busy(f"{self._locked_reason(key)}: try again later")
             others = self._waiting[key].requests
@@ -415,7 +412,7 @@ class SqliteParticipant(SeveralClusters):
         self._release(txid)
 
     def _release(self, txid: TxId) -> None:
-        """Release the locks of ``txid``, and vote on the transactions that get their locks by this."""
+        """Release the locks of ``txid``, and vote on the transactions that this unblocks."""
         self._waiting.pop(txid, None)
         granted = deque(self._locks.release(txid))
         while granted:
@@ -426,7 +423,7 @@ class SqliteParticipant(SeveralClusters):
 
     def _give_up(self, now_ms: int) -> None:
         for txid in [txid for txid, waiting in self._waiting.items() if waiting.until_ms <= now_ms]:
-            if (waiting := self._waiting.get(txid)) is None:  # it got its locks from one that has just given up
+            if (waiting := self._waiting.get(txid)) is None:  # unblocked by an earlier timeout in this loop
                 continue
             vote = votes.busy(f"{self._locked_reason(txid)}: try again later")
             for request in waiting.requests:
@@ -461,7 +458,7 @@ class SqliteParticipant(SeveralClusters):
             self._changes.meta["forgotten"] = self._forgotten
 
     def _undo_batch(self, error: WriteRefused) -> None:
-        """Go back to the state in the file, and reply with ``error`` to the whole batch and to all waiting requests."""
+        """Reload the state from the file, and fail the whole batch and all waiting requests with ``error``."""
         answered = [request for request, _ in self._replies]
         answered += [request for waiting in self._waiting.values() for request in waiting.requests]
         self._replies = [(request, error) for request in answered]

@@ -48,7 +48,7 @@ class _BegunSince(Exception):
 
 
 class _Step(DatabaseBacked):
-    """The common part of both steps."""
+    """The base class of DatabaseStep and RemoteStep."""
 
     _functions = _FUNCTIONS
     _always_passes_result = True
@@ -117,7 +117,7 @@ class RemoteStep(_Step):
 
     def __init__(self, name: str, url: str, *, retention_ms: int = limits.PARTICIPANT_RETENTION_MS) -> None:
         self._unstored_results: dict[tuple[str, TxId], Any] = {}
-        """The results of ``do`` that are not in the database, by cluster and txid. ``undo`` still needs them."""
+        """Results of ``do`` that are not yet stored, keyed by cluster and txid. ``undo`` still needs them."""
         super().__init__(name, url, retention_ms=retention_ms)
 
     @abc.abstractmethod
@@ -162,7 +162,7 @@ class RemoteStep(_Step):
         try:
             returned = self._call(None, request, key, self._stored_arguments(request, begun)[0])
             self._unstored_results[place] = returned
-            done = self._with_result(begun, returned, in_list=True)  # the list tells None from no result
+            done = self._with_result(begun, returned, in_list=True)  # the list distinguishes None from no result
         except VoteNo as refused:
             if not self._end_if_unchanged(txid, begun.text) and self._find_branch(txid)[0] is BranchState.PREPARED:
                 raise ParticipantFailed(
@@ -211,7 +211,7 @@ class RemoteStep(_Step):
         return found
 
     def _attempt(self, request: Prepare) -> Reply:
-        """Do not start a step whose request waited here until after its deadline."""
+        """Serve one prepare, unless its deadline passed while it was queued."""
         if request.deadline_ms <= wall_ms():
             return self._late(request.txid)
         self._current_call.deadline_ms = request.deadline_ms
@@ -221,7 +221,7 @@ class RemoteStep(_Step):
             self._current_call.deadline_ms = None
 
     def _late(self, txid: TxId) -> Reply:
-        """Vote no only if ``do`` was not called for an earlier request: a branch that votes no gets no abort."""
+        """Reply to an expired prepare. Vote no only if the step never started, because no abort follows a no vote."""
         try:
             is_begun = self._find_branch(txid)[0] is BranchState.PREPARED
         except RaftcoordError as error:
@@ -229,7 +229,7 @@ class RemoteStep(_Step):
         return ParticipantFailed(f"{LATE}, but the step was started earlier") if is_begun else votes.late()
 
     def _key(self, txid: TxId) -> TxId:
-        """The txid that the service gets as the idempotency key."""
+        """Return the txid that the service gets as the idempotency key."""
         if not self._current_call.cluster:
             return txid
         return TxId.new(txid.ms, sha256(txid + bytes.fromhex(self._own().cluster)).digest()[:10])
@@ -247,7 +247,7 @@ class RemoteStep(_Step):
         return self._sessions.retry(work)
 
     def _end_if_unchanged(self, txid: TxId, text: str) -> bool:
-        """Record the abort, unless the record is not ``text`` any more. Returns whether it was recorded."""
+        """Record the abort if the stored branch still equals ``text``, and return whether it was recorded."""
         is_ended = self._write_record(
             lambda session: self._records.end(session, txid, BranchState.ABORTED, wall_ms(), text)
         )
@@ -256,10 +256,10 @@ class RemoteStep(_Step):
         return is_ended
 
     def _perform(self, session: DriverSession, request: Prepare, payload: Any) -> None:
-        """Only the record is written in this transaction; ``prepare`` calls ``do`` afterwards."""
+        """Do nothing. This transaction only records the branch, and ``prepare`` calls ``do`` afterwards."""
 
     def _finish(self, session: DriverSession, request: Commit | Abort, stored: StoredBranch) -> None:
-        """A commit needs no work. An abort calls ``undo`` outside this transaction."""
+        """Do nothing for a commit. For an abort, raise so that ``abort`` calls ``undo`` outside this transaction."""
         if isinstance(request, Abort):
             raise _BegunSince
 

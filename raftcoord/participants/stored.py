@@ -1,4 +1,4 @@
-"""The payload and the result of a prepared branch, stored so that the second phase gets what the first phase had.
+"""Serializes a prepared branch's payload and result, so that the second phase sees the same values as the first.
 
 The text in raftcoord_branches has up to four parts, separated by colons. Each is MessagePack in hex digits, or empty:
 
@@ -27,7 +27,7 @@ _SEPARATOR: Final = ":"
 
 
 class StoredBranch(NamedTuple):
-    """The four parts of a branch's text."""
+    """A branch's serialized payload and result; see the module docstring for the fields."""
 
     sent: str
     result: str = ""
@@ -36,42 +36,42 @@ class StoredBranch(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """The parts of ``text``."""
+        """Split the stored ``text`` into its fields."""
         return cls(*text.split(_SEPARATOR))
 
     @property
     def text(self) -> str:
-        """The text for the database."""
+        """The serialized form that is stored in the database."""
         return _SEPARATOR.join(self).rstrip(_SEPARATOR)
 
     @classmethod
     def of(cls, payload: Payload) -> Self:
-        """A new branch with this payload."""
+        """Return a new branch with this payload."""
         return cls(_encode(payload))
 
     def with_typed_payload(self, payload: object) -> Self:
-        """The branch with a snapshot of ``payload``."""
+        """Return a copy that includes a snapshot of the typed ``payload``."""
         return self._replace(typed_payload=_encode(Snapshots(is_payload=True).of(payload)))
 
     def with_result(self, returned: object, result: Payload) -> Self:
-        """The branch with what the function ``returned``, and its plain form ``result``. Raises LocalProtocolError."""
+        """Return a copy with the ``returned`` value and its plain form ``result``. Raises LocalProtocolError."""
         typed = "" if _is_plain(returned) else _encode(Snapshots(is_payload=False).of(returned))
         return self._replace(result=_encode(result), typed_result=typed)
 
     def has_payload(self, payload: Payload) -> bool:
-        """Whether the client sent this payload, in any order of keys."""
+        """Return whether ``payload`` equals the payload that the client sent, ignoring key order."""
         return digest_of(self.sent_payload()) == digest_of(payload)
 
     def sent_payload(self) -> Payload:
-        """A new copy of the payload as the client sent it."""
+        """Return a new copy of the payload as the client sent it."""
         return _decode(self.sent)
 
     def plain_result(self) -> Payload:
-        """The result for the client, or None."""
+        """Return the result for the client, or None."""
         return _decode(self.result) if self.result else None
 
     def payload(self, kind: type | None, read: Callable[[Payload], Any]) -> Any:
-        """A new copy of what the first phase got. ``read`` converts a sent payload to ``kind``. Raises DoesNotFit."""
+        """Restore the first phase's payload. ``read`` converts a raw payload to ``kind``. Raises DoesNotFit."""
         validated = cache(lambda: read(self.sent_payload()))
         if kind is None or not self.typed_payload:
             return validated()
@@ -81,7 +81,7 @@ class StoredBranch(NamedTuple):
         return validated()
 
     def returned(self) -> Any:
-        """A new copy of what the first phase returned. Raises DoesNotFit."""
+        """Return a copy of the first phase's return value. Raises DoesNotFit."""
         return Restorer().value(_decode(self.typed_result), None) if self.typed_result else self.plain_result()
 
 
@@ -94,7 +94,7 @@ def _decode(text: str) -> Payload:
 
 
 def _is_plain(value: Any) -> bool:
-    """Whether MessagePack restores ``value`` with the same types."""
+    """Return whether MessagePack restores ``value`` with the same types."""
     if type(value) is dict:
         return all(type(key) is str and _is_plain(each) for key, each in value.items())
     return all(map(_is_plain, value)) if type(value) is list else type(value) in EXACT_LEAVES

@@ -1,8 +1,8 @@
-"""Typed payloads: the payload that a client sent, converted to the class that the participant's author chose.
+"""Converts a client's payload to the participant's payload class.
 
-A wrong payload gets a no that names the field and the expected type. Values are not converted: "7" is not accepted
-for 7. Only types that the wire lacks, such as Decimal, are read from the form that api/plain.py gives them. A class
-with a type that no payload can have is refused when the participant is created.
+An invalid payload gets a no vote that names the field and the expected type. Values are not coerced: "7" is not
+accepted for 7. Only types that the wire format lacks, such as Decimal, are parsed from their encoding in api/plain.py.
+A class with an unsupported field type is refused when the participant is created.
 """
 
 from __future__ import annotations
@@ -50,19 +50,19 @@ _NOT_ON_THE_WIRE: Final = frozenset(
     {"is_instance_of", "dataclass_exact_type"}
     | {f"{name}_type" for name in ("datetime", "date", "time", "time_delta", "tuple", "set", "frozen_set")}
 )
-"""The errors with which a strict pydantic model demands a type that the wire lacks."""
+"""The error types that a strict pydantic model reports for types that the wire format lacks."""
 
 Reader = Callable[[Payload, str], Any]
-"""Converts a value; the text says where it is in the payload."""
+"""A function that converts a value. Its second argument is the value's path in the payload, for error messages."""
 
 
 def reader_of(kind: type) -> Callable[[Payload], Any]:
-    """A function that converts a payload to ``kind``, or raises VoteNo.
+    """Return a function that converts a payload to ``kind`` or raises VoteNo.
 
-    ``kind``: a dataclass, a pydantic model or a msgspec Struct. pydantic and msgspec do their own conversion. The
+    ``kind`` is a dataclass, a pydantic model or a msgspec Struct. pydantic and msgspec do their own conversion. The
     fields of a dataclass can be str, int, float, bool, bytes, Decimal, UUID, datetime, date, time, enums, list[...],
-    tuple[...], dict[str, ...], Literal[...], other dataclasses, models and Structs, and unions of these, such as
-    ``str | None``. Raises LocalProtocolError for anything else.
+    tuple[...], dict[str, ...], Literal[...], other dataclasses, models and Structs, and unions of these, such as ``str
+    | None``. Raises LocalProtocolError for anything else.
     """
     if is_struct(kind):
         return _struct(kind)
@@ -128,10 +128,7 @@ def _check_strict(kind: type, is_strict: bool, what: str) -> None:
 
 
 def _reader(kind: Any, where: str, known: dict[type, Reader]) -> Reader:
-    """The reader for an annotation.
-
-    ``known``: the readers of the dataclasses around it, which can refer to themselves.
-    """
+    """Build the reader for a type annotation. ``known`` caches dataclass readers, which allows recursive types."""
     origin, arguments = typing.get_origin(kind), typing.get_args(kind)
     if kind in _PLAIN:
         return _plain(*_PLAIN[kind])
@@ -290,7 +287,7 @@ def _dataclass(kind: type, known: dict[type, Reader]) -> Reader:
         except (ValueError, TypeError) as error:  # raised by its __post_init__
             raise VoteNo(str(error) or f"{where or 'the payload'} is refused by {kind.__name__}") from None
 
-    known[kind] = read  # before its fields are read, because they can have the same type
+    known[kind] = read  # registered before the field readers are built, because the type may be recursive
     readers |= {field.name: _reader(hints[field.name], f"{kind.__name__}.{field.name}", known) for field in fields}
     return read
 

@@ -67,7 +67,7 @@ from raftcoord.tls.principals import Role
 from raftcoord.types import State, TxId, TxnStatus, Verdict, Vote, VoteKind, checked_cluster_id, checked_name
 
 WORKER_BATCH_MAX: Final = 512
-"""Requests in one batch of a worker. It limits how long the last one waits for the first."""
+"""Maximum number of requests per batch. It bounds the latency that batching adds."""
 
 
 __all__ = ["Worker"]
@@ -75,34 +75,34 @@ __all__ = ["Worker"]
 _log = logging.getLogger("raftcoord.participants")
 
 GRACE_S: Final = 2.0
-"""How long after its deadline a branch is resolved (s). The outcome needs some time to arrive."""
+"""Seconds after its deadline at which a branch is resolved. This gives the outcome time to arrive."""
 
 ORPHANED_GRACE_S: Final = 0.1
-"""The same after the coordinator's connection has ended (s). No other node continues to collect the votes."""
+"""Seconds before a branch is resolved once its coordinator disconnects. No other node collects the votes."""
 
 RESTORED_GRACE_S: Final = 5.0
-"""How long after a restart a prepared branch is resolved (s). Its deadline is not stored."""
+"""Seconds before a prepared branch is resolved after a restart. Its original deadline is not stored."""
 
 SWEEP_S: Final = 30.0
-"""How often the worker compares its list with ``prepared()`` (s). Another instance may have left branches."""
+"""Seconds between calls of ``prepared()``, which find branches that another instance has left behind."""
 
 TROUBLED_SWEEP_S: Final = 5.0
-"""The same while the participant's state cannot be used (s), to detect when it can be used again."""
+"""The sweep interval during a store outage, in seconds. It is shorter, so that recovery is detected soon."""
 
 RESTART_AFTER_S: Final = 30.0
-"""How long an outage lasts before a custom participant is created again (s). Older ones may never reconnect."""
+"""Seconds of outage after which a custom participant is recreated. Older participants may never reconnect."""
 
 UNCONNECTED_S: Final = 5.0
-"""How long a participant has no connection before it logs a warning (s). An election takes less."""
+"""Seconds without any node connection before a warning is logged. An election takes less time."""
 
 UNCONNECTED_AGAIN_S: Final = 60.0
-"""How often the warning is repeated (s)."""
+"""Seconds between repeated warnings that no node is connected."""
 
 RESOLVE_TIMEOUT_MS: Final = 3_000
-"""How long a node has to resolve a transaction (ms)."""
+"""Timeout for a resolve request, in milliseconds."""
 
 _HEAD_START_S: Final = 0.5
-"""How long configured addresses have to show which members they lead to, before reported ones are dialed (s)."""
+"""Seconds to wait before dialing discovered members, so that the configured addresses can be identified first."""
 
 _DUE_S_MAX: Final = 1.0
 _START_RETRY_S: Final = 1.0
@@ -179,7 +179,7 @@ class Worker:
         """The outage that the participant's last call reported, or ""."""
         self._new_links: list[tuple[WorkerLink, Connection, str, str]] = []
         self._queue: deque[IncomingRequest] = deque()
-        self._running: dict[int, IncomingRequest] = {}  # by id(request); the requests are kept here
+        self._running: dict[int, IncomingRequest] = {}  # keyed by id(request), which the value keeps alive
         self._doubts = InDoubtBranches(env.rng)
         self.tally = BranchTally(self._label, self._doubts.txids, env.wall_ms)
         self.tally.nodes = lambda: sum(link.conn is not None for link in self._links)
@@ -191,7 +191,7 @@ class Worker:
         self._stopping = False
         self._wake = asyncio.Event()
         self._timers: dict[str, tuple[asyncio.TimerHandle, float]] = {}
-        """The timers and their times. uvloop's handles may not have the time."""
+        """Each named timer's handle and deadline. uvloop's handles may not expose the deadline."""
 
     def _new_link(self, endpoint: NodeAddress) -> WorkerLink:
         tls = None if self._keyring is None else self._keyring.dialer()
@@ -326,7 +326,10 @@ class Worker:
         return True
 
     async def _check_identity(self, executor: Executor) -> None:
-        """The nodes refuse a participant that started with an empty store. Restart it when the store is restored."""
+        """Raise RestartNeeded if the store's identity changes before any node has admitted the participant.
+
+        The nodes refuse a participant that started with an empty store, so it must restart once the store is restored.
+        """
         if self._cluster or "identity" in self._timers or not (self._can_restart and self._ends_if_refused):
             return
         loop = asyncio.get_running_loop()
@@ -378,8 +381,8 @@ class Worker:
                 conn.close(f"the participant cannot use its state now: {error}")
             else:
                 if link.said_cluster not in ("", cluster):
-                    # The hello named the cluster that the state belonged to until now, so the node sends no
-                    # requests here.
+                    # The hello named the participant's previous cluster, so the node sends no requests on this
+                    # connection.
                     conn.close("the participant has joined this cluster and is reconnecting")
                     continue
                 link.admit(conn)
@@ -388,7 +391,7 @@ class Worker:
                     self._send_queries()
 
     def _check_cluster_name(self, cluster_name: str) -> None:
-        """Check the name first, because ``join`` ties the state to a cluster permanently."""
+        """Raise WrongCluster if the name differs. This must precede ``join``, which binds the state permanently."""
         if self._cluster_name and cluster_name != self._cluster_name:
             raise WrongCluster(
                 f"participant {self._name} is configured for cluster {self._cluster_name!r}, but the node that it "
@@ -458,20 +461,20 @@ class Worker:
         self._wake.set()
 
     def _track(self, request: Request, reply: Reply, conn: Connection | None, is_call: bool) -> None:
-        """Update the branches in doubt and the metrics after a reply of the participant."""
+        """Update the in-doubt branches and the metrics after a reply from the participant."""
         txid, tally = request.txid, self.tally
         if isinstance(reply, Vote):
             tally.votes[reply.kind] += 1
         if isinstance(reply, StoreUnavailable | StorageError) and not isinstance(reply, DatabaseBusy):
             self._store_error = describe(reply)
-        elif reply is None or (isinstance(reply, Vote) and reply.kind is VoteKind.YES):  # a no needs no store
+        elif reply is None or (isinstance(reply, Vote) and reply.kind is VoteKind.YES):  # a no vote may skip the store
             self._store_error = ""
         match request, reply:
             case Prepare(), Vote(VoteKind.NO | VoteKind.READ_ONLY):
                 pass
             case Prepare(), _:
                 left_ms = request.deadline_ms - self._env.wall_ms()
-                # Limited, because the clock may have been set.
+                # Clamped, because the wall clock may have been changed.
                 left_s = min(max(left_ms, 0), limits.TIMEOUT_MS_MAX) / 1000 + GRACE_S
                 if conn is not None and conn.closed and not is_call:
                     left_s = ORPHANED_GRACE_S
@@ -503,7 +506,7 @@ class Worker:
                 self._doubts.retry(txid, asyncio.get_running_loop().time())
 
     def _report_postponed(self, txid: TxId, why: str) -> None:
-        """Tell a node that an outcome could not be carried out, so that the cluster's status shows it."""
+        """Report to a node that an outcome could not be applied, so that the cluster's status shows it."""
         node = next((link.conn for link in self._links if link.conn is not None), None)
         if node is not None:
             request = PostponedOutcome(txid, self._name, why[: limits.REASON_LENGTH_MAX] or "no reason was given")
@@ -519,7 +522,10 @@ class Worker:
         return trouble or self._store_error
 
     def _report_outage_or_raise(self, error: Exception) -> None:
-        """Once the participant has started, only a ConfigError stops it. Before that, a bug does too."""
+        """Report ``error`` as a store outage, or raise it if it is fatal.
+
+        A ConfigError is always fatal. Before the participant has joined a cluster, so is any error but an outage.
+        """
         can_wait = self._cluster or isinstance(error, StorageError) or is_outage(error)
         if isinstance(error, ConfigError) or not (can_wait or self._participant.state_trouble()):
             raise error
@@ -558,7 +564,7 @@ class Worker:
             self._set_timer("report", now + _REPORT_S, self._report)
 
     def _send_to_all(self, operation: Operation[R, None], request: R) -> None:
-        """Failures are ignored, because only operators need these requests."""
+        """Send a request to every connected node. Failures are ignored, because it is only informational."""
         for link in self._links:
             if link.conn is not None:
                 with suppress(Overloaded):
@@ -567,7 +573,7 @@ class Worker:
     # -- branches in doubt ----------------------------------------------------------------------------------------
 
     async def _sweep(self, executor: Executor) -> None:
-        """Compare the branches in doubt with those that the participant has prepared."""
+        """Reconcile the tracked in-doubt branches with the participant's prepared branches."""
         self._sweep_due = False
         loop = asyncio.get_running_loop()
         before = self._doubts.txids()  # the list may lack a branch that is prepared while it is read
@@ -582,7 +588,7 @@ class Worker:
         self._store_error, now = "", loop.time()
         for txid in sorted(before - prepared):
             self._doubts.drop(txid)
-        # A step is listed while its call is still running. Its reply says how long to wait for the outcome.
+        # Skip steps that are listed while their call is still running. Their deadline is set when they reply.
         running = {each.request.txid for each in self._running.values() if isinstance(each.request, Prepare)}
         for txid in sorted(prepared - running):
             self._doubts.add(txid, now + RESTORED_GRACE_S, now)
@@ -591,7 +597,7 @@ class Worker:
         self._plan_queries()
 
     def _sweep_in_background(self, executor: Executor) -> None:
-        """Start a sweep if one is due and none is running. Raises the error of the last one."""
+        """Start a sweep if one is due and none is running. If the previous sweep failed, raise its error."""
         if self._sweeping is not None and self._sweeping.done():
             self._sweeping.result()
             self._sweeping = None
@@ -638,11 +644,11 @@ class Worker:
         conn.call(operation.methods[Role.PARTICIPANT], operation.encode(request), on_reply)
 
     def _handle_status(self, txid: TxId, status: TxnStatus | None) -> None:
-        """Carry out the outcome if there is one, else ask again later."""
+        """Apply the outcome if the transaction is decided, and otherwise schedule another query."""
         if txid not in self._doubts:
             return
         state = None if status is None else status.state
-        if is_left := status is not None and state is State.FORGOTTEN:  # a person must record the outcome
+        if is_left := status is not None and state is State.FORGOTTEN:  # an operator must record the outcome
             self._doubts.failed(txid, status.reason, asyncio.get_running_loop().time())
             self._log_postponed.warning(
                 "participant %s: transaction %s stays prepared: %s", self._label, str(txid), status.reason
@@ -657,7 +663,7 @@ class Worker:
             self._plan_queries()
 
     def _set_timer(self, name: str, at: float, action: Any) -> None:
-        """Call ``action`` at ``at``. Of several calls with the same name, only the earliest takes effect."""
+        """Schedule ``action`` for the time ``at``, unless the timer ``name`` is already due by then."""
         if name in self._timers:
             pending, due = self._timers[name]
             if not pending.cancelled() and due <= at:

@@ -1,1 +1,1 @@
-"""Processes of raftcoord on this machine: one, a whole local cluster, and how far a start has come."""
+"""Starts, stops and supervises raftcoord's processes on this machine."""

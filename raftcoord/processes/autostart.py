@@ -1,11 +1,12 @@
-"""The single-node cluster of ``Client.local``, which the first program that needs it starts.
+"""Starts the single-node cluster behind ``Client.local`` on demand.
 
-Its directory has a cluster.yaml, and the data and logs of the node and the resolver. Each program locks the directory,
-starts the processes that do not run, and releases the lock, so there is only one node however many programs start at
-the same time. The processes are those of ``raftcoord up -d``: every command works with them, and they continue after
-the program. If one dies, supervisor.py restarts it.
+The cluster's directory holds cluster.yaml, and the node's and resolver's data and logs. Each program locks the
+directory while it starts any missing processes, so concurrent programs start only one node. The processes are the same
+as with ``raftcoord up -d``: every command works with them, and they outlive the program. If one dies, supervisor.py
+restarts it.
 
-In a cluster.yaml that was edited by hand, programs only add their resources, and ``raftcoord node add --here`` a node.
+Manual edits to cluster.yaml are preserved. Programs only add their resources, and ``raftcoord node add --here`` adds a
+node.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ from raftcoord.types import Branch
 
 FILE: Final = "cluster.yaml"
 _LIST: Final = r"^{}:.*?(?=(?:^(?:#[^\n]*)?\n)*(?:^[^\s#-]|\Z))"
-"""Matches up to the next key and the comments before it.
+"""A pattern template for a top-level YAML list. A match ends before the next key and that key's comments.
 
 The items may start in the first column, with comments between them.
 """
@@ -42,14 +43,14 @@ _NODES: Final = re.compile(_LIST.format("nodes"), re.M | re.S)
 _ITEM: Final = re.compile(r"(?:[ ]*(?:#[^\n]*)?\n)*([ ]*)- ")
 
 _held: Final[set[int]] = set()
-"""The descriptors of the directories that this process locks."""
+"""File descriptors of the directories that this process has locked."""
 
 
 def ensure_running(directory: str | Path, resources: Mapping[str, str]) -> Config:
-    """Start the cluster in ``directory``, if it does not run. ``resources``: the URLs of databases, by name.
+    """Start the cluster in ``directory`` unless it is running. ``resources`` maps names to database URLs.
 
-    Raises ConfigError if the directory cannot be used or a known name has another database, and RaftcoordError with the
-    message of the node if it does not start.
+    Raises ConfigError if the directory is unusable, or if a resource name already refers to a different database.
+    Raises RaftcoordError with the node's message if the node fails to start.
     """
     where = Path(directory).absolute()
     if where.exists() and not where.is_dir():
@@ -81,15 +82,15 @@ def _unusable(directory: Path, why: str) -> ConfigError:
 
 
 def not_stored(config: Config, urls: Mapping[str, str]) -> dict[str, str]:
-    """Those of a program's ``urls`` that differ from cluster.yaml."""
+    """Return the entries of ``urls`` that are missing from cluster.yaml or differ from it."""
     known = {str(each.name): each for each in config.resources}
     return {name: url for name, url in urls.items() if not _leads_to(known.get(name), url)}
 
 
 def offer_login(directory: Path, urls: Mapping[str, str]) -> Config:
-    """Give ``urls`` and this process's environment to a running resolver, if the databases accept them."""
+    """Switch a running resolver to ``urls`` and this process's environment, if these credentials can log in."""
     with locked_directory(directory):
-        Config.load(directory)  # raises if the file was deleted, which must not create a new one
+        Config.load(directory)  # raises if cluster.yaml was deleted, so that it is not recreated
         cluster = LocalCluster(_write_config(directory, urls, logins.can_log_in))
         if cluster.resolver.pid is not None and not cluster.resolver.was_stopped:
             cluster.start_resolver()
@@ -97,10 +98,9 @@ def offer_login(directory: Path, urls: Mapping[str, str]) -> Config:
 
 
 def start_another_node(config: Config, name: str) -> Config:
-    """Write the new node ``name`` into cluster.yaml, with free ports of this machine, and start it. It is not
-    a member yet.
+    """Add node ``name`` to cluster.yaml with free local ports, and start it. It does not become a member yet.
 
-    Raises ConfigError, and leaves the file as it was, if that is not possible.
+    On failure, ConfigError is raised and the file is left unchanged.
     """
     path = config.path
     assert path is not None
@@ -132,9 +132,9 @@ def start_another_node(config: Config, name: str) -> Config:
 
 @contextmanager
 def locked_directory(directory: Path, *, wait: bool = True) -> Iterator[bool]:
-    """Lock the directory against other programs that start processes.
+    """Lock the directory, so that only one program at a time starts processes.
 
-    Without ``wait``, yields False if one has the lock.
+    Yields whether the lock was acquired, which can be False only if ``wait`` is false.
     """
     descriptor = os.open(directory, os.O_RDONLY | os.O_CLOEXEC)
     try:
@@ -153,7 +153,7 @@ def locked_directory(directory: Path, *, wait: bool = True) -> Iterator[bool]:
 
 
 def _close_inherited() -> None:
-    """A forked child must not keep the lock if its parent is killed."""
+    """Close the lock descriptors in a forked child, which would otherwise keep the lock if its parent is killed."""
     while _held:
         os.close(_held.pop())
 
@@ -164,7 +164,7 @@ os.register_at_fork(after_in_child=_close_inherited)
 def _write_config(
     directory: Path, resources: Mapping[str, str], works: Callable[[ResourceConfig], bool] = lambda _: True
 ) -> Config:
-    """The cluster.yaml in ``directory``, after adding ``resources``. A URL replaces another only if it ``works``."""
+    """Add ``resources`` to cluster.yaml and return the result. An existing URL is replaced only if ``works`` passes."""
     path = directory / FILE
     if not path.exists():
         check_no_leftovers(path)
@@ -185,16 +185,16 @@ def _write_config(
         lines = [f"  - {{name: {_quoted(name)}, url: {_quoted(url)}}}\n" for name, url in written.items()]
         text = _RESOURCES.sub("", path.read_text(encoding="utf-8").rstrip("\n") + "\n").rstrip("\n")
         text = f"{text}\nresources:\n{''.join(lines)}"
-        Config.parse(text, path)  # before it is written
+        Config.parse(text, path)  # validate before writing
         permissions.replace_file(path, text)  # it may contain passwords
         config = Config.load(path)
     return config
 
 
 def _check_options(resource: ResourceConfig) -> None:
-    """Report the options of the URL to the program.
+    """Validate the URL's options here, so that the application sees any error.
 
-    The resolver would only log them, and could not finish its branches.
+    The resolver would only log the error, and would be unable to finish branches.
     """
     url = resource.url()
     if resource.database().synchronous_driver() is not None:
@@ -205,8 +205,9 @@ def _check_options(resource: ResourceConfig) -> None:
 
 
 def _leads_to(known: ResourceConfig | None, url: str) -> bool:
-    """Whether cluster.yaml has this URL. Its password may be in an environment variable, which must not be replaced by
-    the password.
+    """Return whether ``known`` expands to ``url``.
+
+    Comparing the expanded URL prevents a variable in cluster.yaml from being replaced with the literal password.
     """
     try:
         return known is not None and known.url() == url
@@ -215,7 +216,7 @@ def _leads_to(known: ResourceConfig | None, url: str) -> bool:
 
 
 def _check_same_database(known: ResourceConfig, given: ResourceConfig, path: Path) -> None:
-    """Raise ConfigError unless both lead to one database. The login and the options of the connection may differ."""
+    """Raise ConfigError unless both URLs refer to the same database. Their logins and options may differ."""
     # The comparison does not need the login, whose variables may not be set in this program.
     login = dict.fromkeys(strict_yaml.variables(known.written.rpartition("@")[0]), "unset")
     environ = login | {name: value for name, value in os.environ.items() if value}

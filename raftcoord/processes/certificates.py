@@ -1,4 +1,4 @@
-"""Issues the certificates that the cluster of one cluster.yaml needs on this machine.
+"""Issues the certificates that a cluster needs on this machine.
 
 Only certificates that are missing or expire soon are issued. A cluster.yaml without ``tls:`` gets that line, and no
 other change.
@@ -43,7 +43,7 @@ def check_installed() -> None:
 
 
 def authority_of(config: Config, *, may_found: bool = False) -> Authority:
-    """The certificate authority of the cluster. ``may_found``: create it if it does not exist. Raises ConfigError."""
+    """Load the cluster's certificate authority, creating a missing one if ``may_found`` is true. Raises ConfigError."""
     authorities = _authorities()
     directory = _directory(config)
     if is_authority_elsewhere(config):
@@ -57,7 +57,7 @@ def authority_of(config: Config, *, may_found: bool = False) -> Authority:
 
 
 def is_authority_elsewhere(config: Config) -> bool:
-    """Whether the cluster has an authority whose key is not in this directory."""
+    """Return whether the cluster has an authority whose key is not in this directory."""
     directory = _directory(config)
     has_one = is_grown(config) or any(directory.glob(f"{Role.NODE.value}.*.pem"))
     return has_one and not (directory / issued.AUTHORITY).exists()
@@ -101,7 +101,7 @@ def prepare_resolvers(config: Config) -> None:
 
 
 def check_own_authority(config: Config) -> None:
-    """Before a cluster gets TLS: raise ConfigError if the certificates of another ledger were put next to it."""
+    """Before enabling TLS, raise ConfigError if the directory contains another cluster's certificates."""
     assert config.path is not None
     if config.tls is None and (found := leftovers(config.path)):
         record = recorded(config)  # a restore writes it
@@ -110,7 +110,7 @@ def check_own_authority(config: Config) -> None:
 
 
 def hosts_of(config: Config, principal: Principal) -> list[str]:
-    """The names and addresses at which browsers and scrapers reach a node; [] for other principals."""
+    """Return the names and addresses at which browsers and scrapers reach a node; [] for other principals."""
     if principal.role is not Role.NODE:
         return []
     found = [node for node in (*config.nodes, *members_of(config)) if node.name == principal.name]
@@ -119,7 +119,7 @@ def hosts_of(config: Config, principal: Principal) -> list[str]:
 
 
 def with_tls(config: Config) -> Config:
-    """The same cluster with TLS. Adds the line to cluster.yaml if it is missing.
+    """Enable TLS in cluster.yaml if necessary, and return the resulting configuration.
 
     Raises ConfigError if the file cannot be written, and LocalProtocolError if nodes run, because they would continue
     without TLS.

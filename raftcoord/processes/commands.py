@@ -14,7 +14,7 @@ from pathlib import Path
 from raftcoord.errors import ConfigError
 
 NODE = "raftcoord.node"
-"""The module of a node. A test of the drills replaces it with one that has injected bugs."""
+"""The module that runs a node. A drill test replaces it with a module that has injected bugs."""
 
 
 def _is_embedded() -> bool:
@@ -28,7 +28,7 @@ def _is_python(path: str) -> bool:
 
 
 def _interpreter() -> str:
-    """The path of a Python that can import the modules of this process; "" if there is none."""
+    """Return the path of an interpreter that can import this process's modules, or "" if there is none."""
     if not _is_embedded():
         return sys.executable
     name = f"python{sys.version_info.major}.{sys.version_info.minor}"
@@ -46,28 +46,28 @@ def check_interpreter(what: str) -> None:
 
 
 def environment() -> dict[str, str]:
-    """The variables that a process needs in addition to those of this process."""
+    """Return the extra environment variables that a child process needs."""
     if not _is_embedded():
         return {}
     return {"PYTHONPATH": os.pathsep.join(str(Path(entry).absolute()) for entry in sys.path)}
 
 
 def python(module: str, *arguments: str) -> list[str]:
-    """``python -m module``."""
+    """Return the command line for ``python -m module``."""
     return [_interpreter(), "-m", module, *arguments]
 
 
 def node(config: Path, name: str, module: str = NODE) -> list[str]:
-    """Node ``name`` of the cluster.yaml ``config``."""
+    """Return the command line that runs node ``name`` with the configuration file ``config``."""
     return python(module, str(config.absolute()), name)
 
 
 def participant(config: Path, name: str, db: Path, arguments: Sequence[str] = ()) -> list[str]:
-    """The SQLite participant ``name`` on the file ``db``; ``arguments``: more of ``raftcoord.participants``."""
+    """Return the command line that runs the SQLite participant ``name`` on ``db``, with extra ``arguments``."""
     given = ("--config", str(config.absolute()), "--name", name, "--db", str(db.absolute()))
     return python("raftcoord.participants", *given, *arguments)
 
 
 def resolver(config: Path) -> list[str]:
-    """The resolver of all resources that ``config`` names."""
+    """Return the command line that runs the resolver for all resources in ``config``."""
     return python("raftcoord.resolver", str(config.absolute()))

@@ -25,17 +25,16 @@ _log: Final = logging.getLogger("raftcoord.daemon")
 _T = TypeVar("_T")
 
 PARENT_VARIABLE: Final = "RAFTCOORD_LIFELINE"
-"""The number of the inherited file descriptor of that pipe."""
+"""The environment variable that holds the file descriptor of the pipe from the parent process."""
 
 _RETRY_S: Final = 1.0
-"""The pause between two attempts of ``wait_for`` (s)."""
+"""Seconds between attempts in ``wait_for``."""
 _REPEAT_S: Final = 60.0
-"""How often ``wait_for`` logs that it waits (s)."""
+"""Seconds between log messages in ``wait_for``."""
 
 
 def begin() -> threading.Event:
-    """Set up a process that runs threads, and log to stderr. SIGTERM and SIGINT set the returned event, which
-    asks it to stop.
+    """Set up a threaded daemon that logs to stderr, and return an event that SIGTERM and SIGINT set.
 
     SIGHUP reopens the log file. If stderr is a terminal, which has then been closed, SIGHUP sets the event too. Call
     this in the main thread.
@@ -47,7 +46,7 @@ def begin() -> threading.Event:
 
 
 def stop_event() -> threading.Event:
-    """The event of ``begin``, for a process that keeps the application's logging and file permissions."""
+    """Install the signal handlers and return the stop event, without changing logging or the umask."""
     stop = threading.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: stop.set())
@@ -57,7 +56,7 @@ def stop_event() -> threading.Event:
 
 @contextmanager
 def in_threads(work: Mapping[str, Callable[[], object]], stop: threading.Event, join_s: float) -> Iterator[None]:
-    """Run each function in a thread with its name. The end of the block sets ``stop``, and waits ``join_s`` for each.
+    """Run each function in a named thread. On exit, set ``stop`` and wait up to ``join_s`` for each thread.
 
     A function that fails sets ``stop`` too, and its error is raised. Otherwise the process would look healthy.
     """
@@ -93,7 +92,7 @@ def wait_for(
     """
 
     def end(*_: object) -> NoReturn:
-        raise KeyboardInterrupt  # also ends an attempt that hangs
+        raise KeyboardInterrupt  # also interrupts an attempt that hangs
 
     handlers = {signal.SIGTERM: end, signal.SIGINT: end, signal.SIGHUP: lambda *_: logs.on_hangup(end)}
     earlier = {number: signal.signal(number, handler) for number, handler in handlers.items() if stop is None}
@@ -126,13 +125,13 @@ def wait_for(
 
 @functools.cache
 def parent_pipe() -> int:
-    """The descriptor that children inherit. This process keeps the other end open until it ends."""
+    """Return the read end of the pipe that children inherit. The write end stays open until this process exits."""
     reading, _writing = os.pipe()  # neither is inheritable by default
     return reading
 
 
 def exit_with_parent() -> None:
-    """Exit when the process that holds the other end of the pipe ends. Without a pipe this does nothing."""
+    """Make this process exit when its parent does. This has no effect unless the parent passed its pipe."""
     number = os.environ.pop(PARENT_VARIABLE, "")
     if not number.isdecimal():
         return
@@ -141,7 +140,7 @@ def exit_with_parent() -> None:
         if not stat.S_ISFIFO(os.fstat(descriptor).st_mode):
             return
         os.set_inheritable(descriptor, False)
-    except OSError:  # the variable has another origin
+    except OSError:  # the variable was inherited without the descriptor
         return
     threading.Thread(target=_wait, args=(descriptor,), name="parent", daemon=True).start()
 

@@ -1,4 +1,4 @@
-"""Checks of the directory of ``Client.local``, which deployments move, link, copy and mount read-only."""
+"""Checks the ``Client.local`` directory, which a deployment may move, link, copy or mount read-only."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ log: Final = logging.getLogger("raftcoord.local")
 
 
 def why_unusable(directory: Path) -> str:
-    """Why this user cannot create or write ``directory``, or "". Nothing is created."""
+    """Return the reason why this user cannot create or write ``directory``, or "". Nothing is created."""
     nearest = next(each for each in (directory, *directory.absolute().parents) if os.path.lexists(each))
     if nearest.is_symlink() and not os.access(nearest, os.F_OK):
         return f"{nearest} is a link to {nearest.readlink()}, which is missing"
@@ -53,7 +53,7 @@ def locate_data(path: Path) -> None:
 
 
 def _in_use(config: Config) -> Path:
-    """The data directory of the running nodes. It differs from ``data_dir`` if their pid files were copied."""
+    """Return the data directory of the running nodes. It differs from ``data_dir`` if their pid files were copied."""
     cluster = LocalCluster(config)
     for node in config.nodes:
         directory = cluster.process(node.name).noted("directory")

@@ -1,4 +1,4 @@
-"""The nodes, participants and the resolver of one cluster.yaml as processes of this machine.
+"""Runs a cluster's nodes, participants and resolver as local processes.
 
 A later LocalCluster of the same cluster.yaml finds the processes again. Other processes are never touched.
 
@@ -31,12 +31,13 @@ from raftcoord.types import NodeName, checked_name
 
 
 class LocalCluster:
-    """The processes of the cluster that ``config`` describes. ``config.path`` must be a file, because the
-    nodes read it.
+    """Manages the local processes of one cluster.
 
-    ``throwaway``: they end when this process ends, even by kill -9.
-    ``node_module``: the module that ``python -m`` runs for a node.
-    ``files``: the cluster.yaml of nodes that use other addresses for their peers.
+    Args:
+        config: The cluster's configuration. Its ``path`` must be a file, because the nodes read it.
+        throwaway: Whether the processes exit when this process does, even after kill -9.
+        node_module: The module that ``python -m`` runs for a node.
+        files: Alternative configuration files, keyed by node, for nodes that reach their peers at other addresses.
     """
 
     def __init__(
@@ -51,7 +52,7 @@ class LocalCluster:
             raise ConfigError("the nodes read cluster.yaml themselves: write the configuration to a file first")
         self.config = config
         self._throwaway = throwaway
-        self._file = config.path.parent.resolve() / config.path.name  # a link may be deleted with its release
+        self._file = config.path.parent.resolve() / config.path.name  # a deployment may later delete the symlink
         self._nodes: dict[str, LocalProcess] = {}
         self._participants: dict[str, LocalProcess] = {}
         self._credentials = _credentials(config, config.path.read_text(encoding="utf-8"))
@@ -59,11 +60,11 @@ class LocalCluster:
             command = commands.node(files.get(node.name, self._file), node.name, node_module)
             self._nodes[node.name] = self._process(f"node {node.name}", command, node.name, self._credentials)
         self.resolver = self._process("resolver", commands.resolver(self._file), "resolver.1", ())
-        """It gets the credentials of the databases through its environment, and not as arguments."""
+        """The resolver process. It receives database credentials in its environment, never as arguments."""
         self.resolver.notes = partial(_login_notes, config, is_tested=False)
 
     def start(self, name: str, *, wait_ready: bool = True, on_reading: OnReading = ignore_progress) -> None:
-        """Start node ``name``. Raises ConfigError or RaftcoordError with the message of the node if it does not start.
+        """Start node ``name``. If it fails to start, raise ConfigError or RaftcoordError with the node's message.
 
         Waits as long as the node makes progress with reading its data, and calls ``on_reading``. Any other exception,
         such as Ctrl-C, stops the node.
@@ -80,7 +81,7 @@ class LocalCluster:
             raise
 
     def start_all(self, *, wait_ready: bool = True, on_reading: OnReading = ignore_progress) -> list[str]:
-        """Start every node that does not run; their names.
+        """Start every node that is not running, and return their names.
 
         If one fails, all nodes that this call started are stopped.
         """
@@ -94,7 +95,7 @@ class LocalCluster:
             if wait_ready:
                 readiness.wait_ready([self._nodes[name] for name in started], on_reading=on_reading)
         except BaseException as error:  # also Ctrl-C
-            # Another command may have started some of them at the same time; these continue.
+            # Nodes that another command started concurrently keep running.
             stopped = _stop(self._nodes[name] for name in started if self._nodes[name].is_ours)
             if isinstance(error, KeyboardInterrupt):
                 error.add_note(f"stopped: {', '.join(stopped)}" if stopped else "nothing was started")
@@ -102,11 +103,11 @@ class LocalCluster:
         return started
 
     def stop(self, name: str) -> bool:
-        """SIGTERM, and SIGKILL after 10 s. False if it did not run. ``name`` can be one of ``former``."""
+        """Stop a current or former node with SIGTERM, then SIGKILL after 10 s. Returns False if it was not running."""
         return bool(_stop_on_purpose([self._former().get(name) or self._node(name)]))
 
     def former(self) -> list[str]:
-        """Nodes that still run on this machine, but are no longer in cluster.yaml."""
+        """Return the nodes that are still running on this machine but are no longer in cluster.yaml."""
         return list(self._former())
 
     def _former(self) -> dict[str, LocalProcess]:
@@ -115,45 +116,44 @@ class LocalCluster:
         return {name: process for name, process in processes.items() if process.pid is not None}
 
     def kill(self, name: str) -> bool:
-        """SIGKILL, and wait until it has ended. False if it did not run."""
+        """Kill the node with SIGKILL and wait for it to exit. Returns False if it was not running."""
         return self._node(name).kill()
 
     def pause(self, name: str) -> bool:
-        """SIGSTOP. False if it does not run."""
+        """Suspend the node with SIGSTOP. Returns False if it is not running."""
         return self._node(name).pause()
 
     def resume(self, name: str) -> bool:
-        """SIGCONT. False if it does not run."""
+        """Resume the node with SIGCONT. Returns False if it is not running."""
         return self._node(name).resume()
 
     def reload(self) -> list[str]:
-        """Let every running node read its certificates and tokens again; their names. Each node logs the result."""
+        """Signal the running nodes to reload certificates and tokens, and return their names. Each logs its result."""
         return [name for name, process in self._nodes.items() if process.hang_up()]
 
     def files_of(self, name: str) -> list[Path]:
-        """The pid file and the logs of node ``name``, whether or not they exist."""
+        """Return the pid file and the logs of node ``name``, whether or not they exist."""
         process = self._node(name)
         return [process.pid_path, *logs.files(process.log_path)]
 
     def process(self, name: str) -> LocalProcess:
-        """The process of node ``name``, whether or not it runs."""
+        """Return the process handle for node ``name``, whether or not it is running."""
         return self._node(name)
 
     def pid(self, name: str) -> int | None:
-        """The node's pid while it runs, else None."""
+        """Return the node's pid, or None if it is not running."""
         return self._node(name).pid
 
     def paused(self, name: str) -> bool:
-        """Whether the node is paused."""
+        """Return whether the node is paused."""
         return self._node(name).paused
 
     def log_path(self, name: str) -> Path:
-        """The log of the node. The file may not exist yet."""
+        """Return the path of the node's log, which may not exist yet."""
         return self._node(name).log_path
 
     def start_participant(self, name: str, db: Path, *, arguments: Sequence[str] = (), wait_ready: bool = True) -> None:
-        """Start the SQLite participant ``name`` on the file ``db``. ``arguments``: further ones for
-        ``raftcoord.participants``."""
+        """Start the SQLite participant ``name`` on the file ``db``, with extra command-line ``arguments``."""
         process = self._participant(name)
         process.command = commands.participant(self._file, name, db, arguments)
         process.start()
@@ -161,32 +161,31 @@ class LocalCluster:
             process.wait_ready()
 
     def kill_participant(self, name: str) -> bool:
-        """SIGKILL, and wait until it has ended. False if it did not run."""
+        """Kill the participant with SIGKILL and wait for it to exit. Returns False if it was not running."""
         return self._participant(name).kill()
 
     def participant_pid(self, name: str) -> int | None:
-        """The participant's pid while it runs, else None."""
+        """Return the participant's pid, or None if it is not running."""
         return self._participant(name).pid
 
     def participants(self) -> list[str]:
-        """The names of all participants that were started on this machine."""
+        """Return the names of all participants that were started on this machine."""
         return sorted(path.name.split(".")[1] for path in self.config.data_dir.glob("participant.*.pid"))
 
     def stop_nodes(self, names: Iterable[str]) -> list[str]:
-        """Stop these nodes at the same time. Returns those that ran (``node n1``)."""
+        """Stop the nodes concurrently, and return the labels (``node n1``) of those that were running."""
         return _stop_on_purpose([self._node(name) for name in names])
 
     def start_resolver(self) -> bool:
-        """Start the resolver, if there are resources and it does not run. False if nothing was started. Raises
-        ConfigError.
+        """Start the resolver if any resource is configured, and return whether it was started. Raises ConfigError.
 
-        A running resolver is replaced if cluster.yaml has changed since its start, or if it is of an older release.
-        It is also replaced if this process has other credentials in its environment, and can log in with them.
+        A running resolver is replaced only if cluster.yaml has changed since it started, if it runs an older release,
+        or if this process's environment has different credentials that can log in.
         """
         if not self.config.resources:
             return False
         for resource in self.config.resources:
-            resource.url()  # raises here if an environment variable is not set, and not in the log of the resolver
+            resource.url()  # report an unset variable here instead of in the resolver's log
         if self.resolver.pid is not None:
             has_read_file = self.resolver.pid_path.stat().st_mtime_ns > self._file.stat().st_mtime_ns
             is_current = has_read_file and not self.resolver.is_outdated and not self.resolver.was_stopped
@@ -209,13 +208,13 @@ class LocalCluster:
 
     @property
     def has_other_login(self) -> bool:
-        """Whether the resolver runs with other credentials in its environment than this process."""
+        """Whether the credentials in the resolver's environment differ from this process's."""
         return self.resolver.noted("login") not in (None, logins.environment_digest(self.config.resources))
 
     def stop_all(self) -> list[str]:
         """Stop the resolver, all participants and all nodes.
 
-        Returns those that ran (``node n1``, ``participant bank-a``).
+        Returns the labels of those that were running, such as ``node n1`` and ``participant bank-a``.
         """
         participants = [self._participant(name) for name in self.participants()]
         return _stop_on_purpose([self.resolver, *participants, *self._nodes.values()])
@@ -239,7 +238,7 @@ class LocalCluster:
             command,
             directory / f"{stem}.log",
             directory / f"{stem}.pid",
-            without=(*without, VARIABLE),  # the process has another identity than its parent
+            without=(*without, VARIABLE),  # the child must not inherit its parent's credentials
             throwaway=self._throwaway,
         )
 
@@ -249,7 +248,7 @@ def _login_notes(config: Config, *, is_tested: bool) -> dict[str, object]:
 
 
 def _credentials(config: Config, text: str) -> frozenset[str]:
-    """The environment variables that only the URLs of resources use. Only the resolver gets them."""
+    """Return the environment variables that only resource URLs use. Only the resolver inherits them."""
     named = frozenset[str]().union(*(variables(resource.written) for resource in config.resources))
 
     def needless(name: str) -> bool:
@@ -272,16 +271,14 @@ def _stop(processes: Iterable[LocalProcess]) -> list[str]:
 
 
 def _stop_on_purpose(processes: Sequence[LocalProcess]) -> list[str]:
-    """Stop them so that no program with a local client restarts them."""
+    """Stop the processes and mark them as stopped, so that no local client restarts them."""
     for process in processes:
         process.keep_stopped()
     return _stop(processes)
 
 
 def write_local_config(directory: Path, nodes: int = 3, cluster: str = "demo") -> Config:
-    """Write the cluster.yaml of a cluster with ``nodes`` nodes on free loopback ports, whose data is also in
-    ``directory``.
-    """
+    """Write a cluster.yaml for ``nodes`` nodes on free loopback ports, with their data under ``directory``."""
     ports = iter(free_ports(2 * nodes))
     data_dir = directory.absolute() / "data"
     members = []

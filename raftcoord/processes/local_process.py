@@ -1,5 +1,4 @@
-"""One process of raftcoord on this machine, which runs independently of its parent and is found again through
-its pid file.
+"""Manages a detached local process through its pid file.
 
 The file contains the pid and the start time of the process, so a signal never reaches another process that got the same
 pid. Processes are never searched by name. The file also records the release of the process, and whether a command
@@ -31,16 +30,15 @@ from raftcoord.processes import commands, daemon
 from raftcoord.processes.readiness import START_TIMEOUT_S, OnReading, StartupLog, ignore_progress, wait_ready
 
 STOP_TIMEOUT_S: Final = 10.0
-"""How long a process may take to end after SIGTERM (s). Then it gets SIGKILL, which does not harm its data."""
+"""Seconds to wait after SIGTERM before sending SIGKILL, which is safe for the process's data."""
 
 PID_FILE_S: Final = 5.0
-"""How long another program may lock a pid file (s). Processes of raftcoord lock it for milliseconds."""
+"""Timeout for locking a pid file, in seconds. raftcoord itself holds the lock for milliseconds."""
 
 _POLL_S: Final = 0.02
 
 _spawning = threading.RLock()
-"""Held while a process is created and its pid is written. A fork and the exit of the program wait for it in
-other threads.
+"""Held while a process is spawned and its pid is written. Forks and program exit wait for this lock.
 
 A forked child would inherit the pipe on which Popen waits, and an exit would leave a process without a pid file.
 """
@@ -53,7 +51,7 @@ def _wait_for_spawning() -> None:
 
 def _renew_spawning() -> None:
     global _spawning
-    _spawning = threading.RLock()  # not a release: some servers run only the hook of the child
+    _spawning = threading.RLock()  # replaced instead of released, because some servers run only the child hook
 
 
 os.register_at_fork(
@@ -63,18 +61,19 @@ atexit.register(_wait_for_spawning)
 
 
 class ProcessState(NamedTuple):
-    """A process as the operating system shows it: its start time as a text to compare, and whether SIGSTOP
-    has paused it.
-    """
+    """A process's start time, as an opaque string for comparisons, and whether SIGSTOP has suspended it."""
 
     started: str
     paused: bool
 
 
 class LocalProcess:
-    """``what``: its name in errors. ``without``: environment variables that it does not inherit.
+    """A background process that is tracked by a pid file.
 
-    ``throwaway``: it ends when this process ends, even by kill -9.
+    Args:
+        what: The process's label in error messages.
+        without: Environment variables that it must not inherit.
+        throwaway: Whether it exits when this process does, even after kill -9.
     """
 
     def __init__(
@@ -91,10 +90,10 @@ class LocalProcess:
         self.command = list(command)
         self.log_path = log_path
         self.starting: StartupLog | None = None
-        """Its output since the start, until ``wait_ready`` has returned."""
+        """The reader for the process's startup output, or None once ``wait_ready`` has returned."""
         self.pid_path = pid_path
         self.notes: Callable[[], dict[str, object]] = dict
-        """Returns the values that a start adds to the pid file."""
+        """A function that returns extra fields for the pid file when the process starts."""
         self._without = frozenset(without)
         self._throwaway = throwaway
         self._child: subprocess.Popen[bytes] | None = None
@@ -112,56 +111,53 @@ class LocalProcess:
 
     @property
     def paused(self) -> bool:
-        """Whether SIGSTOP has paused it."""
+        """Whether the process is suspended by SIGSTOP."""
         seen = self._find()[1]
         return seen is not None and seen.paused
 
     @property
     def was_stopped(self) -> bool:
-        """Whether ``keep_stopped`` was called after its last start."""
+        """Whether ``keep_stopped`` has been called since the process was last started."""
         with self._reading() as file:
             return file is not None and _is_stopped(file)
 
     @property
     def has_died(self) -> bool:
-        """Whether it was started once, and has ended without ``keep_stopped``."""
+        """Whether the process has exited without being stopped deliberately; see ``keep_stopped``."""
         with self._reading() as file:
             return file is not None and self._has_died(file)
 
     @property
     def is_outdated(self) -> bool:
-        """Whether it was started from an older release than the installed one.
-
-        Releases up to 0.2.0 did not record theirs.
-        """
+        """Whether the process was started from an older release. Releases up to 0.2.0 did not record their version."""
         with self._reading() as file:
             recorded = None if file is None else _record(file).get("release")
         is_known = isinstance(recorded, list) and all(type(part) is int for part in recorded)
         return not is_known or list(recorded or ()) < _release()
 
     def noted(self, name: str) -> object:
-        """One of the ``notes`` of the running process, or the "directory" in which it was started; else None."""
+        """Return a field from the pid file ("directory" or one of ``notes``), or None if the process is not running."""
         with self._reading() as file:
             return None if file is None or self._alive(file)[0] is None else _record(file).get(name)
 
     def keep_stopped(self) -> None:
-        """Record that programs must not restart it.
+        """Mark the process as deliberately stopped, so that programs do not restart it.
 
-        Call this before you stop it; the next ``start`` clears the record.
+        Call this before stopping the process. The next ``start`` clears the mark.
         """
         # A disk that fails must not prevent the stop.
         with suppress(OSError), _locked(self.pid_path, "r+", fcntl.LOCK_EX) as file:
             _write(file, _record(file) | {"stopped": True})
 
     def start(self) -> None:
-        """Start it without waiting; see ``wait_ready``.
+        """Start the process without waiting for it; see ``wait_ready``.
 
-        Raises ConfigError if it runs already or its files cannot be written.
+        Raises ConfigError if it is already running or its files cannot be written.
         """
         self._start(only_if_died=False)
 
     def restart(self) -> bool:
-        """Start it if it ``has_died``, and wait until it is ready. False if nothing was started."""
+        """Restart the process if it has died, and wait until it is ready. Returns whether it was restarted."""
         if not self._start(only_if_died=True):
             return False
         self.wait_ready()
@@ -212,43 +208,43 @@ class LocalProcess:
         return True
 
     def wait_ready(self, timeout_s: float = START_TIMEOUT_S, on_reading: OnReading = ignore_progress) -> None:
-        """``starting.wait_ready`` for this process."""
+        """Wait until the process logs that it is ready; see ``readiness.wait_ready``."""
         wait_ready([self], timeout_s, on_reading)
 
     def ended(self) -> tuple[bool, int | None]:
-        """Whether it has ended, and its exit code if this object started it."""
-        gone = self.pid is None  # it may have ended since it was polled: poll again
+        """Return whether the process has exited, and its exit code if this object started it."""
+        gone = self.pid is None  # the process may have exited after the last poll, so poll again below
         return gone, self._child.poll() if gone and self._child is not None else None
 
     def kill(self) -> bool:
-        """SIGKILL, and wait until it has ended. False if it did not run."""
+        """Send SIGKILL and wait for the process to exit. Returns False if it was not running."""
         return self._signal(signal.SIGKILL) and self._gone(STOP_TIMEOUT_S)
 
     def terminate(self) -> bool:
-        """SIGTERM, even if it is paused. False if it did not run."""
+        """Send SIGTERM, and resume the process if it is suspended. Returns False if it was not running."""
         return self._signal(signal.SIGTERM) and (self._signal(signal.SIGCONT) or True)
 
     def wait_stopped(self, timeout_s: float = STOP_TIMEOUT_S) -> None:
-        """Wait until it has ended. After ``timeout_s`` it is killed."""
+        """Wait for the process to exit, and kill it after ``timeout_s``."""
         if not self._gone(timeout_s):
             self.kill()
 
     def stop(self) -> bool:
-        """SIGTERM, wait, and SIGKILL if necessary. False if it did not run."""
+        """Terminate the process, killing it if it does not exit in time. Returns False if it was not running."""
         was_running = self.terminate()
         self.wait_stopped()
         return was_running
 
     def pause(self) -> bool:
-        """SIGSTOP: the process exists and does nothing. False if it does not run."""
+        """Suspend the process with SIGSTOP. Returns False if it is not running."""
         return self._signal(signal.SIGSTOP) and wait(lambda: self.paused, STOP_TIMEOUT_S)
 
     def resume(self) -> bool:
-        """SIGCONT. False if it does not run."""
+        """Resume the process with SIGCONT. Returns False if it is not running."""
         return self._signal(signal.SIGCONT)
 
     def hang_up(self) -> bool:
-        """SIGHUP: it reads its certificates again. False if it does not run."""
+        """Send SIGHUP, which reloads the certificates. Returns False if the process is not running."""
         return self._signal(signal.SIGHUP)
 
     def _signal(self, number: signal.Signals) -> bool:
@@ -266,7 +262,7 @@ class LocalProcess:
         return True
 
     def _gone(self, timeout_s: float) -> bool:
-        # A program with a local client may start a successor before this one sees the end.
+        # Watch the specific pid, because a local client may start a replacement before the exit is observed here.
         ending = self._ending or self.pid
         return ending is None or wait(lambda: self.pid != ending, timeout_s)
 
@@ -276,7 +272,7 @@ class LocalProcess:
 
     @contextmanager
     def _reading(self) -> Iterator[IO[str] | None]:
-        """The locked pid file; None if there is none."""
+        """Yield the pid file under a shared lock, or None if it does not exist."""
         with ExitStack() as stack:
             try:
                 file = stack.enter_context(_locked(self.pid_path, "r", fcntl.LOCK_SH))
@@ -293,7 +289,7 @@ class LocalProcess:
 
     def _alive(self, file: IO[str]) -> tuple[int | None, ProcessState | None]:
         if self._child is not None:
-            self._child.poll()  # reaps it if it has ended
+            self._child.poll()  # reap the child if it has exited
         written = _record(file)
         try:
             pid, started = int(written["pid"]), str(written["started"])
@@ -329,7 +325,7 @@ def _interrupted_later() -> Iterator[None]:
 
 
 def _release() -> list[int]:
-    """The installed release, as a list that sorts by age: the three numbers of its version, and when it was installed.
+    """Return a sort key for the installed release: its three version numbers and its installation time.
 
     The time orders builds that have the same version.
     """
@@ -347,7 +343,7 @@ def _release() -> list[int]:
 
 
 def _record(file: IO[str]) -> dict[str, Any]:
-    """The content of a pid file; empty if it is damaged."""
+    """Parse a pid file, or return {} if it is damaged."""
     file.seek(0)
     try:
         written = json.load(file)
@@ -392,7 +388,7 @@ def _flock(file: IO[str], lock: int) -> bool:
 
 
 def wait(condition: Callable[[], bool], timeout_s: float) -> bool:
-    """Block until ``condition()`` holds. False if it does not within ``timeout_s``."""
+    """Block until ``condition()`` is true. Returns False if ``timeout_s`` passes first."""
     deadline = time.monotonic() + timeout_s
     while not condition():
         if time.monotonic() >= deadline:
@@ -402,7 +398,7 @@ def wait(condition: Callable[[], bool], timeout_s: float) -> bool:
 
 
 def look_at(pid: int) -> ProcessState | None:
-    """The process ``pid``; None if there is none, or if it has ended and is not reaped yet."""
+    """Return the state of process ``pid``, or None if it does not exist or is a zombie."""
     if Path("/proc/self/stat").exists():
         return _look_in_proc(pid)
     return _look_with_ps(pid)
@@ -416,14 +412,14 @@ def _look_in_proc(pid: int) -> ProcessState | None:
         return None
     fields = stat[stat.rindex(")") + 2 :].split()
     state, threads, start_ticks = fields[0], int(fields[17]), fields[19]
-    # While other threads still end, the first one is already a zombie, but ports and locks are held and there is
-    # no exit code.
+    # The main thread is already a zombie while other threads are still exiting. Until they finish, ports and locks are
+    # held and there is no exit code.
     ended = state == "X" or (state == "Z" and threads <= 1)
     return None if ended else ProcessState(f"{boot} {start_ticks}", state in "Tt")
 
 
 def _started_in_local_time(pid: int) -> str | None:
-    """The start of a process as releases up to 0.2.0 wrote it without /proc."""
+    """Return a process's start time in the format that releases up to 0.2.0 used on systems without /proc."""
     seen = None if Path("/proc/self/stat").exists() else _look_with_ps(pid, in_utc=False)
     return seen.started if seen else None
 

@@ -14,7 +14,7 @@ from raftcoord.errors import ConfigError
 
 
 def can_log_in(resource: ResourceConfig) -> bool:
-    """Whether this process can log in now. True if there is no login, or no driver with which to test it."""
+    """Return whether this process can log in now. True if there is no login, or no driver with which to test it."""
     try:
         database = resource.database()
         if database.place.has_login and database.synchronous_driver() is not None:
@@ -25,7 +25,7 @@ def can_log_in(resource: ResourceConfig) -> bool:
 
 
 def environment_digest(resources: Iterable[ResourceConfig]) -> str:
-    """A digest of the environment variables from which the URLs and the drivers take credentials."""
+    """Return a digest of the environment variables from which the URLs and the drivers take credentials."""
     names = {"PGUSER", "PGPASSWORD", "PGPASSFILE", "PGSERVICE", "PGSERVICEFILE", "PGSSLCERT", "PGSSLKEY", "MYSQL_PWD"}
     names.update(*(variables(each.written) for each in resources))
     return hashlib.sha256(ascii([(name, os.environ.get(name)) for name in sorted(names)]).encode()).hexdigest()

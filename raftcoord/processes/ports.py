@@ -10,14 +10,14 @@ from typing import Final
 from raftcoord.errors import ConfigError
 
 _PORTS: Final = range(10_000, 32_000)
-"""Below every ephemeral range.
+"""Candidate ports, all below the ephemeral ranges.
 
 The system could give an ephemeral port to an outgoing connection while a node is down.
 """
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports that are not in use. All are held until the last one is found, so that they differ."""
+    """Return ``count`` unused ports. Each stays bound until all are found, so that they are distinct."""
     rng = random.SystemRandom()
     with contextlib.ExitStack() as held:
         ports: list[int] = []

@@ -1,4 +1,4 @@
-"""Waiting until a started process is ready. It logs its progress, and the wait continues while there is progress.
+"""Waits for a started process to become ready, extending the timeout while it logs progress.
 
 A node that reads its stored data can take minutes, and logs a line for each second with progress. SQLite checks the
 structure of a file in one call without any report, so CPU time and disk reads count as progress as well.
@@ -19,7 +19,7 @@ from raftcoord.errors import ConfigError, RaftcoordError
 from raftcoord.storage.directory import Reading
 
 log: Final = logging.getLogger("raftcoord.node.start")
-log.setLevel(logging.INFO)  # even if the process logs less: the process that started it waits for these lines
+log.setLevel(logging.INFO)  # regardless of the configured level, because the parent waits for these lines
 
 EVERY_S: Final = 1.0
 
@@ -28,10 +28,9 @@ _WORK_S: Final = 0.02
 
 
 class ProgressReporter:
-    """A thread that watches ``reading`` until ``stop`` or the end of the ``with`` block.
+    """Logs the progress of ``reading`` from a thread, until ``stop`` is called or the ``with`` block exits.
 
-    ``on_progress``: called in that thread with the text of the log, such as
-    ``reading decisions: 1,200,000 of 4,700,000``.
+    ``on_progress`` is called in that thread with each message, such as ``reading decisions: 1,200,000 of 4,700,000``.
     """
 
     def __init__(self, on_progress: Callable[[str], None] = lambda _: None) -> None:
@@ -67,7 +66,7 @@ def _resource_usage() -> tuple[float, int]:
     return used.ru_utime + used.ru_stime, used.ru_inblock
 
 
-# -- in the program that started it: nothing here ends a process ------------------------------------------------------
+# -- the parent's side, which only waits and never stops a process --------------------------------------------------
 
 
 START_TIMEOUT_S: Final = 30.0
@@ -78,24 +77,24 @@ _READY: Final = re.compile(rb"raftcoord \w+ \S+ ready\b")
 _READING: Final = re.compile(
     rb' raftcoord\.node(?:\.start)?: (reading .*)|"raftcoord\.node(?:\.start)?", "message": "(reading [^"]*)"'
 )
-"""In a log of text, and in one of JSON."""
+"""Matches a progress line in either the text or the JSON log format."""
 
 OnReading = Callable[[str, str], None]
 """Called with ``node n1`` and its progress, such as ``reading decisions: 1,200,000 of 4,700,000``."""
 
 
 def ignore_progress(_what: str, _reading: str) -> None:
-    """An OnReading that does nothing."""
+    """Discard a progress report. This is the default callback."""
 
 
 class StartupLog:
-    """The output of the process ``what`` in ``log_path``, from the current end of the file."""
+    """Follows a starting process's log, beginning at the current end of ``log_path``."""
 
     def __init__(self, what: str, log_path: Path) -> None:
         self.what = what
         self.ready = False
         self.reading = ""
-        """Its last report about reading its stored data; "" if there is none."""
+        """The process's latest progress message about reading its data, or ""."""
         self.last_line = ""
         self.progress_at = time.monotonic()
         self._log_path = log_path
@@ -121,7 +120,7 @@ class StartupLog:
         return False
 
     def finish(self) -> None:
-        """Read the rest of the log, even a line without an end, and close it."""
+        """Read the rest of the log, including an unterminated last line, and close it."""
         self.look()
         self.last_line = self._rest.decode(errors="replace").strip() or self.last_line
         self.close()
@@ -139,16 +138,16 @@ class StartedProcess(Protocol):
     starting: StartupLog | None
 
     def ended(self) -> tuple[bool, int | None]:
-        """Whether it has ended, and its exit code if it is known."""
+        """Return whether the process has exited, and its exit code if known."""
 
 
 def wait_ready(
     processes: Collection[StartedProcess], timeout_s: float = START_TIMEOUT_S, on_reading: OnReading = ignore_progress
 ) -> None:
-    """Wait until all of them have logged that they are ready.
+    """Wait until every process has logged that it is ready.
 
-    Raises RaftcoordError with the last line of a process that ends, or that makes no progress for ``timeout_s``;
-    ConfigError if its exit code means a wrong configuration.
+    If one exits or makes no progress for ``timeout_s``, RaftcoordError is raised with its last log line. The error is a
+    ConfigError if the exit code indicates invalid configuration.
     """
     waiting = [(process, process.starting) for process in processes if process.starting is not None]
     try:

@@ -23,7 +23,7 @@ log: Final = logging.getLogger("raftcoord.local")
 
 
 class Sharing:
-    """The ``resources`` of one program. ``cluster_id``: asks the node of ``config``, and may block."""
+    """Detects other local nodes that use a program's databases. ``cluster_id`` queries the node, and may block."""
 
     def __init__(self, config: Config, resources: Sequence[ResourceConfig], cluster_id: Callable[[], str]) -> None:
         self._config = config
@@ -34,11 +34,11 @@ class Sharing:
         self.needs_ledger = len(resources) > 1
         """Whether the program has several databases or one that always prepares, or has used a lock."""
         self._other: tuple[str, str, int] | None = None  # resource, cluster, and when it was found
-        self._former = ""  # the warning for a new ledger, which waits until the program needs one
+        self._former = ""  # the warning about a new ledger, deferred until the program needs the ledger
         self._warned: set[bool] = set()  # each of the two warnings is logged once
 
     def look(self, *, is_new: bool = False) -> None:
-        """Register in each database, and look for other local nodes. ``is_new``: the ledger was just created.
+        """Register in each database and check for other local nodes. Pass ``is_new`` if the ledger was just created.
 
         The resolver registers too, but possibly after the first transaction. It also reports the databases that fail.
         """
@@ -47,7 +47,7 @@ class Sharing:
                 self._look_in(opened, resource, is_new)
 
     def use_locks(self) -> None:
-        """Note that the program uses a lock. It does not block."""
+        """Record that the program uses locks, and so depends on the ledger. This method does not block."""
         self.needs_ledger = True
         self._warn_of_other()
         if self._former:

@@ -38,34 +38,34 @@ from raftcoord.processes.sharing import Sharing
 log: Final = logging.getLogger("raftcoord.local")
 
 CHECK_EVERY_S: Final = 0.25 if sys.platform == "linux" else 2.0
-"""The interval of the checks (s). Without /proc, each check runs ``ps``."""
+"""Seconds between liveness checks. Without /proc, each check has to run ``ps``."""
 
 PAUSE_S_MIN: Final = 1.0
-"""The minimum time between two starts of a process, by all programs together (s)."""
+"""Minimum seconds between two starts of a process, across all programs."""
 
 PAUSE_S_MAX: Final = 30.0
-"""The pause doubles with each restart up to this limit (s). It is reset when the process has run for that long."""
+"""Upper limit of the restart backoff, in seconds. The backoff is reset once the process has run for this long."""
 
 LOOK_EVERY_S: Final = 60.0
-"""The interval of the searches for other local nodes, and the longest pause between two tests of a login (s)."""
+"""Seconds between checks for other local nodes. It also limits the backoff between login tests."""
 
 
 class _Restart(NamedTuple):
-    """The end of the last restart of a process (monotonic, s), and how many came just before it."""
+    """When a process's last restart finished (monotonic seconds), and how many consecutive restarts preceded it."""
 
     at: float
     attempt: int
 
     @property
     def pause_s(self) -> float:
-        """The pause before the next restart."""
+        """The backoff before the next restart, in seconds."""
         return backoff(self.attempt, PAUSE_S_MIN, PAUSE_S_MAX)
 
 
 class LocalSupervisor:
-    """Watches the processes of the cluster.yaml ``path`` from ``start`` until ``close``.
+    """Supervises the processes configured in ``path``, from ``start`` until ``close``.
 
-    ``urls``: those of the program that cluster.yaml does not have, because their login failed.
+    ``urls`` holds the program's database URLs that were not saved to cluster.yaml because their login failed.
     """
 
     def __init__(self, path: Path, sharing: Sharing | None = None, urls: Mapping[str, str] | None = None) -> None:
@@ -94,19 +94,19 @@ class LocalSupervisor:
         threading.Thread(target=self._run, name="raftcoord supervisor", daemon=True).start()
 
     def close(self) -> None:
-        """Begin no more restarts. It does not block, and the processes keep running."""
+        """Stop supervising. This method does not block, and the processes keep running."""
         self._closed = True
         with suppress(RuntimeError):
             self._wake.release()
 
     def use_locks(self) -> None:
-        """Note that the program uses a lock. It does not block."""
+        """Record that the program uses locks, and so depends on the ledger. This method does not block."""
         if self._sharing is not None and not self._sharing.needs_ledger:
             self._sharing.use_locks()
             self._look_at = 0.0
 
     def advice(self) -> str:
-        """The next step for a user whose request has reached no node."""
+        """Return advice for a user whose request could not reach any node."""
         command = f"`raftcoord up -d -c {shlex.quote(str(self._path.parent))}`"
         if self._stopped:
             return (
@@ -137,7 +137,10 @@ class LocalSupervisor:
         self._database_thread.start()
 
     def _resolver_may_be_locked_out(self) -> bool:
-        """A tested login stays, or two programs with valid credentials would keep replacing the resolver."""
+        """Return whether the resolver's credentials differ from this process's and were never tested.
+
+        Tested credentials are kept, or two programs with different valid logins would keep replacing the resolver.
+        """
         cluster = self._current()
         return cluster.has_other_login and not cluster.resolver.noted("tested")
 
@@ -150,7 +153,7 @@ class LocalSupervisor:
                 self._urls = not_stored(offer_login(self._path.parent, self._urls), self._urls)
 
     def check(self, now: float) -> None:
-        """Restart the processes that have died, unless their pause lasts until after ``now`` (monotonic, s)."""
+        """Restart the dead processes whose backoff has expired by ``now`` (monotonic seconds)."""
         try:
             cluster = self._current()
             nodes = [cluster.process(node.name) for node in cluster.config.nodes]
@@ -169,7 +172,7 @@ class LocalSupervisor:
             self._problem = sanitize(str(error))
 
     def _current(self) -> LocalCluster:
-        """The cluster as cluster.yaml describes it now: other programs add resources, and operators add nodes."""
+        """Return the cluster, reloading cluster.yaml if it has changed. Programs and operators can modify it."""
         changed_ns = self._path.stat().st_mtime_ns
         if self._cluster is None or changed_ns != self._changed_ns:
             self._cluster, self._changed_ns = LocalCluster(Config.load(self._path)), changed_ns

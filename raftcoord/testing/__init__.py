@@ -54,7 +54,7 @@ def cluster(resources: Mapping[str, str] = _NONE) -> Iterator[OneNodeCluster]:
 
 @contextmanager
 def _directory() -> Iterator[Path]:
-    """A temporary directory. A forked child does not delete it, unlike one of ``tempfile.TemporaryDirectory``."""
+    """Yield a temporary directory. Unlike ``tempfile.TemporaryDirectory``, it is not deleted by a forked child."""
     made, owner = Path(mkdtemp(prefix="raftcoord-")), os.getpid()
 
     def delete() -> None:
@@ -70,7 +70,7 @@ def _directory() -> Iterator[Path]:
 
 
 def __getattr__(name: str) -> Any:
-    """``OneNodeCluster`` imports the node, so it is imported at its first use."""
+    """Import ``OneNodeCluster`` lazily, because it loads the node's code."""
     if name != "OneNodeCluster":
         raise AttributeError(f"module 'raftcoord.testing' has no attribute {name!r}")
     from raftcoord.testing import one_node

@@ -1,4 +1,4 @@
-"""``crash_test``: chooses the runs, plays them, and describes the one that fails.
+"""Implements ``crash_test``: selects the runs, executes them, and describes the first failure.
 
 A run is a list of events, such as "death after step charge; settle; retry". The first one is the action's fault. Every
 run ends with a worker that finishes all jobs, and with the check.
@@ -40,7 +40,7 @@ _NEVER_COMMITTED: Final = (
 
 
 class CrashTest:
-    """The arguments are those of ``OneNodeCluster.crash_test``."""
+    """One execution of ``OneNodeCluster.crash_test``, which documents the arguments."""
 
     def __init__(
         self,
@@ -59,9 +59,9 @@ class CrashTest:
         self._processes = Processes()
         self._runs: list[str] = []
         self._history: list[tuple[str, Process]] = []
-        """The processes of the present run, each with its role: "program", "retry" or "worker"."""
+        """The current run's processes, each with its role: "program", "retry" or "worker"."""
         self._worker_faults: dict[str, str] = {}
-        """For each fault of a worker, the first fault of the program that leads to it."""
+        """Maps each worker fault to the first program fault after which it can occur."""
         self._has_committed = False
 
     def run(self, only: str | None) -> list[str]:
@@ -84,7 +84,7 @@ class CrashTest:
         return self._runs
 
     def _explore(self, fault: str) -> Process:
-        """Play ``fault`` with each recovery. Returns the program of the first run."""
+        """Run ``fault`` with each recovery sequence, and return the program's Process from the first run."""
         self._play(fault)
         (_, program), (_, worker) = self._history
         self._play(f"{fault}; retry")
@@ -115,14 +115,14 @@ class CrashTest:
             self._processes.release()
 
     def _settle(self) -> None:
-        """As with worker=True, asynchronous functions run in the application's event loop, where its pools work."""
+        """Run the pending jobs. As with worker=True, coroutines use the application's event loop and its pools."""
         loop = next((each for each in self._history[0][1].transactions.values() if each and each.is_running()), None)
         with user_code.awaiting_with(partial(user_code.run_in, loop)) if loop else nullcontext():
             if left := self._recovery.run_jobs():
                 raise AssertionError(_unfinished(left))
 
     def _start(self, role: str, function: Callable[[], Any], fault: str) -> None:
-        """Run one process, and recover after it."""
+        """Run one simulated process, and then run recovery."""
         self._history.append((role, process := Process(fault, self._recovery.check_clients)))
         try:
             self._processes.run(process, function)
@@ -190,7 +190,7 @@ def _reason(job: Job) -> str:
 
 
 def _faults(process: Process, *, is_program: bool) -> Iterator[str]:
-    """The faults for the points that a process has passed."""
+    """Yield the faults that can be injected at the points that ``process`` visited."""
     committing = None
     for point, place, can_die, txid in process.visits:
         # Within one commit, nothing happens between the end of a phase and the start of the next.
@@ -205,7 +205,7 @@ def _faults(process: Process, *, is_program: bool) -> Iterator[str]:
 
 
 def _story(history: list[tuple[str, Process]]) -> Iterator[str]:
-    """The clauses that describe a run from its fault on."""
+    """Yield the clauses of a sentence that describes a run, starting at its fault."""
     keys: dict[tuple[str, str], set[str]] = {}
     for role, process in history:
         if role == "retry":

@@ -25,7 +25,7 @@ from raftcoord.errors import LocalProtocolError
 from raftcoord.types import TxId
 
 FUNCTIONS: Final = ("step", "lookup", "undo", "task")
-"""The kinds of points that surround a function of the application."""
+"""The kinds of failure points that surround a call of application code."""
 
 _STUCK_S: Final = 60.0
 _CHECK_S: Final = 60.0
@@ -39,11 +39,11 @@ def _stuck(seconds: float) -> TimeoutError:
 
 
 class _Died(asyncio.CancelledError):
-    """Any other BaseException would stop the event loop that a test client shares between its requests."""
+    """Unwinds a dead process. It is a CancelledError, because other BaseExceptions stop a test client's shared loop."""
 
 
 class Visit(NamedTuple):
-    """``place``: the point's text, with a number from its second visit on."""
+    """One visit to a failure point. ``place`` is the point's label, which is numbered on repeat visits."""
 
     point: Point
     place: str
@@ -52,9 +52,10 @@ class Visit(NamedTuple):
 
 
 class Process:
-    """One call of an action or a worker. ``fault``: "death PLACE", "timeout PLACE" or "".
+    """A simulated process, which runs one action or worker.
 
-    ``check_clients``: raises if the transactions could not be recovered after a death.
+    ``fault`` is "death PLACE", "timeout PLACE" or "". ``check_clients`` raises if the process's transactions could not
+    be recovered after a crash.
     """
 
     def __init__(self, fault: str, check_clients: Callable[[Process], None]) -> None:
@@ -65,10 +66,10 @@ class Process:
         self.is_dead = False
         self.transactions: dict[ClientCoordinator, asyncio.AbstractEventLoop | None] = {}
         self.blocked_loops: set[asyncio.AbstractEventLoop] = set()
-        """The event loops in which it has used a synchronous client."""
+        """The event loops in which the process has used a synchronous client."""
         self.ended: Future[Any] = Future()
         self._wrappers: list[Any] = []
-        """SQLAlchemy's connections whose driver connections the death has closed."""
+        """SQLAlchemy connections whose driver connections were closed by the simulated crash."""
         self._counts: Counter[str] = Counter()
         self._lock = threading.Lock()
         self._thread: threading.Thread | None = None
@@ -77,7 +78,7 @@ class Process:
         self._released.set_running_or_notify_cancel()  # a cancelled waiter must not cancel it
 
     def run(self, function: Callable[[], Any]) -> None:
-        """Call ``function`` in a new thread, and wait until it has ended or died."""
+        """Call ``function`` in a new thread, and wait until it finishes or crashes."""
 
         def call() -> Any:
             self._thread = threading.current_thread()
@@ -92,7 +93,7 @@ class Process:
             self._disconnected.result(_STUCK_S)
 
     def release(self) -> None:
-        """Cancel the suspended threads and tasks, and wait for the end of the function."""
+        """Cancel the suspended threads and tasks, and wait for the function to exit."""
         for wrapper in self._wrappers:
             if not wrapper.closed:
                 wrapper.invalidate()
@@ -106,7 +107,7 @@ class Process:
                 each.home.request.wait_for_calls(list(each.home.request.known), monotonic() + _STUCK_S)
 
     async def reach(self, point: Point, coordinator: ClientCoordinator | None) -> None:
-        """Record the point, and fail if it is the chosen one."""
+        """Record a visit to ``point``, and inject the fault if it is scheduled there."""
         with self._lock:
             was_dead = self.is_dead
             if not was_dead:
@@ -121,7 +122,7 @@ class Process:
             await self._die(_blocking, is_first=not was_dead)
 
     def times_out(self, point: Point) -> bool:
-        """Record a provider call of a step, lookup, undo or task, and return whether it is the chosen one."""
+        """Record a provider call made by a step, lookup, undo or task, and return whether it must time out."""
         with self._lock:
             # A job that has failed has no point at its end. Only the steps of a transaction run concurrently.
             around = [each for each in self.visits if each.point.kind in FUNCTIONS]
@@ -161,7 +162,7 @@ class Process:
                     elif not coordinator._has_closed:
                         await waiting(asyncio.run_coroutine_threadsafe(_disconnect_in_loop(coordinator), loop))
                 for wrapper in _django_connections():
-                    if wrapper.in_atomic_block:  # also those that are not enlisted hold locks
+                    if wrapper.in_atomic_block:  # connections that are not enlisted hold locks too
                         with suppress(Exception):
                             wrapper.connection.close()
             except BaseException as error:
@@ -186,7 +187,10 @@ async def _disconnect(coordinator: ClientCoordinator) -> None:
 
 
 def _disconnect_pooled(coordinator: ClientCoordinator) -> Iterator[Any]:
-    """Close only the driver's connections. Extensions keep SQLAlchemy's, and fail if one is invalidated but open."""
+    """Close the driver connections, and yield their SQLAlchemy wrappers.
+
+    The wrappers are left alone, because extensions keep them and fail if one is invalidated but still open.
+    """
     for branch in coordinator._branches:
         session: Any = branch.session
         wrapper = getattr(session, "_outer", None)
@@ -206,7 +210,7 @@ def _disconnect_in_loop(coordinator: ClientCoordinator) -> Coroutine[Any, Any, N
 
 
 def _django_connections() -> list[Any]:
-    """Those of this thread, if the program uses Django."""
+    """Return this thread's Django connections, or [] if Django is not in use."""
     if "django.db" not in sys.modules or not sys.modules["django.conf"].settings.configured:
         return []
     return list(sys.modules["django.db"].connections.all(initialized_only=True))
@@ -214,7 +218,7 @@ def _django_connections() -> list[Any]:
 
 @contextmanager
 def closing_django_connections() -> Iterator[None]:
-    """Surrounds the work of a thread. Django's test client leaves its connections open."""
+    """Close this thread's Django connections after the block. Django's test client leaves them open."""
     try:
         yield
     finally:
@@ -224,7 +228,7 @@ def closing_django_connections() -> Iterator[None]:
 
 
 class Processes(Hook):
-    """Passes each point to its process. One process runs at a time, and none during the test's setup and check."""
+    """Routes each failure point to its process. One process runs at a time, and none during setup and check."""
 
     is_repeatable = True
 
@@ -250,7 +254,7 @@ class Processes(Hook):
 
     @contextmanager
     def limiting_time(self) -> Iterator[None]:
-        """If the block takes too long, end the dead processes, which it may be waiting for, and raise TimeoutError."""
+        """If the block takes too long, release the dead processes that may block it, and raise TimeoutError."""
         if not any(process.is_dead for process in self._started):
             yield
             return
@@ -264,7 +268,7 @@ class Processes(Hook):
                 raise _stuck(_CHECK_S)
 
     def release(self) -> None:
-        """End all processes. A transaction in a dead one's clean-up fails at its first point."""
+        """Release all processes. A transaction started by a dead process's cleanup code fails at its first point."""
         try:
             if self._started:
                 self._current = self._started.pop(0)

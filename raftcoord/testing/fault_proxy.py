@@ -34,7 +34,7 @@ class DecisionFault(enum.StrEnum):
 
 
 def fault_of(name: str) -> DecisionFault:
-    """The fault called ``name``. Raises LocalProtocolError."""
+    """Parse a fault name. Raises LocalProtocolError if it is unknown."""
     try:
         return DecisionFault(name)
     except ValueError:
@@ -43,10 +43,10 @@ def fault_of(name: str) -> DecisionFault:
 
 
 class Relay:
-    """A proxy for the client port ``upstream``. ``planned``: the faults of the next decisions. Any thread
-    may add to it.
+    """A fault-injecting proxy in front of the node's client port ``upstream``.
 
-    ``is_away``: close every new connection.
+    ``planned`` queues the faults for the next decisions, and any thread may append to it. While ``is_away`` is true,
+    new connections are closed immediately.
     """
 
     def __init__(self, upstream: int) -> None:
@@ -68,7 +68,7 @@ class Relay:
             raise ConnectionLost(_LOST)
 
     async def start(self) -> int:
-        """Start to listen. Returns the port."""
+        """Start listening, and return the port."""
         self._server = await asyncio.start_server(self._accept, _HOST, 0)
         port: int = self._server.sockets[0].getsockname()[1]
         return port
@@ -99,7 +99,7 @@ class Relay:
 
     async def _serve(self, client: asyncio.StreamReader, to_client: asyncio.StreamWriter) -> None:
         """Forward frames until one end closes its connection."""
-        lost: dict[int, bytes] = {}  # the txids of the requests whose responses get lost, by number
+        lost: dict[int, bytes] = {}  # txids whose responses will be dropped, keyed by request number
         try:
             node, to_node = await asyncio.open_connection(_HOST, self.upstream)
         except OSError:
@@ -123,7 +123,7 @@ class Relay:
             await asyncio.gather(*ways, to_node.wait_closed(), to_client.wait_closed(), return_exceptions=True)
 
     def _refusal(self, body: bytes, lost: dict[int, bytes]) -> bytes | None:
-        """The response to a request that must fail, or None if the node gets the request."""
+        """Return an error response if the request must be refused, or None to forward it to the node."""
         if not self.planned and not self._refused:
             return None
         match frames.decode(body):
@@ -132,19 +132,19 @@ class Relay:
                     if self.planned.popleft() is DecisionFault.AFTER:
                         lost[number] = txid
                         return None
-                    self._refused.add(txid)  # including retries of the client
+                    self._refused.add(txid)  # so that the client's retries are refused too
                 if txid in self._refused:
                     return _frame((frames.RESPONSE, number, [codes.UNAVAILABLE, _REFUSED, {codes.FINAL: True}], None))
         return None
 
 
 def _decides(method: str, second: Any) -> bool:
-    """Whether the request may commit a transaction. Programs do not wait for the record of an abort."""
+    """Return whether the request may commit a transaction. Programs do not wait for an abort to be recorded."""
     return method in (SUBMIT.method, SAGA.method) or (method == DECIDE.method and second == Verdict.COMMIT)
 
 
 def _without(body: bytes, lost: dict[int, bytes]) -> bytes | None:
-    """The replacement for a response that must be lost, or None.
+    """Return an in-doubt error in place of a response that must be dropped, or None to forward the response.
 
     Errors are forwarded, because they are not decisions.
     """

@@ -1,4 +1,4 @@
-"""Lets ``crash_test`` raise timeouts inside the calls of a fake provider, where the real ones arise."""
+"""Lets ``crash_test`` inject timeouts into a fake provider's calls, where real timeouts would occur."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _P = ParamSpec("_P")
 _T = TypeVar("_T")
 
 _is_in_call: Final = ContextVar("raftcoord_provider_call", default=False)
-"""Only the outermost wrapper injects faults, so that its kind of error is the one raised."""
+"""True inside a wrapped call. Only the outermost wrapper injects faults, so that its error type is used."""
 
 
 def with_faults(provider: _T, *, error: Callable[[str], Exception] = TimeoutError) -> _T:
@@ -38,7 +38,7 @@ def with_faults(provider: _T, *, error: Callable[[str], Exception] = TimeoutErro
 
 
 def can_time_out(method: Callable[_P, _T]) -> Callable[_P, _T]:
-    """Decorate a method of ``FakeProvider``."""
+    """Decorate a ``FakeProvider`` method, so that crash tests can inject timeouts into it."""
     proxy = with_faults(method)
     return functools.wraps(method)(lambda *args, **kwargs: proxy(*args, **kwargs))
 

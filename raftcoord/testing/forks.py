@@ -14,12 +14,12 @@ from contextlib import ExitStack, contextmanager
 from typing import Final
 
 Pause = Callable[[ExitStack], None]
-"""Pauses threads until the stack is closed."""
+"""A callback that pauses threads until the given stack is closed."""
 
 _WAIT_S: Final = 1.0
-"""The longest wait for one thread (s).
+"""Maximum seconds to wait for a thread to pause.
 
-A thread that takes longer probably waits for a disk or a server, without such a lock.
+A slower thread is probably waiting for a disk or server, and holds none of SQLite's shared locks.
 """
 
 _pauses: list[Pause] = []
@@ -33,7 +33,7 @@ def at_each_fork(pause: Pause) -> Iterator[None]:
     try:
         yield
     finally:
-        if pause in _pauses:  # a child has none
+        if pause in _pauses:  # the list is cleared in a forked child
             _pauses.remove(pause)
 
 

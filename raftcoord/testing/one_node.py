@@ -68,7 +68,7 @@ _NAME: Final = NodeName("n1")
 _ANY: Final = Address("127.0.0.1", 0)
 
 _TIMING: Final = Timing(heartbeat_ms=10, election_ms_min=30, election_ms_max=31)
-"""With a single node, a short election timeout only means that it leads sooner."""
+"""A short election timeout, which makes the single node become leader sooner."""
 
 _SETTLE_S: Final = 20.0
 
@@ -85,7 +85,7 @@ class OneNodeCluster:
     config: Config
 
     def __init__(self, directory: Path, resources: Mapping[str, str]) -> None:
-        """``directory``: an empty directory. ``resources``: see ``cluster``."""
+        """Create a cluster in the empty ``directory``. See ``cluster`` for ``resources``."""
         self._directory = directory
         self._resources = tuple(_resource(name, url) for name, url in resources.items())
         self._ready: Future[tuple[asyncio.AbstractEventLoop, Relay, int]] = Future()
@@ -328,7 +328,7 @@ class OneNodeCluster:
         return self
 
     def __exit__(self, *_: object) -> None:
-        if self._is_closed or os.getpid() != self._pid:  # a forked child leaves the block of its parent
+        if self._is_closed or os.getpid() != self._pid:  # a forked child may exit its parent's with block
             return
         self._is_closed = True
         atexit.unregister(self.__exit__)
@@ -342,7 +342,7 @@ class OneNodeCluster:
             raise Halt(f"the node of the test cluster halted: {self._halted}") from self._halted
 
     def _pause(self, stack: ExitStack) -> None:
-        """Pause the threads that use SQLite. Each may wait for the ones after it."""
+        """Pause the threads that use SQLite. The order matters, because a thread may wait for those paused after it."""
         if self._halted is not None:
             return
         files = {each.name for each in self._resources if each.database().dialect.name == "sqlite"}
@@ -353,9 +353,9 @@ class OneNodeCluster:
             forks.occupy(lambda wait: self._disk.run(wait, lambda *_: None), stack)
 
     def _written(self, port: int) -> Config:
-        """Write cluster.yaml for programs.
+        """Write and load the cluster.yaml for clients.
 
-        Its peer address is the node's client port behind the relay, which nothing connects to.
+        The peer address is unused, and is set to the node's real client port behind the proxy.
         """
         directory = self._directory / "data" / _NAME
         node = NodeConfig(_NAME, Address(_ANY.host, self._relay.upstream), Address(_ANY.host, port), directory)
@@ -368,7 +368,7 @@ class OneNodeCluster:
             raise LocalProtocolError("this cluster is closed; create a new one with raftcoord.testing.cluster()")
 
     def _check_here(self) -> None:
-        """For methods that act on the node's thread, which a forked child does not have."""
+        """Raise LocalProtocolError if the cluster is closed, or in a forked child, which lacks the node's thread."""
         self._check_open()
         if os.getpid() != self._pid:
             raise LocalProtocolError(
@@ -399,7 +399,7 @@ class OneNodeCluster:
 
     @asynccontextmanager
     async def _node(self) -> AsyncIterator[Node]:
-        """The node, when it leads and its cluster has an id."""
+        """Start the node, and yield it once it is the leader and the cluster has an id."""
         place = NodeConfig(_NAME, _ANY, _ANY, self._directory / "data" / _NAME)
         config = Config(_CLUSTER, (place,), _TIMING, resources=self._resources)
         db = NodeDb.open(config.node(_NAME).data_dir, cluster_name=_CLUSTER, node=_NAME)
@@ -457,7 +457,7 @@ class OneNodeCluster:
 
 
 def _resource(name: str, url: str) -> ResourceConfig:
-    """A relative SQLite path refers to the working directory, and not to the cluster's temporary directory."""
+    """Build a resource's configuration, resolving a relative SQLite path against the working directory."""
     resource = ResourceConfig(Branch(name), url, directory=Path.cwd())
     kind = registry.of_url(url)
     return resource if kind is None or kind.place.has_login else ResourceConfig.of_program(name, resource.url())
@@ -470,14 +470,14 @@ def _has_prepared(resource: ResourceConfig) -> bool:
 
 @contextmanager
 def _resolver(config: Config) -> Iterator[list[Resource]]:
-    """Create the markers in the resources of ``config``, and resolve them as the resolver's process does."""
+    """Create raftcoord's tables in each resource, and run an in-process resolver for the duration of the block."""
     with Client.from_config(config, name="resolver") as client:
         cluster = client.cluster_id()
     for each in config.resources:
         for finding in make_marks(config, each, cluster).findings:
             if finding.fatal and finding is not PREPARE_DISABLED:
                 raise ConfigError(f"resource {each.name} ({each.shown()}): {finding.what}; {finding.fix}")
-        with setup.connected(each) as session, suppress(SqlError):  # the user may lack the right, and need no outbox
+        with setup.connected(each) as session, suppress(SqlError):  # the outbox is optional, and needs privileges
             ensure_tables(session)
             ensure_inbox(session)
     with serve.resolving(config, threading.Event(), checks_work=False) as resources:

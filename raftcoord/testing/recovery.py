@@ -22,11 +22,17 @@ from raftcoord.testing.deaths import Process
 
 _WAIT_S: Final = 20.0
 _AT_ONCE: Final = ("postgresql", "sqlite")
-"""In the other databases, a branch can be lost if it is finished while its session ends (resolver/holds.py)."""
+"""Databases whose branches can be finished immediately. Others can lose a branch that is finished while its session is
+closing (resolver/holds.py).
+"""
 
 
 class Recovery:
-    """``stack`` closes its connections. ``finish_participants``: waits until they have applied all outcomes."""
+    """Recovers from simulated crashes.
+
+    Its connections are closed with ``stack``. ``finish_participants`` waits until the participants have applied all
+    outcomes.
+    """
 
     def __init__(self, config: Config, stack: ExitStack, finish_participants: Callable[[], None]) -> None:
         self._config = config
@@ -45,7 +51,7 @@ class Recovery:
             self._resources[each.name] = stack.enter_context(closing(resource))
 
     def note_locks(self) -> None:
-        """The locks that are held now belong to the test, and survive a death."""
+        """Record the locks that are held now. They belong to the test, so a simulated crash does not release them."""
         self._earlier_tokens = {row.token for row in self._client.admin.held_locks().rows}
 
     def check_clients(self, process: Process) -> None:
@@ -60,7 +66,7 @@ class Recovery:
                 )
 
     def after(self, process: Process) -> None:
-        """Finish the transactions of a process that has ended or died, and end a dead one's locks and leases."""
+        """Finish a terminated process's transactions. If it crashed, also release its locks and leases."""
         for each in process.transactions:
             prepared = [branch.gid.branch for branch in each._branches if branch.touched]
             if process.is_dead and (prepared or each._must_record) and not each._is_local:
@@ -95,7 +101,7 @@ class Recovery:
         return [job for home in self._found_homes() for job in StepWorker(home).run_pending()]
 
     def finish_earlier_jobs(self) -> list[Job]:
-        """Like ``run_jobs``, but leaves nothing that would add points to the next run."""
+        """Run the jobs left by earlier runs, so that they add no failure points to the next. Return any unfinished."""
         stores, until = [home.open() for home in self._found_homes()], monotonic() + _WAIT_S
         for store in stores:
             with store.reporting():  # a lookup that has found nothing is repeated until its key expires
@@ -104,7 +110,7 @@ class Recovery:
         while (left := self.run_jobs()) and monotonic() < until:
             if not any(job.is_leased(stores[0].now_ms()) for job in left):
                 break
-            sleep(0.01)  # a worker took it before it was paused
+            sleep(0.01)  # a worker leased the job before the workers were paused
         return left
 
     def _found_homes(self) -> list[Home]:
@@ -116,7 +122,7 @@ class Recovery:
 
 
 def settled_home(resources: Sequence[ResourceConfig], name: str) -> Home:
-    """A home for running jobs after the test cluster has finished the branches of all services."""
+    """Return a Home that runs jobs without waiting for services, whose branches the test cluster has finished."""
     home = Home(resources, name)
     home.ledger.outstanding = lambda txid, seconds: []
     return home

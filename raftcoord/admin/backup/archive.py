@@ -1,10 +1,10 @@
-"""Backup files. A backup is a ZIP file with a copy of the ledger after one log entry.
+"""Backup files. A backup is a ZIP archive that holds a ledger snapshot.
 
     backup.json   the Manifest: cluster, log entry, time
-    ledger.db     the copy, in the format that a node sends to a node that is far behind (storage/snapshot.py)
+    ledger.db     the snapshot, in the format that is sent to a lagging node (storage/snapshot.py)
 
-A backup gets its name only when it is complete and synced. ``opened`` checks everything and refuses files that
-``write`` did not make.
+A backup gets its final name only when it is complete and synced. Opening a backup validates all of it, and rejects
+files that ``write`` did not create.
 """
 
 from __future__ import annotations
@@ -40,10 +40,10 @@ _MANIFEST_BYTES_MAX: Final = 64 << 10
 
 
 class Manifest(NamedTuple):
-    """The description of a backup.
+    """A backup's metadata.
 
-    ``cluster``: its id. ``node``: whose ledger was copied. ``index``, ``term``: the last log entry. ``bytes``,
-    ``crc32``: of the copy.
+    ``cluster`` is the cluster id, and ``node`` is the node whose ledger was copied. ``index`` and ``term`` identify the
+    snapshot's last log entry. ``bytes`` and ``crc32`` are its size and checksum.
     """
 
     form: int
@@ -58,12 +58,12 @@ class Manifest(NamedTuple):
 
     @property
     def copy(self) -> SnapshotInfo:
-        """The values that identify the copy."""
+        """The snapshot's log position, size and checksum."""
         return SnapshotInfo(self.index, self.term, self.bytes, self.crc32)
 
 
 def write(directory: Path, target: Path) -> tuple[Manifest, int]:
-    """Back up the ledger in the data directory of a node, which may be running, to the new file ``target``.
+    """Back up a node's ledger from ``directory`` to the new file ``target``. The node may be running.
 
     Returns the manifest and the time of the newest decision in the backup (``newest_ms``).
 
@@ -92,7 +92,7 @@ def write(directory: Path, target: Path) -> tuple[Manifest, int]:
                 )
             known_ms, made_at_ms = newest_ms(copy), time.time_ns() // 1_000_000
             manifest = Manifest(FORMAT, owner.cluster_name, head.cluster, owner.node, made_at_ms, *info)
-            unfinished = place / "backup"  # not next to the target, where a second backup of that name would write
+            unfinished = place / "backup"  # next to the target, it could collide with a concurrent backup
             permissions.make_file(unfinished)
             with zipfile.ZipFile(unfinished, "w", zipfile.ZIP_DEFLATED, compresslevel=1) as archive:
                 archive.writestr(_MANIFEST, json.dumps(manifest._asdict(), indent=2) + "\n")
@@ -110,15 +110,15 @@ def write(directory: Path, target: Path) -> tuple[Manifest, int]:
 
 
 def _name(whole: Path, target: Path) -> None:
-    """Give the file its final name.
+    """Give the finished backup its final name.
 
-    Raises FileExistsError if the name is taken: unlike a rename, a link replaces nothing.
+    Raises FileExistsError if ``target`` exists. A hard link is used because a rename would overwrite it.
     """
     try:
         os.link(whole, target)
     except FileExistsError:
         raise
-    except OSError:  # a file system without links, such as FAT; there the file is empty for a moment
+    except OSError:  # no hard links (FAT, for example); the target is then briefly empty
         target.touch(mode=0o600, exist_ok=False)
         try:
             whole.replace(target)
@@ -137,7 +137,7 @@ def _leave_room(node_db: Path, place: Path) -> None:
 
 @contextmanager
 def opened(path: Path) -> Iterator[tuple[Manifest, Path]]:
-    """The manifest and the extracted copy of a backup. Both have been checked. The copy is deleted at the end.
+    """Extract and validate a backup, and yield its manifest and a temporary copy of its ledger.
 
     Raises ConfigError if the file is not a backup or was made by a newer release, and CorruptionError if it is damaged.
     """
@@ -180,9 +180,10 @@ def _manifest_of(archive: zipfile.ZipFile, path: Path) -> Manifest:
 
 
 class Source(NamedTuple):
-    """The data of a node. ``last``: the last entry that its ledger includes. ``runs``: whether the node is running.
+    """A node that a backup can be taken from.
 
-    The order of the fields makes the most recent ledger the largest.
+    ``last`` is its last applied entry, and ``runs`` is true if it is running. The fields are ordered so that the most
+    recent ledger compares greatest.
     """
 
     last: LastEntry
@@ -192,7 +193,7 @@ class Source(NamedTuple):
 
 
 def must_have_node(directory: Path) -> None:
-    """Raise ConfigError if the directory has no data of a node, or if this user cannot read it."""
+    """Raise ConfigError if ``directory`` contains no node data, or if this user cannot read it."""
     if not files.has_node(directory):
         raise ConfigError(
             f"no node data was found in {directory}; run this command on a node's machine, and select the node with "
@@ -201,7 +202,7 @@ def must_have_node(directory: Path) -> None:
 
 
 def inspect_node(directory: Path) -> Source:
-    """The state of the node in ``directory``, which may be running.
+    """Return the state of the node in ``directory``, which may be running.
 
     Raises ConfigError, CorruptionError or StorageError.
     """

@@ -1,4 +1,4 @@
-"""Refuses a recovery while nodes of the cluster run. Two clusters with one id would give two outcomes."""
+"""Refuses recovery while the cluster's nodes are running. Two clusters with one id could decide differently."""
 
 from __future__ import annotations
 
@@ -18,7 +18,10 @@ from raftcoord.tls.principals import Role
 
 
 def check_down(config: Config, name: str, members: Members | None, warn: Callable[[str], None]) -> None:
-    """Raise ConfigError if a node runs. ``name``: the node to recover. ``members``: those in the recovered ledger."""
+    """Raise ConfigError if any node is running.
+
+    ``name`` is the node to recover, and ``members`` is the membership in the recovered ledger.
+    """
     running = running_nodes(config, _in_ledger(config, members))
     if not running:
         _check_all_asked(config, members)
@@ -45,24 +48,26 @@ def check_down(config: Config, name: str, members: Members | None, warn: Callabl
 
 
 def _in_ledger(config: Config, members: Members | None) -> Iterator[NodeConfig]:
-    """The members at the addresses with which they joined. A new cluster.yaml may use their names for other nodes."""
+    """Yield the ledger's members with their original addresses. A new cluster.yaml may reuse their names."""
     listed = {node.name for node in config.nodes}
     for each in members.members if members else ():
         with suppress(ConfigError):
             peer, client = Address.parse(each.peer), Address.parse(each.client)
-            if each.name not in listed or peer.host != "127.0.0.1":  # the first node has left its random local port
+            if each.name not in listed or peer.host != "127.0.0.1":  # the first node's loopback address is obsolete
                 yield NodeConfig(each.name, peer, client, config.data_dir / each.name)
 
 
 def _is_rehearsal(config: Config, members: Members | None) -> bool:
-    """Whether the copy is separate from the original, which may then keep running."""
+    """Return whether the restored cluster is isolated from the original, which may then keep running."""
     is_listed = members is None or set(members.names) <= {node.name for node in config.nodes}
     has_address = not {node.peer for node in _in_ledger(config, members)}.isdisjoint(n.peer for n in config.nodes)
     return not (has_grown_files(config) or has_address) and (is_listed or not config.resources)
 
 
 def _check_all_asked(config: Config, members: Members | None) -> None:
-    """Raise ConfigError if the ledger is older than the first invitation, and no file has the other addresses."""
+    """Raise ConfigError if some nodes could not be probed, because they joined after the ledger was saved and no file
+    records their addresses.
+    """
     if not has_grown_files(config) or recorded(config) or (members and members.past):
         return
     assert config.path is not None

@@ -49,33 +49,37 @@ from raftcoord.storage.write import Write
 from raftcoord.types import NodeName
 
 _ENTRIES_PER_MS: Final = 64
-"""Faster than any log grows. The new log starts beyond every entry that any node has ever written, including the lost
-nodes. Otherwise programs that have seen those entries (`txn watch --after`) would miss new ones.
+"""An upper bound on the log's growth rate, used to start the new log beyond every entry that any node has written.
+
+Otherwise, programs that have seen the lost nodes' entries (`txn watch --after`) would miss new ones.
 """
 
 _NEWEST: Final = 100
-"""Decisions whose times are read."""
+"""Number of recent decisions whose timestamps are read."""
 
 _TERM_STEP: Final = 1 << 16
-"""More elections than the lost nodes can have held, so that clients that know an earlier leader accept the new one."""
+"""Added to the term on recovery. It exceeds the number of elections that the lost nodes could have held, so clients
+that remember an earlier leader accept the new one.
+"""
 
 AHEAD_MS_MAX: Final = ClockBounds().future_ms_max
-"""No node has started a transaction whose txid was further ahead of its clock."""
+"""Maximum time by which an accepted txid can be ahead of the node's clock."""
 
 CONNECT_S: Final = 2.0
-"""How long a machine may take to accept a connection (s)."""
+"""Connect timeout for probing a node, in seconds."""
 
 HELD_S: Final = 0.5
-"""A node waits longer than this for the first message (s). A proxy or tunnel without a node behind it accepts and
-disconnects sooner.
+"""Seconds for which a connection must stay open to count as a running node.
+
+A node waits longer for the first message. A proxy or tunnel with no node behind it disconnects sooner.
 """
 
 
 class RecoveredCluster(NamedTuple):
     """The result of a recovery.
 
-    ``node``: the only member. ``gap``: the transactions whose decisions may be lost. ``moved``: where the previous data
-    is, or None.
+    ``node`` is the only member, and ``gap`` covers the transactions whose decisions may be lost. ``moved`` is the new
+    location of the previous data, or None.
     """
 
     node: str
@@ -88,12 +92,16 @@ class RecoveredCluster(NamedTuple):
 def recover_cluster(
     config: Config, name: str, copy: Path, until_ms: int, moved: Path | None = None, *, now_ms: int = 0
 ) -> RecoveredCluster:
-    """Create the data of node ``name`` from a copy of the ledger, which is consumed.
+    """Create the data directory of node ``name`` from the ledger snapshot ``copy``, which is consumed.
 
-    ``until_ms``: decisions of transactions that began before this time may be lost (``latest_lost_ms``). ``moved``:
-    where to move existing data; None: the data directory must be empty. ConfigError if it is not, or is in use.
-    ``now_ms``: the time of the recovery. It ensures that the log of a later recovery starts later, even if its
-    ``until_ms`` is earlier.
+    Args:
+        until_ms: Decisions may be lost for transactions that began before this time; see ``latest_lost_ms``.
+        moved: Where to move existing data. If None, the data directory must be empty.
+        now_ms: The time of the recovery. It gives a later recovery a higher log index, even if its ``until_ms`` is
+            earlier.
+
+    Raises:
+        ConfigError: The data directory is in use, or is not empty although ``moved`` is None.
     """
     node = config.node(name)
     target = node.data_dir
@@ -130,7 +138,7 @@ def recover_cluster(
 
 
 def _clear(unfinished: Path) -> None:
-    """Delete the files of an interrupted command. ConfigError if another command is using them."""
+    """Delete the files left by an interrupted recovery. Raises ConfigError if another command is using them."""
     if unfinished.exists():
         try:
             lock = DirectoryLock(unfinished)
@@ -152,7 +160,7 @@ def _hand_over(directory: Path, like: Path) -> None:
 
 
 def _move_away(directory: Path, moved: Path) -> None:
-    """Raises ConfigError if a supervisor has started the node in the meantime."""
+    """Rename a data directory under its lock. Raises ConfigError if a supervisor has restarted the node."""
     lock = DirectoryLock(directory)
     try:
         directory.rename(moved)
@@ -161,12 +169,12 @@ def _move_away(directory: Path, moved: Path) -> None:
 
 
 def newest_ms(ledger: Path) -> int:
-    """The time of the newest decision in a node.db or a copy of a ledger (Unix time, ms), or 0."""
+    """Return the time of the newest decision in a node.db or a copy of a ledger (Unix time, ms), or 0."""
     return max(_newest_times_ms(ledger), default=0)
 
 
 def _newest_times_ms(ledger: Path) -> list[int]:
-    """The times of its newest decisions."""
+    """Return the timestamps of the ledger's newest decisions."""
     with opening(ledger), closing(connect(ledger, "mode=ro")) as connection:
         rows = connection.execute(
             f"SELECT {', '.join(ROWS.columns)} FROM decisions ORDER BY txid DESC LIMIT {_NEWEST}"
@@ -176,11 +184,10 @@ def _newest_times_ms(ledger: Path) -> list[int]:
 
 
 def checked_now_ms(now_ms: int, copy: Path) -> int:
-    """``now_ms`` of this machine's clock, or the time of the newest decisions if that is later.
+    """Return the later of ``now_ms`` and the median time of the newest decisions.
 
-    Raises ConfigError if the clock is clearly behind them. Decisions made after that time would count as undecided, and
-    would be aborted. The median of the newest decisions is used, because the clock of a single node may
-    have been wrong.
+    Raises ConfigError if the clock is clearly behind that median, because transactions decided after ``now_ms`` would
+    count as undecided and be aborted. The median is used because a single node's clock may have been wrong.
     """
     times_ms = _newest_times_ms(copy)
     known_ms = statistics.median_low(times_ms) if times_ms else 0
@@ -193,43 +200,43 @@ def checked_now_ms(now_ms: int, copy: Path) -> int:
 
 
 def latest_lost_ms(now_ms: int, ahead_ms: int = AHEAD_MS_MAX) -> int:
-    """The latest possible time in the txid of a transaction that was decided until ``now_ms`` (Unix time)."""
+    """Return the latest txid timestamp that a transaction decided by ``now_ms`` can have (Unix time)."""
     return now_ms + min(ahead_ms, AHEAD_MS_MAX)
 
 
 def _beginning(
     before: SnapshotHead, place: Member, names: tuple[NodeName, ...], until_ms: int, now_ms: int
 ) -> SnapshotHead:
-    """The head of the new ledger."""
+    """Return the snapshot header for the recovered ledger, with ``place`` as its only member."""
     known: Members | None = before.fields["members"]
-    if known is None:  # a ledger of a release without members
+    if known is None:  # written by a release that did not store the membership
         known = Members(1, 1, ())
     member = place._replace(id=known.next_id)
     past = [*known.past, *dict.fromkeys((known.names, names))] if known.members else [names]
     others = tuple(each for each in past if each != (place.name,))[-limits.MEMBERS_PAST_MAX :]
     members = Members(known.epoch + 1, known.next_id + 1, (member,), others)
     gap = extend_range(before.fields["gap"], _since_ms(before.fields["horizon_ms"], until_ms), until_ms, now_ms)
-    # No earlier node returns, and the commands that record lost outcomes need this release.
+    # Use the newest cluster version: no old node can rejoin, and recording lost outcomes requires it.
     fields = {**before.fields, "members": members, "gap": gap, ClusterVersion.name: NEWEST}
     index = max(before.index + 1, max(until_ms, latest_lost_ms(now_ms)) * _ENTRIES_PER_MS)
     return before._replace(index=index, term=before.term + _TERM_STEP, fields=fields)
 
 
 def _since_ms(horizon_ms: int, until_ms: int) -> int:
-    """The time from which on decisions may be lost. Transactions that are older than the horizon cannot be decided.
+    """Return the start of the lost range. This is normally the horizon, because older transactions cannot be decided.
 
-    A horizon that is later than any retention allows was moved by a wrong clock. It may have been lowered after the
-    copy was made, and older transactions decided after that.
+    A horizon that is later than any retention allows was set by a wrong clock. It may have been lowered after the
+    snapshot, which allowed older transactions to be decided, so the range then starts at 0.
     """
     return horizon_ms if horizon_ms <= until_ms - limits.RETENTION_MS_MIN else 0
 
 
 def running_nodes(config: Config, more: Iterable[NodeConfig] = ()) -> list[str]:
-    """The names of the running nodes, among the members, those in cluster.yaml and ``more``. Blocks.
+    """Probe the members, the nodes in cluster.yaml and ``more``, and return the names of those that are running.
 
-    Recreating a cluster while old nodes run would give two clusters with one id, and two outcomes. A node counts as
-    running if one of its ports keeps a connection open. No answer is needed, because a node gives none without valid
-    certificates or while it is stopped by SIGSTOP.
+    Recovering while old nodes run would create two clusters with one id and conflicting outcomes. A node counts as
+    running if one of its ports keeps a connection open. No response is required, because a node sends none without
+    valid certificates or after SIGSTOP. This function blocks.
     """
     nodes: dict[Address, NodeConfig] = {}
     for node in (*members_of(config), *more, *config.nodes):

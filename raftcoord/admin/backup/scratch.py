@@ -1,10 +1,9 @@
-"""Temporary directories on the disk where the result will be stored.
+"""Temporary directories on the destination disk, in which large files are built before they are renamed.
 
-Large files are made there and then renamed. The disk may be that of a node, so directories that killed commands have
-left are deleted by the next one.
+A node may use the same disk, so each command deletes the directories left by killed commands.
 
-A lock on the directory shows whether another command still uses it, but only to commands on the same machine: NFS and
-SMB in Linux lock files and not directories. So machines that share a place must use different prefixes.
+A lock shows whether a directory is still in use. The lock is visible only on the same machine, because NFS and SMB on
+Linux do not lock directories. Machines that share a location must therefore use different prefixes.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ from raftcoord.storage.directory import DirectoryLock
 
 @contextmanager
 def scratch_directory(place: Path, prefix: str) -> Iterator[Path]:
-    """A new directory in ``place`` whose name starts with ``prefix``. It is deleted at the end. Raises OSError."""
+    """Yield a temporary directory in ``place`` whose name starts with ``prefix``. Raises OSError."""
     for left in place.glob(f"{prefix}*"):
         if (lock := _locked(left)) is not None:
             shutil.rmtree(left, ignore_errors=True)
@@ -36,10 +35,7 @@ def scratch_directory(place: Path, prefix: str) -> Iterator[Path]:
 
 
 def _locked(directory: Path) -> DirectoryLock | None:
-    """The lock on ``directory``.
-
-    None if it is in use, or if the file system has no such locks; then it is not deleted.
-    """
+    """Lock ``directory``, or return None if it is in use or its file system does not support directory locks."""
     try:
         return DirectoryLock(directory)
     except (ConfigError, OSError):

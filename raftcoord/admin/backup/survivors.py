@@ -1,8 +1,8 @@
-"""Reads the remaining disks of a cluster that has lost the majority of its nodes.
+"""Reads the surviving disks of a cluster that has lost the majority of its nodes. The disks are never modified.
 
-The disks are only read. Every entry that one of them has applied was committed, so the new cluster needs a log with all
-of these. The latest log may lack some: a leader that was cut off may have appended entries of a later term, while the
-lost nodes committed earlier ones (Raft, figure 8). Among the logs that have them all, the latest one is used.
+Every entry that a survivor has applied was committed, so the new cluster needs a log that contains them all. The latest
+log may lack some: a partitioned leader may have appended entries of a later term while the lost nodes committed earlier
+ones (Raft, figure 8). Recovery uses the latest log that contains every applied entry.
 """
 
 from __future__ import annotations
@@ -33,20 +33,23 @@ from raftcoord.storage.write import Write
 
 
 class LastEntry(NamedTuple):
-    """The last entry of a log. Compared in this order, the later log is the greater one."""
+    """The position of a log's last entry. A more up-to-date log compares greater."""
 
     term: int
     index: int  # type: ignore[assignment]
 
 
 class Survivor(NamedTuple):
-    """The contents of a data directory.
+    """A summary of a surviving node's data directory.
 
-    ``cluster``: the id, or "" if it is not applied here. ``applied``: the last applied entry. ``terms``: the first
-    entry of each term in the log.
-
-    ``nodes``: the names of the members. ``identity``: that of the data. ``voters``: the identities that count for a
-    majority. ``proposed``: the cluster's id if only the log has it, not the ledger.
+    Attributes:
+        cluster: The cluster id, or "" if this node has not applied it.
+        applied: The index of the last applied entry.
+        nodes: The members' names.
+        identity: The data directory's identity.
+        voters: The identities of the voting members.
+        proposed: The cluster id, if it is in the log but not yet in the ledger.
+        terms: The first log entry of each term.
     """
 
     directory: Path
@@ -63,7 +66,7 @@ class Survivor(NamedTuple):
     members: Members | None = None
 
     def term_at(self, index: int) -> int | None:
-        """The term of an entry, or None if the log does not show it."""
+        """Return the term of entry ``index``, or None if the entry is not in the log."""
         return max((term for term, first in self.terms if first <= index <= self.last.index), default=None)
 
 
@@ -91,9 +94,7 @@ def survey(directory: Path) -> Survivor:
             continue
         if row.data[:1] == MEMBERS:
             members = members_in(row.data)
-        elif not (
-            cluster or proposed
-        ):  # after a power failure, node.db lacks the last half minute, and the log nothing
+        elif not (cluster or proposed):  # after a power failure, node.db can be half a minute behind the log
             proposed = next((each.cluster for each in commands_in(row.data) if isinstance(each, SetClusterId)), "")
     return Survivor(
         directory,
@@ -112,9 +113,9 @@ def survey(directory: Path) -> Survivor:
 
 
 def latest(survivors: list[Survivor]) -> Survivor:
-    """The survivor with the latest log that has every applied entry.
+    """Return the survivor with the latest log that contains every applied entry.
 
-    ConfigError if they belong to different clusters.
+    Raises ConfigError if the survivors belong to different clusters, or to none.
     """
     founded = [each for each in survivors if each.cluster]
     known = founded + [each for each in survivors if each.proposed]
@@ -129,7 +130,7 @@ def latest(survivors: list[Survivor]) -> Survivor:
     term = ahead.term_at(ahead.applied)
     able = [each for each in known if each is ahead or (term is not None and each.term_at(ahead.applied) == term)]
     best = max(able, key=lambda each: each.last)
-    # The latest log contains every committed entry, and so the id that the others have applied.
+    # The latest log contains every committed entry, including the cluster id that the others have applied.
     ids = {each.directory: each.cluster or each.proposed for each in (*founded, best)}
     if len(set(ids.values())) > 1:
         told = ", ".join(f"{directory}: {cluster}" for directory, cluster in ids.items())
@@ -140,11 +141,11 @@ def latest(survivors: list[Survivor]) -> Survivor:
 
 
 def majority(found: list[Survivor], best: Survivor) -> list[str]:
-    """The nodes that could continue the cluster, if their data is unchanged since they stopped. Empty if they
-    are too few.
+    """Return the survivors' names if they form a majority, and otherwise an empty list.
 
-    ``best`` is included even if it is not a voter. It may have removed itself as the leader, and be the only node with
-    that entry. Then no other node can be elected.
+    A majority can resume without recovery if its data is unchanged since it stopped. ``best`` is included even if it is
+    not a voter: as the leader, it may have removed itself and be the only node with that entry. No other node could
+    then be elected.
     """
     here = {each.identity: each.node for each in found if each.identity in best.voters}
     return sorted({*here.values(), best.node}) if 2 * len(here) > len(best.voters) else []
@@ -152,7 +153,7 @@ def majority(found: list[Survivor], best: Survivor) -> list[str]:
 
 @contextmanager
 def scratch_for(target: Path) -> Iterator[Path]:
-    """A temporary directory for ``copy_ledger`` on the disk of ``target``. StorageError if it cannot be created."""
+    """Yield a temporary directory for ``copy_ledger`` on the same disk as ``target``. Raises StorageError."""
     with ExitStack() as held:
         try:
             target.parent.mkdir(parents=True, exist_ok=True)
@@ -165,19 +166,19 @@ def scratch_for(target: Path) -> Iterator[Path]:
 
 
 class LedgerCopy(NamedTuple):
-    """The copy in the file ``ledger``. ``uncertain``: the last proposals, which may have been decided differently."""
+    """A ledger snapshot file, and the trailing proposals that the lost nodes may have decided differently."""
 
     ledger: Path
     uncertain: tuple[Decide, ...]
 
 
 def copy_ledger(survivor: Survivor, found: list[Survivor], place: Path) -> LedgerCopy:
-    """Copy the ledger of one of the ``found`` disks into the directory ``place``. The disk itself is only read.
+    """Copy ``survivor``'s ledger into the directory ``place``, without modifying its disk.
 
-    An entry was committed if any of them has applied it. The end of the log may contain others. They may have been
-    committed and acknowledged, or this node may have been cut off while the lost nodes decided differently. So they are
-    not applied, except for the cluster's id. If the lost nodes had agreed on a different id, their participants refuse
-    this cluster.
+    An entry is known to be committed if any node in ``found`` has applied it. Later entries may have been committed
+    too, or this node may have been partitioned while the lost nodes decided differently. They are therefore not
+    applied, except for the cluster id. If the lost nodes agreed on a different id, their participants refuse this
+    cluster.
     """
     disk = place / survivor.node
     lock = DirectoryLock(survivor.directory)

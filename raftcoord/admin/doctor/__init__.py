@@ -1,6 +1,6 @@
-"""``raftcoord doctor``: finds problems of a cluster and its databases, each with the command that fixes it.
+"""``raftcoord doctor``: finds problems in a cluster and its databases, and suggests a fix for each.
 
-Every node and resource in cluster.yaml is checked and gets a row, even if it does not answer. The checks take a bounded
-time, and no row shows a password. They change nothing. The only write is a temporary file without a name in each data
-directory, which measures fsync.
+Every node and resource in cluster.yaml gets a row in the report, even if it is unreachable. The checks have timeouts,
+and no row contains a password. The only write is an unnamed temporary file in each data directory, which is used to
+measure fsync.
 """

@@ -1,16 +1,16 @@
-"""The audit: compares the branches in databases and participants with the ledger.
+"""Audits the branches in databases and participants against the ledger.
 
-Both sides are read in pages, from the newest txid to the oldest, while the cluster keeps running. A difference may only
-mean that something changed between the two reads. So it is read again, in the order in which it proves an error:
+Both sides are read in pages, newest txid first, while the cluster keeps running. A difference may only mean that
+something changed between the two reads, so it is confirmed by reading in an order that rules this out:
 
-    committed here, not in the ledger        first here, then in the ledger: a branch commits only after the decision
-    committed in the ledger, and not here    first in the ledger, then here: a decision names only prepared branches,
-                                             and acknowledged branches are committed
+- Committed only in the database: read the database first. A branch commits only after the decision.
+- Committed only in the ledger: read the ledger first. A decision lists only prepared branches, and acknowledged
+  branches are committed.
 
-Transactions whose decision may be lost (core/tables/lost_range.py) have no outcome to compare with. If a branch of one
-is prepared, an operator must record an outcome, and gets the state of the other branches.
+A transaction whose decision may be lost (core/tables/lost_range.py) has no outcome to compare with. If it has a
+prepared branch, the audit reports the state of its other branches, so that an operator can record an outcome.
 
-The audit changes nothing, and its memory does not grow with the number of transactions.
+The audit is read-only, and its memory use does not grow with the number of transactions.
 """
 
 from __future__ import annotations
@@ -38,10 +38,7 @@ from raftcoord.types import State, TxId
 _FIRST: Final = bytes(16)
 _END: Final = b"\xff" * 16
 _AGAIN_S: Final = 1.0
-"""The pause before a branch is read again that was neither prepared nor committed (s).
-
-A commit in progress looks the same.
-"""
+"""Seconds to wait before rereading a branch that is neither prepared nor committed. It may be mid-commit."""
 
 _UNDO: Final = "the ledger is authoritative; undo this branch's changes manually"
 _DECIDE: Final = (
@@ -59,9 +56,11 @@ _TOO_OLD: Final = (
 class AuditFinding(NamedTuple):
     """A branch whose database contradicts the ledger.
 
-    ``shown``: its state in the database. ``ledger``: the decision. ``fix``: what to do.
-
-    ``lost``: there is no contradiction, but the decision may be lost, so an operator must record one.
+    Attributes:
+        shown: The branch's state in the database.
+        ledger: The decision in the ledger.
+        fix: Advice for the operator.
+        lost: True if there is no contradiction, but the decision may be lost and an operator must record one.
     """
 
     txid: TxId
@@ -72,15 +71,16 @@ class AuditFinding(NamedTuple):
     lost: bool = False
 
     def to_json(self) -> dict[str, Any]:
-        """The finding as JSON values."""
+        """Return the finding as JSON values."""
         return {**self._asdict(), "txid": str(self.txid)}
 
 
 @dataclass
 class AuditReport:
-    """The result of an audit. ``agree``: branches that match the ledger. ``unknown``: branches without a record.
+    """The totals of an audit.
 
-    ``unheard``: participants and resources that could not be read completely, and why.
+    ``agree`` counts the branches that match the ledger, and ``unknown`` those without a record. ``unheard`` holds the
+    error for each participant or resource that could not be read completely.
     """
 
     agree: int = 0
@@ -91,10 +91,10 @@ class AuditReport:
 
 
 def audit(config: Config, files: Mapping[str, Path], tell: Callable[[AuditFinding], None]) -> AuditReport:
-    """Compare every resource of ``config`` and the ``files`` of SQLite participants with the ledger. Blocks.
+    """Compare every resource in ``config`` and the given SQLite participants with the ledger.
 
-    ``files``: by the name of the participant. ``tell``: receives each finding. Raises Unavailable if the nodes
-    do not answer.
+    ``files`` maps participant names to their files, and ``tell`` is called with each finding. This function blocks, and
+    raises Unavailable if the nodes are unreachable.
     """
     with (
         Client.from_config(config, name="audit", credentials=node_credentials(config.tls)) as client,
@@ -120,9 +120,10 @@ def audit(config: Config, files: Mapping[str, Path], tell: Callable[[AuditFindin
 
 
 class Audit:
-    """Compares ``witnesses`` with the ledger behind ``client``. Findings go to ``tell`` and are counted in ``report``.
+    """Compares the branches from ``witnesses`` with the ledger.
 
-    ``retention_ms``: how long databases keep their markers.
+    Each finding is passed to ``tell`` and counted in ``report``. ``retention_ms`` is how long databases keep their
+    markers.
     """
 
     def __init__(
@@ -149,7 +150,7 @@ class Audit:
             self._each(lambda witness: self._compare(witness, since, before, rows))  # noqa: B023 - called at once
 
     def _each(self, look: Callable[[BranchReader], None]) -> None:
-        """Call ``look`` for each witness. Those that fail are left out from then on."""
+        """Call ``look`` with each reader. A reader that fails is excluded from the rest of the audit."""
         for witness in tuple(self._witnesses):
             try:
                 look(witness)
@@ -158,10 +159,7 @@ class Audit:
                 self._witnesses.remove(witness)
 
     def _decisions(self) -> Iterator[tuple[bytes, bytes, list[Row]]]:
-        """All decisions in the ledger, in pages.
-
-        Each page has the first txid that it covers, and the first above it that it does not.
-        """
+        """Yield the ledger's decisions in pages, as (inclusive lower txid, exclusive upper txid, rows)."""
         before: TxId | None = None
         while True:
             page = self._client.transactions(limit=limits.ROWS_MAX, before=before)
@@ -206,7 +204,7 @@ class Audit:
                 self._contradicts(txid, name, "committed", "COMMITTED without this branch", _UNDO)
 
     def _row(self, txid: TxId) -> Row | None:
-        """The ledger's current row for a transaction, or None if it was deleted."""
+        """Return the ledger's current row for a transaction, or None if it was deleted."""
         state = self._client.status(txid).state
         if state is State.COMMITTED:
             return self._client.show(txid)
@@ -250,7 +248,7 @@ class Audit:
                     self._report.agree += 1
 
     def _horizon_ms(self) -> int:
-        """The time before which records may have been deleted. A node may be behind, so the latest horizon counts."""
+        """Return the highest horizon of any node, because some nodes may lag. Older records may have been deleted."""
         told = self._client.nodes().values()
         return max((said["horizon_ms"] for said in told if isinstance(said, dict)), default=0)
 
@@ -312,5 +310,5 @@ class Audit:
 
 
 def _is_due(row: Row, name: str) -> bool:
-    """Whether the branch must commit, and no operator has closed it."""
+    """Return whether the branch must commit, and no operator has closed it."""
     return name in row["branches"] and all(closing["branch"] != name for closing in row.get("closed", ()))

@@ -27,35 +27,32 @@ class Unreadable(RaftcoordError):
 
 
 class BranchReader(Protocol):
-    """The branches of one resource or participant, called ``name``.
-
-    Every method raises Unreadable if they cannot be read.
-    """
+    """Reads the branches of one resource or participant. Every method raises Unreadable on failure."""
 
     @property
     def name(self) -> str:
-        """See the class."""
+        """The name of the resource or participant."""
 
     def committed(self, since: bytes, before: bytes, limit: int) -> list[TxId]:
-        """The newest ``limit`` committed txids from ``since`` (included) to ``before`` (excluded), newest first."""
+        """Return the newest ``limit`` committed txids with ``since <= txid < before``, newest first."""
 
     def prepared(self) -> frozenset[TxId]:
-        """The prepared transactions."""
+        """Return the prepared transactions."""
 
     def effects(self, txids: Collection[TxId]) -> Mapping[TxId, BranchStatus]:
-        """The state of the branch of each transaction."""
+        """Return the state of each transaction's branch."""
 
     def joins(self) -> bool:
-        """Whether a service joins transactions here, so that a COMMIT may omit a prepared branch."""
+        """Return whether a joined service uses this database, in which case a COMMIT may omit a prepared branch."""
 
     def close(self) -> None:
         """Close the connection."""
 
 
 class ResourceReader:
-    """The database of ``resource``.
+    """A BranchReader for a resource's database.
 
-    Raises RaftcoordError if it cannot be reached, or is the database of another resource.
+    Raises RaftcoordError if the database is unreachable or belongs to another resource.
     """
 
     def __init__(self, resource: ResourceConfig, cluster: str) -> None:
@@ -76,16 +73,16 @@ class ResourceReader:
             raise
 
     def committed(self, since: bytes, before: bytes, limit: int) -> list[TxId]:
-        """See BranchReader. Read from the markers."""
+        """Read the committed txids from the marker table."""
         return self._run(self._dialect.marked_in(self._cluster, self.name, since, before, limit))
 
     def prepared(self) -> frozenset[TxId]:
-        """See BranchReader. Read from the server's list."""
+        """Read the prepared txids from the server's list of prepared transactions."""
         listed = self._run(self._dialect.list_prepared(self._cluster))
         return frozenset(each.gid.txid for each in listed if each.here and each.gid.branch == self.name)
 
     def effects(self, txids: Collection[TxId]) -> Mapping[TxId, BranchStatus]:
-        """See BranchReader.
+        """Return the state of each transaction's branch.
 
         The prepared branches are read first, so a branch that commits in between is found by its marker.
         """
@@ -128,15 +125,15 @@ _EFFECT: Final = (
 )
 _TXID_BYTES: Final = 16
 _PART: Final = f"length(txid) = {_TXID_BYTES} + length(?1) AND substr(txid, {_TXID_BYTES + 1}) = ?1"
-"""The branches of one cluster. Those of every cluster but the first have its id after the txid."""
+"""An SQL condition that selects one cluster's branches. For all but the first cluster, its id follows the txid."""
 _FORGOTTEN: Final = "SELECT 1 FROM meta WHERE name = 'forgotten' AND value >= ?"
 
 
 class AccountsReader:
-    """The ``file`` of the SQLite participant ``name``, which may be running.
+    """A BranchReader for a SQLite participant's file. The participant may be running.
 
-    ``identity``: the identity of its state, or "" if it is not known. ConfigError if the file does not belong to this
-    participant and cluster.
+    ``identity`` is the participant's state identity, or "" if unknown. Raises ConfigError if the file belongs to
+    another participant or cluster.
     """
 
     def __init__(self, name: str, file: Path, cluster: str, identity: str = "") -> None:
@@ -171,7 +168,7 @@ class AccountsReader:
         return frozenset(TxId(raw[:_TXID_BYTES]) for (raw,) in rows)
 
     def effects(self, txids: Collection[TxId]) -> Mapping[TxId, BranchStatus]:
-        """See BranchReader. UNKNOWN if the record may have been deleted."""
+        """Return the state of each transaction's branch, or UNKNOWN if its record may have been deleted."""
         return {txid: self._effect(txid) for txid in txids}
 
     def _effect(self, txid: TxId) -> BranchStatus:

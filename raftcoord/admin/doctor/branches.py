@@ -1,4 +1,4 @@
-"""Checks of branches: damaged ones, those that hold up a decision, and those that have been prepared for long.
+"""Checks for branches that are damaged, have not applied a decision, or have been prepared for too long.
 
 Branches of other clusters and of other programs are counted. An old branch of another cluster is an error too.
 """
@@ -18,19 +18,19 @@ from raftcoord.errors import RaftcoordError
 from raftcoord.types import State, TxId
 
 ORPHAN_S: Final = 60.0
-"""How long a branch may stay prepared (s).
+"""Seconds after which a prepared branch counts as orphaned.
 
 A resolver finishes the branches of a crashed program in about two seconds.
 """
 
 SHOWN_MAX: Final = 20
-"""Branches of one resource that get their own row."""
+"""Maximum number of branches listed individually for one resource."""
 
 LATE_S: Final = 60.0
-"""The age of a decision by which all its participants should have acknowledged it (s)."""
+"""Seconds within which all participants should have acknowledged a decision."""
 
 UNFINISHED_MAX: Final = 200
-"""Unfinished decisions that are read. A larger number would not change the advice."""
+"""Maximum number of unfinished decisions to read. Reading more would not change the advice."""
 
 UNFINISHED: Final = "unfinished"
 
@@ -38,10 +38,12 @@ UNFINISHED: Final = "unfinished"
 class PreparedFound(NamedTuple):
     """The prepared branches of one resource.
 
-    ``ours``: those of raftcoord, of any cluster, with their age (s). ``others``: of other programs.
-
-    ``user``: the user of the resource if it can finish only its own branches, otherwise "". ``owners``: the user who
-    prepared each branch. ``elsewhere``: the branches in other databases of the server.
+    Attributes:
+        ours: Branches of any raftcoord cluster, each with its age in seconds.
+        others: Branches of other programs.
+        user: The resource's database user if it can finish only its own branches, otherwise "".
+        owners: The user who prepared each branch.
+        elsewhere: Branches in other databases on the same server.
     """
 
     ours: list[tuple[PreparedHere, float]]
@@ -52,7 +54,7 @@ class PreparedFound(NamedTuple):
 
 
 def questions(found: PreparedFound, cluster: str) -> list[TxId]:
-    """The transactions whose state in the ledger is needed."""
+    """Return the txids of this cluster's orphaned branches, which the caller must look up in the ledger."""
     stale = [each.gid.txid for each, age_s in found.ours if each.gid.cluster == cluster and age_s >= ORPHAN_S]
     return list(dict.fromkeys(stale))[:SHOWN_MAX]
 
@@ -60,11 +62,10 @@ def questions(found: PreparedFound, cluster: str) -> list[TxId]:
 def judge_prepared(
     resource: str, named: frozenset[str], found: PreparedFound, cluster: str, states: Mapping[TxId, State | None]
 ) -> list[Row]:
-    """The rows of ``resource``.
+    """Return the report rows for the prepared branches of ``resource``.
 
-    ``named``: the names of all resources. ``states``: the state of each transaction in the ledger.
-
-    ``cluster``: this cluster's id, or "" if no node answered.
+    ``named`` holds the names of all resources, and ``states`` each transaction's state in the ledger. ``cluster`` is
+    this cluster's id, or "" if no node responded.
     """
     subject = f"resource {resource}"
     rows: list[Row] = []
@@ -115,7 +116,7 @@ def _ours(
             f"{each.gid} has been prepared for {span_text(int(age_s * 1000))} and holds its locks; "
             f"{'the nodes could not be queried' if state is None else f'the ledger records {state}'}"
         )
-        if state is State.FORGOTTEN:  # not an outcome for a prepared branch: an operator must find it out
+        if state is State.FORGOTTEN:  # the outcome is unknown, so an operator must determine it
             advice = what, f"run `raftcoord txn show {each.gid.txid}` to see why the outcome is unknown and what to do"
         else:
             advice = _advice(each, what, resource, found)
@@ -168,9 +169,10 @@ def _of_another(subject: str, cluster: str, number: int, found: PreparedFound) -
 def judge_unfinished(
     unfinished: Iterable[Mapping[str, Any]] | RaftcoordError, damaged: Collection[tuple[TxId, str]], now_ms: int
 ) -> Iterator[Row]:
-    """A row for each participant that holds up decisions. ``unfinished``: recorded decisions, newest first.
+    """Yield a row for each participant that is late in applying decisions.
 
-    ``damaged``: branches that already have a row.
+    ``unfinished`` lists the decisions, newest first. Branches in ``damaged`` are skipped, because they already have a
+    row.
     """
     if isinstance(unfinished, RaftcoordError):
         what = f"cannot check whether a decision waits for a participant: {unfinished}"
@@ -199,7 +201,7 @@ def judge_unfinished(
 
 
 def judge_damages(found: DamagePage | RaftcoordError) -> list[Row]:
-    """A row for each damaged branch that no operator has acknowledged."""
+    """Return a row for each damaged branch that no operator has acknowledged."""
     if isinstance(found, RaftcoordError):
         what = f"cannot check for damaged branches: {found}"
         return [

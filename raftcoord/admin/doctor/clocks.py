@@ -1,7 +1,7 @@
-"""Checks of clocks, of the horizon and of the retention.
+"""Checks the clocks, the horizon and the retention period.
 
-A clock counts as wrong only by the part of the difference that the duration of the request cannot explain. The horizon
-is compared with the median clock of the nodes, because a single clock may be wrong.
+Clock skew counts only to the extent that request latency cannot explain it. The horizon is compared with the median of
+the nodes' clocks, because a single clock may be wrong.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from raftcoord.admin.doctor.findings import CLUSTER, Row, Severity
 from raftcoord.api.answers import NodeStatus
 
 APART_MS: Final = 1_000
-"""The difference between clocks from which on there is a warning (ms).
+"""Clock skew above which the doctor warns, in milliseconds.
 
 NTP keeps machines within tens of milliseconds.
 """
@@ -43,15 +43,15 @@ class ClockOffset(NamedTuple):
 
 
 def measured(asked_ms: float, told_ms: float, took_ms: float) -> ClockOffset:
-    """The offset of a node that reported ``told_ms`` during a request.
+    """Estimate the clock offset of a node that reported the time ``told_ms``.
 
-    The request began at ``asked_ms`` here and lasted ``took_ms``.
+    The request was sent at local time ``asked_ms`` and took ``took_ms``.
     """
     return ClockOffset(told_ms - (asked_ms + took_ms / 2), took_ms / 2)
 
 
 def judge_clocks(clocks: Mapping[str, ClockOffset], retention_ms: int) -> list[Row]:
-    """A row for each node, compared with the median of the nodes, and one for this machine."""
+    """Compare each node's clock and this machine's clock with the nodes' median, and return a row for each."""
     if not clocks:
         return []
     middle = statistics.median_low(clocks.values())

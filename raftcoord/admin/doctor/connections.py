@@ -20,11 +20,12 @@ IF_FULL: Final = (
     f". If the server has no free connection slots, {_WORKER}; or raise max_connections, or the limit of the user or "
     "database; or use a connection pooler"
 )
-"""Follows the fix for a failed login. libpq has no error code there, so a full server cannot be detected."""
+"""Appended to the advice for a failed login. libpq gives no error code for logins, so a full server is undetectable.
+"""
 
 
 def look(session: DriverSession) -> list[ConnectionLimit]:
-    """The limits that apply to ``session``. Raises SqlError or ConnectionLost."""
+    """Return the connection limits that apply to ``session``. Raises SqlError or ConnectionLost."""
     limits = session.run(session.database.checks.connection_limits())
     if session.is_pooled():  # a server connection has the name of its latest client
         return [each._replace(ours="a pooler shares the connections between programs") for each in limits]
@@ -32,7 +33,7 @@ def look(session: DriverSession) -> list[ConnectionLimit]:
 
 
 def judge(by_resource: Mapping[str, Sequence[ConnectionLimit]]) -> Iterator[Row]:
-    """One row for each limit, even if several resources share it."""
+    """Yield one row for each limit, even if several resources share it."""
     shared: dict[tuple[str, str], dict[str, ConnectionLimit]] = {}
     for resource, limits in by_resource.items():
         for limit in limits:

@@ -1,4 +1,4 @@
-"""Checks of one resource, over its own database session.
+"""Checks one resource, using a dedicated database session.
 
 Every problem becomes a row; nothing is raised. The functions block for as long as the database does, so call them in a
 thread. They change nothing, and no row contains a password.
@@ -25,13 +25,14 @@ from raftcoord.errors import ConfigError
 
 LOGIN: Final = "login"
 SECOND_LOOK_S: Final = 1.0
-"""The pause before branches without an age are listed again (s). A running program commits within milliseconds."""
+"""Seconds to wait before listing branches of unknown age again. A running program commits within milliseconds."""
 
 
 class DatabaseLook(NamedTuple):
-    """The rows, and the prepared branches for a caller that can ask the ledger.
+    """The results of checking one resource.
 
-    ``found`` is None if they could not be listed. The caller judges ``limits``, because resources can share them.
+    ``found`` holds the prepared branches, which the caller compares with the ledger, or None if they could not be
+    listed. The caller also evaluates ``limits``, because several resources can share a limit.
     """
 
     rows: list[Row]
@@ -40,7 +41,7 @@ class DatabaseLook(NamedTuple):
 
 
 def look(resource: ResourceConfig, now_ms: Callable[[], int]) -> DatabaseLook:
-    """Check ``resource``. ``now_ms``: the wall clock."""
+    """Run all checks on ``resource``. ``now_ms`` returns the wall-clock time."""
     subject = f"resource {resource.name}"
     try:
         where, url = resource.shown(), resource.url()
@@ -84,7 +85,7 @@ def _if_full(resource: ResourceConfig) -> str:
 
 
 def unreachable(name: str, why: str) -> Row:
-    """The row of a resource that does not answer."""
+    """Return the report row for an unreachable resource."""
     fix = "start the database (SQLite: create the file), or correct the URL in cluster.yaml"
     return Row(f"resource {name}", REACHABLE, Severity.ERROR, why, fix)
 
@@ -137,9 +138,9 @@ def _local_ledgers(subject: str, session: DriverSession, now_ms: int) -> list[Ro
 
 
 def _aged(session: DriverSession, now_ms: Callable[[], int]) -> list[tuple[PreparedHere, float]]:
-    """The prepared branches with their ages. Without an age from the database, that of the transaction is used.
+    """Return the prepared branches with their ages, using the txid's age if the database reports none.
 
-    A branch of an old transaction may have been prepared just now, so such branches are listed twice.
+    An old transaction may have prepared its branch just now, so such branches are confirmed by a second listing.
     """
     listed = session.run(session.dialect.list_prepared(None))
     aged = [(each, _age_s(each, now_ms())) for each in listed]
@@ -155,7 +156,7 @@ def _age_s(each: PreparedHere, now_ms: int) -> float:
 
 
 def _file(subject: str, path: Path) -> list[Row]:
-    """The rows of a SQLite file. Its journal is in the same directory, so that is checked too."""
+    """Check a SQLite file, and also its directory, which holds the journal."""
     rows = disks.look(subject, path.parent)
     if not os.access(path, os.W_OK):
         fix = f"use chown or chmod to give the resolver's user write access to {path}"

@@ -1,8 +1,7 @@
-"""Checks of data directories: whether they exist, who can use them, their file system, free space and the
-speed of fsync.
+"""Checks data directories: existence, permissions, file system, free space and fsync latency.
 
-The probe that measures fsync has no name from the moment it is created, so it never remains. No check can prove that a
-disk keeps data in a power failure, and the rows say so.
+The fsync probe uses an unnamed file, so it leaves nothing behind. No check can prove that a disk preserves data in a
+power failure, and the report points this out.
 """
 
 from __future__ import annotations
@@ -27,12 +26,13 @@ from raftcoord.storage.directory import CONTAINER_LAYER, IN_MEMORY, NETWORK, OF_
 from raftcoord.storage.known_members import is_grown, members_of
 
 FREE_BYTES_ERROR: Final = 128 << 20
-"""Free bytes below which a node may stop within minutes. Its log keeps up to 64 MiB, and the write-ahead log of
-node.db 15 MiB.
+"""Free bytes below which a node may stop within minutes.
+
+Its Raft log can take 64 MiB, and the write-ahead log of node.db 15 MiB.
 """
 
 FREE_BYTES_WARNING: Final = 1 << 30
-"""Free bytes below which there is a warning. A busy day, or a copy of the ledger for a slow node, can need as much."""
+"""Free bytes below which the doctor warns. A busy day or a snapshot for a lagging node can need this much."""
 
 HONEST_S: Final = 20e-6
 """The shortest plausible fdatasync (s).
@@ -41,7 +41,7 @@ The fastest NVMe disks with a protected cache need about this for one write and 
 """
 
 SLOW_S: Final = 0.02
-"""The median from which on an fdatasync is too slow (s). Each decision waits for one on a majority of the nodes."""
+"""Median fdatasync latency above which the doctor warns, in seconds. Each decision waits for a majority to sync."""
 
 PROBES: Final = 50
 PROBE_S_MAX: Final = 0.5
@@ -52,7 +52,7 @@ _FSYNC_DISABLERS: Final = ("libeatmydata", "libnosync")
 
 
 class Speed(NamedTuple):
-    """The duration of fdatasyncs after small appends (s)."""
+    """The measured fdatasync latency after small appends, in seconds."""
 
     median_s: float
     slowest_s: float
@@ -60,7 +60,7 @@ class Speed(NamedTuple):
 
 
 def look(subject: str, directory: Path, *, measure: bool = True) -> list[Row]:
-    """The rows of ``directory``. Blocks if its file system hangs. ``measure``: measure fsync too."""
+    """Check ``directory``, including its fsync latency if ``measure`` is true. Blocks if the file system hangs."""
     if not directory.is_dir():
         what = f"{directory} does not exist"
         return [
@@ -88,7 +88,7 @@ def _place(subject: str, directory: Path) -> list[Row]:
 
 
 def judge_kind(subject: str, directory: Path, kind: str) -> Row:
-    """The row for a file system of type ``kind``, as mount(8) names it; "" if it is unknown."""
+    """Return the report row for the file system type ``kind``, as mount(8) names it ("" if unknown)."""
     check, fix = (
         "file system",
         "stop the processes that use the directory, move it to a local disk, and configure its new path",
@@ -116,7 +116,7 @@ def judge_kind(subject: str, directory: Path, kind: str) -> Row:
 
 
 def judge_room(subject: str, free_bytes: int) -> Row:
-    """The row for the free space."""
+    """Return the report row for free disk space."""
     what, fix = f"{free_bytes / (1 << 30):.1f} GiB free", "free up disk space; the node stops when a write fails"
     if free_bytes < FREE_BYTES_ERROR:
         return Row(subject, "room", Severity.ERROR, f"{free_bytes >> 20} MiB free", fix)
@@ -128,7 +128,7 @@ def judge_room(subject: str, free_bytes: int) -> Row:
 
 
 def judge_speed(subject: str, found: Speed) -> Row:
-    """The row for the speed of fdatasync."""
+    """Return the report row for fdatasync latency."""
     figure = (
         f"fdatasync of {_PROBE_BYTES} bytes: median {_ms(found.median_s)}, slowest {_ms(found.slowest_s)} of "
         f"{found.times}"
@@ -168,9 +168,9 @@ def speed(directory: Path, clock: Callable[[], float] = time.perf_counter) -> Sp
 
 
 def judge_process(subject: str, pid: int) -> list[Row]:
-    """An error if a library that disables fsync is loaded into process ``pid``.
+    """Return an error row if process ``pid`` has loaded a library that disables fsync.
 
-    No row if not, or if that cannot be checked.
+    The result is empty if it has not, or if the process cannot be inspected.
     """
     if sys.platform != "linux":
         return []
@@ -193,7 +193,7 @@ def _ms(seconds: float) -> str:
 
 
 def judge_files(subject: str, directory: Path, beside: Iterable[Path]) -> Row:
-    """Whether other users can access a node's ``directory``, the files in it, or the files ``beside`` it.
+    """Check whether other users can access a node's ``directory``, its files, or the paths in ``beside``.
 
     Raises OSError.
     """
@@ -213,7 +213,7 @@ def judge_files(subject: str, directory: Path, beside: Iterable[Path]) -> Row:
 
 
 def directories(config: Config) -> list[Row]:
-    """The rows for the data directories and processes of the nodes of this machine. Blocks."""
+    """Check the data directories and processes of this machine's nodes. This function blocks."""
     rows: list[Row] = []
     measured_devices: set[int] = set()
     local = LocalCluster(config)
@@ -229,7 +229,7 @@ def directories(config: Config) -> list[Row]:
 
 
 def _directory(node: NodeConfig, local: LocalCluster, measured_devices: set[int]) -> list[Row]:
-    """``measured_devices``: devices whose fsync has been measured."""
+    """Check one node's directory and process. The fsync probe is skipped for devices in ``measured_devices``."""
     subject, directory = f"node {node.name}", node.data_dir
     pid = local.pid(node.name) if node in local.config.nodes else None
     there = directory.exists()

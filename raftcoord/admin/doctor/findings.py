@@ -22,7 +22,7 @@ DAMAGE: Final = "damage"
 
 
 class Row(NamedTuple):
-    """The result of one check. ``subject``: node n1, resource ledger. ``fix``: what to do, "" if nothing."""
+    """The result of one check. ``subject`` is a label such as "node n1". ``fix`` is "" if no action is needed."""
 
     subject: str
     check: str
@@ -37,24 +37,24 @@ class Row(NamedTuple):
             "verdict": self.verdict.name.lower(),
             "fix": fix,
             "mend": fix,
-        }  # "mend": the key in 4e3fdea
+        }  # "mend" is the key that release 4e3fdea used
 
 
 class DoctorReport(NamedTuple):
-    """All rows of an examination."""
+    """The results of all checks."""
 
     rows: list[Row]
 
     def count(self, verdict: Severity) -> int:
-        """The number of rows with this verdict."""
+        """Return the number of rows with this verdict."""
         return sum(row.verdict is verdict for row in self.rows)
 
     def fails(self, *checks: str) -> bool:
-        """Whether one of ``checks`` (any check, if none is given) has an error."""
+        """Return whether one of ``checks`` (any check, if none is given) has an error."""
         return any(row.verdict is Severity.ERROR and (not checks or row.check in checks) for row in self.rows)
 
     def by_subject(self) -> dict[str, list[Row]]:
-        """The rows of each subject. Subjects and rows are sorted by severity, the worst first."""
+        """Group the rows by subject. Subjects and rows are sorted by severity, worst first."""
         grouped: dict[str, list[Row]] = {}
         for row in sorted(self.rows, key=lambda row: -row.verdict):
             grouped.setdefault(row.subject, []).append(row)

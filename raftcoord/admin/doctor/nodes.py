@@ -1,7 +1,6 @@
-"""Checks of the nodes, by what each one reports about itself.
+"""Checks the nodes, based on the status that each one reports.
 
-``judge`` and its helpers work on values and ask nothing. Each node in cluster.yaml gets a row that says
-whether it answers.
+Evaluating the statuses involves no I/O. Each node in cluster.yaml gets a row that shows whether it is reachable.
 """
 
 from __future__ import annotations
@@ -28,29 +27,29 @@ from raftcoord.processes.local_cluster import LocalCluster
 from raftcoord.tls.keyring import is_late, node_renewal
 
 ASK_S: Final = 3.0
-"""How long a node may take to answer (s)."""
+"""Timeout for a request to a node, in seconds."""
 
 CLOCK_LOOKS: Final = 3
-"""How often each clock is read. The fastest request gives the most precise result."""
+"""Number of samples taken of each clock. The fastest request gives the most precise result."""
 
 SETTLED_S: Final = 15.0
-"""How long after its start a node may have fewer participants than others (s). They reconnect within a few seconds."""
+"""Seconds after a node starts during which missing participants are ignored. They reconnect within a few seconds."""
 
 SHOWN_MAX: Final = 8
-"""Participants that one row names."""
+"""Maximum number of participants listed in one row."""
 
 BEHIND_ENTRIES: Final = 1_000
-"""Log entries from which on a node counts as behind. Under load this is well below a second."""
+"""Lag, in log entries, above which a node counts as behind. Under load this is well below a second."""
 
 NodeAnswers = Mapping[str, NodeStatus | RaftcoordError]
-"""For each node its status, or the error of the request."""
+"""Each node's status or request error, keyed by node name."""
 
 RESOLVER: Final = ("resolver", "running")
-"""Subject and check of the row that says whether a resolver runs."""
+"""The subject and check name of the row that reports whether a resolver is running."""
 
 
 async def clocks(client: AsyncClient, answers: NodeAnswers, now_ms: Callable[[], int]) -> dict[str, ClockOffset]:
-    """The clock offset of each node that answers, from its fastest response."""
+    """Measure the clock offset of each reachable node, using its fastest response."""
     loop = asyncio.get_running_loop()
 
     async def ask(name: str) -> ClockOffset:
@@ -62,14 +61,14 @@ async def clocks(client: AsyncClient, answers: NodeAnswers, now_ms: Callable[[],
     for name in [name for name, info in answers.items() if isinstance(info, dict)]:
         try:
             looks = [await ask(name) for _ in range(CLOCK_LOOKS)]
-        except RaftcoordError:  # it answered before, so another row reports that it stopped
+        except RaftcoordError:  # the node has just stopped responding, which another row reports
             continue
         found[name] = min(looks, key=lambda clock: clock.error_ms)
     return found
 
 
 def judge(answers: NodeAnswers, is_grown: bool = False) -> list[Row]:
-    """The rows that follow from the nodes' answers. ``is_grown``: the nodes were invited."""
+    """Return the report rows for the nodes' statuses. ``is_grown`` is true if the nodes joined by invitation."""
     answering = {name: info for name, info in answers.items() if isinstance(info, dict)}
     leads = leader_among(answering)
     leader = None if leads is None else leads.name
@@ -146,7 +145,7 @@ def _waiting(answering: Mapping[str, NodeStatus]) -> Iterator[Row]:
 
 
 def _links(answering: Mapping[str, NodeStatus]) -> Iterator[Row]:
-    """Missing connections between two nodes that both answer here."""
+    """Yield a warning for each missing connection between two reachable nodes."""
     refusing = {
         name: {peer for peer, link in info["peers"].items() if link["refused"]} for name, info in answering.items()
     }
@@ -169,7 +168,7 @@ def _links(answering: Mapping[str, NodeStatus]) -> Iterator[Row]:
 
 
 def _participants(answering: Mapping[str, NodeStatus]) -> Iterator[Row]:
-    """Participants that are connected only to some of the nodes. The other nodes abort transactions with them."""
+    """Yield a warning for each node that lacks participants which other nodes have. It aborts their transactions."""
     voting = {name: info for name, info in answering.items() if info["role"] not in ("waiting", "removed")}
     known = sorted({each for info in voting.values() for each in info["participants"]})
     for name, info in voting.items():
@@ -188,7 +187,7 @@ def _participants(answering: Mapping[str, NodeStatus]) -> Iterator[Row]:
 
 
 def _problems(answering: Mapping[str, NodeStatus]) -> Iterator[Row]:
-    """Problems that resolvers and participants have reported to the nodes."""
+    """Yield a row for each problem that a resolver or participant has reported to the nodes."""
     problems = problems_of(answering)
     resources = {name for info in answering.values() for name in info.get("resources", ())}
     for problem in problems:
@@ -207,7 +206,7 @@ def _problems(answering: Mapping[str, NodeStatus]) -> Iterator[Row]:
 
 
 def as_strict(row: Row) -> Row:
-    """``row`` as an error, if it warns that work is overdue or is not checked."""
+    """Raise a warning about overdue or unmonitored work to error severity. Return other rows unchanged."""
     is_work = row[:2] == RESOLVER or row.check.replace(" ", "_") in (*WORK_PROBLEMS.values(), ProblemKind.LEFT_PREPARED)
     return row._replace(verdict=Severity.ERROR) if is_work and row.verdict is Severity.WARNING else row
 
@@ -235,12 +234,12 @@ def _versions(answering: Mapping[str, NodeStatus]) -> Iterator[Row]:
 
 
 def judge_resolver(config: Config) -> list[Row]:
-    """Whether a resolver runs that was started from here. Blocks."""
+    """Check whether a locally started resolver is running. This function blocks."""
     if not config.resources:
         return []
     try:
         pid = LocalCluster(config).resolver.pid
-    except ConfigError as error:  # it belongs to another user
+    except ConfigError as error:  # the data directory belongs to another user
         return [Row(*RESOLVER, Severity.NOTE, str(error))]
     if pid is not None:
         return [Row(*RESOLVER, Severity.OK, f"pid {pid}")]
@@ -251,7 +250,7 @@ def judge_resolver(config: Config) -> list[Row]:
 def judge_members(
     answering: Mapping[str, NodeStatus], file: tuple[str, ...], leader: str | None, is_grown: bool = False
 ) -> Iterator[Row]:
-    """Compare the members that the leader knows with ``file``, the nodes in cluster.yaml."""
+    """Compare the leader's membership with ``file``, the node names in cluster.yaml."""
     if leader is None or not answering[leader].get("members"):
         return
     epoch, members = answering[leader]["epoch"], answering[leader]["members"]
@@ -278,7 +277,7 @@ def judge_members(
 
 
 def judge_certificates(answers: Mapping[str, NodeStatus], is_grown: bool = False) -> Iterator[Row]:
-    """A row for the certificate of each node that answers, if the cluster uses TLS."""
+    """Yield a row for each reachable node's certificate, if the cluster uses TLS."""
     for name, status in answers.items():
         if "certificate" in status:
             expires_s = status["certificate"]["expires_s"]
@@ -299,7 +298,7 @@ def judge_certificates(answers: Mapping[str, NodeStatus], is_grown: bool = False
 
 
 async def judge_revocations(client: AsyncClient, directory: Path | None) -> list[Row]:
-    """A row for each node that accepts credentials which the authority or another node has revoked."""
+    """Return a row for each node that accepts credentials which the authority or another node has revoked."""
     try:
         lacking = [] if directory is None else (await revocations.compare(client, directory)).lacking
     except ConfigError as error:
@@ -310,7 +309,7 @@ async def judge_revocations(client: AsyncClient, directory: Path | None) -> list
 
 
 def judge_ports(config: Config) -> Iterator[Row]:
-    """A row for each node that other machines can reach without TLS."""
+    """Yield a row for each node that other machines can reach without TLS."""
     if config.tls is not None:
         return
     for node in config.nodes:

@@ -1,4 +1,4 @@
-"""Runs all checks of the doctor at the same time.
+"""Runs all doctor checks concurrently.
 
 The examination takes at most about 20 s, even if name servers, nodes, databases or file systems hang. Problems become
 rows, not exceptions.
@@ -33,30 +33,30 @@ from raftcoord.tls.principals import Role
 from raftcoord.types import State, TxId
 
 DATABASE_S: Final = 9.0
-"""How long a database may take (s). Drivers give up connecting after 5 s, and old branches are listed twice."""
+"""Timeout for checking one database, in seconds. Connecting can take 5 s, and old branches are listed twice."""
 
 DISK_S: Final = 9.0
 
 LEDGER_S: Final = 2.0
-"""How long a node may take to report the state of one transaction (s)."""
+"""Timeout for querying one transaction's state, in seconds."""
 
 TELL_AFTER_S: Final = 2.0
-"""How often a slow examination reports what it waits for (s)."""
+"""Seconds between progress messages while checks are still running."""
 
 DAMAGES_SHOWN: Final = 20
 _T = TypeVar("_T")
 
 
 def examine(config: Config, tell: Callable[[str], None] = lambda _: None) -> DoctorReport:
-    """Check everything in ``config``, whose ``path`` must be a file.
+    """Run all checks on ``config``, whose ``path`` must be a file.
 
-    ``tell``: receives progress if it is slow. Blocks.
+    This function blocks, and passes progress messages to ``tell`` if the checks are slow.
     """
     return asyncio.run(_Examination(config, tell).run())
 
 
 class _FoundCredentials(NamedTuple):
-    """The credentials for requests to the nodes, or the ``error`` why there are none. Empty without TLS."""
+    """The credentials for requests to the nodes, or the error from loading them. All fields are empty without TLS."""
 
     path: Path | None = None
     role: Role | None = None
@@ -138,7 +138,7 @@ class _Examination:
             return error
 
     async def _unfinished(self, client: AsyncClient, found: DamagePage | RaftcoordError) -> list[Row]:
-        """``found``: the damaged branches."""
+        """Check for decisions that participants have not applied, skipping the damaged branches in ``found``."""
         now_ms = self._now_ms()
         late = TxId.new(now_ms - int(branches.LATE_S * 1000))
         try:
@@ -149,7 +149,7 @@ class _Examination:
         return list(branches.judge_unfinished(answers, damaged, now_ms))
 
     async def _states(self, client: AsyncClient, looked: list[DatabaseLook], cluster: str) -> dict[TxId, State | None]:
-        """The ledger's state of each transaction that has been prepared for long, or None without an answer."""
+        """Look up each orphaned branch's transaction in the ledger. Its state is None if the request fails."""
 
         async def ask(txid: TxId) -> tuple[TxId, State | None]:
             try:
@@ -226,10 +226,10 @@ def _read(config: Config) -> Row:
 
 
 async def in_thread(work: Callable[[], _T], timeout_s: float) -> _T:
-    """The result of ``work()``, which runs in its own thread. Raises TimeoutError after ``timeout_s``.
+    """Run ``work`` in a daemon thread and return its result. Raises TimeoutError after ``timeout_s``.
 
-    A thread that hangs, because of a database or a network file system, blocks neither the event loop nor the end of
-    the process. With ``asyncio.to_thread`` the process would wait for it.
+    If the thread hangs on a database or network file system, it blocks neither the event loop nor process exit. With
+    ``asyncio.to_thread``, the process would wait for it.
     """
     loop = asyncio.get_running_loop()
     answered: asyncio.Future[_T] = loop.create_future()
@@ -257,7 +257,7 @@ async def in_thread(work: Callable[[], _T], timeout_s: float) -> _T:
 
 
 async def listening(config: Config) -> list[Row]:
-    """A row for each node whose host name resolves to a loopback address here."""
+    """Return a row for each node whose host name resolves to a loopback address here."""
 
     async def judge(node: NodeConfig) -> list[Row]:
         try:

@@ -1,4 +1,4 @@
-"""Checks of raftcoord's tables in one resource: their version, the user's rights, and publications."""
+"""Checks raftcoord's tables in one resource: their version, the user's privileges, and publications."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from raftcoord.steps import journal, tables
 
 
 def look(subject: str, session: DriverSession, file: Path | None) -> Iterator[Row]:
-    """The rows for the tables that exist. ``file``: the path of a SQLite database."""
+    """Yield the report rows for the existing tables. ``file`` is the database's path for SQLite, otherwise None."""
     session.preamble = session.run(session.dialect.configure(limits.MIGRATION_WAIT_MS))  # a branch may lock a table
     prefixes = {}
     for table in (*tables.NAMES, *messages.TABLES, inbox.TABLE, fences.TABLE):
@@ -32,7 +32,7 @@ def look(subject: str, session: DriverSession, file: Path | None) -> Iterator[Ro
         yield Row(subject, "publication", Severity.NOTE, what, fix)
     if tables.KEYS in prefixes:
         yield _version(subject, session, prefixes, file, is_published=bool(published))
-        prefixes = dict.fromkeys(tables.NAMES, prefixes[tables.KEYS]) | prefixes  # MariaDB hides those without rights
+        prefixes = dict.fromkeys(tables.NAMES, prefixes[tables.KEYS]) | prefixes  # MariaDB hides inaccessible tables
     if denied := {table: at for table, at in prefixes.items() if file is None and schema.is_denied(session, at, table)}:
         what = f"this user lacks privileges that programs and workers need on {', '.join(denied)}"
         yield Row(subject, "rights", Severity.WARNING, what, "; ".join(schema.grants(session, denied)))

@@ -1,4 +1,4 @@
-"""The addresses that the options of ``node invite`` and ``node join`` give to a node of this machine."""
+"""Derives a local node's addresses from the options of ``node invite`` and ``node join``."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ CLIENT_PORT: Final = 7501
 
 
 class AddressOptions(NamedTuple):
-    """The options of the same names. None: the option was not given."""
+    """The address options from the command line. An option that was not given is None."""
 
     address: str | None = None
     listen: str | None = None
@@ -28,14 +28,14 @@ class AddressOptions(NamedTuple):
     http_port: int | None = None
 
     def at(self, port: int) -> Address:
-        """The address at which other machines reach ``port``."""
+        """Return the address at which other machines reach ``port``."""
         found = _address("--address", self.address or "", port)
         if found.everywhere:
             raise ConfigError(f"other machines cannot connect to {found.host}; pass this machine's IP with --address")
         return found
 
     def bind_host(self) -> str:
-        """The host to listen on, or "" for the address itself."""
+        """Return the host to listen on, or "" for the address itself."""
         if self.listen:
             return _address("--listen", self.listen, 1).host
         own = self.at(1)
@@ -47,13 +47,13 @@ class AddressOptions(NamedTuple):
         return "0.0.0.0" if resolved.loopback and not own.loopback else ""
 
     def node(self, name: str, data_dir: Path) -> NodeConfig:
-        """The configuration of a node with these addresses."""
+        """Return the configuration of a node with these addresses."""
         peer, client = self.at(self.peer_port or PEER_PORT), self.at(self.client_port or CLIENT_PORT)
         http = self.at(self.http_port) if self.http_port else None
         return NodeConfig(NodeName(name), peer, client, data_dir / name, http, self.bind_host())
 
     def differences(self, node: NodeConfig) -> list[str]:
-        """The names of the options that contradict the existing ``node``."""
+        """Return the names of the options that contradict the existing ``node``."""
         stored = (node.peer.host, node.listen, node.peer.port, node.client.port, node.http and node.http.port)
         options = zip(self._fields, self, stored, strict=True)
         return [name for name, given, value in options if given is not None and str(given).strip("[]") != str(value)]
@@ -76,7 +76,7 @@ def _address(option: str, host: str, port: int) -> Address:
 
 
 def listen_on(address: Address, option: str) -> socket.socket:
-    """A listening socket. Raises ConfigError, which names the ``option`` that selects another port."""
+    """Return a listening socket. Raises ConfigError, which suggests ``option`` if the port is unavailable."""
     try:
         family, where = to_bind(address.host, address.port)
         return socket.create_server(where, family=family)
@@ -89,7 +89,7 @@ def listen_on(address: Address, option: str) -> socket.socket:
 
 
 def is_own_address(address: Address) -> bool:
-    """Whether this machine can listen on the host of ``address``."""
+    """Return whether this machine can listen on the host of ``address``."""
     try:
         listen_on(Address(address.host, 0), "").close()
     except ConfigError:
@@ -98,13 +98,13 @@ def is_own_address(address: Address) -> bool:
 
 
 def check_ports(node: NodeConfig, own: Collection[int] = ()) -> None:
-    """Raise ConfigError unless ``node`` can open its ports. ``own``: the ports that it has open already."""
+    """Raise ConfigError unless ``node`` can open its ports. The ports in ``own`` are already open and are skipped."""
     for kind, address in (("peer", node.peer), ("client", node.client), ("http", node.http)):
         if address is not None and address.port not in own:
             listen_on(node.listens_at(address), f"--{kind}-port").close()
 
 
 def yaml_item(node: NodeConfig) -> str:
-    """The line of ``node`` in cluster.yaml."""
+    """Format ``node`` as an entry of the node list in cluster.yaml."""
     values = {"name": node.name, "peer": node.peer, "client": node.client, "http": node.http, "listen": node.listen}
     return "  - {" + ", ".join(f"{key}: {json.dumps(str(value))}" for key, value in values.items() if value) + "}\n"

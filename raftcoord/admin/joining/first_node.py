@@ -25,12 +25,12 @@ _MOVING: Final = "moving"
 
 
 def must_move(config: Config, options: AddressOptions) -> bool:
-    """Whether the cluster needs TLS or another address before a node can join at ``options``."""
+    """Return whether the cluster needs TLS or another address before a node can join at ``options``."""
     return config.tls is None or all(node.peer.loopback and not options.at(1).loopback for node in members_of(config))
 
 
 def is_corrected(config: Config, options: AddressOptions) -> bool:
-    """Whether ``options`` change the first node, and this command can restart it with them.
+    """Return whether ``options`` change the first node, and this command can restart it with them.
 
     Once other nodes have its addresses in their files, only its HTTP port can change.
     """
@@ -42,7 +42,7 @@ def is_corrected(config: Config, options: AddressOptions) -> bool:
 
 
 def resume(config: Config) -> None:
-    """Start the processes that an interrupted ``move`` has left down, or with the earlier configuration."""
+    """Finish an interrupted ``move`` by starting any stopped processes with the current configuration."""
     assert config.path is not None
     marker = config.data_dir / _MOVING
     if marker.exists():
@@ -51,7 +51,7 @@ def resume(config: Config) -> None:
 
 
 def move(config: Config, options: AddressOptions, members: int, days: int) -> Config:
-    """Restart the only node with TLS at its new addresses. If it does not start there, it is put back."""
+    """Restart the only node with TLS at its new addresses. If that fails, restore the old configuration."""
     path = config.path
     assert path is not None
     certificates.check_own_authority(config)
@@ -86,10 +86,10 @@ def move(config: Config, options: AddressOptions, members: int, days: int) -> Co
         text += "" if config.tls else f"tls: {certificates.DIRECTORY}\n"
         moved = Config.parse(text, path)
         for resource in moved.resources:
-            resource.url()  # raises if the resolver could not be restarted without a variable
+            resource.url()  # fail now if a variable that the resolver needs is missing
         _issue(moved, cluster.participants(), days)
         permissions.replace_file(config.data_dir / _MOVING, "")
-        cluster.resolver.stop()  # first, because it would wait for a node that has gone
+        cluster.resolver.stop()  # first, or it would wait for the stopped node
         cluster.process(old.name).stop()  # before the file changes, so that a running node always matches the file
         try:
             permissions.replace_file(path, text)

@@ -1,4 +1,4 @@
-"""The open invitation of an authority. It is stored next to the authority's key, so that it survives a crash."""
+"""Stores the pending invitation next to the certificate authority's key, so that it survives a crash."""
 
 from __future__ import annotations
 
@@ -18,9 +18,10 @@ _FILE: Final = "invitation"
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Invitation:
-    """``renews``: the node is a member, and only gets a new certificate. ``minutes``: the token's lifetime.
+    """A pending invitation for one node.
 
-    ``certificate``, ``peer``: those of the node that has used the token; "" until then.
+    ``renews`` is true if the node is already a member and only needs a new certificate. ``minutes`` is the token's
+    lifetime. ``certificate`` and ``peer`` are empty until a node has used the token.
     """
 
     token: str = dataclasses.field(repr=False)
@@ -33,7 +34,7 @@ class Invitation:
 
 @contextmanager
 def locked(directory: Path) -> Iterator[None]:
-    """Exclude other inviting commands. Raises ConfigError if one is running."""
+    """Hold the lock that allows one ``node invite`` at a time. Raises ConfigError if it is taken."""
     path = directory / f".{_FILE}.lock"
     permissions.make_file(path)
     with path.open() as file:
@@ -48,7 +49,7 @@ def locked(directory: Path) -> Iterator[None]:
 
 
 def load(directory: Path) -> Invitation | None:
-    """The invitation that an interrupted command has left."""
+    """Return the invitation left by an interrupted command, or None."""
     path = directory / _FILE
     try:
         return Invitation(**json.loads(path.read_bytes()))
@@ -64,5 +65,5 @@ def store(directory: Path, invitation: Invitation) -> None:
 
 
 def close(directory: Path) -> None:
-    """End the invitation. Its token is never accepted again."""
+    """Delete the invitation, which permanently invalidates its token."""
     permissions.remove_file(directory / _FILE)

@@ -43,12 +43,12 @@ _CATCH_UP_S: Final = 600.0
 """How long the command waits for a node that has used its token (s)."""
 _POLL_S: Final = 0.2
 _POLLS_BEFORE_REPORT: Final = 15
-"""A new member is normally disconnected for up to a second."""
+"""Polls to wait before reporting a new member as disconnected. Connecting normally takes up to a second."""
 _NEW_TOKEN: Final = "Get a new one with `raftcoord node invite`"
 
 
 class InviteOptions(NamedTuple):
-    """The options of ``raftcoord node invite``. ``name``: "" selects the next free one."""
+    """The options of ``raftcoord node invite``. An empty ``name`` selects the next unused node name."""
 
     name: str
     renew: bool
@@ -62,13 +62,13 @@ class InviteOptions(NamedTuple):
 def invite(
     config: Config, options: InviteOptions, on_token: Callable[[str, JoinToken], None], report: Callable[[str], None]
 ) -> None:
-    """Invite one node, and block until it votes. ``on_token`` gets the node's name and its token."""
+    """Invite one node, and block until it becomes a voter. ``on_token`` receives the node's name and token."""
     if options.name:
         checked_name(options.name, "node")
     fields.REASON.give(options.why)
     _check_operator(config)
     addresses = options.addresses._replace(address=options.addresses.address or _own_host(config))
-    if not addresses.listen:  # behind NAT, listen where the node of this machine does
+    if not addresses.listen:  # behind NAT, use the local node's listen address
         same = [node.listen for node in config.nodes if node.peer.host == addresses.address]
         addresses = addresses._replace(listen=next(iter(same), None))
     own = addresses.at(options.port)
@@ -90,7 +90,7 @@ def invite(
 
 
 def _check_addresses(config: Config, addresses: AddressOptions, report: Callable[[str], None]) -> None:
-    """The options cannot change a node of this directory, so they apply only to this command."""
+    """Reject port options that conflict with the local node, and report that other addresses do not move it."""
     ports = addresses._replace(address=None, listen=None)
     here = [node for node in members_of(config) if node.data_dir.exists()]
     if not here and ports.differences(config.nodes[0]):
@@ -108,7 +108,7 @@ def _check_addresses(config: Config, addresses: AddressOptions, report: Callable
 
 
 def _check_operator(config: Config) -> None:
-    """Refuse before any change. The nodes check the role again."""
+    """Check the operator's credentials before anything is changed. The nodes check the role again."""
     if config.path is None:
         raise ConfigError(
             "inviting a node requires the cluster's certificate authority, but no configuration file was given; use "
@@ -141,7 +141,7 @@ async def _members_of(config: Config) -> list[dict[str, Any]]:
 
 
 async def _status(client: AsyncClient) -> dict[str, Any]:
-    """The most recent status. A node that is behind or has lost its data reports earlier members, or none."""
+    """Return the most up-to-date node status. A lagging or empty node reports an old membership, or none."""
     status = await client.node_info()
     if status["role"] != "leader":
         found = [status, *(each for each in (await client.nodes()).values() if isinstance(each, dict))]
@@ -170,7 +170,7 @@ def _check_name(options: InviteOptions, members: list[dict[str, Any]]) -> None:
 
 
 class _Inviter:
-    """One run of the command. ``own``: the address at which the new node reaches it."""
+    """One run of ``raftcoord node invite``. ``own`` is the address to which the new node connects."""
 
     _client: AsyncClient
     _open: Invitation
@@ -209,7 +209,7 @@ class _Inviter:
                     invitation.close(self._directory)
 
     async def _members(self) -> list[dict[str, Any]]:
-        """A renewal uses the recorded members, because the nodes may be down until they have their certificates."""
+        """Return the members. A renewal uses the saved list, because nodes may be down until they are renewed."""
         if not self._options.renew:
             return list((await self._status())["members"])
         answers = await self._client.nodes()
@@ -235,7 +235,7 @@ class _Inviter:
         )
 
     def _interrupted(self) -> Invitation | None:
-        """The stored invitation, if this run repeats the command that created it."""
+        """Return the stored invitation, if this run repeats the command that created it."""
         found, options = invitation.load(self._directory), self._options
         if found is None or options.name not in ("", found.node):
             return None
@@ -309,7 +309,7 @@ class _Inviter:
         invitation.close(self._directory)
 
     async def _add(self, name: str) -> list[str]:
-        """Add the node as soon as it runs. Returns the voters when it is one of them."""
+        """Add the node once it is running, wait until it becomes a voter, and return the voters' names."""
         added_epoch, polls_down = 0, 0
         while True:
             with suppress(Unavailable):
@@ -373,7 +373,7 @@ class _Inviter:
         config = self._config_for(_node(name, peer, client), await self._members())
         if dry_run:
             return {"node": name}
-        self._check_token(secret, csr)  # another request may have used it during the await
+        self._check_token(secret, csr)  # another request may have used the token during the await
         if not self._open.certificate:
             principal = Principal(Role.NODE, name)
             certificate = self._authority.sign(principal, csr, hosts_of(config, principal), self._options.days)
@@ -397,7 +397,7 @@ class _Inviter:
             raise NotTrusted(f"the token has expired. {_NEW_TOKEN}")
 
     def _config_for(self, new: NodeConfig, members: list[dict[str, Any]]) -> Config:
-        """The new node's configuration. It has no resources, because their URLs contain passwords."""
+        """Return the new node's configuration. It has no resources, because their URLs contain passwords."""
         known = {str(each.name): _node(each.name, str(each.peer), str(each.client)) for each in self._config.nodes}
         others = [
             known.get(each["name"]) or _node(each["name"], each["peer"], each["client"])

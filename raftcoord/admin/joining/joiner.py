@@ -42,11 +42,11 @@ _ADDED_S: Final = 60.0
 _CATCH_UP_S: Final = 600.0
 _POLL_S: Final = 0.2
 _LINE_BYTES_MAX: Final = 16 << 20
-"""A response contains the lists of tokens and of revoked certificates."""
+"""Maximum response size. It is large because a response lists all tokens and revoked certificates."""
 
 
 class Joined(NamedTuple):
-    """A node that can start. ``renewed``: it existed, and has just received a new certificate."""
+    """A node that is ready to start. ``renewed`` is true if an existing node has received a new certificate."""
 
     config: Config
     name: str
@@ -144,7 +144,7 @@ def _credentials(config: Config, name: str) -> Path:
 
 
 def _config_text(received: str, name: str, own: NodeConfig) -> str:
-    """The inviter's configuration with this machine's options. Its paths are relative, so the directory can move."""
+    """Merge this node's options into the inviter's configuration. Paths are relative, so the directory can move."""
     config = Config.parse(received, environ={})
     nodes = tuple(
         dataclasses.replace(own if each.name == name else each, name=each.name, data_dir=Path("data", each.name))
@@ -157,7 +157,7 @@ def _connect(token: JoinToken) -> socket.socket:
     try:
         return socket.create_connection((token.inviter.host, token.inviter.port), _TIMEOUT_S)
     except OSError as error:
-        if token.expires_s * 1000 <= wall_ms():  # if the inviter runs, its clock decides
+        if token.expires_s * 1000 <= wall_ms():  # checked only here; a reachable inviter uses its own clock
             raise NotTrusted(
                 f"the token expired at {clock_text(token.expires_s * 1000)}. Nothing was changed. Get a new one with "
                 "`raftcoord node invite`"
@@ -170,7 +170,7 @@ def _connect(token: JoinToken) -> socket.socket:
 
 
 def _exchange(token: JoinToken, request: dict[str, Any]) -> dict[str, Any]:
-    """Send ``request`` after the inviter has proved that it has the token's authority, and return the response."""
+    """Authenticate the inviter against the token's fingerprint, send ``request``, and return the response."""
     foreign = NotTrusted(
         f"the token is for another cluster: the program at {token.inviter} does not use the certificate authority "
         "that the token names. Nothing was sent or changed. Get a new token with `raftcoord node invite`"
@@ -213,7 +213,7 @@ def _receive(connection: socket.socket) -> dict[str, Any]:
 
 
 def start_in_background(config: Config, name: str) -> list[str]:
-    """Start the node unless it runs, and wait until it votes. Returns the names of the members."""
+    """Start the node if necessary, wait until it becomes a voter, and return the members' names."""
     cluster = LocalCluster(config)
     if cluster.pid(name) is None:
         cluster.start(name)
@@ -229,7 +229,7 @@ def start_in_background(config: Config, name: str) -> list[str]:
                         f"{config.node(name).data_dir}. Stop the node and put the data back. If the data is lost, run "
                         f"`raftcoord node replace {name}` as an operator"
                     )
-                # While it replays the log, its members can be earlier ones that do not include it.
+                # While the node replays the log, it can report an old membership that does not include it.
                 votes = {member["name"]: member["voter"] for member in status["members"]}
                 if votes.get(name):
                     return sorted(votes)

@@ -1,4 +1,4 @@
-"""The token of an invitation. It is base32 with a checksum, so that it survives mail, chat and terminals."""
+"""Join tokens. They use base32 with a checksum, so that they can be pasted through mail, chat and terminals."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _FIXED: Final = struct.Struct(f">32s{SECRET_BYTES}sI")
 
 @dataclass(frozen=True, slots=True)
 class JoinToken:
-    """``fingerprint``: the SHA-256 of the authority's certificate. ``expires_s``: Unix time."""
+    """A decoded join token. ``fingerprint`` is the SHA-256 of the CA certificate, and ``expires_s`` is a Unix time."""
 
     fingerprint: bytes
     secret: bytes = field(repr=False)
@@ -29,7 +29,7 @@ class JoinToken:
 
     @property
     def text(self) -> str:
-        """The token as one word."""
+        """The encoded token, which contains no whitespace."""
         body = _FIXED.pack(self.fingerprint, self.secret, self.expires_s) + str(self.inviter).encode()
         return _PREFIX + base64.b32encode(body + _checksum(body)).decode().rstrip("=").lower()
 

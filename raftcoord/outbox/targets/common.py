@@ -1,4 +1,4 @@
-"""The time limits of all brokers, and the base of the adapters with an asynchronous client."""
+"""Shared broker timeouts, and the base class for adapters with an asynchronous client."""
 
 from __future__ import annotations
 
@@ -15,15 +15,13 @@ from raftcoord.outbox.interface import BatchAdapter, NotDelivered
 from raftcoord.outbox.messages import OutboxMessage
 
 CONNECT_S: Final = 5.0
-"""How long one host has to accept a connection (s), before the next one is tried."""
+"""Connect timeout per host, in seconds. After it, the next host is tried."""
 HEARTBEAT_S: Final = 5
-"""The time between heartbeats (s). The clients close a connection after about three that were not answered."""
+"""Seconds between heartbeats. The clients close a connection after about three missed heartbeats."""
 ANSWER_S: Final = 30.0
-"""How long a broker has to acknowledge a message (s)."""
+"""Timeout for a broker's acknowledgement, in seconds."""
 CLOSE_S: Final = 1.0
-"""How long a broker has to end its connection (s). The clients write their buffers first, and would wait permanently
-for a broker that reads nothing.
-"""
+"""Timeout for closing a connection, in seconds. The clients flush first, which hangs if the broker is not reading."""
 
 
 def missing(broker: str, package: str) -> ConfigError:
@@ -31,7 +29,7 @@ def missing(broker: str, package: str) -> ConfigError:
 
 
 Results = dict[int, NotDelivered | None]
-"""The answers of a broker so far, by the position of the message in its batch."""
+"""The results received so far, keyed by the message's position in its batch."""
 
 
 def text_of_error(error: BaseException) -> str:
@@ -39,9 +37,9 @@ def text_of_error(error: BaseException) -> str:
 
 
 class AsyncAdapter(BatchAdapter):
-    """An adapter over an asynchronous client, whose event loop runs in a thread.
+    """An adapter for an asynchronous client, whose event loop runs in a thread.
 
-    The clients may not end when they are cancelled, so the time limits use ``asyncio.wait``.
+    The clients may ignore cancellation, so timeouts use ``asyncio.wait``.
     """
 
     _broker: str
@@ -51,7 +49,7 @@ class AsyncAdapter(BatchAdapter):
         self._connecting = asyncio.Lock()
         self._closing: set[asyncio.Task[None]] = set()
         self._trouble = ""
-        """The last error of the connection."""
+        """The last connection error."""
 
     def send_many(self, messages: Sequence[OutboxMessage]) -> Sequence[NotDelivered | None]:
         try:
@@ -71,11 +69,11 @@ class AsyncAdapter(BatchAdapter):
 
     @abc.abstractmethod
     async def _publish(self, messages: Sequence[OutboxMessage], results: Results) -> None:
-        """Fill ``results``. An exception applies to the messages that have no result."""
+        """Publish ``messages`` and fill in ``results``. An exception fails every message that has no result yet."""
 
     @abc.abstractmethod
     def _disconnect(self) -> None:
-        """Forget the connection, if there is one, and close it with ``_in_background``."""
+        """Drop the current connection, if any, and close it in the background."""
 
     def _in_background(self, closing: Awaitable[object]) -> None:
         async def close() -> None:

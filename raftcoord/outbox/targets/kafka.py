@@ -1,4 +1,4 @@
-"""Kafka as a target. Its client finds the leader of each partition, and follows a failover."""
+"""The Kafka adapter. The client library finds each partition's leader and handles failover."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from raftcoord.outbox.targets.urls import BrokerUrl
 
 log: Final = logging.getLogger("raftcoord.outbox.brokers")
 _quiet_log: Final = log.getChild("kafka")
-"""Shows only the client's warnings about settings without effect. The errors of messages report everything else."""
+"""A logger that passes only warnings about ineffective settings. Other problems surface as delivery errors."""
 _quiet_log.addFilter(lambda record: record.levelno >= logging.CRITICAL or "CONFWARN" in (record.args or ()))
 
 _SILENT_MS: Final = 10_000
@@ -27,10 +27,10 @@ _POLL_S: Final = 0.01
 
 
 class KafkaTopic(BatchAdapter):
-    """Writes each message to a Kafka topic, under its key, with its id in the header ``id``.
+    """Writes each message to a Kafka topic, under its key, with its id in the ``id`` header.
 
-    ``url``: kafka://HOST:PORT[,HOST:PORT...]/TOPIC. Without TOPIC it is the topic of the message. Parameters after a
-    ``?`` are settings of librdkafka, such as ``security.protocol=SASL_SSL``. Raises ConfigError.
+    The URL is kafka://HOST:PORT[,HOST:PORT...]/TOPIC, where TOPIC defaults to the message's topic. Query parameters are
+    librdkafka settings, such as ``security.protocol=SASL_SSL``. Raises ConfigError.
     """
 
     def __init__(self, url: str) -> None:
@@ -51,7 +51,7 @@ class KafkaTopic(BatchAdapter):
             "socket.connection.setup.timeout.ms": _SILENT_MS,
             "socket.keepalive.enable": True,
             **parts.options,
-            "enable.idempotence": True,  # which includes acks=all, and keeps the order when the client sends again
+            "enable.idempotence": True,  # implies acks=all, and preserves the order across retries
             "error_cb": self._on_error,
         }
         if parts.options.get("enable.idempotence", "true").lower() not in ("true", "t", "1"):
@@ -71,7 +71,7 @@ class KafkaTopic(BatchAdapter):
         if any(parts.hosts) and "bootstrap.servers" in parts.options:
             log.warning("bootstrap.servers overrides the hosts in the Kafka URL; specify only one of them")
         self._trouble = ""
-        """The last error of the connection."""
+        """The last connection error."""
         self._producer = self._new_producer()
         self._producing = threading.Lock()
         self._cancelled = threading.Event()
@@ -86,7 +86,7 @@ class KafkaTopic(BatchAdapter):
             raise ConfigError(f"the Kafka URL cannot be used: {_kafka_text(error)}") from None
 
     def _on_error(self, error: Any) -> None:
-        if not self._trouble or error.code() != self._kafka.KafkaError._ALL_BROKERS_DOWN:  # which follows the cause
+        if not self._trouble or error.code() != self._kafka.KafkaError._ALL_BROKERS_DOWN:  # keep the root cause
             self._trouble = error.str()
 
     def _serve(self) -> None:
@@ -106,14 +106,14 @@ class KafkaTopic(BatchAdapter):
                     return
                 self._producer = self._new_producer()
             producer.purge()
-            self._run_callbacks(producer, producer.flush, common.CLOSE_S)  # ends the sends that wait for it
+            self._run_callbacks(producer, producer.flush, common.CLOSE_S)  # fails the sends that are still waiting
 
     def send_many(self, messages: Sequence[OutboxMessage]) -> Sequence[NotDelivered | None]:
         topic, cancelled, codes = self._topic or messages[0].topic, self._cancelled, self._kafka.KafkaError
         errors = self._produce(topic, messages, cancelled)
         of_whole_batch = (codes.MSG_SIZE_TOO_LARGE, codes.RECORD_LIST_TOO_LARGE, codes.INVALID_RECORD)
         for position, error in enumerate(errors):
-            if error is not None and len(messages) > 1 and error.code() in of_whole_batch:  # alone it may be accepted
+            if error is not None and len(messages) > 1 and error.code() in of_whole_batch:  # retry it separately
                 (errors[position],) = self._produce(topic, [messages[position]], cancelled)
         failed = {error.code() for error in errors if error is not None}
         if not failed:
@@ -127,7 +127,7 @@ class KafkaTopic(BatchAdapter):
         ]
 
     def _produce(self, topic: str, messages: Sequence[OutboxMessage], cancelled: threading.Event) -> list[Any]:
-        """Return the client's error or None for each message."""
+        """Produce the messages, and return the client's error or None for each."""
         errors: dict[int, Any] = {}
         count = len(messages)
 
@@ -158,7 +158,10 @@ class KafkaTopic(BatchAdapter):
         return [errors[position] for position in range(count)]
 
     def _topic_trouble(self, topic: str) -> str:
-        """The client reports only a timeout for a missing topic. This query also lets it find a new topic."""
+        """Return the topic's metadata error, or "".
+
+        The client reports a missing topic only as a timeout. This query also lets it discover a new topic.
+        """
         try:
             error = self._producer.list_topics(topic, timeout=_METADATA_S).topics[topic].error
         except (self._kafka.KafkaException, KeyError):
@@ -184,6 +187,6 @@ class KafkaTopic(BatchAdapter):
 
 
 def _kafka_text(error: BaseException) -> str:
-    """The reason in an error of the client, whose text is otherwise a representation of an object."""
+    """Extract the message from a Kafka exception, whose ``str`` is only a repr."""
     found = error.args[0] if error.args else error
     return str(found.str()) if hasattr(found, "str") else str(found)

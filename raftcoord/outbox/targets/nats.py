@@ -1,4 +1,4 @@
-"""NATS JetStream as a target. Its client fails over to the servers of the URL and those that NATS announces."""
+"""The NATS JetStream adapter. The client fails over to the servers in the URL and those that NATS announces."""
 
 from __future__ import annotations
 
@@ -19,17 +19,17 @@ from raftcoord.outbox.targets import common
 from raftcoord.outbox.targets.urls import BrokerUrl
 
 _KEY_FILES: Final = {"creds": "user_credentials", "nkey": "nkeys_seed"}
-"""Options of the URL, with their names in the client."""
+"""Maps URL options to the client's keyword arguments."""
 _TLS_FILES: Final = ("cafile", "certfile", "keyfile")
 _HEADER_BYTES: Final = len("NATS/1.0\r\nNats-Msg-Id: \r\nRaftcoord-Key: \r\n\r\n")
 _NO_RESPONDERS: Final = "503"
 _ANNOUNCED_MAX: Final = 16
-"""Announced servers that are kept for the next client."""
+"""Maximum number of announced servers to remember for the next client."""
 _CHECK_S: Final = 0.05
 
 
 class _Batch(NamedTuple):
-    """Messages that wait for their acknowledgements. ``ended``: all have a result, or the connection was lost."""
+    """Messages awaiting acknowledgement. ``ended`` is set when all have a result or the connection is lost."""
 
     subject: str
     length: int
@@ -38,10 +38,10 @@ class _Batch(NamedTuple):
 
 
 class NatsSubject(common.AsyncAdapter):
-    """Publishes each message to a JetStream stream, with its id in ``Nats-Msg-Id``, so that the stream drops repeats.
+    """Publishes each message to a JetStream stream, with its id in ``Nats-Msg-Id`` for deduplication.
 
-    ``url``: nats://USER:PASSWORD@HOST:PORT[,HOST:PORT...]/SUBJECT, or tls://. Without SUBJECT it is the topic of the
-    message. The options ``creds``, ``nkey``, ``cafile``, ``certfile`` and ``keyfile`` name files. Raises ConfigError.
+    The URL is nats://USER:PASSWORD@HOST:PORT[,HOST:PORT...]/SUBJECT, or tls://. SUBJECT defaults to the message's
+    topic. The options ``creds``, ``nkey``, ``cafile``, ``certfile`` and ``keyfile`` name files. Raises ConfigError.
     """
 
     _broker = "NATS"
@@ -161,11 +161,11 @@ class NatsSubject(common.AsyncAdapter):
             self._on_lost()
             self._in_background(self._client.close())
             self._client, self._inbox = None, ""
-            self._servers.append(self._servers.pop(0))  # a server that is cut off from its cluster still takes clients
+            self._servers.append(self._servers.pop(0))  # a partitioned server still accepts clients
 
 
 def _causes(connect_errors: Sequence[Exception]) -> str:
-    """All different errors, because one server may refuse the login while the next one is down."""
+    """Format all distinct errors, because one server may refuse the login while the next is down."""
     causes = "; ".join(dict.fromkeys(map(common.text_of_error, connect_errors)))
     # The client writes PING before it reads the response to its login, so a reset can replace the refusal.
     if any(isinstance(error, ConnectionResetError | BrokenPipeError) for error in connect_errors):
@@ -174,7 +174,7 @@ def _causes(connect_errors: Sequence[Exception]) -> str:
 
 
 def _refusal_in(answer: Any, subject: str) -> NotDelivered | None:
-    """None if ``answer`` is the acknowledgement of a stream."""
+    """Return None if ``answer`` is a stream's acknowledgement, and otherwise the delivery error."""
     if answer.headers and answer.headers.get("Status") == _NO_RESPONDERS:
         return NotDelivered(
             f"no JetStream stream stores the subject {subject!r}: add one, or wait until it has a leader"
@@ -192,7 +192,7 @@ def _refusal_in(answer: Any, subject: str) -> NotDelivered | None:
 
 
 def _credentials(url: BrokerUrl) -> dict[str, Any]:
-    """The arguments with which the client logs in. Raises ConfigError."""
+    """Return the arguments with which the client logs in. Raises ConfigError."""
     for option, path in url.options.items():
         try:
             Path(path).open("rb").close()

@@ -1,4 +1,4 @@
-"""RabbitMQ as a target. Its client takes one host, so the adapter tries the hosts in turn."""
+"""The RabbitMQ adapter. The client library accepts only one host, so the adapter handles failover."""
 
 from __future__ import annotations
 
@@ -35,10 +35,10 @@ _TOO_LARGE: Final = re.compile(r"is larger than (?:configured )?max size ([0-9]+
 
 
 class RabbitMqExchange(common.AsyncAdapter):
-    """Publishes each message to RabbitMQ as a persistent one, with a publisher confirm.
+    """Publishes persistent messages to RabbitMQ, with publisher confirms.
 
-    ``url``: amqp://USER:PASSWORD@HOST:PORT[,HOST:PORT...]/VHOST, or amqps://. The routing key is ``?routing_key=KEY``,
-    or else the topic. Without ``?exchange=NAME`` the messages go to the queue with that name. Raises ConfigError.
+    The URL is amqp://USER:PASSWORD@HOST:PORT[,HOST:PORT...]/VHOST, or amqps://. ``?routing_key=KEY`` defaults to the
+    topic. Without ``?exchange=NAME``, messages go to the queue named by the routing key. Raises ConfigError.
     """
 
     _broker = "RabbitMQ"
@@ -63,7 +63,9 @@ class RabbitMqExchange(common.AsyncAdapter):
         self._connection: Any = None
         self._exchange: Any = None
         self._unconfirmed: dict[str, asyncio.Task[NotDelivered | None]] = {}
-        """By message id. RabbitMQ stores these when an alarm ends, so a retry waits for them and adds no copy."""
+        """Unconfirmed publishes, keyed by message id. RabbitMQ stores them when an alarm clears, so a retry waits for
+        the original instead of publishing a duplicate.
+        """
         self._renew_at = math.inf
         self._body_bytes_max = math.inf
         """The server's max_message_size, which it reports only in an error."""
@@ -92,7 +94,7 @@ class RabbitMqExchange(common.AsyncAdapter):
             self._hosts.rotate(-1)  # the next connection tries this host last
             try:
                 return await self._pika.connect(self._url.for_host(host), timeout=timeout_s)
-            except Exception as error:  # the client has no common error
+            except Exception as error:  # the client's exceptions have no common base class
                 errors.append(f"{host}: {common.text_of_error(error)}")
         raise NotDelivered(f"there is no connection to RabbitMQ: {'; '.join(sorted(errors))}")
 

@@ -1,4 +1,4 @@
-"""Redis as a target: one server, a primary among several hosts, Sentinel, or Redis Cluster."""
+"""The Redis adapter. It supports a single server, a primary among several hosts, Sentinel and Redis Cluster."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ from raftcoord.outbox.targets.urls import BrokerUrl
 log: Final = logging.getLogger("raftcoord.outbox")
 
 ANSWER_S: Final = 10.0
-"""How long Redis has for a response (s)."""
+"""Timeout for a Redis response, in seconds."""
 _PORT: Final = 6379
 _SENTINEL_PORT: Final = 26379
 
 
 class RedisStream(BatchAdapter):
-    """Appends each message to the stream with the name of its topic, as an entry with the fields id, key and body.
+    """Appends each message to the stream named after its topic, as an entry with the fields id, key and body.
 
-    ``url``: redis://HOST:PORT[,HOST:PORT...]/DATABASE, or rediss:// with TLS. With ``?sentinel=NAME`` the hosts are
-    sentinels, and ``sentinel_password`` is their password. A cluster is detected. Raises ConfigError.
+    The URL is redis://HOST:PORT[,HOST:PORT...]/DATABASE, or rediss:// for TLS. With ``?sentinel=NAME`` the hosts are
+    sentinels, and ``sentinel_password`` is their password. Redis Cluster is detected. Raises ConfigError.
     """
 
     def __init__(self, url: str) -> None:
@@ -132,7 +132,7 @@ class RedisStream(BatchAdapter):
         )
 
     def _cause(self, error: Exception) -> str:
-        if isinstance(error, self._redis.sentinel.MasterNotFoundError):  # its text can list the options of connections
+        if isinstance(error, self._redis.sentinel.MasterNotFoundError):  # its text can reveal connection options
             return f"no sentinel has a primary for {self._service!r}: check the name, the hosts and sentinel_password"
         return common.text_of_error(error)
 
@@ -164,7 +164,7 @@ class RedisStream(BatchAdapter):
                 client.close()
 
     def _info(self, client: Any) -> dict[str, Any]:
-        """The result of INFO, or {} if the user has no right to run it."""
+        """Return the result of INFO, or {} if the user has no right to run it."""
         try:
             return dict(client.info())
         except self._errors:
@@ -182,7 +182,7 @@ class RedisStream(BatchAdapter):
 
 
 def _append(client: Any, messages: Sequence[OutboxMessage]) -> list[Any]:
-    """Return the id of the entry or an exception for each message."""
+    """Append the messages to their stream, and return an entry id or an exception for each."""
     with client.pipeline(transaction=False) as pipeline:
         for message in messages:
             pipeline.xadd(message.topic, {"id": message.id, "key": message.key, "body": message.body})

@@ -1,4 +1,4 @@
-"""The URLs of targets. Errors and warnings never quote a value, because it can be a secret."""
+"""Parses target URLs. Errors and warnings never quote a value, because it can be a secret."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _ENCODE: Final = "In a password, write '/' as %2F, '?' as %3F and '#' as %23, or
 
 
 def with_variables(written: str, environ: Mapping[str, str]) -> str:
-    """``written`` with the values of its variables, which are encoded in the login and in the values of options."""
+    """Expand the variables in a URL, percent-encoding their values in the login and in option values."""
     base, mark, query = written.partition("?")
     encoded = {name: _SPECIAL_IN_QUERY.sub(lambda found: quote(found[0]), value) for name, value in environ.items()}
     pairs = (each.partition("=") for each in query.split("&"))
@@ -31,9 +31,9 @@ def with_variables(written: str, environ: Mapping[str, str]) -> str:
 
 
 class BrokerUrl:
-    """SCHEME://LOGIN@HOST:PORT,HOST:PORT/PATH?OPTIONS. Raises ConfigError.
+    """A parsed SCHEME://LOGIN@HOST:PORT,HOST:PORT/PATH?OPTIONS. Raises ConfigError if the URL is invalid.
 
-    ``login`` and ``path`` are still encoded. ``path_has_at``: an '@' is valid in the path.
+    ``login`` and ``path`` remain percent-encoded. ``path_has_at`` allows an '@' in the path.
     """
 
     def __init__(self, url: str, broker: str, *, path_has_at: bool = False) -> None:
@@ -68,7 +68,7 @@ class BrokerUrl:
             self.options[name] = unquote(value) if _SECRET_OPTION.search(name) else unquote_plus(value)
 
     def keep_only(self, known: Collection[str]) -> None:
-        """Remove all other options, with a warning."""
+        """Remove the options that are not in ``known``, with a warning for each."""
         for name in [name for name in self.options if name not in known]:
             del self.options[name]
             self.warn(name, f"the options of {self.scheme}:// are {', '.join(sorted(known))}")
@@ -83,7 +83,7 @@ class BrokerUrl:
         )
 
     def for_host(self, host: str) -> str:
-        """The URL with one of its hosts and the present ``options``."""
+        """Return the URL for a single ``host``, with the current ``options``."""
         query = "&".join(f"{quote(name)}={quote(value, safe='')}" for name, value in self.options.items())
         return f"{self.scheme}://{self.login and f'{self.login}@'}{host}{self.path}{query and f'?{query}'}"
 

@@ -1,4 +1,4 @@
-"""A webhook as a target. Requests are signed like those to participants, and in the Standard Webhooks format."""
+"""The webhook adapter. Requests carry both raftcoord's participant signature and a Standard Webhooks signature."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ from raftcoord.outbox.messages import OutboxMessage
 from raftcoord.rpc.http_service import ServiceFailed, ServiceLate, trusted
 
 TIMEOUT_S: Final = 60.0
-"""How long a webhook has for one message by default (s)."""
+"""Default timeout for delivering one message, in seconds."""
 RETRY_AFTER_S_MAX: Final = 3600.0
-"""The longest pause that a receiver can ask for (s)."""
+"""Upper limit on a receiver's Retry-After value, in seconds."""
 _BUSY: Final = (429, 503)
 _HEADER_NAME: Final = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]+")
 _OWN_HEADER: Final = re.compile(
@@ -30,11 +30,16 @@ _SECRET_LENGTH_MIN: Final = 6
 
 
 class Webhook:
-    """Sends each message as a POST to ``url``. An answer with status 2xx accepts the message.
+    """Sends each message as a POST request to ``url``. A 2xx response accepts the message.
 
-    ``secret`` signs the requests, unless it is b"". ``timeout``: how long the receiver has for one message (s).
-    ``allow_remote``: the setting in cluster.yaml. ``headers`` are added to each request. Raises ConfigError for an
-    invalid header, or if other programs could read the messages or answer for the receiver.
+    Args:
+        secret: The signing key. If it is empty, requests are not signed.
+        allow_remote: The setting from cluster.yaml.
+        timeout: The request timeout in seconds.
+        headers: Extra headers for each request.
+
+    Raises:
+        ConfigError: A header is invalid, or other programs could read the messages or impersonate the receiver.
     """
 
     def __init__(
@@ -58,7 +63,7 @@ class Webhook:
         self._hidden = {form for word in words for form in (word, unquote(word)) if len(form) >= _SECRET_LENGTH_MIN}
 
     def send(self, message: OutboxMessage) -> None:
-        """See Adapter."""
+        """POST ``message``. Raises TargetBusy for status 429 or 503, and NotDelivered for any other failure."""
         body, now_s = message.body.encode(), int(time.time())
         headers = {
             **self._headers,
@@ -73,22 +78,22 @@ class Webhook:
             headers["webhook-signature"] = " ".join(f"v1,{base64.b64encode(each).decode()}" for each in digests)
         try:
             self._service.post(body, headers, self._timeout_s, self._hidden)
-        except ServiceLate as error:  # it may still be working on the message, so wait as long again
+        except ServiceLate as error:  # the receiver may still be processing it, so back off for another timeout
             raise NotDelivered(str(error), pause_s=self._timeout_s) from None
         except ServiceFailed as error:
             kind = TargetBusy if error.status in _BUSY else NotDelivered
             raise kind(str(error), pause_s=min(error.retry_after_s, RETRY_AFTER_S_MAX)) from None
 
     def close(self) -> None:
-        """See Adapter."""
+        """Interrupt running requests and close the connections."""
         self._service.close()
 
 
 def _signing_keys(secret: bytes) -> list[bytes]:
-    """The keys for Standard Webhooks, which allows several signatures.
+    """Derive the signing keys for Standard Webhooks, which allows several signatures.
 
-    Its libraries decode a secret as base64, with or without ``whsec_``, or take it as raw bytes. A secret without the
-    prefix signs in both ways.
+    Its libraries either decode a secret as base64, with or without ``whsec_``, or use the raw bytes. A secret without
+    the prefix therefore yields both keys.
     """
     if not secret:
         return []

@@ -1,8 +1,7 @@
-"""The rules for a service over HTTP, each with a check that reports what is broken and how to fix it.
+"""Conformance checks for an HTTP service. Each failed check reports the violation and how to fix it.
 
-They are the obligations of ``raftcoord.participants.interface``. The conformance suite tests them for participants in
-Python. Here the service is another program in any language, and may have other clients. So a check only looks at
-its own txids.
+They cover the obligations in ``raftcoord.participants.interface``, as the conformance suite does for Python
+participants. The service is a separate program and may have other clients, so each check considers only its own txids.
 """
 
 from __future__ import annotations
@@ -28,17 +27,17 @@ _JUNK: Final[tuple[Payload, ...]] = (None, True, -1.5, "junk", [], [None], {"no 
 _THREADS: Final = 8
 _ROUNDS: Final = 5
 _BRANCHES_MAX: Final = 300
-"""Branches in one round of load; the check then looks at each of them."""
+"""Maximum number of branches in one load round. Each is verified afterwards."""
 _LOAD_S: Final = (0.05, 0.5)
-"""The shortest and the longest time from the start of a round of load to the kill (s)."""
+"""The range of the random delay before the service is killed in a load round, in seconds."""
 
 
 class NotChecked(Exception):
-    """The service was started in a way that does not allow this check; the message says why."""
+    """The check was skipped because of how the service was started. The message gives the reason."""
 
 
 class Obligation(NamedTuple):
-    """A rule for the service, and how to follow it."""
+    """A rule that the service must follow, with advice for fixing a violation and a function that tests it."""
 
     claim: str
     fix: str
@@ -46,7 +45,7 @@ class Obligation(NamedTuple):
 
 
 class CheckedObligation(NamedTuple):
-    """The result of a check. ``held``: None if it could not run. ``what``: why not, or what is broken."""
+    """The result of a check. ``held`` is None if it was skipped, and ``what`` explains a skip or failure."""
 
     claim: str
     held: bool | None
@@ -230,7 +229,7 @@ def _check_signatures(service: ServiceUnderTest) -> None:
 
 @dataclass
 class _LoadBranch:
-    """A branch of the load, and the answers that arrived before the kill."""
+    """A branch in the load test, with the responses received before the kill."""
 
     txid: TxId = field(default_factory=TxId.new)
     is_yes: bool = False
@@ -275,7 +274,7 @@ _END: Final = {"commit": COMMITTED, "abort": ABORTED}
 
 
 def _check_branch(service: ServiceUnderTest, branch: _LoadBranch, prepared: frozenset[TxId]) -> None:
-    """Compare the state after the kill with the answers before it, then end the branch."""
+    """Verify the branch's state against the responses received before the kill, and then finish it."""
     txid = branch.txid
     if branch.is_done:
         require(txid not in prepared, f"{txid} was reported as {_END[branch.outcome]}, but is prepared after kill -9")

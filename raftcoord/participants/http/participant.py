@@ -1,4 +1,4 @@
-"""A service in any language as a participant: each request of the worker becomes one HTTP request to the service.
+"""Adapts an HTTP service to the participant interface. Each worker request becomes one HTTP request.
 
 The service works on several transactions at a time, but gets the requests of one txid one at a time. All durable state
 is in the service. This process keeps no files, so it can be restarted at any time, and several of them can run for
@@ -47,9 +47,9 @@ from raftcoord.types import Payload, TxId, Vote, VoteKind, checked_cluster_id
 _log: Final = logging.getLogger("raftcoord.participants")
 
 CALLS_MAX: Final = 32
-"""How many calls to the service run at a time."""
+"""Maximum number of concurrent requests to the service."""
 _PAUSE_S: Final = 0.5
-"""The pause between attempts to reach a service that does not answer (s)."""
+"""Seconds between attempts to reach an unresponsive service."""
 _RESTART_S: Final = 15.0
 """How long to wait for a service that is restarting (s) before its identity or cluster counts as unavailable."""
 _INTEGER_MAX: Final = (1 << 53) - 1
@@ -61,9 +61,9 @@ class AnotherState(ConfigError):
 
 
 class HttpParticipant(Participant):
-    """The participant behind ``service``.
+    """A participant that forwards its requests to ``service``.
 
-    ``calls``: the executor that makes the calls; by default CALLS_MAX threads.
+    ``calls`` is the executor for the HTTP requests. The default is a pool of CALLS_MAX threads.
     """
 
     look_s: ClassVar = 0.003
@@ -80,18 +80,18 @@ class HttpParticipant(Participant):
         self._source = RequestSource(lambda request: [(request, self._serve(request))])
 
     def wait_for_service(self) -> None:
-        """Return when the service answers. Until then the log has the reason."""
+        """Block until the service responds, logging the reason for the wait."""
         self._join({}, math.inf)
 
     # -- the interface --------------------------------------------------------------------------------------------
 
     def identity(self) -> str:
-        """The identity that the service stores."""
+        """Return the identity that the service stores."""
         self._identity = self._join({}).identity
         return self._identity
 
     def cluster(self) -> str:
-        """The cluster that the service stores."""
+        """Return the cluster that the service stores."""
         return self._join({}).cluster
 
     def join(self, cluster: str) -> None:
@@ -134,7 +134,7 @@ class HttpParticipant(Participant):
         self._known.discard(txid)
 
     def prepared(self) -> Collection[TxId]:
-        """The prepared branches that the service lists. Raises AnotherState if the list comes from another state."""
+        """Return the service's prepared txids. Raises AnotherState if the service's identity has changed."""
 
         def read() -> Collection[TxId]:
             found = list_prepared(self._service, CALL_S)
@@ -158,17 +158,17 @@ class HttpParticipant(Participant):
         return True
 
     def _stop_threads(self) -> Sequence[tuple[Request, Reply]]:
-        """Do not wait for the service: it finishes its calls anyway, and the nodes repeat their requests."""
+        """Stop without waiting for running calls. The service completes them anyway, and the nodes retry."""
         self._dispatcher.drop_waiting(self._source)
         self._source.on_reply = None
         return self._dispatcher.collect(self._source)
 
     def state_trouble(self) -> str:
-        """Why the service does not answer, or ""."""
+        """Return the reason why the service is unreachable, or ""."""
         return self._service.trouble
 
     def due_ms(self) -> int | None:
-        """Now, while the service is working on a request and the caller polls."""
+        """Return the current time if the caller polls and a request is pending, and otherwise None."""
         source = self._source
         return self._wall_ms() if not source.on_reply and (source.branches or source.replies) else None
 
@@ -209,9 +209,9 @@ class HttpParticipant(Participant):
         return vote
 
     def _join(self, given: dict[str, str], wait_s: float = _RESTART_S) -> JoinReply:
-        """Send POST join until the service answers.
+        """Retry POST join until the service responds or ``wait_s`` has passed.
 
-        It always offers a new identity; the service keeps the first one.
+        Each request offers a new identity, and the service keeps the first one.
         """
         until, last = time.monotonic() + wait_s, ""
         while True:
@@ -227,7 +227,7 @@ class HttpParticipant(Participant):
 
 
 def _check_json(payload: Payload) -> None:
-    """Raise ValueError if JSON would change the payload."""
+    """Raise ValueError unless JSON can represent the payload exactly."""
     if isinstance(payload, bytes):
         raise ValueError("the payload contains bytes, which JSON cannot represent; send them as text (base64)")
     if type(payload) is int and abs(payload) > _INTEGER_MAX:

@@ -1,4 +1,4 @@
-"""The requests that a service answers, and the rules for its answers.
+"""The HTTP participant protocol: its requests, and the responses that a service must return.
 
     POST prepare    {"txid", "payload"}    {"txid", "vote"}: "yes", "no" with a "reason", or "read-only"
                                            a yes can have a "result" for the program, a no a "code" and "retryable"
@@ -26,7 +26,7 @@ _NO_REASON: Final = "the service voted no and gave no reason"
 
 
 class ServiceState(enum.StrEnum):
-    """The state of a branch in the answers of a service."""
+    """A branch's state, as reported by a service."""
 
     PREPARED = "prepared"
     COMMITTED = "committed"
@@ -35,14 +35,14 @@ class ServiceState(enum.StrEnum):
 
 
 class JoinReply(NamedTuple):
-    """The identity of the service's state, and the cluster that it belongs to, or ""."""
+    """A service's stored identity and cluster id. ``cluster`` is "" if it has not joined one."""
 
     identity: str
     cluster: str
 
 
 class PreparedList(NamedTuple):
-    """The txids of the prepared branches, and the identity of the state that they are in."""
+    """The response to GET prepared: the service's identity and its prepared txids."""
 
     identity: str
     txids: frozenset[TxId]
@@ -54,14 +54,14 @@ def request_vote(service: Service, txid: TxId, payload: Payload, timeout_s: floa
 
 
 def send_prepare(service: Service, txid: TxId, payload: Payload, timeout_s: float) -> dict[str, Any]:
-    """Send POST prepare, and return the answer for ``read_vote``."""
+    """Send POST prepare, and return the response for ``read_vote``."""
     answer = service.ask("POST", "prepare", {"txid": str(txid), "payload": payload}, timeout_s)
     _check_txid("POST prepare", answer, txid)
     return answer
 
 
 def read_vote(service: Service, answer: dict[str, Any]) -> Vote:
-    """The vote in an answer to POST prepare."""
+    """Parse the vote from a response to POST prepare."""
     what = "POST prepare"
     match answer:
         case {"vote": "yes"}:
@@ -85,7 +85,7 @@ def read_vote(service: Service, answer: dict[str, Any]) -> Vote:
 
 
 def has_reason(answer: dict[str, Any]) -> bool:
-    """Whether an answer to POST prepare has a reason that is not blank."""
+    """Return whether a response to POST prepare has a non-blank reason."""
     reason = answer.get("reason")
     return isinstance(reason, str) and bool(reason.strip())
 

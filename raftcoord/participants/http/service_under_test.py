@@ -1,6 +1,6 @@
-"""A service under test: its process, which is killed and restarted, and the requests that it must answer.
+"""Starts, kills and calls an HTTP service for the conformance checks.
 
-``kill`` ends only the process group of the command that was started here. Nothing of it keeps running after the check.
+``kill`` signals only the process group that was started here. None of its processes outlives the checks.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from raftcoord.rpc.http_service import ANSWER_BYTES_MAX, CALL_S, Service, Servic
 from raftcoord.types import Payload, TxId, Vote, VoteKind
 
 START_S: Final = 30.0
-"""How long to wait for the service to answer (s). It may have to be compiled first."""
+"""Startup timeout in seconds. The service may have to be compiled first."""
 _POLL_S: Final = 0.05
 _NUMBER: Final = "{n}"
 _OUTPUT_MAX: Final = 500
@@ -42,7 +42,7 @@ _DIRECT: Final = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
 class ObligationBroken(Exception):
-    """The service has broken a rule; the message says how."""
+    """The service has violated an obligation. The message describes the violation."""
 
 
 def require(condition: bool, what: str) -> None:
@@ -52,10 +52,12 @@ def require(condition: bool, what: str) -> None:
 
 
 class ServiceUnderTest:
-    """``payload``: JSON that the service votes yes to; each "{n}" in it becomes a new number each time.
+    """Controls the service that is being checked. Raises ConfigError for invalid arguments.
 
-    ``command`` starts the service. If it is "", the service is already running, and is never killed. ``watch``: the URL
-    of a page that shows only committed data, or "". Raises ConfigError.
+    Args:
+        payload: JSON for which the service votes yes. "{n}" is replaced with a new number for each request.
+        command: The command that starts the service. If empty, the service is already running and is never killed.
+        watch: The URL of a page that shows only committed data, or "".
     """
 
     def __init__(self, service: Service, payload: str, command: str = "", watch: str = "") -> None:
@@ -95,13 +97,13 @@ class ServiceUnderTest:
 
     @property
     def can_restart(self) -> bool:
-        """Whether there is a command."""
+        """Whether the service's start command is known."""
         return bool(self._command)
 
     # -- the process ----------------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Start the command, if there is one, and wait until the service answers. Raises ConfigError if it does not."""
+        """Run the start command, if any, and wait until the service responds. Raises ConfigError if it does not."""
         if self._command:
             try:
                 self._process = subprocess.Popen(
@@ -159,7 +161,7 @@ class ServiceUnderTest:
     # -- requests -------------------------------------------------------------------------------------------------
 
     def payload(self) -> Payload:
-        """The payload with the next number."""
+        """Return a new payload, with the next number substituted for "{n}"."""
         return json.loads(self._payload.replace(_NUMBER, str(next(self._numbers))))
 
     def prepare(self, txid: TxId, payload: Payload) -> Vote:
@@ -179,7 +181,7 @@ class ServiceUnderTest:
         self.abort(txid)
 
     def prepare_new(self) -> TxId:
-        """Prepare a new branch, which must get a yes."""
+        """Prepare a new branch and return its txid. Raises ObligationBroken unless the service votes yes."""
         txid = TxId.new()
         vote = self.prepare(txid, self.payload())
         require(
@@ -199,11 +201,11 @@ class ServiceUnderTest:
         return send_outcome(self.service, "abort", txid, CALL_S)
 
     def prepared(self) -> frozenset[TxId]:
-        """The txids that GET prepared lists."""
+        """Return the txids that GET prepared lists."""
         return list_prepared(self.service, CALL_S).txids
 
     def page(self) -> bytes:
-        """The page at --watch, or b"" if there is none. Raises ConfigError."""
+        """Return the page at --watch, or b"" if there is none. Raises ConfigError."""
         if not self.watch:
             return b""
         try:

@@ -19,7 +19,7 @@ from raftcoord.errors import LocalProtocolError
 from raftcoord.participants.redis.connection import RedisConnection
 
 ARGUMENTS_MAX: Final = 7_000
-"""The limit for one write. Lua cannot pass more than about 8,000 arguments."""
+"""Maximum number of arguments in one write. Lua cannot pass more than about 8,000."""
 
 _ALL_KEYS: Final = slice(1, None)
 _ONE_FIELD: Final = slice(2, 3)
@@ -27,7 +27,7 @@ _ALL_FIELDS: Final = slice(2, None)
 
 
 class _Syntax(NamedTuple):
-    """The type of a command's keys, and the positions of its keys and fields. Without fields, it uses the whole key."""
+    """A command's key type, and the positions of its keys and fields. Without fields, it affects the whole key."""
 
     type: str = ""
     keys: slice = slice(1, 2)
@@ -94,7 +94,7 @@ class ResultOfQueuedWrite:
 
 
 class WatchedCommands(CoreCommands):
-    """redis-py's commands for one call of a function. Unsupported use raises LocalProtocolError."""
+    """The redis-py command interface for one call of a user function. Unsupported use raises LocalProtocolError."""
 
     _event_dispatcher: Any = None  # declared by redis-py's protocol
 

@@ -24,7 +24,7 @@ _ACCEPT_RISK: Final = "pass check_durability=False to accept the risk"
 
 
 class RedisConnection:
-    """One connection. Methods raise redis-py's exceptions."""
+    """A Redis connection that never reconnects. Its methods raise redis-py's exceptions."""
 
     def __init__(self, client: Any) -> None:
         pool = client.connection_pool
@@ -48,7 +48,7 @@ class RedisConnection:
         return self._exchange(commands, read)[-1]
 
     def _exchange(self, commands: Sequence[Sequence[Any]], read: Callable[[Sequence[Any]], Any]) -> list[Any]:
-        if self._failure is not None:  # the author's function may have caught it
+        if self._failure is not None:  # the user's function may have caught the original error
             raise self._failure
         packed, responses = self._connection.pack_commands(commands), []
         try:
@@ -93,7 +93,7 @@ class RedisConnections:
 
     @property
     def _idle(self) -> list[RedisConnection]:
-        """A forked process must not use its parent's connections, because they would share one WATCH."""
+        """This process's idle connections. A forked child cannot use its parent's, which would share WATCH state."""
         return self._idle_by_pid.setdefault(os.getpid(), [])
 
     def run(self, work: Callable[[RedisConnection], _T]) -> _T:

@@ -221,7 +221,7 @@ class RedisParticipant(ManagedParticipant):
             stored, payload = self._new_branch(request)
             if (result := self._checked_reservation(self._call(None, request, commands, payload))) is not None:
                 stored = self._with_result(stored, result)
-        except Exception as error:  # it counts only if the function's reads were consistent
+        except Exception as error:  # the error counts only if the function's reads were consistent
             return records.apply(branch), error
         finally:
             writes = commands.finish()

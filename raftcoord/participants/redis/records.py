@@ -1,4 +1,4 @@
-"""The keys in which a participant records its branches, next to the author's data.
+"""The Redis keys in which a participant records its branches, next to the user's data.
 
     raftcoord:NAME:state        a hash: the identity, the cluster's id, and "@CLUSTER" with the id of each named cluster
     raftcoord:NAME:prepared     a hash: the payload and result (stored.py) of each prepared txid
