@@ -41,7 +41,7 @@ RECORDED = [
 
 
 @pytest.mark.parametrize(("reason", "branch", "cause"), RECORDED)
-def test_the_cause_comes_with_the_outcome_and_the_error(reason: str, branch: str, cause: AbortCause) -> None:
+def test_outcome_and_error_expose_abort_cause(reason: str, branch: str, cause: AbortCause) -> None:
     outcome = Outcome(TXID, False, reason, 1, 2, branch or None)
     assert outcome.cause is cause
     with pytest.raises(Aborted) as raised:
@@ -49,5 +49,5 @@ def test_the_cause_comes_with_the_outcome_and_the_error(reason: str, branch: str
     assert raised.value.cause is cause
 
 
-def test_a_commit_has_no_cause() -> None:
+def test_commit_has_no_cause() -> None:
     assert Outcome(TXID, True, "", 1, 2).cause is None

@@ -52,7 +52,7 @@ def run(log: Path, who: str, lines: int) -> subprocess.Popen[bytes]:
         return subprocess.Popen(writer(who, lines), stdout=file, stderr=file, env=environment(log))
 
 
-def test_a_log_is_rotated_and_bounded_and_its_last_line_is_there(tmp_path: Path) -> None:
+def test_rotation_bounds_size_and_loses_no_lines(tmp_path: Path) -> None:
     log = tmp_path / "x.log"
     assert run(log, "a", 5_000).wait() == 1
     sizes = [file.stat().st_size for file in logs.files(log)]
@@ -65,7 +65,7 @@ def test_a_log_is_rotated_and_bounded_and_its_last_line_is_there(tmp_path: Path)
     assert all(file.stat().st_mode & 0o077 == 0 for file in logs.files(log) if file != log)
 
 
-def test_two_processes_that_write_to_one_log_rotate_it_together(tmp_path: Path) -> None:
+def test_two_writers_share_rotation(tmp_path: Path) -> None:
     log = tmp_path / "x.log"
     both = [run(log, who, 300) for who in ("a", "b")]
     assert [process.wait() for process in both] == [1, 1]
@@ -79,7 +79,7 @@ def test_two_processes_that_write_to_one_log_rotate_it_together(tmp_path: Path) 
 
 
 @pytest.mark.parametrize("goes_on", [True, False])
-def test_a_process_waits_briefly_while_another_one_rotates_the_log(
+def test_writer_waits_briefly_for_concurrent_rotation(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, goes_on: bool
 ) -> None:
     """Otherwise it would keep writing to the full file. If the other process is stopped, it does not wait."""
@@ -92,7 +92,7 @@ def test_a_process_waits_briefly_while_another_one_rotates_the_log(
     assert log.exists() is not goes_on
 
 
-def test_a_process_killed_during_a_rotation_leaves_a_usable_log(tmp_path: Path) -> None:
+def test_log_survives_kill_during_rotation(tmp_path: Path) -> None:
     log = tmp_path / "x.log"
     log.write_text("full\n" * SMALL)
     log.rename(tmp_path / "x.log.1")  # killed here: nothing has its name
@@ -100,7 +100,7 @@ def test_a_process_killed_during_a_rotation_leaves_a_usable_log(tmp_path: Path) 
     assert written(log)[-2:] == ["a 000000", "a halted: a sentence that only stderr gets"]
 
 
-def test_a_process_without_its_own_log_file_rotates_nothing(tmp_path: Path) -> None:
+def test_rotation_requires_redirected_stderr(tmp_path: Path) -> None:
     """The variable may reach a process whose stderr belongs to a service manager."""
     log = tmp_path / "x.log"
     log.write_text("x" * 2 * SMALL)
@@ -110,7 +110,7 @@ def test_a_process_without_its_own_log_file_rotates_nothing(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize(("size", "rotated"), [(SMALL - 1, False), (SMALL, True)])
-def test_a_full_log_is_rotated_before_a_start(tmp_path: Path, size: int, rotated: bool) -> None:
+def test_full_log_is_rotated_before_start(tmp_path: Path, size: int, rotated: bool) -> None:
     log = tmp_path / "x.log"
     log.write_bytes(b"x" * size)
     logs.make_room(log, bytes_max=SMALL)
@@ -131,7 +131,7 @@ def process(tmp_path: Path) -> Iterator[LocalProcess]:
     made.kill()
 
 
-def test_sighup_reopens_the_log_and_stops_nothing(process: LocalProcess) -> None:
+def test_sighup_reopens_log_without_stopping(process: LocalProcess) -> None:
     process.wait_ready()
     old = process.log_path.with_name("moved.log")
     process.log_path.rename(old)  # as logrotate does
@@ -144,7 +144,7 @@ def test_sighup_reopens_the_log_and_stops_nothing(process: LocalProcess) -> None
     assert "woken" not in old.read_text()
 
 
-def test_the_name_of_the_log_is_not_inherited_any_further(process: LocalProcess, tmp_path: Path) -> None:
+def test_log_file_variable_is_not_inherited(process: LocalProcess, tmp_path: Path) -> None:
     program = "import os; from raftcoord._internal import logs; logs.to_stderr('%(message)s'); print(dict(os.environ))"
     log = tmp_path / "y.log"
     with log.open("ab") as file:
@@ -152,7 +152,7 @@ def test_the_name_of_the_log_is_not_inherited_any_further(process: LocalProcess,
     assert logs.FILE_VARIABLE not in log.read_text()
 
 
-def test_a_log_is_followed_from_one_file_to_the_next(tmp_path: Path) -> None:
+def test_follower_continues_across_rotation(tmp_path: Path) -> None:
     log = tmp_path / "x.log"
     log.write_text("before\n")
     follow = logs.Follow(log)
@@ -171,7 +171,7 @@ def test_a_log_is_followed_from_one_file_to_the_next(tmp_path: Path) -> None:
     follow.close()
 
 
-def test_a_log_that_does_not_exist_yet_is_followed_from_its_first_line(tmp_path: Path) -> None:
+def test_follower_reads_new_log_from_start(tmp_path: Path) -> None:
     follow = logs.Follow(tmp_path / "x.log")
     assert follow.new_lines() == []
     (tmp_path / "x.log").write_text("first\n")
@@ -179,7 +179,7 @@ def test_a_log_that_does_not_exist_yet_is_followed_from_its_first_line(tmp_path:
     follow.close()
 
 
-def test_the_last_lines_are_those_of_older_files_too(tmp_path: Path) -> None:
+def test_last_lines_include_rotated_files(tmp_path: Path) -> None:
     log = tmp_path / "x.log"
     (tmp_path / "x.log.2").write_text("1\n2\n")
     (tmp_path / "x.log.1").write_text("3\n")
@@ -189,7 +189,7 @@ def test_the_last_lines_are_those_of_older_files_too(tmp_path: Path) -> None:
     assert logs.last_lines(log, 0) == []
 
 
-def test_a_log_of_json_says_when_who_what_and_where_it_failed(tmp_path: Path) -> None:
+def test_json_log_includes_metadata_and_traceback(tmp_path: Path) -> None:
     program = (
         "import logging; from raftcoord._internal import logs; logs.to_stderr('%(message)s', node='n1')\n"
         "log = logging.getLogger('raftcoord.node'); log.warning('%s says\\n\\x1b[2J\\u202e', 'bank-a')\n"
@@ -208,12 +208,12 @@ def test_a_log_of_json_says_when_who_what_and_where_it_failed(tmp_path: Path) ->
     assert failed["traceback"].endswith("ZeroDivisionError: division by zero")
 
 
-def test_another_format_is_refused_by_name() -> None:
+def test_unknown_log_format_is_refused() -> None:
     done = in_format("jsn", "from raftcoord._internal import logs; logs.to_stderr('%(message)s')")
     assert done.stderr.endswith("ConfigError: RAFTCOORD_LOG_FORMAT is 'jsn'; set it to text or json\n")
 
 
-def test_the_log_level_does_not_hide_the_progress_of_a_start(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_log_level_does_not_hide_startup_progress(monkeypatch: pytest.MonkeyPatch) -> None:
     program = (
         "import logging; from raftcoord._internal import logs; from raftcoord.processes import readiness as starting\n"
         "logs.to_stderr('%(message)s')\n"
@@ -233,7 +233,7 @@ def in_format(form: str, program: str) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.parametrize("formatter", [OneLine("%(asctime)s n1 %(levelname)s %(name)s: %(message)s"), JsonLine({})])
-def test_the_progress_of_a_start_is_readable_in_both_formats(tmp_path: Path, formatter: logging.Formatter) -> None:
+def test_startup_progress_is_parsed_from_text_and_json(tmp_path: Path, formatter: logging.Formatter) -> None:
     log = tmp_path / "n1.log"
     log.touch()
     started = readiness.StartupLog("node n1", log)

@@ -39,7 +39,7 @@ def place() -> Iterator[Path]:
 
 
 def as_nobody(act: Callable[[], None]) -> str:
-    """The exception of ``act`` in a process of another user, or ""."""
+    """Run ``act`` as another user, and return the name of the exception it raises, or ""."""
     reading, writing = os.pipe()
     child = forking.fork()
     if not child:
@@ -83,7 +83,7 @@ def running_node(config_path: Path, name: str) -> Iterator[subprocess.Popen[str]
             process.communicate(timeout=30)
 
 
-def test_only_the_owner_can_access_the_files_of_a_node(place: Path) -> None:
+def test_node_files_are_private(place: Path) -> None:
     config = write_local_config(place)
     with running_node(place / "cluster.yaml", "n1"):
         directory = config.node("n1").data_dir
@@ -97,7 +97,7 @@ def test_only_the_owner_can_access_the_files_of_a_node(place: Path) -> None:
         assert opened_up(directory) == []
 
 
-def test_only_the_owner_can_access_the_files_of_a_local_cluster(place: Path) -> None:
+def test_local_cluster_files_are_private(place: Path) -> None:
     config = write_local_config(place, nodes=1)
     cluster = LocalCluster(config)
     try:
@@ -113,7 +113,7 @@ def test_only_the_owner_can_access_the_files_of_a_local_cluster(place: Path) -> 
 
 @as_root
 @pytest.mark.parametrize("name", ["", "node.db", "node.db-shm", "journal-1", "node.mark", "LOCK"])
-def test_another_user_cannot_lock_what_a_node_needs(place: Path, name: str) -> None:
+def test_other_user_cannot_lock_node_files(place: Path, name: str) -> None:
     db = NodeDb.open(place / "n1", cluster_name="demo", node="n1")
     try:
         assert as_nobody(lambda: lock(place / "n1" / name)) == "PermissionError"
@@ -122,7 +122,7 @@ def test_another_user_cannot_lock_what_a_node_needs(place: Path, name: str) -> N
 
 
 @as_root
-def test_another_user_cannot_lock_a_pid_file_of_an_earlier_release(place: Path) -> None:
+def test_legacy_pid_file_is_made_private(place: Path) -> None:
     """The directory keeps its mode. At the start, access to the files in it is removed."""
     config = write_local_config(place, nodes=1)
     config.data_dir.mkdir(mode=0o755)
@@ -139,9 +139,7 @@ def test_another_user_cannot_lock_a_pid_file_of_an_earlier_release(place: Path) 
         cluster.stop_all()
 
 
-def test_access_to_a_data_directory_of_an_earlier_release_is_removed(
-    place: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_legacy_data_directory_is_made_private(place: Path, caplog: pytest.LogCaptureFixture) -> None:
     directory = place / "n1"
     caplog.set_level("INFO")
     NodeDb.open(directory, cluster_name="demo", node="n1").close()
@@ -153,7 +151,7 @@ def test_access_to_a_data_directory_of_an_earlier_release_is_removed(
     assert f"removed the permissions of other users from: {directory}, {directory / 'node.db'}" in caplog.text
 
 
-def test_the_directory_of_another_node_is_not_touched(place: Path) -> None:
+def test_other_node_directory_keeps_its_mode(place: Path) -> None:
     directory = place / "n1"
     NodeDb.open(directory, cluster_name="demo", node="n1").close()
     directory.chmod(0o755)
@@ -163,7 +161,7 @@ def test_the_directory_of_another_node_is_not_touched(place: Path) -> None:
 
 
 @as_root
-def test_access_that_cannot_be_removed_is_refused_with_the_command(place: Path) -> None:
+def test_unfixable_permissions_suggest_chmod(place: Path) -> None:
     directory = place / "n1"
     NodeDb.open(directory, cluster_name="demo", node="n1").close()
     for path in (directory, *directory.iterdir()):
@@ -179,7 +177,7 @@ def test_access_that_cannot_be_removed_is_refused_with_the_command(place: Path) 
     assert as_nobody(open_it) == "PermissionError"
 
 
-def test_only_the_owner_can_access_the_file_of_a_participant(place: Path) -> None:
+def test_participant_files_are_private(place: Path) -> None:
     path = place / "bank.db"
     SqliteParticipant(path).close()
     assert [file for file in place.glob("bank.db*") if permissions.mode_for_others(file)] == []
@@ -188,7 +186,7 @@ def test_only_the_owner_can_access_the_file_of_a_participant(place: Path) -> Non
     assert not permissions.mode_for_others(path)
 
 
-def test_an_existing_directory_keeps_its_mode_and_links_are_not_followed(place: Path) -> None:
+def test_existing_directory_and_link_target_keep_modes(place: Path) -> None:
     there, other = place / "there", place / "other"
     there.mkdir(mode=0o755)
     other.write_text("somebody else's")
@@ -200,7 +198,7 @@ def test_an_existing_directory_keeps_its_mode_and_links_are_not_followed(place: 
     assert permissions.mode_for_others(other) == "0644"
 
 
-def test_a_pid_file_that_somebody_locks_is_named(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_locked_pid_file_is_reported(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftcoord.processes.local_process.PID_FILE_S", 0.2)
     cluster = LocalCluster(write_local_config(place))
     cluster.config.data_dir.mkdir()
@@ -213,7 +211,7 @@ def test_a_pid_file_that_somebody_locks_is_named(place: Path, monkeypatch: pytes
 
 
 @as_root
-def test_a_command_of_another_user_names_the_right_account(place: Path) -> None:
+def test_wrong_user_error_names_owning_account(place: Path) -> None:
     directory = place / "data"
     permissions.make_directory(directory)
 

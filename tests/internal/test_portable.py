@@ -63,7 +63,7 @@ main()
 
 
 @pytest.mark.nightly
-def test_windows_client_commits_and_nodes_name_wsl(tmp_path: Path) -> None:
+def test_windows_client_works_and_node_suggests_wsl(tmp_path: Path) -> None:
     for name in "ab":
         with closing(sqlite3.connect(tmp_path / name)) as connection:
             connection.execute("CREATE TABLE t (id)")
@@ -73,7 +73,7 @@ def test_windows_client_commits_and_nodes_name_wsl(tmp_path: Path) -> None:
     assert (done.stdout, done.returncode, "WSL" in done.stderr) == ("confirmed\n", 2, True), done.stderr
 
 
-def test_identity_of_a_process_does_not_depend_on_the_time_zone(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_process_start_time_ignores_time_zone(monkeypatch: pytest.MonkeyPatch) -> None:
     seen = set()
     for zone in ("UTC", "CET-1"):
         monkeypatch.setenv("TZ", zone)
@@ -81,7 +81,7 @@ def test_identity_of_a_process_does_not_depend_on_the_time_zone(monkeypatch: pyt
     assert len(seen) == 1
 
 
-def test_macos_syncs_reach_the_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_macos_uses_fullfsync(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with closing(sqlite3.connect(tmp_path / "a")) as given, closing(drivers.connect(f"sqlite:///{tmp_path}/a")) as own:
         drivers.session(given, NO_BRANCH).enter()
         assert [each.execute("PRAGMA fullfsync").fetchone() for each in (given, own.connection)] == [(1,), (1,)]
@@ -94,7 +94,7 @@ def test_macos_syncs_reach_the_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     assert commands == [51, 51]  # the file and its directory
 
 
-def test_macos_gets_more_open_files(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_macos_open_file_limit_is_raised(monkeypatch: pytest.MonkeyPatch) -> None:
     granted = []
 
     def set_limit(_: int, limits: tuple[int, int]) -> None:
@@ -108,7 +108,7 @@ def test_macos_gets_more_open_files(monkeypatch: pytest.MonkeyPatch) -> None:
     assert granted == [10_240]
 
 
-def test_macos_gets_keepalive() -> None:
+def test_macos_enables_keepalive() -> None:
     program = f"""
 import socket
 socket.TCP_KEEPALIVE = vars(socket).pop("TCP_KEEPIDLE")

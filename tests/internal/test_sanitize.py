@@ -28,11 +28,11 @@ def test_unprintable_characters_are_escaped(said: object) -> None:
     assert "\n" not in line
 
 
-def test_printable_text_stays_the_same() -> None:
+def test_printable_text_is_unchanged() -> None:
     assert sanitize("zu spät ... 口座 \U0001f4a5") == "zu spät ... 口座 \U0001f4a5"
 
 
-def test_a_text_is_cut_at_its_limit() -> None:
+def test_long_text_is_truncated() -> None:
     most = FOREIGN_LENGTH_MAX
     assert sanitize("x" * most) == "x" * most
     assert sanitize("x" * (most + 1)) == "x" * most + " ..."
@@ -48,7 +48,7 @@ def written(record: logging.LogRecord | None = None) -> tuple[logging.Logger, io
     return logger, stream
 
 
-def test_a_record_of_a_process_s_log_forges_no_line() -> None:
+def test_log_record_cannot_forge_lines() -> None:
     logger, stream = written()
     logger.warning("it said: %s", FORGED)
     (first, second) = stream.getvalue().splitlines()
@@ -57,7 +57,7 @@ def test_a_record_of_a_process_s_log_forges_no_line() -> None:
     assert "\x1b" not in stream.getvalue()
 
 
-def test_a_traceback_with_foreign_words_is_marked_and_bounded() -> None:
+def test_traceback_is_prefixed_and_truncated() -> None:
     logger, stream = written()
     with suppress(ValueError):
         try:
@@ -71,7 +71,7 @@ def test_a_traceback_with_foreign_words_is_marked_and_bounded() -> None:
     assert len(stream.getvalue()) < 2 * LOG_RECORD_LENGTH_MAX
 
 
-def test_similar_lines_are_rate_limited_and_the_rest_is_counted(caplog: pytest.LogCaptureFixture) -> None:
+def test_similar_lines_are_rate_limited_and_counted(caplog: pytest.LogCaptureFixture) -> None:
     now = 0.0
     rationed = RateLimitedLogger(logging.getLogger("raftcoord.test"), lambda: now)
     for number in range(FOREIGN_LINES_MAX + 90):
@@ -120,5 +120,5 @@ def test_joiners_are_printable_where_they_shape_letters(name: str) -> None:
         "ali\u00adce",
     ],
 )
-def test_an_invisible_character_elsewhere_is_not(name: str) -> None:
+def test_other_invisible_characters_are_unprintable(name: str) -> None:
     assert not is_printable(name)

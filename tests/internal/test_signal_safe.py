@@ -12,7 +12,7 @@ class Interrupted(Exception):
     """Raised by the signal handler, as KeyboardInterrupt is."""
 
 
-def test_a_lock_is_free_after_an_interruption_at_any_moment() -> None:
+def test_lock_is_released_after_any_interrupt() -> None:
     lock = threading.Lock()
     counted: list[int] = []
 
@@ -38,7 +38,7 @@ def test_a_lock_is_free_after_an_interruption_at_any_moment() -> None:
         signal.signal(signal.SIGALRM, before)
 
 
-def test_the_result_and_the_error_reach_the_caller() -> None:
+def test_result_and_error_reach_caller() -> None:
     lock = threading.RLock()
     assert holding(lock, lambda: holding(lock, lambda: 7)) == 7
     try:

@@ -25,13 +25,13 @@ PAY = '{"branches": {"bank-a": 1}}'
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-def test_a_cluster_yaml_may_be_saved_in_any_unicode(tmp_path: Path, encoding: str) -> None:
+def test_config_accepts_utf_8_and_utf_16(tmp_path: Path, encoding: str) -> None:
     file = tmp_path / "cluster.yaml"
     file.write_text(CLUSTER.format(allow_remote="FALSE", retention_hours=24), encoding=encoding)
     assert Config.load(file).cluster == "shop"
 
 
-def test_another_encoding_is_refused_with_its_line() -> None:
+def test_invalid_encoding_error_has_line_number() -> None:
     with pytest.raises(ConfigError, match=r"^orders:2: not UTF-8"):
         decoded("a\nMüller".encode("latin-1"), "orders")
 
@@ -44,14 +44,12 @@ def test_another_encoding_is_refused_with_its_line() -> None:
         (CLUSTER.format(allow_remote="true", retention_hours=24).replace("data_dir: ", "data_dir:\u00a0"), "U\\+00A0"),
     ],
 )
-def test_an_error_in_cluster_yaml_names_invisible_characters(text: str, fix: str) -> None:
+def test_yaml_error_names_invisible_character(text: str, fix: str) -> None:
     with pytest.raises(ConfigError, match=fix):
         Config.parse(text)
 
 
-def test_a_secret_has_no_byte_order_mark_and_no_space_around_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_secret_is_stripped_of_bom_and_whitespace(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     secret = "0123456789abcdef"
     assert credential(f"\ufeff {secret}\r\n") == secret
     file = tmp_path / "secret"
@@ -68,7 +66,7 @@ def test_several_accounts_in_one_option_are_refused() -> None:
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1x", "10.0.0.256", "10.0.0"])
-def test_a_mistyped_ip_address_is_not_a_host_name(host: str) -> None:
+def test_mistyped_ip_address_is_not_host_name(host: str) -> None:
     with pytest.raises(ConfigError, match="is not an address"):
         Address.parse(f"{host}:7401")
     assert Address.parse("10.0.0.1.example.org:7401").host == "10.0.0.1.example.org"
@@ -86,9 +84,7 @@ def test_a_mistyped_ip_address_is_not_a_host_name(host: str) -> None:
         (f"{PAY}\n{PAY}\n{PAY.replace('1', chr(34) + 'Müller' + chr(34))}", True, "pay.json:3: not UTF-8"),
     ],
 )
-def test_a_mistake_in_a_transaction_is_named_with_its_place(
-    tmp_path: Path, written: str, many: bool, expected: str
-) -> None:
+def test_invalid_transaction_error_shows_location(tmp_path: Path, written: str, many: bool, expected: str) -> None:
     (tmp_path / "cluster.yaml").write_text(CLUSTER.format(allow_remote="false", retention_hours=24))
     (tmp_path / "pay.json").write_text(written, encoding="latin-1")
     options = ["-c", str(tmp_path / "cluster.yaml"), *["--many"] * many]
@@ -97,7 +93,7 @@ def test_a_mistake_in_a_transaction_is_named_with_its_place(
     assert expected in result.output
 
 
-def test_a_secret_may_be_utf_16_or_random_bytes(tmp_path: Path) -> None:
+def test_secret_may_be_utf_16_or_random_bytes(tmp_path: Path) -> None:
     file = tmp_path / "secret"
     file.write_text("0123456789abcdef\r\n", encoding="utf-16")
     assert read_secret(file) == b"0123456789abcdef"

@@ -88,11 +88,11 @@ def test_generator_functions_are_refused(function: Callable[[int], Any]) -> None
             calling()
 
 
-def test_an_ordinary_function_may_return_a_generator() -> None:
+def test_ordinary_function_may_return_generator() -> None:
     assert list(call_blocking(lambda: (each for each in "ab"), advice="")) == ["a", "b"]
 
 
-def test_check_signature_names_the_expected_parameters() -> None:
+def test_check_signature_names_expected_parameters() -> None:
     check_signature(plain, ["amount"])
     check_signature(plain, [], ["number"])
     with pytest.raises(LocalProtocolError, match=r"plain with \(connection, payload\)"):
@@ -109,14 +109,14 @@ def test_call_reuses_one_loop() -> None:
     assert call(thread_and_loop) == call(thread_and_loop)
 
 
-def test_run_to_end_uses_a_new_loop_in_the_calling_thread() -> None:
+def test_run_to_end_uses_new_loop_in_calling_thread() -> None:
     thread, loop = run_to_end(thread_and_loop)
     assert thread is threading.current_thread()
     assert loop.is_closed()
 
 
 @pytest.mark.parametrize("start", [call_from_loop, lambda function: asyncio.wrap_future(start_apart(function))])
-def test_stop_iteration_reaches_an_awaiting_caller(start: Callable[..., Any]) -> None:
+def test_stop_iteration_reaches_awaiting_caller(start: Callable[..., Any]) -> None:
     async def main() -> None:
         await asyncio.wait_for(start(lambda: next(iter(()))), 30)
 
@@ -124,7 +124,7 @@ def test_stop_iteration_reaches_an_awaiting_caller(start: Callable[..., Any]) ->
         asyncio.run(main())
 
 
-def test_start_apart_inherits_only_the_runner() -> None:
+def test_start_in_thread_inherits_only_runner() -> None:
     variable = contextvars.ContextVar("variable", default="unset")
 
     async def main() -> None:
@@ -137,7 +137,7 @@ def test_start_apart_inherits_only_the_runner() -> None:
     asyncio.run(main())
 
 
-def test_calls_work_in_a_forked_child() -> None:
+def test_calls_work_in_forked_child() -> None:
     program = """
 import asyncio, os, signal
 from raftcoord._internal.user_code import call, call_from_loop

@@ -14,18 +14,18 @@ from tests.support.paths import ROOT
 
 
 @pytest.mark.parametrize("name", ["Django", "fastapi", "SQLAlchemy"])
-def test_the_extra_has_the_tested_range(name: str) -> None:
+def test_extras_match_tested_version_ranges(name: str) -> None:
     extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
     assert extras[name.lower()][0].endswith(">={},<{}".format(*versions.TESTED[name]))
 
 
-def test_the_installed_versions_are_in_range() -> None:
+def test_installed_versions_are_in_range() -> None:
     """If only this test fails with the newest versions, widen the range."""
     assert not versions.untested()
 
 
 @pytest.mark.parametrize(("version", "count"), [("4.1.13", 1), ("4.2", 0), ("5.10.1", 0), ("6.2a1", 1), ("10.0", 1)])
-def test_doctor_reports_an_untested_version(
+def test_doctor_reports_untested_version(
     version: str, count: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (installed := tmp_path / f"Django-{version}.dist-info").mkdir()

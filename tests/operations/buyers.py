@@ -69,7 +69,7 @@ class Buyers:
         until(lambda: len(self.orders) >= count, "orders continue")
 
     def longest_pause_s(self) -> tuple[float, float]:
-        """Since the last call: in real time, and without the time spent waiting for a processor or a disk."""
+        """Return the longest wait since the last call, in wall time and excluding CPU and disk contention."""
         times, self.times = sorted(self.times), self.times[-1:]
         pauses = [(b[0] - a[0], b[1] - a[1]) for a, b in itertools.pairwise(times)]
         return max(real for real, _ in pauses), max(real - stalled for real, stalled in pauses)

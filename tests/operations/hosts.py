@@ -44,7 +44,7 @@ class Started(NamedTuple):
     log: Path
 
     def output(self) -> str:
-        """Wait until it has ended."""
+        """Wait for the command to exit."""
         self.process.wait(120)
         return self.log.read_text()
 
@@ -54,7 +54,7 @@ class Started(NamedTuple):
         return output
 
     def token(self) -> str:
-        """The token of an invitation, or "" if the command has ended without one."""
+        """Return the token of an invitation, or "" if the command has ended without one."""
         pattern = re.compile(r"rcjoin1\w+(?=\n)")
         until(lambda: self.process.poll() is not None or pattern.search(self.log.read_text()), "it prints a token")
         return "".join(pattern.findall(self.log.read_text()))
@@ -114,7 +114,7 @@ class Hosts:
         return web, socket
 
     def start_local_node(self) -> Started:
-        """Start the application on host1 without a URL, and let it ask the cluster."""
+        """Start the application on host1 without a cluster URL, and make it contact the cluster."""
         code = "from raftcoord.django import client; client().cluster_id(timeout=15)"
         return self.start("host1", f"python manage.py shell -c '{code}'")
 
@@ -138,7 +138,7 @@ class Hosts:
             shutil.copy(admin / "certs/client.shop.pem", self.root / host)
 
     def directory(self, host: str) -> Path:
-        """The directory of the host's node after ``grow``."""
+        """Return the directory of the host's node after ``grow``."""
         joined = self.root / host / "node"
         return joined if host != "host1" or joined.exists() else self.app(host) / "raftcoord-data"
 
@@ -157,7 +157,7 @@ class Hosts:
         return Client.from_addresses(addresses, credentials=credentials or self.root / "host2/client.shop.pem")
 
     def is_whole(self) -> bool:
-        """Whether each host has a voter with the same leader, and there is no other member."""
+        """Return whether each host has a voter with the same leader, and there is no other member."""
         with suppress(ConfigError), self.client() as client:
             nodes = [each for each in client.nodes().values() if isinstance(each, dict) and each["leader"]]
             votes = [[member["voter"] for member in each["members"]] for each in nodes]
@@ -175,7 +175,7 @@ class Hosts:
         web.output()
 
     def commits(self) -> set[TxId]:
-        """The committed transactions in the ledger."""
+        """Return the committed transactions in the ledger."""
         with self.client() as client:
             found, before = set[TxId](), None
             while rows := client.transactions("committed", limit=1000, before=before):
@@ -188,7 +188,7 @@ class Hosts:
             return [row[0] for row in connection.execute(query)]
 
     def check_books(self) -> None:
-        """Each acknowledged order, and no other, has its row, item, charge and mail. A worker must be running."""
+        """Assert that exactly the acknowledged orders have a row, item, charge and mail. A worker must be running."""
 
         def provided(action: str, field: str) -> list[Any]:
             rows = map(json.loads, self._provider.log.read_text().splitlines())
@@ -205,7 +205,7 @@ class Hosts:
 
 @contextmanager
 def with_shop(root: Path, **variables: str) -> Iterator[Hosts]:
-    """The hosts, with the shop's tables in a new PostgreSQL server."""
+    """Yield the hosts, with the shop's tables in a new PostgreSQL server."""
     with ExitStack() as stack:
         server = DatabaseServer("postgresql")
         stack.callback(server.stop)

@@ -21,7 +21,7 @@ def warnings(hosts: Hosts, host: str, check: str) -> set[str]:
     return {row["subject"] for row in rows if (row["check"], row["verdict"]) == (check, "warning")}
 
 
-def test_restore_and_recover_refuse_while_a_majority_serves(grown: Hosts) -> None:
+def test_restore_and_recover_refuse_while_majority_serves(grown: Hosts) -> None:
     first, restore = grown.directory("host1"), f"restore {grown.root}/ledger -y"
     grown.power_off("host1")
     until(lambda: grown.call(first, "status").code == 0, "status finds the other nodes")
@@ -42,7 +42,7 @@ def test_restore_and_recover_refuse_while_a_majority_serves(grown: Hosts) -> Non
     assert (ended.code, "only for a test" in ended.stderr) == (0, True)
 
 
-def test_empty_nodes_found_no_ledger(grown: Hosts) -> None:
+def test_empty_nodes_do_not_create_new_ledger(grown: Hosts) -> None:
     grown.power_off(*HOSTS)
     for host in HOSTS:
         shutil.rmtree(grown.directory(host) / "data")
@@ -56,7 +56,7 @@ def test_empty_nodes_found_no_ledger(grown: Hosts) -> None:
     assert (done["node"], done["add"]) == ("n3", ["n1", "n2"])
 
 
-def test_old_files_do_not_serve_a_new_ledger(grown: Hosts) -> None:
+def test_leftover_files_prevent_new_ledger(grown: Hosts) -> None:
     grown.power_off("host1")
     first = grown.directory("host1")
     old = first.rename(grown.root / "host1/old")
@@ -80,7 +80,7 @@ def test_old_files_do_not_serve_a_new_ledger(grown: Hosts) -> None:
     assert "has the cluster id" in grown.call(first, "node start n1").stderr
 
 
-def test_a_joined_host_creates_no_authority(grown: Hosts) -> None:
+def test_joined_host_cannot_create_authority(grown: Hosts) -> None:
     second = grown.directory("host2")
     age(second / "certs/node.n2.pem", grown.directory("host1") / "certs", 20)
     before = {path: path.read_bytes() for path in second.glob("certs/*")}
@@ -92,7 +92,7 @@ def test_a_joined_host_creates_no_authority(grown: Hosts) -> None:
     assert grown.call(grown.directory("host1"), "certs issue node:n2").code == 0
 
 
-def test_every_expiry_is_announced(grown: Hosts) -> None:
+def test_expiring_certificates_are_reported(grown: Hosts) -> None:
     first = grown.directory("host1")
     certs, late = first / "certs", {"resolver:stock", "client:local", "client:shop"}
     for who in late:
@@ -111,7 +111,7 @@ def test_every_expiry_is_announced(grown: Hosts) -> None:
     assert "raftcoord certs rotate" in grown.call(first, "status").stdout
 
 
-def test_a_running_program_warns_daily(
+def test_running_program_warns_of_expiry_daily(
     grown: Hosts, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now_ms = keyring.wall_ms()
@@ -127,7 +127,7 @@ def test_a_running_program_warns_daily(
             assert "node:n2 connected with" in caplog.text
 
 
-def test_a_revocation_reaches_or_names_every_node(grown: Hosts) -> None:
+def test_revocation_reports_nodes_it_missed(grown: Hosts) -> None:
     first = grown.directory("host1")
     grown.call(first, "certs issue --token observer:grafana")
     for host in HOSTS[1:]:
@@ -153,7 +153,7 @@ def test_a_revocation_reaches_or_names_every_node(grown: Hosts) -> None:
     assert "client:shop" in (grown.directory("host3") / "certs/revoked").read_text()
 
 
-def test_an_invitation_does_not_reuse_a_name(grown: Hosts) -> None:
+def test_invitation_does_not_reuse_name(grown: Hosts) -> None:
     first = grown.directory("host1")
     assert grown.call(first, "node remove n3 -y").code == 0
     grown.power_off("host3")
@@ -163,7 +163,7 @@ def test_an_invitation_does_not_reuse_a_name(grown: Hosts) -> None:
     assert "waiting for node n4" in grown.call(first, "node invite --minutes 0.01").stderr
 
 
-def test_usage_errors_name_the_program(grown: Hosts) -> None:
+def test_usage_errors_name_program(grown: Hosts) -> None:
     assert "see raftcoord status" in grown.start("host2", "raftcoord status --bogus").output()
     assert "see manage.py raftcoord job" in grown.start("host2", "python manage.py raftcoord job --bogus").output()
     assert "none is compared" in grown.call(grown.directory("host2"), "doctor --audit").stderr

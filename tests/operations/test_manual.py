@@ -24,7 +24,7 @@ pytestmark = pytest.mark.nightly
 
 
 def commands(page: str, heading: str) -> list[tuple[str, str]]:
-    """The lines of a section's blocks, each with the place that its block names."""
+    """Return the lines of a section's blocks, each with the place that its block names."""
     text = (ROOT / "docs/operations" / page).read_text().split(f"\n## {heading}\n")[1].partition("\n## ")[0]
     blocks = re.findall(r"^```sh (\w+)\n(.*?)^```", text, re.M | re.S)
     assert blocks
@@ -108,7 +108,7 @@ class Reader:
         statuses.clear()
 
 
-def test_a_cluster_is_grown_repaired_renewed_and_restored(tmp_path: Path) -> None:
+def test_cluster_is_grown_repaired_renewed_and_restored(tmp_path: Path) -> None:
     with with_shop(tmp_path) as hosts:
         reader = Reader(hosts)
         with closing(reader.buyers):

@@ -107,12 +107,12 @@ def repair(hosts: Hosts, mishap: Mishap, host: str) -> None:
 
 
 @pytest.mark.parametrize(("mishap", "host"), MISHAPS)
-def test_the_advice_repairs_the_cluster(grown: Hosts, mishap: Mishap, host: str) -> None:
+def test_following_advice_repairs_cluster(grown: Hosts, mishap: Mishap, host: str) -> None:
     repair(grown, mishap, host)
 
 
 @pytest.mark.nightly
-def test_an_expired_cluster_of_0_4_serves_after_the_upgrade(tmp_path: Path) -> None:
+def test_expired_0_4_cluster_works_after_upgrade(tmp_path: Path) -> None:
     release = unpack("0701c22b", tmp_path, "cli")
     with with_shop(tmp_path / "hosts", PYTHONPATH=f"{release}:{release}/cli") as hosts:
         hosts.start_local_node().succeed()

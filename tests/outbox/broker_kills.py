@@ -1,4 +1,4 @@
-"""The outbox and a message broker under kill -9 of everybody in turn.
+"""Tests the outbox with a message broker while each process is killed in turn.
 
     python -m tests.outbox.broker_kills [--kills 20] [--broker Kafka] [--messages 10000] [--dir DIRECTORY]
 
@@ -29,7 +29,7 @@ CUSTOMERS: Final = tuple(f"customer {number}" for number in range(10))
 
 
 def write(directory: Path) -> None:
-    """The program. One transaction writes a message for each customer, and counts it."""
+    """Run the producer. Each transaction writes one message per customer and increments a counter."""
     import psycopg
 
     (resource,) = Config.load(directory / "cluster.yaml").resources
@@ -52,7 +52,7 @@ def write(directory: Path) -> None:
 
 
 class Delivered(NamedTuple):
-    """What came of all. ``rate``: messages per second, from the first to the last, with all kills."""
+    """The results of a run. ``rate`` is in messages per second, including the time lost to kills."""
 
     broker: str
     messages: int
@@ -65,7 +65,7 @@ class Delivered(NamedTuple):
 def kill_everybody(
     directory: Path, kills: int, tell: Tell = lambda text: None, kind: type[Broker] = BROKERS[0], messages: int = 500
 ) -> Delivered:
-    """Kill so many times while the messages pass. AssertionError if one is missing or out of order."""
+    """Kill processes while messages are relayed. Raises AssertionError if one is missing or out of order."""
     with ExitStack() as opened:
         broker = opened.enter_context(running(kind, directory / "broker"))
         world = Victims(directory, opened, postgresql="ledger")

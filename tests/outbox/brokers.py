@@ -34,14 +34,14 @@ class Stored(NamedTuple):
 
 
 class Broker:
-    """One server. ``topic``: exists once it runs."""
+    """A broker process. ``topic`` is created when it starts."""
 
     name: str
     client: str
-    """The package with the client."""
+    """The client library's package name."""
     port: int
     arguments: tuple[str, ...] = ()
-    """Added to its command."""
+    """Extra command-line arguments for the broker."""
     has_topic = True
 
     def __init__(self, directory: Path, topic: str) -> None:
@@ -52,7 +52,7 @@ class Broker:
 
     @classmethod
     def missing(cls) -> str:
-        """What is not installed, or ""."""
+        """Return a description of the missing dependency, or ""."""
         return "" if find_spec(cls.client) else f"the Python package {cls.client}"
 
     @property
@@ -60,7 +60,7 @@ class Broker:
         raise NotImplementedError
 
     def command(self) -> tuple[list[str], dict[str, str]]:
-        """How it is started: command and environment."""
+        """Return the command and environment that start the broker."""
         raise NotImplementedError
 
     def make_topic(self) -> None:
@@ -71,7 +71,7 @@ class Broker:
         raise NotImplementedError
 
     def start(self) -> None:
-        """Start it, and wait until its topic exists."""
+        """Start the broker, and wait until its topic exists."""
         command, environment = self.command()
         with (self.directory / "log").open("ab") as log:
             self._process = subprocess.Popen(
@@ -93,12 +93,12 @@ class Broker:
         return True
 
     def suspend(self) -> None:
-        """Stop its processes. Its connections stay open, and it reads nothing."""
+        """Suspend the broker. Its connections stay open, but it reads nothing."""
         assert self._process is not None
         os.killpg(self._process.pid, signal.SIGSTOP)
 
     def kill(self) -> None:
-        """End its processes at once."""
+        """Kill the broker's processes."""
         if self._process is not None:
             os.killpg(self._process.pid, signal.SIGKILL)
             self._process.wait()
@@ -250,7 +250,7 @@ class RabbitMq(Broker):
             return await work(await connection.channel())
 
     def messages(self) -> list[Stored]:
-        """They stay in the queue: without an acknowledgement they go back when the channel is closed."""
+        """Read the messages without acknowledging them, so that they are requeued when the channel closes."""
 
         async def read(channel: Any) -> list[Stored]:
             queue = await channel.get_queue(self.topic)
@@ -330,12 +330,12 @@ class Kafka(Broker):
 BROKERS: Final = (Kafka, RabbitMq, Nats, Redis)
 
 Start = Callable[..., Any]
-"""The fixture ``start``."""
+"""The type of the ``start`` fixture."""
 
 
 @contextmanager
 def running(kind: type[Broker], directory: Path, topic: str = "orders") -> Iterator[Broker]:
-    """A broker that runs."""
+    """Run a broker for the duration of the block."""
     broker = kind(directory, topic)
     broker.start()
     try:

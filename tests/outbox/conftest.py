@@ -13,7 +13,7 @@ from tests.outbox.brokers import Broker, Start
 
 @pytest.fixture
 def start(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Start]:
-    """Starts a broker with more arguments, and kills it after the test. ``prepare`` gets it before its start."""
+    """Provide a function that starts a broker, after passing it to ``prepare``. Brokers are killed after the test."""
 
     def started(kind: type[Broker], *arguments: object, has_topic: bool = True, prepare: Any = None) -> Broker:
         if missing := kind.missing():

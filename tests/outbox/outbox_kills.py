@@ -32,7 +32,7 @@ CUSTOMERS: Final = ("alice", "bob", "carol")
 
 
 def sell(directory: Path) -> None:
-    """The program."""
+    """Run the program that makes the sales."""
     import psycopg
     import pymysql
 
@@ -60,7 +60,7 @@ def sell(directory: Path) -> None:
 
 
 def shop(directory: Path) -> None:
-    """The shop. It stores each message once, in the order of arrival."""
+    """Run the shop, which stores each message once, in arrival order."""
 
     class Handler(BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"
@@ -109,7 +109,7 @@ class World(Victims):
         self.start_role("shop", __spec__.name)
 
     def sales(self) -> int:
-        """The number of sales."""
+        """Return the number of sales."""
         return int(self.rows("ledger", "SELECT sum(n) FROM accounts")[0][0])
 
 

@@ -31,7 +31,7 @@ def made(request: pytest.FixtureRequest, kind: str, directory: Path) -> str:
 
 
 def program(url: str) -> Any:
-    """A connection like that of a program."""
+    """Open a driver connection, as an application would."""
     kind = registry.of_url(url)
     assert kind is not None
     return kind.drivers[0].connect(url)

@@ -37,13 +37,13 @@ class Remembering:
         pass
 
     def bodies(self, key: str) -> list[Any]:
-        """The messages of a key in the order of their first arrival, each one once."""
+        """Return the messages of a key in the order of their first arrival, each one once."""
         return [json.loads(each.body) for each in {each.id: each for each in self.taken if each.key == key}.values()]
 
 
 @contextmanager
 def relaying(url: str, target: Any, topic: str = "orders", bounds: OutboxBounds = OutboxBounds()) -> Iterator[None]:
-    """A running relay."""
+    """Run a relay for the duration of the block."""
     stop = threading.Event()
     thread = threading.Thread(target=OutboxRelay(url, topic, target, bounds).run, args=(stop,))
     thread.start()
@@ -56,7 +56,7 @@ def relaying(url: str, target: Any, topic: str = "orders", bounds: OutboxBounds 
 
 @contextmanager
 def speaking(url: str) -> Iterator[DriverSession]:
-    """A connection of another program. The tables of the outbox exist."""
+    """Open a separate connection to a database that has the outbox tables."""
     session = drivers.connect(url)
     try:
         ensure_tables(session)

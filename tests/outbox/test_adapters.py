@@ -31,7 +31,7 @@ from tests.support.until import until
 
 SECRET = b"a secret of some length"
 SOON = OutboxBounds(retry_ms_min=10, retry_ms_max=50)
-"""For a target that comes back at once."""
+"""Short retry delays, for a target that recovers immediately."""
 
 
 @pytest.fixture
@@ -47,7 +47,7 @@ def hook() -> Iterator[Hook]:
     made.close()
 
 
-def test_a_webhook_gets_each_message_signed_with_its_id(url: str, hook: Hook) -> None:
+def test_webhook_request_has_signature_and_id(url: str, hook: Hook) -> None:
     with speaking(url), closing(program(url)) as connection, relaying(url, Webhook(hook.url, SECRET)):
         message = put(connection, "orders", "Jürgen 7", {"order": 4711})
         connection.commit()
@@ -60,9 +60,7 @@ def test_a_webhook_gets_each_message_signed_with_its_id(url: str, hook: Hook) ->
     assert headers["Raftcoord-Signature"] == hmac.digest(SECRET, signed, "sha256").hex()
 
 
-def test_a_message_is_sent_again_with_the_same_id_until_the_answer_is_2xx(
-    url: str, hook: Hook, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_webhook_retries_with_same_id_until_2xx(url: str, hook: Hook, caplog: pytest.LogCaptureFixture) -> None:
     statuses, tried = iter([500, 302, 429, 404]), []
 
     def answer(headers: dict[str, str], body: bytes) -> int:
@@ -92,8 +90,8 @@ class Timed(Webhook):
         super().send(message)
 
 
-def test_a_late_receiver_gets_the_same_time_again_before_the_next_attempt(url: str, hook: Hook) -> None:
-    """Otherwise it would do the same work twice at the same time."""
+def test_webhook_timeout_delays_retry(url: str, hook: Hook) -> None:
+    """Otherwise the receiver could process the same message twice concurrently."""
     answers = threading.Event()
     hook.answer = lambda headers, body: 204 if answers.wait(30) else 500
     webhook = Timed(hook.url, timeout=0.2)
@@ -106,7 +104,7 @@ def test_a_late_receiver_gets_the_same_time_again_before_the_next_attempt(url: s
     assert all(later - earlier >= 0.4 for earlier, later in pairwise(webhook.begun))
 
 
-def test_the_query_of_a_webhook_is_sent_and_not_logged(url: str, hook: Hook, caplog: pytest.LogCaptureFixture) -> None:
+def test_webhook_query_is_sent_but_not_logged(url: str, hook: Hook, caplog: pytest.LogCaptureFixture) -> None:
     answers = iter([500])
     hook.answer = lambda headers, body: next(answers, 204)
     target = f"{hook.url}?token=s3cret"
@@ -119,7 +117,7 @@ def test_the_query_of_a_webhook_is_sent_and_not_logged(url: str, hook: Hook, cap
     assert "s3cret" not in caplog.text
 
 
-def test_messages_wait_for_a_server_that_is_down(url: str) -> None:
+def test_messages_are_kept_while_server_is_down(url: str) -> None:
     hook = Hook()
     address = hook.url
     hook.close()
@@ -130,7 +128,7 @@ def test_messages_wait_for_a_server_that_is_down(url: str) -> None:
         assert connection.execute("SELECT count(*) FROM rc_outbox").fetchone() == (1,)
 
 
-def test_a_webhook_on_another_machine_needs_a_secret_and_tls() -> None:
+def test_remote_webhook_requires_secret_and_tls() -> None:
     with pytest.raises(ConfigError, match="there is no secret"):
         Webhook("https://shop.example.org/hooks")
     with pytest.raises(ConfigError, match="has no TLS"):
@@ -149,7 +147,7 @@ def redis_server(tmp_path: Path) -> Iterator[str]:
         process.kill()
 
 
-def test_redis_gets_each_topic_as_a_stream(url: str, redis_server: str) -> None:
+def test_redis_uses_one_stream_per_topic(url: str, redis_server: str) -> None:
     redis = pytest.importorskip("redis")
     with speaking(url), closing(program(url)) as connection, relaying(url, RedisStream(redis_server), bounds=SOON):
         ids = [put(connection, "orders", f"k{number % 2}", {"n": number}) for number in range(20)]
@@ -181,7 +179,7 @@ def test_redis_gets_each_topic_as_a_stream(url: str, redis_server: str) -> None:
     ],
     ids=["same host", "other host", "verification off"],
 )
-def test_rediss_checks_the_host_in_the_certificate(tmp_path: Path, host: str, options: str, refusal: str) -> None:
+def test_rediss_checks_host_in_certificate(tmp_path: Path, host: str, options: str, refusal: str) -> None:
     """redis-py 5 does not check it by default."""
     server = shutil.which("redis-server")
     if server is None:
@@ -202,7 +200,7 @@ def test_rediss_checks_the_host_in_the_certificate(tmp_path: Path, host: str, op
             process.kill()
 
 
-def test_without_the_client_of_redis_the_error_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_redis_client_suggests_pip_install(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "redis", None)
     with pytest.raises(ConfigError, match="pip install redis"):
         RedisStream("redis://127.0.0.1/0")

@@ -72,7 +72,7 @@ GIVEN = {
 
 
 @pytest.mark.parametrize("given", GIVEN)
-def test_an_asynchronous_adapter_is_awaited_in_one_event_loop(url: str, given: str) -> None:
+def test_async_adapter_uses_one_event_loop(url: str, given: str) -> None:
     mailer = Mailer()
     with relaying(url, GIVEN[given](mailer)):
         until(lambda: not waiting(url))
@@ -81,7 +81,7 @@ def test_an_asynchronous_adapter_is_awaited_in_one_event_loop(url: str, given: s
     assert [loop.is_closed() for loop in mailer.loops] == [True]
 
 
-def test_the_end_of_the_relay_cancels_a_send_and_keeps_its_message(url: str) -> None:
+def test_shutdown_cancels_send_and_keeps_message(url: str) -> None:
     stop = threading.Event()
 
     class Hanging(Mailer):
@@ -108,18 +108,18 @@ def generator(message: OutboxMessage) -> Any:
         (object(), "is not an adapter"),
     ],
 )
-def test_a_wrong_adapter_is_refused_at_the_start(adapter: Any, why: str) -> None:
+def test_invalid_adapter_is_refused_at_startup(adapter: Any, why: str) -> None:
     with pytest.raises(LocalProtocolError, match=why):
         OutboxRelay("sqlite:///unused.db", "orders", adapter)
 
 
-def test_a_decorated_generator_does_not_count_as_sent(url: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_decorated_generator_does_not_count_as_sent(url: str, caplog: pytest.LogCaptureFixture) -> None:
     with relaying(url, SimpleNamespace(send=functools.wraps(generator)(lambda message: generator(message)))):
         until(lambda: "contains `yield`" in caplog.text)
     assert waiting(url) == 20
 
 
-def test_a_connection_of_the_other_kind_is_refused(request: pytest.FixtureRequest, tmp_path: Path) -> None:
+def test_sync_async_connection_mismatch_is_refused(request: pytest.FixtureRequest, tmp_path: Path) -> None:
     url = made(request, "postgresql", tmp_path)
 
     async def write() -> None:
@@ -141,7 +141,7 @@ def test_a_connection_of_the_other_kind_is_refused(request: pytest.FixtureReques
         assert not waiting_in(session)
 
 
-def test_a_lock_conflict_is_not_blamed_on_missing_tables(request: pytest.FixtureRequest, tmp_path: Path) -> None:
+def test_lock_error_has_no_missing_table_hint(request: pytest.FixtureRequest, tmp_path: Path) -> None:
     url = made(request, "postgresql", tmp_path)
     with speaking(url), closing(psycopg.connect(url)) as first, closing(psycopg.connect(url)) as second:
         put(first, "orders", "alice", 1)

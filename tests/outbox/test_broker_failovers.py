@@ -43,7 +43,7 @@ def command(broker: Broker, *words: object) -> Any:
 
 
 @pytest.mark.parametrize("kind", BROKERS)
-def test_a_list_with_a_dead_host_works_and_a_silent_connection_is_replaced(
+def test_adapter_survives_dead_host_and_hung_connection(
     kind: type[Broker], start: Start, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(common, "ANSWER_S", 200.0)  # heartbeats must detect it
@@ -65,7 +65,7 @@ def test_a_list_with_a_dead_host_works_and_a_silent_connection_is_replaced(
 
 
 @pytest.mark.parametrize("kind", [Nats, RabbitMq])
-def test_a_timeout_closes_the_connection(kind: type[Broker], start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_timeout_closes_connection(kind: type[Broker], start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(common, "HEARTBEAT_S", 600)
     broker = start(kind)
     with (
@@ -82,7 +82,7 @@ def test_a_timeout_closes_the_connection(kind: type[Broker], start: Start, monke
 
 
 @pytest.mark.parametrize("fault", [Broker.kill, Broker.suspend])
-def test_nats_continues_with_a_server_that_was_announced(start: Start, fault: Any) -> None:
+def test_nats_fails_over_to_announced_server(start: Start, fault: Any) -> None:
     routes = [f"nats://127.0.0.1:{port}" for port in free_ports(3)]
     first, second, _ = (
         start(
@@ -108,7 +108,7 @@ def test_nats_continues_with_a_server_that_was_announced(start: Start, fault: An
         deliver(adapter)
 
 
-def test_redis_finds_the_primary_in_a_list(start: Start) -> None:
+def test_redis_finds_primary_in_host_list(start: Start) -> None:
     first, second = start(Redis), start(Redis)
     with closing(broker_for(f"redis://{hosts(first, second)}/0")) as adapter:
         assert deliver(adapter) in ids(first)
@@ -116,7 +116,7 @@ def test_redis_finds_the_primary_in_a_list(start: Start) -> None:
         assert deliver(adapter) in ids(second)
 
 
-def test_redis_follows_an_address_that_moves_to_the_new_primary(start: Start) -> None:
+def test_redis_reconnects_when_address_moves(start: Start) -> None:
     first, second = start(Redis), start(Redis)
     with closing(Proxy(first.port)) as proxy, closing(broker_for(f"redis://127.0.0.1:{proxy.port}")) as adapter:
         deliver(adapter)
@@ -125,7 +125,7 @@ def test_redis_follows_an_address_that_moves_to_the_new_primary(start: Start) ->
         assert deliver(adapter) in ids(second)
 
 
-def test_redis_follows_its_sentinel(start: Start) -> None:
+def test_redis_follows_sentinel_failover(start: Start) -> None:
     first = start(Redis, "--repl-diskless-sync-delay", 0)
     second = start(Redis, "--replicaof", "127.0.0.1", first.port)
     until(lambda: command(second, "INFO")["master_link_status"] == "up")

@@ -31,7 +31,7 @@ def refused(url: str, why: str) -> None:
         adapter.send(message())
 
 
-def test_nats_refuses_only_the_messages_that_are_too_large(start: Start) -> None:
+def test_nats_rejects_only_oversized_messages(start: Start) -> None:
     broker = start(Nats)
     with closing(broker_for(broker.url)) as adapter:
         longest = (1 << 20) - 77
@@ -42,7 +42,7 @@ def test_nats_refuses_only_the_messages_that_are_too_large(start: Start) -> None
         assert ("exceeds maximum" in str(errors[0]), errors[1]) == (True, None)
 
 
-def test_nats_takes_a_client_certificate_and_checks_the_host(start: Start, tmp_path: Path) -> None:
+def test_nats_supports_mutual_tls(start: Start, tmp_path: Path) -> None:
     authority = Authority.init(tmp_path / "certs", "test")
     for node, host, why in (("n1", "127.0.0.1", "no JetStream stream"), ("n2", "other.example", "not valid for")):
         pem = authority.issue(Principal.parse(f"node:{node}"), hosts=[host])
@@ -55,7 +55,7 @@ def key_pair(prefix: int) -> Any:
 
 
 def token(issuer: Any, subject: Any, **claims: Any) -> str:
-    """A JWT of NATS."""
+    """Build a NATS JWT."""
 
     def encoded(data: bytes) -> bytes:
         return base64.urlsafe_b64encode(data).rstrip(b"=")
@@ -66,7 +66,7 @@ def token(issuer: Any, subject: Any, **claims: Any) -> str:
 
 
 @pytest.mark.parametrize("option", ["creds", "nkey"])
-def test_nats_logs_in_with_a_file(option: str, start: Start, tmp_path: Path) -> None:
+def test_nats_logs_in_with_credentials_file(option: str, start: Start, tmp_path: Path) -> None:
     operator, user = key_pair(nkeys.PREFIX_BYTE_OPERATOR), key_pair(nkeys.PREFIX_BYTE_USER)
     config: Any = {"authorization": {"users": [{"nkey": user.public_key.decode()}]}}
     content = user.seed.decode()
@@ -97,7 +97,7 @@ def test_nats_logs_in_with_a_file(option: str, start: Start, tmp_path: Path) -> 
         ("kafka://{}?security.protocol=SSL&delivery.timeout.ms=3000&ssl.ca.location={}", "certificate verify failed"),
     ],
 )
-def test_a_certificate_for_another_host_is_refused(url: str, why: str, start: Start, tmp_path: Path) -> None:
+def test_certificate_for_another_host_is_refused(url: str, why: str, start: Start, tmp_path: Path) -> None:
     """The handshake fails before the protocol matters, so Redis serves as the TLS server."""
     pem = Authority.init(tmp_path / "certs", "test").issue(Principal.parse("node:n1"), hosts=["other.example"])
     (port,) = free_ports(1)
@@ -105,7 +105,7 @@ def test_a_certificate_for_another_host_is_refused(url: str, why: str, start: St
     refused(url.format(f"127.0.0.1:{port}", pem), why)
 
 
-def test_rabbitmq_takes_a_routing_key_with_dots_and_gets_no_copies_during_an_alarm(start: Start) -> None:
+def test_rabbitmq_alarm_causes_no_duplicates(start: Start) -> None:
     async def bind(channel: Any) -> None:
         await (await channel.get_queue("orders")).bind("amq.topic", "orders.*")
 
@@ -123,7 +123,7 @@ def test_rabbitmq_takes_a_routing_key_with_dots_and_gets_no_copies_during_an_ala
     assert [each.id for each in broker.messages()] == [first.id, second.id]
 
 
-def test_a_message_that_is_too_large_for_rabbitmq_fails_only_its_first_batch(start: Start) -> None:
+def test_rabbitmq_isolates_oversized_message_on_retry(start: Start) -> None:
     broker = start(RabbitMq, prepare=lambda made: (made.directory / "none.conf").write_text("max_message_size=5000\n"))
     large = message("large", "1" * 600_000)
     with closing(broker_for(broker.url)) as adapter:
@@ -135,7 +135,7 @@ def test_a_message_that_is_too_large_for_rabbitmq_fails_only_its_first_batch(sta
         adapter.send(large)
 
 
-def test_a_connection_on_which_rabbitmq_refuses_messages_is_replaced(start: Start) -> None:
+def test_rabbitmq_reconnects_after_nack(start: Start) -> None:
     """A failover can leave a channel that refuses everything. To the client, a full queue looks the same."""
 
     async def declare(channel: Any) -> None:
@@ -152,7 +152,7 @@ def test_a_connection_on_which_rabbitmq_refuses_messages_is_replaced(start: Star
         until(has_reconnected, seconds=20)
 
 
-def test_kafka_names_a_missing_topic_and_takes_a_batch_above_the_topics_limit(start: Start) -> None:
+def test_kafka_handles_missing_topic_and_large_batch(start: Start) -> None:
     broker = start(Kafka, "--override", "message.max.bytes=5000")
     broker.topic = "later"
     with closing(
@@ -167,13 +167,13 @@ def test_kafka_names_a_missing_topic_and_takes_a_batch_above_the_topics_limit(st
     assert len(broker.messages()) == 30
 
 
-def test_a_redis_that_can_evict_the_stream_gets_a_warning(start: Start, caplog: pytest.LogCaptureFixture) -> None:
+def test_redis_eviction_policy_warns(start: Start, caplog: pytest.LogCaptureFixture) -> None:
     with closing(broker_for(start(Redis, "--maxmemory", "50mb", "--maxmemory-policy", "allkeys-lru").url)) as adapter:
         adapter.send(message())
     assert "noeviction" in caplog.text
 
 
-def test_a_user_of_redis_needs_only_xadd(start: Start) -> None:
+def test_redis_user_needs_only_xadd(start: Start) -> None:
     broker = start(Redis, "--user", "bob", "on", ">a+b/c", "~orders", "+xadd")
     with closing(broker_for(broker.url.replace("//", "//bob:a+b%2Fc@"))) as adapter:
         assert adapter.send_many([message("a"), message("b")]) == [None, None]

@@ -1,6 +1,4 @@
-"""The outbox and real message brokers: each message arrives, in the order of its key, and the broker may
-die in between.
-"""
+"""The outbox delivers every message to real brokers in key order, even if the broker crashes."""
 
 from __future__ import annotations
 
@@ -44,7 +42,7 @@ def url(tmp_path: Path) -> str:
 
 
 def numbers(broker: Broker, key: str) -> list[int]:
-    """What came under that key, each id once."""
+    """Return the message bodies received for ``key``, without duplicates."""
     return [json.loads(body) for body in dict.fromkeys(each.body for each in broker.messages() if each.key == key)]
 
 
@@ -56,7 +54,7 @@ def written(url: str, numbers: range) -> None:
             connection.commit()
 
 
-def test_nothing_is_sent_in_plain_text_to_a_tls_url_of_nats(tmp_path: Path) -> None:
+def test_nats_tls_url_never_sends_plaintext(tmp_path: Path) -> None:
     """Clients before nats-py 2.17 send the password and the messages unencrypted if the server does not offer TLS."""
     if missing := Nats.missing():
         pytest.skip(f"NOT TESTED: {missing} is not installed")
@@ -76,9 +74,7 @@ def test_nothing_is_sent_in_plain_text_to_a_tls_url_of_nats(tmp_path: Path) -> N
         for kind in BROKERS
     ],
 )
-def test_no_message_is_lost_or_out_of_order_when_the_broker_is_killed(
-    kind: type[Broker], tmp_path: Path, url: str
-) -> None:
+def test_broker_kill_loses_and_reorders_nothing(kind: type[Broker], tmp_path: Path, url: str) -> None:
     if missing := kind.missing():
         pytest.skip(f"NOT TESTED: {missing} is not installed")
     with running(kind, tmp_path / "broker") as broker, speaking(url):
@@ -108,7 +104,7 @@ def stopped_while_sending(url: str, adapter: Any, keys: int, monkeypatch: pytest
     ("scheme", "client"),
     [("kafka", "confluent_kafka"), ("amqp", "aio_pika"), ("nats", "nats"), ("redis", "redis"), ("http", "http")],
 )
-def test_a_relay_stops_although_its_target_never_answers(
+def test_relay_stops_despite_unresponsive_target(
     scheme: str, client: str, url: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     pytest.importorskip(client, reason=f"NOT TESTED: the Python package {client} is not installed")
@@ -124,10 +120,10 @@ def test_a_relay_stops_although_its_target_never_answers(
 
 
 @pytest.mark.parametrize("kind", [Nats, pytest.param(RabbitMq, marks=pytest.mark.nightly)])
-def test_a_relay_stops_although_the_broker_reads_nothing(
+def test_relay_stops_despite_suspended_broker(
     kind: type[Broker], tmp_path: Path, url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The clients then cannot write the end of the connection."""
+    """The clients cannot close their connections cleanly while the broker is not reading."""
     if missing := kind.missing():
         pytest.skip(f"NOT TESTED: {missing} is not installed")
     with running(kind, tmp_path / "broker") as broker, speaking(url) as other, closing(program(url)) as connection:
@@ -146,7 +142,7 @@ def sent(adapter: Any, topic: str = "orders") -> None:
 
 
 @pytest.mark.nightly
-def test_rabbitmq_refuses_a_message_without_a_queue_or_an_exchange(tmp_path: Path) -> None:
+def test_rabbitmq_reports_missing_queue_or_exchange(tmp_path: Path) -> None:
     if missing := RabbitMq.missing():
         pytest.skip(f"NOT TESTED: {missing} is not installed")
     with running(RabbitMq, tmp_path) as broker:
@@ -160,7 +156,7 @@ def test_rabbitmq_refuses_a_message_without_a_queue_or_an_exchange(tmp_path: Pat
                     sent(adapter)
 
 
-def test_nats_names_the_cause_of_a_lost_connection_at_once(tmp_path: Path) -> None:
+def test_nats_reports_connection_loss_immediately(tmp_path: Path) -> None:
     if missing := Nats.missing():
         pytest.skip(f"NOT TESTED: {missing} is not installed")
     with running(Nats, tmp_path) as broker, closing(adapter_for(broker.url, b"", CONFIG)) as adapter:
@@ -173,7 +169,7 @@ def test_nats_names_the_cause_of_a_lost_connection_at_once(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("other_servers", ["", f",127.0.0.1:{CLOSED_PORT}"], ids=["one server", "second server down"])
-def test_nats_takes_a_password_with_special_characters(tmp_path: Path, other_servers: str) -> None:
+def test_nats_password_allows_special_characters(tmp_path: Path, other_servers: str) -> None:
     class WithLogin(Nats):
         login = ""
 
@@ -186,7 +182,7 @@ def test_nats_takes_a_password_with_special_characters(tmp_path: Path, other_ser
             return [*command, "--user", "bob", "--pass", "p@ss/w#rd"], environment
 
         def make_topic(self) -> None:
-            """The port is open. The test needs no stream."""
+            """Check only that the port is open, because the test needs no stream."""
 
     if missing := Nats.missing():
         pytest.skip(f"NOT TESTED: {missing} is not installed")
@@ -197,7 +193,7 @@ def test_nats_takes_a_password_with_special_characters(tmp_path: Path, other_ser
                 sent(adapter)
 
 
-def test_nats_error_mentions_the_login_if_a_reset_has_replaced_the_refusal() -> None:
+def test_nats_connection_reset_suggests_login_check() -> None:
     """A real server causes this only when it closes the connection between the client's CONNECT and PING."""
     pytest.importorskip("nats", reason="NOT TESTED: the Python package nats is not installed")
 
@@ -216,7 +212,7 @@ def test_nats_error_mentions_the_login_if_a_reset_has_replaced_the_refusal() -> 
             sent(adapter)
 
 
-def test_a_kafka_client_is_replaced_after_a_fatal_error(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_kafka_client_is_replaced_after_fatal_error(monkeypatch: pytest.MonkeyPatch) -> None:
     kafka = pytest.importorskip(
         "confluent_kafka", reason="NOT TESTED: the Python package confluent-kafka is not installed"
     )
@@ -242,7 +238,7 @@ def test_a_kafka_client_is_replaced_after_a_fatal_error(monkeypatch: pytest.Monk
         assert isinstance(adapter._producer, kafka.Producer)
 
 
-def test_a_target_without_its_client_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_client_library_suggests_pip_install(monkeypatch: pytest.MonkeyPatch) -> None:
     for scheme, module, package in (
         ("kafka", "confluent_kafka", "confluent-kafka"),
         ("amqp", "aio_pika", "aio-pika"),
@@ -262,12 +258,12 @@ def test_a_target_without_its_client_says_what_to_install(monkeypatch: pytest.Mo
         ("redis://127.0.0.1:{port}/0?timeuot=1", "timeuot"),
     ],
 )
-def test_a_target_that_cannot_work_is_refused_at_the_start(target: str, says: str) -> None:
+def test_invalid_target_is_refused_at_startup(target: str, says: str) -> None:
     with pytest.raises(ConfigError, match=says):
         adapter_for(target.format(port=CLOSED_PORT), b"", CONFIG)
 
 
-def test_a_stream_in_the_url_of_redis_gets_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+def test_stream_name_in_redis_url_warns(caplog: pytest.LogCaptureFixture) -> None:
     """The URLs of Kafka and NATS end with the destination, and redis-py ignores it."""
     for path in ("", "/", "/3"):
         adapter_for(f"redis://127.0.0.1:{CLOSED_PORT}{path}", b"", CONFIG).close()
@@ -276,7 +272,7 @@ def test_a_stream_in_the_url_of_redis_gets_a_warning(caplog: pytest.LogCaptureFi
     assert "the stream named after their topic" in caplog.text
 
 
-def test_a_consumer_handles_a_message_if_and_only_if_it_commits(url: str) -> None:
+def test_is_new_records_message_only_on_commit(url: str) -> None:
     with speaking(url) as session, closing(program(url)) as connection:
         ensure_inbox(session)
         assert is_new(connection, "mailer", "m1")

@@ -19,9 +19,7 @@ SOON = OutboxBounds(retry_ms_min=1, retry_ms_max=2, error_write_ms=1, error_refr
 
 
 @pytest.mark.parametrize("kind", ["sqlite", "postgresql", "mariadb", pytest.param("mysql", marks=pytest.mark.nightly)])
-def test_the_cause_is_stored_until_the_target_recovers(
-    kind: str, request: pytest.FixtureRequest, tmp_path: Path
-) -> None:
+def test_error_is_stored_until_target_recovers(kind: str, request: pytest.FixtureRequest, tmp_path: Path) -> None:
     url, target = made(request, kind, tmp_path), Remembering()
     target.refuses = lambda message: "it's down\nat https://bob:s3/cret@shop.example/hook?t=s3cret " + "ä" * 600
     with speaking(url) as other, closing(program(url)) as connection:
@@ -36,7 +34,7 @@ def test_the_cause_is_stored_until_the_target_recovers(
             until(lambda: last_errors.read(other) == {})
 
 
-def test_the_row_is_written_every_few_seconds(request: pytest.FixtureRequest, tmp_path: Path) -> None:
+def test_error_writes_are_rate_limited(request: pytest.FixtureRequest, tmp_path: Path) -> None:
     writer = last_errors.ErrorWriter("orders", OutboxBounds())
     with speaking(made(request, "sqlite", tmp_path)) as session:
         for now, text, is_written in (
@@ -53,7 +51,7 @@ def test_the_row_is_written_every_few_seconds(request: pytest.FixtureRequest, tm
         assert last_errors.read(session) == {}, "the next relay deletes the row"
 
 
-def test_a_relay_that_cannot_create_the_table_works_and_logs_that_once(
+def test_relay_without_error_table_warns_once(
     request: pytest.FixtureRequest, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     url, target, answers = made(request, "postgresql", tmp_path), Remembering(), iter(["down"] * 2)

@@ -40,7 +40,7 @@ def url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     return made(request, str(request.param), tmp_path)
 
 
-def test_a_message_is_sent_if_and_only_if_its_transaction_is_committed(url: str) -> None:
+def test_message_is_sent_only_after_commit(url: str) -> None:
     target = Remembering()
     with speaking(url) as other, closing(program(url)) as connection, relaying(url, target):
         put(connection, "orders", "alice", {"n": "it's \\ ä \u2028 %s"})
@@ -53,7 +53,7 @@ def test_a_message_is_sent_if_and_only_if_its_transaction_is_committed(url: str)
         until(lambda: not waiting_in(other))
 
 
-def test_messages_of_a_key_are_sent_in_order_and_deleted(url: str) -> None:
+def test_messages_are_sent_in_key_order_and_deleted(url: str) -> None:
     target = Remembering()
     with speaking(url) as other, closing(program(url)) as connection:
         for number in range(60):
@@ -69,8 +69,9 @@ def test_messages_of_a_key_are_sent_in_order_and_deleted(url: str) -> None:
 
 
 def _two_writers(url: str, target: Remembering) -> list[Any]:
-    """Two writers of one key. The first one commits after the second, unless the second has to wait. Returns the
-    messages in their order.
+    """Run two writers of one key and return their messages in delivery order.
+
+    The first writer commits after the second, unless the second is blocked.
     """
     with closing(program(url)) as first, closing(program(url)) as second, relaying(url, target):
         put(first, "orders", "alice", "first")
@@ -91,7 +92,7 @@ def _two_writers(url: str, target: Remembering) -> list[Any]:
 
 
 @pytest.mark.parametrize("kind", KINDS[1:])
-def test_a_writer_waits_for_the_previous_writer_of_its_key(
+def test_writers_of_same_key_are_serialized(
     kind: str, request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     url = made(request, kind, tmp_path)
@@ -106,7 +107,7 @@ def test_a_writer_waits_for_the_previous_writer_of_its_key(
             object.__setattr__(session.database, "statements", real)
 
 
-def test_a_writer_waits_for_a_prepared_transaction_with_its_key(postgresql: Any, request: Any, tmp_path: Path) -> None:
+def test_writer_waits_for_prepared_writer_of_same_key(postgresql: Any, request: Any, tmp_path: Path) -> None:
     url, target = made(request, "postgresql", tmp_path), Remembering()
     with speaking(url) as other, closing(program(url)) as second, relaying(url, target):
         with closing(program(url)) as first:
@@ -134,7 +135,7 @@ def test_a_writer_waits_for_a_prepared_transaction_with_its_key(postgresql: Any,
 
 
 @pytest.mark.parametrize("kind", ["postgresql", "mariadb"])
-def test_consumers_of_different_messages_do_not_disturb_each_other(
+def test_concurrent_consumers_handle_each_message_once(
     kind: str, request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:
     """Each message is offered to two consumers, and exactly one of them handles it."""
@@ -160,9 +161,7 @@ def test_consumers_of_different_messages_do_not_disturb_each_other(
 
 @pytest.mark.slow("starts a server, kills it and starts it again")
 @pytest.mark.parametrize("kind", ["mariadb", pytest.param("postgresql", marks=pytest.mark.nightly)])
-def test_a_prepared_transaction_keeps_its_place_if_the_database_is_killed(
-    kind: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_prepared_message_keeps_order_after_crash(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """After a restart, MariaDB only restores locks on rows that a prepared transaction has changed.
 
     The previous transaction used the same key in the same millisecond.
@@ -203,7 +202,7 @@ def test_a_prepared_transaction_keeps_its_place_if_the_database_is_killed(
 
 
 @pytest.mark.parametrize("kind", KINDS[1:])
-def test_a_writer_with_another_key_does_not_wait(kind: str, request: pytest.FixtureRequest, tmp_path: Path) -> None:
+def test_writer_with_another_key_does_not_wait(kind: str, request: pytest.FixtureRequest, tmp_path: Path) -> None:
     url = made(request, kind, tmp_path)
     with speaking(url), closing(program(url)) as first, closing(program(url)) as second:
         with closing(second.cursor()) as cursor:
@@ -233,7 +232,7 @@ class Letters(DatabaseParticipant):
         pass
 
 
-def test_a_participant_can_send_messages_in_confirm(url: str) -> None:
+def test_participant_can_send_messages_in_confirm(url: str) -> None:
     with speaking(url) as other:
         letters, txid, undone = Letters("letters", url), TxId.new(), TxId.new()
         letters.prepare(txid, "alice")
@@ -246,7 +245,7 @@ def test_a_participant_can_send_messages_in_confirm(url: str) -> None:
         letters.close()
 
 
-def test_the_relay_does_not_change_the_settings_of_a_file(tmp_path: Path) -> None:
+def test_relay_keeps_sqlite_journal_mode(tmp_path: Path) -> None:
     (tmp_path / "shop.db").touch()
     url, target = f"sqlite:///{tmp_path}/shop.db", Remembering()
     with speaking(url) as other, closing(program(url)) as connection, relaying(url, target):
@@ -268,7 +267,7 @@ def test_only_one_of_two_relays_sends(url: str) -> None:
     assert len(target.taken) == 100, "both have sent"
 
 
-def test_two_relays_that_both_send_keep_the_order_of_first_arrivals(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_overlapping_relays_preserve_order(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """A relay that has lost its database does not notice that another one has taken over."""
     kind = registry.of_url(url)
     assert kind is not None
@@ -287,7 +286,7 @@ def test_two_relays_that_both_send_keep_the_order_of_first_arrivals(url: str, mo
         assert target.bodies(f"k{key}") == list(range(key, 100, 4))
 
 
-def test_the_pause_after_a_timeout_is_kept_when_another_key_recovers(tmp_path: Path) -> None:
+def test_timeout_backoff_survives_other_key_recovery(tmp_path: Path) -> None:
     """The target may still work on the message. It must not get the next one of that key before it has finished."""
     (tmp_path / "shop.db").touch()
     url, target, tries = f"sqlite:///{tmp_path}/shop.db", Remembering(), []
@@ -311,7 +310,7 @@ def test_the_pause_after_a_timeout_is_kept_when_another_key_recovers(tmp_path: P
     assert tries.count("alice") == 1
 
 
-def test_a_refused_message_delays_only_its_key(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_refused_message_delays_only_its_key(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     bounds = OutboxBounds(report_ms=200, retry_ms_min=50, retry_ms_max=200)
     url, target, letters = f"sqlite:///{tmp_path}/shop.db", Remembering(), Remembering()
     (tmp_path / "shop.db").touch()
@@ -333,8 +332,8 @@ def test_a_refused_message_delays_only_its_key(tmp_path: Path, caplog: pytest.Lo
     assert target.bodies("alice") == list(range(1_200))
 
 
-def test_a_message_is_sent_again_after_any_exception_of_the_adapter(tmp_path: Path) -> None:
-    """CancelledError, which an asynchronous library raises when it ends, is no Exception."""
+def test_message_is_retried_after_any_adapter_exception(tmp_path: Path) -> None:
+    """This includes CancelledError, which async libraries raise at shutdown and which is not an Exception."""
     url, target = f"sqlite:///{tmp_path}/shop.db", Remembering()
     (tmp_path / "shop.db").touch()
 
@@ -350,7 +349,7 @@ def test_a_message_is_sent_again_after_any_exception_of_the_adapter(tmp_path: Pa
             until(lambda: target.bodies("alice") == [1])
 
 
-def test_keys_that_are_equal_to_the_database_are_sent_one_message_at_a_time(url: str) -> None:
+def test_keys_equal_by_collation_are_sent_serially(url: str) -> None:
     """MariaDB ignores spaces at the end of a text when it compares."""
     target, tried = Remembering(), list[str]()
 
@@ -370,7 +369,7 @@ def test_keys_that_are_equal_to_the_database_are_sent_one_message_at_a_time(url:
     assert sorted(each.key for each in target.taken) == ["alice", "alice "]
 
 
-def test_no_new_keys_start_while_too_many_have_failed(tmp_path: Path) -> None:
+def test_held_key_limit_blocks_new_keys(tmp_path: Path) -> None:
     bounds = OutboxBounds(held_keys_max=5, page_rows=5, retry_ms_min=50, retry_ms_max=100)
     url, target, tried = f"sqlite:///{tmp_path}/shop.db", Remembering(), set()
     (tmp_path / "shop.db").touch()
@@ -392,7 +391,7 @@ def test_no_new_keys_start_while_too_many_have_failed(tmp_path: Path) -> None:
             until(lambda: len(target.taken) == 50)
 
 
-def test_long_messages_to_a_slow_target_do_not_fill_the_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_relay_memory_is_bounded_with_slow_target(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A relay that is killed for its memory would read the same messages again, and never send them."""
     bounds = OutboxBounds(page_bytes=100_000, held_bytes_max=300_000)
     url, target, real, read, slow = (
@@ -425,7 +424,7 @@ def test_long_messages_to_a_slow_target_do_not_fill_the_memory(tmp_path: Path, m
     assert held < 800_000
 
 
-def test_a_message_in_a_distributed_transaction_is_sent_if_that_is_committed(tmp_path: Path) -> None:
+def test_message_follows_distributed_outcome(tmp_path: Path) -> None:
     resources = {}
     for name in ("ledger", "orders"):
         (tmp_path / name).touch()
@@ -452,7 +451,7 @@ def test_a_message_in_a_distributed_transaction_is_sent_if_that_is_committed(tmp
 # -- topics without a relay
 
 
-def test_messages_of_a_topic_without_a_relay_are_reported(url: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_unserved_topic_is_reported(url: str, caplog: pytest.LogCaptureFixture) -> None:
     with speaking(url), closing(program(url)) as connection:
         for number in range(3):
             put(connection, "letters", "alice", number)
@@ -466,7 +465,7 @@ def test_messages_of_a_topic_without_a_relay_are_reported(url: str, caplog: pyte
     assert "Add --to letters=URL, or start a relay for the topic" in caplog.text
 
 
-def test_only_topics_whose_first_message_stays_are_reported(url: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_only_stalled_topics_are_reported(url: str, caplog: pytest.LogCaptureFixture) -> None:
     """Another relay sends the letters.
 
     The bills were written long ago, but their transaction has only now been committed.
@@ -524,7 +523,7 @@ def test_invalid_input_is_refused_and_nothing_is_written(connection: Any, given:
     assert connection.execute("SELECT count(*) FROM rc_outbox").fetchone() == (0,)
 
 
-def test_without_the_tables_the_error_says_how_to_create_them(url: str) -> None:
+def test_missing_table_error_suggests_outbox_init(url: str) -> None:
     with closing(program(url)) as connection, pytest.raises(Exception, match="rc_outbox") as raised:
         put(connection, "orders", "alice", 1)
     assert raised.value.__notes__ == [
@@ -532,7 +531,7 @@ def test_without_the_tables_the_error_says_how_to_create_them(url: str) -> None:
     ]
 
 
-def test_a_connection_in_autocommit_is_refused(connection: Any) -> None:
+def test_connection_in_autocommit_is_refused(connection: Any) -> None:
     connection.isolation_level = None
     with pytest.raises(LocalProtocolError, match="is in autocommit mode with no open transaction"):
         put(connection, "orders", "k", 1)
@@ -544,7 +543,7 @@ def test_a_connection_in_autocommit_is_refused(connection: Any) -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS[1:])
-def test_keys_that_are_used_once_do_not_accumulate(kind: str, request: pytest.FixtureRequest, tmp_path: Path) -> None:
+def test_single_use_keys_do_not_accumulate(kind: str, request: pytest.FixtureRequest, tmp_path: Path) -> None:
     """A program that needs no order uses a new key for each message.
 
     A hundred of these a second must be deleted as fast.
@@ -559,7 +558,7 @@ def test_keys_that_are_used_once_do_not_accumulate(kind: str, request: pytest.Fi
             until(lambda: other.execute(left).rows[0][0] == 0, 10)
 
 
-def test_writers_do_not_wait_for_the_search_for_old_keys(
+def test_key_pruning_does_not_block_writers(
     mariadb: Any, request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """MariaDB locks every row that a locking query has read."""
@@ -585,7 +584,7 @@ def test_writers_do_not_wait_for_the_search_for_old_keys(
     assert len(wrote) == 2
 
 
-def test_a_message_that_is_sent_again_is_read_by_its_number(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_retry_reads_message_by_number(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """There is no index of the keys. A search for a key would read all waiting messages each time."""
     real, said, target = pages.execute, list[str](), Remembering()
 

@@ -38,7 +38,7 @@ BY_DEFAULT = ("sqlite3", "psycopg", "pymysql", "asyncpg", "aiomysql-on-mysql")
 
 
 def parameters(drivers: list[Driver]) -> list[Any]:
-    """The drivers for a test. One of each kind of database runs by default, the others run nightly."""
+    """Return the drivers for a test. One of each kind of database runs by default, the others run nightly."""
     return [
         pytest.param(driver, id=driver.name, marks=() if driver.name in BY_DEFAULT else pytest.mark.nightly)
         for driver in drivers
@@ -57,7 +57,7 @@ def bodies(session: Any) -> list[str]:
 
 
 @pytest.mark.parametrize("driver", parameters(SYNCHRONOUS))
-def test_a_message_belongs_to_the_transaction(driver: Driver, request: pytest.FixtureRequest, tmp_path: Path) -> None:
+def test_put_is_transactional(driver: Driver, request: pytest.FixtureRequest, tmp_path: Path) -> None:
     url = made(request, driver.kind, tmp_path)
     with speaking(url) as other, closing(installed(driver).connect(url)) as connection:
         put(connection, "orders", "alice", 1)
@@ -69,9 +69,7 @@ def test_a_message_belongs_to_the_transaction(driver: Driver, request: pytest.Fi
 
 
 @pytest.mark.parametrize("driver", parameters(SYNCHRONOUS))
-def test_a_message_is_new_until_its_work_is_committed(
-    driver: Driver, request: pytest.FixtureRequest, tmp_path: Path
-) -> None:
+def test_is_new_is_true_until_commit(driver: Driver, request: pytest.FixtureRequest, tmp_path: Path) -> None:
     url = made(request, driver.kind, tmp_path)
     with speaking(url) as other, closing(installed(driver).connect(url)) as connection:
         ensure_inbox(other)
@@ -83,9 +81,7 @@ def test_a_message_is_new_until_its_work_is_committed(
 
 
 @pytest.mark.parametrize("driver", parameters(ASYNCHRONOUS))
-def test_a_message_is_new_to_an_asynchronous_driver(
-    driver: Driver, request: pytest.FixtureRequest, tmp_path: Path
-) -> None:
+def test_is_new_async_detects_duplicate(driver: Driver, request: pytest.FixtureRequest, tmp_path: Path) -> None:
     url = made(request, driver.kind, tmp_path)
 
     async def consume() -> list[bool]:
@@ -109,9 +105,7 @@ def test_a_message_is_new_to_an_asynchronous_driver(
 
 
 @pytest.mark.parametrize("mode", ["ORACLE", "ANSI_QUOTES,NO_BACKSLASH_ESCAPES,PIPES_AS_CONCAT"])
-def test_a_program_can_use_another_sql_mode_of_mariadb(
-    mode: str, request: pytest.FixtureRequest, tmp_path: Path
-) -> None:
+def test_put_works_with_other_mariadb_sql_modes(mode: str, request: pytest.FixtureRequest, tmp_path: Path) -> None:
     url = made(request, "mariadb", tmp_path)
     driver = next(driver for driver in SYNCHRONOUS if driver.name == "pymysql")
     with speaking(url) as other, closing(driver.connect(url)) as connection:
@@ -122,9 +116,7 @@ def test_a_program_can_use_another_sql_mode_of_mariadb(
 
 
 @pytest.mark.parametrize("driver", parameters(ASYNCHRONOUS))
-def test_a_message_can_be_written_asynchronously(
-    driver: Driver, request: pytest.FixtureRequest, tmp_path: Path
-) -> None:
+def test_message_can_be_written_asynchronously(driver: Driver, request: pytest.FixtureRequest, tmp_path: Path) -> None:
     url = made(request, driver.kind, tmp_path)
 
     async def write() -> None:
@@ -150,7 +142,7 @@ def test_a_message_can_be_written_asynchronously(
 
 
 @pytest.mark.parametrize("kind", ["sqlite", "postgresql"])
-def test_from_sqlalchemy(kind: str, request: pytest.FixtureRequest, tmp_path: Path) -> None:
+def test_put_works_with_sqlalchemy(kind: str, request: pytest.FixtureRequest, tmp_path: Path) -> None:
     url = made(request, kind, tmp_path)
     engine = create_engine(url.replace("postgresql://", "postgresql+psycopg://"))
     with speaking(url) as other:
@@ -164,7 +156,7 @@ def test_from_sqlalchemy(kind: str, request: pytest.FixtureRequest, tmp_path: Pa
     engine.dispose()
 
 
-def test_from_sqlalchemy_in_a_transaction_over_several_databases(tmp_path: Path) -> None:
+def test_put_in_distributed_sqlalchemy_transaction(tmp_path: Path) -> None:
     """With SQLite, the branch does not use driver_connection, and a message on that connection aborts the
     transaction.
     """
@@ -220,7 +212,7 @@ with transaction.atomic():
 """
 
 
-def test_from_django(tmp_path: Path) -> None:
+def test_put_works_with_django(tmp_path: Path) -> None:
     (tmp_path / "shop.db").touch()
     with speaking(f"sqlite:///{tmp_path}/shop.db") as other:
         subprocess.run([sys.executable, "-c", DJANGO, str(tmp_path / "shop.db")], check=True, timeout=60)
@@ -243,8 +235,8 @@ def test_unused_keys_are_deleted(kind: str, request: pytest.FixtureRequest, tmp_
         ensure_tables(other)
 
 
-def test_from_django_in_a_transaction_over_several_databases(tmp_path: Path) -> None:
-    """Django then uses an object that stands for the connection."""
+def test_put_in_distributed_django_transaction(tmp_path: Path) -> None:
+    """In a distributed transaction, Django uses a proxy for the connection."""
     for name in ("ledger", "orders"):
         (tmp_path / name).touch()
     urls = {name: f"sqlite:///{tmp_path}/{name}" for name in ("ledger", "orders")}

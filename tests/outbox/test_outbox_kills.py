@@ -9,5 +9,5 @@ from tests.outbox.outbox_kills import kill_everybody
 
 @pytest.mark.nightly
 @pytest.mark.cluster
-def test_every_message_arrives_in_order_whatever_is_killed(tmp_path: Path) -> None:
+def test_messages_arrive_in_order_despite_kills(tmp_path: Path) -> None:
     assert kill_everybody(tmp_path, 5).sales > 0

@@ -29,12 +29,12 @@ def filled(session: DriverSession) -> Pages:
 
 
 def poll(pages: Pages, held: dict[str, int] = HELD) -> list[OutboxMessage]:
-    """Read a page with a clock so fast that no pause applies."""
+    """Read a page, advancing the clock past any reread delay."""
     return pages.oldest(held, held, time.monotonic_ns())
 
 
 def effort_of_a_poll(session: DriverSession, pages: Pages) -> int:
-    """The rows that the server reads; for SQLite, tens of instructions."""
+    """Return the rows that the server reads; for SQLite, tens of instructions."""
     if session.database.name == "sqlite":
         ticks: list[None] = []
         session.connection.set_progress_handler(lambda: ticks.append(None), 10)
@@ -55,7 +55,7 @@ def effort_of_a_poll(session: DriverSession, pages: Pages) -> int:
 @pytest.mark.parametrize(
     "kind", ["sqlite", "mariadb", *(pytest.param(each, marks=pytest.mark.nightly) for each in ("postgresql", "mysql"))]
 )
-def test_the_backlog_of_a_held_key_is_not_read_again(kind: str, request: pytest.FixtureRequest, tmp_path: Path) -> None:
+def test_held_key_backlog_is_not_rescanned(kind: str, request: pytest.FixtureRequest, tmp_path: Path) -> None:
     url = made(request, kind, tmp_path)
     with speaking(url) as session:
         pages = filled(session)
@@ -68,7 +68,7 @@ def test_the_backlog_of_a_held_key_is_not_read_again(kind: str, request: pytest.
         assert poll(pages, {"bob": BACKLOG + 2})[0].number == 1, "a released key continues with its first message"
 
 
-def test_a_late_commit_between_held_messages_is_found(request: pytest.FixtureRequest, tmp_path: Path) -> None:
+def test_late_commit_between_held_messages_is_found(request: pytest.FixtureRequest, tmp_path: Path) -> None:
     url = made(request, "postgresql", tmp_path)
     with speaking(url) as session, closing(program(url)) as early, closing(program(url)) as late:
         pages = filled(session)
@@ -81,7 +81,7 @@ def test_a_late_commit_between_held_messages_is_found(request: pytest.FixtureReq
         assert [each.key for each in poll(pages)] == ["bob"]
 
 
-def test_a_number_that_sqlite_reuses_is_found(request: pytest.FixtureRequest, tmp_path: Path) -> None:
+def test_reused_sqlite_row_number_is_found(request: pytest.FixtureRequest, tmp_path: Path) -> None:
     url = made(request, "sqlite", tmp_path)
     with speaking(url) as session:
         pages = filled(session)
@@ -91,7 +91,7 @@ def test_a_number_that_sqlite_reuses_is_found(request: pytest.FixtureRequest, tm
         assert [each.key for each in poll(pages) or poll(pages)] == ["bob"]
 
 
-def test_a_read_that_reached_the_end_is_repeated_after_a_pause(request: pytest.FixtureRequest, tmp_path: Path) -> None:
+def test_exhausted_read_is_repeated_after_delay(request: pytest.FixtureRequest, tmp_path: Path) -> None:
     url = made(request, "sqlite", tmp_path)
     with speaking(url) as session:
         pages = filled(session)
@@ -104,7 +104,7 @@ def test_a_read_that_reached_the_end_is_repeated_after_a_pause(request: pytest.F
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("kind", ["sqlite", "postgresql", "mariadb", "mysql"])
-def test_a_page_equals_that_of_a_full_scan(kind: str, request: pytest.FixtureRequest, tmp_path: Path) -> None:
+def test_page_matches_full_scan(kind: str, request: pytest.FixtureRequest, tmp_path: Path) -> None:
     url, rng, held = made(request, kind, tmp_path), random.Random(1), dict[str, int]()
     with speaking(url) as session, ExitStack() as stack:
         writers = {key: stack.enter_context(closing(program(url))) for key in "abcde"}

@@ -48,7 +48,7 @@ def bodies(url: str) -> list[str]:
 
 
 @pytest.mark.parametrize("scheme", ["postgresql", "mariadb"])
-def test_a_message_takes_one_round_trip(url: str) -> None:
+def test_put_takes_one_round_trip(url: str) -> None:
     with closing(CountingProxy(url)) as proxy, closing(program(proxy.url)) as connection:
         put(connection, "orders", "alice", 1)
         before = proxy.round_trips
@@ -57,7 +57,7 @@ def test_a_message_takes_one_round_trip(url: str) -> None:
 
 
 @pytest.mark.parametrize("scheme", ["postgresql"])
-def test_a_waiting_writer_gets_its_number_after_the_lock(url: str) -> None:
+def test_message_number_is_assigned_after_key_lock(url: str) -> None:
     with (
         ThreadPoolExecutor() as threads,
         closing(program(url)) as second,
@@ -76,7 +76,7 @@ def test_a_waiting_writer_gets_its_number_after_the_lock(url: str) -> None:
 
 
 @pytest.mark.parametrize("scheme", nightly("postgresql"))
-def test_tables_that_were_moved_are_found_after_one_error(url: str) -> None:
+def test_moved_tables_are_found_after_one_error(url: str) -> None:
     with program(url) as connection:
         put(connection, "orders", "alice", 1)
         connection.execute("ALTER SCHEMA raftcoord RENAME TO moved")
@@ -93,7 +93,7 @@ def test_tables_that_were_moved_are_found_after_one_error(url: str) -> None:
         *nightly("postgresql+psycopg", "postgresql+psycopg2", "postgresql+pg8000", "mariadb+pymysql", "mysql+pymysql"),
     ],
 )
-def test_sessions_and_connections_of_sqlalchemy(scheme: str, url: str) -> None:
+def test_put_accepts_sqlalchemy_session_and_connection(scheme: str, url: str) -> None:
     engine = create_engine(scheme + url[url.index(":") :])
     for number, each in enumerate([Session(engine), scoped_session(sessionmaker(engine)), Connection(engine)]):
         with closing(each):
@@ -114,7 +114,7 @@ def test_sessions_and_connections_of_sqlalchemy(scheme: str, url: str) -> None:
     "scheme",
     ["postgresql+asyncpg", *nightly("postgresql+psycopg", "sqlite+aiosqlite", "mariadb+aiomysql", "mariadb+asyncmy")],
 )
-def test_asynchronous_sessions_and_connections_of_sqlalchemy(scheme: str, url: str) -> None:
+def test_put_async_accepts_async_sqlalchemy_objects(scheme: str, url: str) -> None:
     async def write() -> None:
         engine = create_async_engine(scheme + url[url.index(":") :])
         for kind in (AsyncSession, AsyncConnection):
@@ -135,7 +135,7 @@ def test_asynchronous_sessions_and_connections_of_sqlalchemy(scheme: str, url: s
 
 
 @pytest.mark.parametrize("scheme", nightly("sqlite", "postgresql+psycopg", "mariadb+pymysql"))
-def test_a_session_whose_engine_is_a_branch(scheme: str, url: str) -> None:
+def test_put_accepts_session_with_enlisted_engine(scheme: str, url: str) -> None:
     engine = atomic.attach(create_engine(scheme + url[url.index(":") :]), "shop")
     with raftcoord.testing.cluster(resources={"shop": url}) as cluster, cluster.client() as client:
         with atomic.Session(engine, client=client, twophase=True) as session:
@@ -146,7 +146,7 @@ def test_a_session_whose_engine_is_a_branch(scheme: str, url: str) -> None:
     engine.dispose()
 
 
-def test_mistakes_with_sqlalchemy_are_explained() -> None:
+def test_sqlalchemy_misuse_gives_clear_errors() -> None:
     engine = create_engine("sqlite://")
     with pytest.raises(LocalProtocolError, match="pass a SQLAlchemy session or connection"):
         put(engine, "orders", "alice", 1)
@@ -188,6 +188,6 @@ with raftcoord.testing.cluster(resources={"shop": sys.argv[1]}) as cluster, clus
 
 
 @pytest.mark.parametrize("scheme", nightly("sqlite", "postgresql"))
-def test_connections_of_django(url: str) -> None:
+def test_put_accepts_django_connections(url: str) -> None:
     subprocess.run([sys.executable, "-c", DJANGO, url], check=True, timeout=120)
     assert bodies(url) == ["1", "2", "3"]

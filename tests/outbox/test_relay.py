@@ -40,7 +40,7 @@ def url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
         return url
 
 
-def test_a_busy_target_pauses_all_keys_and_the_error_stays_fresh(url: str) -> None:
+def test_busy_target_pauses_all_keys(url: str) -> None:
     target, tried = Remembering(), []
 
     def refuses(sent: OutboxMessage) -> str:
@@ -56,9 +56,7 @@ def test_a_busy_target_pauses_all_keys_and_the_error_stays_fresh(url: str) -> No
     assert len(tried) <= THREADS
 
 
-def test_a_message_that_always_makes_the_target_busy_does_not_stop_the_others(
-    url: str, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_always_busy_message_does_not_block_others(url: str, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO", "raftcoord.outbox")
     target = Remembering()
 
@@ -117,7 +115,7 @@ class Batches(BatchAdapter):
 
 
 @pytest.mark.parametrize(("batch_bytes", "longest"), [(1_000, 10), (4, 4)])
-def test_a_refused_message_of_a_batch_is_not_overtaken(url: str, batch_bytes: int, longest: int) -> None:
+def test_rejected_batch_message_keeps_key_order(url: str, batch_bytes: int, longest: int) -> None:
     adapter = Batches()
     write(url, "0123456789" * 10)
     with relaying(url, adapter, bounds=OutboxBounds(retry_ms_min=1, batch_bytes=batch_bytes)):
@@ -126,7 +124,7 @@ def test_a_refused_message_of_a_batch_is_not_overtaken(url: str, batch_bytes: in
     assert max(map(len, adapter.batches)) == longest
 
 
-def test_a_subclass_that_overrides_send_gets_every_message(url: str) -> None:
+def test_subclass_that_overrides_send_gets_every_message(url: str) -> None:
     class Changing(Batches):
         def send(self, message: OutboxMessage) -> None:
             super().send(message._replace(body="7"))
@@ -136,7 +134,7 @@ def test_a_subclass_that_overrides_send_gets_every_message(url: str) -> None:
         until(lambda: [each.body for each in adapter.target.taken] == ["7", "7"])
 
 
-def test_an_adapter_can_borrow_the_send_method_of_a_broker(url: str) -> None:
+def test_adapter_can_reuse_broker_send_method(url: str) -> None:
     broker = Batches()
     write(url, "ab")
     with relaying(url, SimpleNamespace(send=broker.send, close=broker.close)):
@@ -146,7 +144,7 @@ def test_an_adapter_can_borrow_the_send_method_of_a_broker(url: str) -> None:
 @pytest.mark.parametrize(
     ("kind", "retry_after"), [(TargetBusy, None), (NotDelivered, "0.01"), (TargetBusy, "Monday"), (TargetBusy, "inf")]
 )
-def test_a_pause_that_is_not_a_number_does_not_stop_the_relay(url: str, kind: Any, retry_after: str | None) -> None:
+def test_non_numeric_retry_delay_is_ignored(url: str, kind: Any, retry_after: str | None) -> None:
     target, errors = Remembering(), [kind("too many requests", retry_after)]
 
     def refuses(_: OutboxMessage) -> str:
@@ -160,7 +158,7 @@ def test_a_pause_that_is_not_a_number_does_not_stop_the_relay(url: str, kind: An
         until(lambda: target.taken)
 
 
-def test_order_is_kept_if_the_number_of_a_failed_message_is_reused(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reused_message_number_keeps_order(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """SQLite reuses numbers after a deletion by hand, and a server after a failover that lost transactions."""
     monkeypatch.setattr("raftcoord.outbox.pages._RAISE_S", 0)
     target = Remembering()
@@ -184,7 +182,7 @@ def test_order_is_kept_if_the_number_of_a_failed_message_is_reused(url: str, mon
 
 
 @pytest.mark.parametrize("url", ["postgresql"], indirect=True)
-def test_a_page_is_sent_even_if_reading_it_takes_long(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_page_is_sent_after_slow_read(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     adapter, reads, oldest = Batches(), list[None](), Pages.oldest
 
     def slowly(*arguments: Any) -> list[OutboxMessage]:
@@ -199,7 +197,7 @@ def test_a_page_is_sent_even_if_reading_it_takes_long(url: str, monkeypatch: pyt
     assert adapter.batches
 
 
-def test_the_log_says_when_held_keys_stop_the_topic(url: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_held_key_limit_is_logged(url: str, caplog: pytest.LogCaptureFixture) -> None:
     target = Remembering()
     target.refuses = lambda _: "no"
     write(url, "ab")
@@ -215,9 +213,7 @@ def behind(proxy: Proxy, url: str) -> str:
 @pytest.mark.nightly
 @pytest.mark.parametrize("fault", [Proxy.silence, Proxy.close])
 @pytest.mark.parametrize("url", SERVERS, indirect=True)
-def test_a_standby_takes_over_and_the_first_relay_stops_sending(
-    url: str, fault: Any, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_standby_takes_over_and_old_relay_stops(url: str, fault: Any, caplog: pytest.LogCaptureFixture) -> None:
     first, second, began = Remembering(), Remembering(), threading.Event()
 
     def after_the_takeover(_: OutboxMessage) -> str:
@@ -242,9 +238,7 @@ def test_a_standby_takes_over_and_the_first_relay_stops_sending(
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("url", ["postgresql"], indirect=True)
-def test_a_relay_that_has_lost_its_session_empties_the_queue_of_its_client(
-    url: str, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_lost_session_cancels_queued_sends(url: str, caplog: pytest.LogCaptureFixture) -> None:
     write(url, "ab")
     proxy, adapter = (
         Proxy(urlsplit(url).port or 0),
@@ -257,7 +251,7 @@ def test_a_relay_that_has_lost_its_session_empties_the_queue_of_its_client(
 
 
 @pytest.mark.nightly
-def test_bench_outbox_compares_the_relay_with_a_plain_loop(postgresql: Any) -> None:
+def test_bench_outbox_compares_relay_with_plain_loop(postgresql: Any) -> None:
     if missing := Redis.missing() or Nats.missing():
         pytest.skip(f"NOT TESTED: {missing} is not installed")
     command = [RAFTCOORD, "bench", "outbox", "--messages", "1k", "--keys", "50", "--pairs", "1", "-o", "json"]

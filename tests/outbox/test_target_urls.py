@@ -16,14 +16,14 @@ HERE = f"127.0.0.1:{CLOSED_PORT}"
 
 
 @pytest.mark.parametrize("secret", ["ab+c/d==", "${PLAIN}", "${ENCODED}"])
-def test_a_base64_secret_in_an_option_is_kept(secret: str) -> None:
+def test_base64_secret_in_option_is_kept(secret: str) -> None:
     variables = {"PLAIN": "ab+c/d==", "ENCODED": "ab%2Bc%2Fd==", "MORE": "a=x+y&b=2", "ODD": "1+ &#%@"}
     written = f"kafka://{HERE}?sasl.password={secret}&${{MORE}}&c=${{ODD}}"
     options = BrokerUrl(with_variables(written, variables), "Kafka").options
     assert options == {"sasl.password": "ab+c/d==", "a": "x y", "b": "2", "c": "1+ &#%@"}
 
 
-def test_each_host_of_a_list_gets_the_login_and_the_options() -> None:
+def test_each_host_inherits_login_and_options() -> None:
     url = BrokerUrl("amqp://bob:a%2Fb@[::1]:1,localhost/a@b?name=x", "RabbitMQ", path_has_at=True)
     assert list(map(url.for_host, url.hosts)) == [
         f"amqp://bob:a%2Fb@{host}/a@b?name=x" for host in ("[::1]:1", "localhost")
@@ -34,7 +34,7 @@ def test_each_host_of_a_list_gets_the_login_and_the_options() -> None:
     "rest", ["KEY:s3cret/x@HERE", "s3cret:1/x@HERE/0", "s3cret?x@HERE", "s3cret#x@HERE", "HERE,HERE00000"]
 )
 @pytest.mark.parametrize("path_has_at", [False, True])
-def test_an_unreadable_url_is_refused_without_its_secret(rest: str, path_has_at: bool) -> None:
+def test_invalid_url_error_hides_secret(rest: str, path_has_at: bool) -> None:
     with pytest.raises(ConfigError, match="as %2F") as raised:
         BrokerUrl(f"nats://{rest.replace('HERE', HERE)}", "NATS", path_has_at=path_has_at)
     assert "s3cret" not in str(raised.value)
@@ -56,7 +56,7 @@ def test_an_unreadable_url_is_refused_without_its_secret(rest: str, path_has_at:
         ("kafka", "group.id=s3cret"),
     ],
 )
-def test_an_option_without_effect_is_logged(scheme: str, query: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_option_without_effect_is_logged(scheme: str, query: str, caplog: pytest.LogCaptureFixture) -> None:
     with closing(broker_for(f"{scheme}://{HERE}/1?{query}")):
         until(lambda: query.partition("=")[0] in caplog.text)
     assert "s3cret" not in caplog.text
@@ -71,12 +71,12 @@ def test_an_option_without_effect_is_logged(scheme: str, query: str, caplog: pyt
         ("cafile=FILE", "PEM files"),
     ],
 )
-def test_wrong_files_for_nats_are_refused_at_the_start(query: str, why: str) -> None:
+def test_invalid_nats_files_are_refused(query: str, why: str) -> None:
     with pytest.raises(ConfigError, match=why):
         broker_for(f"nats://{HERE}?{query.replace('FILE', __file__)}")
 
 
-def test_a_list_that_repeats_the_scheme_or_the_login_is_reported(caplog: pytest.LogCaptureFixture) -> None:
+def test_repeated_scheme_or_login_is_reported(caplog: pytest.LogCaptureFixture) -> None:
     with pytest.raises(ConfigError, match="list of URLs"):
         BrokerUrl("nats://bob:s3cret@localhost,nats://bob:s3cret@localhost", "NATS", path_has_at=True)
     BrokerUrl(f"nats://bob:s3cret@{HERE},bob:s3cret@{HERE}", "NATS")
@@ -84,6 +84,6 @@ def test_a_list_that_repeats_the_scheme_or_the_login_is_reported(caplog: pytest.
     assert "s3cret" not in caplog.text
 
 
-def test_a_kafka_setting_that_cannot_be_text_is_refused() -> None:
+def test_non_string_kafka_setting_is_refused() -> None:
     with pytest.raises(ConfigError, match="cannot be used"):
         broker_for(f"kafka://{HERE}?delivery.report.only.error=true")

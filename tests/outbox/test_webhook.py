@@ -33,7 +33,7 @@ def hook() -> Iterator[Hook]:
     ("secret", "is_raw"),
     [("whsec_" + "ab+/" * 8 + "cQ==", False), ("0f" * 32, False), ("0f" * 32, True), ("this is not base64!", True)],
 )
-def test_the_library_of_standard_webhooks_accepts_the_signature(hook: Hook, secret: str, is_raw: bool) -> None:
+def test_standard_webhooks_library_accepts_signature(hook: Hook, secret: str, is_raw: bool) -> None:
     with closing(Webhook(hook.url, secret.encode())) as adapter:
         adapter.send(sent := message(body='{"order": 1}'))
     ((_, headers, body),) = hook.got
@@ -45,7 +45,7 @@ def test_the_library_of_standard_webhooks_accepts_the_signature(hook: Hook, secr
         receiver.verify(body, headers | {"webhook-id": "another"})
 
 
-def test_429_and_503_pause_the_target_for_the_time_in_retry_after(hook: Hook) -> None:
+def test_429_and_503_honor_retry_after(hook: Hook) -> None:
     with closing(Webhook(hook.url)) as adapter:
         for status, value, kind, pause_s in [
             (503, formatdate(time.time() + 1_000, usegmt=True), TargetBusy, 1_000),
@@ -61,7 +61,7 @@ def test_429_and_503_pause_the_target_for_the_time_in_retry_after(hook: Hook) ->
             assert (raised.type, raised.value.pause_s) == (kind, pytest.approx(pause_s, rel=0.05))
 
 
-def test_headers_are_sent_and_no_error_repeats_a_secret(hook: Hook) -> None:
+def test_headers_are_sent_but_hidden_from_errors(hook: Hook) -> None:
     headers = {"authorization": "Bearer s3cret-a", "user-agent": "shop"}
     with closing(Webhook(f"{hook.url}/s3cret-b?token=s3cret-c", headers=headers)) as adapter:
         adapter.send(message())
@@ -74,7 +74,7 @@ def test_headers_are_sent_and_no_error_repeats_a_secret(hook: Hook) -> None:
 
 @pytest.mark.parametrize("echo", ["ab/s3cret+c/d=", r"ab\/s3cret+c\/d=", "ab%2fs3cret%252Bc%2Fd%3D"])
 @pytest.mark.parametrize(("query", "header"), [("?t=ab/s3cret%2Bc/d=", "1"), ("", "Bearer ab/s3cret+c/d=")])
-def test_an_error_has_no_part_of_a_base64_token(hook: Hook, echo: str, query: str, header: str) -> None:
+def test_error_hides_base64_token(hook: Hook, echo: str, query: str, header: str) -> None:
     hook.answer, hook.response_body = lambda *_: 401, f"invalid: {echo}".encode()
     with (
         closing(Webhook(hook.url + query, headers={"Authorization": header})) as adapter,
@@ -83,13 +83,13 @@ def test_an_error_has_no_part_of_a_base64_token(hook: Hook, echo: str, query: st
         adapter.send(message())
 
 
-def test_an_invalid_url_is_refused_without_its_token(hook: Hook) -> None:
+def test_invalid_url_error_hides_token(hook: Hook) -> None:
     with pytest.raises(ConfigError) as raised:
         Webhook(f"{hook.url}/s3cret ")
     assert "s3cret" not in str(raised.value)
 
 
-def test_an_error_omits_an_html_page_and_names_the_accepted_statuses(hook: Hook) -> None:
+def test_error_omits_html_and_lists_accepted_statuses(hook: Hook) -> None:
     hook.answer, hook.response_body = lambda *_: 502, b"<!DOCTYPE HTML>\n<html></html>"
     with closing(Webhook(hook.url)) as adapter, pytest.raises(NotDelivered, match=r"Bad Gateway: see .* 200 to 299"):
         adapter.send(message())
@@ -97,7 +97,7 @@ def test_an_error_omits_an_html_page_and_names_the_accepted_statuses(hook: Hook)
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("command", ["outbox run shop", "worker"])
-def test_the_commands_send_a_header_to_all_webhooks_or_to_one(
+def test_header_option_applies_globally_or_per_topic(
     command: str, hook: Hook, request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("TOKEN", "ab+c/d==")

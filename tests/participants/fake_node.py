@@ -109,7 +109,7 @@ class FakeNode:
 async def serving(
     participant: Participant, *nodes: FakeNode, env: Env | None = None, **options: Any
 ) -> AsyncIterator[Worker]:
-    """A running worker that is connected to those nodes that belong to its cluster."""
+    """Run a worker, and yield it once it has connected to the nodes of its cluster."""
     async with listening(*nodes):
         worker = Worker(participant, "bank-a", [node.address for node in nodes], env or Env.real(), **options)
         async with running(worker):

@@ -71,7 +71,7 @@ MAKE: Final[dict[str, Callable[[Path], Any]]] = {
 
 
 def steps_of(txid: TxId) -> dict[str, Any]:
-    """The steps of a saga. They depend only on its txid, so that the test can compute them again."""
+    """Return the steps of a saga. They depend only on its txid, so that the test can compute them again."""
     cents = int(txid.hex()[-4:], 16)
     order = {"$result": "orders.number"}
     return {
@@ -83,7 +83,7 @@ def steps_of(txid: TxId) -> dict[str, Any]:
 
 
 def run_sagas(directory: Path) -> None:
-    """The program. It records each txid before it starts the saga."""
+    """Run sagas, recording each txid before its saga starts."""
     with Client.from_config(Config.load(directory / "cluster.yaml"), prefer="any") as client:
         while True:
             txid = TxId.new()
@@ -126,7 +126,7 @@ def _rows(directory: Path, name: str, sql: str) -> list[Any]:
 
 
 def _done(directory: Path) -> int:
-    """The number of committed or of aborted sagas, whichever is smaller."""
+    """Return the number of committed or of aborted sagas, whichever is smaller."""
     refused = [txid for txid in _begun(directory) if steps_of(txid)["money"]["cents"] % 5 == 0]
     return min(len(refused), _rows(directory, "letters", "SELECT count(*) FROM letters")[0][0])
 

@@ -42,7 +42,7 @@ def change(path: Path, sql: str, *parameters: object) -> None:
         db.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
 
 
-def test_a_database_of_another_program_is_not_changed(tmp_path: Path) -> None:
+def test_foreign_database_is_not_modified(tmp_path: Path) -> None:
     other = tmp_path / "other.db"
     with closing(sqlite3.connect(other)) as db:
         db.execute("CREATE TABLE t(a)")
@@ -69,7 +69,7 @@ def test_a_database_of_another_program_is_not_changed(tmp_path: Path) -> None:
         ("UPDATE sqlite_master SET sql = sql || CAST(? AS TEXT) WHERE name = 'meta'", b" \xff", "not UTF-8"),
     ],
 )
-def test_a_damaged_file_is_refused_and_not_changed(path: Path, sql: str, value: object, says: str) -> None:
+def test_damaged_file_is_refused_and_not_changed(path: Path, sql: str, value: object, says: str) -> None:
     change(path, sql, value)
     before = path.read_bytes()
     with pytest.raises(CorruptionError, match=says):
@@ -78,7 +78,7 @@ def test_a_damaged_file_is_refused_and_not_changed(path: Path, sql: str, value: 
 
 
 @pytest.mark.parametrize(("damaged", "says"), [(0, "the id '00000000000000aa'"), (1, "cluster 'west'")])
-def test_the_outcome_of_a_damaged_branch_comes_from_its_own_cluster(path: Path, damaged: int, says: str) -> None:
+def test_damaged_branch_error_names_its_cluster(path: Path, damaged: int, says: str) -> None:
     with closing(opened(path)) as bank:
         west = ClusterPart(bank, "west", False, {})
         west.join("00000000000000bb")
@@ -91,13 +91,13 @@ def test_the_outcome_of_a_damaged_branch_comes_from_its_own_cluster(path: Path, 
 
 
 @pytest.mark.parametrize("verdict", [7, -1, "yes", b"x"])
-def test_an_invalid_verdict_stops_the_participant_when_it_is_read(path: Path, verdict: object) -> None:
+def test_invalid_stored_verdict_stops_participant(path: Path, verdict: object) -> None:
     change(path, "UPDATE finished SET verdict = ?", verdict)
     with closing(opened(path)) as bank, pytest.raises(CorruptionError, match="the verdict of transaction"):
         bank.run([Abort(FINISHED)])
 
 
-def test_an_invalid_fencing_token_stops_the_participant_when_it_is_read(path: Path) -> None:
+def test_invalid_stored_token_stops_participant(path: Path) -> None:
     fence = Prepare(
         TxId.new(1_750_000_000_002, bytes(10)), [{"op": "fence", "key": "alice", "token": 7}], 1_750_000_000_020
     )
@@ -115,7 +115,7 @@ def test_invalid_utf_8_is_reported_as_damage(path: Path) -> None:
         bank.balances()
 
 
-def test_a_dropped_file_is_closed_without_a_warning(tmp_path: Path) -> None:
+def test_garbage_collected_file_closes_without_warning(tmp_path: Path) -> None:
     """Python 3.13 warns of open connections. A tool that keeps the warning would keep the file locked."""
     gc.collect()  # files of other tests
     with warnings.catch_warnings(record=True) as warned:

@@ -27,7 +27,7 @@ else:
 
 
 def opened_elsewhere(path: Path | str) -> str:
-    """The output of another process that opens the file."""
+    """Return the output of another process that opens the file."""
     done = subprocess.run(
         [sys.executable, "-c", OPEN, str(path)], capture_output=True, text=True, timeout=60, check=True
     )
@@ -76,7 +76,7 @@ WAYS: list[Callable[[Path], Path | str]] = [
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_a_second_process_is_refused_whatever_path_it_uses(
+def test_second_process_is_refused_via_any_path(
     held: AccountsFile, path: Path, way: Callable[[Path], Path | str]
 ) -> None:
     other = way(path)
@@ -85,21 +85,21 @@ def test_a_second_process_is_refused_whatever_path_it_uses(
     assert opened_elsewhere(other) == "opened\n"
 
 
-def test_it_goes_both_ways(path: Path) -> None:
+def test_lock_via_alias_also_covers_real_path(path: Path) -> None:
     AccountsFile(path).close()
     by_link = AccountsFile(link(path))
     assert "is in use by another participant" in opened_elsewhere(path)
     by_link.close()
 
 
-def test_a_link_can_lead_to_a_new_file(path: Path) -> None:
+def test_dangling_symlink_creates_file(path: Path) -> None:
     way = link(path)
     AccountsFile(way).close()
     assert path.is_file()
     assert way.is_symlink()
 
 
-def test_a_file_with_two_names_is_refused_and_not_changed(path: Path) -> None:
+def test_hard_linked_file_is_refused(path: Path) -> None:
     AccountsFile(path).close()
     second = path.with_name("second.db")
     second.hardlink_to(path)
@@ -115,12 +115,12 @@ def test_a_file_with_two_names_is_refused_and_not_changed(path: Path) -> None:
 @pytest.mark.skipif(
     sys.platform != "linux", reason="only on Linux, flock(2) on the file itself does not interfere with SQLite's locks"
 )
-def test_the_file_itself_is_locked_not_only_its_path(held: AccountsFile, path: Path) -> None:
+def test_file_itself_is_locked_not_only_its_path(held: AccountsFile, path: Path) -> None:
     path.with_name(f"{path.name}.lock").unlink()
     assert "is in use by another participant" in opened_elsewhere(path)
 
 
-def test_a_link_to_itself_is_refused(path: Path) -> None:
+def test_symlink_loop_is_refused(path: Path) -> None:
     path.symlink_to(path)
     with pytest.raises(ConfigError):
         AccountsFile(path)

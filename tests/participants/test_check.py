@@ -50,19 +50,19 @@ def must_pass(command: str, payload: str, monkeypatch: pytest.MonkeyPatch) -> No
         ("payment", '{"name": "alice", "amount": 1}'),
     ],
 )
-def test_the_example_in_python_passes(role: str, payload: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_python_example_passes(role: str, payload: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     must_pass(f"{sys.executable} {EXAMPLES / 'shop.py'} {role} {{port}} {tmp_path}/state", payload, monkeypatch)
 
 
 @pytest.mark.nightly
 @pytest.mark.skipif(not shutil.which("node"), reason="NOT TESTED: the example for Node.js: there is no node here")
-def test_the_example_in_javascript_passes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_javascript_example_passes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     must_pass(f"node {EXAMPLES / 'stock.mjs'} {{port}} {tmp_path}/state", TEA, monkeypatch)
 
 
 @pytest.mark.nightly
 @pytest.mark.skipif(not shutil.which("go"), reason="NOT TESTED: the example for Go: there is no go here")
-def test_the_example_in_go_passes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_go_example_passes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     subprocess.run(["go", "build", "-o", tmp_path / "payment", EXAMPLES / "payment.go"], check=True, timeout=300)
     must_pass(f"{tmp_path}/payment {{port}} {tmp_path}/state", '{"name": "alice", "amount": 1}', monkeypatch)
 
@@ -128,7 +128,7 @@ def test_each_mistake_is_caught_by_its_check(claim: str, tmp_path: Path, monkeyp
     ("status", "body", "held"),
     [("401 No", b"", True), ("403 No", b"", True), ("500 Oops", b"the upstream server answered 401", False)],
 )
-def test_only_the_status_shows_that_a_signature_was_refused(
+def test_signature_check_uses_only_status_code(
     status: str, body: bytes, held: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftcoord.participants.http.checks.OBLIGATIONS", OBLIGATIONS[-1:])
@@ -139,14 +139,14 @@ def test_only_the_status_shows_that_a_signature_was_refused(
             assert [each.held for each in check_all(service)] == [held]
 
 
-def test_every_obligation_has_a_mistake_that_it_catches() -> None:
+def test_every_obligation_has_failing_example() -> None:
     assert [obligation.claim for obligation in OBLIGATIONS] == list(MISTAKES)
 
 
 # -- the command
 
 
-def test_without_run_nothing_is_killed_and_json_has_every_obligation(tmp_path: Path) -> None:
+def test_check_without_run_skips_kills(tmp_path: Path) -> None:
     (port,) = free_ports(1)
     url = f"http://127.0.0.1:{port}/tcc"
     command = [sys.executable, str(EXAMPLES / "shop.py"), "stock", str(port), f"{tmp_path}/state"]
@@ -176,21 +176,21 @@ def test_without_run_nothing_is_killed_and_json_has_every_obligation(tmp_path: P
         ("true", "{tea}", "--payload is not JSON"),
     ],
 )
-def test_a_service_that_cannot_be_checked_gets_a_one_line_error(command: str, payload: str, words: str) -> None:
+def test_uncheckable_service_gives_one_line_error(command: str, payload: str, words: str) -> None:
     result = check(command, payload)
     (line,) = result.stderr.splitlines()
     assert (result.exit_code, result.stdout) == (2, "")
     assert words in line
 
 
-def test_a_payload_that_gets_a_no_is_reported(tmp_path: Path) -> None:
+def test_rejected_payload_is_reported(tmp_path: Path) -> None:
     command = shlex.join([sys.executable, str(EXAMPLES / "shop.py"), "stock"])
     result = check(f"{command} {{port}} {tmp_path}/state", '{"name": "coffee", "amount": 1}')
     assert (result.exit_code, result.stdout) == (2, "")
     assert "the service voted NO on --payload (coffee has not got 1). Use a payload" in result.stderr
 
 
-def test_a_service_that_takes_part_in_a_cluster_is_left_alone(tmp_path: Path) -> None:
+def test_service_in_real_cluster_is_not_checked(tmp_path: Path) -> None:
     shop = ShopService(tmp_path / "stock.db")
     shop.branches.join({"identity": "a" * 32, "cluster": "00000000000000aa"})
     result = CliRunner().invoke(main, ["participant", "check", shop.url, "--payload", TEA])

@@ -33,7 +33,7 @@ RELEASES = ROOT / "tests" / "releases"
 
 
 def seats_of(whole: Any) -> list[str]:
-    """The sold seats."""
+    """Return the sold seats."""
     return [
         seat
         for (seat,) in seat_participant.rows(
@@ -47,7 +47,7 @@ def bank_in(directory: Path) -> SqliteParticipant:
 
 
 def second(whole: SeveralClusters) -> ClusterPart:
-    """The part of a second cluster."""
+    """Return the part of a second cluster."""
     whole.join(NORTH)
     return ClusterPart(whole, "west", False, {})
 
@@ -117,7 +117,7 @@ def kind(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Kin
 
 
 def joined(whole: SeveralClusters, **clusters: str) -> list[Participant]:
-    """The parts of the clusters, by name, after each has joined."""
+    """Return the parts of the clusters, by name, after each has joined."""
     parts = parts_of(whole, list(clusters))
     for part, cluster in zip(parts, clusters.values(), strict=True):
         part.cluster()
@@ -125,7 +125,7 @@ def joined(whole: SeveralClusters, **clusters: str) -> list[Participant]:
     return parts
 
 
-def test_a_txid_that_two_clusters_use_names_two_branches(kind: Kind, tmp_path: Path) -> None:
+def test_same_txid_in_two_clusters_is_two_branches(kind: Kind, tmp_path: Path) -> None:
     make, payload = kind
     east, west = joined(whole := make(tmp_path), east=EAST, west=WEST)
     txid = TxId.new()
@@ -148,7 +148,7 @@ def test_a_txid_that_two_clusters_use_names_two_branches(kind: Kind, tmp_path: P
     whole.close()
 
 
-def test_a_service_gets_another_key_for_the_same_txid_of_a_second_cluster(tmp_path: Path) -> None:
+def test_second_cluster_uses_derived_idempotency_key(tmp_path: Path) -> None:
     """The keys of the first cluster are the txids, also after a second one was added."""
     txid = TxId.new()
     (alone,) = joined(whole := BoughtSeats(tmp_path), east=EAST)
@@ -164,7 +164,7 @@ def test_a_service_gets_another_key_for_the_same_txid_of_a_second_cluster(tmp_pa
     whole.close()
 
 
-def test_a_cluster_with_a_known_name_and_another_id_is_refused(kind: Kind, tmp_path: Path) -> None:
+def test_known_cluster_name_with_new_id_is_refused(kind: Kind, tmp_path: Path) -> None:
     make, _ = kind
     joined(whole := make(tmp_path), east=EAST, west=WEST)
     whole.close()
@@ -177,8 +177,8 @@ def test_a_cluster_with_a_known_name_and_another_id_is_refused(kind: Kind, tmp_p
     whole.close()
 
 
-def test_a_state_of_one_cluster_takes_others_in_and_keeps_its_own(kind: Kind, tmp_path: Path) -> None:
-    """The first file must be that of its cluster. So a wrong address in it is noticed even the first time."""
+def test_single_cluster_state_can_add_clusters(kind: Kind, tmp_path: Path) -> None:
+    """The original cluster must be listed first, so that a wrong address is detected even on the first start."""
     make, payload = kind
     whole, txid = make(tmp_path), TxId.new()
     (alone,) = joined(whole, east=EAST)
@@ -203,7 +203,7 @@ def test_a_state_of_one_cluster_takes_others_in_and_keeps_its_own(kind: Kind, tm
 
 
 @pytest.mark.parametrize("step", ["name_cluster", "join"])
-def test_a_crash_while_a_cluster_is_joined_excludes_none(
+def test_crash_during_join_locks_out_no_cluster(
     kind: Kind, step: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def crash(*_: object) -> None:
@@ -224,7 +224,7 @@ def test_a_crash_while_a_cluster_is_joined_excludes_none(
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_each_cluster_gets_the_answers_that_it_would_get_alone(kind: Kind, seed: int, tmp_path: Path) -> None:
+def test_clusters_do_not_affect_each_others_replies(kind: Kind, seed: int, tmp_path: Path) -> None:
     """Both clusters use the same txids, in any order, with restarts in between."""
     make, payload = kind
     rng, clusters = random.Random(seed), {"east": EAST, "west": WEST}
@@ -256,7 +256,7 @@ def test_each_cluster_gets_the_answers_that_it_would_get_alone(kind: Kind, seed:
     whole.close()
 
 
-def test_finished_branches_of_every_cluster_are_deleted_and_never_run_again(tmp_path: Path) -> None:
+def test_pruned_branches_stay_refused_in_all_clusters(tmp_path: Path) -> None:
     now_ms = TxId.new().ms
     bank = SqliteParticipant(tmp_path / "bank.db", wall_ms=lambda: now_ms, retention_ms=1_000)
     east, west = joined(bank, east=EAST, west=WEST)
@@ -272,7 +272,7 @@ def test_finished_branches_of_every_cluster_are_deleted_and_never_run_again(tmp_
     bank.close()
 
 
-def test_a_transaction_that_waits_for_a_lock_of_another_cluster_gets_its_vote(tmp_path: Path) -> None:
+def test_prepare_waits_for_lock_across_clusters(tmp_path: Path) -> None:
     bank = bank_in(tmp_path)
     bank.open_account("alice", 100)
     east, west = joined(bank, east=EAST, west=WEST)
@@ -291,7 +291,7 @@ def test_a_transaction_that_waits_for_a_lock_of_another_cluster_gets_its_vote(tm
     bank.close()
 
 
-def test_a_lock_of_another_cluster_is_reported_with_its_name(tmp_path: Path) -> None:
+def test_lock_conflict_names_other_cluster(tmp_path: Path) -> None:
     bank = bank_in(tmp_path)
     east, west = joined(bank, east=EAST, west=WEST)
     txid, payload = TxId.new(), [{"op": "set", "key": "alice", "amount": 1}]
@@ -302,9 +302,7 @@ def test_a_lock_of_another_cluster_is_reported_with_its_name(tmp_path: Path) -> 
     bank.close()
 
 
-def test_branches_of_a_cluster_that_is_not_served_are_reported(
-    kind: Kind, tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_unserved_cluster_branches_are_reported(kind: Kind, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     make, payload = kind
     whole, long = make(tmp_path), "north" * 6
     (alone,) = joined(whole, east=EAST)
@@ -325,7 +323,7 @@ def test_branches_of_a_cluster_that_is_not_served_are_reported(
     whole.close()
 
 
-def test_a_participant_of_one_cluster_is_refused_with_what_to_do(tmp_path: Path) -> None:
+def test_single_cluster_participant_refuses_several(tmp_path: Path) -> None:
     toy = Toy(tmp_path)
     assert parts_of(toy, ["east"]) == [toy]
     with pytest.raises(ConfigError, match=r"Toy supports only one cluster\. Start one process for each cluster"):
@@ -333,7 +331,7 @@ def test_a_participant_of_one_cluster_is_refused_with_what_to_do(tmp_path: Path)
 
 
 @pytest.mark.parametrize("release", ["c6556bf5", "2ead508", "4e3fdea"])
-def test_the_file_of_a_release_serves_several_clusters(release: str, tmp_path: Path) -> None:
+def test_legacy_file_can_serve_several_clusters(release: str, tmp_path: Path) -> None:
     archive = RELEASES / f"data-of-{release}.tar.gz"
     subprocess.run(["tar", "-xzf", archive, "-C", tmp_path], check=True)
     bank = SqliteParticipant(tmp_path / "bank-a.db")
@@ -358,7 +356,7 @@ def file_of(directory: Path, node: FakeNode) -> Path:
     return path
 
 
-def test_after_kill_9_each_cluster_finishes_its_branches_while_the_other_is_down(tmp_path: Path) -> None:
+def test_clusters_recover_independently_after_kill_9(tmp_path: Path) -> None:
     east, west = FakeNode(cluster=EAST, cluster_name="east"), FakeNode(cluster=WEST, cluster_name="west")
     t = TxId.new()
 
@@ -398,7 +396,7 @@ def test_after_kill_9_each_cluster_finishes_its_branches_while_the_other_is_down
     bank.close()
 
 
-def test_a_cluster_at_a_wrong_address_is_refused_and_the_other_is_served(tmp_path: Path) -> None:
+def test_wrong_address_affects_only_its_cluster(tmp_path: Path) -> None:
     east, west = FakeNode(cluster=EAST, cluster_name="east"), FakeNode(cluster=WEST, cluster_name="west")
 
     async def test() -> None:
@@ -420,7 +418,7 @@ def test_a_cluster_at_a_wrong_address_is_refused_and_the_other_is_served(tmp_pat
     asyncio.run(test())
 
 
-def test_a_process_reports_the_branches_of_a_cluster_that_was_removed(tmp_path: Path) -> None:
+def test_process_warns_about_removed_cluster_branches(tmp_path: Path) -> None:
     bank = bank_in(tmp_path)
     _, west = joined(bank, east=EAST, west=WEST)
     assert west.prepare(TxId.new(), [{"op": "set", "key": "alice", "amount": 1}]).kind is VoteKind.YES
@@ -438,7 +436,7 @@ def test_a_process_reports_the_branches_of_a_cluster_that_was_removed(tmp_path: 
     asyncio.run(test())
 
 
-def test_files_in_the_wrong_order_delay_a_new_cluster_until_the_known_one_joins(tmp_path: Path) -> None:
+def test_new_cluster_waits_until_known_cluster_joins(tmp_path: Path) -> None:
     east, west = FakeNode(cluster=EAST, cluster_name="east"), FakeNode(cluster=WEST, cluster_name="west")
     bank = bank_in(tmp_path)
     bank.join(EAST)
@@ -460,7 +458,7 @@ def test_files_in_the_wrong_order_delay_a_new_cluster_until_the_known_one_joins(
     asyncio.run(test())
 
 
-def test_an_http_service_is_refused_with_a_command_for_each_cluster(tmp_path: Path) -> None:
+def test_http_service_refuses_several_clusters(tmp_path: Path) -> None:
     files = []
     for number, name in enumerate(("east", "west")):
         node = FakeNode(cluster_name=name)

@@ -26,7 +26,7 @@ from tests.support.until import until
 OPENING = 100_000
 NAMES = ("east", "west")
 PAYERS = ("ann", "bob", "cem", "dan")
-"""Each pays through both clusters."""
+"""Accounts that pay through both clusters."""
 ONLY_EAST = "eve"
 """Pays through east, so a branch of west never locks this account."""
 
@@ -49,7 +49,7 @@ class Ledger(DatabaseParticipant):
 
 
 def serve_ledger() -> None:
-    """The process of the ledger. The arguments are the clusters."""
+    """Run the ledger participant for the clusters given as arguments."""
     serve(Ledger("ledger", "sqlite:///ledger.db"), "ledger", [Config.load(path) for path in sys.argv[1:]])
 
 
@@ -62,7 +62,7 @@ class Process:
         self.start()
 
     def start(self, clusters: int = len(NAMES)) -> None:
-        """Start it, and wait until this many clusters have accepted it."""
+        """Start the participant, and wait until the given number of clusters have accepted it."""
         self._running = subprocess.Popen(
             self._command,
             cwd=self._directory,
@@ -95,7 +95,7 @@ def running(tmp_path: Path) -> Iterator[list[LocalCluster]]:
 
 
 def one_cent(payer: str, payment: str) -> dict[str, Any]:
-    """The payloads of a payment."""
+    """Return the payloads of a payment."""
     return {
         "bank": [{"op": "add", "key": payer, "amount": -1, "min": 0}],
         "ledger": {"payment": payment, "cents": 1},
@@ -114,16 +114,14 @@ def pay(clusters: Clusters, payer: str, stop: threading.Event, outcomes: Counter
 
 
 def is_paid_in_east(clusters: Clusters) -> bool:
-    """Whether east commits a new payment from the account that only east uses."""
+    """Return whether east commits a new payment from the account that only east uses."""
     return clusters.named("east").submit(one_cent(ONLY_EAST, uuid.uuid4().hex), timeout=5).committed
 
 
 @pytest.mark.cluster
 @pytest.mark.slow("participants and a node are killed and started again, under load")
 @pytest.mark.nightly
-def test_every_payment_of_both_clusters_is_in_both_databases_or_in_none(
-    running: list[LocalCluster], tmp_path: Path
-) -> None:
+def test_payments_in_both_clusters_are_atomic(running: list[LocalCluster], tmp_path: Path) -> None:
     files = [str(cluster.config.path) for cluster in running]
     options = [word for file in files for word in ("--config", file)]
     accounts = [word for payer in (*PAYERS, ONLY_EAST) for word in ("--open", f"{payer}={OPENING}")]

@@ -123,12 +123,12 @@ def test_each_broken_participant_fails_its_test(kind: type[Toy], tmp_path: Path)
         assert set(failed) == {MEANT[kind]}, failed
 
 
-def test_every_scenario_has_a_broken_participant_that_it_catches() -> None:
+def test_every_scenario_catches_a_broken_participant() -> None:
     by_kill_9 = {name for name in TESTS if name.endswith("kill_9")}
     assert set(TESTS) - by_kill_9 == set(MEANT.values()) - by_kill_9
 
 
-def test_a_participant_without_an_identity_gets_a_recommendation(tmp_path: Path) -> None:
+def test_missing_identity_skips_with_advice(tmp_path: Path) -> None:
     """Participants that were written for 4e3fdea have no identity."""
     suite = TestToy()
     suite.kind = toy_participants.WithoutIdentity
@@ -136,6 +136,6 @@ def test_a_participant_without_an_identity_gets_a_recommendation(tmp_path: Path)
         suite.test_the_identity_stays_with_the_state(tmp_path)
 
 
-def test_a_failure_names_the_obligation(tmp_path: Path) -> None:
+def test_failure_names_obligation(tmp_path: Path) -> None:
     failed = failures_of(toy_participants.CommitsTheUnknown, tmp_path)
     assert list(failed.values()) == ["obligation 4: commit of a txid that was never prepared did not raise NotPrepared"]

@@ -14,7 +14,7 @@ ROUNDS = 6
 
 
 def load_until_killed(path: Path, seed: str, lines_before: int) -> list[str]:
-    """The complete lines that the load wrote before it was killed, but at least ``lines_before``."""
+    """Return the complete lines that the load wrote before it was killed, but at least ``lines_before``."""
     process = subprocess.Popen(
         [sys.executable, "-m", crash_load.__name__, str(path), seed],
         stdout=subprocess.PIPE,
@@ -40,7 +40,7 @@ def amounts_after(moves: list[str]) -> dict[str, int]:
     return amounts
 
 
-def test_every_reply_survives_kill_9_and_no_money_is_lost(tmp_path: Path) -> None:
+def test_replies_and_balances_survive_kill_9(tmp_path: Path) -> None:
     path, rng = tmp_path / "bank.db", random.Random("when to kill")
     bank = SqliteParticipant(path)
     bank.open_accounts({f"a{i}": crash_load.AMOUNT for i in range(crash_load.ACCOUNTS)})

@@ -1,4 +1,4 @@
-"""Participants with a database: the obligations, kill -9 at every statement, and mistakes of authors."""
+"""DatabaseParticipant: conformance, kill -9 at every statement, and errors in user code."""
 
 import asyncio
 import os
@@ -115,7 +115,7 @@ DONE, UNDONE, AMOUNT = TxId.new(), TxId.new(), 7
 
 
 def work_until_killed(name: str, url: str, statements: int, together: bool, answers: int) -> None:
-    """The child process: it goes through all states of a branch until a number of statements have run."""
+    """Take branches through every state in a child process, which is killed after a given number of statements."""
     left = statements
     run = DriverSession.run
 
@@ -141,7 +141,7 @@ def work_until_killed(name: str, url: str, statements: int, together: bool, answ
 
 
 def killed_after(name: str, url: str, statements: int, together: bool) -> tuple[set[str], bool]:
-    """The replies before the kill, and whether the process was killed."""
+    """Return the replies before the kill, and whether the process was killed."""
     reading, writing = os.pipe()
     child = forking.fork()
     if child == 0:
@@ -157,9 +157,7 @@ def killed_after(name: str, url: str, statements: int, together: bool) -> tuple[
 
 @every_kind
 @pytest.mark.parametrize("together", [False, True], ids=["alone", "together"])
-def test_kill_9_at_every_statement_loses_nothing_and_does_nothing_twice(
-    kind: str, together: bool, tmp_path: Path
-) -> None:
+def test_phases_apply_once_despite_kill_9(kind: str, together: bool, tmp_path: Path) -> None:
     url = seat_participant.url_in(tmp_path)
     filled(url).close()
     taken = 0
@@ -192,7 +190,7 @@ def test_kill_9_at_every_statement_loses_nothing_and_does_nothing_twice(
 
 
 class Mistaken(Till):
-    """The payload says which mistake reserve makes."""
+    """A participant whose ``reserve`` makes the mistake that the payload selects."""
 
     def reserve(self, connection: Any, payload: Any) -> None:
         seat_participant.Speaking(connection).execute("UPDATE money SET free = free - 1, held = held + 1")
@@ -216,7 +214,7 @@ class Mistaken(Till):
 
 @every_kind
 @pytest.mark.parametrize("mistake", ["commit", "rollback"])
-def test_a_function_that_ends_its_transaction_gets_no_yes(kind: str, mistake: str, tmp_path: Path) -> None:
+def test_reserve_that_ends_transaction_fails(kind: str, mistake: str, tmp_path: Path) -> None:
     url = seat_participant.url_in(tmp_path)
     filled(url).close()
     mistaken, txid = Mistaken("till", url), TxId.new()
@@ -228,9 +226,7 @@ def test_a_function_that_ends_its_transaction_gets_no_yes(kind: str, mistake: st
 
 
 @every_kind
-def test_an_exception_is_a_no_and_undoes_everything(
-    kind: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_exception_votes_no_and_rolls_back(kind: str, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     url = seat_participant.url_in(tmp_path)
     filled(url).close()
     mistaken = Mistaken("till", url)
@@ -259,7 +255,7 @@ class Returning(Mistaken):
         return False
 
 
-def test_returning_a_no_instead_of_raising_it_is_an_error(tmp_path: Path) -> None:
+def test_returning_instead_of_raising_vote_no_fails(tmp_path: Path) -> None:
     url, txid = seat_participant.url_in(tmp_path), TxId.new()
     filled(url).close()
     returning = Returning("till", url)
@@ -291,7 +287,7 @@ class Parcels(DatabaseParticipant):
         connection.execute("DELETE FROM parcels WHERE id = ?", [result["id"]])
 
 
-def test_result_of_reserve_is_in_the_vote_and_passed_to_confirm_and_cancel(tmp_path: Path) -> None:
+def test_reserve_result_reaches_vote_confirm_and_cancel(tmp_path: Path) -> None:
     url, sent, cancelled = seat_participant.url_in(tmp_path), TxId.new(), TxId.new()
     parcels = Parcels("parcels", url)
     assert parcels.prepare(sent, "tea") == Vote.yes({"id": 1})
@@ -337,7 +333,7 @@ class Interrupted(Mistaken):
 
 
 @every_kind
-def test_the_next_transaction_does_not_commit_the_work_of_an_interrupted_one(kind: str, tmp_path: Path) -> None:
+def test_interrupted_work_is_not_committed_later(kind: str, tmp_path: Path) -> None:
     url = seat_participant.url_in(tmp_path)
     filled(url).close()
     interrupted, txid = Interrupted("till", url), TxId.new()
@@ -349,7 +345,7 @@ def test_the_next_transaction_does_not_commit_the_work_of_an_interrupted_one(kin
     interrupted.close()
 
 
-def test_ctrl_c_before_a_response_is_read_does_not_confuse_later_statements(
+def test_ctrl_c_does_not_desynchronize_connection(
     mariadb: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     import pymysql.connections
@@ -372,7 +368,7 @@ def test_ctrl_c_before_a_response_is_read_does_not_confuse_later_statements(
     till.close()
 
 
-def test_a_transaction_that_postgresql_has_aborted_gets_no_yes(
+def test_prepare_fails_in_aborted_postgresql_transaction(
     postgresql: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(seat_participant.SERVER, postgresql.url("{}"))
@@ -385,9 +381,7 @@ def test_a_transaction_that_postgresql_has_aborted_gets_no_yes(
     mistaken.close()
 
 
-def test_a_batch_has_one_commit_and_its_requests_do_not_affect_each_other(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_batch_commits_once_and_isolates_requests(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     url, said = seat_participant.url_in(tmp_path), []
     filled(url).close()
     till, deadline_ms, execute = Mistaken("till", url), int(time.time() * 1000) + 10_000, SqliteSession.execute
@@ -432,7 +426,7 @@ class Stubborn(Till):
             raise VoteNo("no time")
 
 
-def test_a_confirm_that_fails_is_undone_and_called_again(tmp_path: Path) -> None:
+def test_failed_confirm_is_rolled_back_and_retried(tmp_path: Path) -> None:
     url, txid = seat_participant.url_in(tmp_path), TxId.new()
     filled(url).close()
     stubborn = Stubborn("till", url)
@@ -460,7 +454,7 @@ class Busy(Till):
 
 
 @pytest.mark.parametrize("kind", ["postgresql", "mariadb"])
-def test_several_transactions_run_at_a_time(kind: str, tmp_path: Path) -> None:
+def test_transactions_run_concurrently(kind: str, tmp_path: Path) -> None:
     url = seat_participant.url_in(tmp_path)
     filled(url).close()
     Busy.together = threading.Barrier(4)
@@ -476,7 +470,7 @@ def test_several_transactions_run_at_a_time(kind: str, tmp_path: Path) -> None:
 
 
 @every_kind
-def test_two_instances_never_prepare_and_abort_the_same_txid(kind: str, tmp_path: Path) -> None:
+def test_prepare_abort_race_leaves_nothing_prepared(kind: str, tmp_path: Path) -> None:
     url = seat_participant.url_in(tmp_path)
     filled(url).close()
     one, other = Till("till", url), Till("till", url)
@@ -496,7 +490,7 @@ def test_two_instances_never_prepare_and_abort_the_same_txid(kind: str, tmp_path
 
 
 @every_kind
-def test_a_lock_of_another_program_only_delays_a_branch(kind: str, tmp_path: Path) -> None:
+def test_external_lock_only_delays_branch(kind: str, tmp_path: Path) -> None:
     url, txid = seat_participant.url_in(tmp_path), TxId.new()
     filled(url).close()
     till, other = Till("till", url), drivers.connect(url)
@@ -520,7 +514,7 @@ class OneOfThree(Till):
 
 
 @every_kind
-def test_a_blocked_prepare_does_not_delay_others(kind: str, tmp_path: Path) -> None:
+def test_blocked_prepare_does_not_delay_others(kind: str, tmp_path: Path) -> None:
     """SQLite locks the whole file. There all prepares wait, and each gets the reason at its deadline."""
     url = seat_participant.url_in(tmp_path)
     filled(url).close()
@@ -552,7 +546,7 @@ def test_a_blocked_prepare_does_not_delay_others(kind: str, tmp_path: Path) -> N
     till.close()
 
 
-def test_two_participants_can_share_a_database(tmp_path: Path) -> None:
+def test_two_participants_can_share_database(tmp_path: Path) -> None:
     url, txid = seat_participant.url_in(tmp_path), TxId.new()
     filled(url).close()
     one, other = Till("one", url), Till("other", url)
@@ -568,7 +562,7 @@ def test_two_participants_can_share_a_database(tmp_path: Path) -> None:
 # -- the rest
 
 
-def test_old_branches_are_deleted_and_never_run_again(tmp_path: Path) -> None:
+def test_pruned_branches_stay_refused(tmp_path: Path) -> None:
     url = seat_participant.url_in(tmp_path)
     filled(url).close()
     till, done, waiting = Till("till", url, retention_ms=60_000), TxId.new(), TxId.new()
@@ -584,7 +578,7 @@ def test_old_branches_are_deleted_and_never_run_again(tmp_path: Path) -> None:
     till.close()
 
 
-def test_prepared_branches_survive_the_loss_of_the_server(
+def test_prepared_branches_survive_server_outage(
     postgresql: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(seat_participant.SERVER, postgresql.url("{}"))
@@ -609,7 +603,7 @@ def test_prepared_branches_survive_the_loss_of_the_server(
     till.close()
 
 
-def test_a_file_that_cannot_be_created_gets_a_one_line_error(tmp_path: Path) -> None:
+def test_uncreatable_file_raises_config_error(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="create the file's directory"):
         AnySeats("seats", f"sqlite:///{tmp_path}/nowhere/seats.db")
 
@@ -620,7 +614,7 @@ def cluster() -> Iterator[Any]:
         yield made
 
 
-def test_the_example_of_the_page_takes_part(cluster: Any, tmp_path: Path) -> None:
+def test_documented_example_commits(cluster: Any, tmp_path: Path) -> None:
     seats = seat_participant.Seats("seats", f"sqlite:///{tmp_path}/seats.db")
     cluster.serve(seats, "seats")
     with cluster.client() as client:

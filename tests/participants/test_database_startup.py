@@ -30,7 +30,7 @@ CONFIG = "cluster: demo\ndata_dir: data\nnodes:\n  - {{name: n1, peer: 127.0.0.1
 
 
 def serve_seats() -> None:
-    """The program that the tests start. Its arguments: the URL of the database, and the file of the cluster."""
+    """Run the participant under test, given a database URL and a configuration file as arguments."""
     url, config = sys.argv[1:]
     serving.serve(lambda: seat_participant.AnySeats("seats", url), "seats", Config.load(config))
 
@@ -53,7 +53,7 @@ def refusing() -> Iterator[int]:
 
 @contextmanager
 def started(url: str, directory: Path, port: int) -> Iterator[subprocess.Popen[bytes]]:
-    """The program, with its output in the files ``out`` and ``err``."""
+    """Start the program, with its output in the files ``out`` and ``err``."""
     config = directory / "cluster.yaml"
     config.write_text(CONFIG.format(port=port))
     with (directory / "out").open("wb") as out, (directory / "err").open("wb") as err:
@@ -71,7 +71,7 @@ def started(url: str, directory: Path, port: int) -> Iterator[subprocess.Popen[b
 
 
 @pytest.mark.nightly
-def test_it_waits_until_the_database_is_started(server: DatabaseServer, tmp_path: Path) -> None:
+def test_serve_waits_for_database(server: DatabaseServer, tmp_path: Path) -> None:
     url = server.url("" if server.database.name == "postgresql" else "mysql")
 
     async def test() -> None:
@@ -93,7 +93,7 @@ def test_it_waits_until_the_database_is_started(server: DatabaseServer, tmp_path
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_signal_ends_it_while_it_waits(number: signal.Signals, refusing: int, tmp_path: Path) -> None:
+def test_signal_stops_waiting_process(number: signal.Signals, refusing: int, tmp_path: Path) -> None:
     with started(f"postgresql://nobody@127.0.0.1:{refusing}/x", tmp_path, refusing) as running:
         until(lambda: b"waiting for the database of participant seats: " in (tmp_path / "err").read_bytes())
         running.send_signal(number)
@@ -135,7 +135,7 @@ def _is_refused(url: str) -> bool:
         ("app:right", "nowhere", 'database "nowhere" does not exist'),
     ],
 )
-def test_a_refused_login_ends_it_at_once(
+def test_refused_login_exits_immediately(
     login: str, database: str, says: str, strict: DatabaseServer, refusing: int, tmp_path: Path
 ) -> None:
     with started(strict.url(database).replace("postgres@", f"{login}@"), tmp_path, refusing) as running:
@@ -145,7 +145,7 @@ def test_a_refused_login_ends_it_at_once(
     assert says in said
 
 
-def test_a_file_that_is_no_database_ends_it_at_once(refusing: int, tmp_path: Path) -> None:
+def test_non_database_file_exits_immediately(refusing: int, tmp_path: Path) -> None:
     file = tmp_path / "seats.db"
     file.write_text("a letter to alice, not a database\n" * 100)
     with started(f"sqlite:///{file}", tmp_path, refusing) as running:
@@ -153,12 +153,12 @@ def test_a_file_that_is_no_database_ends_it_at_once(refusing: int, tmp_path: Pat
     assert "file is not a database" in (tmp_path / "err").read_text()
 
 
-def test_a_wrong_setup_is_found_before_the_database_is_needed() -> None:
+def test_config_is_checked_before_connecting() -> None:
     with pytest.raises(ConfigError, match="no cluster was specified"):
         serving.run(lambda: pytest.fail("the participant was created"), "seats", [])
 
 
-def test_the_reason_is_repeated_once_a_minute(
+def test_wait_reason_is_logged_once_per_minute(
     refusing: int, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     clock = Clock()
@@ -188,7 +188,7 @@ class Clock:
         self.now += seconds
 
 
-def test_a_class_instead_of_an_object_is_refused(tmp_path: Path) -> None:
+def test_serve_refuses_participant_class(tmp_path: Path) -> None:
     (tmp_path / "cluster.yaml").write_text(CONFIG.format(port=2))
     with pytest.raises(LocalProtocolError, match=r"AnySeats is a class; pass an instance instead: AnySeats\(\.\.\.\)"):
         serving.run(seat_participant.AnySeats, "seats", Config.load(tmp_path / "cluster.yaml"))

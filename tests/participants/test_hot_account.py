@@ -13,7 +13,7 @@ from tests.support.until import until
 TRANSFERS = 100
 
 
-def test_transfers_between_the_same_two_accounts_all_commit(tmp_path: Path) -> None:
+def test_transfers_between_same_two_accounts_all_commit(tmp_path: Path) -> None:
     """On a busy machine, two transfers can reach the two banks in a different order. Then the older one gives up and is
     submitted again. How often that happens depends on the load, so the test does not count it.
     """
@@ -39,7 +39,7 @@ def test_transfers_between_the_same_two_accounts_all_commit(tmp_path: Path) -> N
         until(lambda: [bank.balance("alice") for bank in banks.values()] == [0, 2 * TRANSFERS], "the final balances")
 
 
-def test_a_transaction_waits_for_a_locked_account_and_then_commits(tmp_path: Path) -> None:
+def test_transaction_waits_for_locked_account_and_then_commits(tmp_path: Path) -> None:
     deposit = [{"op": "add", "key": "alice", "amount": 1}]
     with ExitStack() as opened:
         bank = opened.enter_context(closing(SqliteParticipant(tmp_path / "bank")))

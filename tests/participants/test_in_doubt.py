@@ -24,7 +24,7 @@ def doubts() -> InDoubtBranches:
     return InDoubtBranches(random.Random(7))
 
 
-def test_queries_are_status_at_first_and_resolve_later(doubts: InDoubtBranches) -> None:
+def test_status_queries_precede_resolve(doubts: InDoubtBranches) -> None:
     doubts.add(T[0], resolve_at=10.0, ask_at=1.0, coordinator="n1")
     assert doubts.take(0.9) == []
     assert doubts.next_at() == 1.0
@@ -34,14 +34,14 @@ def test_queries_are_status_at_first_and_resolve_later(doubts: InDoubtBranches) 
     assert doubts.take(10.0) == [OutcomeQuery(T[0], resolve=True, number=2)]
 
 
-def test_a_query_without_an_answer_is_asked_again(doubts: InDoubtBranches) -> None:
+def test_unanswered_query_is_retried(doubts: InDoubtBranches) -> None:
     doubts.add(T[0], 1.0, 1.0)
     assert len(doubts.take(1.0)) == 1
     assert doubts.take(1.0 + ANSWER_S_MAX - 0.01) == []
     assert len(doubts.take(1.0 + ANSWER_S_MAX)) == 1
 
 
-def test_pauses_grow_to_the_cap_and_never_end(doubts: InDoubtBranches) -> None:
+def test_backoff_is_capped_and_retries_continue(doubts: InDoubtBranches) -> None:
     doubts.add(T[0], 0.0, 0.0)
     now, pauses = 0.0, []
     for _ in range(40):
@@ -65,13 +65,13 @@ def test_finished_branches_are_not_queried(doubts: InDoubtBranches) -> None:
     assert T[0] not in doubts
 
 
-def test_adding_again_changes_nothing(doubts: InDoubtBranches) -> None:
+def test_add_is_idempotent(doubts: InDoubtBranches) -> None:
     doubts.add(T[0], 5.0, 1.0, "n1")
     doubts.add(T[0], 50.0, 50.0)
     assert doubts.take(5.0) == [OutcomeQuery(T[0], resolve=True, number=1)]
 
 
-def test_the_number_of_open_queries_is_limited(doubts: InDoubtBranches) -> None:
+def test_concurrent_queries_are_limited(doubts: InDoubtBranches) -> None:
     for txid in T:
         doubts.add(txid, 1.0, 1.0)
     first = doubts.take(1.0)
@@ -99,7 +99,7 @@ def test_unanswered_queries_do_not_block_others(doubts: InDoubtBranches) -> None
     assert asked == len(T) - RESOLVES_MAX
 
 
-def test_the_schedule_does_not_grow_with_finished_branches(doubts: InDoubtBranches) -> None:
+def test_schedule_does_not_grow_with_finished_branches(doubts: InDoubtBranches) -> None:
     for i in range(10_000):
         txid = TxId.new(2_000_000 + i)
         doubts.add(txid, 100.0, 100.0)
@@ -108,7 +108,7 @@ def test_the_schedule_does_not_grow_with_finished_branches(doubts: InDoubtBranch
     assert len(doubts) == 0
 
 
-def test_only_the_branches_of_a_lost_coordinator_are_resolved_at_once(doubts: InDoubtBranches) -> None:
+def test_disconnect_resolves_only_that_nodes_branches(doubts: InDoubtBranches) -> None:
     lost, other = object(), object()
     doubts.add(T[0], 100.0, 100.0, lost)
     doubts.add(T[1], 100.0, 100.0, other)
@@ -119,7 +119,7 @@ def test_only_the_branches_of_a_lost_coordinator_are_resolved_at_once(doubts: In
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_every_node_is_asked_before_a_transaction_is_resolved(seed: int) -> None:
+def test_every_node_is_queried_before_resolve(seed: int) -> None:
     """The branch was prepared before a restart. If a node that was not asked runs the transaction, a resolve would
     abort it.
     """
@@ -136,7 +136,7 @@ def test_every_node_is_asked_before_a_transaction_is_resolved(seed: int) -> None
     assert now < 2 * worker.RESTORED_GRACE_S, "its locks are held"
 
 
-def test_a_silent_node_does_not_count_as_all_nodes() -> None:
+def test_query_timeout_does_not_trigger_resolve() -> None:
     """The first node is paused, and the next one runs the transaction, so it must not be aborted."""
     doubts = InDoubtBranches(random.Random(1))
     doubts.add(T[0], resolve_at=worker.RESTORED_GRACE_S, ask_at=0.0)
@@ -145,7 +145,7 @@ def test_a_silent_node_does_not_count_as_all_nodes() -> None:
 
 
 @pytest.mark.parametrize("answers_s", [0.0, 1_000.0])
-def test_a_branch_waits_for_its_coordinator_only_while_that_answers(
+def test_branch_stops_waiting_for_hung_coordinator(
     answers_s: float,
 ) -> None:
     """A process that is paused after its answer keeps its connection. The branch must not wait for it permanently."""
@@ -163,7 +163,7 @@ def test_a_branch_waits_for_its_coordinator_only_while_that_answers(
     assert answers_s + RUNS_S - BACKOFF_S_MAX <= now <= answers_s + RUNS_S + BACKOFF_S_MAX
 
 
-def test_each_of_five_nodes_is_asked_within_5_s_while_one_runs_the_transaction() -> None:
+def test_running_transaction_polls_five_nodes_in_5_s() -> None:
     doubts, txid, now, times = InDoubtBranches(random.Random(1)), TxId.new(), 0.0, []
     doubts.add(txid, 5.0, now)
     doubts.coordinator_found(txid, "n2", now)

@@ -9,7 +9,7 @@ from raftcoord.types import TxId
 T = [TxId.new(1_000_000 + i) for i in range(9)]
 
 
-def test_the_first_transaction_owns_the_key_until_it_releases_it() -> None:
+def test_lock_is_held_until_release() -> None:
     locks = Locks()
     assert locks.acquire(T[0], ["a"])
     assert not locks.acquire(T[1], ["a"])
@@ -21,21 +21,21 @@ def test_the_first_transaction_owns_the_key_until_it_releases_it() -> None:
     assert locks.owner("a") is None
 
 
-def test_a_key_that_is_named_twice_is_locked_once() -> None:
+def test_duplicate_key_is_locked_once() -> None:
     locks = Locks()
     assert locks.acquire(T[0], ["a", "a"])
     assert locks.release(T[0]) == []
     assert locks.acquire(T[1], ["a"])
 
 
-def test_waiting_transactions_get_a_lock_by_age() -> None:
+def test_oldest_waiter_gets_lock_first() -> None:
     locks = Locks()
     for txid in (T[2], T[3], T[0], T[1]):
         locks.acquire(txid, ["a"])
     assert [locks.release(txid) for txid in (T[2], T[0], T[1], T[3])] == [[T[0]], [T[1]], [T[3]], []]
 
 
-def test_an_older_transaction_overtakes_one_that_waits_for_another_key() -> None:
+def test_older_transaction_overtakes_blocked_waiter() -> None:
     locks = Locks()
     locks.acquire(T[0], ["a"])
     assert not locks.acquire(T[5], ["a", "b"])
@@ -44,7 +44,7 @@ def test_an_older_transaction_overtakes_one_that_waits_for_another_key() -> None
     assert locks.release(T[1]) == [T[5]]
 
 
-def test_a_waiting_transaction_also_reserves_its_free_keys() -> None:
+def test_waiting_transaction_also_reserves_its_free_keys() -> None:
     locks = Locks()
     locks.acquire(T[0], ["a"])
     assert not locks.acquire(T[1], ["a", "b"])
@@ -61,7 +61,7 @@ def test_one_release_can_grant_several_locks() -> None:
     assert locks.release(T[0]) == [T[1], T[2]]
 
 
-def test_a_transaction_that_gives_up_leaves_its_queues() -> None:
+def test_cancelled_waiter_leaves_its_queues() -> None:
     locks = Locks()
     locks.acquire(T[0], ["a"])
     locks.acquire(T[1], ["a", "b"])
@@ -70,7 +70,7 @@ def test_a_transaction_that_gives_up_leaves_its_queues() -> None:
     assert locks.release(T[0]) == []
 
 
-def test_a_wait_for_a_younger_transaction_is_detected() -> None:
+def test_wait_for_younger_transaction_is_detected() -> None:
     locks = Locks()
     locks.acquire(T[5], ["a"])
     for txid in (T[6], T[3]):
@@ -82,7 +82,7 @@ def test_a_wait_for_a_younger_transaction_is_detected() -> None:
 
 
 @given(st.lists(st.tuples(st.integers(0, 8), st.sets(st.sampled_from("abcd"), min_size=1)), max_size=40))
-def test_owners_are_at_the_head_of_their_queues_and_every_wait_ends(
+def test_random_schedules_never_deadlock(
     steps: list[tuple[int, set[str]]],
 ) -> None:
     locks = Locks()

@@ -35,7 +35,7 @@ def expect(key: str, amount: object) -> dict[str, object]:
 DELETE_ALICE = {"op": "delete", "key": "alice"}
 
 
-def test_add_can_reach_its_minimum_but_not_go_below_it() -> None:
+def test_add_enforces_minimum() -> None:
     assert run(add("alice", -100, min=0)) == {"alice": 0}
     assert (
         refusal_of(add("alice", -101, min=0))
@@ -43,11 +43,11 @@ def test_add_can_reach_its_minimum_but_not_go_below_it() -> None:
     )
 
 
-def test_without_a_minimum_an_account_can_be_overdrawn() -> None:
+def test_add_without_minimum_allows_overdraft() -> None:
     assert run(add("alice", -101)) == {"alice": -1}
 
 
-def test_only_set_creates_an_account() -> None:
+def test_only_set_creates_account() -> None:
     assert run(put("carol", 5)) == {"carol": 5}
     assert (
         refusal_of(add("carol", 5))
@@ -56,7 +56,7 @@ def test_only_set_creates_an_account() -> None:
     assert refusal_of({"op": "delete", "key": "carol"}).startswith("account 'carol' does not exist; create it")
 
 
-def test_operations_on_one_key_see_those_before_them() -> None:
+def test_operations_see_earlier_writes() -> None:
     assert run(add("alice", 1), add("alice", 2), expect("alice", 103)) == {"alice": 103}
     assert run(put("carol", 1), add("carol", 2)) == {"carol": 3}
     assert run(DELETE_ALICE, expect("alice", None)) == {"alice": None}
@@ -65,22 +65,22 @@ def test_operations_on_one_key_see_those_before_them() -> None:
     assert "would leave -1" in refusal_of(add("alice", -100, min=0), add("alice", -1, min=0))
 
 
-def test_a_minimum_applies_only_to_its_own_operation() -> None:
+def test_minimum_applies_only_to_its_own_operation() -> None:
     assert run(add("alice", -100, min=0), add("alice", -1)) == {"alice": -1}
 
 
-def test_a_violated_expectation_names_the_account_and_both_amounts() -> None:
+def test_failed_expect_reports_both_amounts() -> None:
     assert refusal_of(expect("alice", 99)) == "account 'alice' has 100, 99 was expected"
     assert refusal_of(expect("carol", 5)) == "account 'carol' does not exist, 5 was expected"
     assert refusal_of(expect("alice", None)) == "account 'alice' has 100, should not exist"
 
 
-def test_expectations_write_nothing() -> None:
+def test_expect_writes_nothing() -> None:
     assert run(expect("alice", 100), expect("carol", None)) == {}
 
 
 @pytest.mark.parametrize("amount", [True, False, 1.0, 0.5, "5", None, [], float("nan")])
-def test_an_amount_that_is_not_an_integer_is_refused(amount: object) -> None:
+def test_non_integer_amount_is_refused(amount: object) -> None:
     assert "use whole cents" in refusal_of(add("alice", amount))
     assert "use whole cents" in refusal_of(add("alice", 1, min=amount))
     if amount is not None:
@@ -101,12 +101,12 @@ def test_sums_are_limited_to_64_bits() -> None:
 
 
 @pytest.mark.parametrize("payload", [None, 5, "add", b"add", {}, {"op": "add"}, True])
-def test_a_payload_that_is_not_a_list_is_refused_with_an_example(payload: object) -> None:
+def test_non_list_payload_is_refused(payload: object) -> None:
     with pytest.raises(PayloadRefused, match=r"must be a list of operations such as \[\{"):
         parse(payload)
 
 
-def test_an_empty_payload_is_refused() -> None:
+def test_empty_payload_is_refused() -> None:
     with pytest.raises(PayloadRefused, match="leave this participant out"):
         parse([])
 
@@ -136,17 +136,17 @@ def test_an_empty_payload_is_refused() -> None:
         ({"op": "set", "key": "\ud800", "amount": 1}, "is not an account key"),
     ],
 )
-def test_a_malformed_operation_is_refused_with_the_reason(operation: object, words: str) -> None:
+def test_malformed_operation_is_refused_with_reason(operation: object, words: str) -> None:
     assert words in refusal_of(operation)
 
 
-def test_the_length_of_a_key_is_limited() -> None:
+def test_key_length_is_limited() -> None:
     longest = "k" * limits.ACCOUNT_KEY_LENGTH_MAX
     assert run(put(longest, 1)) == {longest: 1}
     assert "is not an account key" in refusal_of(put(longest + "k", 1))
 
 
-def test_the_length_of_a_payload_is_limited() -> None:
+def test_operation_count_is_limited() -> None:
     most = [add("alice", 1)] * limits.OPERATIONS_MAX
     assert run(*most) == {"alice": 100 + limits.OPERATIONS_MAX}
     assert f"the limit is {limits.OPERATIONS_MAX}" in refusal_of(*most, add("alice", 1))

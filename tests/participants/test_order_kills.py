@@ -11,7 +11,7 @@ from tests.participants.order_kills import kill_everybody
 
 @pytest.mark.nightly
 @pytest.mark.cluster
-def test_each_order_has_one_parcel_whatever_is_killed(tmp_path: Path) -> None:
+def test_each_order_has_one_parcel_despite_kills(tmp_path: Path) -> None:
     """``python -m tests.participants.order_kills`` makes 200 kills."""
     try:
         ordered = kill_everybody(tmp_path, 22)

@@ -69,7 +69,7 @@ def logged(caplog: pytest.LogCaptureFixture) -> list[str]:
 
 
 @pytest.mark.parametrize("method", ["identity", "cluster", "join", "prepared", "state_trouble"])
-def test_outage_at_start_is_waited_out(
+def test_worker_waits_for_store_at_startup(
     method: str, client: Client, start: Start, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     toy = Flaky(tmp_path, redis.ConnectionError, method)
@@ -100,7 +100,7 @@ def test_outage_under_load_logs_two_lines(
     assert toy.shown() == ["word", "word"]
 
 
-def test_unknown_error_of_later_sweep_is_survived(client: Client, start: Start, tmp_path: Path) -> None:
+def test_worker_survives_unknown_sweep_error(client: Client, start: Start, tmp_path: Path) -> None:
     toy = Flaky(tmp_path, RuntimeError)
     start(toy)
     wait_for_commit(client)
@@ -125,7 +125,7 @@ def test_factory_is_retried_until_store_is_up(
     assert "is not running" not in caplog.text
 
 
-def test_outage_raised_by_run_replaces_the_instance(
+def test_outage_raised_by_run_replaces_instance(
     client: Client, start: Start, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     failing = iter(["run", ""])
@@ -140,7 +140,7 @@ def test_bug_at_start_is_raised(method: str, tmp_path: Path) -> None:
         serve.run_until(threading.Event(), Flaky(tmp_path, NameError, method), "toy", cluster.config)
 
 
-def test_second_thread_takes_over_a_locked_store(
+def test_second_thread_takes_over_locked_store(
     client: Client, start: Start, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     payload = [{"op": "set", "key": "alice", "amount": 1}]
@@ -153,7 +153,7 @@ def test_second_thread_takes_over_a_locked_store(
     assert caplog.text.count("is in use") == 1
 
 
-def test_missing_cluster_is_raised_in_the_caller(tmp_path: Path) -> None:
+def test_missing_cluster_is_raised_in_caller(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="set RAFTCOORD_URL"):
         serve.serve_in_thread(Toy(tmp_path), "toy")
 

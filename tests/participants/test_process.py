@@ -16,7 +16,7 @@ from tests.support.until import async_until
 ADD = [{"op": "add", "key": "alice", "amount": -10, "min": 0}]
 
 
-def test_it_prints_ready_serves_and_ends_on_sigterm(tmp_path: Path) -> None:
+def test_process_serves_until_sigterm(tmp_path: Path) -> None:
     async def test() -> None:
         async with listening(FakeNode()) as (node,):
             config = cluster_yaml(tmp_path, node)
@@ -36,7 +36,7 @@ def test_it_prints_ready_serves_and_ends_on_sigterm(tmp_path: Path) -> None:
     bank.close()
 
 
-def test_after_kill_9_it_finishes_its_prepared_branches(tmp_path: Path) -> None:
+def test_restart_finishes_prepared_branches(tmp_path: Path) -> None:
     async def test() -> None:
         async with listening(FakeNode()) as (node,):
             config, t = cluster_yaml(tmp_path, node), TxId.new()
@@ -64,7 +64,7 @@ def test_after_kill_9_it_finishes_its_prepared_branches(tmp_path: Path) -> None:
         (["--db", "bank.db", "--open", "alice=1.5"], "integer amount (cents)"),
     ],
 )
-def test_a_wrong_argument_gets_a_one_line_error_and_exit_code_2(
+def test_invalid_argument_exits_2_without_traceback(
     tmp_path: Path,
     arguments: list[str],
     words: str,
@@ -81,7 +81,7 @@ def test_a_wrong_argument_gets_a_one_line_error_and_exit_code_2(
     assert "Traceback" not in said
 
 
-def test_an_invalid_name_is_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_name_is_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     node = FakeNode()
     node.port = 9
     config = cluster_yaml(tmp_path, node)

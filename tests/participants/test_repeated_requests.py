@@ -17,7 +17,7 @@ PAYLOAD = [{"op": "add", "key": "a", "amount": 1}]
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_finished_branches_never_run_again_whatever_the_clock_shows(tmp_path: Path, seed: int) -> None:
+def test_clock_changes_never_rerun_finished_branches(tmp_path: Path, seed: int) -> None:
     rng, true_ms, wrong_ms = random.Random(seed), BEGIN_MS, 0
     bank = SqliteParticipant(
         tmp_path / "bank.db",

@@ -9,7 +9,7 @@ from tests.participants.saga_kills import kill_everybody
 
 @pytest.mark.nightly
 @pytest.mark.cluster
-def test_every_saga_is_done_or_undone_whatever_is_killed(tmp_path: Path) -> None:
+def test_sagas_are_atomic_despite_kills(tmp_path: Path) -> None:
     books = kill_everybody(tmp_path, 7)
     assert books.committed > 0
     assert books.aborted > 0

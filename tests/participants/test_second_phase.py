@@ -36,7 +36,7 @@ every_base = pytest.mark.parametrize("base", BASES)
 
 
 def make(base: Any, directory: Path, seen: list[Any], returns: Any = None, **members: Any) -> Any:
-    """A participant with asynchronous functions that append their arguments to ``seen``.
+    """Return a participant with asynchronous functions that append their arguments to ``seen``.
 
     The first one ruins its payload.
     """
@@ -56,7 +56,7 @@ def make(base: Any, directory: Path, seen: list[Any], returns: Any = None, **mem
 
 
 def both_phases(base: Any, directory: Path, sent: Any, returns: Any = None, **members: Any) -> list[Any]:
-    """The payloads of both phases, and the result that the second one got, with a restart in between."""
+    """Return the payloads of both phases, and the result that the second one got, with a restart in between."""
     seen, txid = list[Any](), TxId.new()
     with closing(make(base, directory, seen, returns, **members)) as shop:
         ((_, vote),) = shop.run([Prepare(txid, sent, NEVER_MS)])
@@ -119,7 +119,7 @@ class ParcelStruct(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
 @every_base
 @pytest.mark.parametrize("kind", [Parcel, ParcelModel, ParcelStruct])
-def test_a_typed_payload_keeps_its_generated_values(base: Any, kind: type, tmp_path: Path) -> None:
+def test_typed_payload_keeps_its_generated_values(base: Any, kind: type, tmp_path: Path) -> None:
     sent = {"lines": [{"price": "1.50"}], "size": "L", "day": "2030-01-02"}
     first, second, _ = both_phases(base, tmp_path, sent, payload=kind)
     assert (first.lines[0].price, first.size, first.day) == (Decimal("1.50"), Size.LARGE, date(2030, 1, 2))
@@ -152,11 +152,11 @@ RESULTS = {
 @pytest.mark.parametrize(
     "result", [RESULTS, RESULTS["line"], (1, "a"), Decimal("0.30")], ids=lambda each: type(each).__name__
 )
-def test_a_result_keeps_its_types(base: Any, result: Any, tmp_path: Path) -> None:
+def test_result_keeps_its_types(base: Any, result: Any, tmp_path: Path) -> None:
     assert repr(both_phases(base, tmp_path, {}, result)[2]) == repr(result)
 
 
-def test_undo_gets_a_result_that_cannot_be_sent(tmp_path: Path) -> None:
+def test_undo_receives_unserializable_result(tmp_path: Path) -> None:
     seen, txid, charge = list[Any](), TxId.new(), object()
     with closing(make(RemoteStep, tmp_path, seen, charge)) as step:
         with pytest.raises(ParticipantFailed, match=r"do\(\) .* returned a value that cannot be sent"):
@@ -166,7 +166,7 @@ def test_undo_gets_a_result_that_cannot_be_sent(tmp_path: Path) -> None:
     assert seen[2] is charge
 
 
-def test_a_result_whose_class_a_restart_would_not_find_gets_a_no(tmp_path: Path) -> None:
+def test_result_of_local_class_votes_no(tmp_path: Path) -> None:
     @dataclass
     class Local:
         number: int
@@ -204,7 +204,7 @@ def as_released(directory: Path, payload: Any, result: Any) -> None:
 
 @every_base
 @pytest.mark.parametrize("kind", [None, WithDefault])
-def test_a_branch_that_the_last_release_prepared_finishes(base: Any, kind: Any, tmp_path: Path) -> None:
+def test_branch_from_previous_release_finishes(base: Any, kind: Any, tmp_path: Path) -> None:
     seen, txid, sent = list[Any](), TxId.new(), {"seat": "A1", "currency": "USD"}
     with closing(make(base, tmp_path, seen, payload=kind)) as shop:
         shop.prepare(txid, sent)
@@ -216,9 +216,7 @@ def test_a_branch_that_the_last_release_prepared_finishes(base: Any, kind: Any, 
 
 @every_base
 @pytest.mark.parametrize("is_old_row", [False, True])
-def test_a_payload_that_no_longer_fits_is_reported_with_the_way_out(
-    base: Any, is_old_row: bool, tmp_path: Path
-) -> None:
+def test_incompatible_stored_payload_is_reported(base: Any, is_old_row: bool, tmp_path: Path) -> None:
     seen, txid = list[Any](), TxId.new()
     with closing(make(base, tmp_path, seen, payload=Order)) as shop:
         assert shop.prepare(txid, {"seat": "A1"})
@@ -262,7 +260,7 @@ def adding_a_cursor(function: Callable[..., None]) -> Callable[..., None]:
         (adding_a_cursor(lambda self, connection, order, cursor: GOT.append(cursor)), "cursor"),
     ],
 )
-def test_the_result_is_passed_as_the_signature_requires(confirm: Any, expected: Any, tmp_path: Path) -> None:
+def test_result_is_passed_as_signature_requires(confirm: Any, expected: Any, tmp_path: Path) -> None:
     txid = TxId.new()
     GOT.clear()
     with closing(make(DatabaseParticipant, tmp_path, [], {"id": 1}, confirm=confirm)) as shop:
@@ -276,7 +274,7 @@ def generator(self: Any, connection: Any, payload: Any) -> Any:
 
 @every_base
 @pytest.mark.parametrize("wrong", [lambda self, payload: None, lambda self, a, b, c, d: None, generator, None])
-def test_a_function_that_cannot_be_called_is_refused_at_the_start(base: Any, wrong: Any, tmp_path: Path) -> None:
+def test_invalid_function_is_refused_at_startup(base: Any, wrong: Any, tmp_path: Path) -> None:
     for names in ("reserve", "do"), ("cancel", "undo"):
         with pytest.raises(LocalProtocolError, match=r"does not match|contains `yield`|is not a function"):
             make(base, tmp_path, [], **dict.fromkeys(names, wrong))
@@ -286,7 +284,7 @@ def test_a_function_that_cannot_be_called_is_refused_at_the_start(base: Any, wro
 
 
 @every_base
-def test_a_no_has_its_cause_and_code(base: Any, tmp_path: Path) -> None:
+def test_no_vote_has_cause_and_code(base: Any, tmp_path: Path) -> None:
     def first(self: Any, _: Any, payload: Any) -> None:
         raise VoteNo("card declined, try again later", "declined", cause=AbortCause(payload))
 
@@ -300,7 +298,7 @@ def test_a_no_has_its_cause_and_code(base: Any, tmp_path: Path) -> None:
 
 
 @every_base
-def test_a_locked_database_is_unavailable(base: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_locked_database_is_unavailable(base: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftcoord.participants.records._LOCK_WAIT_MS", 1)
     with closing(make(base, tmp_path, [])) as shop, closing(sqlite3.connect(tmp_path / "shop.db")) as other:
         other.execute("BEGIN IMMEDIATE")
@@ -343,7 +341,7 @@ class Asynchronous(Participant):
         return ()
 
 
-def test_instances_and_asynchronous_methods_work_through_a_node(tmp_path: Path) -> None:
+def test_typed_values_and_async_methods_work_end_to_end(tmp_path: Path) -> None:
     seen, scratch = list[Any](), Asynchronous()
     charges = [Charge(amount=Decimal("19.99")), Charge(amount=Decimal("0.10"), proof=b"\xff")]
     shop = make(RemoteStep, tmp_path, seen, {"fee": Decimal("0.30")}, payload=Charge)
@@ -365,7 +363,7 @@ def test_instances_and_asynchronous_methods_work_through_a_node(tmp_path: Path) 
 
 @every_base
 @pytest.mark.parametrize("failure", ["cancelled task", "undecodable file name"])
-def test_an_unusual_exception_fails_only_its_own_call(
+def test_unusual_exception_fails_only_its_own_call(
     base: Any, failure: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("CRITICAL", "raftcoord")  # pytest-xdist cannot send a captured log that contains a surrogate

@@ -65,7 +65,7 @@ def flights(tmp_path: Path) -> Iterator[Flights]:
         made.gate.set()
 
 
-def test_a_slow_call_delays_only_its_own_txid(flights: Flights) -> None:
+def test_slow_call_delays_only_its_own_txid(flights: Flights) -> None:
     async def test() -> None:
         node, txid = FakeNode(), TxId.new()
         async with serving(flights, node):
@@ -80,7 +80,7 @@ def test_a_slow_call_delays_only_its_own_txid(flights: Flights) -> None:
     asyncio.run(test())
 
 
-def test_a_prepare_that_is_repeated_while_it_runs_calls_do_once(flights: Flights) -> None:
+def test_duplicate_prepare_calls_do_once(flights: Flights) -> None:
     async def test() -> None:
         nodes, txid = (FakeNode("n1"), FakeNode("n2")), TxId.new()
         async with serving(flights, *nodes) as worker:
@@ -92,7 +92,7 @@ def test_a_prepare_that_is_repeated_while_it_runs_calls_do_once(flights: Flights
     asyncio.run(test())
 
 
-def test_retried_outcomes_leave_half_of_the_threads_free(flights: Flights) -> None:
+def test_retries_use_at_most_half_the_threads(flights: Flights) -> None:
     async def test() -> None:
         node, txids = FakeNode(), [TxId.new() for _ in range(10)]
         async with serving(flights, node):
@@ -110,7 +110,7 @@ def test_retried_outcomes_leave_half_of_the_threads_free(flights: Flights) -> No
     asyncio.run(test())
 
 
-def test_a_slow_call_does_not_delay_another_cluster(flights: Flights) -> None:
+def test_slow_call_does_not_delay_another_cluster(flights: Flights) -> None:
     async def test() -> None:
         nodes = [
             FakeNode(cluster=f"{number:016x}", cluster_name=name) for number, name in enumerate(("east", "west"), 1)
@@ -134,7 +134,7 @@ def test_a_slow_call_does_not_delay_another_cluster(flights: Flights) -> None:
     asyncio.run(test())
 
 
-def test_a_sweep_delays_no_call_and_leaves_running_ones_alone(flights: Flights) -> None:
+def test_sweep_does_not_disturb_running_calls(flights: Flights) -> None:
     async def test() -> None:
         node, slow_txid, quick_txid = FakeNode(), TxId.new(), TxId.new()
         async with serving(flights, node) as worker:
@@ -154,7 +154,7 @@ def test_a_sweep_delays_no_call_and_leaves_running_ones_alone(flights: Flights) 
     asyncio.run(test())
 
 
-def test_a_worker_that_stops_sends_the_replies_of_running_calls(flights: Flights) -> None:
+def test_stopping_worker_replies_to_running_calls(flights: Flights) -> None:
     async def test() -> None:
         node = FakeNode()
         async with serving(flights, node) as worker:
@@ -190,7 +190,7 @@ class Sleeper(DatabaseParticipant):
         raise OSError("the printer is out of paper")
 
 
-def test_with_one_thread_a_reply_does_not_wait_for_the_slow_calls_behind_it(tmp_path: Path) -> None:
+def test_reply_does_not_wait_for_later_slow_calls(tmp_path: Path) -> None:
     with closing(Sleeper("sleeper", seat_participant.url_in(tmp_path))) as sleeper:
         sleeper._start_threads(lambda: None)
         first, second = (Prepare(TxId.new(), [0.06, 0], wall_ms() + 60_000) for _ in range(2))
@@ -199,7 +199,7 @@ def test_with_one_thread_a_reply_does_not_wait_for_the_slow_calls_behind_it(tmp_
         assert sleeper.run([]) == [(second, Vote.yes())]
 
 
-def test_a_failing_outcome_in_a_group_is_called_once(tmp_path: Path) -> None:
+def test_failed_outcome_is_not_rerun_within_batch(tmp_path: Path) -> None:
     with closing(Sleeper("sleeper", seat_participant.url_in(tmp_path))) as sleeper:
         txid = TxId.new()
         sleeper.prepare(txid, [0, 0])
@@ -207,7 +207,7 @@ def test_a_failing_outcome_in_a_group_is_called_once(tmp_path: Path) -> None:
         assert ([type(reply) for _, reply in replies], sleeper.calls) == ([ParticipantFailed, Vote], 3)
 
 
-def test_functions_have_the_deadline_and_the_limit_of_their_class(
+def test_functions_obey_deadline_and_outcome_timeout(
     postgresql: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setenv(seat_participant.SERVER, postgresql.url("{}"))

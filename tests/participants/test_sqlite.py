@@ -97,7 +97,7 @@ def reason(reply: Reply) -> str:
 # -- votes and their effects
 
 
-def test_money_moves_at_commit_and_not_at_the_vote(bank: SqliteParticipant) -> None:
+def test_balance_changes_only_on_commit(bank: SqliteParticipant) -> None:
     t = txid()
     assert bank.prepare(t, add("alice", -10)) == Vote.yes()
     assert bank.balance("alice") == 100
@@ -107,7 +107,7 @@ def test_money_moves_at_commit_and_not_at_the_vote(bank: SqliteParticipant) -> N
     assert bank.finished(t) is Verdict.COMMIT
 
 
-def test_a_fence_refuses_older_tokens_permanently(bank: SqliteParticipant, reopen: Reopen) -> None:
+def test_fence_refuses_older_tokens_permanently(bank: SqliteParticipant, reopen: Reopen) -> None:
     """A fence is not an account. Its token is stored if the branch commits."""
 
     def fenced(token: int) -> list[dict[str, Any]]:
@@ -127,7 +127,7 @@ def test_a_fence_refuses_older_tokens_permanently(bank: SqliteParticipant, reope
     assert "is not an integer" in reason(again.prepare(txid(), [{"op": "fence", "key": "alice", "token": "9"}]))
 
 
-def test_an_abort_leaves_the_amounts_and_frees_the_locks(bank: SqliteParticipant) -> None:
+def test_abort_keeps_balances_and_releases_locks(bank: SqliteParticipant) -> None:
     t = txid()
     bank.prepare(t, add("alice", -10))
     bank.abort(t)
@@ -136,21 +136,21 @@ def test_an_abort_leaves_the_amounts_and_frees_the_locks(bank: SqliteParticipant
     assert bank.prepare(txid(), add("alice", -10)) == Vote.yes()
 
 
-def test_a_no_stores_nothing_so_the_same_txid_can_try_again(bank: SqliteParticipant) -> None:
+def test_txid_can_be_retried_after_no_vote(bank: SqliteParticipant) -> None:
     t = txid()
     assert "would leave -1" in reason(bank.prepare(t, add("alice", -101)))
     assert not bank.prepared()
     assert bank.prepare(t, add("alice", -100)) == Vote.yes()
 
 
-def test_a_payload_of_expectations_is_read_only_and_holds_no_lock(bank: SqliteParticipant) -> None:
+def test_expect_only_payload_votes_read_only(bank: SqliteParticipant) -> None:
     t = txid()
     assert bank.prepare(t, [{"op": "expect", "key": "alice", "amount": 100}]) == Vote.read_only()
     assert not bank.prepared()
     assert bank.prepare(txid(), add("alice", -10)) == Vote.yes()
 
 
-def test_the_order_of_keys_does_not_change_a_payload(bank: SqliteParticipant) -> None:
+def test_payload_comparison_ignores_key_order(bank: SqliteParticipant) -> None:
     t = txid()
     assert bank.prepare(t, [{"op": "add", "key": "alice", "amount": 1}]) == Vote.yes()
     assert bank.prepare(t, [{"amount": 1, "key": "alice", "op": "add"}]) == Vote.yes()
@@ -159,7 +159,7 @@ def test_the_order_of_keys_does_not_change_a_payload(bank: SqliteParticipant) ->
     assert bank.balance("alice") == 101
 
 
-def test_an_account_can_be_created_and_deleted_by_transactions(bank: SqliteParticipant, reopen: Reopen) -> None:
+def test_transactions_create_and_delete_accounts(bank: SqliteParticipant, reopen: Reopen) -> None:
     first, second = txid(), txid()
     assert (
         bank.prepare(first, [{"op": "set", "key": "carol", "amount": 5}, {"op": "delete", "key": "bob"}]) == Vote.yes()
@@ -178,7 +178,7 @@ def test_an_account_can_be_created_and_deleted_by_transactions(bank: SqliteParti
 COMPOSED, DECOMPOSED = "Zo\u00eb", "Zoe\u0308"
 
 
-def test_the_composed_and_the_decomposed_form_of_a_name_are_one_account(bank: SqliteParticipant) -> None:
+def test_account_names_are_normalized_to_nfc(bank: SqliteParticipant) -> None:
     bank.open_accounts({DECOMPOSED: 100})
     assert bank.balances() == {"alice": 100, "bob": 100, COMPOSED: 100}
     assert bank.balance(DECOMPOSED) == bank.balance(COMPOSED) == 100
@@ -193,7 +193,7 @@ def test_the_composed_and_the_decomposed_form_of_a_name_are_one_account(bank: Sq
     assert bank.balance(DECOMPOSED) == 101
 
 
-def test_an_account_that_was_stored_decomposed_is_found_by_both_forms(path: Path, reopen: Reopen) -> None:
+def test_legacy_nfd_account_is_found_by_both_forms(path: Path, reopen: Reopen) -> None:
     """Earlier releases did not normalize names."""
     bank = reopen()
     bank.open_account("alice", 100)
@@ -210,7 +210,7 @@ def test_an_account_that_was_stored_decomposed_is_found_by_both_forms(path: Path
     assert bank.balances() == {"alice": 100, DECOMPOSED: 9}
 
 
-def test_two_accounts_that_were_stored_under_both_forms_stay_two(path: Path, reopen: Reopen) -> None:
+def test_legacy_nfc_and_nfd_accounts_stay_separate(path: Path, reopen: Reopen) -> None:
     reopen().close()
     with sqlite3.connect(path) as db:
         db.executemany("INSERT INTO accounts VALUES (?, ?)", [(COMPOSED, 1), (DECOMPOSED, 2)])
@@ -219,9 +219,7 @@ def test_two_accounts_that_were_stored_under_both_forms_stay_two(path: Path, reo
     assert (bank.balance(COMPOSED), bank.balance(DECOMPOSED)) == (1, 2)
 
 
-def test_branch_prepared_under_a_decomposed_key_keeps_its_lock_and_commits(
-    reopen: Reopen, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_legacy_nfd_branch_keeps_lock_and_commits(reopen: Reopen, monkeypatch: pytest.MonkeyPatch) -> None:
     payload = [{"op": "set", "key": DECOMPOSED, "amount": 5}]
     first = txid()
     with monkeypatch.context() as earlier:
@@ -234,9 +232,7 @@ def test_branch_prepared_under_a_decomposed_key_keeps_its_lock_and_commits(
     assert bank.balance(COMPOSED) == 5
 
 
-def test_a_fence_under_the_decomposed_form_refuses_an_older_token_under_both(
-    reopen: Reopen, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_legacy_nfd_fence_refuses_older_tokens(reopen: Reopen, monkeypatch: pytest.MonkeyPatch) -> None:
     def fence(name: str, token: int) -> list[dict[str, Any]]:
         return [{"op": "fence", "key": name, "token": token}]
 
@@ -250,7 +246,7 @@ def test_a_fence_under_the_decomposed_form_refuses_an_older_token_under_both(
         assert "a later holder has used token" in bank.prepare(txid(), fence(name, 5)).reason
 
 
-def test_a_prepare_past_its_deadline_is_refused(bank: SqliteParticipant, clock: Clock) -> None:
+def test_prepare_past_its_deadline_is_refused(bank: SqliteParticipant, clock: Clock) -> None:
     on_time, late = txid(), txid()
     clock.ms += 1
     replies = answers(bank, prepare(on_time, add("alice", 1), 2), prepare(late, add("bob", 1), 1))
@@ -261,7 +257,7 @@ def test_a_prepare_past_its_deadline_is_refused(bank: SqliteParticipant, clock: 
 # -- one batch
 
 
-def test_a_batch_is_answered_in_order_with_the_same_request_objects(bank: SqliteParticipant) -> None:
+def test_batch_replies_keep_order_and_request_identity(bank: SqliteParticipant) -> None:
     t = txid()
     batch = [
         prepare(t, add("alice", -10)),
@@ -281,9 +277,7 @@ def test_a_batch_is_answered_in_order_with_the_same_request_objects(bank: Sqlite
     assert bank.balance("alice") == 90
 
 
-def test_a_branch_that_begins_and_ends_in_one_batch_leaves_nothing_prepared(
-    bank: SqliteParticipant, reopen: Reopen
-) -> None:
+def test_branch_can_prepare_and_commit_in_one_batch(bank: SqliteParticipant, reopen: Reopen) -> None:
     first, second = txid(), txid()
     answers(bank, prepare(first, add("alice", -10)), Commit(first), prepare(second, add("alice", -10)), Abort(second))
     bank = reopen()
@@ -291,7 +285,7 @@ def test_a_branch_that_begins_and_ends_in_one_batch_leaves_nothing_prepared(
     assert bank.balance("alice") == 90
 
 
-def test_a_later_request_of_a_batch_sees_the_amounts_of_an_earlier_commit(bank: SqliteParticipant) -> None:
+def test_request_sees_earlier_commit_in_same_batch(bank: SqliteParticipant) -> None:
     first, second = txid(), txid()
     replies = answers(bank, prepare(first, add("alice", -60)), Commit(first), prepare(second, add("alice", -60)))
     assert "account 'alice' has a balance of 40" in reason(replies[2][1])
@@ -300,7 +294,7 @@ def test_a_later_request_of_a_batch_sees_the_amounts_of_an_earlier_commit(bank: 
 # -- locks
 
 
-def test_a_prepare_waits_for_a_lock_and_then_votes(bank: SqliteParticipant) -> None:
+def test_prepare_waits_for_lock_and_then_votes(bank: SqliteParticipant) -> None:
     first, second = txid(), txid(1)
     answers(bank, prepare(first, add("alice", -60)))
     waiting = prepare(second, add("alice", -60))
@@ -312,7 +306,7 @@ def test_a_prepare_waits_for_a_lock_and_then_votes(bank: SqliteParticipant) -> N
     assert bank.due_ms() is None
 
 
-def test_a_prepare_waits_as_long_as_allowed_and_then_gives_up(bank: SqliteParticipant, clock: Clock) -> None:
+def test_lock_timeout_votes_no(bank: SqliteParticipant, clock: Clock) -> None:
     first, second = txid(), txid(1)
     answers(bank, prepare(first, add("alice", -60)))
     assert answers(bank, prepare(second, add("alice", -60), within_ms=2 * limits.LOCK_WAIT_MS)) == []
@@ -327,13 +321,13 @@ def test_a_prepare_waits_as_long_as_allowed_and_then_gives_up(bank: SqlitePartic
     assert bank.balance("alice") == 40
 
 
-def test_a_wait_ends_early_enough_for_the_coordinator_to_get_the_reason(bank: SqliteParticipant, clock: Clock) -> None:
+def test_lock_wait_ends_before_deadline(bank: SqliteParticipant, clock: Clock) -> None:
     answers(bank, prepare(txid(), add("alice", -60)))
     assert answers(bank, prepare(txid(1), add("alice", -60), within_ms=100)) == []
     assert bank.due_ms() == START_MS + 100 - limits.LOCK_REFUSAL_MS
 
 
-def test_a_wait_for_a_younger_transaction_ends_earlier(bank: SqliteParticipant) -> None:
+def test_wait_for_younger_transaction_ends_earlier(bank: SqliteParticipant) -> None:
     answers(bank, prepare(txid(1), add("alice", -60)))
     assert answers(bank, prepare(txid(0), add("alice", -60))) == []
     assert bank.due_ms() == START_MS + limits.LOCK_WAIT_OLDER_MS
@@ -358,7 +352,7 @@ def test_one_of_two_deadlocked_transactions_commits(tmp_path: Path, clock: Clock
         each.close()
 
 
-def test_an_abort_ends_a_waiting_prepare(bank: SqliteParticipant) -> None:
+def test_abort_cancels_waiting_prepare(bank: SqliteParticipant) -> None:
     first, second = txid(), txid(1)
     answers(bank, prepare(first, add("alice", 1)))
     waiting = prepare(second, add("alice", 1))
@@ -369,7 +363,7 @@ def test_an_abort_ends_a_waiting_prepare(bank: SqliteParticipant) -> None:
     assert [reply for _, reply in answers(bank, Abort(first))] == [None]
 
 
-def test_a_repeated_waiting_prepare_gets_the_same_answer(bank: SqliteParticipant) -> None:
+def test_duplicate_waiting_prepare_gets_same_vote(bank: SqliteParticipant) -> None:
     first, second = txid(), txid(1)
     answers(bank, prepare(first, add("alice", 1)))
     once, again = prepare(second, add("alice", 1)), prepare(second, add("alice", 1))
@@ -380,7 +374,7 @@ def test_a_repeated_waiting_prepare_gets_the_same_answer(bank: SqliteParticipant
     assert [(r is once or r is again, v) for r, v in replies if isinstance(r, Prepare)] == [(True, Vote.yes())] * 2
 
 
-def test_all_prepares_that_wait_for_one_account_are_answered(bank: SqliteParticipant) -> None:
+def test_all_lock_waiters_get_replies(bank: SqliteParticipant) -> None:
     first = txid()
     answers(bank, prepare(first, add("alice", -100)))
     waiting = [prepare(txid(i), add("alice", -1)) for i in range(1, 1500)]
@@ -388,7 +382,7 @@ def test_all_prepares_that_wait_for_one_account_are_answered(bank: SqlitePartici
     assert len(answers(bank, Commit(first))) == 1500
 
 
-def test_the_number_of_waiting_prepares_is_limited(path: Path, clock: Clock, bank: SqliteParticipant) -> None:
+def test_number_of_waiting_prepares_is_limited(path: Path, clock: Clock, bank: SqliteParticipant) -> None:
     bank.close()
     bank = SqliteParticipant(path, wall_ms=clock, lock_waiters_max=2)
     answers(bank, prepare(txid(), add("alice", 1)))
@@ -397,7 +391,7 @@ def test_the_number_of_waiting_prepares_is_limited(path: Path, clock: Clock, ban
     assert "2 other requests are waiting for locks" in reason(reply)
 
 
-def test_a_direct_call_of_prepare_does_not_wait(bank: SqliteParticipant) -> None:
+def test_direct_prepare_does_not_wait_for_locks(bank: SqliteParticipant) -> None:
     first = txid()
     bank.prepare(first, add("alice", 1))
     assert "is locked by transaction" in reason(bank.prepare(txid(1), add("alice", 1)))
@@ -406,7 +400,7 @@ def test_a_direct_call_of_prepare_does_not_wait(bank: SqliteParticipant) -> None
     assert bank.prepare(txid(2), add("alice", 1)) == Vote.yes()
 
 
-def test_locks_are_restored_after_a_restart(bank: SqliteParticipant, reopen: Reopen) -> None:
+def test_locks_are_restored_after_restart(bank: SqliteParticipant, reopen: Reopen) -> None:
     first = txid()
     bank.prepare(first, [*add("alice", 1), {"op": "expect", "key": "bob", "amount": 100}])
     bank = reopen()
@@ -420,7 +414,7 @@ def test_locks_are_restored_after_a_restart(bank: SqliteParticipant, reopen: Reo
 # -- what is remembered, and for how long
 
 
-def test_commit_of_an_aborted_txid_and_abort_of_a_committed_one_are_errors(bank: SqliteParticipant) -> None:
+def test_conflicting_outcomes_raise(bank: SqliteParticipant) -> None:
     done, undone = txid(), txid()
     bank.prepare(done, add("alice", 1))
     bank.commit(done)
@@ -432,7 +426,7 @@ def test_commit_of_an_aborted_txid_and_abort_of_a_committed_one_are_errors(bank:
     assert bank.balance("alice") == 101
 
 
-def test_a_txid_older_than_the_retention_is_refused(bank: SqliteParticipant, clock: Clock) -> None:
+def test_txid_older_than_retention_is_refused(bank: SqliteParticipant, clock: Clock) -> None:
     t = txid()
     clock.ms += limits.PARTICIPANT_RETENTION_MS
     assert bank.run([Prepare(t, add("alice", 1), clock.ms + 9)])[0][1] == Vote.yes()
@@ -441,9 +435,7 @@ def test_a_txid_older_than_the_retention_is_refused(bank: SqliteParticipant, clo
     assert "older than what this participant remembers" in reason(bank.prepare(txid(), add("bob", 1)))
 
 
-def test_finished_txids_are_forgotten_after_the_retention_and_stay_refused(
-    bank: SqliteParticipant, clock: Clock
-) -> None:
+def test_pruned_txids_stay_refused(bank: SqliteParticipant, clock: Clock) -> None:
     t = txid()
     bank.prepare(t, add("alice", 1))
     bank.commit(t)
@@ -456,9 +448,7 @@ def test_finished_txids_are_forgotten_after_the_retention_and_stay_refused(
     assert bank.balance("alice") == 101
 
 
-def test_a_forgotten_txid_stays_refused_when_the_clock_is_set_back(
-    bank: SqliteParticipant, clock: Clock, reopen: Reopen
-) -> None:
+def test_pruned_txid_stays_refused_after_clock_reset(bank: SqliteParticipant, clock: Clock, reopen: Reopen) -> None:
     t = txid()
     bank.prepare(t, add("alice", 1))
     bank.commit(t)
@@ -470,7 +460,7 @@ def test_a_forgotten_txid_stays_refused_when_the_clock_is_set_back(
     assert bank.prepare(txid(1), add("alice", 1)) == Vote.yes()
 
 
-def test_an_old_txid_that_ended_recently_is_kept(bank: SqliteParticipant, clock: Clock) -> None:
+def test_recently_finished_old_txid_is_kept(bank: SqliteParticipant, clock: Clock) -> None:
     t = txid()
     bank.prepare(t, add("alice", 1))
     clock.ms += limits.PARTICIPANT_RETENTION_MS + 1
@@ -480,7 +470,7 @@ def test_an_old_txid_that_ended_recently_is_kept(bank: SqliteParticipant, clock:
     assert bank.balance("alice") == 101
 
 
-def test_each_batch_deletes_a_limited_number_of_old_txids(bank: SqliteParticipant, clock: Clock) -> None:
+def test_pruning_is_limited_per_batch(bank: SqliteParticipant, clock: Clock) -> None:
     bank.run([Abort(txid(i)) for i in range(FORGET_MIN + 2)])
     clock.ms += limits.PARTICIPANT_RETENTION_MS + FORGET_MIN + 2
 
@@ -500,7 +490,7 @@ def rows(bank: SqliteParticipant, sql: str) -> list[tuple[Any, ...]]:
 # -- the cluster, the file
 
 
-def test_the_first_cluster_is_kept_and_another_is_refused(bank: SqliteParticipant, reopen: Reopen) -> None:
+def test_join_refuses_second_cluster(bank: SqliteParticipant, reopen: Reopen) -> None:
     bank.join("00000000000000aa")
     bank.join("00000000000000aa")
     with pytest.raises(WrongCluster, match="belongs to cluster 00000000000000aa"):
@@ -510,16 +500,14 @@ def test_the_first_cluster_is_kept_and_another_is_refused(bank: SqliteParticipan
         bank.join("00000000000000bb")
 
 
-def test_a_file_is_used_by_one_participant_at_a_time(bank: SqliteParticipant, path: Path) -> None:
+def test_file_is_locked_exclusively(bank: SqliteParticipant, path: Path) -> None:
     with pytest.raises(ConfigError, match=r"is in use by another participant \(process \d+\)"):
         SqliteParticipant(path)
     bank.close()
     SqliteParticipant(path).close()
 
 
-def test_accounts_are_opened_once_however_often_the_command_is_repeated(
-    bank: SqliteParticipant, tmp_path: Path
-) -> None:
+def test_open_accounts_once_is_idempotent(bank: SqliteParticipant, tmp_path: Path) -> None:
     with pytest.raises(LocalProtocolError, match="account 'bob' already exists"):
         bank.open_accounts({"carol": 1, "bob": 1})
     assert bank.balance("carol") is None
@@ -532,24 +520,24 @@ def test_accounts_are_opened_once_however_often_the_command_is_repeated(
 
 
 @pytest.mark.parametrize(("key", "amount"), [("", 1), ("x", 1.5), ("x", True), ("x", 1 << 63)])
-def test_an_invalid_account_is_not_opened(bank: SqliteParticipant, key: str, amount: int) -> None:
+def test_invalid_account_is_not_opened(bank: SqliteParticipant, key: str, amount: int) -> None:
     with pytest.raises(LocalProtocolError, match="cannot be opened"):
         bank.open_account(key, amount)
 
 
-def test_an_account_that_a_transaction_is_creating_cannot_be_opened(bank: SqliteParticipant) -> None:
+def test_open_account_refuses_locked_key(bank: SqliteParticipant) -> None:
     bank.prepare(txid(), [{"op": "set", "key": "carol", "amount": 1}])
     with pytest.raises(LocalProtocolError, match="or is locked by a transaction"):
         bank.open_account("carol", 1)
 
 
-def test_a_commit_is_synced_before_it_is_answered(bank: SqliteParticipant) -> None:
+def test_commit_is_synced_before_reply(bank: SqliteParticipant) -> None:
     # A kill -9 cannot show this. In WAL mode FULL (2) is enough; EXTRA (3) also holds where the file system has no WAL.
     assert bank._file._db.execute("PRAGMA journal_mode").fetchone() == ("wal",)
     assert bank._file._db.execute("PRAGMA synchronous").fetchone() == (3,)
 
 
-def test_another_program_reads_while_the_participant_writes(bank: SqliteParticipant, path: Path) -> None:
+def test_another_program_reads_while_participant_writes(bank: SqliteParticipant, path: Path) -> None:
     reader = sqlite3.connect(path, isolation_level=None)
     reader.execute("BEGIN")
     assert reader.execute("SELECT sum(amount) FROM accounts").fetchone() == (200,)
@@ -562,7 +550,7 @@ def test_another_program_reads_while_the_participant_writes(bank: SqliteParticip
     reader.close()
 
 
-def test_a_damaged_prepared_branch_is_refused_with_advice(bank: SqliteParticipant, path: Path, reopen: Reopen) -> None:
+def test_damaged_prepared_branch_is_refused_with_advice(bank: SqliteParticipant, path: Path, reopen: Reopen) -> None:
     t = txid()
     bank.prepare(t, add("alice", -10))
     bank.close()
@@ -578,21 +566,21 @@ def test_a_damaged_prepared_branch_is_refused_with_advice(bank: SqliteParticipan
         reopen()
 
 
-def test_a_file_that_is_not_a_database_is_refused(path: Path, reopen: Reopen) -> None:
+def test_non_database_file_is_refused(path: Path, reopen: Reopen) -> None:
     path.write_bytes(before := b"these are not the bytes of a database" * 100)
     with pytest.raises(ConfigError, match="is not a SQLite database, and was not changed"):
         reopen()
     assert path.read_bytes() == before
 
 
-def test_a_file_that_is_cut_short_is_refused(bank: SqliteParticipant, path: Path, reopen: Reopen) -> None:
+def test_truncated_file_is_refused(bank: SqliteParticipant, path: Path, reopen: Reopen) -> None:
     bank.close()
     path.write_bytes(path.read_bytes()[:-5000])
     with pytest.raises(CorruptionError, match="is damaged"):
         reopen()
 
 
-def test_a_file_of_another_program_or_of_a_newer_version_is_refused(path: Path, reopen: Reopen, tmp_path: Path) -> None:
+def test_foreign_or_newer_file_is_refused(path: Path, reopen: Reopen, tmp_path: Path) -> None:
     db = sqlite3.connect(path)
     db.execute("CREATE TABLE songs(title)")
     db.close()
@@ -607,7 +595,7 @@ def test_a_file_of_another_program_or_of_a_newer_version_is_refused(path: Path, 
         SqliteParticipant(newer)
 
 
-def test_the_error_names_a_missing_directory(tmp_path: Path) -> None:
+def test_error_names_missing_directory(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="create the directory"):
         SqliteParticipant(tmp_path / "nowhere" / "bank.db")
 
@@ -625,7 +613,7 @@ def make_room(bank: SqliteParticipant) -> None:
     bank._file._db.execute("PRAGMA max_page_count = 1000000")
 
 
-def test_a_full_disk_fails_the_whole_batch(bank: SqliteParticipant, reopen: Reopen) -> None:
+def test_full_disk_fails_whole_batch(bank: SqliteParticipant, reopen: Reopen) -> None:
     held, waiting = txid(), prepare(txid(1), add("alice", -1))
     bank.prepare(held, add("alice", -10))
     assert answers(bank, waiting) == []
@@ -642,7 +630,7 @@ def test_a_full_disk_fails_the_whole_batch(bank: SqliteParticipant, reopen: Reop
     assert reopen().balance("alice") == 90
 
 
-def test_a_lock_of_another_program_fails_the_batch_but_not_the_participant(bank: SqliteParticipant, path: Path) -> None:
+def test_external_lock_fails_only_the_batch(bank: SqliteParticipant, path: Path) -> None:
     bank._file._db.execute("PRAGMA busy_timeout = 0")
     intruder = sqlite3.connect(path, isolation_level=None)
     intruder.execute("BEGIN IMMEDIATE")
@@ -654,9 +642,7 @@ def test_a_lock_of_another_program_fails_the_batch_but_not_the_participant(bank:
     assert bank.prepare(txid(), add("alice", 1)) == Vote.yes()
 
 
-def test_after_any_other_failed_write_the_participant_must_be_opened_again(
-    bank: SqliteParticipant, reopen: Reopen, tmp_path: Path
-) -> None:
+def test_fatal_write_error_requires_reopening(bank: SqliteParticipant, reopen: Reopen, tmp_path: Path) -> None:
     bank._file._db.execute("PRAGMA query_only = ON")
     for _ in range(2):
         with pytest.raises(StorageError, match="start the participant again"):

@@ -21,7 +21,7 @@ nightly = pytest.mark.nightly
 
 @pytest.fixture(scope="module")
 def pair(postgresql: Any) -> Iterator[Pair]:
-    """Its role does not wait for the standby, and gets no warnings."""
+    """A step whose database role has synchronous commit and warnings disabled."""
     with primary_and_standby() as made:
         query(made.primary, "ALTER ROLE postgres SET client_min_messages = error")
         query(made.primary, "ALTER ROLE postgres SET synchronous_commit = local")
@@ -47,7 +47,7 @@ class Remote(Functions, RemoteStep):
 
 
 def interrupted(pair: Pair, how: str, work: Callable[[], Any], meanwhile: Callable[[], bool] = lambda: True) -> Any:
-    """Stop the standby, and end the wait of ``work`` for it. It must wait again, until the standby is back."""
+    """Stop the standby and interrupt ``work``'s wait for it. ``work`` must then wait again until it restarts."""
     pair.standby.kill()
     with ThreadPoolExecutor(1) as thread:
         try:
@@ -73,7 +73,7 @@ def interrupted(pair: Pair, how: str, work: Callable[[], Any], meanwhile: Callab
         pytest.param(Remote, "terminate", "psycopg", marks=nightly),
     ],
 )
-def test_a_wait_for_the_standby_that_ends_early_is_repeated(
+def test_interrupted_standby_wait_is_retried(
     pair: Pair, kind: Any, how: str, driver: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (chosen,) = [each for each in DATABASE.drivers if each.name == driver]
@@ -88,9 +88,7 @@ def test_a_wait_for_the_standby_that_ends_early_is_repeated(
 
 
 @nightly
-def test_a_participant_follows_a_failover_from_a_primary_that_hangs(
-    postgresql: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_participant_fails_over_from_hung_primary(postgresql: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(records, "ANSWER_S", 2.0)
     txid = TxId.new()
     with primary_and_standby() as pair, closing(Local("step", pair.url())) as step:

@@ -1,4 +1,4 @@
-"""Steps of a saga: the obligations, kill -9 at every statement and every call, and mistakes of authors."""
+"""Saga steps: conformance, kill -9 at every statement and call, and errors in user code."""
 
 import os
 import signal
@@ -94,8 +94,8 @@ DONE, UNDONE = TxId.new(), TxId.new()
 
 
 def killed_after(make: Callable[[], Participant], payloads: tuple[Any, Any], moments: int) -> tuple[set[str], bool]:
-    """The replies of a child process before it was killed, and whether it was killed. It is killed after a number of
-    statements and calls.
+    """Return the replies of a child process before it was killed, and whether it was killed. It is killed after a
+    number of statements and calls.
     """
     reading, writing = os.pipe()
     child = forking.fork()
@@ -151,7 +151,7 @@ def settled(step: Participant, said: set[str]) -> None:
 
 
 @every_kind
-def test_after_kill_9_at_any_statement_a_step_is_done_once_or_undone(kind: str, tmp_path: Path) -> None:
+def test_database_step_is_atomic_despite_kill_9(kind: str, tmp_path: Path) -> None:
     url = seat_participant.url_in(tmp_path)
     Orders("first", url).close()
     for moments in range(1, 100):
@@ -173,7 +173,7 @@ def test_after_kill_9_at_any_statement_a_step_is_done_once_or_undone(kind: str, 
 
 
 @pytest.mark.nightly
-def test_after_kill_9_at_any_call_of_a_service_a_step_is_done_once_or_undone(tmp_path: Path) -> None:
+def test_remote_step_is_atomic_despite_kill_9(tmp_path: Path) -> None:
     for moments in range(1, 100):
         directory = tmp_path / str(moments)
         directory.mkdir()
@@ -191,7 +191,7 @@ def test_after_kill_9_at_any_call_of_a_service_a_step_is_done_once_or_undone(tmp
 # -- results
 
 
-def test_a_repeated_prepare_gets_the_same_result(tmp_path: Path) -> None:
+def test_repeated_prepare_gets_same_result(tmp_path: Path) -> None:
     for step, payload in (
         (saga_steps.orders(tmp_path), {"name": "a", "amount": 1}),
         (saga_steps.seats(tmp_path), {"seat": "A1"}),
@@ -211,7 +211,7 @@ class Unfinished(DatabaseStep):
         return None
 
 
-def test_a_step_without_undo_is_refused_before_anything_starts(tmp_path: Path) -> None:
+def test_step_without_undo_is_refused(tmp_path: Path) -> None:
     with pytest.raises(LocalProtocolError, match=r"Unfinished has no undo\(\) method, which a saga requires"):
         Unfinished("orders", f"sqlite:///{tmp_path}/orders.db")  # type: ignore[abstract]
     assert not list(tmp_path.iterdir())
@@ -237,7 +237,7 @@ class Careless(Orders):
         ("key", "keys must be text"),
     ],
 )
-def test_an_invalid_result_gets_no_yes_and_is_undone(returned: str, why: str, tmp_path: Path) -> None:
+def test_invalid_result_rolls_back_step(returned: str, why: str, tmp_path: Path) -> None:
     url = seat_participant.url_in(tmp_path)
     step = Careless("orders", url)
     vote = step.prepare(TxId.new(), returned)
@@ -262,7 +262,7 @@ class Stubborn(Orders):
             raise VoteNo("not today")
 
 
-def test_an_undo_that_fails_is_called_again_and_takes_effect_once(tmp_path: Path) -> None:
+def test_failed_undo_is_retried_and_applied_once(tmp_path: Path) -> None:
     url, txid = seat_participant.url_in(tmp_path), TxId.new()
     step = Stubborn("orders", url)
     step.prepare(txid, {"name": "a", "amount": 1})
@@ -283,7 +283,7 @@ class Uncertain(BoughtSeats):
         raise TimeoutError("no answer")
 
 
-def test_a_call_without_an_answer_is_undone(tmp_path: Path) -> None:
+def test_call_with_lost_response_is_undone(tmp_path: Path) -> None:
     step, txid = Uncertain(tmp_path), TxId.new()
     ((_, reply),) = step.run([Prepare(txid, {"seat": "A1"}, int(time.time() * 1000) + 10_000)])
     assert isinstance(reply, ParticipantFailed)  # a no would mean that there is nothing to undo
@@ -295,8 +295,8 @@ def test_a_call_without_an_answer_is_undone(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("make", [saga_steps.orders, saga_steps.seats])
-def test_a_step_does_not_start_after_its_deadline(make: Callable[[Path], Participant], tmp_path: Path) -> None:
-    """It waited behind other requests. By then its saga is aborted."""
+def test_step_does_not_start_after_its_deadline(make: Callable[[Path], Participant], tmp_path: Path) -> None:
+    """The request expired in the queue, so its saga is already aborted."""
     step, txid = make(tmp_path), TxId.new()
     late = Prepare(txid, {"name": "A1", "amount": 5} if make is saga_steps.orders else {"seat": "A1"}, 1)
     ((_, vote),) = step.run([late])
@@ -311,7 +311,7 @@ def test_a_step_does_not_start_after_its_deadline(make: Callable[[Path], Partici
     step.close()
 
 
-def test_a_step_that_another_instance_aborts_is_undone(tmp_path: Path) -> None:
+def test_step_aborted_by_other_instance_is_undone(tmp_path: Path) -> None:
     txid = TxId.new()
 
     class Slow(BoughtSeats):
@@ -330,7 +330,7 @@ def test_a_step_that_another_instance_aborts_is_undone(tmp_path: Path) -> None:
 
 
 @every_kind
-def test_two_instances_both_vote_yes_to_the_same_step(kind: str, tmp_path: Path) -> None:
+def test_two_instances_both_vote_yes_to_same_step(kind: str, tmp_path: Path) -> None:
     """The saga was submitted again while it was running at another node.
 
     The result that is stored second changes nothing.
@@ -354,7 +354,7 @@ def test_two_instances_both_vote_yes_to_the_same_step(kind: str, tmp_path: Path)
 
 
 @pytest.mark.parametrize("is_begun", [False, True])
-def test_work_of_another_instance_during_an_abort_is_undone(is_begun: bool, tmp_path: Path) -> None:
+def test_abort_undoes_concurrently_started_step(is_begun: bool, tmp_path: Path) -> None:
     """The other instance votes yes after abort has read the state of the branch, but before it stores the new one."""
     other, txid, asked = saga_steps.seats(tmp_path), TxId.new(), {"seat": "A1"}
 
@@ -389,7 +389,7 @@ def test_work_of_another_instance_during_an_abort_is_undone(is_begun: bool, tmp_
         each.close()
 
 
-def test_a_no_does_not_end_the_work_of_another_instance(tmp_path: Path) -> None:
+def test_no_vote_keeps_other_instances_work(tmp_path: Path) -> None:
     txid = TxId.new()
 
     class Refused(BoughtSeats):
@@ -409,7 +409,7 @@ def test_a_no_does_not_end_the_work_of_another_instance(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("fails", ["undo", "do"])
-def test_undo_is_repeated_if_another_instance_called_it_too_early(fails: str, tmp_path: Path) -> None:
+def test_premature_undo_is_repeated(fails: str, tmp_path: Path) -> None:
     """The other instance called undo before the seat was sold, and recorded the branch as aborted."""
     txid = TxId.new()
 
@@ -452,7 +452,7 @@ class Distant(BoughtSeats):
         return super().do(txid, payload)
 
 
-def test_several_sagas_call_a_service_at_the_same_time(tmp_path: Path) -> None:
+def test_remote_steps_run_concurrently(tmp_path: Path) -> None:
     step, until_ms = Distant(tmp_path), int(time.time() * 1000) + 60_000
     replies = step.run([Prepare(TxId.new(), {"seat": f"A{number}"}, until_ms) for number in range(8)])
     assert [reply.kind for _, reply in replies if isinstance(reply, Vote)] == [VoteKind.YES] * 8

@@ -1,4 +1,4 @@
-"""A payload is converted to the author's class, or refused with the name of the wrong field."""
+"""A payload is converted to the payload class, or refused with the name of the invalid field."""
 
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
@@ -36,7 +36,7 @@ class Cart:
 GOOD = {"customer": "alice", "lines": [{"item": "tea"}, {"item": "cup", "count": 2}]}
 
 
-def test_a_payload_is_converted_to_its_class() -> None:
+def test_payload_is_converted_to_its_class() -> None:
     made = reader_of(Cart)({**GOOD, "discount": 1, "notes": {"gift": True}})
     assert made == Cart("alice", [Line("tea"), Line("cup", 2)], 1, "EUR", {"gift": True})
 
@@ -58,7 +58,7 @@ def test_a_payload_is_converted_to_its_class() -> None:
         ({"lines": []}, "the cart is empty"),
     ],
 )
-def test_the_reason_names_the_wrong_field(changes: dict[str, Any], words: str) -> None:
+def test_no_vote_names_invalid_field(changes: dict[str, Any], words: str) -> None:
     with pytest.raises(VoteNo) as refused:
         reader_of(Cart)({**GOOD, **changes})
     assert str(refused.value) == words
@@ -70,7 +70,7 @@ class Part:
     parts: list["Part"] = field(default_factory=list)
 
 
-def test_a_type_can_contain_itself() -> None:
+def test_recursive_types_are_supported() -> None:
     read = reader_of(Part)
     assert read({"name": "cart", "parts": [{"name": "wheel"}]}) == Part("cart", [Part("wheel")])
     with pytest.raises(VoteNo, match=r"the field 'parts\[0\].name' is missing"):
@@ -78,7 +78,7 @@ def test_a_type_can_contain_itself() -> None:
 
 
 @pytest.mark.parametrize("payload", [None, 7, "junk", b"\x00", [], [GOOD], {}, {"": {}}, {"customer": "alice"}])
-def test_any_other_payload_gets_a_no(payload: Any) -> None:
+def test_malformed_payload_votes_no(payload: Any) -> None:
     with pytest.raises(VoteNo):
         reader_of(Cart)(payload)
 
@@ -88,7 +88,7 @@ class Impossible:
     when: complex
 
 
-def test_an_impossible_type_is_refused_when_the_participant_is_created() -> None:
+def test_unsupported_field_type_is_refused() -> None:
     with pytest.raises(
         LocalProtocolError,
         match=r"Impossible.when has the type <class 'complex'>, which is not supported in a payload;",
@@ -113,14 +113,14 @@ class Offer:
 OFFER = {"price": "1.50", "until": "2030-01-02T00:00:00+00:00", "size": "L", "place": [1, "a"]}
 
 
-def test_types_that_the_wire_lacks_are_read_from_their_plain_form() -> None:
+def test_decimal_datetime_enum_and_tuple_are_parsed() -> None:
     assert reader_of(Offer)(OFFER) == Offer(Decimal("1.50"), datetime(2030, 1, 2, tzinfo=UTC), Size.LARGE, (1, "a"))
 
 
 @pytest.mark.parametrize(
     ("name", "value"), [("price", 1.5), ("price", "NaN"), ("price", "1,5"), ("until", 7), ("size", "S"), ("place", [1])]
 )
-def test_a_wrong_plain_form_is_refused(name: str, value: Any) -> None:
+def test_invalid_encoded_value_is_refused(name: str, value: Any) -> None:
     with pytest.raises(VoteNo, match=f"^{name} must be "):
         reader_of(Offer)({**OFFER, name: value})
 
@@ -157,7 +157,7 @@ class LooseStruct(msgspec.Struct):
         (None, "bject|instance"),
     ],
 )
-def test_a_model_or_a_struct_reads_a_payload_or_names_the_field(kind: Any, payload: Any, field: str) -> None:
+def test_pydantic_and_msgspec_payloads_are_validated(kind: Any, payload: Any, field: str) -> None:
     read = reader_of(kind)
     assert read({"seat": "A1"}) == kind(seat="A1", count=1)
     with pytest.raises(VoteNo, match=field):
@@ -165,6 +165,6 @@ def test_a_model_or_a_struct_reads_a_payload_or_names_the_field(kind: Any, paylo
 
 
 @pytest.mark.parametrize("kind", [LooseModel, LooseStruct])
-def test_a_class_that_ignores_unknown_fields_is_refused(kind: Any) -> None:
+def test_class_that_ignores_unknown_fields_is_refused(kind: Any) -> None:
     with pytest.raises(LocalProtocolError, match="must reject unknown fields"):
         reader_of(kind)

@@ -94,7 +94,7 @@ class Gate(Participant):
 # -- requests and answers
 
 
-def test_a_transaction_runs_over_the_wire(bank: SqliteParticipant) -> None:
+def test_transaction_runs_over_wire(bank: SqliteParticipant) -> None:
     async def test() -> None:
         node = FakeNode()
         async with serving(bank, node):
@@ -112,12 +112,12 @@ def test_a_transaction_runs_over_the_wire(bank: SqliteParticipant) -> None:
     run(test)
 
 
-def test_a_class_instead_of_an_object_is_refused() -> None:
+def test_worker_refuses_participant_class() -> None:
     with pytest.raises(LocalProtocolError, match=r"Gate is a class; pass an instance instead: Gate\(\.\.\.\)"):
         Worker(Gate, "bank", [], Env.real())  # type: ignore[arg-type]
 
 
-def test_the_participant_joins_before_anything_else() -> None:
+def test_join_precedes_other_calls() -> None:
     async def test() -> None:
         gate, node = Gate(), FakeNode()
         async with serving(gate, node):
@@ -127,7 +127,7 @@ def test_the_participant_joins_before_anything_else() -> None:
     run(test)
 
 
-def test_requests_that_arrive_during_a_batch_are_the_next_batch() -> None:
+def test_requests_during_batch_form_next_batch() -> None:
     async def test() -> None:
         gate, nodes = Gate(), [FakeNode("n1"), FakeNode("n2")]
         async with serving(gate, *nodes):
@@ -145,7 +145,7 @@ def test_requests_that_arrive_during_a_batch_are_the_next_batch() -> None:
     run(test)
 
 
-def test_each_node_gets_the_replies_to_its_own_requests(bank: SqliteParticipant) -> None:
+def test_each_node_gets_replies_to_its_own_requests(bank: SqliteParticipant) -> None:
     async def test() -> None:
         nodes = [FakeNode("n1"), FakeNode("n2"), FakeNode("n3")]
         async with serving(bank, *nodes):
@@ -157,7 +157,7 @@ def test_each_node_gets_the_replies_to_its_own_requests(bank: SqliteParticipant)
     run(test)
 
 
-def test_a_prepare_that_waits_for_a_lock_is_answered_later(
+def test_blocked_prepare_gets_deferred_reply(
     tmp_path: Path,
 ) -> None:
     async def test() -> None:
@@ -181,9 +181,7 @@ def test_a_prepare_that_waits_for_a_lock_is_answered_later(
     run(test)
 
 
-def test_commit_of_an_unprepared_branch_has_its_own_error_code_and_is_logged(
-    bank: SqliteParticipant, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_unprepared_commit_returns_error_and_logs(bank: SqliteParticipant, caplog: pytest.LogCaptureFixture) -> None:
     async def test() -> None:
         node = FakeNode()
         async with serving(bank, node):
@@ -203,7 +201,7 @@ def test_commit_of_an_unprepared_branch_has_its_own_error_code_and_is_logged(
     assert [record.levelno for record in caplog.records if "told to" in record.message] == [logging.ERROR] * 2
 
 
-def test_every_node_gets_reports_while_the_state_cannot_be_used() -> None:
+def test_store_outage_is_reported_to_every_node() -> None:
     class Unsteady(Gate):
         trouble = ""
 
@@ -236,9 +234,7 @@ def test_every_node_gets_reports_while_the_state_cannot_be_used() -> None:
         ("explode", []),
     ],
 )
-def test_a_malformed_request_is_refused_and_does_not_affect_others(
-    bank: SqliteParticipant, method: str, params: list[object]
-) -> None:
+def test_malformed_request_does_not_affect_others(bank: SqliteParticipant, method: str, params: list[object]) -> None:
     async def test() -> None:
         node = FakeNode()
         async with serving(bank, node):
@@ -250,7 +246,7 @@ def test_a_malformed_request_is_refused_and_does_not_affect_others(
     run(test)
 
 
-def test_the_length_of_the_queue_is_limited() -> None:
+def test_full_queue_returns_overloaded() -> None:
     async def test() -> None:
         gate, node = Gate(), FakeNode()
         async with serving(gate, node, queue_max=3):
@@ -266,7 +262,7 @@ def test_the_length_of_the_queue_is_limited() -> None:
     run(test)
 
 
-def test_a_prepare_is_not_run_if_its_node_has_disconnected() -> None:
+def test_prepare_is_skipped_after_node_disconnects() -> None:
     async def test() -> None:
         gate, nodes = Gate(), [FakeNode("n1"), FakeNode("n2")]
         async with serving(gate, *nodes):
@@ -286,7 +282,7 @@ def test_a_prepare_is_not_run_if_its_node_has_disconnected() -> None:
     run(test)
 
 
-def test_a_stopping_worker_answers_the_running_batch() -> None:
+def test_stopping_worker_finishes_running_batch() -> None:
     async def test() -> None:
         gate, node = Gate(), FakeNode()
         async with serving(gate, node) as serving_worker:
@@ -300,7 +296,7 @@ def test_a_stopping_worker_answers_the_running_batch() -> None:
     run(test)
 
 
-def test_an_exception_of_run_stops_the_worker() -> None:
+def test_exception_from_run_stops_worker() -> None:
     async def test() -> None:
         gate, node = Gate(), FakeNode()
         gate.failure = StorageError("the disk is gone")
@@ -315,7 +311,7 @@ def test_an_exception_of_run_stops_the_worker() -> None:
     run(test)
 
 
-def test_a_node_is_served_again_after_it_reconnects(bank: SqliteParticipant) -> None:
+def test_node_is_served_again_after_it_reconnects(bank: SqliteParticipant) -> None:
     async def test() -> None:
         node = FakeNode()
         async with serving(bank, node) as serving_worker:
@@ -331,7 +327,7 @@ def test_a_node_is_served_again_after_it_reconnects(bank: SqliteParticipant) -> 
 # -- the right cluster
 
 
-def test_node_of_another_cluster_is_refused_once_and_the_others_are_served(
+def test_foreign_node_is_refused_and_others_are_served(
     bank: SqliteParticipant, caplog: pytest.LogCaptureFixture
 ) -> None:
     bank.join(CLUSTER)
@@ -348,7 +344,7 @@ def test_node_of_another_cluster_is_refused_once_and_the_others_are_served(
     assert "stranger" in refusals[0]
 
 
-def test_a_participant_without_a_node_logs_a_warning(
+def test_disconnected_participant_logs_warning(
     bank: SqliteParticipant, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftcoord.participants.worker.UNCONNECTED_S", 0.05)
@@ -366,7 +362,7 @@ def test_a_participant_without_a_node_logs_a_warning(
     assert f"127.0.0.1:{port}" in caplog.text
 
 
-def test_a_participant_whose_database_is_down_joins_its_cluster_later(caplog: pytest.LogCaptureFixture) -> None:
+def test_join_is_retried_after_database_outage(caplog: pytest.LogCaptureFixture) -> None:
     class Down(Gate):
         def join(self, cluster: str) -> None:
             super().join(cluster)
@@ -384,9 +380,7 @@ def test_a_participant_whose_database_is_down_joins_its_cluster_later(caplog: py
     assert caplog.text.count("participant bank-a is waiting for its store: the database is down") == 1
 
 
-def test_the_warning_about_a_missing_node_is_not_repeated_at_each_attempt(
-    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_disconnect_warning_is_rate_limited(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftcoord.participants.worker.UNCONNECTED_S", 0.01)
     monkeypatch.setattr("raftcoord.participants.worker.UNCONNECTED_AGAIN_S", 3600.0)
 
@@ -407,7 +401,7 @@ def test_the_warning_about_a_missing_node_is_not_repeated_at_each_attempt(
     assert caplog.text.count("is not connected to any node") == 1
 
 
-def test_prepared_branches_are_finished_even_if_the_first_listing_fails() -> None:
+def test_failed_first_sweep_is_retried() -> None:
     class Down(Gate):
         def prepared(self) -> Collection[TxId]:
             left = super().prepared()
@@ -425,7 +419,7 @@ def test_prepared_branches_are_finished_even_if_the_first_listing_fails() -> Non
     run(test)
 
 
-def test_a_request_of_another_cluster_never_reaches_the_participant(bank: SqliteParticipant) -> None:
+def test_foreign_cluster_request_is_dropped(bank: SqliteParticipant) -> None:
     bank.join(CLUSTER)
 
     class Hasty(FakeNode):
@@ -459,7 +453,7 @@ def test_requests_wait_until_their_node_is_admitted(bank: SqliteParticipant) -> 
     run(test)
 
 
-def test_when_every_node_is_of_another_cluster_the_worker_ends_with_that_error(bank: SqliteParticipant) -> None:
+def test_worker_fails_if_all_nodes_are_foreign(bank: SqliteParticipant) -> None:
     bank.join("00000000000000cc")
 
     async def test() -> None:
@@ -472,7 +466,7 @@ def test_when_every_node_is_of_another_cluster_the_worker_ends_with_that_error(b
     run(test)
 
 
-def test_nodes_of_a_cluster_with_another_name_are_refused_before_join(bank: SqliteParticipant) -> None:
+def test_wrong_cluster_name_is_refused_before_join(bank: SqliteParticipant) -> None:
     async def test() -> None:
         node = FakeNode()
         async with listening(node):
@@ -492,9 +486,7 @@ def test_nodes_of_a_cluster_with_another_name_are_refused_before_join(bank: Sqli
 
 @pytest.mark.usefixtures("impatient")
 @pytest.mark.parametrize(("state", "verdict"), [(State.COMMITTED, Verdict.COMMIT), (State.ABORTED, Verdict.ABORT)])
-def test_an_overdue_branch_asks_for_its_outcome_and_carries_it_out(
-    bank: SqliteParticipant, state: State, verdict: Verdict
-) -> None:
+def test_overdue_branch_is_resolved(bank: SqliteParticipant, state: State, verdict: Verdict) -> None:
     async def test() -> None:
         node = FakeNode()
         node.outcome = lambda method, txid: state
@@ -510,7 +502,7 @@ def test_an_overdue_branch_asks_for_its_outcome_and_carries_it_out(
 
 
 @pytest.mark.usefixtures("impatient")
-def test_a_clock_that_is_set_back_does_not_delay_a_branch(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_clock_reset_does_not_delay_resolution(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "TIMEOUT_MS_MAX", 50)
     clock_ms, txid = [1_750_000_000_000], TxId.new()
 
@@ -528,7 +520,7 @@ def test_a_clock_that_is_set_back_does_not_delay_a_branch(monkeypatch: pytest.Mo
     run(test)
 
 
-def test_a_branch_does_not_ask_before_its_deadline(bank: SqliteParticipant) -> None:
+def test_branch_is_not_queried_before_deadline(bank: SqliteParticipant) -> None:
     async def test() -> None:
         node = FakeNode()
         async with serving(bank, node):
@@ -540,7 +532,7 @@ def test_a_branch_does_not_ask_before_its_deadline(bank: SqliteParticipant) -> N
     run(test)
 
 
-def test_after_a_restart_a_branch_asks_for_its_status_at_once(bank: SqliteParticipant) -> None:
+def test_restart_queries_status_immediately(bank: SqliteParticipant) -> None:
     t = TxId.new()
     bank.prepare(t, ADD)
 
@@ -555,7 +547,7 @@ def test_after_a_restart_a_branch_asks_for_its_status_at_once(bank: SqlitePartic
 
 
 @pytest.mark.usefixtures("impatient")
-def test_after_a_restart_an_undecided_branch_is_resolved_once_the_grace_is_over(bank: SqliteParticipant) -> None:
+def test_restored_branch_is_resolved_after_grace_period(bank: SqliteParticipant) -> None:
     t = TxId.new()
     bank.prepare(t, ADD)
 
@@ -571,9 +563,7 @@ def test_after_a_restart_an_undecided_branch_is_resolved_once_the_grace_is_over(
 
 
 @pytest.mark.usefixtures("impatient")
-def test_the_log_names_a_branch_whose_decision_is_lost_and_what_to_do(
-    bank: SqliteParticipant, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_lost_decision_is_logged_with_advice(bank: SqliteParticipant, caplog: pytest.LogCaptureFixture) -> None:
     """After a recovery of the cluster, only the log shows this."""
     t = TxId.new()
     bank.prepare(t, ADD)
@@ -593,7 +583,7 @@ def test_the_log_names_a_branch_whose_decision_is_lost_and_what_to_do(
 
 
 @pytest.mark.usefixtures("impatient")
-def test_running_transaction_is_not_resolved_after_restart_until_its_node_is_gone(
+def test_restart_does_not_resolve_running_transaction(
     bank: SqliteParticipant,
 ) -> None:
     """A second or restarted instance must not abort healthy transactions that take longer than 5 s."""
@@ -615,7 +605,7 @@ def test_running_transaction_is_not_resolved_after_restart_until_its_node_is_gon
 
 
 @pytest.mark.usefixtures("impatient")
-def test_a_branch_is_resolved_if_its_node_has_given_up_the_transaction(
+def test_branch_is_resolved_if_coordinator_gives_up(
     bank: SqliteParticipant,
 ) -> None:
     """A node gives up a transaction if no majority confirms its proposal in time.
@@ -641,7 +631,7 @@ def test_a_branch_is_resolved_if_its_node_has_given_up_the_transaction(
 @pytest.mark.parametrize(
     "nonsense", [Unavailable("no majority"), State.UNDECIDED, State.FORGOTTEN, None, "COMMITTED", [9]]
 )
-def test_only_an_outcome_ends_the_queries(bank: SqliteParticipant, nonsense: object) -> None:
+def test_queries_continue_until_outcome(bank: SqliteParticipant, nonsense: object) -> None:
     t = TxId.new()
     bank.prepare(t, ADD)
 
@@ -658,7 +648,7 @@ def test_only_an_outcome_ends_the_queries(bank: SqliteParticipant, nonsense: obj
 
 
 @pytest.mark.usefixtures("impatient")
-def test_a_node_gets_a_report_if_an_outcome_cannot_be_carried_out(bank: SqliteParticipant) -> None:
+def test_failure_to_apply_outcome_is_reported(bank: SqliteParticipant) -> None:
     """The participant has asked for the outcome itself, so that no node waits for its reply."""
 
     class Stuck(Gate):
@@ -680,7 +670,7 @@ def test_a_node_gets_a_report_if_an_outcome_cannot_be_carried_out(bank: SqlitePa
 
 
 @pytest.mark.usefixtures("impatient")
-def test_another_node_is_asked_if_one_does_not_answer(bank: SqliteParticipant, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_query_timeout_tries_next_node(bank: SqliteParticipant, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(in_doubt, "ANSWER_S_MAX", 0.02)
     ts = [TxId.new() for _ in range(2)]
     for t, key in zip(ts, ("alice", "bob"), strict=True):
@@ -697,7 +687,7 @@ def test_another_node_is_asked_if_one_does_not_answer(bank: SqliteParticipant, m
 
 
 @pytest.mark.usefixtures("impatient")
-def test_branches_in_doubt_are_resolved_when_a_node_connects(bank: SqliteParticipant) -> None:
+def test_in_doubt_branches_resolve_on_reconnect(bank: SqliteParticipant) -> None:
     async def test() -> None:
         node = FakeNode()
         node.outcome = lambda method, txid: State.COMMITTED
@@ -716,7 +706,7 @@ def test_branches_in_doubt_are_resolved_when_a_node_connects(bank: SqlitePartici
 
 
 @pytest.mark.usefixtures("impatient")
-def test_the_sweep_finds_branches_of_another_instance(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sweep_finds_branches_of_another_instance(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(worker, "SWEEP_S", 0.02)
 
     async def test() -> None:
@@ -732,7 +722,7 @@ def test_the_sweep_finds_branches_of_another_instance(monkeypatch: pytest.Monkey
 
 
 @pytest.mark.usefixtures("impatient")
-def test_a_branch_whose_prepare_failed_is_found_after_its_deadline() -> None:
+def test_sweep_finds_branch_of_failed_prepare() -> None:
     """An HTTP service has prepared the branch but answered 500, and the coordinator has crashed."""
 
     class Failing(Gate):
@@ -758,7 +748,7 @@ def test_a_branch_whose_prepare_failed_is_found_after_its_deadline() -> None:
         RpcError("unavailable", "not connected to any node"),
     ],
 )
-def test_an_error_of_prepare_never_means_that_nothing_is_prepared(error: RaftcoordError) -> None:
+def test_prepare_error_is_reported_as_internal(error: RaftcoordError) -> None:
     """A step that calls another cluster may raise an error of raftcoord's client after half of its work."""
 
     class Calling(Gate):
@@ -776,7 +766,7 @@ def test_an_error_of_prepare_never_means_that_nothing_is_prepared(error: Raftcoo
 
 
 @pytest.mark.parametrize("items", [limits.PAYLOAD_ITEMS_MAX, 1_000_000])
-def test_an_invalid_result_does_not_end_the_connection(items: int) -> None:
+def test_invalid_result_keeps_connection_open(items: int) -> None:
     class Generous(Gate):
         def prepare(self, txid: TxId, payload: Payload) -> Vote:
             return Vote.yes([0] * items)
@@ -792,7 +782,7 @@ def test_an_invalid_result_does_not_end_the_connection(items: int) -> None:
     run(test)
 
 
-def test_a_timer_that_is_due_at_once_can_be_set_again() -> None:
+def test_expired_timer_can_be_rescheduled() -> None:
     """This happens if more than RESOLVES_MAX branches wait. uvloop's timer then has no time, which must not stop
     the participant.
     """
@@ -808,7 +798,7 @@ def test_a_timer_that_is_due_at_once_can_be_set_again() -> None:
     run(test)
 
 
-def test_branches_that_another_instance_finished_are_not_queried(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_branches_finished_elsewhere_are_not_queried(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(worker, "SWEEP_S", 0.02)
 
     async def test() -> None:
@@ -823,7 +813,7 @@ def test_branches_that_another_instance_finished_are_not_queried(monkeypatch: py
 
 
 @pytest.mark.usefixtures("impatient")
-def test_an_outcome_is_retried_until_it_is_carried_out(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_outcome_is_retried_until_applied(monkeypatch: pytest.MonkeyPatch) -> None:
     class Reluctant(Gate):
         refusals = 3
 
@@ -844,7 +834,7 @@ def test_an_outcome_is_retried_until_it_is_carried_out(monkeypatch: pytest.Monke
     run(test)
 
 
-def test_branches_of_a_lost_coordinator_are_resolved_at_once(
+def test_coordinator_disconnect_triggers_resolve(
     bank: SqliteParticipant,
 ) -> None:
     async def test() -> None:

@@ -35,7 +35,7 @@ def cluster_id(directory: Path) -> str:
 
 
 def as_in_0_3(directory: Path) -> Path:
-    """A directory with an absolute data_dir, a stand-in for a ledger, and no list of started nodes."""
+    """Return a directory with an absolute data_dir, a stand-in for a ledger, and no list of started nodes."""
     (directory / "data" / "n1").mkdir(parents=True)
     (directory / "data" / "n1" / "node.db").touch()
     file = directory / "cluster.yaml"
@@ -44,7 +44,7 @@ def as_in_0_3(directory: Path) -> Path:
     return file
 
 
-def test_the_ledger_survives_a_deleted_link_and_a_move(tmp_path: Path) -> None:
+def test_ledger_survives_deleted_link_and_move(tmp_path: Path) -> None:
     shared, link, moved = (tmp_path / name for name in ("shared", "link", "moved"))
     link.symlink_to(shared)
     with pytest.raises(ConfigError, match="which is missing"):
@@ -62,7 +62,7 @@ def test_the_ledger_survives_a_deleted_link_and_a_move(tmp_path: Path) -> None:
     assert str(tmp_path) not in (moved / "cluster.yaml").read_text()
 
 
-def test_a_copy_of_a_running_node_does_not_take_over(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_copy_of_running_node_does_not_take_over(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     original, copy = tmp_path / "original", tmp_path / "copy"
     first = cluster_id(original)
     shutil.copytree(original, copy)
@@ -76,7 +76,7 @@ def test_a_copy_of_a_running_node_does_not_take_over(tmp_path: Path, caplog: pyt
     assert cluster_id(original) != first  # the whole directory was deleted
 
 
-def test_a_directory_of_0_3_can_be_moved(tmp_path: Path) -> None:
+def test_0_3_directory_can_be_moved(tmp_path: Path) -> None:
     moved = as_in_0_3(tmp_path / "it's $old").parent.rename(tmp_path / "new")
     assert Config.load(moved).data_dir == moved / "data"
     locate_data(moved / "cluster.yaml")
@@ -84,7 +84,7 @@ def test_a_directory_of_0_3_can_be_moved(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("is_upgraded", [False, True])
-def test_a_local_client_refuses_a_configuration_without_its_data(tmp_path: Path, is_upgraded: bool) -> None:
+def test_local_client_refuses_missing_data(tmp_path: Path, is_upgraded: bool) -> None:
     file = as_in_0_3(tmp_path)
     if is_upgraded:
         locate_data(file)
@@ -95,7 +95,7 @@ def test_a_local_client_refuses_a_configuration_without_its_data(tmp_path: Path,
     assert not list(tmp_path.iterdir())
 
 
-def test_an_edited_directory_of_0_3_gets_no_new_ledger_after_a_move(tmp_path: Path) -> None:
+def test_moved_edited_0_3_directory_gets_no_new_ledger(tmp_path: Path) -> None:
     file = as_in_0_3(tmp_path / "old")
     file.write_text(f"# our shop\n{file.read_text()}")
     moved = file.parent.rename(tmp_path / "new")
@@ -106,7 +106,7 @@ def test_an_edited_directory_of_0_3_gets_no_new_ledger_after_a_move(tmp_path: Pa
 
 
 @pytest.mark.parametrize("left", ["LOCK", ".gitkeep"])
-def test_a_leftover_file_does_not_count_as_data(tmp_path: Path, left: str) -> None:
+def test_leftover_file_does_not_count_as_data(tmp_path: Path, left: str) -> None:
     locate_data(as_in_0_3(tmp_path))
     (tmp_path / "data/n1/node.db").rename(tmp_path / "data/n1" / left)
     with pytest.raises(ConfigError, match="its data is missing"):  # the check of `raftcoord node run`
@@ -115,14 +115,14 @@ def test_a_leftover_file_does_not_count_as_data(tmp_path: Path, left: str) -> No
         cluster_id(tmp_path)
 
 
-def test_a_node_that_has_never_run_does_not_hide_the_missing_data(tmp_path: Path) -> None:
+def test_unstarted_node_does_not_mask_missing_data(tmp_path: Path) -> None:
     config = write_local_config(tmp_path, 3)
     started.record(config, ["n1", "n2"])
     with pytest.raises(ConfigError, match="its data is missing"):
         cluster_id(tmp_path)
 
 
-def test_commands_refuse_a_configuration_without_its_data(tmp_path: Path) -> None:
+def test_commands_refuse_missing_data(tmp_path: Path) -> None:
     file = tmp_path / "cluster.yaml"
     for command in ("init --nodes 1", "up -d", "down"):
         assert raftcoord(*command.split(), "-c", str(file)).code == 0
@@ -136,7 +136,7 @@ def test_commands_refuse_a_configuration_without_its_data(tmp_path: Path) -> Non
     started.check_data(Config.load(file))
 
 
-def test_an_empty_node_of_several_machines_can_start_to_replace_itself(tmp_path: Path) -> None:
+def test_empty_node_can_start_in_multi_host_cluster(tmp_path: Path) -> None:
     config = write_local_config(tmp_path, 3)
     started.record(config, ["n2"])
     started.check_data(config)
@@ -161,7 +161,7 @@ print(*checks.run_checks())
 
 
 @pytest.mark.nightly
-def test_the_django_checks_name_a_read_only_directory() -> None:
+def test_django_check_reports_read_only_directory() -> None:
     shown = subprocess.run([sys.executable, "-c", CHECK], capture_output=True, text=True, check=True).stdout
     assert "(raftcoord.W005) raftcoord cannot write to /usr/raftcoord-data" in shown
     assert 'RAFTCOORD["DIRECTORY"]' in shown

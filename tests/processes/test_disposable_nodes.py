@@ -56,7 +56,7 @@ def doctor_warns(url: str) -> bool:
     return any("ledgers" in row for row in doctor.look(ResourceConfig.of_program("a", url), wall_ms).rows)
 
 
-def test_containers_share_one_database_and_warn_only_of_locks(
+def test_shared_single_database_warns_only_for_locks(
     tmp_path: Path, postgresql: DatabaseServer, caplog: pytest.LogCaptureFixture
 ) -> None:
     url = with_marks(postgresql.make(f"d{secrets.token_hex(6)}"))
@@ -80,7 +80,7 @@ def test_containers_share_one_database_and_warn_only_of_locks(
 
 
 @pytest.mark.parametrize("kind", ["postgresql", "mariadb", "sqlite"])
-def test_two_ledgers_over_several_databases_are_reported_until_one_expires(
+def test_competing_ledgers_warn_until_one_expires(
     tmp_path: Path, kind: str, request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixture
 ) -> None:
     for name in "ab":
@@ -109,7 +109,7 @@ def test_two_ledgers_over_several_databases_are_reported_until_one_expires(
 
 @pytest.fixture
 def server(own_postgresql: DatabaseServer, monkeypatch: pytest.MonkeyPatch) -> Iterator[DatabaseServer]:
-    """Its user "rotated" needs the password "first"."""
+    """Provide a server on which the user "rotated" has the password "first"."""
     monkeypatch.setattr(commands, "node", lambda *_: IDLE)
     admin = own_postgresql.url()
     file = Path(sql(admin, "SHOW hba_file")[0][0])
@@ -123,7 +123,7 @@ def server(own_postgresql: DatabaseServer, monkeypatch: pytest.MonkeyPatch) -> I
     sql(admin, "DROP ROLE rotated; SELECT pg_reload_conf()")
 
 
-def test_a_password_is_stored_only_when_the_database_accepts_it(tmp_path: Path, server: DatabaseServer) -> None:
+def test_password_is_stored_only_after_login_succeeds(tmp_path: Path, server: DatabaseServer) -> None:
     first, second = (f"postgresql://rotated:{each}@127.0.0.1:{server.port}/postgres" for each in ("first", "second"))
     resolver = LocalCluster(ensure_running(tmp_path, {"a": first})).resolver
     pid = resolver.pid
@@ -134,7 +134,7 @@ def test_a_password_is_stored_only_when_the_database_accepts_it(tmp_path: Path, 
     assert ensure_running(tmp_path, {"a": first}).resource("a").url() == second
 
 
-def test_the_resolver_gets_a_working_password_from_the_environment(
+def test_resolver_gets_working_password_from_environment(
     tmp_path: Path, server: DatabaseServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def password() -> str:

@@ -1,4 +1,4 @@
-"""Processes are found by their pid file, and nothing that merely has the same pid is ever signalled."""
+"""Processes are tracked by pid file, and an unrelated process that reuses a pid is never signalled."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ READY = "import signal; print('raftcoord node x ready: here', flush=True); signa
 
 
 class Room:
-    """Makes processes in one directory, and ends those that a test leaves."""
+    """Provide a process factory, and stop any remaining processes after the test."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -49,7 +49,7 @@ def room(tmp_path: Path) -> Iterator[Room]:
         process.kill()
 
 
-def test_a_started_process_is_found_by_another_object_and_stopped(room: Room) -> None:
+def test_process_is_found_and_stopped_via_pid_file(room: Room) -> None:
     process = room.process(READY)
     assert process.pid is None
     process.start()
@@ -61,7 +61,7 @@ def test_a_started_process_is_found_by_another_object_and_stopped(room: Room) ->
     assert not again.stop()
 
 
-def test_a_process_is_in_a_session_of_its_own(room: Room) -> None:
+def test_process_runs_in_its_own_session(room: Room) -> None:
     process = room.process(READY)
     process.start()
     pid = process.pid
@@ -69,7 +69,7 @@ def test_a_process_is_in_a_session_of_its_own(room: Room) -> None:
     assert os.getsid(pid) == pid
 
 
-def test_starting_twice_is_refused_and_starts_nothing(room: Room) -> None:
+def test_second_start_is_refused(room: Room) -> None:
     process = room.process(READY)
     process.start()
     pid = process.pid
@@ -78,8 +78,8 @@ def test_starting_twice_is_refused_and_starts_nothing(room: Room) -> None:
     assert process.pid == pid
 
 
-def test_ctrl_c_while_a_process_begins_comes_when_it_can_be_found(room: Room, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise nobody ends it: `raftcoord up` left a node behind."""
+def test_ctrl_c_is_deferred_until_pid_file_exists(room: Room, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise `raftcoord up` would leave behind a node that no command can stop."""
     process, begin = room.process(READY), subprocess.Popen
 
     def interrupted(*args: Any, **kwargs: Any) -> Any:
@@ -94,7 +94,7 @@ def test_ctrl_c_while_a_process_begins_comes_when_it_can_be_found(room: Room, mo
     assert process.stop()
 
 
-def test_of_many_that_start_at_once_one_does(room: Room) -> None:
+def test_concurrent_starts_launch_one_process(room: Room) -> None:
     refused: list[ConfigError] = []
 
     def start() -> None:
@@ -111,7 +111,7 @@ def test_of_many_that_start_at_once_one_does(room: Room) -> None:
     assert len(refused) == 3
 
 
-def test_a_process_that_ends_instead_is_reported_with_its_last_line(room: Room) -> None:
+def test_early_exit_reports_last_log_line(room: Room) -> None:
     process = room.process("print('noise', flush=True); raise SystemExit('port 127.0.0.1:7401 is in use')")
     process.start()
     with pytest.raises(RaftcoordError, match=r"^node x did not start: port 127\.0\.0\.1:7401 is in use$") as caught:
@@ -119,14 +119,14 @@ def test_a_process_that_ends_instead_is_reported_with_its_last_line(room: Room) 
     assert not isinstance(caught.value, ConfigError)
 
 
-def test_start_error_names_the_process_once(room: Room) -> None:
+def test_start_error_names_process_once(room: Room) -> None:
     process = room.process("raise SystemExit('node x: its disk is full')")
     process.start()
     with pytest.raises(RaftcoordError, match=r"^node x did not start: its disk is full$"):
         process.wait_ready()
 
 
-def test_exit_code_2_is_the_operators_to_mend(room: Room) -> None:
+def test_exit_code_2_raises_config_error(room: Room) -> None:
     process = room.process("import sys; print('bad file', file=sys.stderr); sys.exit(2)")
     process.start()
     with pytest.raises(ConfigError, match="node x did not start: bad file"):
@@ -134,7 +134,7 @@ def test_exit_code_2_is_the_operators_to_mend(room: Room) -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="ends the first thread alone, by a system call of Linux")
-def test_a_process_has_not_ended_while_one_of_its_threads_runs(room: Room) -> None:
+def test_process_is_alive_while_any_thread_runs(room: Room) -> None:
     process = room.process(
         "import ctypes, os, platform, threading, time\n"
         "def last():\n"
@@ -149,7 +149,7 @@ def test_a_process_has_not_ended_while_one_of_its_threads_runs(room: Room) -> No
         process.wait_ready()
 
 
-def test_the_ready_line_of_an_earlier_run_does_not_count(room: Room) -> None:
+def test_stale_ready_line_is_ignored(room: Room) -> None:
     process = room.process(READY)
     process.start()
     process.wait_ready()
@@ -160,7 +160,7 @@ def test_the_ready_line_of_an_earlier_run_does_not_count(room: Room) -> None:
         later.wait_ready()
 
 
-def test_a_process_that_never_gets_ready_is_reported_with_its_log(room: Room) -> None:
+def test_startup_timeout_points_to_log(room: Room) -> None:
     process = room.process("import signal; print('still reading', flush=True); signal.pause()")
     process.start()
     with pytest.raises(RaftcoordError, match=r"not ready after 0\.\d+ s .*look at .*x\.log"):
@@ -178,18 +178,18 @@ READER = (
 
 @pytest.fixture
 def busy_machine(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Time in which the machine gave us no processor does not count as time without progress."""
+    """Exclude time spent waiting for a CPU from the progress timeout."""
     monkeypatch.setattr(time, "monotonic", Stopwatch().seconds)
 
 
 def start_and_hear(process: LocalProcess) -> None:
-    """Until its first line: on a busy machine an interpreter may take longer than the progress that is waited for."""
+    """Wait for the first log line. On a busy machine, interpreter startup can exceed the progress timeout."""
     process.start()
     until(lambda: process.log_path.stat().st_size, "its first line")
 
 
 @pytest.mark.usefixtures("busy_machine")
-def test_a_process_that_makes_progress_is_waited_for_and_says_how_far_it_is(room: Room) -> None:
+def test_progress_extends_startup_timeout(room: Room) -> None:
     process = room.process(READER.format(rows=10, end=READY))
     start_and_hear(process)
     heard: list[tuple[str, str]] = []
@@ -198,14 +198,14 @@ def test_a_process_that_makes_progress_is_waited_for_and_says_how_far_it_is(room
 
 
 @pytest.mark.usefixtures("busy_machine")
-def test_a_process_whose_progress_ends_is_reported_with_how_far_it_came(room: Room) -> None:
+def test_stalled_startup_reports_last_progress(room: Room) -> None:
     process = room.process(READER.format(rows=3, end="time.sleep(60)"))
     start_and_hear(process)
     with pytest.raises(RaftcoordError, match=r"not ready after 1 s without progress .*: reading decisions: 2 of 3"):
         process.wait_ready(timeout_s=1.0)
 
 
-def test_a_paused_process_is_seen_as_paused_and_can_be_stopped(room: Room) -> None:
+def test_paused_process_is_detected_and_stoppable(room: Room) -> None:
     process = room.process(READY)
     process.start()
     process.wait_ready()
@@ -217,7 +217,7 @@ def test_a_paused_process_is_seen_as_paused_and_can_be_stopped(room: Room) -> No
     assert process.pid is None
 
 
-def test_a_recycled_pid_is_never_signalled(room: Room) -> None:
+def test_recycled_pid_is_never_signalled(room: Room) -> None:
     stranger = subprocess.Popen([sys.executable, "-c", "import signal; signal.pause()"])
     try:
         earlier = look_at(os.getpid())
@@ -236,7 +236,7 @@ def test_a_recycled_pid_is_never_signalled(room: Room) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "{", "[]", '{"pid": "x"}', '{"pid": 1}'])
-def test_a_torn_pid_file_names_nobody(room: Room, text: str) -> None:
+def test_torn_pid_file_means_not_running(room: Room, text: str) -> None:
     room.directory.mkdir()
     (room.directory / "x.pid").write_text(text)
     process = room.process(READY)
@@ -245,7 +245,7 @@ def test_a_torn_pid_file_names_nobody(room: Room, text: str) -> None:
     assert process.pid is not None
 
 
-def test_a_process_that_has_ended_and_is_not_reaped_counts_as_gone() -> None:
+def test_zombie_counts_as_exited() -> None:
     child = subprocess.Popen([sys.executable, "-c", ""], stdout=subprocess.PIPE)
     assert child.stdout is not None
     child.stdout.read()
@@ -255,9 +255,7 @@ def test_a_process_that_has_ended_and_is_not_reaped_counts_as_gone() -> None:
     child.stdout.close()
 
 
-def test_the_exit_code_is_told_of_a_process_that_ends_while_it_is_looked_for(
-    room: Room, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_exit_during_lookup_still_reports_exit_code(room: Room, monkeypatch: pytest.MonkeyPatch) -> None:
     process = room.process("import sys; sys.exit(7)")
     process.start()
 
@@ -269,13 +267,13 @@ def test_the_exit_code_is_told_of_a_process_that_ends_while_it_is_looked_for(
     assert process.ended() == (True, 7)
 
 
-def test_a_data_directory_that_is_a_file_is_named(room: Room) -> None:
+def test_file_as_data_dir_raises_config_error(room: Room) -> None:
     room.directory.write_text("")
     with pytest.raises(ConfigError, match=r"node x cannot be started: .*check data_dir"):
         room.process(READY).start()
 
 
-def test_a_local_config_has_ports_of_its_own(tmp_path: Path) -> None:
+def test_local_config_uses_distinct_low_ports(tmp_path: Path) -> None:
     config = write_local_config(tmp_path, nodes=5)
     ports = {address.port for node in config.nodes for address in (node.peer, node.client)}
     assert len(ports) == 10
@@ -283,7 +281,7 @@ def test_a_local_config_has_ports_of_its_own(tmp_path: Path) -> None:
     assert Config.load(tmp_path / "cluster.yaml") == config
 
 
-def test_a_cluster_knows_only_the_nodes_of_its_file(tmp_path: Path) -> None:
+def test_unknown_node_name_is_refused(tmp_path: Path) -> None:
     cluster = LocalCluster(write_local_config(tmp_path))
     assert cluster.pid("n1") is None
     assert not cluster.kill("n1")
@@ -295,7 +293,7 @@ def test_a_cluster_knows_only_the_nodes_of_its_file(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("way", ["start_all", "start"])
-def test_second_start_of_a_cluster_does_not_stop_it(way: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_concurrent_cluster_start_stops_no_node(way: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Two terminals, or a terminal and a service manager: both have seen that no node runs."""
     config = write_local_config(tmp_path, nodes=1)
     first, second, start = (
@@ -321,7 +319,7 @@ def test_second_start_of_a_cluster_does_not_stop_it(way: str, tmp_path: Path, mo
         first.stop_all()
 
 
-def test_ctrl_c_before_a_node_is_waited_for_stops_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ctrl_c_during_start_stops_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     cluster, start = LocalCluster(write_local_config(tmp_path, nodes=1), throwaway=True), LocalProcess.start
 
     def interrupted(process: LocalProcess) -> None:
@@ -334,11 +332,8 @@ def test_ctrl_c_before_a_node_is_waited_for_stops_it(tmp_path: Path, monkeypatch
     assert cluster.pid("n1") is None
 
 
-def test_a_node_that_was_taken_out_of_the_file_before_it_was_stopped_is_found(tmp_path: Path) -> None:
-    """`node remove n4` says to stop it, and to take it out of cluster.yaml.
-
-    Who does it the other way round could not stop it.
-    """
+def test_node_removed_from_config_can_be_stopped(tmp_path: Path) -> None:
+    """After `node remove n4`, an operator may edit cluster.yaml before stopping the node."""
     data = write_local_config(tmp_path).data_dir
     cluster = LocalCluster(Config.load(tmp_path / "cluster.yaml"))
     n4 = LocalProcess("node n4", [sys.executable, "-c", READY], data / "n4.log", data / "n4.pid")
@@ -359,17 +354,15 @@ def test_a_node_that_was_taken_out_of_the_file_before_it_was_stopped_is_found(tm
         participant.kill()
 
 
-def test_a_cluster_needs_its_file(tmp_path: Path) -> None:
+def test_local_cluster_requires_config_file(tmp_path: Path) -> None:
     config = write_local_config(tmp_path)
     (tmp_path / "cluster.yaml").unlink()
     with pytest.raises(ConfigError, match="write the configuration to a file first"):
         LocalCluster(config)
 
 
-def test_nodes_and_participants_do_not_inherit_what_the_resolver_alone_needs(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A variable that another value names as well stays: the node reads that one."""
+def test_only_resolver_inherits_database_passwords(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A variable that is also used outside the resource URLs is inherited, because the node needs it."""
     path = write_local_config(tmp_path, nodes=1).path
     assert path is not None
     written = path.read_text().replace("cluster: 'demo'", "cluster: ${CLUSTER}") + (
@@ -399,7 +392,7 @@ def test_nodes_and_participants_do_not_inherit_what_the_resolver_alone_needs(
         cluster.stop_all()
 
 
-def test_sighup_does_not_end_a_node(tmp_path: Path) -> None:
+def test_node_survives_sighup(tmp_path: Path) -> None:
     cluster = LocalCluster(write_local_config(tmp_path, nodes=1))
     try:
         cluster.start("n1")
@@ -414,7 +407,7 @@ def test_sighup_does_not_end_a_node(tmp_path: Path) -> None:
         cluster.stop_all()
 
 
-def test_a_throwaway_cluster_ends_with_the_process_that_started_it_also_by_kill_9(tmp_path: Path) -> None:
+def test_throwaway_cluster_exits_when_parent_is_killed(tmp_path: Path) -> None:
     config = write_local_config(tmp_path, nodes=1)
     program = (
         "import signal, sys; from raftcoord.config import Config; from raftcoord.processes.local_cluster import "
@@ -439,7 +432,7 @@ def test_a_throwaway_cluster_ends_with_the_process_that_started_it_also_by_kill_
             cluster.stop_all()
 
 
-def test_other_processes_outlive_the_one_that_started_them(tmp_path: Path) -> None:
+def test_regular_cluster_outlives_parent(tmp_path: Path) -> None:
     config = write_local_config(tmp_path, nodes=1)
     program = (
         "import sys; from raftcoord.config import Config; from raftcoord.processes.local_cluster import LocalCluster\n"

@@ -13,9 +13,7 @@ from raftcoord.processes.local_cluster import LocalCluster
 
 @pytest.mark.cluster
 @pytest.mark.slow("starts a node, and a resolver for each new resource")
-def test_each_service_keeps_its_home_and_only_a_real_change_warns(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_each_service_keeps_its_home_database(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     def home_of(*names: str, home: str | None = None) -> str:
         for name in names:
             (tmp_path / name).touch()

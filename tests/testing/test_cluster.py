@@ -83,7 +83,7 @@ def balances(files: dict[str, Path]) -> list[int]:
     return found
 
 
-def test_a_cluster_serves_and_leaves_nothing_behind() -> None:
+def test_cluster_serves_and_leaves_nothing_behind() -> None:
     threads = threading.active_count()
     with testing.cluster() as cluster:
         assert cluster.config.path is not None
@@ -121,7 +121,7 @@ print(len(client.__enter__().nodes()), cluster.config.path)
 
 
 @pytest.mark.nightly
-def test_an_unclosed_cluster_does_not_keep_the_process_alive(tmp_path: Path) -> None:
+def test_unclosed_cluster_does_not_block_exit(tmp_path: Path) -> None:
     """An interrupted test run leaves the thread running."""
     done = subprocess.run([sys.executable, "-c", LEFT_OPEN], capture_output=True, text=True, timeout=120, check=True)
     count, _, config = done.stdout.strip().partition(" ")
@@ -148,7 +148,7 @@ print(cluster.config.path.parent.exists())
 """
 
 
-def test_a_forked_child_uses_the_cluster_and_does_not_end_it() -> None:
+def test_forked_child_uses_cluster_without_closing_it() -> None:
     """A test of a server that forks its workers."""
     done = subprocess.run([sys.executable, "-c", FORKED], capture_output=True, text=True, timeout=120, check=True)
     of_child, refused, of_parent, left = done.stdout.splitlines()
@@ -158,7 +158,7 @@ def test_a_forked_child_uses_the_cluster_and_does_not_end_it() -> None:
     assert left == "False"
 
 
-def test_a_cluster_that_is_closed_says_so() -> None:
+def test_closed_cluster_raises() -> None:
     with testing.cluster() as cluster:
         pass
     serve, away = partial(cluster.serve, None, "bank"), cluster.unreachable().__enter__  # type: ignore[arg-type]
@@ -167,7 +167,7 @@ def test_a_cluster_that_is_closed_says_so() -> None:
             use()
 
 
-def test_each_test_can_use_a_participant_with_its_own_state(tmp_path: Path) -> None:
+def test_serve_replaces_participant_with_fresh_state(tmp_path: Path) -> None:
     with testing.cluster() as cluster, cluster.client() as client:
         for amount in (10, 20):
             with closing(SqliteParticipant(tmp_path / f"{amount}.db")) as bank:
@@ -179,9 +179,7 @@ def test_each_test_can_use_a_participant_with_its_own_state(tmp_path: Path) -> N
                 assert client.submit({"bank": [{"op": "expect", "key": "alice", "amount": amount}]}), "it still serves"
 
 
-def test_no_node_answers_while_the_cluster_is_unreachable(
-    cluster: OneNodeCluster, client: Client, files: dict[str, Path]
-) -> None:
+def test_unreachable_makes_requests_fail(cluster: OneNodeCluster, client: Client, files: dict[str, Path]) -> None:
     assert client.submit(PAY).committed
     before = balances(files)
     with cluster.unreachable():
@@ -195,9 +193,7 @@ def test_no_node_answers_while_the_cluster_is_unreachable(
     assert client.submit(PAY).committed
 
 
-def test_a_submit_that_is_refused_has_changed_nothing_and_the_next_is_served(
-    cluster: OneNodeCluster, client: Client
-) -> None:
+def test_fail_before_decision_refuses_one_submit(cluster: OneNodeCluster, client: Client) -> None:
     cluster.fail_next("before-decision")
     txid = TxId.new()
     with pytest.raises(Unavailable, match="on purpose"):
@@ -206,14 +202,14 @@ def test_a_submit_that_is_refused_has_changed_nothing_and_the_next_is_served(
     assert client.submit(PAY).committed
 
 
-def test_a_submit_whose_answer_is_lost_is_in_doubt_and_recorded(cluster: OneNodeCluster, client: Client) -> None:
+def test_fail_after_decision_raises_in_doubt(cluster: OneNodeCluster, client: Client) -> None:
     cluster.fail_next("after-decision")
     with pytest.raises(InDoubt) as raised:
         client.submit(PAY)
     assert client.resolve(raised.value.txid).state is State.COMMITTED
 
 
-def test_an_asynchronous_client_gets_the_same_errors(cluster: OneNodeCluster) -> None:
+def test_asynchronous_client_gets_same_errors(cluster: OneNodeCluster) -> None:
     async def scene() -> None:
         async with cluster.async_client() as client:
             assert isinstance(client, AsyncClient)
@@ -225,7 +221,7 @@ def test_an_asynchronous_client_gets_the_same_errors(cluster: OneNodeCluster) ->
     asyncio.run(scene())
 
 
-def test_a_block_that_is_refused_is_aborted_in_every_database(
+def test_refused_decision_aborts_every_database(
     cluster: OneNodeCluster, client: Client, files: dict[str, Path]
 ) -> None:
     before = balances(files)
@@ -269,9 +265,7 @@ class Referable(sqlite3.Connection):
 
 
 @pytest.mark.parametrize("fault", ["before-decision", "after-decision", "too late"])
-def test_a_transaction_that_fails_keeps_no_connection_alive(
-    cluster: OneNodeCluster, files: dict[str, Path], fault: str
-) -> None:
+def test_failed_transaction_leaks_no_connections(cluster: OneNodeCluster, files: dict[str, Path], fault: str) -> None:
     """Otherwise sockets and files stay open until the garbage collector runs, and Python warns about them."""
     client = cluster.client()
 
@@ -299,7 +293,7 @@ def test_a_transaction_that_fails_keeps_no_connection_alive(
     cluster.settle()
 
 
-def test_a_halted_node_stops_answering_and_fails_the_test() -> None:
+def test_halted_node_fails_the_test() -> None:
     def scene() -> None:
         with testing.cluster() as cluster, cluster.client() as client:
             assert client.cluster_id()
@@ -312,12 +306,12 @@ def test_a_halted_node_stops_answering_and_fails_the_test() -> None:
         scene()
 
 
-def test_an_unknown_fault_is_refused(cluster: OneNodeCluster) -> None:
+def test_unknown_fault_is_refused(cluster: OneNodeCluster) -> None:
     with pytest.raises(LocalProtocolError, match="must be 'before-decision' or 'after-decision'"):
         cluster.fail_next("sometimes")
 
 
-def test_an_unsuitable_database_is_refused_at_once(tmp_path: Path) -> None:
+def test_unsuitable_database_is_refused_at_once(tmp_path: Path) -> None:
     threads = threading.active_count()
     with pytest.raises(ConfigError, match="ledger"), testing.cluster({"ledger": "oracle://db/shop"}):
         raise AssertionError
@@ -327,7 +321,7 @@ def test_an_unsuitable_database_is_refused_at_once(tmp_path: Path) -> None:
 
 
 @pytest.mark.nightly
-def test_the_cluster_starts_although_the_process_pauses() -> None:
+def test_cluster_starts_despite_process_stall() -> None:
     """Every event counts as slow, as during a pause.
 
     A separate process is used because a failure is a start that never ends.
@@ -341,7 +335,7 @@ def test_the_cluster_starts_although_the_process_pauses() -> None:
     assert done.stdout == "started\n"
 
 
-def test_planned_faults_name_themselves_and_do_not_wait_for_the_timeout() -> None:
+def test_fail_next_raises_immediately_with_fault_name() -> None:
     with testing.cluster() as cluster, cluster.client() as client:
         for fault, error in (("before-decision", Unavailable), ("after-decision", InDoubt)):
             cluster.fail_next(fault)
@@ -350,7 +344,7 @@ def test_planned_faults_name_themselves_and_do_not_wait_for_the_timeout() -> Non
             assert "release" not in str(raised.value)
 
 
-def test_participant_from_a_function_is_closed_with_the_cluster(tmp_path: Path) -> None:
+def test_factory_participant_is_closed_with_cluster(tmp_path: Path) -> None:
     closed = []
 
     class Bank(SqliteParticipant):

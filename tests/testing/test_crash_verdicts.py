@@ -54,19 +54,19 @@ def _empty_records() -> None:
     provider.reset()
 
 
-def test_a_lookup_that_found_nothing_is_not_repeated_in_later_runs(shop: Shop) -> None:
+def test_empty_lookup_is_not_repeated_in_later_runs(shop: Shop) -> None:
     for _ in range(2):
         seen.clear()
         shop.crash(lambda key: shop.client.run(lambda tx: tx.step(book), key=key), "death before step book")
         assert len(seen) == 1
 
 
-def test_jobs_from_before_the_test_belong_to_no_run(shop: Shop) -> None:
+def test_earlier_jobs_are_excluded_from_runs(shop: Shop) -> None:
     shop.buy("earlier")
     shop.crash(shop.buy, "no fault")
 
 
-def test_jobs_of_the_setup_are_finished_before_the_action(shop: Shop) -> None:
+def test_setup_jobs_finish_before_action(shop: Shop) -> None:
     def action(key: str) -> None:
         assert provider.mails
         shop.buy(key)
@@ -75,7 +75,7 @@ def test_jobs_of_the_setup_are_finished_before_the_action(shop: Shop) -> None:
 
 
 @pytest.mark.parametrize("is_used", [True, False])
-def test_a_running_worker_pauses_until_the_end(shop: Shop, is_used: bool) -> None:
+def test_worker_is_paused_during_crash_test(shop: Shop, is_used: bool) -> None:
     def action(key: str) -> None:
         shop.buy(key)
         shop.cluster.client(worker=True).close()  # closing runs the tasks that are due
@@ -87,7 +87,7 @@ def test_a_running_worker_pauses_until_the_end(shop: Shop, is_used: bool) -> Non
     until(lambda: len(provider.mails) == 2, "the worker has continued")
 
 
-def test_asynchronous_tasks_run_in_the_loop_of_the_application(shop: Shop) -> None:
+def test_async_tasks_run_in_application_loop(shop: Shop) -> None:
     """FastAPI's test client has such a loop, and the application's pools work only there."""
     from anyio.from_thread import start_blocking_portal
 
@@ -101,7 +101,7 @@ def test_asynchronous_tasks_run_in_the_loop_of_the_application(shop: Shop) -> No
     assert seen[0] is seen[1]
 
 
-def test_a_check_that_waits_for_the_dead_program_fails(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_check_blocked_by_dead_program_times_out(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(deaths, "_CHECK_S", 0.05)
     lock = threading.Lock()
 
@@ -113,7 +113,7 @@ def test_a_check_that_waits_for_the_dead_program_fails(shop: Shop, monkeypatch: 
         shop.cluster.crash_test(action, lambda: lock.acquire(timeout=5), only="death after step pay")
 
 
-def test_an_asynchronous_action_that_blocks_its_loop_is_refused(shop: Shop) -> None:
+def test_blocking_async_action_is_refused(shop: Shop) -> None:
     async def action(key: str) -> None:
         shop.buy(key)
 
@@ -121,7 +121,7 @@ def test_an_asynchronous_action_that_blocks_its_loop_is_refused(shop: Shop) -> N
         shop.crash(action)
 
 
-def test_a_cancelled_test_stops_before_it_returns(shop: Shop) -> None:
+def test_cancellation_waits_for_current_run(shop: Shop) -> None:
     async def main() -> None:
         async def check() -> None:
             seen.append(testing.cancel())
@@ -134,7 +134,7 @@ def test_a_cancelled_test_stops_before_it_returns(shop: Shop) -> None:
 
 
 @pytest.mark.parametrize("run", ["death after step pay", "death before undo pay_back"])
-def test_a_timeout_of_a_dead_program_runs_no_clean_up(shop: Shop, run: str) -> None:
+def test_dead_program_timeout_runs_no_cleanup(shop: Shop, run: str) -> None:
     tasks: list[Any] = []
 
     async def action(key: str) -> None:
@@ -155,13 +155,13 @@ def test_a_timeout_of_a_dead_program_runs_no_clean_up(shop: Shop, run: str) -> N
     shop.cluster.crash_test(action, check, only=run)
 
 
-def test_a_task_can_die_in_its_own_transaction(shop: Shop) -> None:
+def test_task_can_die_in_its_own_transaction(shop: Shop) -> None:
     seen.append(shop)
     run = "no fault; worker death after prepare orders"
     shop.crash(lambda key: shop.client.run(lambda tx: tx.after_commit(buy_later)), run)
 
 
-def test_a_shared_connection_is_explained(shop: Shop) -> None:
+def test_reused_connection_failure_has_advice(shop: Shop) -> None:
     with closing(sqlite3.connect(shop.banks["orders"].url.removeprefix("sqlite:///"), check_same_thread=False)) as db:
 
         def work(tx: Any) -> None:
@@ -171,7 +171,7 @@ def test_a_shared_connection_is_explained(shop: Shop) -> None:
             shop.crash(lambda key: shop.client.run(work, key=key), "death before commit orders; retry")
 
 
-def test_an_extension_can_inspect_the_connection_of_a_dead_session(shop: Shop) -> None:
+def test_dead_session_connection_can_be_inspected(shop: Shop) -> None:
     """SQLAlchemy-Continuum does so after each commit."""
     engine = attach(create_engine(shop.banks["orders"].url, pool_size=1, max_overflow=0), "orders")
 
@@ -187,13 +187,13 @@ def test_an_extension_can_inspect_the_connection_of_a_dead_session(shop: Shop) -
     engine.dispose()
 
 
-def test_an_error_of_an_undo_is_not_blamed_on_its_step(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_undo_error_is_attributed_to_undo(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(provider, "refund", None)
     with pytest.raises(AssertionError, match="the undo of `pay`: TypeError"):
         shop.crash(shop.buy, "death after step pay")
 
 
-def test_a_refused_repeat_needs_a_lookup(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rejected_step_retry_suggests_lookup(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     def decline(*_: object) -> None:
         raise Refused("the card was declined")
 
@@ -208,14 +208,14 @@ def test_a_refused_repeat_needs_a_lookup(shop: Shop, monkeypatch: pytest.MonkeyP
     shop.crash(shop.buy, "death before step pay")
 
 
-def test_a_program_that_cannot_be_recovered_does_not_die(shop: Shop) -> None:
+def test_unrecoverable_program_is_not_crashed(shop: Shop) -> None:
     with raftcoord.testing.cluster() as other, pytest.raises(raftcoord.ConfigError):
         other.crash_test(shop.buy, shop.check, only="death after prepare stock")
     assert not any(bank.prepared() for bank in shop.banks.values())
     assert not provider.charges
 
 
-def test_a_concurrent_step_ends_before_the_next_run(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_concurrent_step_ends_before_next_run(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     started, returned = threading.Event(), threading.Event()
 
     def charge(card: str, cents: int, key: str) -> Any:

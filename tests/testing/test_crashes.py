@@ -35,7 +35,7 @@ some_runs = pytest.mark.parametrize("runs", [SOME_RUNS, *nightly([None])], ids=[
 
 
 @every_database
-def test_a_correct_shop_passes_at_every_point_and_nothing_is_left(shop: Shop) -> None:
+def test_correct_shop_passes_without_leaks(shop: Shop) -> None:
     threads = []
 
     def action(key: str) -> None:
@@ -58,7 +58,7 @@ def test_a_correct_shop_passes_at_every_point_and_nothing_is_left(shop: Shop) ->
 
 
 @pytest.mark.parametrize("run", ["death after step pay", "death after prepare orders", "death after commit stock"])
-def test_finally_runs_only_after_the_check(shop: Shop, run: str) -> None:
+def test_finally_runs_only_after_check(shop: Shop, run: str) -> None:
     order = []
 
     def action(key: str) -> None:
@@ -72,7 +72,7 @@ def test_finally_runs_only_after_the_check(shop: Shop, run: str) -> None:
     shop.check()
 
 
-def test_a_failure_describes_its_run_and_chains_the_assertion(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failure_describes_its_run_and_chains_assertion(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(provider, "charge", lambda card, cents, key: type(provider).charge(provider, card, cents))
     with pytest.raises(AssertionError) as failure:
         shop.crash(shop.buy, "death after step pay; retry")
@@ -82,7 +82,7 @@ def test_a_failure_describes_its_run_and_chains_the_assertion(shop: Shop, monkey
     assert isinstance(failure.value.__cause__, AssertionError)
 
 
-def test_a_test_that_would_prove_nothing_is_an_error(shop: Shop) -> None:
+def test_vacuous_crash_test_raises(shop: Shop) -> None:
     with pytest.raises(LocalProtocolError, match="no failure point"):
         shop.crash(lambda key: None)
     with pytest.raises(LocalProtocolError, match="the key that it receives"):
@@ -97,7 +97,7 @@ def test_a_test_that_would_prove_nothing_is_an_error(shop: Shop) -> None:
         shop.cluster.crash_test(shop.buy, lambda: False)
 
 
-def test_a_failing_task_fails_the_test(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failing_task_fails_test(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(provider, "mail", None)
     with pytest.raises(AssertionError, match="`thank`: TypeError"):
         shop.crash(shop.buy)
@@ -105,7 +105,7 @@ def test_a_failing_task_fails_the_test(shop: Shop, monkeypatch: pytest.MonkeyPat
 
 @pytest.mark.filterwarnings("ignore:a step completed, but no run")
 @pytest.mark.parametrize("only", ["death after undo pay_back; retry", *nightly(None)])
-def test_the_program_can_die_in_its_own_undo(shop: Shop, only: str | None) -> None:
+def test_program_can_die_in_its_own_undo(shop: Shop, only: str | None) -> None:
     def action(key: str) -> None:
         with suppress(Refused), shop.client.transaction(timeout=60) as tx:
             with suppress(Refused), tx.savepoint():
@@ -118,7 +118,7 @@ def test_the_program_can_die_in_its_own_undo(shop: Shop, only: str | None) -> No
     shop.crash(action, only)
 
 
-def test_a_death_releases_participants_and_locks(tmp_path: Path) -> None:
+def test_crash_releases_participants_and_locks(tmp_path: Path) -> None:
     with closing(SqliteParticipant(tmp_path / "bank")) as bank, testing.cluster() as cluster:
         bank.open_accounts_once({"alice": 100})
         cluster.serve(bank, "bank")
@@ -149,7 +149,7 @@ def test_a_death_releases_participants_and_locks(tmp_path: Path) -> None:
     ],
     indirect=["shop"],
 )
-def test_the_asynchronous_client_dies_without_stopping_its_loop(shop: Shop, driver: str, runs: Any) -> None:
+def test_async_client_crash_keeps_loop_running(shop: Shop, driver: str, runs: Any) -> None:
     async def action(key: str) -> None:
         async def work(tx: Any) -> None:
             for name, bank in shop.banks.items():
@@ -197,7 +197,7 @@ def test_concurrent_steps_die_together(shop: Shop, only: str | None) -> None:
 @every_database
 @pytest.mark.filterwarnings("ignore:Using `httpx`")
 @pytest.mark.parametrize("path", ["/plain", "/async"])
-def test_a_fastapi_test_client_survives_the_deaths(shop: Shop, path: str, runs: Any) -> None:
+def test_fastapi_test_client_survives_crashes(shop: Shop, path: str, runs: Any) -> None:
     from fastapi.testclient import TestClient
 
     bank, app, async_client = shop.banks["orders"], FastAPI(), shop.cluster.async_client()
@@ -236,7 +236,7 @@ def test_a_fastapi_test_client_survives_the_deaths(shop: Shop, path: str, runs: 
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("shop", ["postgresql"], indirect=True)
-def test_a_simulated_death_leaves_the_same_books_as_a_kill(shop: Shop, tmp_path: Path) -> None:
+def test_simulated_crash_matches_real_kill(shop: Shop, tmp_path: Path) -> None:
     file, cluster, books = tmp_path / "provider", shop.cluster, []
 
     def kill(role: str, point: str) -> None:

@@ -37,9 +37,7 @@ def is_true_in_a_child(condition: Callable[[], object]) -> bool:
 
 
 @pytest.mark.parametrize("thread", ["event loop", "disk", "resolver"])
-def test_a_fork_waits_until_a_thread_has_finished_its_work(
-    cluster: OneNodeCluster, thread: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_fork_waits_for_busy_thread(cluster: OneNodeCluster, thread: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(forks, "_WAIT_S", 60)
     begun, finished = threading.Event(), threading.Event()
 
@@ -60,7 +58,7 @@ def test_a_fork_waits_until_a_thread_has_finished_its_work(
     assert cluster.client().decide(TxId.new(), COMMIT).committed
 
 
-def test_a_fork_continues_if_a_thread_does_not_pause(cluster: OneNodeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fork_continues_if_thread_does_not_pause(cluster: OneNodeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(forks, "_WAIT_S", 0.05)
     forked, finished = threading.Event(), threading.Event()
     cluster._loop.call_soon_threadsafe(lambda: (forked.wait(60), finished.set()))
@@ -70,7 +68,7 @@ def test_a_fork_continues_if_a_thread_does_not_pause(cluster: OneNodeCluster, mo
 
 
 @pytest.mark.nightly
-def test_no_child_inherits_a_lock_of_sqlite(cluster: OneNodeCluster) -> None:
+def test_child_inherits_no_sqlite_lock(cluster: OneNodeCluster) -> None:
     """Without the pause, about one child in 700 waits forever."""
 
     def use_sqlite() -> object:

@@ -94,20 +94,20 @@ def crash(shop: Example) -> str:
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("shop", ["postgresql", "mariadb", "mysql"], indirect=True)
-def test_the_shop_passes(shop: Example) -> None:
+def test_correct_shop_passes_crash_test(shop: Example) -> None:
     print(output := crash(shop))
     assert "Ran 1 test" in output
 
 
 @pytest.mark.nightly
-def test_an_asynchronous_shop_passes(shop: Example) -> None:
+def test_async_shop_passes_crash_test(shop: Example) -> None:
     shop.append("views", ASYNC_VIEW)
     shop.append("tests", ASYNC_TEST)
     assert "Ran 1 test" in crash(shop)
 
 
 @pytest.mark.parametrize("mistake", [name if name == "task-without-key" else nightly(name)[0] for name in MISTAKES])
-def test_a_mistake_is_found(shop: Example, mistake: str) -> None:
+def test_crash_test_detects_mistake(shop: Example, mistake: str) -> None:
     views = shop.path / "shop" / "views.py"
     views.write_text(views.read_text().replace(*MISTAKES[mistake]))
     if mistake == "unenlisted-database":

@@ -13,7 +13,7 @@ from tests.support.paths import ROOT
 
 
 @pytest.mark.parametrize(("keys", "count"), [("abc", 1), ([None] * 3, 2)])
-def test_a_repeat_has_an_effect_only_without_a_key(keys: list[str | None], count: int) -> None:
+def test_idempotency_key_deduplicates_calls(keys: list[str | None], count: int) -> None:
     provider = FakeProvider()
     ids = {provider.charge("visa", 950, keys[0]) for _ in range(2)}
     for number in (1, count):
@@ -35,7 +35,7 @@ def test_refused_calls_have_no_effect() -> None:
 
 
 @pytest.mark.parametrize("keys", ["ab", [None, None]])
-def test_a_second_refund_cannot_balance_another_charge(keys: Any) -> None:
+def test_second_refund_is_refused(keys: Any) -> None:
     provider = FakeProvider()
     provider.charge("visa", 950)
     provider.refund("charge-1", keys[0])
@@ -49,5 +49,5 @@ def test_invalid_amounts_and_keys_are_refused(cents: Any, key: Any) -> None:
         FakeProvider().charge("visa", cents, key)
 
 
-def test_it_needs_only_the_standard_library() -> None:
+def test_provider_needs_only_standard_library() -> None:
     subprocess.run([sys.executable, "-S", "-c", "from raftcoord.testing import FakeProvider"], cwd=ROOT, check=True)

@@ -48,7 +48,7 @@ NOW_MS = T.ms + 1_000
 
 
 def made(config: Config, name: str, *, entries: int, cluster: str = CLUSTER) -> Path:
-    """The data of a node that has applied this many entries: the creation of the cluster, then decisions."""
+    """Create a node's data with this many applied entries: the cluster's creation, followed by decisions."""
     directory = config.node(name).data_dir
     ledger = Ledger()
     with closing(NodeDb.open(directory, cluster_name=config.cluster, node=name)) as db:
@@ -81,7 +81,7 @@ def manifest_of(file: Path) -> dict[str, Any]:
 
 
 def rewritten(file: Path, **changed: Any) -> None:
-    """The same backup with another manifest."""
+    """Replace the backup's manifest."""
     manifest = manifest_of(file) | changed
     with zipfile.ZipFile(file) as packed:
         ledger = packed.read("ledger.db")
@@ -90,7 +90,7 @@ def rewritten(file: Path, **changed: Any) -> None:
         packed.writestr("ledger.db", ledger)
 
 
-def test_a_backup_describes_itself_and_only_its_owner_can_read_it(backup: Path) -> None:
+def test_backup_has_manifest_and_private_mode(backup: Path) -> None:
     with archive.opened(backup) as (manifest, copy):
         assert (manifest.cluster_name, manifest.cluster, manifest.node) == ("demo", CLUSTER, "n1")
         assert (manifest.index, manifest.term) == (6, 1)
@@ -99,7 +99,7 @@ def test_a_backup_describes_itself_and_only_its_owner_can_read_it(backup: Path) 
     assert backup.stat().st_mode & 0o077 == 0
 
 
-def test_a_backup_replaces_no_file_and_leaves_no_partial_one(config: Config, backup: Path) -> None:
+def test_backup_never_overwrites_or_leaves_partial_file(config: Config, backup: Path) -> None:
     before = backup.read_bytes()
     with pytest.raises(ConfigError, match="never overwrites"):
         archive.write(config.node("n1").data_dir, backup)
@@ -122,7 +122,7 @@ def backed_up(config: Config, file: Path, *arguments: str) -> Result:
     return CliRunner().invoke(main, ["backup", str(file), "-o", "json", "-c", str(config.path), *arguments])
 
 
-def test_a_backup_copies_the_most_recent_ledger_and_reports_its_age(config: Config, tmp_path: Path) -> None:
+def test_backup_copies_most_recent_ledger(config: Config, tmp_path: Path) -> None:
     """The first node of cluster.yaml was stopped long ago, so its ledger lacks later decisions."""
     stopped = made(config, "n1", entries=3)
     made(config, "n2", entries=6)
@@ -142,9 +142,7 @@ def test_a_backup_copies_the_most_recent_ledger_and_reports_its_age(config: Conf
         assert (json.loads(done.stdout)["node"], "left out" in done.stderr) == ("n2", True)
 
 
-def test_a_backup_does_not_claim_decisions_made_after_its_start(
-    config: Config, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_backup_time_excludes_later_decisions(config: Config, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Copying a large ledger takes minutes. A later time in the backup would make a recovery miss lost decisions."""
     made(config, "n1", entries=1)
     make = archive.write
@@ -162,9 +160,7 @@ def test_a_backup_does_not_claim_decisions_made_after_its_start(
     assert (said["index"], said["newest_decision_ms"]) == (2, 0)
 
 
-def test_a_backup_does_not_fill_the_disk_of_a_node(
-    config: Config, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_backup_does_not_fill_node_disk(config: Config, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A full disk would stop the node."""
     directory = made(config, "n1", entries=5)
     usage = shutil.disk_usage(tmp_path)
@@ -177,7 +173,7 @@ def test_a_backup_does_not_fill_the_disk_of_a_node(
 
 
 @pytest.mark.parametrize("command", ["backup", "recover"])
-def test_files_of_a_killed_command_are_deleted_by_the_next_one(config: Config, tmp_path: Path, command: str) -> None:
+def test_stale_scratch_directories_are_deleted(config: Config, tmp_path: Path, command: str) -> None:
     """`timeout 60 raftcoord backup` each night would fill the disk. Files of a running command stay."""
     identity = files.owner(made(config, "n1", entries=4)).uuid.hex()
     place, own = (tmp_path, f"backup-{identity}") if command == "backup" else (config.data_dir, command)
@@ -193,7 +189,7 @@ def test_files_of_a_killed_command_are_deleted_by_the_next_one(config: Config, t
     assert list(place.glob(".raftcoord-*")) == [used]
 
 
-def test_a_backup_keeps_files_of_other_machines_on_the_same_share(
+def test_backup_keeps_other_machines_scratch_files(
     config: Config, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """All nodes make their backups at the same hour. With NFS and SMB, each machine can lock the same directory."""
@@ -211,13 +207,11 @@ def test_a_backup_keeps_files_of_other_machines_on_the_same_share(
 
 
 def refuse(*_: object) -> None:
-    """The error of a file system without links or locks."""
+    """Raise the error of a file system that supports neither hard links nor locks."""
     raise PermissionError(1, "Operation not permitted")
 
 
-def test_a_backup_that_cannot_be_renamed_leaves_no_file(
-    config: Config, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_failed_rename_leaves_no_backup_file(config: Config, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise an empty file would make the next attempt fail."""
     directory = made(config, "n1", entries=4)
     with monkeypatch.context() as patch:
@@ -228,10 +222,10 @@ def test_a_backup_that_cannot_be_renamed_leaves_no_file(
     archive.write(directory, tmp_path / "new")
 
 
-def test_a_backup_is_made_on_a_file_system_without_links_and_locks(
+def test_backup_works_without_hard_links_or_locks(
     config: Config, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Such as a network share or a USB stick."""
+    """Network shares and USB sticks may support neither."""
     directory = made(config, "n1", entries=5)
     monkeypatch.setattr(os, "link", refuse)
     monkeypatch.setattr(scratch, "DirectoryLock", refuse)
@@ -245,13 +239,13 @@ def test_a_backup_is_made_on_a_file_system_without_links_and_locks(
         assert found == manifest
 
 
-def test_restore_says_how_old_the_newest_decision_is(config: Config, backup: Path) -> None:
+def test_restore_reports_newest_decision_time(config: Config, backup: Path) -> None:
     done = CliRunner().invoke(main, ["restore", str(backup), "--check", "-c", str(config.path)])
     assert "the newest decision was made at 1970-01-01 00:00:00.001Z" in done.stdout
 
 
-def test_restore_warns_if_a_node_still_has_its_data(config: Config, backup: Path) -> None:
-    """`recover` would lose less."""
+def test_restore_warns_if_node_still_has_its_data(config: Config, backup: Path) -> None:
+    """In that case, `recover` would lose fewer decisions than `restore`."""
     done = CliRunner().invoke(main, ["restore", str(backup), "-c", str(config.path)])
     assert (done.exit_code, "raftcoord recover --check" in done.stderr) == (2, True)
     shutil.rmtree(config.node("n1").data_dir)
@@ -259,7 +253,7 @@ def test_restore_warns_if_a_node_still_has_its_data(config: Config, backup: Path
     assert "recover" not in done.stderr
 
 
-def test_of_two_concurrent_backups_to_one_file_only_one_succeeds(
+def test_concurrent_backups_to_same_file_conflict(
     config: Config, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """cron has started the second one while the first one was waiting for its disk."""
@@ -303,14 +297,14 @@ def test_of_two_concurrent_backups_to_one_file_only_one_succeeds(
 
 
 @pytest.mark.parametrize("keep", [0, 30, 0.5, 0.99])
-def test_a_truncated_backup_is_refused(backup: Path, keep: float) -> None:
+def test_truncated_backup_is_refused(backup: Path, keep: float) -> None:
     content = backup.read_bytes()
     backup.write_bytes(content[: int(keep if keep > 1 else keep * len(content))])
     with pytest.raises(CorruptionError, match="nothing was changed"), archive.opened(backup):
         pass
 
 
-def test_every_flipped_byte_is_found_or_changes_nothing(backup: Path) -> None:
+def test_flipped_byte_is_detected_or_harmless(backup: Path) -> None:
     content = backup.read_bytes()
     with archive.opened(backup) as (manifest, copy):
         whole = copy.read_bytes()
@@ -326,7 +320,7 @@ def test_every_flipped_byte_is_found_or_changes_nothing(backup: Path) -> None:
 @pytest.mark.parametrize(
     ("byte", "bit", "what"), [(8, 1, "encrypted"), (10, 0x10, "compression method"), (6, 64, "version")]
 )
-def test_a_flipped_bit_in_the_directory_of_the_archive_is_damage(backup: Path, byte: int, bit: int, what: str) -> None:
+def test_corrupt_zip_directory_is_detected(backup: Path, byte: int, bit: int, what: str) -> None:
     """zipfile then reports features that it does not support."""
     content = bytearray(backup.read_bytes())
     content[content.index(b"PK\x01\x02") + byte] ^= bit
@@ -348,20 +342,20 @@ def test_a_flipped_bit_in_the_directory_of_the_archive_is_damage(backup: Path, b
         ({"crc32": 5}, "the checksum"),
     ],
 )
-def test_a_manifest_that_does_not_fit_is_refused(backup: Path, changed: dict[str, Any], why: str) -> None:
+def test_invalid_manifest_is_refused(backup: Path, changed: dict[str, Any], why: str) -> None:
     rewritten(backup, **changed)
     with pytest.raises(RaftcoordError, match=why), archive.opened(backup):
         pass
 
 
-def test_a_file_that_is_not_a_backup_is_refused(tmp_path: Path) -> None:
+def test_non_backup_file_is_refused(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="does not exist"), archive.opened(tmp_path / "missing"):
         pass
     with pytest.raises(RaftcoordError), archive.opened(tmp_path):
         pass
 
 
-def test_a_full_temporary_directory_is_reported_with_advice(backup: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_temp_directory_suggests_tmpdir(backup: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def full(*_: Any) -> None:
         raise OSError(28, "No space left on device")
 
@@ -373,9 +367,7 @@ def test_a_full_temporary_directory_is_reported_with_advice(backup: Path, monkey
 # -- recovery ------------------------------------------------------------------------------------------------
 
 
-def test_a_node_is_created_completely_or_not_at_all(
-    config: Config, backup: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_recovery_creates_node_atomically(config: Config, backup: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     target = config.node("n2").data_dir
 
     def fail(*_: Any) -> None:
@@ -395,8 +387,8 @@ def test_a_node_is_created_completely_or_not_at_all(
         recovery.recover_cluster(config, "n2", copy, NOW_MS)
 
 
-def test_of_two_concurrent_recoveries_one_is_refused(config: Config, backup: Path) -> None:
-    """Otherwise the first one would get incomplete data of the second as its node."""
+def test_concurrent_recovery_is_refused(config: Config, backup: Path) -> None:
+    """Otherwise the first recovery would install the second one's incomplete data."""
     unfinished = config.node("n2").data_dir.with_name("n2.unfinished")
     with archive.opened(backup) as (_, copy):
         with closing(NodeDb.open(unfinished, cluster_name="demo", node="n2")):
@@ -409,7 +401,7 @@ def test_of_two_concurrent_recoveries_one_is_refused(config: Config, backup: Pat
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
 @pytest.mark.parametrize("is_there", [True, False])
-def test_files_created_by_root_get_the_owner_of_the_node(config: Config, backup: Path, is_there: bool) -> None:
+def test_recovery_as_root_preserves_file_owner(config: Config, backup: Path, is_there: bool) -> None:
     """After `sudo raftcoord recover` the service could not open its data."""
     node, moved = config.node("n1").data_dir, config.data_dir / "n1.before"
     if not is_there:
@@ -424,7 +416,7 @@ def test_files_created_by_root_get_the_owner_of_the_node(config: Config, backup:
 @pytest.mark.parametrize(
     "command", [["backup", "new"], ["recover"], ["recover", "--check", "data/n1"], ["restore", "ledger.backup", "-y"]]
 )
-def test_missing_access_to_the_data_names_the_right_account(
+def test_unreadable_data_gives_permission_error(
     command: list[str], config: Config, backup: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """root can read everything, so the test raises the error itself."""
@@ -445,7 +437,7 @@ def test_missing_access_to_the_data_names_the_right_account(
     assert "bug in raftcoord" not in done.output
 
 
-def test_a_cluster_with_many_member_changes_can_be_recovered(config: Config, tmp_path: Path) -> None:
+def test_recovery_handles_long_membership_history(config: Config, tmp_path: Path) -> None:
     names = [NodeName(node.name) for node in config.nodes]
     members = founded({name: (number, f"{number:032x}", "", "") for number, name in enumerate(names, 1)}).confirmed()
     for number in range(limits.MEMBERS_PAST_MAX):
@@ -462,7 +454,7 @@ def test_a_cluster_with_many_member_changes_can_be_recovered(config: Config, tmp
     assert made_anew.past[-1] == tuple(names), "a file of before names members of before"
 
 
-def test_each_recovery_widens_the_gap(config: Config, backup: Path, tmp_path: Path) -> None:
+def test_each_recovery_extends_lost_range(config: Config, backup: Path, tmp_path: Path) -> None:
     with archive.opened(backup) as (_, copy):
         first = recovery.recover_cluster(config, "n2", copy, NOW_MS)
     again = tmp_path / "again.backup"
@@ -475,8 +467,8 @@ def test_each_recovery_widens_the_gap(config: Config, backup: Path, tmp_path: Pa
     assert ids[1] > ids[0], "an id is never used again"
 
 
-def test_the_new_log_reuses_no_entry_number(config: Config, backup: Path) -> None:
-    """Even if the same backup is restored twice.
+def test_recovered_log_reuses_no_index(config: Config, backup: Path) -> None:
+    """This must hold even if the same backup is restored twice.
 
     A watcher that has seen entry 9 would miss new entries with lower numbers.
     """
@@ -491,7 +483,7 @@ def test_the_new_log_reuses_no_entry_number(config: Config, backup: Path) -> Non
     assert first.term > 1_000
 
 
-def test_a_second_recovery_never_moves_the_log_back(config: Config, backup: Path) -> None:
+def test_second_recovery_starts_at_higher_index(config: Config, backup: Path) -> None:
     """Lock tokens are entry numbers. With smaller ones, every fence would refuse every holder."""
     lasts = []
     for name, now_ms, ahead_ms in (("n2", NOW_MS, 300_000), ("n3", NOW_MS + 60_000, 5_000)):
@@ -501,7 +493,7 @@ def test_a_second_recovery_never_moves_the_log_back(config: Config, backup: Path
     assert lasts[1].index > lasts[0].index + 60_000 * 30
 
 
-def test_after_a_horizon_in_the_future_missing_decisions_are_unknown(config: Config, tmp_path: Path) -> None:
+def test_future_horizon_extends_lost_range_to_zero(config: Config, tmp_path: Path) -> None:
     """The horizon may have been lowered after the backup.
 
     Transactions committed after that must not be reported as aborted.
@@ -522,7 +514,7 @@ def test_after_a_horizon_in_the_future_missing_decisions_are_unknown(config: Con
 # -- what is left -------------------------------------------------------------------------------------------------
 
 
-def test_a_later_log_without_an_applied_entry_is_not_used(config: Config) -> None:
+def test_log_missing_applied_entry_is_not_chosen(config: Config) -> None:
     """Figure 8 of the Raft paper: a leader of term 2 was cut off, while the lost nodes committed the
     entries of term 1.
     """
@@ -537,7 +529,7 @@ def test_a_later_log_without_an_applied_entry_is_not_used(config: Config) -> Non
     assert survivors.latest([behind, applied]) is applied
 
 
-def test_the_latest_log_is_used_if_no_disk_has_applied_anything(config: Config) -> None:
+def test_latest_log_is_chosen_if_nothing_was_applied(config: Config) -> None:
     """A power failure soon after the cluster was created leaves only the logs."""
     shorter, longer = (
         survivors.survey(made(config, name, entries=entries))._replace(
@@ -548,7 +540,7 @@ def test_the_latest_log_is_used_if_no_disk_has_applied_anything(config: Config) 
     assert survivors.latest([shorter, longer]) is longer
 
 
-def test_the_disk_with_the_latest_log_is_used(config: Config) -> None:
+def test_disk_with_latest_log_is_used(config: Config) -> None:
     found = [
         survivors.survey(made(config, name, entries=entries)) for name, entries in (("n1", 3), ("n2", 6), ("n3", 5))
     ]
@@ -566,8 +558,8 @@ def test_the_disk_with_the_latest_log_is_used(config: Config) -> None:
         survivors.latest([found[0]._replace(cluster="")])
 
 
-def test_entries_beyond_the_applied_ones_are_only_reported(config: Config) -> None:
-    """They, or others in their place, may have been committed.
+def test_unapplied_entries_are_reported_not_applied(config: Config) -> None:
+    """The unapplied entries, or conflicting ones on the lost nodes, may have been committed.
 
     The time in a new txid may come from a program's clock.
     """
@@ -597,7 +589,7 @@ def test_entries_beyond_the_applied_ones_are_only_reported(config: Config) -> No
         assert (ledger.state(applied), ledger.state(proposed)) == (State.COMMITTED, State.FORGOTTEN)
 
 
-def test_a_power_failure_right_after_the_creation_can_be_recovered(config: Config) -> None:
+def test_recovery_after_power_loss_in_new_cluster(config: Config) -> None:
     """All nodes lost power, and two disks are destroyed. The log is complete, and node.db is from before the creation
     of the cluster.
     """
@@ -617,7 +609,7 @@ def test_a_power_failure_right_after_the_creation_can_be_recovered(config: Confi
         assert (ledger.cluster, ledger.state(decided)) == (CLUSTER, State.FORGOTTEN)
 
 
-def test_recover_warns_if_a_majority_still_has_its_data(config: Config) -> None:
+def test_recover_warns_if_majority_still_has_its_data(config: Config) -> None:
     """After a power failure of all nodes it is enough to start them. But old copies of the data must not be started."""
     names = {NodeName(f"n{number}"): (number, f"{number:032x}", "", "") for number in (1, 2, 3)}
     voters = tuple(member.identity for member in founded(names).members)
@@ -634,7 +626,7 @@ def test_recover_warns_if_a_majority_still_has_its_data(config: Config) -> None:
     assert not survivors.majority([removed], removed)
 
 
-def test_after_a_recovery_there_is_no_advice_to_start_the_old_nodes(config: Config) -> None:
+def test_recover_does_not_advise_starting_old_nodes(config: Config) -> None:
     """Their data is still here, and they are a majority of the old members. They would decide everything again."""
     for node in config.nodes:
         made(config, node.name, entries=3)
@@ -643,7 +635,7 @@ def test_after_a_recovery_there_is_no_advice_to_start_the_old_nodes(config: Conf
     assert "have their data on this machine (n1), so" in done.stderr
 
 
-def test_a_disk_is_only_read(config: Config, tmp_path: Path) -> None:
+def test_recovery_does_not_modify_source_disk(config: Config, tmp_path: Path) -> None:
     directory = made(config, "n1", entries=4)
     before = {path.name: path.read_bytes() for path in directory.iterdir()}
     survivor = survivors.survey(directory)
@@ -659,7 +651,7 @@ def test_a_disk_is_only_read(config: Config, tmp_path: Path) -> None:
         survivors.survey(directory)
 
 
-def test_archive_restores_from_a_read_only_disk_to_an_empty_machine(config: Config, tmp_path: Path) -> None:
+def test_recovery_works_from_read_only_disk(config: Config, tmp_path: Path) -> None:
     """There is a node.db-wal, next to which SQLite would create node.db-shm. root can write anywhere, so the test
     compares the files.
     """
@@ -681,7 +673,7 @@ def test_archive_restores_from_a_read_only_disk_to_an_empty_machine(config: Conf
         assert ledger_of(db.load()).state(decided) is State.COMMITTED
 
 
-def test_files_that_were_copied_as_read_only_are_recovered(config: Config, tmp_path: Path) -> None:
+def test_read_only_files_are_recovered(config: Config, tmp_path: Path) -> None:
     """root could write to them anyway, so the test checks the modes of the copies."""
     left = tmp_path / "left"
     made(config, "n1", entries=4).rename(left)
@@ -696,9 +688,7 @@ def test_files_that_were_copied_as_read_only_are_recovered(config: Config, tmp_p
     ] == []
 
 
-def test_a_small_disk_is_recovered_with_the_room_that_the_data_needs(
-    config: Config, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_recovery_needs_no_log_space_reserve(config: Config, monkeypatch: pytest.MonkeyPatch) -> None:
     """The space that a running node keeps for its log is not needed."""
     directory = made(config, "n1", entries=4)
     usage = shutil.disk_usage(directory)
@@ -707,7 +697,7 @@ def test_a_small_disk_is_recovered_with_the_room_that_the_data_needs(
     assert done.exit_code == 0, done.output
 
 
-def test_an_unreadable_disk_is_left_out(config: Config, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unreadable_disk_is_skipped(config: Config, monkeypatch: pytest.MonkeyPatch) -> None:
     broken, whole = made(config, "n1", entries=6), made(config, "n2", entries=4)
     read = Path.read_bytes
 
@@ -722,10 +712,8 @@ def test_an_unreadable_disk_is_left_out(config: Config, monkeypatch: pytest.Monk
     assert f"left out: cannot open {broken / 'node.db'}: [Errno 5] Input/output error" in done.stderr
 
 
-def test_recover_refuses_a_clock_that_is_behind(
-    config: Config, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Every transaction after the time that it shows would be aborted, even if a database has committed it."""
+def test_recover_refuses_lagging_clock(config: Config, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise every transaction after the clock's time would be aborted, even if a database has committed it."""
     directory, file = made(config, "n1", entries=5), tmp_path / "later.backup"
     decided_ms = T.ms + 3_600_000
     with closing(NodeDb.open(directory, cluster_name="demo", node="n1")) as db:
@@ -751,7 +739,7 @@ def test_recover_refuses_a_clock_that_is_behind(
         before = sorted(path.name for path in config.data_dir.iterdir())
 
 
-def test_a_disk_in_use_is_refused(config: Config) -> None:
+def test_disk_in_use_is_refused(config: Config) -> None:
     directory = made(config, "n1", entries=4)
     with closing(NodeDb.open(directory, cluster_name="demo", node="n1")), pytest.raises(ConfigError, match="is in use"):
         survivors.survey(directory)
@@ -759,13 +747,13 @@ def test_a_disk_in_use_is_refused(config: Config) -> None:
 
 @contextmanager
 def held(address: Address) -> Iterator[None]:
-    """A process holds the port and sends nothing, because it is stopped or does not accept the certificate."""
+    """Hold the port without responding, like a node that is suspended or rejects the certificate."""
     with socket.create_server((address.host, address.port)):
         yield
 
 
 @pytest.mark.parametrize("port", ["client", "peer"])
-def test_recover_refuses_while_a_silent_node_runs(config: Config, backup: Path, port: str) -> None:
+def test_recover_refuses_while_unresponsive_node_runs(config: Config, backup: Path, port: str) -> None:
     shutil.rmtree(config.node("n1").data_dir)
     with held(getattr(config.node("n2"), port)):
         for command in (["restore", str(backup)], ["recover", str(made(config, "n3", entries=4))]):
@@ -776,7 +764,7 @@ def test_recover_refuses_while_a_silent_node_runs(config: Config, backup: Path, 
     assert CliRunner().invoke(main, ["restore", str(backup), "-y", "-c", str(config.path)]).exit_code == 0
 
 
-def test_a_proxy_without_its_node_does_not_count_as_running(config: Config) -> None:
+def test_proxy_without_node_is_not_counted_as_running(config: Config) -> None:
     address = config.node("n2").client
     with socket.create_server((address.host, address.port)) as proxy:
         hangs_up = threading.Thread(target=lambda: proxy.accept()[0].close())
@@ -785,7 +773,7 @@ def test_a_proxy_without_its_node_does_not_count_as_running(config: Config) -> N
         hangs_up.join()
 
 
-def test_the_data_of_a_node_that_has_just_started_is_not_moved(config: Config, backup: Path) -> None:
+def test_recovery_does_not_move_running_node_data(config: Config, backup: Path) -> None:
     directory = config.node("n1").data_dir
     with closing(NodeDb.open(directory, cluster_name="demo", node="n1")), archive.opened(backup) as (_, copy):
         with pytest.raises(ConfigError, match="is in use by process"):
@@ -796,8 +784,8 @@ def test_the_data_of_a_node_that_has_just_started_is_not_moved(config: Config, b
 
 
 @pytest.mark.parametrize("started", [False, True])
-def test_data_that_an_interrupted_recovery_has_moved_away_is_found(config: Config, started: bool) -> None:
-    """``started``: a supervisor has started the node in a new directory in the meantime."""
+def test_recover_finds_data_moved_by_interrupted_run(config: Config, started: bool) -> None:
+    """If ``started`` is true, a supervisor has since restarted the node with an empty directory."""
     directory = made(config, "n1", entries=4)
     directory.rename(directory.with_name("n1.before-1"))
     if started:

@@ -1,4 +1,4 @@
-"""The loss of a majority, or of all nodes. Known outcomes stay, and no outcome is guessed."""
+"""Recovery after losing most or all nodes preserves known outcomes and never guesses unknown ones."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class Town:
         self.files = {name: directory / f"{name}.db" for name in ("bank-a", "bank-b")}
 
     def prepare(self, txid: TxId) -> None:
-        """Both banks have voted yes, and are stopped."""
+        """Prepare a transaction in both banks while their processes are stopped."""
         for (_, file), amount in zip(self.files.items(), (-10, 10), strict=True):
             with contextlib.closing(SqliteParticipant(file)) as bank:
                 bank.open_accounts_once({"till": OPENED})
@@ -49,7 +49,7 @@ class Town:
             return int(db.execute("SELECT amount FROM accounts WHERE key = 'till'").fetchone()[0])
 
     def waits(self, bank: str) -> bool:
-        """Whether a branch is still prepared."""
+        """Return whether a branch is still prepared."""
         with contextlib.closing(sqlite3.connect(self.files[bank])) as db:
             return db.execute("SELECT count(*) FROM prepared").fetchone()[0] > 0
 
@@ -66,7 +66,7 @@ class Town:
                 until(lambda name=name: voters(client) >= {name})  # type: ignore[misc]
 
     def audit(self, code: int) -> tuple[list[dict[str, Any]], dict[str, Any]]:
-        """The findings of `raftcoord doctor --audit` while all of them run, and its last line."""
+        """Run `raftcoord doctor --audit` on the live cluster, and return its findings and summary line."""
         files = [f"--participant={name}={file}" for name, file in self.files.items()]
         done = CliRunner().invoke(main, ["doctor", "--audit", *files, "-c", str(self.config.path), "-o", "json"])
         assert done.exit_code == code, done.output
@@ -103,7 +103,7 @@ def town(tmp_path: Path) -> Iterator[Town]:
 
 
 @pytest.mark.slow("a cluster loses two nodes, is recovered, and gets two new ones")
-def test_a_commit_known_only_to_lost_nodes_is_not_treated_as_an_abort(town: Town) -> None:
+def test_lost_commit_is_not_treated_as_abort(town: Town) -> None:
     """bank-a has committed. The remaining disk does not have the decision, and bank-b asks for it."""
     known, lost, open_one = TxId.new(), TxId.new(), TxId.new()
     town.prepare(lost)
@@ -168,7 +168,7 @@ def test_a_commit_known_only_to_lost_nodes_is_not_treated_as_an_abort(town: Town
 
 
 @pytest.mark.nightly
-def test_an_uncommitted_proposal_of_a_cut_off_leader_is_not_a_decision(town: Town) -> None:
+def test_partitioned_leader_proposal_is_not_decision(town: Town) -> None:
     """The other nodes have aborted the transaction, and bank-a has the outcome. Then they are lost, and only the disk
     of the old leader remains.
     """
@@ -205,8 +205,8 @@ def test_an_uncommitted_proposal_of_a_cut_off_leader_is_not_a_decision(town: Tow
 
 
 @pytest.mark.nightly
-def test_old_nodes_that_return_after_the_recovery_stop(town: Town) -> None:
-    """Their machines only had no power, and start them automatically. Two of three would continue the old cluster."""
+def test_old_nodes_halt_after_recovery(town: Town) -> None:
+    """The old nodes restart when power returns. Two of the three could otherwise continue the old cluster."""
     town.cluster.start_all()
     with town.client() as client:
         index = client.decide(TxId.new(), Verdict.COMMIT, []).index
@@ -238,7 +238,7 @@ def recovered(config: Config, name: str, survivor: survivors.Survivor) -> recove
 
 
 @pytest.mark.slow("a cluster loses all nodes, and is recovered from a backup")
-def test_a_restored_backup_has_all_earlier_decisions_and_guesses_none(town: Town, tmp_path: Path) -> None:
+def test_restore_keeps_decisions_and_guesses_none(town: Town, tmp_path: Path) -> None:
     before, after = TxId.new(), TxId.new()
     town.prepare(after)
     town.cluster.start_all()
@@ -269,7 +269,7 @@ def test_a_restored_backup_has_all_earlier_decisions_and_guesses_none(town: Town
 
 
 @pytest.mark.nightly
-def test_a_backup_under_load_contradicts_nothing_that_was_acknowledged_before_it(town: Town, tmp_path: Path) -> None:
+def test_backup_under_load_keeps_acknowledged_outcomes(town: Town, tmp_path: Path) -> None:
     """Every node is lost, and every bank has worked for a while after the backup. The audit reports only transactions
     that need an operator.
     """
@@ -323,7 +323,7 @@ def test_a_backup_under_load_contradicts_nothing_that_was_acknowledged_before_it
 
 
 def backed_up(town: Town, file: Path, name: str = "n2") -> int:
-    """The last entry in the ledger on that disk."""
+    """Return the last entry in the ledger on that disk."""
     file.unlink(missing_ok=True)
     try:
         return archive.write(town.config.node(name).data_dir, file)[0].index

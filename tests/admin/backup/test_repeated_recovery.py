@@ -68,7 +68,7 @@ async def end(cluster: Cluster, *names: str) -> None:
     await async_until(lambda: cluster.nodes["n1"].is_leader, "n1 to lead alone")
 
 
-def test_nodes_of_the_first_recovery_stop_after_the_second(tmp_path: Path) -> None:
+def test_second_recovery_halts_nodes_of_first(tmp_path: Path) -> None:
     """Two of three would continue the old cluster under the same id. The second recovery has a shorter --ahead."""
 
     async def test(cluster: Cluster) -> None:
@@ -89,7 +89,7 @@ def test_nodes_of_the_first_recovery_stop_after_the_second(tmp_path: Path) -> No
 
 
 def ledger(*recovery: int) -> Ledger:
-    """The ledger of a cluster after these recoveries."""
+    """Return the ledger of a cluster after these recoveries."""
     gap = Part({"gap": LostRange(*recovery)}) if recovery else Part()
     return Ledger({"founding": Part({"cluster": CLUSTER}), "gap": gap})
 
@@ -105,7 +105,7 @@ def ledger(*recovery: int) -> Ledger:
         ({}, True),
     ],
 )
-def test_the_latest_recovery_counts_and_not_the_longest_gap(said: dict[str, int], has_missed_it: bool) -> None:
+def test_latest_recovery_wins_over_longest_lost_range(said: dict[str, int], has_missed_it: bool) -> None:
     """One backup was restored twice, the second time with a shorter --ahead.
 
     Earlier releases do not number recoveries.
@@ -120,7 +120,7 @@ def old_before_the_recovery(name: str, of: Ledger) -> NodeRelease:
     return release_of(name, of) if of.recovery else NodeRelease("0.0", 3, 3, 3)
 
 
-def test_an_old_node_stops_even_if_its_release_is_too_old(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_superseded_node_halts_despite_old_release(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """A refusal because of the release alone would not stop it."""
 
     async def test(cluster: Cluster) -> None:

@@ -1,4 +1,4 @@
-"""Helpers: find rows of a report, and run protocols without a database."""
+"""Helpers for finding report rows and running SQL programs without a database."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _T = TypeVar("_T")
 
 
 def having(rows: Iterable[Row], *parts: str) -> Row:
-    """The only row whose text has all of ``parts``."""
+    """Return the only row whose text has all of ``parts``."""
     rows = list(rows)
     found = [row for row in rows if all(part in " | ".join([row.subject, row.check, row.what]) for part in parts)]
     assert len(found) == 1, (parts, rows)
@@ -26,12 +26,12 @@ def lacking(rows: Iterable[Row], *parts: str) -> None:
 
 
 def troubles(rows: Iterable[Row]) -> list[Row]:
-    """The warnings and errors."""
+    """Return the warnings and errors."""
     return [row for row in rows if row.verdict > Severity.NOTE]
 
 
 def run(steps: SqlProgram[_T], replies: dict[str, list[tuple[Any, ...]] | SqlError]) -> _T:
-    """The result of ``steps``. Each statement gets the first of ``replies`` whose key it contains, or no rows."""
+    """Return the result of ``steps``. Each statement gets the first of ``replies`` whose key it contains, or no rows."""
     try:
         statement = next(steps)
         while True:

@@ -52,7 +52,7 @@ def audited(nodes: Nodes, *witnesses: BranchReader) -> tuple[AuditReport, list[A
 
 
 def committed(bank: Bank, gid: Gid) -> Gid:
-    """A commit by hand or by its program, which look the same to the database."""
+    """Commit a branch. The database cannot distinguish a manual commit from the application's."""
     session = prepare(bank, gid, -1)
     assert session.run(session.dialect.commit_prepared_here(gid)) is BranchStatus.COMMITTED
     session.close()
@@ -60,7 +60,7 @@ def committed(bank: Bank, gid: Gid) -> Gid:
 
 
 @pytest.mark.parametrize("page", [2, limits.ROWS_MAX])
-def test_every_contradiction_is_found_and_nothing_else(bank: Bank, page: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_audit_reports_exactly_the_contradictions(bank: Bank, page: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "ROWS_MAX", page)
     monkeypatch.setattr("raftcoord.admin.doctor.audit._AGAIN_S", 0.05)
     name = new_name()
@@ -99,7 +99,7 @@ def test_every_contradiction_is_found_and_nothing_else(bank: Bank, page: int, mo
         bank.roll_back_by_hand(stuck)
 
 
-def test_younger_markers_prove_nothing(bank: Bank) -> None:
+def test_branch_older_than_marker_table_is_unknown(bank: Bank) -> None:
     name = new_name()
     with running() as nodes:
         nodes.client.decide(old := TxId.new(int(time.time() * 1000) - 60_000), COMMIT, [name])
@@ -108,7 +108,7 @@ def test_younger_markers_prove_nothing(bank: Bank) -> None:
         assert (report.unknown, found) == (1, [])
 
 
-def test_transactions_from_a_restored_backup_are_not_contradictions(bank: Bank) -> None:
+def test_restored_transactions_are_not_contradictions(bank: Bank) -> None:
     """The cluster had deleted them before the recovery, and their markers too. An operator who repeats such a change
     makes it twice.
     """
@@ -125,7 +125,7 @@ def test_transactions_from_a_restored_backup_are_not_contradictions(bank: Bank) 
 
 
 @pytest.mark.parametrize("is_open", [True, False], ids=["open", "complete"])
-def test_transactions_that_a_slow_node_still_lists_are_not_contradictions(bank: Bank, is_open: bool) -> None:
+def test_lagging_node_causes_no_contradictions(bank: Bank, is_open: bool) -> None:
     """Their markers are deleted. An operator who repeats such a change makes it twice."""
     name = new_name()
     with running() as nodes:
@@ -147,7 +147,7 @@ def test_transactions_that_a_slow_node_still_lists_are_not_contradictions(bank: 
         assert (report.agree, report.unknown, found) == (1, 1, [])
 
 
-def test_a_branch_without_records_does_not_count_as_not_committed() -> None:
+def test_deleted_record_does_not_imply_abort() -> None:
     found: list[AuditFinding] = []
     forgetful: Any = SimpleNamespace(name="bank-a", effects=lambda txids: dict.fromkeys(txids, BranchStatus.UNKNOWN))
     client: Any = None
@@ -155,7 +155,7 @@ def test_a_branch_without_records_does_not_count_as_not_committed() -> None:
     assert found[0].shown.endswith("no branch shows that it was committed, and bank-a may have deleted its record")
 
 
-def test_advice_does_not_commit_a_joined_branch(bank: Bank) -> None:
+def test_advice_does_not_commit_joined_branch(bank: Bank) -> None:
     caller, service = new_name(), new_name()
     with running(LostRange(1, 0, int(time.time() * 1000) + 60_000)) as nodes:
         committed(bank, paid := nodes.gid(caller))
@@ -168,7 +168,7 @@ def test_advice_does_not_commit_a_joined_branch(bank: Bank) -> None:
     assert f"--branch {service}" not in found.fix
 
 
-def test_a_lost_decision_is_reported_with_the_state_of_other_branches(bank: Bank, tmp_path: Path) -> None:
+def test_lost_decision_lists_other_branch_states(bank: Bank, tmp_path: Path) -> None:
     name, now_ms = new_name(), int(time.time() * 1000)
     with running(LostRange(1, 0, now_ms + 60_000)) as nodes:
         paid, nobody = nodes.gid(name), nodes.gid(name)
@@ -197,7 +197,7 @@ def test_a_lost_decision_is_reported_with_the_state_of_other_branches(bank: Bank
         assert [(each.txid, each.branch, each.shown) for each in found] == [(nobody.txid, "till", "not committed")]
 
 
-def test_each_cluster_sees_its_own_branches_in_a_file_of_several(tmp_path: Path) -> None:
+def test_reader_separates_clusters_in_shared_file(tmp_path: Path) -> None:
     till = SqliteParticipant(file := tmp_path / "till.db")
     both, east_only = TxId.new(), TxId.new()
     for part, cluster in zip(parts_of(till, ["east", "west"]), (CLUSTER, OTHER_CLUSTER), strict=True):
@@ -216,7 +216,7 @@ def test_each_cluster_sees_its_own_branches_in_a_file_of_several(tmp_path: Path)
     till.close()
 
 
-def test_the_advice_is_never_a_command_that_would_be_refused(tmp_path: Path) -> None:
+def test_advice_omits_txn_record_below_horizon(tmp_path: Path) -> None:
     """Transactions that are older than the horizon cannot be recorded."""
     now_ms = int(time.time() * 1000)
     with running(LostRange(1, 0, now_ms)) as nodes:
@@ -232,7 +232,7 @@ def test_the_advice_is_never_a_command_that_would_be_refused(tmp_path: Path) -> 
             nodes.client.record_outcome(old, Verdict.ABORT, ["till"], "ann", "nobody has it")
 
 
-def test_an_unreadable_participant_is_named_and_the_others_are_compared(tmp_path: Path) -> None:
+def test_audit_continues_past_unreadable_participant(tmp_path: Path) -> None:
     class Silent:
         name = "silent"
 
@@ -254,8 +254,8 @@ def test_an_unreadable_participant_is_named_and_the_others_are_compared(tmp_path
     assert [each.txid for each in found] == [txid]
 
 
-def test_the_file_of_another_participant_is_not_compared_under_a_name(tmp_path: Path) -> None:
-    """It has committed the same transactions, so all of them would seem to agree."""
+def test_file_with_wrong_identity_is_not_audited(tmp_path: Path) -> None:
+    """The other participant has committed the same transactions, so every branch would appear to match."""
     files = {name: tmp_path / f"{name}.db" for name in ("till", "safe")}
     with testing.cluster() as cluster, ExitStack() as stack:
         for name, file in files.items():
@@ -267,7 +267,7 @@ def test_the_file_of_another_participant_is_not_compared_under_a_name(tmp_path: 
     assert "belongs to a participant other than 'till'" in report.unheard["till"]
 
 
-def test_files_and_databases_of_others_are_refused(bank: Bank, tmp_path: Path) -> None:
+def test_readers_refuse_foreign_files_and_databases(bank: Bank, tmp_path: Path) -> None:
     file = tmp_path / "till.db"
     with pytest.raises(ConfigError, match="cannot be opened"):
         AccountsReader("till", file, CLUSTER)

@@ -1,4 +1,4 @@
-"""Rows that follow from given values: clocks, nodes, disks, versions, and settings that no server here has."""
+"""Doctor checks on synthetic input: clocks, nodes, disks, versions and database settings."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ MYSQL_SETTINGS = {
 
 
 def judged(retention_ms: int = HOUR_MS, **ahead_ms: float) -> list[Row]:
-    """The rows for ``ahead_ms`` of each node, with an uncertainty of 10 ms."""
+    """Return the rows for ``ahead_ms`` of each node, with an uncertainty of 10 ms."""
     return clocks.judge_clocks({name: ClockOffset(ahead, 10) for name, ahead in ahead_ms.items()}, retention_ms)
 
 
@@ -70,11 +70,11 @@ def of(rows: list[Row], subject: str) -> Row:
     return row
 
 
-def test_half_of_the_round_trip_is_the_uncertainty() -> None:
+def test_clock_uncertainty_is_half_the_round_trip() -> None:
     assert clocks.measured(1_000, 1_600, 200) == ClockOffset(500, 100)
 
 
-def test_clocks_that_agree_are_fine() -> None:
+def test_synchronized_clocks_are_ok() -> None:
     rows = judged(n1=0, n2=40, n3=-30)
     assert not troubles(rows)
     assert len(rows) == 4
@@ -90,7 +90,7 @@ def test_clocks_that_agree_are_fine() -> None:
     ],
 )
 @pytest.mark.parametrize("sign", [1, -1])
-def test_the_node_whose_clock_differs_from_the_others_is_reported(apart_ms: int, verdict: Severity, sign: int) -> None:
+def test_skewed_node_clock_is_reported(apart_ms: int, verdict: Severity, sign: int) -> None:
     rows = judged(n1=0, n2=sign * apart_ms, n3=0)
     row = of(rows, "node n2")
     assert row.verdict is verdict
@@ -108,13 +108,13 @@ def test_the_node_whose_clock_differs_from_the_others_is_reported(apart_ms: int,
         (-HOUR_MS - 11, Severity.ERROR),
     ],
 )
-def test_when_all_nodes_agree_it_is_this_machine_that_is_wrong(ahead_ms: int, verdict: Severity) -> None:
+def test_local_clock_is_reported_if_nodes_agree(ahead_ms: int, verdict: Severity) -> None:
     rows = judged(n1=-ahead_ms, n2=-ahead_ms, n3=-ahead_ms)
     assert of(rows, clocks.HERE).verdict is verdict
     assert all(row.verdict is Severity.OK for row in rows if row.subject != clocks.HERE)
 
 
-def test_without_an_answer_there_is_no_row_about_clocks() -> None:
+def test_clock_check_is_skipped_without_responses() -> None:
     assert judged() == []
 
 
@@ -124,9 +124,7 @@ NOW_MS = 1_700_000_000_000
 
 
 def of_horizon(ahead_ms: int, retentions: tuple[int, ...] = (HOUR_MS, HOUR_MS, HOUR_MS), **clock: float) -> list[Row]:
-    """The rows for a horizon that is this far ahead of this machine's time. ``clock``: how far a node's clock is
-    ahead of that.
-    """
+    """Check a horizon at the given offset from local time. ``clock`` holds the nodes' clock offsets."""
     names = [f"n{number}" for number in range(1, len(retentions) + 1)]
     answering = {
         name: {"horizon_ms": NOW_MS + ahead_ms, "retention_ms": kept}
@@ -149,18 +147,18 @@ def of_horizon(ahead_ms: int, retentions: tuple[int, ...] = (HOUR_MS, HOUR_MS, H
         (-NOW_MS, Severity.OK),
     ],
 )
-def test_the_horizon_is_compared_with_the_clocks_and_the_retention(ahead_ms: int, verdict: Severity) -> None:
+def test_horizon_is_checked_against_clock_and_retention(ahead_ms: int, verdict: Severity) -> None:
     (row,) = of_horizon(ahead_ms)
     assert row.verdict is verdict
     assert bool(row.fix) is (verdict is not Severity.OK)
 
 
-def test_future_horizon_is_found_while_the_clock_is_still_wrong() -> None:
+def test_future_horizon_is_detected_despite_skew() -> None:
     assert of_horizon(24 * HOUR_MS, n1=48 * HOUR_MS)[-1].verdict is Severity.ERROR
     assert "raftcoord horizon lower" in of_horizon(24 * HOUR_MS)[-1].fix
 
 
-def test_a_horizon_that_was_just_lowered_is_to_be_waited_for() -> None:
+def test_recently_lowered_horizon_advises_waiting() -> None:
     lowest_ms = limits.ClockBounds.future_ms_max + limits.ClockBounds.spread_ms_max
     assert of_horizon(lowest_ms)[-1].fix.startswith("wait until")
     assert "raftcoord horizon lower" in of_horizon(lowest_ms + 60_000)[-1].fix
@@ -188,13 +186,13 @@ def link(*, up: bool = True, awaited: bool = False, refused: str = "", why: str 
     return {"up": up, "awaited": awaited, "refused": refused, "why": why}
 
 
-def test_a_healthy_cluster_is_fine() -> None:
+def test_healthy_cluster_is_ok() -> None:
     rows = nodes.judge({"n1": told("leader"), "n2": told(), "n3": told()})
     assert not troubles(rows)
     assert having(rows, "n1 is the leader").check == LEADER
 
 
-def test_a_node_that_does_not_answer_is_an_error_with_its_start() -> None:
+def test_unreachable_node_error_suggests_start() -> None:
     rows = nodes.judge({"n1": told("leader"), "n2": told(), "n3": Unavailable("refused")})
     row = having(rows, "node n3", REACHABLE)
     assert row.verdict is Severity.ERROR
@@ -202,7 +200,7 @@ def test_a_node_that_does_not_answer_is_an_error_with_its_start() -> None:
     assert troubles(rows) == [row]
 
 
-def test_the_advice_for_a_removed_node_is_to_edit_the_file() -> None:
+def test_removed_node_advice_is_to_edit_config() -> None:
     members = [{"name": name, "voter": True} for name in ("n1", "n2", "n3")]
     leader = told("leader", epoch=7, members=members)
     rows = nodes.judge({"n1": leader, "n2": told(), "n3": told(), "n4": Unavailable("refused")})
@@ -210,7 +208,7 @@ def test_the_advice_for_a_removed_node_is_to_edit_the_file() -> None:
     assert "remove it from cluster.yaml" in row.fix
 
 
-def test_without_a_leader_it_says_how_many_nodes_are_needed() -> None:
+def test_no_leader_error_reports_quorum_size() -> None:
     rows = nodes.judge({"n1": told("candidate"), "n2": Unavailable("gone"), "n3": Unavailable("gone")})
     row = having(rows, LEADER, "1 of 3 nodes are reachable, but 2 are needed")
     assert row.verdict is Severity.ERROR
@@ -218,20 +216,20 @@ def test_without_a_leader_it_says_how_many_nodes_are_needed() -> None:
 
 
 @pytest.mark.parametrize(("behind", "verdict"), [(nodes.BEHIND_ENTRIES, None), (nodes.BEHIND_ENTRIES + 1, "warning")])
-def test_a_node_far_behind_is_reported(behind: int, verdict: str | None) -> None:
+def test_lagging_node_is_reported(behind: int, verdict: str | None) -> None:
     at = {"n1": told("leader", commit_index=50_000, applied=50_000), "n2": told(applied=50_000 - behind), "n3": told()}
     at["n3"]["applied_index"] = 50_000
     found = [row.verdict.name.lower() for row in troubles(nodes.judge(at)) if row.subject == "node n2"]
     assert found == ([verdict] if verdict else [])
 
 
-def test_a_waiting_node_names_the_nodes_to_start() -> None:
+def test_waiting_node_lists_peers_to_start() -> None:
     waiting = told("waiting", peers={"n1": link(up=False, awaited=True), "n2": link()})
     row = having(nodes.judge({"n1": Unavailable("x"), "n2": told(), "n3": waiting}), "node n3", "takes part")
     assert (row.verdict, row.fix) == (Severity.ERROR, "start n1")
 
 
-def test_the_advice_for_a_node_without_its_data_is_to_replace_it() -> None:
+def test_wiped_node_advice_is_node_replace() -> None:
     waiting = told("waiting", peers={"n1": link(awaited=True), "n2": link(awaited=True)})
     at = {
         "n1": told("leader", peers={"n3": link(up=False, refused="00ff", why="wiped")}),
@@ -243,14 +241,14 @@ def test_the_advice_for_a_node_without_its_data_is_to_replace_it() -> None:
     assert row.fix.endswith("raftcoord node replace n3")
 
 
-def test_a_missing_link_between_two_running_nodes_is_reported() -> None:
+def test_missing_peer_link_is_reported() -> None:
     at = {"n1": told("leader", peers={"n2": link(up=False, why="refused")}), "n2": told(), "n3": told()}
     row = having(nodes.judge(at), "node n1", "the node is not connected to n2: refused")
     assert row.verdict is Severity.WARNING
     assert "firewall" in row.fix
 
 
-def test_a_link_that_is_refused_is_not_blamed_on_the_firewall() -> None:
+def test_refused_link_does_not_suggest_firewall() -> None:
     why = "node n2 was wiped or replaced"
     at = {
         "n1": told("leader", peers={"n2": link(up=False, refused="00ff", why=why)}),
@@ -264,12 +262,12 @@ def test_a_link_that_is_refused_is_not_blamed_on_the_firewall() -> None:
         assert row.fix.startswith("follow the advice in the message")
 
 
-def test_an_address_of_another_cluster_is_to_be_corrected() -> None:
+def test_foreign_cluster_address_is_reported() -> None:
     rows = nodes.judge({"n1": told("leader"), "n2": ConfigError("it is a node of cluster 'shop'")})
     assert having(rows, "node n2", REACHABLE).fix.startswith("correct the addresses of n2")
 
 
-def test_a_participant_that_is_missing_at_some_nodes_is_reported() -> None:
+def test_partly_connected_participant_is_reported() -> None:
     at = {"n1": told("leader", participants=["bank-a", "bank-b"]), "n2": told(participants=["bank-b"])}
     row = having(nodes.judge(at), "node n2", "not to this one: bank-a;")
     assert row.verdict is Severity.WARNING
@@ -279,7 +277,7 @@ def test_a_participant_that_is_missing_at_some_nodes_is_reported() -> None:
         assert not troubles(nodes.judge({**at, "n2": {**at["n2"], **about}}))
 
 
-def test_a_possible_upgrade_is_reported_when_every_node_supports_it() -> None:
+def test_upgrade_is_suggested_if_all_nodes_support_it() -> None:
     new = told("leader", cluster_version=3, newest_version=4)
     row = having(nodes.judge({"n1": new}), "every node can read version 4, but the cluster uses version 3")
     assert (row.verdict, "raftcoord upgrade" in row.fix) == (Severity.NOTE, True)
@@ -287,12 +285,12 @@ def test_a_possible_upgrade_is_reported_when_every_node_supports_it() -> None:
     lacking(nodes.judge({"n1": told("leader", cluster_version=4, newest_version=4)}), "every node reads")
 
 
-def test_another_release_is_reported() -> None:
+def test_release_mismatch_is_reported() -> None:
     row = having(nodes.judge({"n1": told("leader", version="0.0.1")}), "release 0.0.1, but this command is")
     assert row.verdict is Severity.WARNING
 
 
-def test_unacknowledged_damage_is_an_error_with_the_command() -> None:
+def test_unacknowledged_damage_is_error() -> None:
     txid = TxId.new()
     pending, seen = DamageRow(txid, "bank", "rolled back by hand", 1, ""), DamageRow(txid, "other", "seen", 1, "ann")
     rows = branches.judge_damages(DamagePage([pending, seen], 3, 4))
@@ -303,7 +301,7 @@ def test_unacknowledged_damage_is_an_error_with_the_command() -> None:
     lacking(rows, "other")
 
 
-def test_acknowledged_damage_is_fine_and_a_failed_check_is_a_warning() -> None:
+def test_acknowledged_damage_is_ok_and_failed_check_warns() -> None:
     assert having(branches.judge_damages(DamagePage([], 0, 4)), "4 acknowledged").verdict is Severity.OK
     row = having(branches.judge_damages(Unavailable("nobody")), "cannot check for damaged branches")
     assert row.verdict is Severity.WARNING
@@ -323,7 +321,7 @@ def test_acknowledged_damage_is_fine_and_a_failed_check_is_a_warning() -> None:
         ("", Severity.NOTE),
     ],
 )
-def test_the_kind_of_file_system_matters(kind: str, verdict: Severity) -> None:
+def test_severity_depends_on_file_system_type(kind: str, verdict: Severity) -> None:
     row = disks.judge_kind("node n1", Path("/data"), kind)
     assert row.verdict is verdict
     assert bool(row.fix) is (verdict > Severity.NOTE)
@@ -338,7 +336,7 @@ def test_the_kind_of_file_system_matters(kind: str, verdict: Severity) -> None:
         (disks.FREE_BYTES_ERROR - 1, Severity.ERROR),
     ],
 )
-def test_free_space_is_judged_at_its_limits(free: int, verdict: Severity) -> None:
+def test_free_space_thresholds(free: int, verdict: Severity) -> None:
     assert disks.judge_room("node n1", free).verdict is verdict
 
 
@@ -351,14 +349,14 @@ def test_free_space_is_judged_at_its_limits(free: int, verdict: Severity) -> Non
         (disks.SLOW_S * 1.01, "each decision waits", Severity.WARNING),
     ],
 )
-def test_an_implausibly_fast_fdatasync_is_a_warning(median_s: float, part: str, verdict: Severity) -> None:
+def test_implausibly_fast_fdatasync_is_warning(median_s: float, part: str, verdict: Severity) -> None:
     row = disks.judge_speed("node n1", Speed(median_s, 0.1, 50))
     assert row.verdict is verdict
     assert part in row.what
     assert f"median {median_s * 1000:.3f} ms" in row.what or f"median {median_s * 1000:.1f} ms" in row.what
 
 
-def test_the_probe_leaves_no_file_and_ends_in_time(tmp_path: Path) -> None:
+def test_fsync_probe_is_bounded_and_leaves_no_file(tmp_path: Path) -> None:
     ticks = iter(range(1000))
     found = disks.speed(tmp_path, clock=lambda: next(ticks) * disks.PROBE_S_MAX)
     assert found.times == 1
@@ -366,25 +364,25 @@ def test_the_probe_leaves_no_file_and_ends_in_time(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
-def test_checking_a_directory_leaves_no_file(tmp_path: Path) -> None:
+def test_checking_directory_leaves_no_file(tmp_path: Path) -> None:
     rows = disks.look("node n1", tmp_path)
     assert {row.check for row in rows} == {"directory", "file system", "room", "fsync"}
     assert {row.check for row in disks.look("node n1", tmp_path, measure=False)} == {"directory", "file system", "room"}
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_missing_directory_is_an_error(tmp_path: Path) -> None:
+def test_missing_directory_is_error(tmp_path: Path) -> None:
     assert having(disks.look("node n1", tmp_path / "gone"), "does not exist").verdict is Severity.ERROR
 
 
-def test_a_directory_of_another_user_is_a_warning(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unwritable_directory_is_warning(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "access", lambda *_: False)
     rows = disks.look("node n1", tmp_path)
     assert having(rows, "cannot be written").verdict is Severity.WARNING
     lacking(rows, "fdatasync of")
 
 
-def test_a_full_disk_is_an_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_disk_is_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def full(_: Path) -> Speed:
         raise OSError(28, "No space left on device")
 
@@ -393,7 +391,7 @@ def test_a_full_disk_is_an_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     assert (row.verdict, row.fix) == (Severity.ERROR, "free up disk space")
 
 
-def test_the_longest_mount_point_is_that_of_the_directory(tmp_path: Path) -> None:
+def test_longest_matching_mount_point_is_used(tmp_path: Path) -> None:
     inside = tmp_path / "with blank" / "data"
     inside.mkdir(parents=True)
     mounts = tmp_path / "mountinfo"
@@ -409,7 +407,7 @@ def test_the_longest_mount_point_is_that_of_the_directory(tmp_path: Path) -> Non
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="there is no /proc")
-def test_tmpfs_is_also_detected_by_its_speed() -> None:
+def test_tmpfs_is_detected_by_fsync_latency() -> None:
     memory = Path("/dev/shm")
     if kind_of(memory) != "tmpfs":
         pytest.skip("there is no tmpfs here")
@@ -418,7 +416,7 @@ def test_tmpfs_is_also_detected_by_its_speed() -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="there is no /proc")
-def test_a_library_that_disables_fsync_is_detected(tmp_path: Path) -> None:
+def test_library_that_disables_fsync_is_detected(tmp_path: Path) -> None:
     library = tmp_path / "libeatmydata.so"
     library.write_bytes(bytes(4096))
     program = (
@@ -439,7 +437,7 @@ def test_a_library_that_disables_fsync_is_detected(tmp_path: Path) -> None:
     assert disks.judge_process("node n1", child.pid) == []
 
 
-def test_each_device_is_measured_once_and_remote_nodes_are_skipped(tmp_path: Path) -> None:
+def test_fsync_is_measured_once_per_local_device(tmp_path: Path) -> None:
     config = write_local_config(tmp_path)
     for name in ("n1", "n2"):
         config.node(name).data_dir.mkdir(parents=True)
@@ -449,7 +447,7 @@ def test_each_device_is_measured_once_and_remote_nodes_are_skipped(tmp_path: Pat
     assert having(rows, "node n3").verdict is Severity.NOTE
 
 
-def test_a_directory_without_access_is_a_row(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_inaccessible_directory_is_warning(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     config = write_local_config(tmp_path)
 
     def denied(_: Path) -> bool:
@@ -461,7 +459,7 @@ def test_a_directory_without_access_is_a_row(tmp_path: Path, monkeypatch: pytest
     assert all(row.verdict is Severity.WARNING and "Permission denied" in row.what for row in rows)
 
 
-def test_resources_without_a_resolver_are_a_warning(tmp_path: Path) -> None:
+def test_missing_resolver_is_warning(tmp_path: Path) -> None:
     config = write_local_config(tmp_path)
     assert nodes.judge_resolver(config) == []
     assert config.path is not None
@@ -535,7 +533,7 @@ def test_good_settings_have_no_findings() -> None:
         ({"version": 180006}, "restore a rolled-back transaction as prepared", False),
     ],
 )
-def test_each_setting_of_postgresql_is_judged(changed: dict[str, Any], part: str, fatal: bool) -> None:
+def test_unsafe_postgresql_settings_are_reported(changed: dict[str, Any], part: str, fatal: bool) -> None:
     (finding,) = postgresql(**changed)
     assert part in finding.what
     assert finding.fatal is fatal
@@ -543,7 +541,7 @@ def test_each_setting_of_postgresql_is_judged(changed: dict[str, Any], part: str
 
 
 @pytest.mark.parametrize("allowed", [0, 99])
-def test_the_standbys_come_first_and_patroni_has_its_own_way(allowed: int) -> None:
+def test_advice_covers_standbys_and_patroni(allowed: int) -> None:
     """A standby that allows fewer prepared transactions than its primary stops, and shuts down at the next failover."""
     (finding,) = postgresql(allowed=allowed)
     assert finding.fix.index("every standby") < finding.fix.index("then on the primary")
@@ -551,12 +549,12 @@ def test_the_standbys_come_first_and_patroni_has_its_own_way(allowed: int) -> No
 
 
 @pytest.mark.parametrize("version", [120021, 130017, 140014, 150020, 160016, 170012, 180007, 190000])
-def test_a_postgresql_that_has_all_fixes_for_prepared_transactions_is_fine(version: int) -> None:
+def test_patched_postgresql_has_no_findings(version: int) -> None:
     assert postgresql(version=version) == []
 
 
 @pytest.mark.parametrize(("version", "fixed"), [(140008, "14.14"), (150019, "15.20"), (160003, "16.16")])
-def test_the_advice_for_an_old_postgresql_names_the_release_with_all_fixes(version: int, fixed: str) -> None:
+def test_old_postgresql_advice_names_fixed_version(version: int, fixed: str) -> None:
     (finding,) = postgresql(version=version)
     assert finding.fix == f"update the server to {fixed} or later"
 
@@ -580,14 +578,14 @@ def test_the_advice_for_an_old_postgresql_names_the_release_with_all_fixes(versi
         ({"binlog_format": "STATEMENT"}, "binlog_format is STATEMENT", False),
     ],
 )
-def test_each_setting_of_mysql_and_mariadb_is_judged(changed: dict[str, str], part: str, fatal: bool) -> None:
+def test_unsafe_mysql_and_mariadb_settings_are_reported(changed: dict[str, str], part: str, fatal: bool) -> None:
     (finding,) = mysql(**changed)
     assert part in finding.what
     assert finding.fatal is fatal
     assert finding.fix
 
 
-def test_a_writable_replica_is_found_by_its_replication() -> None:
+def test_writable_replica_is_detected() -> None:
     (finding,) = mysql({"Slaves_running": [("Slaves_running", "1")]})
     assert finding.fatal
     assert "replica" in finding.what
@@ -605,12 +603,12 @@ def test_a_writable_replica_is_found_by_its_replication() -> None:
         ("3.52.0", False),
     ],
 )
-def test_sqlite_releases_with_the_wal_reset_bug(version: str, is_bad: bool) -> None:
+def test_sqlite_wal_reset_bug_is_detected_by_version(version: str, is_bad: bool) -> None:
     assert may_lose_a_commit(version) is is_bad
 
 
 @pytest.mark.parametrize("name", ["SHOW MASTER STATUS", "SHOW BINARY LOG STATUS"])
-def test_filters_of_the_binary_log_are_found_under_both_names(name: str) -> None:
+def test_binlog_filters_are_detected(name: str) -> None:
     replies: dict[str, list[tuple[Any, ...]] | SqlError] = {
         "STATUS": SqlError("1064", "syntax"),
         name: [("bin.01", 1, "shop", "")],
@@ -623,7 +621,7 @@ def test_filters_of_the_binary_log_are_found_under_both_names(name: str) -> None
     assert mysql(ordered, log_bin="OFF") == []
 
 
-def test_mysql_hiding_prepared_branches_is_fatal_and_names_the_grant() -> None:
+def test_missing_xa_recover_admin_is_fatal() -> None:
     (finding,) = mysql({"XA RECOVER": SqlError("1401", "XAER_RMERR: Fatal error occurred")})
     assert finding.fatal
     assert finding.fix == "GRANT XA_RECOVER_ADMIN ON *.* TO 'app'@'%'"
@@ -632,7 +630,7 @@ def test_mysql_hiding_prepared_branches_is_fatal_and_names_the_grant() -> None:
 # -- what is prepared -----------------------------------------------------------------------------------------------
 
 
-def test_many_orphans_are_shown_up_to_a_bound() -> None:
+def test_orphan_list_is_truncated() -> None:
     number = branches.SHOWN_MAX + 5
     each = [PreparedHere(gids.make("a" * 16, TxId.new(), "bank"), 90.0, "db", True) for _ in range(number)]
     found = PreparedFound([(one, 90.0) for one in each], [])
@@ -643,14 +641,14 @@ def test_many_orphans_are_shown_up_to_a_bound() -> None:
 
 
 @pytest.mark.parametrize(("age_s", "orphans"), [(branches.ORPHAN_S, 1), (branches.ORPHAN_S - 0.1, 0)])
-def test_a_branch_is_an_orphan_from_its_bound_on(age_s: float, orphans: int) -> None:
+def test_branch_becomes_orphan_at_age_threshold(age_s: float, orphans: int) -> None:
     each = PreparedHere(gids.make("a" * 16, TxId.new(), "bank"), age_s, "db", True)
     rows = branches.judge_prepared("bank", frozenset({"bank"}), PreparedFound([(each, age_s)], []), "a" * 16, {})
     assert sum(row.check == "orphan" for row in rows) == orphans
     assert any(row.verdict is Severity.OK for row in rows) == (not orphans)
 
 
-def test_a_branch_is_reported_only_for_its_own_resource() -> None:
+def test_branch_is_reported_only_for_its_own_resource() -> None:
     each = PreparedHere(gids.make("a" * 16, TxId.new(), "other"), 90.0, "db", True)
     found = PreparedFound([(each, 90.0)], [])
     assert not troubles(branches.judge_prepared("bank", frozenset({"bank", "other"}), found, "a" * 16, {}))
@@ -660,7 +658,7 @@ def test_a_branch_is_reported_only_for_its_own_resource() -> None:
 # -- the report ---------------------------------------------------------------------------------------------------
 
 
-def test_the_worst_comes_first_and_subjects_stay_together() -> None:
+def test_report_groups_by_subject_worst_first() -> None:
     rows = [
         Row("a", "x", Severity.OK, ""),
         Row("b", "x", Severity.WARNING, ""),
@@ -677,7 +675,7 @@ def test_the_worst_comes_first_and_subjects_stay_together() -> None:
     assert not report.fails(DAMAGE)
 
 
-def test_files_that_others_can_use_are_an_error_with_the_command(tmp_path: Path) -> None:
+def test_open_file_permissions_suggest_chmod(tmp_path: Path) -> None:
     directory, log = tmp_path / "n1", tmp_path / "n1.log"
     directory.mkdir(mode=0o700)
     for path in (log, directory / "node.db"):
@@ -691,7 +689,7 @@ def test_files_that_others_can_use_are_an_error_with_the_command(tmp_path: Path)
     assert row.fix.startswith(f"chmod go-rwx {directory / 'node.db'} {log};")
 
 
-def test_ports_that_are_open_to_other_machines_are_a_warning() -> None:
+def test_exposed_ports_without_tls_warn() -> None:
     ports = [
         NodeConfig(NodeName(f"n{n}"), Address("10.0.0.1", n), Address("127.0.0.1", n), Path(f"d/n{n}"))
         for n in (1, 2, 3)
@@ -705,17 +703,17 @@ def test_ports_that_are_open_to_other_machines_are_a_warning() -> None:
 
 
 def said(*names: str, learner: str = "") -> dict[str, dict[str, Any]]:
-    """The status that n1, the leader, reports."""
+    """Return the status that n1, the leader, reports."""
     members = [{"name": name, "voter": True} for name in names]
     return {"n1": {"epoch": 4, "members": members + ([{"name": learner, "voter": False}] if learner else [])}}
 
 
-def test_members_that_are_those_of_the_file_are_fine() -> None:
+def test_members_matching_config_are_ok() -> None:
     (row,) = judge_members(said("n1", "n2", "n3"), ("n3", "n1", "n2"), "n1")
     assert (row.verdict, row.what) == (Severity.OK, "epoch 4: n1, n2, n3")
 
 
-def test_without_a_leader_there_is_no_row_about_members() -> None:
+def test_member_check_is_skipped_without_leader() -> None:
     assert list(judge_members({}, ("n1",), None)) == []
 
 
@@ -738,7 +736,7 @@ def test_without_a_leader_there_is_no_row_about_members() -> None:
         ),
     ],
 )
-def test_each_difference_is_a_warning_with_advice(info: Any, file: tuple[str, ...], what: str, way: str) -> None:
+def test_member_mismatch_warns_with_advice(info: Any, file: tuple[str, ...], what: str, way: str) -> None:
     (row,) = judge_members(info, file, "n1")
     assert row.verdict is Severity.WARNING
     assert what in row.what

@@ -70,7 +70,7 @@ def url_of(server: DatabaseServer, user: str, database: str = "") -> str:
 
 
 def own(stack: ExitStack, url: str, driver: str = "") -> DriverSession:
-    """One of raftcoord's connections. It retries, because a server frees the slot of a closed one a moment later."""
+    """Open a raftcoord connection. Retry, because a server frees a closed connection's slot with a delay."""
     known = registry.of_url(url).drivers
     connect = next((each.session_class().connect for each in known if each.name == driver), drivers.connect)
     return stack.enter_context(closing(until(lambda: connect(url))))
@@ -97,7 +97,7 @@ def test_postgresql_warns_at_80_percent(pg: DatabaseServer, stack: ExitStack, us
     assert all(fix in found.fix for fix in ("raftcoord_worker", "raise max_connections", "pooler"))
 
 
-def test_limits_of_role_and_database_count_only_their_connections(pg: DatabaseServer, stack: ExitStack) -> None:
+def test_role_and_database_limits_are_counted_separately(pg: DatabaseServer, stack: ExitStack) -> None:
     session = own(stack, url_of(pg, "limited", "small"))
     for url in (url_of(pg, "limited"), url_of(pg, "app", "small"), url_of(pg, "app", "small")):
         own(stack, url)
@@ -107,7 +107,7 @@ def test_limits_of_role_and_database_count_only_their_connections(pg: DatabaseSe
 
 
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg2", "pg8000"])
-def test_name_from_url_or_environment_is_kept(
+def test_custom_application_name_is_kept(
     pg: DatabaseServer, stack: ExitStack, driver: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PGAPPNAME", "site")
@@ -117,7 +117,7 @@ def test_name_from_url_or_environment_is_kept(
         row(session, "unknown", "application_name")
 
 
-def test_pooler_passes_the_name_on_but_the_share_is_unknown(pg: DatabaseServer, stack: ExitStack) -> None:
+def test_connection_share_is_unknown_behind_pooler(pg: DatabaseServer, stack: ExitStack) -> None:
     pooler = stack.enter_context(closing(Pooler(pg)))
     session = own(stack, pooler.url("postgres"))
     assert execute(session, "SHOW application_name", reads=True).rows[0][0] == "raftcoord"
@@ -152,11 +152,11 @@ def test_mariadb_warns_at_80_percent(maria: DatabaseServer, stack: ExitStack, dr
     assert "ALTER USER" in row(limited, "2 of 2").fix
 
 
-def test_share_is_unknown_without_the_performance_schema(mariadb: DatabaseServer, stack: ExitStack) -> None:
+def test_share_is_unknown_without_performance_schema(mariadb: DatabaseServer, stack: ExitStack) -> None:
     row(own(stack, mariadb.url()), "unknown", "performance_schema is off")
 
 
-def test_full_server_gets_the_fixes(pg: DatabaseServer, maria: DatabaseServer, stack: ExitStack) -> None:
+def test_full_server_error_suggests_fixes(pg: DatabaseServer, maria: DatabaseServer, stack: ExitStack) -> None:
     def refusal(url: str) -> Row:
         with suppress(ConnectionLost):
             while True:

@@ -1,4 +1,4 @@
-"""The doctor's rows for real databases, and that the advised commands fix the problems."""
+"""Doctor checks against real databases, including whether the suggested commands fix the problems."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def look(url: str) -> DatabaseLook:
 
 
 def judged(url: str, states: dict[TxId, State | None] | None = None, cluster: str = OURS) -> list[Row]:
-    """The rows about prepared branches."""
+    """Return the rows about prepared branches."""
     found = look(url).found
     assert found is not None
     return branches.judge_prepared(NAME, NAMED, found, cluster, states or {})
@@ -108,14 +108,14 @@ def unprepared() -> Iterator[DatabaseServer]:
         server.stop()
 
 
-def test_max_prepared_transactions_0_is_an_error(unprepared: DatabaseServer) -> None:
+def test_max_prepared_transactions_0_is_error(unprepared: DatabaseServer) -> None:
     rows = look(unprepared.url()).rows
     row = having(rows, "max_prepared_transactions is 0")
     assert row.verdict is Severity.ERROR
     assert "ALTER SYSTEM SET max_prepared_transactions" in row.fix
 
 
-def test_resource_init_in_a_server_that_prepares_nothing_exits_2_with_the_setting(
+def test_resource_init_exits_2_if_prepare_is_disabled(
     unprepared: DatabaseServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftcoord.resolver.listing.cluster_of", lambda _: "")  # no node runs
@@ -130,7 +130,7 @@ def test_resource_init_in_a_server_that_prepares_nothing_exits_2_with_the_settin
     assert "two-phase commit cannot be used in ledger until that is fixed" in ended.stdout
 
 
-def test_missing_markers_are_an_error_until_they_are_created(unprepared: DatabaseServer) -> None:
+def test_missing_marker_table_is_error(unprepared: DatabaseServer) -> None:
     url = unprepared.make("unmarked")
     row = having(look(url).rows, "raftcoord.marks")
     assert (row.verdict, row.fix) == (Severity.ERROR, f"raftcoord resource init {NAME}")
@@ -140,27 +140,27 @@ def test_missing_markers_are_an_error_until_they_are_created(unprepared: Databas
     lacking(look(url).rows, "raftcoord.marks")
 
 
-def test_a_server_without_fsync_is_reported(bank: PostgreSqlBank, unprepared: DatabaseServer) -> None:
+def test_server_without_fsync_is_reported(bank: PostgreSqlBank, unprepared: DatabaseServer) -> None:
     row = having(look(bank.url).rows, "fsync is off")
     assert row.verdict is Severity.WARNING
     lacking(look(unprepared.url()).rows, "fsync is off")
 
 
-def test_a_healthy_postgresql_has_no_other_trouble(bank: PostgreSqlBank) -> None:
+def test_healthy_postgresql_warns_only_about_fsync(bank: PostgreSqlBank) -> None:
     rows = look(bank.url).rows
     found = [row.what for row in troubles(rows) if "has bugs with prepared transactions" not in row.what]
     assert found == [having(rows, "fsync is off").what]
     assert "PostgreSQL" in having(rows, REACHABLE).what
 
 
-def test_a_user_without_delete_gets_the_grant_that_fixes_it(bank: PostgreSqlBank, app: str) -> None:
+def test_missing_delete_privilege_suggests_grant(bank: PostgreSqlBank, app: str) -> None:
     row = having(look(app).rows, "lacks privileges on raftcoord.marks: DELETE")
     assert row.verdict is Severity.WARNING
     bank.sql(row.fix)
     lacking(look(app).rows, "lacks privileges")
 
 
-def test_a_user_without_rights_on_the_markers_cannot_take_part(bank: PostgreSqlBank, app: str) -> None:
+def test_missing_marker_privileges_are_error(bank: PostgreSqlBank, app: str) -> None:
     bank.sql("REVOKE ALL ON raftcoord.marks FROM PUBLIC")
     bank.sql("REVOKE ALL ON SCHEMA raftcoord FROM PUBLIC")
     row = having(look(app).rows, "lacks privileges on raftcoord.marks: SELECT, INSERT, DELETE")
@@ -170,7 +170,7 @@ def test_a_user_without_rights_on_the_markers_cannot_take_part(bank: PostgreSqlB
     lacking(look(app).rows, "lacks privileges")
 
 
-def test_a_read_only_user_is_an_error_and_all_checks_still_run(bank: PostgreSqlBank, app: str) -> None:
+def test_read_only_user_is_error_but_checks_continue(bank: PostgreSqlBank, app: str) -> None:
     """The session cannot write anything."""
     user = app.partition("//")[2].partition("@")[0]
     bank.sql(f"ALTER ROLE {user} SET default_transaction_read_only = on")
@@ -182,7 +182,7 @@ def test_a_read_only_user_is_an_error_and_all_checks_still_run(bank: PostgreSqlB
     lacking(look(app).rows, "default_transaction_read_only")
 
 
-def test_asynchronous_commits_of_a_user_are_reported(bank: PostgreSqlBank, app: str) -> None:
+def test_user_with_asynchronous_commit_is_reported(bank: PostgreSqlBank, app: str) -> None:
     user = app.partition("//")[2].partition("@")[0]
     bank.sql(f"ALTER ROLE {user} SET synchronous_commit = off")
     row = having(look(app).rows, "synchronous_commit")
@@ -191,9 +191,7 @@ def test_asynchronous_commits_of_a_user_are_reported(bank: PostgreSqlBank, app: 
     lacking(look(app).rows, "synchronous_commit")
 
 
-def test_an_old_branch_of_ours_is_an_orphan_with_its_age_and_what_the_ledger_says(
-    bank: PostgreSqlBank, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_orphan_shows_age_and_ledger_state(bank: PostgreSqlBank, monkeypatch: pytest.MonkeyPatch) -> None:
     gid = new_gid()
     leave_prepared(bank, gid)
     lacking(judged(bank.url), "orphan")
@@ -209,9 +207,7 @@ def test_an_old_branch_of_ours_is_an_orphan_with_its_age_and_what_the_ledger_say
     assert having(judged(bank.url), "orphan", "could not be queried")
 
 
-def test_a_branch_that_this_user_cannot_finish_names_the_right_user(
-    bank: PostgreSqlBank, app: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_orphan_of_other_user_names_its_owner(bank: PostgreSqlBank, app: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(branches, "ORPHAN_S", 0.0)
     leave_prepared(bank, new_gid())
     row = having(judged(app), "orphan", "it was prepared by user postgres")
@@ -220,7 +216,7 @@ def test_a_branch_that_this_user_cannot_finish_names_the_right_user(
     lacking(judged(bank.url), "not a superuser", "it was prepared by user")
 
 
-def test_a_branch_prepared_in_another_database_says_which(
+def test_orphan_in_other_database_names_database(
     bank: PostgreSqlBank, own_postgresql: DatabaseServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(branches, "ORPHAN_S", 0.0)
@@ -228,16 +224,14 @@ def test_a_branch_prepared_in_another_database_says_which(
     assert bank.database in having(judged(own_postgresql.url()), "orphan").fix
 
 
-def test_a_branch_without_a_resource_names_the_missing_one(
-    bank: PostgreSqlBank, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_orphan_names_unconfigured_resource(bank: PostgreSqlBank, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(branches, "ORPHAN_S", 0.0)
     leave_prepared(bank, new_gid(branch="unnamed"))
     assert "'unnamed' to cluster.yaml" in having(judged(bank.url), "orphan").fix
 
 
 @pytest.mark.parametrize("kind", ["bank", "maria"])
-def test_other_clusters_are_an_error_when_old_and_other_programs_are_counted(
+def test_foreign_prepared_branches_are_reported(
     kind: str, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(databases, "SECOND_LOOK_S", 0.1)
@@ -281,7 +275,7 @@ PREPARE_FOREIGN = {"bank": prepare_somebody_postgresql, "maria": prepare_somebod
 # -- MariaDB ------------------------------------------------------------------------------------------------------
 
 
-def test_a_healthy_mariadb_has_no_trouble_but_the_flush_of_this_server(maria: MariaDbBank) -> None:
+def test_healthy_mariadb_warns_only_about_log_flush(maria: MariaDbBank) -> None:
     rows = look(maria.url).rows
     row = having(rows, "innodb_flush_log_at_trx_commit is 2")
     assert troubles(rows) == [row]
@@ -293,13 +287,13 @@ def test_a_healthy_mariadb_has_no_trouble_but_the_flush_of_this_server(maria: Ma
         maria.sql("SET GLOBAL innodb_flush_log_at_trx_commit = 2")
 
 
-def test_mariadb_without_marks_cannot_take_part(maria: MariaDbBank) -> None:
+def test_mariadb_without_marker_table_is_error(maria: MariaDbBank) -> None:
     maria.sql("DROP TABLE raftcoord_marks")
     row = having(look(maria.url).rows, "no table raftcoord_marks")
     assert (row.verdict, row.fix) == (Severity.ERROR, f"raftcoord resource init {NAME}")
 
 
-def test_markers_outside_innodb_are_an_error(maria: MariaDbBank) -> None:
+def test_markers_outside_innodb_are_error(maria: MariaDbBank) -> None:
     maria.sql("ALTER TABLE raftcoord_marks ENGINE = MyISAM")
     row = having(look(maria.url).rows, "raftcoord_marks uses the engine MyISAM")
     assert row.verdict is Severity.ERROR
@@ -307,7 +301,7 @@ def test_markers_outside_innodb_are_an_error(maria: MariaDbBank) -> None:
     lacking(look(maria.url).rows, "MyISAM")
 
 
-def test_tables_without_rollback_are_named(maria: MariaDbBank) -> None:
+def test_non_transactional_tables_are_reported(maria: MariaDbBank) -> None:
     maria.sql("ALTER TABLE accounts ENGINE = MyISAM")
     maria.sql("XA START 'a'")
     maria.sql("UPDATE accounts SET amount = 1")
@@ -328,7 +322,7 @@ def test_tables_without_rollback_are_named(maria: MariaDbBank) -> None:
         ("INSERT, DELETE", "raftcoord_marks cannot be read", Severity.ERROR),
     ],
 )
-def test_each_missing_right_on_the_markers_is_reported(
+def test_each_missing_marker_privilege_is_reported(
     maria: MariaDbBank, granted: str, part: str, verdict: Severity
 ) -> None:
     maria.sql("CREATE USER 'poor'@'%'")
@@ -344,7 +338,7 @@ def test_each_missing_right_on_the_markers_is_reported(
         maria.sql("DROP USER 'poor'@'%'")
 
 
-def test_a_read_only_server_cannot_take_part(maria: MariaDbBank) -> None:
+def test_read_only_server_is_error(maria: MariaDbBank) -> None:
     maria.sql("SET GLOBAL read_only = 1")
     try:
         row = having(look(maria.url).rows, "read_only")
@@ -353,7 +347,7 @@ def test_a_read_only_server_cannot_take_part(maria: MariaDbBank) -> None:
         maria.sql("SET GLOBAL read_only = 0")
 
 
-def test_an_old_branch_in_mariadb_is_an_orphan_by_the_age_of_its_transaction(maria: MariaDbBank) -> None:
+def test_mariadb_orphan_age_comes_from_txid(maria: MariaDbBank) -> None:
     old, fresh = new_gid(age_s=75), new_gid()
     leave_prepared(maria, old)
     leave_prepared(maria, fresh)
@@ -363,16 +357,14 @@ def test_an_old_branch_in_mariadb_is_an_orphan_by_the_age_of_its_transaction(mar
     assert having(rows, "1 prepared by this cluster less than").verdict is Severity.OK
 
 
-def test_a_branch_that_is_just_being_committed_is_not_an_orphan(
-    maria: MariaDbBank, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_committing_branch_is_not_orphan(maria: MariaDbBank, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its transaction is old, and MariaDB reports no age. The second listing no longer has it."""
     gid = new_gid(age_s=75)
     leave_prepared(maria, gid)
     sleep = time.sleep
 
     def second_look(seconds: float) -> None:
-        """Only the doctor's own: the thread that gives up statements which hang sleeps too."""
+        """Intercept only the doctor's sleep. The statement watchdog thread also sleeps."""
         if seconds == databases.SECOND_LOOK_S:
             maria.other.run(maria.dialect.rollback_prepared(gid))
         else:
@@ -385,7 +377,7 @@ def test_a_branch_that_is_just_being_committed_is_not_an_orphan(
 # -- SQLite, and what cannot be reached -----------------------------------------------------------------------------
 
 
-def test_an_orphan_in_sqlite_freezes_the_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sqlite_orphan_is_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(branches, "ORPHAN_S", 0.0)
     bank = SqliteBank(tmp_path / "bank.db")
     gid = new_gid()
@@ -394,7 +386,7 @@ def test_an_orphan_in_sqlite_freezes_the_file(tmp_path: Path, monkeypatch: pytes
     bank.close()
 
 
-def test_sqlite_file_with_a_virtual_table_is_no_error(tmp_path: Path) -> None:
+def test_sqlite_virtual_table_is_accepted(tmp_path: Path) -> None:
     bank = SqliteBank(tmp_path / "bank.db")
     assert having(look(bank.url).rows, "set-up").verdict is Severity.OK
     bank.sql("CREATE VIRTUAL TABLE words USING fts5(text)")
@@ -406,7 +398,7 @@ def test_sqlite_file_with_a_virtual_table_is_no_error(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "url", ["postgresql://u:geheim@127.0.0.1:PORT/x", "mysql://u:geheim@127.0.0.1:PORT/x", "sqlite:////not/there.db"]
 )
-def test_an_unreachable_database_is_reported_without_its_password(url: str) -> None:
+def test_unreachable_database_error_hides_password(url: str) -> None:
     looked = look(url.replace("PORT", str(CLOSED_PORT)))
     row = having(looked.rows, REACHABLE)
     assert row.verdict is Severity.ERROR
@@ -415,7 +407,7 @@ def test_an_unreachable_database_is_reported_without_its_password(url: str) -> N
     assert "geheim" not in str(looked)
 
 
-def test_a_refused_password_is_not_shown(maria: MariaDbBank) -> None:
+def test_refused_password_is_not_shown(maria: MariaDbBank) -> None:
     maria.sql("CREATE USER 'shy'@'%' IDENTIFIED BY 'right'")
     try:
         looked = look(maria.url.replace("root@", "shy:geheim@"))
@@ -425,14 +417,14 @@ def test_a_refused_password_is_not_shown(maria: MariaDbBank) -> None:
         maria.sql("DROP USER 'shy'@'%'")
 
 
-def test_a_variable_that_is_not_set_is_named() -> None:
+def test_unset_variable_is_reported() -> None:
     looked = look(f"postgresql://u:${{NOT_SET_ANYWHERE}}@127.0.0.1:{CLOSED_PORT}/x")
     row = having(looked.rows, "NOT_SET_ANYWHERE")
     assert row.verdict is Severity.ERROR
     assert "export" in row.fix
 
 
-def test_a_missing_driver_is_an_error_with_its_package(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_driver_suggests_pip_install(monkeypatch: pytest.MonkeyPatch) -> None:
     absent = dataclasses.replace(named("postgresql"), drivers=())
     monkeypatch.setattr(registry, "DATABASES", (absent,))
     row = having(look(f"postgresql://u@127.0.0.1:{CLOSED_PORT}/x").rows, "no driver for postgresql")

@@ -36,7 +36,7 @@ from tests.support.until import until
 pytestmark = pytest.mark.cluster
 
 HANGS_S = 60.0
-"""Far more than the doctor may take; less than what hangs would."""
+"""A time limit well above the doctor's normal run time, but below that of a hang."""
 
 
 def doctor(config: Config, code: int) -> list[dict[str, Any]]:
@@ -63,7 +63,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 
 
 def with_resources(config: Config, directory: Path, **urls: str) -> Config:
-    """The same cluster in a file that names resources."""
+    """Return the same cluster in a file that names resources."""
     lines = "".join(f"  - {{name: {name}, url: '{url}'}}\n" for name, url in urls.items())
     path = directory / "cluster.yaml"
     path.write_text(f"{config.to_yaml()}resources:\n{lines}", encoding="utf-8")
@@ -80,7 +80,7 @@ def black_hole() -> Iterator[int]:
 # -- exit codes ---------------------------------------------------------------------------------------------------
 
 
-def test_a_healthy_cluster_is_reported_as_text_and_json(cluster: LocalCluster) -> None:
+def test_healthy_cluster_is_reported_as_text_and_json(cluster: LocalCluster) -> None:
     rows = doctor(cluster.config, 0)
     assert errors(rows) == []
     assert {row["subject"] for row in rows} == {"cluster", "node n1", "node n2", "node n3", "this machine"}
@@ -92,7 +92,7 @@ def test_a_healthy_cluster_is_reported_as_text_and_json(cluster: LocalCluster) -
 
 
 @pytest.mark.slow("the doctor waits 3 s for a node that is paused")
-def test_a_stopped_or_paused_node_is_exit_code_5(cluster: LocalCluster) -> None:
+def test_stopped_or_paused_node_exits_5(cluster: LocalCluster) -> None:
     try:
         cluster.pause("n3")
         assert ("node n3", REACHABLE) in errors(doctor(cluster.config, 5))
@@ -104,7 +104,7 @@ def test_a_stopped_or_paused_node_is_exit_code_5(cluster: LocalCluster) -> None:
         cluster.start_all()
 
 
-def test_pending_damage_is_exit_code_6_until_it_is_acknowledged(cluster: LocalCluster) -> None:
+def test_unacknowledged_damage_exits_6(cluster: LocalCluster) -> None:
     txid = TxId.new()
     with Client.from_config(cluster.config) as client:
         client.resolve(txid, timeout=30)
@@ -116,9 +116,7 @@ def test_pending_damage_is_exit_code_6_until_it_is_acknowledged(cluster: LocalCl
         assert errors(doctor(cluster.config, 0)) == []
 
 
-def test_a_decision_that_a_participant_has_not_carried_out_is_a_warning(
-    cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_unapplied_decision_is_warning(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(branches, "LATE_S", 0.0)
     with Client.from_config(cluster.config) as client:
         txid = client.decide(TxId.new(), Verdict.COMMIT, ["bank-b"], timeout=30).txid
@@ -134,17 +132,17 @@ def checks(config: Config) -> set[str]:
 
 
 def eventually_everywhere(config: Config, damages: int) -> None:
-    """Wait until every node has applied it, because the doctor asks one of them."""
+    """Wait until every node has applied the change, because the doctor may query any of them."""
     with Client.from_config(config) as client:
         until(lambda: all(info["damages"] == damages for info in client.nodes().values()), "every node has applied it")
 
 
-def test_a_wrong_setup_is_exit_code_2(cluster: LocalCluster, tmp_path: Path) -> None:
+def test_invalid_resource_url_exits_2(cluster: LocalCluster, tmp_path: Path) -> None:
     config = with_resources(cluster.config, tmp_path, ledger="postgresql://u:${NOT_SET_ANYWHERE}@127.0.0.1/x")
     assert errors(doctor(config, 2)) == [("resource ledger", "url")]
 
 
-def test_a_cluster_yaml_that_cannot_be_read_is_exit_code_2(tmp_path: Path) -> None:
+def test_unreadable_config_exits_2(tmp_path: Path) -> None:
     path = tmp_path / "cluster.yaml"
     path.write_text("cluster: [", encoding="utf-8")
     ended = raftcoord("doctor", "-c", str(path))
@@ -156,9 +154,7 @@ def test_a_cluster_yaml_that_cannot_be_read_is_exit_code_2(tmp_path: Path) -> No
 
 
 @pytest.mark.slow("it waits until two databases are given up")
-def test_databases_that_never_answer_do_not_delay_the_doctor(
-    cluster: LocalCluster, tmp_path: Path, black_hole: int
-) -> None:
+def test_unresponsive_databases_time_out(cluster: LocalCluster, tmp_path: Path, black_hole: int) -> None:
     sqlite = SqliteBank(tmp_path / "audit.db")
     config = with_resources(
         cluster.config,
@@ -173,7 +169,7 @@ def test_databases_that_never_answer_do_not_delay_the_doctor(
     assert "geheim" not in json.dumps(rows)
 
 
-def test_nodes_that_never_answer_are_reported_in_time(tmp_path: Path, black_hole: int) -> None:
+def test_unresponsive_nodes_time_out(tmp_path: Path, black_hole: int) -> None:
     config = write_local_config(tmp_path, nodes=1)
     assert config.path is not None
     text = config.path.read_text(encoding="utf-8").replace(str(config.nodes[0].client.port), str(black_hole))
@@ -182,9 +178,7 @@ def test_nodes_that_never_answer_are_reported_in_time(tmp_path: Path, black_hole
 
 
 @pytest.mark.nightly
-def test_a_slow_examination_reports_progress_and_ends_at_ctrl_c(
-    cluster: LocalCluster, tmp_path: Path, black_hole: int
-) -> None:
+def test_slow_doctor_shows_progress_and_stops_on_ctrl_c(cluster: LocalCluster, tmp_path: Path, black_hole: int) -> None:
     config = with_resources(cluster.config, tmp_path, ledger=f"postgresql://u@127.0.0.1:{black_hole}/x")
     process = subprocess.Popen(
         Shell(config).command("doctor"), stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
@@ -203,7 +197,7 @@ def test_a_slow_examination_reports_progress_and_ends_at_ctrl_c(
         process.kill()
 
 
-def test_a_hanging_driver_and_a_hanging_file_system_are_rows(
+def test_hanging_driver_and_file_system_are_reported(
     cluster: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     never = threading.Event()
@@ -218,7 +212,7 @@ def test_a_hanging_driver_and_a_hanging_file_system_are_rows(
     assert having(report.rows, "3 of 3 nodes are reachable")
 
 
-def test_an_unreadable_pid_file_is_a_row(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unreadable_pid_file_is_warning(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     def denied(_: Config) -> None:
         raise PermissionError(13, "Permission denied", "resolver.1.pid")
 
@@ -227,7 +221,7 @@ def test_an_unreadable_pid_file_is_a_row(cluster: LocalCluster, monkeypatch: pyt
     assert row.verdict is Severity.WARNING
 
 
-def test_an_exception_of_a_driver_is_a_row_without_the_password(
+def test_driver_exception_is_reported_without_password(
     cluster: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def failing(*_: object) -> None:
@@ -239,7 +233,7 @@ def test_an_exception_of_a_driver_is_a_row_without_the_password(
     assert row.verdict is Severity.ERROR
 
 
-def test_hosts_that_are_not_found_are_rows(
+def test_unresolvable_hosts_are_reported(
     cluster: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = tmp_path / "cluster.yaml"
@@ -272,7 +266,7 @@ def test_hosts_that_are_not_found_are_rows(
 
 
 @pytest.mark.nightly
-def test_a_thread_that_hangs_does_not_keep_the_process() -> None:
+def test_hanging_thread_does_not_block_exit() -> None:
     program = (
         "import asyncio, threading\n"
         "from raftcoord.admin.doctor.runner import in_thread\n"
@@ -283,7 +277,7 @@ def test_a_thread_that_hangs_does_not_keep_the_process() -> None:
     assert done.stdout == "given up\n"
 
 
-def test_in_thread_returns_results_and_raises_errors() -> None:
+def test_run_in_thread_propagates_result_and_error() -> None:
     assert asyncio.run(runner.in_thread(lambda: 7, HANGS_S)) == 7
     with pytest.raises(ZeroDivisionError):
         asyncio.run(runner.in_thread(lambda: 1 // 0, HANGS_S))
@@ -292,7 +286,7 @@ def test_in_thread_returns_results_and_raises_errors() -> None:
 # -- clocks and the ledger ------------------------------------------------------------------------------------------
 
 
-def test_the_clock_of_a_node_is_measured() -> None:
+def test_node_clock_offset_is_measured() -> None:
     async def measure() -> dict[str, clocks.ClockOffset]:
         clock = Clock()
         async with serving(Log("n1"), clock=clock) as (served,):
@@ -306,7 +300,7 @@ def test_the_clock_of_a_node_is_measured() -> None:
     assert abs(found.ahead_ms - 90_000) <= found.error_ms + 0.001, "a float of today's milliseconds ends there"
 
 
-def test_an_orphan_is_shown_with_its_decision_and_stays_undecided(
+def test_doctor_reports_orphan_without_resolving_it(
     cluster: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(branches, "ORPHAN_S", 0.0)

@@ -30,7 +30,7 @@ def run(*arguments: str, ok: bool = True, **variables: str) -> str:
 
 
 def token_of(inviter: subprocess.Popen[str]) -> str:
-    """The token in the line that it prints, or "" if it ends first."""
+    """Return the token that the command prints, or "" if it exits without one."""
     assert inviter.stdout is not None
     return inviter.stdout.readline().removeprefix("raftcoord node join ").strip()
 

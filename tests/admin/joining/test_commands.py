@@ -42,7 +42,7 @@ def files_in(directory: Path) -> dict[Path, bytes]:
     return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
 
 
-def test_white_space_in_a_token_is_ignored() -> None:
+def test_whitespace_in_token_is_ignored() -> None:
     text = TOKEN.text
     assert JoinToken.parse(f" raftcoord node join {text[:4]} {text[4:50]}\r\n\t\u00a0{text[50:]}\n") == TOKEN
 
@@ -56,21 +56,21 @@ def test_every_truncated_or_mistyped_token_is_refused() -> None:
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-def test_an_expired_token_in_a_file_is_refused(encoding: str, tmp_path: Path) -> None:
+def test_expired_token_in_file_is_refused(encoding: str, tmp_path: Path) -> None:
     file = tmp_path / "token"
     file.write_text(f"{TOKEN.text}\r\n", encoding=encoding)
     assert "the token expired at" in run(*Site(tmp_path).join("new", "--token-file", str(file)), ok=False)
     assert list(tmp_path.iterdir()) == [file]
 
 
-def test_the_directory_of_another_node_is_not_overwritten(tmp_path: Path) -> None:
+def test_join_does_not_overwrite_other_node_directory(tmp_path: Path) -> None:
     (tmp_path / "data").mkdir()
     assert "files of another node" in run(*Site(tmp_path).join(".", TOKEN.text), ok=False)
 
 
 @pytest.mark.cluster
 @pytest.mark.slow("it starts nodes and commands")
-def test_a_local_node_becomes_the_first_of_three(site: Site) -> None:
+def test_local_node_grows_to_three_nodes(site: Site) -> None:
     database = site.root / "private-name.db"
     sqlite3.connect(database).close()
     with Client.local(site.first, {"shop": f"sqlite:///{database}"}) as program:
@@ -125,7 +125,7 @@ def test_a_local_node_becomes_the_first_of_three(site: Site) -> None:
 
 @pytest.mark.cluster
 @pytest.mark.slow("it starts a node and commands")
-def test_refusals_change_nothing(site: Site) -> None:
+def test_refused_join_changes_nothing(site: Site) -> None:
     assert "--address HOST" in run("node", "invite", "-c", str(site.first), ok=False)
     assert "a member already" in run(*site.invite("n1"), ok=False)
     assert "--peer-port" in run(*site.invite("--peer-port", site.port), ok=False)
@@ -157,7 +157,7 @@ def test_refusals_change_nothing(site: Site) -> None:
 
 @pytest.mark.cluster
 @pytest.mark.nightly
-def test_a_joined_node_follows_a_rotation_of_the_authority(site: Site) -> None:
+def test_joined_node_follows_ca_rotation(site: Site) -> None:
     inviter = site.start(site.invite())
     run(*site.join("second", "-d", token_of(inviter)))
     assert inviter.wait() == 0
@@ -171,7 +171,7 @@ def test_a_joined_node_follows_a_rotation_of_the_authority(site: Site) -> None:
         assert client.decide(TxId.new(), COMMIT).committed
 
 
-def test_a_node_certificate_does_not_pass_as_the_inviter(tmp_path: Path) -> None:
+def test_node_certificate_cannot_impersonate_inviter(tmp_path: Path) -> None:
     authority = Authority.init(tmp_path / "certs", "demo")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(authority.issue(Principal.parse("node:n1")))

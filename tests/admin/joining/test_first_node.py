@@ -22,7 +22,7 @@ from tests.support.until import until
 pytestmark = [pytest.mark.cluster, pytest.mark.slow("it restarts a node")]
 
 
-def test_prepared_branches_are_finished_after_the_move(postgresql: DatabaseServer, tmp_path: Path) -> None:
+def test_prepared_branches_are_finished_after_move(postgresql: DatabaseServer, tmp_path: Path) -> None:
     url = postgresql.make("first_node")
     with running(tmp_path) as site, psycopg.connect(url, autocommit=True) as database:
         database.execute("CREATE TABLE orders (name text)")
@@ -42,7 +42,7 @@ def test_prepared_branches_are_finished_after_the_move(postgresql: DatabaseServe
         assert database.execute("SELECT name FROM orders").fetchall() == [("committed",)]
 
 
-def test_a_node_that_does_not_start_is_put_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_restart_restores_old_config(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(first_node, "check_ports", lambda *_: None)  # as if the port were taken just after the check
     with running(tmp_path) as site:
         before = (site.first / "cluster.yaml").read_text()
@@ -52,7 +52,7 @@ def test_a_node_that_does_not_start_is_put_back(tmp_path: Path, monkeypatch: pyt
             assert client.resolve(site.txid).state is State.COMMITTED
 
 
-def test_corrected_options_are_obeyed(tmp_path: Path) -> None:
+def test_corrected_address_options_are_applied(tmp_path: Path) -> None:
     first_http, second_http = map(str, free_ports(2))
     with running(tmp_path) as site:
         run(*site.invite("--address", "127.0.0.9", "--minutes", "0.01"), ok=False)

@@ -35,7 +35,7 @@ def use_without_starting(site: Site, inviter: subprocess.Popen[str], directory: 
     return joiner.join(JoinToken.parse(token_of(inviter)), site.root / directory, options)
 
 
-def test_a_wiped_node_votes_only_after_it_is_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wiped_node_votes_only_after_it_is_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with running(tmp_path) as site:
         lines = []
         for directory in ("second", "third"):
@@ -63,7 +63,7 @@ def test_a_wiped_node_votes_only_after_it_is_replaced(tmp_path: Path, monkeypatc
         assert "used before" in run(*site.invite("n2", "--minutes", "0.01"), ok=False)
 
 
-def test_an_unfinished_join_is_explained_and_can_be_given_up(tmp_path: Path) -> None:
+def test_stalled_join_is_reported_and_can_be_abandoned(tmp_path: Path) -> None:
     with running(tmp_path) as site:
         first, log = ["-c", str(site.first)], tmp_path / "invite.log"
         inviter = site.start(site.invite())

@@ -149,7 +149,7 @@ def test_durability_is_checked_at_each_connection(
 @pytest.mark.parametrize(
     ("arguments", "message"), [("--appendonly no", "`appendonly yes`"), ("--rename-command CONFIG x", "refuses CONFIG")]
 )
-def test_option_accepts_risk(arguments: str, message: str, tmp_path: Path) -> None:
+def test_durability_check_can_be_disabled(arguments: str, message: str, tmp_path: Path) -> None:
     with running(tmp_path, *arguments.split()) as server:
         with pytest.raises(ConfigError, match=f"{message}.*check_durability=False"):
             Scripted("stock", server.url)
@@ -158,14 +158,14 @@ def test_option_accepts_risk(arguments: str, message: str, tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("kind", ["replica", "Redis Cluster"])
-def test_unsupported_server_is_refused_by_name(kind: str, server: Server, tmp_path: Path) -> None:
+def test_unsupported_server_is_refused(kind: str, server: Server, tmp_path: Path) -> None:
     cluster = f"--cluster-enabled yes --cluster-port {free_ports(1)[0]}"
     arguments = f"--replicaof 127.0.0.1 {server.port}" if kind == "replica" else cluster
     with running(tmp_path, *arguments.split(), program=server.program) as other, pytest.raises(ConfigError, match=kind):
         Scripted("stock", other.url, check_durability=False)
 
 
-def test_full_memory_changes_nothing(server: Server, scripted: Scripted) -> None:
+def test_out_of_memory_write_changes_nothing(server: Server, scripted: Scripted) -> None:
     server.db.set("kept", 1)
     with configured(server, "maxmemory", "1"), pytest.raises(StorageError, match="maxmemory"):
         scripted.vote(lambda db: (db.delete("kept"), db.incr("n")))
@@ -206,9 +206,7 @@ def test_server_is_unavailable_until_first_aof_is_written(tmp_path: Path) -> Non
             Scripted("stock", server.url)
 
 
-def test_worker_started_on_flushed_server_resumes_after_restore(
-    server: Server, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_worker_resumes_after_flushed_server_is_restored(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(worker, "TROUBLED_SWEEP_S", 0.05)
     with testing.cluster() as cluster, cluster.client() as client, ExitStack() as stack:
         start = partial(serve_in_thread, lambda: Scripted("stock", server.url), "stock", cluster.config)
