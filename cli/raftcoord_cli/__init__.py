@@ -1,1 +1,1 @@
-"""The command line. Most commands are a few lines over functions of raftcoord."""
+"""The raftcoord command line. Most commands are thin wrappers around library functions."""

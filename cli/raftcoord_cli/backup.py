@@ -51,7 +51,7 @@ def _newest(newest_ms: int) -> str:
 
 
 def _source(name: str | None, config: Config) -> Source:
-    """The node here with the most recent ledger. Another one may have been stopped long ago."""
+    """Return the named node or, by default, the local node with the newest ledger, since others may be stale."""
     from raftcoord.admin.backup.archive import inspect_node
     from raftcoord.errors import ConfigError, CorruptionError, StorageError
 
@@ -82,11 +82,9 @@ def _directories_here(config: Config) -> list[Path]:
 
 
 def _left_here(config: Config) -> list[Path]:
-    """The remaining data on this machine.
+    """Return the local data directories, including any that an interrupted recovery moved aside.
 
-    An interrupted recovery may have moved a node's data away and not created the new data yet.
-
-    A supervisor may then have started the node in an empty directory.
+    After such an interruption, a supervisor may have restarted the node in an empty directory.
     """
     from raftcoord.storage.files import founded_in
 
@@ -151,7 +149,7 @@ def restore(file: Path, node: str | None, check: bool, ahead: float, yes: bool, 
         confirm(
             f"start a new cluster from this backup on node {name}? Later decisions are lost. {_abandoned(others)}", yes
         )
-        guard.check_down(config, name, head.fields["members"], _warn)  # a node may have started during the question
+        guard.check_down(config, name, head.fields["members"], _warn)  # a node may have started during the prompt
         now_ms = recovery.checked_now_ms(_now_ms(), copy)
         until_ms = recovery.latest_lost_ms(now_ms, round(ahead * 1000))
         made = recovery.recover_cluster(
@@ -203,7 +201,7 @@ def recover(
     others = _other_nodes(config, name, best.members, best.applied)
     lost = "Decisions stored only on the lost nodes cannot be recovered."
     confirm(f"start a new cluster on node {name} with the data of node {best.node}? {lost} {_abandoned(others)}", yes)
-    guard.check_down(config, name, best.members, _warn)  # a node may have started during the question
+    guard.check_down(config, name, best.members, _warn)  # a node may have started during the prompt
     moved = _aside(config, name)
     with survivors.scratch_for(config.node(name).data_dir) as place:
         copied = survivors.copy_ledger(best, found, place)
@@ -214,7 +212,7 @@ def recover(
 
 
 def _surveyed(directories: tuple[Path, ...], config: Config) -> list[Survivor]:
-    """Read each directory. Damaged ones, and those on an unreadable disk, are reported and left out."""
+    """Inspect each data directory, skipping corrupt or unreadable directories with a warning."""
     from raftcoord.admin.backup import survivors
     from raftcoord.errors import ConfigError, CorruptionError, StorageError
     from raftcoord.storage.known_members import is_grown, other_members
@@ -253,7 +251,7 @@ def _warn(text: str) -> None:
 
 
 def _own_node(config: Config, given: str | None) -> str:
-    """The node that receives the data. It must be able to start in this directory."""
+    """Return the name of the node that receives the data, after checking that it can run from this directory."""
     from raftcoord.errors import ConfigError
     from raftcoord.storage.known_members import joined_name, local_nodes
 
@@ -264,7 +262,7 @@ def _own_node(config: Config, given: str | None) -> str:
 
 
 def _other_nodes(config: Config, name: str, members: Members | None, applied: int) -> list[NodeConfig]:
-    """The nodes that the recovered cluster lacks. ``members``: those of the ledger after the entry ``applied``."""
+    """Return the nodes to add back after a recovery. ``members`` is the membership as of log index ``applied``."""
     from raftcoord.storage.known_members import as_nodes, is_grown, members_of, recorded, rows_of
 
     record = recorded(config)
@@ -278,7 +276,7 @@ def _abandoned(others: list[NodeConfig]) -> str:
 
 
 def _is_empty_node(directory: Path) -> bool:
-    """Whether a node was started here after its data was lost, as a service manager does."""
+    """Return whether the directory holds an empty node, such as one that a supervisor restarted after data loss."""
     from raftcoord.admin.backup.survivors import survey
     from raftcoord.errors import RaftcoordError
 
@@ -290,7 +288,7 @@ def _is_empty_node(directory: Path) -> bool:
 
 
 def _aside(config: Config, name: str) -> Path | None:
-    """Where the existing data of a node is moved to."""
+    """Return the path to which a node's existing data is moved, or None if it has no data."""
     target = config.node(name).data_dir
     return target.with_name(f"{target.name}.before-{_now_ms() // 1000}") if target.exists() else None
 

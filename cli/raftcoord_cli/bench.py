@@ -566,17 +566,17 @@ def _figures(drops: Mapping[str, int]) -> list[Column]:
 
 
 def _cpu_columns(roles: Sequence[str]) -> list[Column]:
-    """The columns for the parts of ``CPU us``. A narrow screen leaves them out first."""
+    """Return the per-role CPU columns, which are the first to be dropped on a narrow screen."""
     return _figures({f"{role} us": _DROPPED_FIRST + number for number, role in enumerate(roles)})
 
 
 def _cpu_cells(cpu_us: Mapping[str, float], roles: Sequence[str]) -> list[str]:
-    """The CPU time of an operation, in total and for each role; "" if it is not known."""
+    """Format the total and per-role CPU time of an operation, leaving unknown values blank."""
     return [f"{us:,.0f}" if us else "" for us in (sum(cpu_us.values()), *(cpu_us.get(role) for role in roles))]
 
 
 def _known(columns: Sequence[Column], rows: Sequence[Sequence[str]]) -> PrintedTable:
-    """A table without empty columns."""
+    """Build a table, omitting columns that are empty in every row."""
     known = [number for number in range(len(columns)) if any(row[number] for row in rows)]
     return table_of([columns[number] for number in known], ([row[number] for number in known] for row in rows))
 

@@ -62,7 +62,7 @@ def init(new_authority: bool, config: Config, output: Output) -> None:
         return
     config = with_tls(config)
     issued = prepare(config)
-    lists = authority_of(config).create_lists()  # a directory of an earlier release can lack them
+    lists = authority_of(config).create_lists()  # directories from earlier releases may lack these files
     changes = f"created {' and '.join(path.name for path in lists)}" if lists else "nothing was changed"
     written = "\n".join(f"  {path}" for path in issued)
     output.result(
@@ -144,7 +144,7 @@ def renew(every: bool, days: int, config: Config, output: Output) -> None:
 
     directory = _directory(config)
     authority = authority_of(config)
-    asyncio.run(_send_revocations(config, authority))  # a restored directory may lack some
+    asyncio.run(_send_revocations(config, authority))  # a restored directory may lack revocations
     issued = authority.renew(days, only_due=not every)
     names = [node.name for node in members_of(config) if not (directory / f"node.{node.name}.pem").exists()]
     valid = [] if every else [row.who for row in held_elsewhere(directory, names) if not row.is_late]
@@ -202,7 +202,10 @@ def revoke(who: tuple[str, ...], older: bool, resend: bool, config: Config, outp
 
 
 async def _send_revocations(config: Config, authority: Authority) -> dict[str, str]:
-    """Returns the error of each node that may lack some. The nodes of this directory read its files."""
+    """Exchange revocations with the nodes, and return an error for each node that did not confirm them.
+
+    Nodes that run from this directory read its files directly, so their errors are omitted.
+    """
     from raftcoord.admin import revocations
     from raftcoord.errors import ConfigError
     from raftcoord.storage.known_members import members_of
@@ -276,7 +279,7 @@ def rotate(yes: bool, config: Config, output: Output) -> None:
 
 
 def _must_be_ready(config: Config, authority: Authority) -> list[str]:
-    """Raise LocalProtocolError if the next step would cut off a node. Returns the nodes that did not answer."""
+    """Raise LocalProtocolError if the next rotation step would lock out a node. Return the unresponsive nodes."""
     from raftcoord.errors import LocalProtocolError
 
     with connect(config, "certs") as client:
@@ -303,7 +306,7 @@ _STEPS: Final = (
 
 
 def _reloaded(config: Config) -> str:
-    """Let the nodes of this machine read their files again."""
+    """Make the local nodes reload their certificates, and return a message that lists them."""
     from raftcoord.processes.local_cluster import LocalCluster
 
     names = LocalCluster(config).reload()

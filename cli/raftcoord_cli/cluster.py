@@ -22,7 +22,7 @@ _RESOLVER: Final = "resolver"
 _LOOK_S: Final = 0.2
 
 _VOTING_S: Final = 2.0
-"""How long a new node may take until it votes (s) before it is reported."""
+"""How long to wait for a started node to become a voter before reporting it as missing."""
 
 _COLOURS: Final = ("cyan", "yellow", "green", "magenta", "blue", "bright_cyan", "bright_yellow")
 
@@ -226,7 +226,7 @@ def _supervise(path: Path, logs: list[_Log], output: Output) -> None:
 
 
 def _secured(config: Config, output: Output) -> Config:
-    """The cluster with TLS, after issuing the missing certificates."""
+    """Enable TLS, issue any missing certificates, and return the updated configuration."""
     from raftcoord.processes.certificates import is_authority_elsewhere, prepare, with_tls
     from raftcoord.processes.local_cluster import LocalCluster
     from raftcoord.tls.listing import listed
@@ -286,7 +286,7 @@ def _report(config: Config, cluster: LocalCluster, started: list[str], output: O
 
 
 class _Log:
-    """Reads the new lines in the log of a node."""
+    """Tails a node's log file."""
 
     def __init__(self, node: str, path: Path) -> None:
         from raftcoord._internal.logs import Follow
@@ -296,7 +296,7 @@ class _Log:
 
 
 class _Foreground:
-    """Shows logs, ended nodes and leader changes until every node has ended or the user interrupts."""
+    """Prints logs, node exits and leader changes until all nodes have exited or the user interrupts."""
 
     def __init__(self, config: Config, cluster: LocalCluster, logs: list[_Log], output: Output) -> None:
         self._config = config

@@ -19,7 +19,7 @@ from raftcoord.storage.started import list_path
 from raftcoord.types import checked_name
 
 NAME: Final = "demo"
-"""The name of the cluster if the name of its directory is not valid."""
+"""The cluster name to use if the directory name is not a valid one."""
 
 _TEMPLATE: Final = """\
 # A cluster of {number} on this machine. Start it with `raftcoord up`.
@@ -72,7 +72,7 @@ _NUMBERS: Final = {
 
 
 def commented(cluster: str, addresses: Iterable[Sequence[Address]]) -> str:
-    """The text for nodes n1, n2, ... with their addresses for peers, for clients and optionally for HTTP."""
+    """Render cluster.yaml for nodes n1, n2, ..., given each node's peer, client and optional HTTP address."""
     nodes = [
         f"  - name: n{number}\n"
         + "".join(f"    {kind}: {address}\n" for kind, address in zip(("peer", "client", "http"), places, strict=False))
@@ -82,12 +82,10 @@ def commented(cluster: str, addresses: Iterable[Sequence[Address]]) -> str:
 
 
 def write_new(path: Path, nodes: int, cluster: str = "", *, http: bool = False, force: bool = False) -> Config:
-    """Write ``path`` for 1, 3, 5 or 7 ``nodes`` on free loopback ports.
+    """Write a configuration for ``nodes`` nodes on free loopback ports, and return it.
 
-    ``cluster``: the cluster's name; "" takes the name of the directory. With ``http``, each node gets an HTTP port.
-
-    Raises ConfigError if ``path`` cannot be written, or exists and ``force`` is not set; LocalProtocolError for an
-    invalid name.
+    The cluster name defaults to the directory name. Raises LocalProtocolError for an invalid name, and ConfigError if
+    ``path`` is not writable, or exists and ``force`` is not set.
     """
     name = checked_name(cluster, "cluster") if cluster else _name_of(path.absolute().parent)
     kinds = 3 if http else 2

@@ -160,7 +160,7 @@ def lower(who: str, after: object, say: str, why: str, config: Config, output: O
 
 
 def _audited(config: Config, files: dict[str, Path], output: Output) -> int:
-    """Print a line for each finding, and a summary."""
+    """Run the audit, print its findings and a summary, and return the exit code."""
     from raftcoord.admin.doctor import audit
 
     def tell(found: audit.AuditFinding) -> None:

@@ -148,10 +148,10 @@ def demo(output: Output, databases: bool, hold: bool, tls: bool, **given: Any) -
 
 
 class _Run(click.Command):
-    """With names of drills, --help describes these, and shows only their options."""
+    """A command whose --help describes only the drills named on the command line, and their options."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Note the named drills, because --help ends this call before click has parsed the names."""
+        """Record the named drills first, because --help exits before click parses the arguments."""
         from raftcoord.tools.drills.catalog import DRILLS
 
         ctx.meta[_NAMED] = [DRILLS[each] for each in args if each in DRILLS]
@@ -351,7 +351,7 @@ def _joined_table(rows: Iterable[tuple[str, SeriesRow]]) -> PrintedTable:
 
 
 def _show_held(held: InteractiveDemo, output: Output, printer: EventPrinter) -> None:
-    """Print the address of the dashboard. For programs it goes to stderr, because the result goes to stdout."""
+    """Print the dashboard URL. In JSON mode it goes to stderr, because stdout is reserved for the result."""
     if output.as_json:
         click.echo(json.dumps(held._asdict()), err=True)
         return

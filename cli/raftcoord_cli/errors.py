@@ -1,4 +1,4 @@
-"""Errors of commands: the exit code, and one sentence.
+"""Converts command errors to an exit code and a one-line message.
 
 Exit codes: 0 committed or held, 1 internal, 2 usage, 3 aborted, 4 in doubt, 5 unavailable or overloaded, 6 a promise
 was broken, 130 interrupted.
@@ -28,24 +28,24 @@ BROKEN: Final = 6
 INTERRUPTED: Final = 130
 
 _WORD_MAX: Final = 80
-"""Characters of one word of the command line in an error."""
+"""Maximum length of a command-line argument quoted in an error message."""
 
 _KINDS: Final = {"a valid integer range": "a whole number", "a valid float range": "a number"}
-"""click's terms for the values of options, and the usual ones."""
+"""Plainer replacements for click's names of option types."""
 
 _RANGE: Final = re.compile(r"is not in the range (?:(\S+?)<=x<=(\S+)|x([<>]=?)(\S+))")
 _BOUNDS: Final = {">=": "{} or more", ">": "more than {}", "<=": "{} or less", "<": "less than {}"}
 _ABSENT: Final = re.compile(r"Invalid value for '[^']*': '([^']*)': No such file or directory")
-"""click's errors that are reworded."""
+"""Matches click's missing-file error, so that it can be reworded."""
 
 _MESSAGE_LENGTH_MAX: Final = 20_000
-"""Characters of an error, which may quote text from other programs."""
+"""Maximum length of an error message, which may quote text from other programs."""
 
 _NO_ROOM: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 
 
 def wants_json(arguments: Sequence[str]) -> bool:
-    """Whether the arguments contain ``-o json``, even if they are invalid.
+    """Return whether the arguments contain ``-o json``, even if they are otherwise invalid.
 
     Arguments after ``--`` belong to the command that `raftcoord lock` runs.
     """
@@ -56,7 +56,7 @@ def wants_json(arguments: Sequence[str]) -> bool:
 
 
 def exit_code(error: BaseException) -> int:
-    """The exit code for ``error``."""
+    """Return the process exit code for ``error``."""
     from raftcoord import errors
 
     table: tuple[tuple[type[BaseException], int], ...] = (
@@ -109,13 +109,13 @@ def _is_nowhere() -> bool:
 
 
 def report_usage(error: click.ClickException, as_json: bool) -> int:
-    """The same for an invalid command line. The message names the wrong word, and the command's help."""
+    """Print a usage error with a pointer to the command's help, and return the exit code."""
     _say("Usage", _and_where(_usage(error), getattr(error, "ctx", None)), USAGE, as_json, {})
     return USAGE
 
 
 def report_interrupt(interrupt: BaseException, as_json: bool) -> int:
-    """The same for Ctrl-C. ``interrupt`` may have notes about the state of the work."""
+    """Report a Ctrl-C, including any notes attached to ``interrupt``, and return the exit code."""
     carrier = interrupt.__cause__ or interrupt  # click raises Abort from the KeyboardInterrupt
     notes = "".join(f"; {note}" for note in getattr(carrier, "__notes__", ()))
     _say("Interrupted", f"interrupted{notes}", INTERRUPTED, as_json, {}, prefix="")
@@ -123,7 +123,7 @@ def report_interrupt(interrupt: BaseException, as_json: bool) -> int:
 
 
 def _usage(error: click.ClickException) -> str:
-    """click's message in the style of the others."""
+    """Reword click's error message to match raftcoord's style."""
     context = getattr(error, "ctx", None)
     if isinstance(error, click.NoSuchOption) and context is not None:
         from raftcoord.errors import did_you_mean
@@ -148,7 +148,7 @@ def _usage(error: click.ClickException) -> str:
 
 
 def _written(context: click.Context) -> str:
-    """The command line with all required options and arguments."""
+    """Return the command's synopsis, with its arguments and required options."""
     words = [context.command_path]
     for parameter in context.command.get_params(context):
         if isinstance(parameter, click.Option) and parameter.required:
@@ -182,7 +182,7 @@ def _say(kind: str, message: str, code: int, as_json: bool, detail: dict[str, An
         else:
             click.echo(f"{prefix}{message}", err=True)
         sys.stdout.flush()
-    except OSError:  # this may be the error to report
+    except OSError:  # an unwritable stdout may be the very error being reported
         give_up_stdout()
         if as_json:
             click.echo(f"{prefix}{message}", err=True)
@@ -198,7 +198,7 @@ def give_up_stdout() -> None:
 def _detail(error: BaseException) -> dict[str, Any]:
     names: tuple[str, ...] = ("txid", "reason", "branch", "cause")
     if hasattr(error, "cause"):
-        names += ("code",)  # of a participant; errors without a cause have codes with other meanings
+        names += ("code",)  # the participant's code; without a cause, ``code`` means something else
     found = {name: getattr(error, name, None) for name in names}
     return {name: str(value) for name, value in found.items() if value is not None}
 

@@ -35,7 +35,7 @@ _WAIT_FOR_TRY: Final = "Before you do its work by hand, wait until `raftcoord jo
 
 
 def _with_filters(command: Callable[..., None]) -> Callable[..., None]:
-    """Pass the filters that the user has set as ``filters``."""
+    """Add the job filter options, and pass those that are set as ``filters``."""
 
     @click.option(
         "--function", "functions", metavar="NAME", multiple=True, help="Select the jobs of a step or task. Repeatable."
@@ -59,7 +59,7 @@ def _with_filters(command: Callable[..., None]) -> Callable[..., None]:
 
 
 def _with_selection(command: Callable[..., None]) -> Callable[..., None]:
-    """Pass the ids, the filters or --all as ``selection``."""
+    """Add the ID argument, the filters and --all, and pass them as a single ``selection``."""
 
     @click.argument("ids", metavar="[ID]...", nargs=-1)
     @click.option("--all", "every", is_flag=True, help="Select all unfinished jobs.")
@@ -297,7 +297,7 @@ def _homes(config: Config) -> Iterator[Homes]:
 
 
 def _with_outcome(attempt: AttemptRow, history: RequestHistory, config: Config) -> AttemptRow:
-    """Ask the nodes about an attempt whose end the home does not show. Its branch may still be prepared."""
+    """Query the nodes for an outcome that the home database lacks, since the branch may still be prepared."""
     from raftcoord.errors import Overloaded, Unavailable
     from raftcoord.types import State
 

@@ -30,7 +30,7 @@ _FAULTS: Final = click.option(
 )
 _SVG: Final = click.option("--svg", type=FILE, help="Also write the diagram to this image file.")
 _DROPS: Final = {"p50": 2, "p99": 1, "held up": 3, "committed": 4, "aborted": 5, "without need": 6, "undecided": 7}
-"""Columns that a narrow screen leaves out."""
+"""Drop priorities for columns on a narrow screen."""
 
 
 def _complete(ctx: click.Context, parameter: click.Parameter, incomplete: str) -> list[str]:
@@ -223,7 +223,7 @@ def _kinds(faults: str) -> tuple[str, ...]:
 
 @contextlib.contextmanager
 def _picture(path: Path | None) -> Iterator[Callable[[SequenceDiagram], None]]:
-    """Yields a function that draws a diagram into the file. The file is opened before the run starts."""
+    """Open the SVG file before the run starts, and yield a function that writes a diagram to it."""
     from raftcoord.tools.drills.report_files import ReportFile
 
     if path is None:

@@ -1,4 +1,4 @@
-"""raftcoord lock: runs a command while holding a lock, lists locks, and takes a lock away."""
+"""raftcoord lock: runs a command under a lock, and lists or breaks locks."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from raftcoord.config import Config
 
 TOKEN: Final = "RAFTCOORD_LOCK_TOKEN"
-"""The environment variable with the token of the lock, for a fence."""
+"""The environment variable that passes the fencing token to the command."""
 
 _LOOK_S: Final = 0.1
 
@@ -42,7 +42,7 @@ class _Lock(Commands):
     """Accepts ``lock NAME -- COMMAND`` as a short form of ``lock run NAME -- COMMAND``."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """See Commands. Only ``run`` has a ``--``, so a lock can have the name of a command."""
+        """Default to ``run`` if the arguments contain ``--``, so that a lock can share a subcommand's name."""
         return super().parse_args(ctx, ["run", *args] if "--" in args[1:] and args[0] != "run" else args)
 
     def resolve_command(
@@ -133,7 +133,7 @@ def _run(command: tuple[str, ...], held: Lock, output: Output) -> int:
     """
     from raftcoord.errors import ConfigError
 
-    asked: list[int] = []  # no exception, which could leave a command that is just starting without the lock
+    asked: list[int] = []  # raising instead could release the lock while the command is starting
 
     def note(number: int, frame: object) -> None:
         if number != signal.SIGHUP or number not in asked:  # closing a terminal may send it twice
@@ -176,13 +176,13 @@ def _run(command: tuple[str, ...], held: Lock, output: Output) -> int:
 
 
 def _is_in_foreground() -> bool:
-    """Whether this process may use its terminal.
+    """Return whether this process is in its terminal's foreground process group.
 
     ssh, sudo and psql ask for a password there even if stdin and stdout are redirected.
     """
     try:
         terminal = os.open("/dev/tty", os.O_RDONLY | os.O_NOCTTY)
-    except OSError:  # it has none
+    except OSError:  # no controlling terminal
         return False
     try:
         return os.tcgetpgrp(terminal) == os.getpgrp()

@@ -42,22 +42,22 @@ _SECTIONS: Final = {
     },
     "Test and measure": {"drill": "drill", "report": "drill", "bench": "bench"},
 }
-"""The commands in the order of the help, each with its module."""
+"""Each command's module, grouped and ordered as in the help."""
 _RARE: Final = {"horizon": "doctor", "sim": "sim", "lab": "lab"}
-"""Commands that the help only names, because they are for wrong clocks and for developers of raftcoord."""
+"""Commands that the help lists only by name, because they serve clock repair and raftcoord development."""
 _COMMANDS: Final = {name: module for section in (*_SECTIONS.values(), _RARE) for name, module in section.items()}
 _ALIASES: Final = {"acts": "audit-log"}
-"""Earlier names of commands. They work, and the help omits them."""
+"""Former command names, which still work but are hidden from the help."""
 
 
 class Root(Commands):
-    """The group of all commands."""
+    """The root command group, which imports commands on demand."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(_COMMANDS)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """The commands in sections."""
+        """List the commands in sections."""
         commands = self.each_command(ctx)
         width = max(map(len, _COMMANDS))
         for title, names in _SECTIONS.items():
@@ -112,7 +112,7 @@ def _version(ctx: click.Context, parameter: click.Parameter, asked: bool) -> Non
 
 
 def _commit() -> str:
-    """The commit, if pip has installed raftcoord from a git repository, otherwise ""."""
+    """Return the git commit from which pip installed raftcoord, or "" for other installations."""
     from importlib.metadata import distribution
 
     try:

@@ -1,4 +1,4 @@
-"""raftcoord node and upgrade: single nodes of this machine, and the members of the cluster.
+"""raftcoord node and upgrade: manage local nodes and cluster membership.
 
 Only the process that was started for a node of this cluster.yaml is ever stopped or killed.
 """
@@ -24,7 +24,7 @@ _FOLLOW_S = 0.2
 _LOOK_S: Final = 0.2
 
 _CATCH_UP_S: Final = 600.0
-"""How long the command waits for a new member to catch up (s). The member continues after that."""
+"""How long the command waits for a new member to catch up. The member keeps catching up after a timeout."""
 
 _TIMEOUT_S: Final = 15.0
 
@@ -234,7 +234,7 @@ def upgrade(yes: bool, why: str, config: Config, output: Output) -> None:
 
 
 def _check_upgraded(client: Client, version: int) -> None:
-    """Raise NotYet if this release knows a later ``version``. An earlier release as leader finds nothing to do."""
+    """Raise NotYet if ``version`` is below the newest, because a leader on an old release ignores the upgrade."""
     from raftcoord.core.tables.version import NEWEST
     from raftcoord.errors import NotYet
 
@@ -284,7 +284,7 @@ def _cluster(config: Config) -> LocalCluster:
 
 
 def _until_it_votes(client: Client, name: str, done: dict[str, Any], output: Output) -> None:
-    """Wait until the member ``name`` votes, and show its progress."""
+    """Wait until the member becomes a voter, printing its progress."""
     from raftcoord.errors import Unavailable
 
     of_replacement: dict[str, Any] = {key: done[key] for key in ("identity", "enrolled_by") if key in done}

@@ -30,18 +30,18 @@ FILE: Final = click.Path(dir_okay=False, path_type=Path)
 """The type of an option or an argument that names a file."""
 
 _WIDTH_WITHOUT_TERMINAL = 10_000
-"""Columns of output to a file or a pipe. Wrapped lines could not be found with grep."""
+"""Output width for files and pipes. It avoids line wrapping, which would defeat grep."""
 
 _SUMMARY_LENGTH_MAX: Final = 1_000
-"""Characters of a summary. No summary is longer, so click cuts none."""
+"""A length limit high enough that click never truncates a command's summary."""
 
 _WITH_FILE: Final = ("up", "down", "node", "certs", "backup", "restore", "recover", "drill", "bench")
 
 _SERVICES: Final = ("worker", "resolver run", "outbox run", "participant run", "participant http")
-"""These commands wait for the nodes of a URL, because they may start first after a reboot."""
+"""Long-running commands that wait for a cluster URL to respond, since they may boot before the nodes."""
 
 _ADVICE: Final = {"restart": "; use 'node stop', and then 'node start'"}
-"""Advice for commands that users expect from other tools. Their nearest name would be a different action."""
+"""Hints for commands that users expect from other tools, where the closest match would do something else."""
 
 
 class Number(click.FloatRange):
@@ -55,20 +55,17 @@ class Number(click.FloatRange):
 
 
 _FILE: Final = "raftcoord.file"
-"""Where click's context keeps the file that ``-c`` names, unless it is the default."""
+"""The click context key for a non-default ``-c`` path."""
 
 
 class Output:
-    """Prints the results of a command. ``as_json``: print one JSON object on stdout, and nothing else."""
+    """Prints a command's results. With ``as_json``, stdout receives only JSON."""
 
     def __init__(self, as_json: bool) -> None:
         self.as_json = as_json
 
     def result(self, value: dict[str, Any], text: str | Callable[[], RenderableType]) -> None:
-        """Print the result: ``value`` for programs, ``text`` for people.
-
-        ``text`` can be a function that returns a table.
-        """
+        """Print ``value`` in JSON mode, otherwise ``text``, which can be a function that returns a table."""
         if self.as_json:
             click.echo(json.dumps(value))
         else:
@@ -79,10 +76,7 @@ class Output:
             _name_file(text)
 
     def outcome(self, value: dict[str, Any], text: str) -> None:
-        """Print a result that is valid even if it cannot be printed.
-
-        Then it goes to stderr, and the exit code stays the same.
-        """
+        """Print the result of a completed action. If stdout fails, use stderr and leave the exit code unchanged."""
         try:
             self.result(value, text)
             sys.stdout.flush()
@@ -95,13 +89,13 @@ class Output:
         click.echo(json.dumps(value) if self.as_json else text)
 
     def progress(self, text: str) -> None:
-        """Print a line for people before the result."""
+        """Print a progress line, except in JSON mode."""
         if not self.as_json:
             click.echo(text)
 
 
 def connect(config: Config, name: str, prefer: str = "leader") -> Client:
-    """A client of the cluster. Importing it takes most of a command's start, so this happens only here."""
+    """Create a client. The import is deferred to here because it dominates startup time."""
     from raftcoord.client.synchronous import Client
     from raftcoord.tls.keyring import node_credentials
 
@@ -109,7 +103,7 @@ def connect(config: Config, name: str, prefer: str = "leader") -> Client:
 
 
 def connect_async(config: Config, name: str) -> AsyncClient:
-    """The same for asyncio. On a node's machine, both use the node's certificate, which allows reading."""
+    """Create an async client. On a node's machine, it uses the node's certificate, which grants read access."""
     from raftcoord.client.asynchronous import AsyncClient
     from raftcoord.tls.keyring import node_credentials
 
@@ -128,14 +122,14 @@ def with_options(*options: Callable[[Function], Function]) -> Callable[[Function
 
 
 def import_from_here() -> None:
-    """Allow imports from the current directory, as ``python -m`` does, for modules of the user."""
+    """Add the current directory to sys.path, as ``python -m`` does, so that user modules can be imported."""
     here = str(Path.cwd())
     if here not in sys.path:
         sys.path.insert(0, here)
 
 
 def console() -> Console:
-    """A rich console for stdout. It uses no colours without a terminal or with NO_COLOR."""
+    """Return a rich console for stdout. Colours are off without a terminal or with NO_COLOR."""
     from rich.console import Console
 
     width = None if sys.stdout.isatty() or "COLUMNS" in os.environ else _WIDTH_WITHOUT_TERMINAL
@@ -143,7 +137,7 @@ def console() -> Console:
 
 
 def _print(shown: RenderableType) -> str:
-    """Print it, and return the text."""
+    """Print a rich renderable and return the rendered text."""
     screen = console()
     with screen.capture() as captured:
         screen.print(shown)
@@ -156,10 +150,7 @@ def _print(shown: RenderableType) -> str:
 
 
 def _name_file(text: str) -> None:
-    """If ``text`` names commands, say that they need the ``-c`` of this one.
-
-    They could act on another cluster without it.
-    """
+    """If ``text`` suggests commands, remind the user to pass the same ``-c``, so that they target this cluster."""
     context = click.get_current_context(silent=True)
     path = None if context is None else context.meta.get(_FILE)
     if path is not None and re.search(r"\braftcoord [a-z]", text):
@@ -185,7 +176,7 @@ def _command_names(ctx: click.Context) -> list[str]:
 
 
 def _needs_file(ctx: click.Context) -> bool:
-    """Whether the command manages the processes or files of this machine, which a URL does not describe."""
+    """Return whether the command manages local processes or files, and therefore cannot work from a URL."""
     names = _command_names(ctx)
     return bool(names) and names[0] in _WITH_FILE and names not in (["node", "remove"], ["node", "replace"])
 
@@ -253,7 +244,7 @@ with_metrics = click.option(
 
 
 def with_config(function: Function) -> Function:
-    """Add ``-c``. The function gets the checked ``config``."""
+    """Add the ``-c`` option, and pass the validated configuration as ``config``."""
     return click.option(
         "-c",
         "--config",
@@ -275,7 +266,7 @@ class _OnePath(click.Path):
 
 
 def with_configs(function: Function) -> Function:
-    """Add a ``-c`` that can be repeated. The function gets the checked ``configs``."""
+    """Add a repeatable ``-c`` option, and pass the validated configurations as ``configs``."""
     return click.option(
         "-c",
         "--config",
@@ -292,7 +283,7 @@ def with_configs(function: Function) -> Function:
 
 
 def _login_name() -> str:
-    """The user's name, or "" if it is not known; then ``--as`` is required."""
+    """Return the login name, or "" if it is unknown, in which case ``--as`` is required."""
     import getpass
 
     try:
@@ -315,7 +306,7 @@ with_why = click.option("--why", default="", help="The reason, for the audit log
 
 
 def complete_node(ctx: click.Context, parameter: click.Parameter, incomplete: str) -> list[str]:
-    """Shell completion: the nodes of this machine."""
+    """Return the local node names for shell completion."""
     from raftcoord.storage.known_members import local_nodes
 
     config: Config | None = ctx.params.get("config")
@@ -323,13 +314,13 @@ def complete_node(ctx: click.Context, parameter: click.Parameter, incomplete: st
 
 
 def complete_resource(ctx: click.Context, parameter: click.Parameter, incomplete: str) -> list[str]:
-    """Shell completion: the resources in cluster.yaml."""
+    """Return the resource names in cluster.yaml for shell completion."""
     config: Config | None = ctx.params.get("config")
     return [] if config is None else [each.name for each in config.resources if each.name.startswith(incomplete)]
 
 
 def with_output(function: Function) -> Function:
-    """Add ``-o``. The function gets ``output``."""
+    """Add the ``-o`` option, and pass an Output as ``output``."""
     return click.option(
         "-o",
         "--output",
@@ -345,19 +336,19 @@ def with_cluster(function: Function) -> Function:
 
 
 def when(at_ms: int) -> str:
-    """The text of a time from the ledger."""
+    """Format a ledger timestamp."""
     from raftcoord.api.times import clock_text
 
     return clock_text(at_ms)
 
 
 def counted(number: int, one: str, many: str = "") -> str:
-    """``1 node``, ``3 nodes``."""
+    """Format a count with the singular or plural noun, as in "1 node" or "3 nodes"."""
     return f"{number} {one if number == 1 else many or f'{one}s'}"
 
 
 def confirm(question: str, yes: bool) -> None:
-    """Ask before a permanent change. ``yes``: the user has confirmed it with -y."""
+    """Prompt for confirmation of a permanent change, unless ``yes`` (-y) is set."""
     from raftcoord.errors import LocalProtocolError
 
     if yes:
@@ -370,22 +361,19 @@ def confirm(question: str, yes: bool) -> None:
 
 
 class Commands(click.Group):
-    """A group that lists its commands in the order of their definition, and suggests names for typing errors."""
+    """A command group that lists commands in definition order and suggests corrections for typos."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(self.commands)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """The list of commands. The summary of a group includes its commands."""
+        """List the commands, including each group's subcommands in its summary."""
         rows = [(name, summary(command)) for name, command in self.each_command(ctx).items()]
         with formatter.section("Commands"):
             formatter.write_dl(rows)
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Without a command, show the help.
-
-        The exit code is that of wrong usage, because a script that names no command has an error.
-        """
+        """Show the help if no command is given, and exit with a usage error so that scripts fail."""
         if not args and not ctx.resilient_parsing:
             click.echo(ctx.get_help())
             ctx.exit(USAGE)
@@ -394,7 +382,7 @@ class Commands(click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        """The first command in ``args``."""
+        """Resolve the command in ``args``, suggesting alternatives if it is unknown."""
         name = args[0]
         if not ctx.resilient_parsing and not name.startswith("-") and self.get_command(ctx, name) is None:
             from raftcoord.errors import did_you_mean
@@ -409,12 +397,12 @@ class Commands(click.Group):
         return found, command, rest
 
     def each_command(self, ctx: click.Context) -> dict[str, click.Command]:
-        """All commands by name. This imports their modules."""
+        """Import and return all commands, keyed by name."""
         found = {name: self.get_command(ctx, name) for name in self.list_commands(ctx)}
         return {name: command for name, command in found.items() if command is not None}
 
     def has_below(self, ctx: click.Context, option: str) -> bool:
-        """Whether a command in this group, or in a group below it, has this option."""
+        """Return whether any command in this group or its subgroups has ``option``."""
         return any(
             command.has_below(ctx, option)
             if isinstance(command, Commands)
@@ -423,7 +411,7 @@ class Commands(click.Group):
         )
 
     def _below(self, ctx: click.Context, name: str) -> str:
-        """``; did you mean 'node kill'?`` for a command that was typed without its group."""
+        """Suggest the full command for a subcommand typed without its group, as in "; did you mean 'node kill'?"."""
         groups = [
             key
             for key, command in self.each_command(ctx).items()
@@ -462,6 +450,6 @@ def _check_repeated_options(command: click.Command, name: str, args: list[str], 
 
 
 def summary(command: click.Command) -> str:
-    """The first sentence of a command's help, without the full stop. For a group, the names of its commands follow."""
+    """Return the first sentence of a command's help, followed by its subcommands if it is a group."""
     text = command.get_short_help_str(_SUMMARY_LENGTH_MAX).removesuffix(".")
     return f"{text}: {', '.join(command.commands)}" if isinstance(command, click.Group) else text

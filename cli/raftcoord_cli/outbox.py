@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 def with_targets(*, required: bool) -> Callable[[Function], Function]:
-    """Add the options of relays."""
+    """Add the outbox relay options."""
     return with_options(
         click.option(
             "--to",
@@ -64,7 +64,7 @@ def with_targets(*, required: bool) -> Callable[[Function], Function]:
 
 
 def targets_by_topic(targets: tuple[str, ...]) -> dict[str, str]:
-    """The URLs in the options --to. Raises ConfigError."""
+    """Parse the --to options into URLs keyed by topic. Raises ConfigError."""
     from raftcoord.errors import ConfigError
     from raftcoord.outbox.targets.urls import with_variables
 
@@ -81,7 +81,7 @@ def targets_by_topic(targets: tuple[str, ...]) -> dict[str, str]:
 
 
 def headers_by_topic(headers: tuple[str, ...], targets: Mapping[str, str]) -> dict[str, dict[str, str]]:
-    """The options --header for each webhook. Raises ConfigError, which never quotes a value."""
+    """Parse the --header options for each webhook topic. A ConfigError never quotes a header's value."""
     from raftcoord._internal.strict_yaml import expand
     from raftcoord.errors import ConfigError
     from raftcoord.outbox.adapters import is_webhook
@@ -105,7 +105,7 @@ def headers_by_topic(headers: tuple[str, ...], targets: Mapping[str, str]) -> di
 
 
 def warn_without_webhook(targets: Mapping[str, str]) -> None:
-    """Print a warning for each option for webhooks if no target is one."""
+    """Warn about webhook-only options if no target is a webhook."""
     from raftcoord.outbox.adapters import is_webhook
 
     if not any(map(is_webhook, targets.values())):

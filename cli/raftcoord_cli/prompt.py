@@ -16,11 +16,11 @@ from typing import Any, Final
 from raftcoord.errors import RaftcoordError
 
 _FIRST_LINES: Final = ("import asyncio, raftcoord", "from raftcoord import *")
-"""Run before the first prompt."""
+"""Statements to execute before the first prompt."""
 
 
 def converse(names: dict[str, Any]) -> None:
-    """Run statements from the terminal or a pipe until the input ends. ``names``: the predefined variables."""
+    """Run statements from the terminal or a pipe until EOF, with ``names`` as predefined variables."""
     if sys.stdin.isatty():
         _complete(names)
     with asyncio.Runner() as runner:
@@ -38,7 +38,7 @@ def _complete(names: dict[str, Any]) -> None:
     try:
         import readline
         import rlcompleter
-    except ImportError:  # Python was built without it
+    except ImportError:  # Python was built without readline
         return
     readline.set_completer(rlcompleter.Completer(names).complete)
     editline = "libedit" in (readline.__doc__ or "")  # on macOS

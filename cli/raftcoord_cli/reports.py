@@ -1,6 +1,4 @@
-"""Progress and results of long commands: demos, drills, benchmarks and simulations; and the explanation of a
-transaction.
-"""
+"""Prints progress and results for demos, drills, benchmarks and simulations, and transaction explanations."""
 
 from __future__ import annotations
 
@@ -26,7 +24,7 @@ if TYPE_CHECKING:
     from raftcoord.tools.drills.series import SeriesPlan, SeriesReport
 
 _PROGRESS_EVERY_S: Final = 5.0
-"""Seconds between two lines of progress if the output is not a terminal, where a line cannot be replaced."""
+"""Interval between progress lines when the output is not a terminal and cannot be updated in place."""
 
 _VIOLATIONS_SHOWN: Final = 10
 
@@ -38,16 +36,16 @@ DRILL_COLUMNS: Final = (
     Column("longest pause s", right=True, drop=2),
     Column("seconds", right=True, drop=4),
 )
-"""The columns of a table of SeriesRows."""
+"""Columns for the summary table of a drill series."""
 
 _LINE_MAX: Final = 5_000
-"""Characters of a line about a transaction. The names of 64 branches are long."""
+"""Maximum length of a line about a transaction. It allows for 64 branch names."""
 
 
 class EventPrinter:
-    """Prints events.
+    """Prints the events of a run, except in JSON mode.
 
-    Progress stays on one line of a terminal. Elsewhere a line is printed now and then, and for programs nothing.
+    On a terminal, progress updates a single status line. Otherwise, a progress line is printed every few seconds.
     """
 
     def __init__(self, output: Output) -> None:
@@ -67,7 +65,6 @@ class EventPrinter:
             self._status.stop()
 
     def __call__(self, event: Event) -> None:
-        """Print ``event``."""
         if self._silent:
             return
         if event.kind == "start":
@@ -82,7 +79,7 @@ class EventPrinter:
             self.say(line)
 
     def say(self, line: str) -> None:
-        """Print a line for people."""
+        """Print a permanent line above the status line."""
         if self._status is not None:
             self._status.console.print(line, markup=False)
         else:
@@ -90,10 +87,7 @@ class EventPrinter:
 
 
 def reading(output: Output) -> Callable[[str, str], None]:
-    """Returns a function that reports how far a node has read its stored data.
-
-    It prints to stderr, because the result goes to stdout.
-    """
+    """Return a callback that prints a starting node's loading progress to stderr, keeping stdout for the result."""
 
     def tell(what: str, text: str) -> None:
         node = what.removeprefix("node ")
@@ -103,12 +97,12 @@ def reading(output: Output) -> Callable[[str, str], None]:
 
 
 def verdict_text(held: bool, verdict: str) -> str:
-    """The verdict in colour."""
+    """Colour the verdict green or red."""
     return click.style(verdict, fg="green" if held else "red", bold=True)
 
 
 def figures_text(figures: Mapping[str, int | float]) -> str:
-    """The figures with labels and units, one on each line."""
+    """Format the figures with labels and units, one per line."""
     from raftcoord.tools.drills.report_text import listed
 
     rows = listed(figures)
@@ -117,7 +111,7 @@ def figures_text(figures: Mapping[str, int | float]) -> str:
 
 
 def violations_text(violations: Sequence[Any]) -> str:
-    """The first broken promises."""
+    """Format the first few violations, followed by a count of the rest."""
     lines = [
         f"  {each.kind}{f' {each.txid}' if each.txid else ''}: {each.what}" for each in violations[:_VIOLATIONS_SHOWN]
     ]
@@ -127,7 +121,7 @@ def violations_text(violations: Sequence[Any]) -> str:
 
 
 def _explained(violations: Sequence[Any]) -> str:
-    """The history of the first transaction that broke a promise."""
+    """Format the history of the first violating transaction that has one."""
     why = next((each.why for each in violations if each.why is not None), None)
     return "" if why is None else _under(f"History of transaction {why.txid}", why_text(why).splitlines())
 
@@ -157,7 +151,7 @@ def show_report(report: DrillReport, output: Output) -> int:
 
 
 def _drill(report: DrillReport) -> list[str]:
-    """The claim, the actions and the result in words, then the figures, and the command that repeats the drill."""
+    """Return the text sections of a drill report: claim, actions, result, figures and rerun command."""
     from raftcoord.tools.drills import report_text as words
 
     about = report.details
@@ -182,7 +176,7 @@ def _code(report: DrillReport | SeriesReport) -> int:
 
 
 def report_text(report: DrillReport) -> str:
-    """The result of one of several drills: the broken promises and the verdict."""
+    """Format the violations and verdict of one drill in a series."""
     broken = violations_text(report.violations), _explained(report.violations)
     return "\n".join(filter(None, (*broken, verdict_text(report.held, report.verdict), "")))
 
@@ -215,9 +209,7 @@ def show_plan(plan: SeriesPlan, output: Output) -> int:
 
 
 def _activation() -> tuple[str, ...]:
-    """The command that adds ``raftcoord`` to PATH if it is missing there, because the demo may run in its own
-    environment.
-    """
+    """Return the command that activates this virtual environment, if ``raftcoord`` is not on PATH."""
     activate = Path(sys.prefix, "bin", "activate")
     return () if shutil.which("raftcoord") or not activate.exists() else (f". {activate}",)
 
@@ -227,7 +219,7 @@ def _under(title: str, lines: Sequence[str]) -> str:
 
 
 def _cases(rows: Sequence[Mapping[str, Any]]) -> PrintedTable:
-    """The table of the crash matrix."""
+    """Build the crash matrix table."""
     table = PrintedTable(
         [
             Column("pair"),
@@ -247,10 +239,10 @@ def _cases(rows: Sequence[Mapping[str, Any]]) -> PrintedTable:
 
 
 class ProgressBar:
-    """A bar on a terminal, and nothing in a pipe or for programs. ``count``: the number of steps, or None if it
-    is not known.
+    """A progress bar that appears only on a terminal, and not in JSON mode.
 
-    ``title``: a text before the bar. Without one, the text of ``step`` follows the bar.
+    ``count`` is the number of steps, if known. The text precedes the bar if there is a ``title``, and otherwise follows
+    it.
     """
 
     def __init__(self, output: Output, count: int | None, title: str = "") -> None:
@@ -286,14 +278,14 @@ class ProgressBar:
 
 
 def safe(text: str) -> str:
-    """``text`` on one line, without control characters. Other programs may have written it."""
+    """Reduce untrusted text to a single line without control characters."""
     from raftcoord._internal.sanitize import sanitize
 
     return sanitize(text, _LINE_MAX)
 
 
 def why_text(found: Why) -> str:
-    """The answer, then the timeline, then the missing information."""
+    """Format a transaction's explanation, its timeline, and notes on missing information."""
     width = max((len(moment.node) for moment in found.timeline), default=0)
     parts = (
         map(safe, found.sentences),

@@ -79,7 +79,7 @@ def _temporary_cluster() -> Iterator[dict[str, Any]]:
         banks = {name: opened.enter_context(closing(SqliteParticipant(directory / name))) for name in _BANKS}
         cluster = opened.enter_context(
             testing.cluster()
-        )  # entered after the banks, so that it ends before they are closed
+        )  # entered last, so that the cluster stops before the banks close
         for name, bank in banks.items():
             bank.open_accounts(_OPENED)
             cluster.serve(bank, name)
@@ -87,14 +87,14 @@ def _temporary_cluster() -> Iterator[dict[str, Any]]:
         client = cluster.client()
 
         def pay(amount: int) -> Mapping[str, Any]:
-            """The work of both banks for a payment from alice to bob."""
+            """Return the payloads for a payment from alice to bob."""
             return {
                 "bank-a": [{"op": "add", "key": "alice", "amount": -amount, "min": 0}],
                 "bank-b": [{"op": "add", "key": "bob", "amount": amount}],
             }
 
         def balances() -> dict[str, dict[str, int]]:
-            """All balances, after the banks have carried out every decision."""
+            """Return all balances once the banks have applied every decision."""
             while any(isinstance(node, dict) and node["open"] for node in client.nodes().values()):
                 time.sleep(0.01)
             return {name: bank.balances() for name, bank in banks.items()}

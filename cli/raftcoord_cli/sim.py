@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from raftcoord.tools.sim.seed_runner import Summary
 
 _EXPLAINED_MAX: Final = 3
-"""Broken invariants that are explained with a minimal case. The seeds of all are listed."""
+"""Maximum number of violated invariants to explain with a minimal case. Seeds are listed for all of them."""
 
 _DIGITS_MAX: Final = 18
 
@@ -185,10 +185,7 @@ def _recipe(
 
 
 def _explain(summary: Summary, recipe: Recipe, cases: list[Case], doubts: list[str]) -> None:
-    """Add the minimal case of the lowest seed for each invariant.
-
-    ``doubts``: errors of cases that could not be explained.
-    """
+    """Shrink the lowest failing seed for each invariant, appending results to ``cases`` and errors to ``doubts``."""
     from raftcoord.errors import RaftcoordError
     from raftcoord.tools.sim.case import explain
 
@@ -284,7 +281,7 @@ def _counted(counted: dict[str, int]) -> str:
 
 
 def kinds_in(text: str, known: Iterable[str]) -> tuple[str, ...]:
-    """The kinds of faults in ``all``, ``none`` or a list with commas. They are not checked."""
+    """Parse ``all``, ``none`` or a comma-separated list of fault kinds, without validating the names."""
     named = {"all": tuple(known), "none": ()}
     return named[text] if text in named else tuple(dict.fromkeys(kind.strip() for kind in text.split(",")))
 

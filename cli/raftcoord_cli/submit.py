@@ -26,7 +26,7 @@ _EXAMPLE = '{"branches": {"bank-a": [{"op": "add", "key": "alice", "amount": -10
 
 _DIGITS_MAX = 20
 _REASONS_MAX: Final = 1_000
-"""Different reasons whose repetitions are found, to limit the memory: each one may name a different account."""
+"""Maximum number of distinct abort reasons to track. This bounds memory when each names a different account."""
 _UNDECODED: Final = re.compile("([\udc80-\udcff])")
 
 _CALLED: Final = {
@@ -36,9 +36,9 @@ _CALLED: Final = {
     USAGE: "refused",
     ABORTED: "aborted",
 }
-"""The result of a line that was not committed, by exit code.
+"""Labels for uncommitted lines, keyed by exit code.
 
-The first one that occurs becomes the exit code of the command.
+The command exits with the first code in this order that any line produced.
 """
 
 
@@ -160,7 +160,7 @@ def _value(outcome: Outcome) -> dict[str, Any]:
 
 
 def _text(outcome: Outcome, shorten: Callable[[str], str] = str) -> str:
-    """``shorten``: returns the text for a reason."""
+    """Format an outcome, passing its abort reason through ``shorten``."""
     from raftcoord._internal.sanitize import sanitize
 
     by = f" by {sanitize(outcome.branch)}" if outcome.branch else ""
@@ -175,15 +175,15 @@ class _Line(NamedTuple):
     number: int
     txid: TxId
     work: Any
-    """Its branches, or the steps of a saga."""
+    """The transaction's branches, or the saga's steps."""
     locks: tuple[str, ...]
 
 
 class _Lines:
-    """Reads the transactions of a file as they are needed. ``open``: those that were read and have no result yet.
+    """Lazily reads transactions from a JSON Lines file. ``open`` holds those that await a result.
 
-    ``count``: their number. A file is first read to its end, so that an invalid line is found before anything is sent.
-    Input that cannot be read twice has the count None, and stops at an invalid line.
+    A seekable file is validated and counted before anything is sent. For other input, ``count`` is None and reading
+    stops at the first invalid line.
     """
 
     def __init__(self, file: IO[str]) -> None:
@@ -204,9 +204,7 @@ class _Lines:
             yield line.txid, line.work, line.locks
 
     def _read(self, given: dict[TxId, int] | None = None) -> Iterator[_Line]:
-        """``given``: collects the txids of the file, to refuse duplicates. The second transaction with a txid
-        would never run.
-        """
+        """Parse the lines. If ``given`` is set, track txids in it and reject duplicates, which would never run."""
         from raftcoord.errors import LocalProtocolError
         from raftcoord.types import TxId
 
@@ -242,7 +240,7 @@ class _Reasons:
         self._counts = Counter[int]()
 
     def shorten(self, line: int, reason: str) -> str:
-        """The text for the reason of this line: a reference to the first line that has it, if that is shorter."""
+        """Return ``reason``, or a reference to the first line with the same reason if that is shorter."""
         if reason not in self._first and len(self._first) == _REASONS_MAX:
             return reason
         first = self._first.setdefault(reason, line)
@@ -250,7 +248,7 @@ class _Reasons:
         return reason if first == line else min(reason, f"same reason as line {first}", key=len)
 
     def summary(self) -> str:
-        """The most frequent reasons, or "" if none was repeated."""
+        """Summarize the most frequent reasons, or return "" if none was repeated."""
         most = [f"line {line} ({count} lines)" for line, count in self._counts.most_common(5) if count > 1]
         return f"; most frequent reasons: {', '.join(most)}" if most else ""
 
@@ -282,7 +280,7 @@ def _submit_all(lines: _Lines, how: dict[str, Any], config: Config, output: Outp
 
 
 def _ending(line: _Line, result: Outcome | NoOutcome, shorten: Callable[[str], str]) -> tuple[int, dict[str, Any], str]:
-    """The result of a line: its exit code, the JSON value, and the text. ``shorten``: returns the text for a reason."""
+    """Return the exit code, JSON value and text for a line's result. ``shorten`` abbreviates repeated reasons."""
     from raftcoord._internal.sanitize import sanitize
     from raftcoord.types import Outcome
 
@@ -304,7 +302,7 @@ def _summary(ended: Counter[int], count: int | None) -> str:
 
 
 def read_work(file: IO[str]) -> tuple[bool, Any, tuple[str, ...]]:
-    """Read one transaction from ``file``: whether it is a saga, its steps or branches, and its locks.
+    """Read one transaction and return (is_saga, steps or branches, locks).
 
     Raises ConfigError with line and column.
     """
@@ -317,7 +315,7 @@ def read_work(file: IO[str]) -> tuple[bool, Any, tuple[str, ...]]:
 
 
 def _work_of(value: object, where: str) -> tuple[bool, Any, tuple[str, ...]]:
-    """Whether ``value`` is a saga, its steps or branches, and its locks."""
+    """Validate a parsed transaction and return (is_saga, steps or branches, locks)."""
     if isinstance(value, dict) and "steps" in value:
         if set(value) != {"steps"} or not isinstance(value["steps"], list):
             _refuse(
@@ -352,7 +350,7 @@ def _check_encoding(text: str, where: str) -> None:
 
 
 def _parsed(text: str, name: str, line: int | None = None) -> Any:
-    """Parse ``text``: the whole file ``name``, or one ``line`` of it."""
+    """Parse JSON, using the file ``name`` and optional ``line`` number in error messages."""
     where = name if line is None else f"{name}:{line}"
     try:
         return json.loads(text, object_pairs_hook=_object, parse_constant=_no_constant, parse_int=_integer)
@@ -366,7 +364,7 @@ def _parsed(text: str, name: str, line: int | None = None) -> Any:
 
 
 def _mistake(text: str, error: json.JSONDecodeError) -> str:
-    """The error at that place, and how to fix it."""
+    """Describe a JSON syntax error and how to fix it."""
     before, after = text[: error.pos].rstrip(), text[error.pos :].lstrip()
     if before.endswith(",") and after[:1] in ("}", "]"):
         last = before[:-1].rstrip()[-20:]

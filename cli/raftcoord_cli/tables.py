@@ -1,8 +1,8 @@
 """Tables that fit the width of the terminal.
 
-On a narrow screen a table first wraps long texts, then leaves out columns and names them, and finally shows each row as
-lines. Cells are never cut, and columns that identify a row, such as a txid, are always shown. In a file or a pipe every
-row is one line with all columns, so that grep finds it.
+On a narrow screen, a table first wraps long text, then drops columns and lists their names, and finally prints one cell
+per line. Cells are never truncated, and identifying columns such as the txid are never dropped. In a file or pipe, each
+row is one complete line, for grep.
 """
 
 from __future__ import annotations
@@ -17,14 +17,12 @@ if TYPE_CHECKING:
 
 _GAP: Final = 2
 _WRAPPED_MIN: Final = 16
-"""The smallest width of a column with wrapped text. Below it the column is left out."""
+"""Minimum width of a wrapped column. Columns are dropped rather than made narrower."""
 
 
 @dataclass(frozen=True, slots=True)
 class Column:
-    """``drop``: columns with the highest value are left out first; 0: never. ``wrap``: the text may take
-    several lines.
-    """
+    """A table column. On a narrow screen, the highest ``drop`` value is dropped first; 0 means never."""
 
     name: str
     drop: int = 0
@@ -34,7 +32,7 @@ class Column:
 
 @dataclass(slots=True)
 class PrintedTable:
-    """A table for rich."""
+    """A rich renderable that fits its columns to the console width."""
 
     columns: Sequence[Column]
     rows: list[tuple[tuple[str, ...], str]] = field(default_factory=list)
@@ -44,7 +42,7 @@ class PrintedTable:
         self.rows.append((tuple(_printable(str(cell)) for cell in cells), style))
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
-        """The lines of the table, at most as wide as the console."""
+        """Yield the table's lines, fitted to the console width."""
         from rich.text import Text
 
         shown, widths = self._fitted(options.max_width)
@@ -68,10 +66,7 @@ class PrintedTable:
             )
 
     def _fitted(self, width: int) -> tuple[list[int], list[int]]:
-        """The columns that are shown, and their widths.
-
-        The total is too wide if even the required columns do not fit.
-        """
+        """Return the indexes and widths of the columns to show. Required columns alone may exceed ``width``."""
         shown = list(range(len(self.columns)))
         while True:
             widths = [self._width(number) for number in shown]
@@ -113,7 +108,7 @@ class PrintedTable:
 
 
 def table_of(columns: Sequence[Column], rows: Iterable[Iterable[object]]) -> PrintedTable:
-    """A table with these rows, without styles."""
+    """Build a table from unstyled rows."""
     table = PrintedTable(columns)
     for row in rows:
         table.add(*row)
@@ -121,7 +116,7 @@ def table_of(columns: Sequence[Column], rows: Iterable[Iterable[object]]) -> Pri
 
 
 def _folded(text: str, width: int) -> list[str]:
-    """``text`` as lines of at most ``width``. Longer words are split."""
+    """Wrap ``text`` to ``width``, splitting words that are too long."""
     from rich.cells import cell_len, chop_cells
 
     lines = [""]

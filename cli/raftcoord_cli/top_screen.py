@@ -1,6 +1,6 @@
-"""The screen of raftcoord top: the nodes, their transactions, and the explanation of one transaction.
+"""The ``raftcoord top`` screen, which shows nodes, transactions and the explanation of a selected transaction.
 
-The screen fits every terminal size. The list does not change while the user chooses in it.
+The screen adapts to any terminal size. The list is frozen while a row is selected.
 """
 
 from __future__ import annotations
@@ -36,10 +36,7 @@ _KEYS_OF_ONE: Final = "up/down scroll   esc back   q quit"
 _LINE_MAX: Final = 2_000
 
 _WHOLE_TXIDS_FROM: Final = 72
-"""The width from which on whole txids are shown.
-
-On a narrower terminal they would leave no room for the rest of the line.
-"""
+"""Minimum terminal width for showing full txids. Below it, they would crowd out the rest of the line."""
 
 _KEY_PATTERN: Final = re.compile(rb"\x1b\[[0-9;]*[A-Za-z~]|\x1bO.|.", re.DOTALL)
 _KEY_NAMES: Final = {
@@ -51,16 +48,15 @@ _KEY_NAMES: Final = {
 }
 
 _ROWS_MAX: Final = 100
-"""Transactions in the list."""
+"""Maximum number of transactions in the list."""
 
 
 @dataclass(slots=True)
 class TopScreen:
-    """The state of the screen.
+    """The state of the ``top`` screen.
 
-    ``opened``: the txid of the transaction that is explained. ``why``: its explanation, once it has arrived.
-
-    ``press`` handles a key. The caller updates ``view``, ``rows`` and ``why``.
+    ``opened`` is the txid in the detail view, and ``why`` is its explanation once fetched. The caller updates ``view``,
+    ``rows`` and ``why``.
     """
 
     view: View | None = None
@@ -76,11 +72,11 @@ class TopScreen:
 
     @property
     def is_still(self) -> bool:
-        """Whether the list must not change now."""
+        """Whether the list is frozen because the screen is paused or a row is selected."""
         return self.is_paused or self.chosen is not None
 
     def press(self, key: str) -> None:
-        """Handle a key."""
+        """Handle a key press."""
         if key == "q":
             self.is_over = True
         elif self.opened:
@@ -110,7 +106,7 @@ class TopScreen:
         if self.view is None:
             yield Text("querying the nodes")
             return
-        height = console.size.height - 1  # without the line with the keys
+        height = console.size.height - 1  # reserve a line for the key help
         if self.opened:
             lines = [part for line in self._one() for part in line.wrap(console, options.max_width)]
             self.scrolled = min(self.scrolled, max(0, len(lines) - height))
@@ -165,7 +161,7 @@ class TopScreen:
 
 
 def keys_in(typed: bytes) -> list[str]:
-    """The keys in the input: "up", "down", "why", "back", or a character. Other keys are left out."""
+    """Decode terminal input into "up", "down", "why", "back" or printable characters, ignoring other keys."""
     found = (_KEY_NAMES.get(key, key.decode("ascii", "ignore")) for key in _KEY_PATTERN.findall(typed))
     return [key for key in found if key in _KEY_NAMES.values() or (len(key) == 1 and key.isprintable())]
 
@@ -200,7 +196,7 @@ class Keyboard:
 
 
 async def print_views(config: Config, every: float, count: int, output: Output) -> None:
-    """Print ``count`` views below each other."""
+    """Print the cluster status ``count`` times, ``every`` seconds apart."""
 
     async with connect_async(config, "top") as client:
         views = _Views(client, config)
@@ -253,7 +249,7 @@ async def show_live(config: Config, every: float, count: int | None) -> None:
 
 
 async def _update_list(client: AsyncClient, shown: TopScreen) -> None:
-    """Update the list, or the explanation of the open transaction. If no node answers, the old content stays."""
+    """Refresh the list or the detail view, keeping the old content if no node responds."""
     from raftcoord.client.overdue import waiting
     from raftcoord.errors import RaftcoordError
     from raftcoord.types import TxId
@@ -269,7 +265,7 @@ async def _update_list(client: AsyncClient, shown: TopScreen) -> None:
 
 
 class _Views:
-    """Reads the state of the nodes, with the pace since the previous time."""
+    """Polls the nodes and computes the throughput since the previous poll."""
 
     def __init__(self, client: AsyncClient, config: Config) -> None:
         self._client = client

@@ -36,7 +36,7 @@ _TXID_DIGITS: Final = 32
 _PAGE_ROWS: Final = 500
 
 _WAIT_S: Final = 600.0
-"""How long one request waits for an outcome if the command has no timeout (s)."""
+"""Timeout for each long-poll request when the command itself has no timeout."""
 
 
 @click.group(cls=Commands)
@@ -149,7 +149,7 @@ def why(txid: str | None, key: str | None, scope: str | None, config: Config, ou
 
 
 def _hint(found: Why) -> str:
-    """A line about other clusters for a transaction that no node knows, or ""."""
+    """Return a hint to check other clusters if no node has a record of the transaction, otherwise ""."""
     from raftcoord.types import State
 
     if found.state is not State.UNDECIDED or found.timeline:
@@ -217,7 +217,7 @@ def resolve(txid: str, timeout: float, config: Config, output: Output) -> int:
 
 
 def _check_resolvable(client: Client, given: str, timeout: float) -> None:
-    """Refuse ids of committed work that the ledger does not have, for which the result would be a misleading abort."""
+    """Reject IDs of work committed outside the ledger, for which a resolve would report a misleading abort."""
     from raftcoord.api import lookups, operations
     from raftcoord.errors import LocalProtocolError
     from raftcoord.types import State, TxId
@@ -283,7 +283,7 @@ def acknowledge(
                 confirm(
                     f"{found.pending} damaged branches are not acknowledged: acknowledge all{named}, as {who}?", yes
                 )
-                # Only damage that the user can have seen: not what is reported while this command asks.
+                # Exclude damage reported during the prompt, which the user has not seen.
                 count = client.acknowledge_all(who, upto_ms=found.shown[0].at_ms, branch=of)
         said = f"acknowledged by {who}: {counted(count, 'damaged branch', 'damaged branches')}"
         output.result({"acknowledged": count}, said)
@@ -340,7 +340,7 @@ def close(
 
 
 def _waiting_for(client: Client, branch: str) -> list[TxId]:
-    """The open transactions that wait for ``branch``."""
+    """Return the open transactions that are waiting for ``branch``."""
     found: list[TxId] = []
     before: TxId | None = None
     while rows := client.transactions("open", limit=_PAGE_ROWS, before=before):
@@ -398,7 +398,7 @@ def record(
 def _check_services(
     config: Config, cluster: str, given: str, branches: tuple[str, ...], without: tuple[str, ...]
 ) -> None:
-    """A joined branch that is not named is rolled back, which must not happen by an oversight."""
+    """Require an explicit choice for each joined branch, because an unnamed branch would be rolled back."""
     from raftcoord.errors import LocalProtocolError
     from raftcoord.resolver.lost import Survey
     from raftcoord.types import TxId
@@ -424,7 +424,7 @@ def _check_services(
 
 
 def _check_no_marker(config: Config, cluster: str, given: str) -> None:
-    """An operator may not have the database passwords, so an unreadable resource is only a warning."""
+    """Refuse an abort if a commit marker exists. Unreadable databases only warn, as operators may lack access."""
     from raftcoord.resolver.lost import Survey, refuse_rollback
     from raftcoord.types import TxId
 
@@ -491,7 +491,7 @@ def _damage_text(damage: DamageRow) -> str:
 
 
 def _damages_text(found: DamagePage) -> str:
-    """Sentences instead of a table, because they must be shown whole."""
+    """Format damage reports as plain lines, because a table might drop parts of them."""
     if not found.total:
         return "no branch is damaged"
     left = found.total - len(found.shown)

@@ -31,19 +31,22 @@ LEADER_TIMEOUT_S: Final = 30.0
 _LOOK_S: Final = 0.05
 
 _LINE_LENGTH_MAX: Final = 1_000
-"""Characters of a line from a node, which may quote other programs."""
+"""Maximum length of a message from a node, which may quote other programs."""
 
 NodeAnswers = Mapping[str, "NodeStatus | RaftcoordError"]
-"""For each node its status, or the error of the request."""
+"""Each node's status or request error, keyed by node name."""
 
 
 @dataclass(frozen=True, slots=True)
 class View:
-    """The cluster at one moment. ``held``: nodes of this machine that are stopped by SIGSTOP.
+    """A snapshot of the cluster's status.
 
-    ``resolver``: the pid of the resolver that was started here, 0 if it does not run, or None without resources.
-    ``pace``: the work since the previous view, or None. ``is_grown``: the nodes were invited. ``expiring``: the
-    credentials on this machine that need a renewal.
+    Attributes:
+        held: Local nodes suspended by SIGSTOP.
+        resolver: The local resolver's PID, 0 if it is not running, or None if there are no resources.
+        pace: The throughput since the previous snapshot, if any.
+        is_grown: Whether nodes joined the cluster by invitation.
+        expiring: Local credentials that need renewal.
     """
 
     cluster: str
@@ -81,7 +84,7 @@ class View:
         return value if self.resolver is None else {**value, "resolver": self.resolver or None}
 
     def shown(self) -> Group:
-        """For people: a table, and lines about problems below it."""
+        """Render the node table, followed by any problems."""
         from rich.console import Group
         from rich.text import Text
 
@@ -90,7 +93,7 @@ class View:
         ]
         not_members = dict(self._not_members())
         others = [each for each in not_voting(self.answers).items() if each[0] not in not_members]
-        names_of: dict[str, list[str]] = {}  # several nodes report the same about a node without its data
+        names_of: dict[str, list[str]] = {}  # group identical messages about a wiped node
         for name, why in [*self._refused(), *others]:
             names_of.setdefault(why, []).append(name)
         grouped = [(", ".join(names), why) for why, names in names_of.items()]
@@ -122,7 +125,7 @@ class View:
         return Group(Text(f"cluster {self.cluster}: {self.sentence()}", style="bold"), *pace, self._table(), *lines)
 
     def _warnings(self) -> Iterator[Text]:
-        """Lines about damage, old transactions, the horizon, certificates, releases and the cluster version."""
+        """Yield warnings about damage, old transactions, the horizon, certificates and versions."""
         from rich.text import Text
 
         from raftcoord.api.answers import not_raised
@@ -171,7 +174,7 @@ class View:
             yield Text(f"{what} (raftcoord upgrade)")
 
     def missing(self, ended: Collection[str]) -> dict[str, str]:
-        """Why nodes that were started do not vote yet, by name. ``ended``: nodes whose process has ended."""
+        """Return the reason why each non-voting node is not a voter. ``ended`` lists the nodes that have exited."""
         found = {
             name: f"has exited; check its log: raftcoord node logs {name}"
             if name in ended
@@ -187,12 +190,12 @@ class View:
         return found
 
     def _refused(self) -> list[tuple[str, str]]:
-        """Nodes that others refuse because their data is new, with the reason."""
+        """Return (reporting node, reason) for each peer that is refused because its data is new."""
         links = ((name, peer) for name, status in self._answering() for peer in status["peers"].values())
         return [(name, peer["why"]) for name, peer in links if peer.get("refused") and peer["why"]]
 
     def _is_member(self, name: str) -> bool | None:
-        """Whether it is in the newest set of members that any node reports, or None if there is none."""
+        """Return whether the node is in the newest reported membership, or None if no membership is reported."""
         newest = max(
             (status for _, status in self._answering()), key=lambda status: status.get("epoch", 0), default=None
         )
@@ -200,9 +203,10 @@ class View:
         return any(member["name"] == name for member in members) if members else None
 
     def _not_members(self) -> Iterator[tuple[str, str]]:
-        """The nodes in cluster.yaml that are not members.
+        """Yield each node in cluster.yaml that is not a member, with advice.
 
-        Without a leader that may change: a node that was being removed can be the only one that can be elected.
+        Without a leader, such a node must keep running: if its removal is unfinished, it may be the only electable
+        node.
         """
         for name in self.answers:
             if self._is_member(name) is False:
@@ -210,7 +214,7 @@ class View:
                 yield name, f"is not a member; {fix if self.leader else 'keep it running until there is a leader'}"
 
     def _reported_ms(self) -> int | None:
-        """The time since the last report of a resolver, or None."""
+        """Return the age of the latest resolver report, or None if there is none."""
         reports = (
             each
             for _, status in self._answering()
@@ -250,7 +254,7 @@ class View:
         return table
 
     def sentence(self) -> str:
-        """The leader, or why there is none."""
+        """Return a sentence that names the leader or explains why there is none."""
         leader = self.leader
         if leader is not None:
             return f"{leader.name} leads in term {leader.term}"
@@ -263,7 +267,7 @@ class View:
 
 
 async def look(client: AsyncClient, config: Config) -> View:
-    """The current state of the cluster."""
+    """Query the nodes and return a snapshot of the cluster's status."""
     from raftcoord.processes.local_cluster import LocalCluster
 
     if config.url:
@@ -271,7 +275,7 @@ async def look(client: AsyncClient, config: Config) -> View:
     local, grown = LocalCluster(config), is_grown(config)
     answers = await client.nodes()
     silent = [str(node.name) for node in config.nodes if not isinstance(answers.get(node.name), dict)]
-    with contextlib.suppress(ConfigError):  # they belong to another user
+    with contextlib.suppress(ConfigError):  # the PID files belong to another user
         held = frozenset(name for name in silent if local.paused(name))
         return View(
             config.cluster, answers, held, (local.resolver.pid or 0) if config.resources else None, is_grown=grown
@@ -280,7 +284,7 @@ async def look(client: AsyncClient, config: Config) -> View:
 
 
 def ended(config: Config, local: LocalCluster) -> list[str]:
-    """The nodes that do not run on this machine."""
+    """Return the local nodes that are not running."""
     return [node.name for node in local_nodes(config) if local.pid(node.name) is None]
 
 
@@ -323,7 +327,7 @@ def _span(seconds: float) -> str:
 
 
 class ClusterPace(NamedTuple):
-    """The work between two views. The quantiles are for transactions that nodes ran, or None if there were none."""
+    """Throughput between two snapshots. Latencies cover node-coordinated transactions, and are None without any."""
 
     committed_per_s: float
     aborted_per_s: float
@@ -331,7 +335,7 @@ class ClusterPace(NamedTuple):
     ms_p99: float | None
 
     def text(self) -> str:
-        """For people."""
+        """Format the rates and latencies for display."""
         rates = f"{self.committed_per_s:,.0f} committed/s, {self.aborted_per_s:,.0f} aborted/s"
         if self.ms_p50 is None or self.ms_p99 is None:
             return rates
@@ -339,9 +343,9 @@ class ClusterPace(NamedTuple):
 
 
 def pace_between(before: Mapping[str, Any], now: Mapping[str, Any], seconds: float) -> ClusterPace | None:
-    """Compare two views.
+    """Compute the throughput between two sets of node statuses.
 
-    Each has the NodeStatus or error of each node. None if no node answered both times without a restart.
+    Return None unless some node responded both times without restarting.
     """
     pairs = [
         (before[name], status)
@@ -364,7 +368,7 @@ def pace_between(before: Mapping[str, Any], now: Mapping[str, Any], seconds: flo
 
 
 def _is_later(before: Mapping[str, Any], now: Mapping[str, Any]) -> bool:
-    """Whether both are from the same process, whose release counts transactions."""
+    """Return whether both statuses come from the same process and include transaction counters."""
     counts = ("committed", "aborted")
     return (
         all(key in before and key in now for key in (*counts, "durations"))

@@ -1,1 +1,1 @@
-"""Tools that test, measure and demonstrate raftcoord. Of the product, only the command line imports them."""
+"""Tools that test, benchmark and demonstrate raftcoord. Within the product, only the command line imports them."""

@@ -26,13 +26,11 @@ from raftcoord.processes.ports import free_ports
 START_S = 40.0
 PR_SET_PDEATHSIG = 1
 ROOM_IN_MEMORY = 8 << 30
-"""Free bytes that are required for databases in memory: a test run has three servers, and other programs need
-memory as well.
-"""
+"""Free space in /dev/shm required to store databases there. It allows for three servers plus other programs."""
 
 
 def missing(*, variants: bool = False) -> dict[str, str]:
-    """The servers that are not installed, with the reason. ``variants``: including MySQL."""
+    """Return an error message for each missing server, keyed by title. ``variants`` also checks MySQL."""
     found = {}
     for database in (*registry.DATABASES, *(registry.VARIANTS if variants else ())):
         if database.server is not None:
@@ -44,7 +42,7 @@ def missing(*, variants: bool = False) -> dict[str, str]:
 
 
 def _quick_directory() -> str:
-    """A directory in memory, if there is enough: deleting hundreds of databases from a disk takes a minute."""
+    """Return /dev/shm if it has room, otherwise /tmp. Deleting hundreds of on-disk databases takes a minute."""
     memory = Path("/dev/shm")
     roomy = memory.is_dir() and shutil.disk_usage(memory).free >= ROOM_IN_MEMORY
     return str(memory) if roomy else "/tmp"
@@ -55,30 +53,30 @@ _LIBC = ctypes.CDLL(None)
 
 
 def _die_with_parent() -> None:
-    """End the server when its parent is killed. Linux does so when the thread ends that started it."""
+    """Have Linux kill the calling process when the parent thread that started it exits."""
     with contextlib.suppress(OSError, AttributeError):
         _LIBC.prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
 
 
 def children_of(parent: int) -> list[int]:
-    """The child processes of ``parent``, including those that have ended but were not reaped."""
+    """Return the PIDs of a process's children, including zombies."""
     if not Path("/proc/self/stat").exists():
         listed = subprocess.run(["ps", "-axo", "pid=,ppid="], capture_output=True, text=True, check=False).stdout
         pairs = [line.split() for line in listed.splitlines()]
         return [int(pid) for pid, its_parent in pairs if int(its_parent) == parent]
     found = []
     for stat in Path("/proc").glob("[0-9]*/stat"):
-        with contextlib.suppress(OSError):  # it has just ended
+        with contextlib.suppress(OSError):  # the process has just exited
             if int(stat.read_text(errors="replace").rpartition(")")[2].split()[1]) == parent:
                 found.append(int(stat.parent.name))
     return found
 
 
 class DatabaseServer:
-    """One server of the kind ``name``. ``durable``: with fsync, for tests that kill it; without it the
-    server is faster.
+    """A temporary database server of kind ``name``. Raises ServerNotInstalled.
 
-    ``settings``: of the server, such as max_connections. Raises ServerNotInstalled.
+    ``durable`` enables fsync, which is slower but needed for crash tests. ``settings`` holds server options, such as
+    max_connections.
     """
 
     def __init__(self, name: str, *, durable: bool = False, settings: Mapping[str, str] | None = None) -> None:
@@ -98,20 +96,20 @@ class DatabaseServer:
 
     @property
     def log(self) -> Path:
-        """The output of the server."""
+        """The path of the server's log file."""
         return self.directory / "log"
 
     @property
     def pid(self) -> int | None:
-        """The pid of the server process; None before the start."""
+        """The server's PID, or None if it has not been started."""
         return None if self._process is None else self._process.pid
 
     def url(self, database: str = "") -> str:
-        """The URL for drivers and cluster.yaml; "": of a database that always exists."""
+        """Return the connection URL for ``database`` (default: a database that always exists)."""
         return self.recipe.url(database)
 
     def make(self, database: str) -> str:
-        """Create a database. Returns its URL."""
+        """Create a database and return its URL."""
         create = self.database.statements.create
         assert create is not None
         session = drivers.connect(self.url())
@@ -122,7 +120,7 @@ class DatabaseServer:
         return self.url(database)
 
     def start(self) -> None:
-        """Start it, and wait until it answers."""
+        """Start the server and wait until it accepts connections."""
         with self.log.open("ab") as log:
             self._process = subprocess.Popen(
                 self.recipe.command(),
@@ -132,12 +130,12 @@ class DatabaseServer:
                 cwd="/",
                 user=self.recipe.user,
                 preexec_fn=_die_with_parent,
-                start_new_session=True,  # Ctrl-C must not reach it: the process that started it stops it
+                start_new_session=True,  # shield the server from Ctrl-C; its parent stops it
             )
         self._wait(self.recipe.answers)
 
     def kill(self) -> None:
-        """kill -9 of the server and its child processes.
+        """Kill the server and its child processes with SIGKILL.
 
         PostgreSQL does not start again while one of its children still runs.
         """
@@ -152,7 +150,7 @@ class DatabaseServer:
         wait(lambda: not any(look_at(pid) for pid in forked), START_S)
 
     def stop(self) -> None:
-        """Stop it and delete its directory."""
+        """Stop the server and delete its directory."""
         if self._process is not None and self._process.poll() is None:
             self._process.send_signal(self.recipe.stop_signal)
             try:

@@ -57,13 +57,13 @@ def add(amount: object, key: str = "anna") -> list[dict[str, object]]:
         ({"bank-a": add(2**63 - 1)}, "account 'anna' has a balance of 30; adding 9223372036854775807"),
     ],
 )
-def test_impossible_work_is_aborted_with_its_reason(site: Site, branches: dict[str, Any], says: str) -> None:
+def test_invalid_payload_aborts_with_reason(site: Site, branches: dict[str, Any], says: str) -> None:
     outcome = site.json("submit", "-", "--timeout", "1", stdin={"branches": branches}, code=3)
     assert outcome["state"] == "ABORTED"
     assert says in outcome["reason"]
 
 
-def test_a_txid_runs_once(site: Site) -> None:
+def test_reused_txid_is_rejected(site: Site) -> None:
     txid = str(TxId.new())
     assert site.run("submit", "-", "--txid", txid, stdin={"branches": {"bank-a": add(0)}}).code == 0
     says = site.refusal("submit", "-", "--txid", txid, stdin={"branches": {"bank-a": add(1)}})
@@ -91,7 +91,7 @@ MALFORMED = {
 
 
 def answer_to(address: Address, sent: bytes) -> bytes:
-    """All bytes of the response. The node must close the connection."""
+    """Send raw bytes and return everything received until the node closes the connection."""
     with socket.create_connection(
         (address.host, address.port), timeout=limits.ConnectionBounds.hello_ms_max / 2000
     ) as client:
@@ -108,7 +108,7 @@ def answer_to(address: Address, sent: bytes) -> bytes:
 
 
 @pytest.mark.parametrize("port", ["client", "peer"])
-def test_a_malformed_frame_closes_that_connection_with_one_line_in_the_log(site: Site, port: str) -> None:
+def test_malformed_frame_closes_connection_and_logs_once(site: Site, port: str) -> None:
     node = site.config.nodes[0]
     address: Address = getattr(node, port)
     log = site.cluster.log_path("n1")
@@ -121,7 +121,7 @@ def test_a_malformed_frame_closes_that_connection_with_one_line_in_the_log(site:
 
 
 @pytest.mark.parametrize("port", ["client", "peer"])
-def test_a_hello_of_another_version_gets_the_supported_version(site: Site, port: str) -> None:
+def test_hello_with_wrong_version_is_rejected(site: Site, port: str) -> None:
     hello = request(0, 1, "hello", [PROTOCOL_VERSION + 1, "client", {}])
     answer = answer_to(getattr(site.config.nodes[0], port), hello)
     code, message, _ = msgpack.unpackb(answer[4:])[2]
@@ -129,21 +129,21 @@ def test_a_hello_of_another_version_gets_the_supported_version(site: Site, port:
     assert message.endswith("use the same raftcoord release on both")
 
 
-def test_a_directory_in_use_names_the_process_that_has_it(site: Site) -> None:
+def test_directory_in_use_error_includes_pid(site: Site) -> None:
     pid = site.cluster.pid("n1")
     assert f"node n1 is already running (pid {pid})" in site.refusal("node", "start", "n1")
     done = site.process("node", "run", "n1")
     assert (done.code, f"is in use by process {pid}: stop that node first" in done.stderr) == (2, True)
 
 
-def test_a_second_participant_on_one_file_is_refused(site: Site) -> None:
+def test_second_participant_on_same_file_is_rejected(site: Site) -> None:
     assert site.config.path is not None
     file = str(site.config.path.with_name("a.db"))
     done = site.process("participant", "run", "--name", "bank-b", "--db", file)
     assert (done.code, f"error: {file} is in use by another participant (process " in done.stderr) == (2, True)
 
 
-def test_a_participant_of_another_cluster_is_refused(site: Site, tmp_path: Path) -> None:
+def test_participant_from_other_cluster_is_rejected(site: Site, tmp_path: Path) -> None:
     file = tmp_path / "b.db"
     with testing.cluster() as other, closing(SqliteParticipant(file)) as bank:
         other.serve(bank, "bank-b")
@@ -152,7 +152,7 @@ def test_a_participant_of_another_cluster_is_refused(site: Site, tmp_path: Path)
     assert done.stderr.endswith("connect the participant to its original cluster, or give it a new file with --db\n")
 
 
-def test_nodes_of_another_cluster_are_not_mistaken_for_ours(site: Site, tmp_path: Path) -> None:
+def test_cluster_name_mismatch_is_rejected(site: Site, tmp_path: Path) -> None:
     assert site.config.path is not None
     (tmp_path / "shop.yaml").write_text(site.config.path.read_text().replace("cluster: 'demo'", "cluster: 'shop'"))
     stranger = Shell(Config.load(tmp_path / "shop.yaml"))
@@ -167,7 +167,7 @@ def test_nodes_of_another_cluster_are_not_mistaken_for_ours(site: Site, tmp_path
     assert "till" not in {row["name"] for row in site.json("participant", "ls")["participants"]}
 
 
-def test_ctrl_c_of_a_second_up_leaves_the_nodes_of_the_first(site: Site) -> None:
+def test_ctrl_c_in_second_up_keeps_nodes_running(site: Site) -> None:
     up = subprocess.Popen(site.command("up"), stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
     try:
         assert up.stdout is not None
@@ -186,13 +186,13 @@ def test_ctrl_c_of_a_second_up_leaves_the_nodes_of_the_first(site: Site) -> None
 
 @pytest.fixture
 def stopped(tmp_path: Path) -> Shell:
-    """A cluster of one node, which has run before."""
+    """Return a shell for a stopped one-node cluster with existing data."""
     config = write_local_config(tmp_path, nodes=1)
     NodeDb.open(config.node("n1").data_dir, cluster_name=config.cluster, node="n1").close()
     return Shell(config)
 
 
-def test_a_node_in_the_foreground_speaks_json_and_ends_at_ctrl_c(stopped: Shell) -> None:
+def test_node_run_prints_json_and_exits_on_ctrl_c(stopped: Shell) -> None:
     command = stopped.command("node", "run", "n1", "-o", "json")
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True) as node:
         try:
@@ -204,8 +204,8 @@ def test_a_node_in_the_foreground_speaks_json_and_ends_at_ctrl_c(stopped: Shell)
             node.kill()
 
 
-def test_the_directory_of_another_cluster_is_left_alone(stopped: Shell) -> None:
-    """tests/storage/test_refusals.py has what else a directory may be."""
+def test_node_rejects_data_of_other_cluster(stopped: Shell) -> None:
+    """See tests/storage/test_refusals.py for other invalid directories."""
     path = stopped.config.path
     assert path is not None
     path.write_text(path.read_text().replace("cluster: 'demo'", "cluster: 'shop'"))
@@ -215,7 +215,7 @@ def test_the_directory_of_another_cluster_is_left_alone(stopped: Shell) -> None:
     assert "give this node its own directory" in says
 
 
-def test_a_damaged_node_db_is_not_run_on(stopped: Shell) -> None:
+def test_node_rejects_corrupt_database(stopped: Shell) -> None:
     """tests/storage/test_damage.py has the other kinds of damage."""
     directory = stopped.config.node("n1").data_dir
     db = directory / "node.db"

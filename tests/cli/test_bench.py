@@ -25,7 +25,7 @@ def run(*arguments: str) -> Result:
 
 @pytest.fixture
 def asked(monkeypatch: pytest.MonkeyPatch) -> list[GrowthOptions]:
-    """The options with which growth was called. With five nodes it is interrupted after a step."""
+    """Stub the growth benchmark and return the options it receives. Five nodes simulate an interrupt."""
     found: list[GrowthOptions] = []
 
     def grow(options: GrowthOptions, on_event: OnEvent) -> GrowthReport:
@@ -37,13 +37,13 @@ def asked(monkeypatch: pytest.MonkeyPatch) -> list[GrowthOptions]:
     return found
 
 
-def test_a_delay_that_no_network_has_is_refused() -> None:
+def test_excessive_delay_is_rejected() -> None:
     for command in ("decide", "failover"):
         result = run(command, "--delay", "1001")
         assert (result.exit_code, "from 0 to 1000" in result.output) == (2, True), result.output
 
 
-def test_a_rate_and_a_number_in_flight_exclude_each_other() -> None:
+def test_rate_and_in_flight_are_mutually_exclusive() -> None:
     result = run("clusters", "--rate", "100", "--in-flight", "8")
     assert (result.exit_code, "--in-flight" in result.stderr) == (2, True), result.output
 
@@ -51,7 +51,7 @@ def test_a_rate_and_a_number_in_flight_exclude_each_other() -> None:
 @pytest.mark.parametrize(
     ("written", "decisions"), [("50000", 50_000), ("50k", 50_000), ("10M", 10_000_000), ("0001k", 1_000)]
 )
-def test_a_number_of_decisions_may_end_with_k_or_m(written: str, decisions: int, asked: list[GrowthOptions]) -> None:
+def test_decisions_option_accepts_k_and_m_suffixes(written: str, decisions: int, asked: list[GrowthOptions]) -> None:
     assert run("growth", "--decisions", written).exit_code == 0
     assert run("growth").exit_code == 0
     assert asked == [GrowthOptions(decisions), GrowthOptions(1_000_000, 3)]
@@ -66,7 +66,7 @@ def test_a_number_of_decisions_may_end_with_k_or_m(written: str, decisions: int,
         *((("--nodes", wrong), "needs 3, 5 or 7 nodes") for wrong in ("0", "1", "2", "-3")),
     ],
 )
-def test_invalid_growth_options_are_refused_before_anything_starts(
+def test_invalid_growth_options_fail_early(
     arguments: tuple[str, ...], says: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(growth, "measured_on", lambda *_: pytest.fail("it was started"))
@@ -84,7 +84,7 @@ def test_growth_is_shown_as_a_table_and_as_json(asked: list[GrowthOptions]) -> N
     assert told["steps"][0]["disk_bytes"] == {"n1": 9_000_000, "n2": 8_000_000}
 
 
-def test_interrupted_growth_is_shown_and_ends_with_130(asked: list[GrowthOptions]) -> None:
+def test_interrupted_growth_shows_results_and_exits_130(asked: list[GrowthOptions]) -> None:
     result = run("growth", "--nodes", "5")
     assert result.exit_code == 130
     assert "50,000" in result.stdout
@@ -93,7 +93,7 @@ def test_interrupted_growth_is_shown_and_ends_with_130(asked: list[GrowthOptions
     assert (told.exit_code, json.loads(told.stdout)["interrupted"]) == (130, True)
 
 
-def test_both_ratios_are_shown_and_unknown_ones_are_left_out() -> None:
+def test_database_table_omits_unknown_ratio() -> None:
     plain, coordinated = (
         Rate(100, 1.0, 100.0, 1.0, 1.0, {"clients": 62.0}),
         Rate(40, 1.0, 40.0, 2.0, 2.0, {"nodes": 9.0}),

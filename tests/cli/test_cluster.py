@@ -33,14 +33,14 @@ PAY = {
 WAIT_S = 120.0
 
 
-def test_up_twice_starts_nothing_and_says_who_leads(site: Site) -> None:
+def test_second_up_starts_nothing(site: Site) -> None:
     assert site.json("up", "-d")["started"] == []
     code, stdout, _ = site.run("up", "-d")
     assert code == 0
     assert "(3 ran already)" in stdout
 
 
-def test_up_counts_voting_nodes_and_explains_the_others(site: Site) -> None:
+def test_up_explains_non_voting_nodes(site: Site) -> None:
     directory = site.cluster.config.node("n3").data_dir
     kept = directory.with_name("kept")
     site.run("node", "stop", "n3")
@@ -74,7 +74,7 @@ def test_top_prints_the_requested_number_of_updates(site: Site) -> None:
     assert site.run("top", "-n", "1")[0] == 0
 
 
-def test_removing_the_majority_is_refused_with_advice(site: Site) -> None:
+def test_node_remove_refuses_to_break_quorum(site: Site) -> None:
     site.run("node", "kill", "n3")
     try:
         error = site.refusal("node", "remove", "n2", "-y", code=5)
@@ -85,7 +85,7 @@ def test_removing_the_majority_is_refused_with_advice(site: Site) -> None:
     site.settle()
 
 
-def test_a_txid_that_no_node_knows_gets_a_hint_about_other_clusters(site: Site) -> None:
+def test_unknown_txid_shows_other_cluster_hint(site: Site) -> None:
     txid, hint = str(TxId.new()), "If you run several clusters, check the others first with -c."
     for command in ("show", "why"):
         assert site.run("txn", command, txid).stdout.count(hint) == 1
@@ -95,7 +95,7 @@ def test_a_txid_that_no_node_knows_gets_a_hint_about_other_clusters(site: Site) 
         assert hint not in site.run("txn", command, txid).stdout
 
 
-def test_a_running_transaction_gets_no_hint_about_other_clusters(site: Site) -> None:
+def test_running_transaction_omits_other_cluster_hint(site: Site) -> None:
     txid = TxId.new()
     with ThreadPoolExecutor(1) as running:
         ended = running.submit(site.client.submit, {"absent": 1}, txid=txid, timeout=600)
@@ -107,7 +107,7 @@ def test_a_running_transaction_gets_no_hint_about_other_clusters(site: Site) -> 
         assert not ended.result(60).committed
 
 
-def test_a_transfer_is_committed_once_shown_and_resolved_to_the_same(site: Site) -> None:
+def test_transfer_commits_once_and_appears_in_txn_commands(site: Site) -> None:
     outcome = site.json("submit", "-", "--wait", "completed", stdin=PAY)
     txid = outcome["txid"]
     assert (outcome["state"], outcome["committed"]) == ("COMMITTED", True)
@@ -124,7 +124,7 @@ def test_a_transfer_is_committed_once_shown_and_resolved_to_the_same(site: Site)
     assert site.json("submit", "-", "--txid", txid, stdin=less, code=2)["error"]["kind"] == "TxidUsed"
 
 
-def test_a_no_vote_aborts_with_its_reason_and_exit_code_3(site: Site) -> None:
+def test_no_vote_aborts_with_exit_code_3(site: Site) -> None:
     too_much = {"branches": {"bank-a": [{"op": "add", "key": "alice", "amount": -1000, "min": 0}]}}
     outcome = site.json("submit", "-", stdin=too_much, code=3)
     assert (outcome["state"], outcome["branch"]) == ("ABORTED", "bank-a")
@@ -132,7 +132,7 @@ def test_a_no_vote_aborts_with_its_reason_and_exit_code_3(site: Site) -> None:
     assert site.run("txn", "resolve", outcome["txid"])[0] == 3
 
 
-def test_a_missing_participant_aborts_with_its_name(site: Site) -> None:
+def test_abort_reason_names_missing_participant(site: Site) -> None:
     outcome = site.json("submit", "-", "--timeout", "2", stdin={"branches": {"bank-z": []}}, code=3)
     assert "bank-z" in outcome["reason"] + outcome["branch"]
 
@@ -157,7 +157,7 @@ def test_watch_waits_for_one_outcome_or_follows_all(site: Site) -> None:
     assert (code, "--after cannot be combined with a complete TXID" in stderr) == (2, True)
 
 
-def test_damage_is_shown_everywhere_until_it_is_acknowledged(site: Site) -> None:
+def test_damage_is_shown_until_acknowledged(site: Site) -> None:
     assert site.json("txn", "ls", "--heuristic") == {"damages": [], "pending": 0, "total": 0}
     assert "no branch is damaged" in site.run("txn", "ls", "--heuristic")[1]
     txid = site.json("submit", "-", "--wait", "completed", stdin=PAY)["txid"]
@@ -177,7 +177,7 @@ def test_damage_is_shown_everywhere_until_it_is_acknowledged(site: Site) -> None
     assert site.run("txn", "ls", "--heuristic", "--state", "open")[0] == 2
 
 
-def test_all_damage_is_acknowledged_by_one_command(site: Site) -> None:
+def test_acknowledge_all_clears_pending_damage(site: Site) -> None:
     txids = [str(site.client.decide(TxId.new(), Verdict.COMMIT, ["db", "bank-a"]).txid) for _ in range(3)]
     for txid in txids:
         site.client.complete(txid)
@@ -191,7 +191,7 @@ def test_all_damage_is_acknowledged_by_one_command(site: Site) -> None:
         assert site.run("txn", "acknowledge", "--as", "ann", *wrong)[0] == 2
 
 
-def test_a_branch_that_never_comes_back_is_closed_and_its_outcome_stays(site: Site) -> None:
+def test_closing_lost_branch_keeps_outcome(site: Site) -> None:
     txids = [str(site.client.decide(TxId.new(), Verdict.COMMIT, ["gone", "bank-a"]).txid) for _ in range(3)]
     closing = ("--as", "ann", "--why", "the shop was sold")
     assert site.json("txn", "close", "gone", txids[0], *closing) == {"closed": 1}
@@ -211,7 +211,7 @@ def test_a_branch_that_never_comes_back_is_closed_and_its_outcome_stays(site: Si
     assert "has no branch 'nobody'" in site.refusal("txn", "close", "nobody", txids[0], *closing)
 
 
-def test_the_state_of_a_participant_is_shown_replaced_and_forgotten(site: Site) -> None:
+def test_participant_commands_validate_registered_state(site: Site) -> None:
     rows = {row["name"]: row for row in site.json("participant", "ls")["participants"]}
     assert len(rows["bank-a"]["identity"]) == 32
     assert rows["bank-a"]["identity"][:8] in site.run("participant", "ls")[1]
@@ -221,7 +221,7 @@ def test_the_state_of_a_participant_is_shown_replaced_and_forgotten(site: Site) 
     assert "no state is bound" in site.refusal("participant", "forget", "nobody", "--as", "ann", "-y")
 
 
-def test_a_killed_node_does_not_interrupt_the_cluster_and_starts_again(site: Site) -> None:
+def test_cluster_survives_leader_kill_and_restart(site: Site) -> None:
     leader = site.json("status")["leader"]
     assert site.json("node", "kill", leader)["done"] == "killed"
     assert site.json("submit", "-", "--timeout", "20", stdin=PAY)["state"] == "COMMITTED"
@@ -234,7 +234,7 @@ def test_a_killed_node_does_not_interrupt_the_cluster_and_starts_again(site: Sit
     site.settle()
 
 
-def test_a_paused_node_is_shown_as_paused_and_resumes(site: Site) -> None:
+def test_status_shows_paused_node(site: Site) -> None:
     names = [node["name"] for node in site.json("status")["nodes"]]
     follower = next(name for name in names if name != site.json("status")["leader"])
     assert site.json("node", "pause", follower)["done"] == "paused"
@@ -244,7 +244,7 @@ def test_a_paused_node_is_shown_as_paused_and_resumes(site: Site) -> None:
     site.settle()
 
 
-def test_a_node_without_its_data_waits_until_it_is_replaced(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wiped_node_waits_until_replaced(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     before = site.json("status")
     name = next(node["name"] for node in before["nodes"] if node["name"] != before["leader"])
     refused = site.refusal("node", "replace", name, "-y", code=2)
@@ -252,7 +252,7 @@ def test_a_node_without_its_data_waits_until_it_is_replaced(site: Site, monkeypa
     assert site.json("node", "kill", name)["done"] == "killed"
     nobody = f"the leader is not connected to a new node {name}, and nothing was changed; start it in an empty"
     with monkeypatch.context() as replaced:
-        replaced.setattr(node, "_TIMEOUT_S", 1.0)  # for which the leader waits for a new node
+        replaced.setattr(node, "_TIMEOUT_S", 1.0)  # how long the leader waits for the new node
         code, _, stderr = site.run("node", "replace", name, "-y")
     assert (code, nobody in stderr) == (5, True), stderr
     shutil.rmtree(site.config.node(name).data_dir)
@@ -269,7 +269,7 @@ def test_a_node_without_its_data_waits_until_it_is_replaced(site: Site, monkeypa
 
 
 @pytest.mark.nightly
-def test_up_in_the_foreground_shows_who_leads_and_stops_its_node_at_ctrl_c(tmp_path: Path) -> None:
+def test_foreground_up_stops_node_on_ctrl_c(tmp_path: Path) -> None:
     shell = Shell(write_local_config(tmp_path, nodes=1))
     cluster = LocalCluster(shell.config)
     up = subprocess.Popen(
@@ -298,7 +298,7 @@ def lines_until_end(file: IO[str]) -> Iterator[str]:
         yield line
 
 
-def test_one_node_whose_port_is_taken_leaves_none_running(tmp_path: Path, site: Site) -> None:
+def test_up_stops_all_nodes_if_one_port_is_in_use(tmp_path: Path, site: Site) -> None:
     taken = site.config.nodes[0].client
     config = write_local_config(tmp_path)
     path = tmp_path / "cluster.yaml"

@@ -48,7 +48,7 @@ DESIGNED = {
 
 
 class Found(NamedTuple):
-    """A command, and the words that call it."""
+    """A command and its path in the command tree."""
 
     path: tuple[str, ...]
     command: click.Command
@@ -96,7 +96,7 @@ def run(*arguments: str, columns: int = 80) -> Result:
 
 
 def refused(*arguments: str) -> str:
-    """The error for wrong input: one line on stderr, nothing on stdout; the same as JSON; exit code 2."""
+    """Assert a usage error in both text and JSON mode, and return its one-line message."""
     result = run(*arguments)
     assert (result.exit_code, result.stdout) == (2, ""), result.output
     (line,) = result.stderr.splitlines()
@@ -109,12 +109,12 @@ def refused(*arguments: str) -> str:
     return line
 
 
-def test_the_commands_of_the_design_are_there() -> None:
+def test_core_commands_exist() -> None:
     assert {str(found) for found in LEAVES} >= DESIGNED
 
 
 @every
-def test_help_is_shown_whole(found: Found) -> None:
+def test_help_is_not_truncated(found: Found) -> None:
     for option in ("--help", "-h"):
         result = run(*found.path, option)
         assert result.exit_code == 0
@@ -123,13 +123,13 @@ def test_help_is_shown_whole(found: Found) -> None:
 
 
 @every_leaf
-def test_every_command_says_what_it_does_and_takes_json(found: Found) -> None:
+def test_every_command_has_summary_and_json_option(found: Found) -> None:
     assert "-o, --output [text|json]" in run(*found.path, "--help").stdout
     assert 10 < len(summary(found.command)) <= 100, summary(found.command)
 
 
 @every_group
-def test_a_group_lists_each_of_its_commands_with_its_whole_summary(found: Found) -> None:
+def test_group_help_lists_full_summaries(found: Found) -> None:
     assert isinstance(found.command, Commands), "use @click.group(cls=Commands)"
     shown = " ".join(run(*found.path, "--help").stdout.split())
     for below in walk(found.command):
@@ -139,14 +139,14 @@ def test_a_group_lists_each_of_its_commands_with_its_whole_summary(found: Found)
 
 
 @every_group
-def test_without_a_command_the_help_is_shown(found: Found) -> None:
+def test_group_without_command_shows_help(found: Found) -> None:
     result = run(*found.path)
     assert (result.exit_code, result.stderr) == (2, "")
     assert result.stdout == run(*found.path, "--help").stdout
 
 
 @every_group
-def test_an_unknown_command_gets_the_most_similar_one(found: Found) -> None:
+def test_unknown_command_suggests_closest_match(found: Found) -> None:
     path = " ".join(("raftcoord", *found.path))
     for below in walk(found.command):
         if len(below.path) == 1:
@@ -160,22 +160,22 @@ def test_an_unknown_command_gets_the_most_similar_one(found: Found) -> None:
     ("typed", "meant"),
     [("kill", "'node kill'"), ("start", "'node start'"), ("watch", "'txn watch'")],
 )
-def test_a_command_without_its_group_gets_the_group(typed: str, meant: str) -> None:
+def test_bare_subcommand_suggests_its_group(typed: str, meant: str) -> None:
     assert refused(typed, "n1").endswith(f"there is no command {typed!r}; did you mean {meant}? See raftcoord --help")
 
 
 def test_restart_does_not_suggest_restore() -> None:
-    """It is the most similar name, and would create the cluster again."""
+    """``restore`` is the closest name, but it would recreate the cluster."""
     assert "'node stop', and then 'node start'" in refused("restart")
 
 
 @pytest.mark.parametrize("words", [("-c", "cluster.yaml", "status"), ("node", "--config", "cluster.yaml", "ls")])
-def test_an_option_before_its_command_belongs_after_it(words: tuple[str, ...]) -> None:
+def test_option_before_command_is_rejected_with_hint(words: tuple[str, ...]) -> None:
     assert "must come after the command; see raftcoord" in refused(*words)
 
 
 @every
-def test_an_unknown_option_gets_the_most_similar_one(found: Found) -> None:
+def test_unknown_option_suggests_closest_match(found: Found) -> None:
     path = " ".join(("raftcoord", *found.path))
     assert refused(*found.path, "--hlep").endswith(
         f"there is no option '--hlep'; did you mean '--help'? See {path} --help"
@@ -202,7 +202,7 @@ def test_too_many_and_too_few_arguments_are_refused(found: Found) -> None:
 
 
 def needed(parameter: click.Parameter) -> list[str]:
-    """Values for the required options."""
+    """Return placeholder arguments if ``parameter`` is a required option."""
     required = isinstance(parameter, click.Option) and parameter.required
     return [parameter.opts[0], "x"] if required else []
 
@@ -222,7 +222,7 @@ def wrong_values() -> Iterator[tuple[Found, click.Option, str]]:
     ("found", "option", "value"),
     [pytest.param(*each, id=f"{each[0]} {each[1].opts[0]} {each[2][:9] or 'empty'}") for each in wrong_values()],
 )
-def test_an_invalid_value_is_refused_before_anything_is_done(
+def test_invalid_value_fails_before_command_runs(
     found: Found, option: click.Option, value: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def runs(**_: object) -> None:
@@ -238,7 +238,7 @@ def test_an_invalid_value_is_refused_before_anything_is_done(
 
 
 @every_leaf
-def test_ctrl_c_ends_with_a_line_and_its_exit_code(found: Found, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ctrl_c_exits_130_for_every_command(found: Found, monkeypatch: pytest.MonkeyPatch) -> None:
     def interrupted(*_: object, **__: object) -> None:
         raise KeyboardInterrupt
 
@@ -264,7 +264,7 @@ def completed(shell: str, *words: str) -> Ended:
 
 
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
-def test_a_shell_gets_its_completion(shell: str) -> None:
+def test_completion_works_in_each_shell(shell: str) -> None:
     source = completed(f"{shell}_source")
     assert (source.code, "_raftcoord_completion" in source.stdout) == (0, True), source.stderr
     done = completed(f"{shell}_complete", "raftcoord", "txn", "ls", "--state", "abo")
@@ -285,18 +285,18 @@ def test_commands_and_options_are_completed(words: list[str], expected: str) -> 
     assert expected in [each.value for each in completion.get_completions(words[:-1], words[-1])]
 
 
-def test_an_unknown_shell_is_an_error_without_a_traceback() -> None:
+def test_completion_for_unknown_shell_fails_cleanly() -> None:
     assert completed("tcsh_source").code == 1
 
 
-def test_the_version_is_shown_to_people_and_to_programs() -> None:
+def test_version_supports_text_and_json() -> None:
     text = run("--version").stdout
     assert text.startswith("raftcoord ")
     for arguments in (("--version", "-o", "json"), ("-o", "json", "--version"), ("--version", "--output=json")):
         assert json.loads(run(*arguments).stdout)["raftcoord"] == text.split()[1]
 
 
-def test_output_may_be_chosen_before_the_command() -> None:
+def test_output_option_may_precede_command() -> None:
     assert json.loads(run("-o", "json", "sim", "faults").stdout) == json.loads(
         run("sim", "faults", "-o", "json").stdout
     )
@@ -314,10 +314,8 @@ def test_output_may_be_chosen_before_the_command() -> None:
     ],
     ids=lambda each: " ".join(each) if isinstance(each, tuple) else "",
 )
-def test_ctrl_c_ends_long_commands_with_a_line_and_130(arguments: tuple[str, ...], first: str) -> None:
-    """The command runs as a process. It gets SIGINT, as from a terminal, at its first line or when it starts its first
-    process.
-    """
+def test_long_running_commands_exit_130_on_ctrl_c(arguments: tuple[str, ...], first: str) -> None:
+    """SIGINT is sent once the command has printed its first line or started its first subprocess."""
     program = f"print('begins', flush=True); {PROGRAM[-1]}"
     command = [sys.executable, "-u", "-c", program, *arguments]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
@@ -334,7 +332,7 @@ def test_ctrl_c_ends_long_commands_with_a_line_and_130(arguments: tuple[str, ...
     assert "interrupted" in said + also
 
 
-def test_ctrl_c_while_python_imports_ends_with_a_line_and_130(tmp_path: Path) -> None:
+def test_ctrl_c_during_imports_exits_130(tmp_path: Path) -> None:
     (tmp_path / "click.py").write_text("raise KeyboardInterrupt\n")
     command = [sys.executable, "-c", "from raftcoord_cli.entry import main; main()", "status"]
     environment = {**os.environ, "PYTHONPATH": str(tmp_path)}

@@ -46,7 +46,7 @@ def horizon_ms(shell: Shell) -> int:
     return value
 
 
-def test_a_horizon_in_the_future_is_found_and_lowered(shell: Shell) -> None:
+def test_future_horizon_is_detected_and_lowered(shell: Shell) -> None:
     until(lambda: shell.run("status").code == 0, "there is a leader")
     assert horizon_ms(shell) > now_ms() + DAY_MS
     wrong = [row for row in shell.json("doctor", code=2)["rows"] if row["verdict"] == "error"]
@@ -62,7 +62,7 @@ def test_a_horizon_in_the_future_is_found_and_lowered(shell: Shell) -> None:
     assert "nothing to lower" in shell.refusal("horizon", "lower", "--as", "anna", "--say", SENTENCE, code=5)
 
 
-def test_a_stopped_node_is_named_before_the_horizon_is_lowered(site: Site) -> None:
+def test_lowering_horizon_requires_all_nodes(site: Site) -> None:
     leader = site.json("status")["leader"]
     stopped = next(node.name for node in site.config.nodes if node.name != leader)
     site.json("node", "stop", stopped)

@@ -18,16 +18,14 @@ def _here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
 
 
-def test_the_file_of_the_repository_is_what_init_writes() -> None:
+def test_repository_cluster_yaml_matches_template() -> None:
     """Change the template in cli/raftcoord_cli/cluster_file.py, and write cluster.yaml from it."""
     ports = [(Address("127.0.0.1", 7400 + n), Address("127.0.0.1", 7500 + n)) for n in (1, 2, 3)]
     assert (ROOT / "cluster.yaml").read_text(encoding="utf-8") == commented("demo", ports)
 
 
 @pytest.mark.parametrize("nodes", [1, 3, 5, 7])
-def test_a_file_for_each_number_of_nodes_is_a_cluster(
-    tmp_path: Path, nodes: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_init_writes_valid_config_for_each_size(tmp_path: Path, nodes: int, monkeypatch: pytest.MonkeyPatch) -> None:
     directory = tmp_path / "shop"
     directory.mkdir()
     monkeypatch.chdir(directory)
@@ -42,7 +40,7 @@ def test_a_file_for_each_number_of_nodes_is_a_cluster(
 
 @pytest.mark.nightly
 @pytest.mark.cluster
-def test_the_next_commands_that_init_prints_work() -> None:
+def test_commands_suggested_by_init_work() -> None:
     assert "raftcoord init" in raftcoord("up", "-d").stderr  # the error for the missing file names it
     done = raftcoord("init")
     assert done.stdout.splitlines()[-1] == "next: raftcoord up -d; raftcoord status"
@@ -53,7 +51,7 @@ def test_the_next_commands_that_init_prints_work() -> None:
         assert raftcoord("down").code == 0
 
 
-def test_an_existing_file_is_replaced_only_with_force(tmp_path: Path) -> None:
+def test_overwriting_existing_file_requires_force(tmp_path: Path) -> None:
     path = tmp_path / "cluster.yaml"
     path.write_text("mine")
     refused = raftcoord("init")
@@ -65,15 +63,15 @@ def test_an_existing_file_is_replaced_only_with_force(tmp_path: Path) -> None:
     assert [file.name for file in tmp_path.iterdir()] == ["cluster.yaml"]
 
 
-def test_an_invalid_path_or_name_is_one_sentence_and_no_file(tmp_path: Path) -> None:
+def test_invalid_arguments_create_no_file(tmp_path: Path) -> None:
     assert "absent/cluster.yaml cannot be written" in raftcoord("init", "-c", "absent/cluster.yaml").stderr
     assert "is not a name" in raftcoord("init", "--name", "Not A Name").stderr
     assert raftcoord("init", "--nodes", "4").code == 2
     assert list(tmp_path.iterdir()) == []
 
 
-def test_next_steps_name_the_file_that_was_given(tmp_path: Path) -> None:
-    """Without it, ``raftcoord down`` could stop the cluster of the current directory."""
+def test_suggested_commands_include_config_path(tmp_path: Path) -> None:
+    """Without -c, ``raftcoord down`` could stop the cluster in the current directory."""
     file = tmp_path / "other.yaml"
     made = raftcoord("init", "-c", str(file))
     assert made.stdout.splitlines()[-1] == f"next: raftcoord up -d -c {file}; raftcoord status -c {file}"

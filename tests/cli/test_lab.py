@@ -68,7 +68,7 @@ def test_invalid_options_are_reported_before_anything_runs(
 
 
 @pytest.mark.nightly
-def test_a_study_is_shown_to_people_and_programs_and_on_a_page(tmp_path: Path) -> None:
+def test_study_produces_json_and_html_reports(tmp_path: Path) -> None:
     """Seed 7: the coordinator of two-phase commit is lost after the votes."""
     path = tmp_path / "lab.html"
     result = lab("run", "2pc", "paxos-commit", "--seeds", "6:9", "--workers", "1", "--report", str(path), "-o", "json")
@@ -92,7 +92,7 @@ def test_a_study_is_shown_to_people_and_programs_and_on_a_page(tmp_path: Path) -
     ("error", "code", "says"),
     [(KeyboardInterrupt(), 130, "Ctrl-C"), (RaftcoordError("a worker has died"), 1, "a worker has died")],
 )
-def test_an_interrupted_study_shows_the_results_so_far(
+def test_interrupted_study_shows_partial_results(
     error: BaseException, code: int, says: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     def two_seeds(protocols: Any, seeds: range, kinds: Any, **_: Any) -> Any:
@@ -109,27 +109,27 @@ def test_an_interrupted_study_shows_the_results_so_far(
     assert f"2 seeds from 0, then {says}" in path.read_text()
 
 
-def test_a_protocol_that_never_ends_is_ended() -> None:
+def test_endless_protocol_hits_message_limit() -> None:
     course = play(ENDLESS, alone(2))
     assert LETTERS_MAX < len(course.letters) < 2 * LETTERS_MAX
     assert "it was ended after 20,000 messages" in judge(course).cut_short
 
 
-def test_a_protocol_that_waits_forever_is_ended_in_virtual_time() -> None:
+def test_waiting_protocol_hits_virtual_time_limit() -> None:
     tick = {(INITIAL, "start"): Transition("a", waits_s=0.5), ("a", "timeout"): Transition("a", waits_s=0.5)}
     course = play(ENDLESS._replace(tables={"coordinator": tick, "participant": {}}), alone(2))
     assert (course.end_s, course.cut_short) == (END_S, "")
 
 
 @pytest.mark.nightly
-def test_the_same_seed_is_the_same_run() -> None:
+def test_replay_is_deterministic() -> None:
     first, again = (lab("replay", "raftcoord", "3") for _ in range(2))
     assert first.stdout == again.stdout
     assert first.exit_code == 0
 
 
 @pytest.mark.parametrize("name", PROTOCOLS)
-def test_every_protocol_explains_itself(name: str, tmp_path: Path) -> None:
+def test_explain_works_for_every_protocol(name: str, tmp_path: Path) -> None:
     picture = tmp_path / "commit.svg"
     found = json.loads(lab("explain", name, "--svg", str(picture), "-o", "json").stdout)
     assert found["tables"]
@@ -142,8 +142,8 @@ def test_every_protocol_explains_itself(name: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.nightly
-def test_a_custom_protocol_runs_next_to_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The protocol of docs/internals/protocols.md, whose text is on the page as well."""
+def test_documented_custom_protocol_runs(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Also checks that docs/internals/protocols.md shows the same code."""
     monkeypatch.chdir(EXAMPLES)
     monkeypatch.setattr(sys, "path", list(sys.path))
     result = lab("run", "one_phase:PROTOCOL", "--seeds", "6:7", "--workers", "1")
@@ -155,7 +155,7 @@ def test_a_custom_protocol_runs_next_to_the_others(monkeypatch: pytest.MonkeyPat
 
 
 @pytest.mark.nightly
-def test_a_failed_run_is_counted_and_the_others_continue() -> None:
+def test_failed_run_does_not_stop_study() -> None:
     seeds = list(study.study(["2pc", "tests_that_are_absent:X"], range(2), (), workers=1))
     assert len(seeds) == 2
     for rulings in seeds:
@@ -165,7 +165,7 @@ def test_a_failed_run_is_counted_and_the_others_continue() -> None:
 
 
 @pytest.mark.nightly
-def test_a_machine_that_never_returns_is_ended_and_the_others_continue() -> None:
+def test_hung_protocol_times_out_without_stopping_study() -> None:
     (rulings,) = study.study(
         ["tests.tools.lab.nonterminating_protocols:STUCK", "2pc"], range(1), (), workers=1, run_s_max=0.25
     )
@@ -175,13 +175,13 @@ def test_a_machine_that_never_returns_is_ended_and_the_others_continue() -> None
 
 
 @pytest.mark.nightly
-def test_a_protocol_that_never_ends_has_no_costs() -> None:
+def test_nonterminating_protocol_has_no_cost_figures() -> None:
     prices = study.measure(["tests.tools.lab.nonterminating_protocols:DEAF", "2pc"], workers=1)
     assert prices["tests.tools.lab.nonterminating_protocols:DEAF"] == (None, None, [None] * len(study.SIZES))
     assert prices["2pc"].commit == (16, 9, 3)
     assert prices["2pc"].latency_ms == sorted(prices["2pc"].latency_ms)
 
 
-def test_wrong_faults_are_refused_at_once() -> None:
+def test_unknown_fault_is_rejected_immediately() -> None:
     with pytest.raises(ConfigError):
         study.study(["2pc"], range(1), ("rain",))

@@ -37,7 +37,7 @@ def shell(cluster: OneNodeCluster) -> Shell:
     return Shell(cluster.config)
 
 
-def test_a_command_runs_under_the_lock_with_its_token_and_gives_its_exit_code(shell: Shell) -> None:
+def test_lock_run_passes_token_and_exit_code(shell: Shell) -> None:
     done = shell.process("lock", "backup", "--", sys.executable, "-c", TOKEN)
     assert (done.code, int(done.stdout) > 0, done.stderr) == (7, True, "")
     told = shell.process("lock", "run", "backup", "-o", "json", "--", sys.executable, "-c", TOKEN)
@@ -47,7 +47,7 @@ def test_a_command_runs_under_the_lock_with_its_token_and_gives_its_exit_code(sh
     assert (missing.code, missing.stdout) == (2, ""), "the options of the command are not raftcoord's"
 
 
-def test_arguments_before_the_dashes_are_options_and_the_lock(shell: Shell) -> None:
+def test_double_dash_separates_lock_from_command(shell: Shell) -> None:
     for given in (["ls"], ["--ttl", "5", "backup"]):
         done = shell.process("lock", *given, "--", "echo", "ran")
         assert (done.stdout, done.code) == ("ran\n", 0), done.stderr
@@ -55,8 +55,8 @@ def test_arguments_before_the_dashes_are_options_and_the_lock(shell: Shell) -> N
     assert (forgotten.code, "put -- before the command" in forgotten.stderr) == (2, True), forgotten.stderr
 
 
-def test_a_lock_that_is_broken_ends_its_command(shell: Shell) -> None:
-    """It also ends the processes that the command has started, which would keep stderr open."""
+def test_breaking_lock_kills_command(shell: Shell) -> None:
+    """The command's children are killed too; otherwise they would keep stderr open."""
     command = shell.command("lock", "job", "--ttl", "5", "--", "sh", "-c", "sleep 300 & wait")
     with subprocess.Popen(
         command, stdin=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True, start_new_session=True
@@ -72,7 +72,7 @@ def test_a_lock_that_is_broken_ends_its_command(shell: Shell) -> None:
     assert "no locks" in shell.run("lock", "ls").stdout
 
 
-def test_a_list_that_is_cut_says_so(cluster: OneNodeCluster, shell: Shell) -> None:
+def test_lock_ls_reports_truncation(cluster: OneNodeCluster, shell: Shell) -> None:
     with cluster.client() as client, client.lock("one"), client.lock("two"):
         assert "more locks exist" in shell.run("lock", "ls", "--limit", "1").stdout
         assert "more locks exist" not in shell.run("lock", "ls", "--limit", "2").stdout
@@ -82,7 +82,7 @@ def test_a_list_that_is_cut_says_so(cluster: OneNodeCluster, shell: Shell) -> No
     "asked",
     [signal.SIGTERM, *(pytest.param(each, marks=pytest.mark.nightly) for each in (signal.SIGINT, signal.SIGHUP))],
 )
-def test_a_command_that_is_interrupted_may_clean_up_under_the_lock(shell: Shell, asked: int) -> None:
+def test_interrupted_command_cleans_up_under_lock(shell: Shell, asked: int) -> None:
     script = "trap 'sleep 0.2; echo cleaned; exit 9' INT TERM HUP; echo begun; while :; do sleep 0.1; done"
     # A run under nohup or in the background would pass on its ignored signals.
     command = ["env", "--default-signal", *shell.command("lock", "tidy", "--", "sh", "-c", script)]
@@ -97,7 +97,7 @@ def test_a_command_that_is_interrupted_may_clean_up_under_the_lock(shell: Shell,
     assert shell.run("lock", "ls").stdout == "no locks\n"
 
 
-def test_a_command_that_is_stopped_while_it_waits_leaves_the_queue(cluster: OneNodeCluster, shell: Shell) -> None:
+def test_terminated_waiter_leaves_queue(cluster: OneNodeCluster, shell: Shell) -> None:
     with cluster.client() as client, client.lock("queue"):
         command = shell.command("lock", "queue", "--ttl", "600", "--", "true")
         with subprocess.Popen(command, stdin=subprocess.DEVNULL) as waiting:
@@ -106,7 +106,7 @@ def test_a_command_that_is_stopped_while_it_waits_leaves_the_queue(cluster: OneN
         assert (waiting.returncode, len(client.held_locks("queue").rows)) == (130, 1)
 
 
-def test_the_lock_outlasts_a_command_that_may_not_be_signalled(cluster: OneNodeCluster, tmp_path: Path) -> None:
+def test_lock_is_kept_if_command_cannot_be_signalled(cluster: OneNodeCluster, tmp_path: Path) -> None:
     """The command runs as another user, with sudo. It keeps working, so the lock must not be released."""
     refused = "import os; os.kill = os.killpg = lambda *_: (_ for _ in ()).throw(PermissionError()); "
     program = [sys.executable, "-c", refused + PROGRAM[-1], "lock", "root", "-c", str(cluster.config.path), "--"]
@@ -120,7 +120,7 @@ def test_the_lock_outlasts_a_command_that_may_not_be_signalled(cluster: OneNodeC
     assert holder.returncode == 0
 
 
-def test_a_transaction_is_submitted_with_its_locks(cluster: OneNodeCluster, shell: Shell, tmp_path: Path) -> None:
+def test_submit_acquires_requested_locks(cluster: OneNodeCluster, shell: Shell, tmp_path: Path) -> None:
     """The locks come from the option and from the document, with --many from each line."""
     bank = SqliteParticipant(tmp_path / "bank.db")
     bank.open_accounts({"alice": 100})
@@ -145,13 +145,13 @@ def test_a_transaction_is_submitted_with_its_locks(cluster: OneNodeCluster, shel
     assert "'locks'" in submit()
 
 
-def test_the_table_of_fences_is_made_once(shell: Shell) -> None:
+def test_lock_init_is_idempotent(shell: Shell) -> None:
     for _ in range(2):
         assert shell.run("lock", "init", "orders").stdout == "orders: the fence table is ready\n"
 
 
-def test_at_a_terminal_ctrl_z_stops_the_command_too(shell: Shell) -> None:
-    """Even if its input is not the terminal. Otherwise the command would keep working after the lock was lost."""
+def test_command_shares_terminal_process_group(shell: Shell) -> None:
+    """Ctrl-Z must suspend the command even if stdin is redirected, or it would keep working without the lock."""
     is_in_our_group = "import os; print(os.getpgrp() == os.getpgid(os.getppid()))"
     command = shell.command("lock", "tty", "--", sys.executable, "-c", is_in_our_group)
     ours, theirs = os.openpty()
@@ -167,14 +167,11 @@ ASK = "import getpass; print(len(getpass.getpass('password: ')))"
 WITH_TERMINAL = (
     "import fcntl, os, sys, termios; fcntl.ioctl(0, termios.TIOCSCTTY, 0); os.execvp(sys.argv[1], sys.argv[1:])"
 )
-"""Makes the terminal that is its input the one of its session, and becomes the command that follows."""
+"""A program that makes stdin its controlling terminal, then executes its arguments."""
 
 
-def test_a_command_with_redirected_input_and_output_can_ask_at_the_terminal(shell: Shell, tmp_path: Path) -> None:
-    """ssh, sudo and psql ask for passwords there.
-
-    The system stops a process outside the terminal's foreground group instead.
-    """
+def test_redirected_command_can_prompt_on_terminal(shell: Shell, tmp_path: Path) -> None:
+    """ssh, sudo and psql prompt on /dev/tty, which suspends a process outside the foreground group."""
     command = shlex.join(shell.command("lock", "deploy", "--", sys.executable, "-c", ASK))
     script = f"{command} < /dev/null > {tmp_path}/length"
     ours, theirs = os.openpty()
@@ -192,7 +189,7 @@ def test_a_command_with_redirected_input_and_output_can_ask_at_the_terminal(shel
     assert (tmp_path / "length").read_text() == "6\n"
 
 
-def test_audit_log_has_the_alias_acts_which_the_help_omits(shell: Shell, cluster: OneNodeCluster) -> None:
+def test_acts_is_hidden_alias_for_audit_log(shell: Shell, cluster: OneNodeCluster) -> None:
     with cluster.client() as client, pytest.raises(LockLost), client.lock("audited"):
         assert shell.run("lock", "break", "audited", "--as", "bob", "--why", "it hangs").code == 0
     shown = shell.run("audit-log")

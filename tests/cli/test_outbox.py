@@ -66,13 +66,13 @@ def test_waiting_messages_are_listed() -> None:
         (["ledger", "--to", "orders=amqp://a:${NO_SUCH_NAME}@HERE/"], "environment variable NO_SUCH_NAME is not set"),
     ],
 )
-def test_wrong_input_is_refused_before_anything_is_sent(arguments: list[str], why: str) -> None:
+def test_invalid_relay_options_are_rejected(arguments: list[str], why: str) -> None:
     result = run("run", *(each.replace("HERE", f"127.0.0.1:{CLOSED_PORT}") for each in arguments))
     assert result.exit_code == 2, result.output
     assert why in result.output
 
 
-def test_a_target_on_another_machine_needs_a_secret(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_remote_webhook_requires_secret(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Address, "loopback", property(lambda _: False))
     result = run("run", "ledger", "--to", f"orders=http://127.0.0.1:{CLOSED_PORT}")
     assert (result.exit_code, "there is no secret to sign requests with" in result.output) == (2, True)
@@ -91,7 +91,7 @@ def test_a_target_on_another_machine_needs_a_secret(monkeypatch: pytest.MonkeyPa
         ["orders=https://shop:hunter2/3@127.0.0.1/hooks"],
     ],
 )
-def test_no_error_shows_a_password(targets: list[str]) -> None:
+def test_errors_do_not_reveal_passwords(targets: list[str]) -> None:
     result = run("run", "ledger", *(each for target in targets for each in ("--to", target)))
     assert result.exit_code == 2, result.output
     assert "hunter" not in result.output

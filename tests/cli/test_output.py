@@ -16,7 +16,7 @@ Output({json}).outcome({{'txid': 'a1'}}, 'COMMITTED a1'); sys.exit(3)"""
 
 @pytest.mark.skipif(not FULL.exists(), reason="there is no /dev/full here")
 @pytest.mark.parametrize("as_json", [False, True])
-def test_an_outcome_that_cannot_be_written_goes_to_stderr_with_its_exit_code(as_json: bool) -> None:
+def test_outcome_falls_back_to_stderr_on_full_disk(as_json: bool) -> None:
     with FULL.open("w") as full:
         done = subprocess.run(
             [sys.executable, "-c", OUTCOME.format(json=as_json)], stdout=full, stderr=subprocess.PIPE, text=True
@@ -26,7 +26,7 @@ def test_an_outcome_that_cannot_be_written_goes_to_stderr_with_its_exit_code(as_
 
 
 @pytest.mark.skipif(not FULL.exists(), reason="there is no /dev/full here")
-def test_an_error_that_cannot_be_written_causes_no_traceback(tmp_path: Path) -> None:
+def test_json_error_falls_back_to_stderr_on_full_disk(tmp_path: Path) -> None:
     with FULL.open("w") as full:
         command = [sys.executable, "-c", RUN, "status", "-o", "json"]
         done = subprocess.run(command, stdout=full, stderr=subprocess.PIPE, text=True, cwd=tmp_path)
@@ -35,7 +35,7 @@ def test_an_error_that_cannot_be_written_causes_no_traceback(tmp_path: Path) -> 
     assert "Traceback" not in done.stderr
 
 
-def test_a_command_runs_without_standard_output(tmp_path: Path) -> None:
+def test_command_runs_with_closed_stdout(tmp_path: Path) -> None:
     command = f'"{sys.executable}" -c "{RUN}" init >&-'
     done = subprocess.run(command, shell=True, stderr=subprocess.PIPE, text=True, cwd=tmp_path)
     assert (done.returncode, done.stderr) == (0, "")

@@ -19,7 +19,7 @@ def told(typed: str, directory: Path, *arguments: str) -> Ended:
 
 
 @pytest.mark.nightly
-def test_the_examples_in_the_banner_work_and_leave_nothing(tmp_path: Path) -> None:
+def test_banner_examples_work(tmp_path: Path) -> None:
     done = told(
         "rc.submit(pay(25)).state\n"
         "balances()\n"
@@ -43,7 +43,7 @@ def test_the_examples_in_the_banner_work_and_leave_nothing(tmp_path: Path) -> No
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_shell_on_an_own_cluster_has_no_banks(tmp_path: Path) -> None:
+def test_shell_with_config_has_no_sample_banks(tmp_path: Path) -> None:
     with testing.cluster() as cluster:
         path = str(cluster.config.path)
         done = told("len(rc.nodes())\n'pay' in globals()\n", tmp_path, "-c", path)
@@ -54,7 +54,7 @@ def test_a_shell_on_an_own_cluster_has_no_banks(tmp_path: Path) -> None:
     assert (gone.code, gone.stdout, gone.stderr.startswith("error: ")) == (2, "", True)
 
 
-def test_on_a_terminal_tab_completes_ctrl_c_ends_a_statement_and_ctrl_d_the_shell(tmp_path: Path) -> None:
+def test_shell_handles_tab_ctrl_c_and_ctrl_d(tmp_path: Path) -> None:
     ours, theirs = pty.openpty()
     environment = {**os.environ, "TMPDIR": str(tmp_path), "TERM": "dumb"}
     with subprocess.Popen(
@@ -72,7 +72,7 @@ def test_on_a_terminal_tab_completes_ctrl_c_ends_a_statement_and_ctrl_d_the_shel
             terminal.shows(b">>> ")
             terminal.types(b"await asyncio.sleep(0, State.COMMITTED)\n")
             terminal.shows(b"<State.COMMITTED: 1>")
-            terminal.shows(b">>> ")  # between two prompts the terminal keeps a Ctrl-D for itself
+            terminal.shows(b">>> ")  # the terminal swallows a Ctrl-D sent between prompts
             terminal.types(b"\x04")
             assert shell.wait(60) == 0
         finally:

@@ -1,4 +1,4 @@
-"""`raftcoord sim`: hunts, replays and kinds of faults. Errors are one sentence, and nothing runs."""
+"""`raftcoord sim`: seed runs, replays, the fault list and argument validation."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def json_of(*arguments: str, code: int = 0) -> dict[str, Any]:
 
 @pytest.fixture
 def planted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
-    """A module of a user in the current directory. It injects a bug that breaks every check of balances."""
+    """Create a user module in the current directory that injects a bug into every balance check."""
     (tmp_path / "overwriting_for_the_cli.py").write_text(
         "from unittest import mock\n"
         "from raftcoord.participants.sqlite import SqliteParticipant\n"
@@ -72,7 +72,7 @@ def planted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
         (("replay", "1", "--plan", "absent.json"), "the plan absent.json cannot be read"),
     ],
 )
-def test_an_invalid_simulation_is_refused_in_one_sentence(
+def test_invalid_sim_options_are_rejected(
     arguments: tuple[str, ...], says: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def never(*_: object) -> None:
@@ -89,18 +89,18 @@ def test_an_invalid_simulation_is_refused_in_one_sentence(
 
 
 @pytest.mark.parametrize("duration", ["nan", "inf", "-1"])
-def test_an_invalid_duration_is_a_usage_error(duration: str) -> None:
+def test_invalid_duration_is_usage_error(duration: str) -> None:
     error = json_of("run", "--seeds", "0:2", "--duration", duration, code=2)["error"]
     assert (error["kind"], "--duration" in error["message"]) == ("Usage", True)
 
 
-def test_the_faults_are_listed() -> None:
+def test_sim_faults_lists_all_kinds() -> None:
     assert [each["name"] for each in json_of("faults")["faults"]] == list(KINDS)
     told = run("faults").stdout
     assert all(f"\n{kind} " in f"\n{told}" for kind in KINDS)
 
 
-def test_a_hunt_that_holds_is_exit_code_0_and_a_replay_has_its_digest() -> None:
+def test_replay_reproduces_run_digest() -> None:
     given = ("--duration", "1", "--faults", "kill,crash-at")
     one = json_of("run", "--seeds", "3:4", "--workers", "1", *given)
     assert (one["held"], one["seeds"], one["seeds_held"], one["cases"]) == (True, 1, 1, [])
@@ -111,7 +111,7 @@ def test_a_hunt_that_holds_is_exit_code_0_and_a_replay_has_its_digest() -> None:
     assert again["raftcoord"].startswith("raftcoord ")
 
 
-def test_a_hunt_is_shown_as_a_table_with_a_verdict() -> None:
+def test_sim_run_prints_table_and_verdict() -> None:
     result = run("run", "--seeds", "7:8", "--workers", "1", "--duration", "1", "--faults", "none")
     assert result.exit_code == 0
     assert result.stdout.splitlines()[-1].startswith("HELD: 1 seed, ")
@@ -121,7 +121,7 @@ def test_a_hunt_is_shown_as_a_table_with_a_verdict() -> None:
 
 
 @pytest.mark.nightly
-def test_violation_exits_with_6_and_prints_the_commands_to_replay_it(planted: str) -> None:
+def test_violation_exits_6_with_replay_commands(planted: str) -> None:
     result = run("run", "--seeds", "1:2", "--workers", "1", "--duration", "1", "--with", planted)
     assert result.exit_code == 6
     told = result.stdout
@@ -151,7 +151,7 @@ def test_violation_exits_with_6_and_prints_the_commands_to_replay_it(planted: st
 
 
 @pytest.mark.nightly
-def test_ctrl_c_prints_the_summary_so_far_and_leaves_no_worker() -> None:
+def test_ctrl_c_prints_partial_summary() -> None:
     program = "from raftcoord_cli.main import main; main()"
     words = ["sim", "run", "--seeds", "0:1000000", "--duration", "1", "--workers", "1"]
     command = [sys.executable, "-c", f"import os, signal\n{INTERRUPTING}\n{program}", *words]

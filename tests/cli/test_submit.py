@@ -24,7 +24,7 @@ def submit(directory: Path, node: ScriptedNode, *options: str) -> Result:
 
 
 @pytest.mark.parametrize(("txid", "exit_code"), [(None, 5), ("0123456789ab7def8123456789abcdef", 4)])
-def test_after_a_recovery_only_a_txid_of_the_caller_can_be_in_doubt(
+def test_only_explicit_txid_is_in_doubt_after_recovery(
     tmp_path: Path,
     node: ScriptedNode,
     txid: str | None,
@@ -37,7 +37,7 @@ def test_after_a_recovery_only_a_txid_of_the_caller_can_be_in_doubt(
     assert ("nothing was attempted" in result.output) is (txid is None)
 
 
-def test_the_cause_of_an_abort_is_in_the_json(tmp_path: Path, node: ScriptedNode) -> None:
+def test_json_output_includes_abort_cause(tmp_path: Path, node: ScriptedNode) -> None:
     node.answers["submit"] = aborted("[sold-out] there is no tea", "bank-a")
     result = submit(tmp_path, node, "-o", "json")
     assert result.exit_code == 3

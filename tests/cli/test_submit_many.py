@@ -27,13 +27,13 @@ def submit(directory: Path, node: ScriptedNode, *lines: str, options: tuple[str,
     return CliRunner().invoke(main, ["submit", "--many", str(file), "-c", str(config), *options])
 
 
-def test_all_committed_is_exit_code_0_and_one_line(tmp_path: Path, node: ScriptedNode) -> None:
+def test_successful_batch_exits_0_with_summary(tmp_path: Path, node: ScriptedNode) -> None:
     result = submit(tmp_path, node, PAY, "", PAY, PAY)
     assert (result.exit_code, result.stderr) == (0, "")
     assert result.stdout.startswith("3 of 3 committed, in ")
 
 
-def test_lines_that_fail_are_shown_and_set_the_exit_code(tmp_path: Path, node: ScriptedNode) -> None:
+def test_failed_lines_are_shown_and_set_exit_code(tmp_path: Path, node: ScriptedNode) -> None:
     answers: dict[Any, Any] = {"pay": committed(), "sell": aborted("sold out", "bank-a")}
     answers["wait"] = RpcError(OVERLOADED, "too much")
     node.answers["submit"] = lambda method, params: answers[params[1]["bank-a"]]
@@ -46,7 +46,7 @@ def test_lines_that_fail_are_shown_and_set_the_exit_code(tmp_path: Path, node: S
     assert "1 of 3 committed, 1 not attempted, 1 aborted, in " in result.stdout
 
 
-def test_a_repeated_reason_is_shown_once_and_counted(tmp_path: Path, node: ScriptedNode) -> None:
+def test_repeated_reason_is_shown_once_and_counted(tmp_path: Path, node: ScriptedNode) -> None:
     down = "participant 'bank-a' is not connected to this node: start it"
     answers: dict[Any, Any] = {
         "pay": aborted(down, "bank-a"),
@@ -66,7 +66,7 @@ def test_a_repeated_reason_is_shown_once_and_counted(tmp_path: Path, node: Scrip
     assert [value["reason"] for value in values] == [down, "", "sold out", down, "sold out", down]
 
 
-def test_json_is_a_line_for_each_line_in_order(tmp_path: Path, node: ScriptedNode) -> None:
+def test_json_results_follow_input_order(tmp_path: Path, node: ScriptedNode) -> None:
     txid = TxId.new()
     with_txid = json.dumps({"txid": str(txid), "branches": {"bank-a": "pay"}})
     refused = json.dumps({"branches": {"Bank A": "pay"}})
@@ -86,16 +86,14 @@ def test_json_is_a_line_for_each_line_in_order(tmp_path: Path, node: ScriptedNod
         ('{"txid": "x", "branches": {"bank-a": 1}}', ":2: 'x' is not a txid"),
     ],
 )
-def test_a_line_that_cannot_be_read_is_found_before_anything_is_sent(
-    tmp_path: Path, node: ScriptedNode, line: str, says: str
-) -> None:
+def test_invalid_line_fails_before_sending(tmp_path: Path, node: ScriptedNode, line: str, says: str) -> None:
     result = submit(tmp_path, node, PAY, line)
     assert (result.exit_code, result.stdout) == (2, "")
     assert f"pay.jsonl{says}" in result.stderr
     assert not node.asked
 
 
-def test_a_txid_that_two_lines_have_is_found_before_anything_is_sent(tmp_path: Path, node: ScriptedNode) -> None:
+def test_duplicate_txid_fails_before_sending(tmp_path: Path, node: ScriptedNode) -> None:
     line = json.dumps({"txid": str(TxId.new()), "branches": {"bank-a": "pay"}})
     result = submit(tmp_path, node, line, PAY, line.replace("pay", "sell"))
     assert (result.exit_code, result.stdout) == (2, "")
@@ -103,17 +101,17 @@ def test_a_txid_that_two_lines_have_is_found_before_anything_is_sent(tmp_path: P
     assert not node.asked
 
 
-def test_an_empty_file_is_refused(tmp_path: Path, node: ScriptedNode) -> None:
+def test_empty_file_is_rejected(tmp_path: Path, node: ScriptedNode) -> None:
     result = submit(tmp_path, node, "", "")
     assert (result.exit_code, "is empty; each line" in result.stderr) == (2, True)
 
 
-def test_a_txid_for_all_of_them_is_refused(tmp_path: Path, node: ScriptedNode) -> None:
+def test_txid_option_is_rejected_with_many(tmp_path: Path, node: ScriptedNode) -> None:
     result = submit(tmp_path, node, PAY, options=("--txid", str(TxId.new())))
     assert (result.exit_code, 'add a "txid" to each line' in result.stderr) == (2, True)
 
 
-def test_a_line_may_be_a_saga(tmp_path: Path, node: ScriptedNode) -> None:
+def test_batch_accepts_sagas(tmp_path: Path, node: ScriptedNode) -> None:
     node.answers["saga"] = aborted("sold out", "bank-b")
     steps = '{"steps": [{"bank-a": "pay"}, {"bank-b": {"$result": "bank-a.id"}}]}'
     result = submit(tmp_path, node, PAY, steps)
@@ -123,7 +121,7 @@ def test_a_line_may_be_a_saga(tmp_path: Path, node: ScriptedNode) -> None:
     assert (wrong.exit_code, "pay.jsonl:2: a saga must have the single key 'steps'" in wrong.output) == (2, True)
 
 
-def test_a_terminal_shows_a_bar_and_a_pipe_does_not(tmp_path: Path, node: ScriptedNode) -> None:
+def test_progress_bar_appears_only_on_terminal(tmp_path: Path, node: ScriptedNode) -> None:
     assert submit(tmp_path, node, PAY, PAY).stdout.count("\n") == 1
     ours, theirs = pty.openpty()
     command = [*PROGRAM, "submit", "--many", str(tmp_path / "pay.jsonl"), "-c", str(tmp_path / "cluster.yaml")]

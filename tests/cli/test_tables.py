@@ -223,7 +223,7 @@ def judge(table: PrintedTable, width: int, terminal: bool) -> None:
 
 
 @pytest.mark.parametrize("make", TABLES, ids=lambda make: make.__name__)
-def test_every_table_of_the_command_line_fits_every_width(make: Callable[[], PrintedTable]) -> None:
+def test_every_table_fits_every_width(make: Callable[[], PrintedTable]) -> None:
     table = make()
     for width in WIDTHS:
         for terminal in (False, True):
@@ -233,7 +233,7 @@ def test_every_table_of_the_command_line_fits_every_width(make: Callable[[], Pri
     assert len(lines(table, 10_000)) == len(table.rows) + 3
 
 
-def test_cpu_time_is_split_by_role_if_the_screen_is_wide_enough() -> None:
+def test_wide_table_splits_cpu_time_by_role() -> None:
     def columns(width: int, cpu_us: Mapping[str, float] = CPU_US) -> str:
         return lines(measured(cpu_us), width)[1]
 
@@ -246,7 +246,7 @@ def test_cpu_time_is_split_by_role_if_the_screen_is_wide_enough() -> None:
     assert row.endswith("5,160      1,234         2,346         346            1,234")
 
 
-def test_a_txid_is_whole_and_in_one_piece_at_every_width() -> None:
+def test_txid_is_never_wrapped_or_truncated() -> None:
     for make in (transactions, prepared):
         table = make()
         for width in WIDTHS:
@@ -276,7 +276,7 @@ def test_every_list_uses_the_shared_table() -> None:
     assert made - {"tables"} == known, "add it to TABLES"
 
 
-def test_any_table_fits_with_any_content() -> None:
+def test_random_tables_are_not_truncated() -> None:
     rng = random.Random(7)
     for _ in range(60):
         columns = [Column("key")]
@@ -292,7 +292,7 @@ def test_any_table_fits_with_any_content() -> None:
             assert "0123456789abcdef" * 2 in "\n".join(shown)
 
 
-def test_foreign_text_in_a_cell_cannot_move_the_cursor() -> None:
+def test_control_characters_in_cells_are_escaped() -> None:
     table = PrintedTable([Column("key"), Column("reason", wrap=True)])
     table.add("k", "red \x1b[31m[bold]alarm[/bold]\nERROR forged\r")
     shown = lines(table, 100)
@@ -300,7 +300,7 @@ def test_foreign_text_in_a_cell_cannot_move_the_cursor() -> None:
     assert "red \\x1b[31m[bold]alarm[/bold]\\nERROR forged\\r" in shown[-1]
 
 
-def test_membership_is_shown_by_the_newest_set_of_members() -> None:
+def test_status_uses_newest_membership() -> None:
     said = {"role": "leader", "term": 7, "commit_index": 9, "applied_index": 9, "open": 0, "running": 0}
     rest = {"uptime_s": 1.0, "participants": [], "peers": {}, "damages": 0}
     before = [{"name": "n1", "voter": True}, {"name": "n2", "voter": True}]
@@ -323,7 +323,7 @@ def test_membership_is_shown_by_the_newest_set_of_members() -> None:
     assert [node["member"] for node in nobody_knows.to_json()["nodes"]] == [None, None]
 
 
-def test_a_member_that_is_down_is_shown_with_the_command_that_starts_it() -> None:
+def test_status_suggests_starting_stopped_member() -> None:
     said = {"role": "leader", "term": 7, "commit_index": 9, "applied_index": 9, "open": 0, "running": 0, "epoch": 3}
     rest = {"uptime_s": 1.0, "participants": [], "peers": {}, "damages": 0}
     members = [{"name": name, "voter": True} for name in ("n1", "n2")]
@@ -335,7 +335,7 @@ def test_a_member_that_is_down_is_shown_with_the_command_that_starts_it() -> Non
     assert "next: raftcoord doctor" in lines(View("demo", answers).shown(), 200), "n3 is no member"
 
 
-def test_a_decision_that_waits_for_a_branch_is_shown_with_its_age() -> None:
+def test_status_shows_age_of_oldest_open_decision() -> None:
     said = {"role": "leader", "term": 7, "commit_index": 9, "applied_index": 9, "open": 1, "running": 0}
     rest = {"uptime_s": 1.0, "participants": [], "peers": {}, "damages": 0, "wall_ms": 50_000}
     shown = lines(View("demo", {"n1": {**said, **rest, "oldest_open_ms": 9_000}, "n2": {**said, **rest}}).shown(), 200)
@@ -348,7 +348,7 @@ def test_a_decision_that_waits_for_a_branch_is_shown_with_its_age() -> None:
         assert not any("has waited" in line for line in shown)
 
 
-def test_foreign_text_cannot_control_the_terminal() -> None:
+def test_status_escapes_untrusted_text() -> None:
     said = {
         "role": "leader",
         "term": 7,

@@ -37,7 +37,7 @@ def lines_of(screen: TopScreen, width: int, height: int) -> list[str]:
 
 @pytest.mark.parametrize(("width", "height"), [(80, 24), (40, 10), (200, 60), (20, 3)])
 @pytest.mark.parametrize("count", [0, 3, 100])
-def test_it_fits_into_the_terminal_and_always_shows_the_keys(width: int, height: int, count: int) -> None:
+def test_screen_fits_terminal_and_shows_key_help(width: int, height: int, count: int) -> None:
     screen = TopScreen(View("demo", {}), [row("\x1b[2J no money " * 30) for _ in range(count)])
     for _ in range(count):
         screen.press("down")
@@ -47,14 +47,14 @@ def test_it_fits_into_the_terminal_and_always_shows_the_keys(width: int, height:
     assert lines[-1].startswith("s order")
 
 
-def test_a_narrow_terminal_shows_the_awaited_branch_and_a_wide_one_the_whole_txid() -> None:
+def test_narrow_screen_abbreviates_txid() -> None:
     waits = row()
     screen = TopScreen(View("demo", {}), [waits], now_ms=41_000)
     assert f"…{str(waits['txid'])[-6:]}  ABORTED       41 s  waits for bank-b" in lines_of(screen, 48, 24)
     assert any(line.startswith(str(waits["txid"])) for line in lines_of(screen, 80, 24))
 
 
-def test_the_list_does_not_change_while_the_user_chooses() -> None:
+def test_list_freezes_while_row_is_selected() -> None:
     screen = TopScreen(View("demo", {}), [row(), row()])
     assert not screen.is_still
     for key in keys_in(b"\x1b[Bj\x1bOBx"):
@@ -76,7 +76,7 @@ def cluster() -> Iterator[str]:
 
 
 @pytest.mark.parametrize(("end", "code"), [(b"q", 0), (b"\x03", 130)])
-def test_the_terminal_is_restored_at_the_end(cluster: str, end: bytes, code: int) -> None:
+def test_terminal_is_restored_on_exit(cluster: str, end: bytes, code: int) -> None:
     txid = TxId.new()
     with Client.from_config(cluster) as client:
         client.decide(txid, Verdict.ABORT, reason="the account is empty")

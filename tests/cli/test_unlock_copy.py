@@ -21,7 +21,7 @@ KINDS = {"postgresql": PostgreSqlBank, "mariadb": MariaDbBank}
 
 
 def prepared(bank: Bank, cluster: str) -> Gid:
-    """A branch that adds 1, prepared by a program that has ended."""
+    """Prepare a branch that adds 1, then disconnect as if the program had exited."""
     gid = gids.make(cluster, TxId.new(), "bank")
     session = drivers.session(bank.connect(), gid.branch)
     session.enter()
@@ -33,7 +33,7 @@ def prepared(bank: Bank, cluster: str) -> Gid:
 
 
 @pytest.mark.parametrize("kind", ["postgresql", "mariadb", "sqlite"])
-def test_branches_of_another_cluster_are_rolled_back_after_a_confirmation(
+def test_unlock_copy_rolls_back_foreign_branches(
     kind: str, request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     server: Any = None if kind == "sqlite" else request.getfixturevalue(f"own_{kind}")

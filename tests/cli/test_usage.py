@@ -43,7 +43,7 @@ def run(*arguments: str, stdin: str | bytes | None = None, **environment: str) -
 
 
 def refusal(*arguments: str, code: int = 2, stdin: str | bytes | None = None) -> str:
-    """The error on stderr of a command that fails with ``code`` and prints nothing on stdout."""
+    """Run a command, assert that it fails with ``code`` and empty stdout, and return its error message."""
     result = run(*arguments, stdin=stdin)
     assert (result.exit_code, result.stdout) == (code, ""), result.output
     (line,) = result.stderr.splitlines()
@@ -52,7 +52,7 @@ def refusal(*arguments: str, code: int = 2, stdin: str | bytes | None = None) ->
 
 
 def json_error(*arguments: str, stdin: str | None = None) -> dict[str, Any]:
-    """The error of a command with ``-o json``: on stdout, and nothing on stderr."""
+    """Run a failing command with ``-o json``, assert that stderr is empty, and return the error object."""
     result = run(*arguments, "-o", "json", stdin=stdin)
     assert result.stderr == ""
     error: dict[str, Any] = json.loads(result.stdout)["error"]
@@ -60,7 +60,7 @@ def json_error(*arguments: str, stdin: str | None = None) -> dict[str, Any]:
     return error
 
 
-def test_help_imports_nothing_that_takes_time() -> None:
+def test_help_avoids_slow_imports() -> None:
     program = (
         "import sys; from raftcoord_cli.main import main\n"
         "try: main(['--help'])\n"
@@ -90,13 +90,13 @@ def test_each_error_has_its_exit_code(error: Exception, code: int) -> None:
     assert exit_code(error) == code
 
 
-def test_a_missing_cluster_yaml_is_named(tmp_path: Path) -> None:
+def test_missing_config_error_includes_path(tmp_path: Path) -> None:
     absent = str(tmp_path / "absent.yaml")
     for command in (("status",), ("up", "-d"), ("down",), ("node", "kill", "n1"), ("txn", "ls"), ("submit", "-")):
         assert f"there is no file {absent}" in refusal(*command, "-c", absent, stdin=ONE_BRANCH)
 
 
-def test_a_wrong_cluster_yaml_is_named_with_its_line(config: str) -> None:
+def test_invalid_config_error_includes_location(config: str) -> None:
     path = Path(config)
     path.write_text(path.read_text() + "colour: red\n")
     error = json_error("status", "-c", config)
@@ -105,7 +105,7 @@ def test_a_wrong_cluster_yaml_is_named_with_its_line(config: str) -> None:
     assert "unknown key 'colour'" in error["message"]
 
 
-def test_the_config_may_come_from_the_environment(config: str) -> None:
+def test_config_path_is_read_from_environment(config: str) -> None:
     assert run("down", RAFTCOORD_CONFIG=config).stdout == "nothing was running\n"
 
 
@@ -131,13 +131,11 @@ def test_the_config_may_come_from_the_environment(config: str) -> None:
         ('{"branches": {"Bank A": []}}', "'Bank A' is not a name"),
     ],
 )
-def test_a_transaction_that_cannot_be_read_is_refused_before_anything_is_sent(
-    config: str, text: str | bytes, says: str
-) -> None:
+def test_invalid_transaction_fails_before_sending(config: str, text: str | bytes, says: str) -> None:
     assert says in refusal("submit", "-", "-c", config, stdin=text)
 
 
-def test_a_transaction_file_is_named_in_its_error(config: str, tmp_path: Path) -> None:
+def test_transaction_file_error_includes_path(config: str, tmp_path: Path) -> None:
     file = tmp_path / "pay.json"
     file.write_text("{")
     assert refusal("submit", str(file), "-c", config).startswith(f"{file}:1:2: not JSON")
@@ -147,7 +145,7 @@ def test_a_transaction_file_is_named_in_its_error(config: str, tmp_path: Path) -
 
 
 @pytest.mark.parametrize("txid", ["x", "0" * 32, "z" * 32])
-def test_an_invalid_txid_is_refused(config: str, txid: str) -> None:
+def test_invalid_txid_is_rejected(config: str, txid: str) -> None:
     assert "is not a txid" in refusal("submit", "-", "--txid", txid, "-c", config, stdin=ONE_BRANCH)
     assert "is not a txid" in refusal("txn", "show", txid, "-c", config)
     assert "is not a txid" in refusal("txn", "resolve", txid, "-c", config)
@@ -164,12 +162,12 @@ def test_an_invalid_txid_is_refused(config: str, txid: str) -> None:
         (("drill", "run", "xyz"), "there is no drill 'xyz'; `raftcoord drill ls` lists them"),
     ],
 )
-def test_an_error_says_what_to_write(arguments: tuple[str, ...], says: str) -> None:
+def test_usage_error_suggests_fix(arguments: tuple[str, ...], says: str) -> None:
     assert says in refusal(*arguments)
 
 
 @pytest.mark.parametrize("timeout", ["0", "-1", "601", "soon"])
-def test_a_timeout_beyond_its_bounds_is_refused(config: str, timeout: str) -> None:
+def test_out_of_range_timeout_is_rejected(config: str, timeout: str) -> None:
     assert run("submit", "-", "--timeout", timeout, "-c", config, stdin=ONE_BRANCH).exit_code == 2
 
 
@@ -178,7 +176,7 @@ def test_invalid_numbers_are_reported() -> None:
     assert "'few' is not a whole number; see" in refusal("lock", "ls", "--limit", "few")
 
 
-def test_a_cluster_that_cannot_be_reached_is_unavailable_and_nothing_was_attempted(config: str) -> None:
+def test_unreachable_cluster_exits_5(config: str) -> None:
     for command in (("submit", "-"), ("txn", "resolve", str(TXID))):
         refusal(*command, "--timeout", "0.2", "-c", config, code=5, stdin=ONE_BRANCH)
     error = json_error("submit", "-", "--timeout", "0.2", "-c", config, stdin=ONE_BRANCH)
@@ -186,14 +184,14 @@ def test_a_cluster_that_cannot_be_reached_is_unavailable_and_nothing_was_attempt
 
 
 @pytest.mark.parametrize("command", [("ls",), ("why", str(TXID))])
-def test_a_stopped_cluster_is_named_with_the_command_that_helps(config: str, command: tuple[str, ...]) -> None:
+def test_stopped_cluster_error_suggests_status(config: str, command: tuple[str, ...]) -> None:
     says = refusal("txn", *command, "-c", config, code=5)
     assert "`raftcoord status` to see which nodes are down, and start them" in says
     assert says.count("127.0.0.1") <= 3, "each address once"
     assert says.count("Connection refused") == 3
 
 
-def test_status_without_a_cluster_says_why_of_each_node(config: str) -> None:
+def test_status_explains_each_unreachable_node(config: str) -> None:
     result = run("status", "-c", config)
     assert result.exit_code == 5
     assert "no leader, 0 of 3 nodes reachable" in result.stdout
@@ -202,7 +200,7 @@ def test_status_without_a_cluster_says_why_of_each_node(config: str) -> None:
     assert all(node["why"] for node in nodes)
 
 
-def test_a_node_that_does_not_run_cannot_be_killed(config: str) -> None:
+def test_stopped_node_cannot_be_signalled(config: str) -> None:
     for verb in ("kill", "pause", "resume"):
         says = refusal("node", verb, "n1", "-c", config)
         assert says == f"node n1 is not running on this machine; start it with: raftcoord node start n1 -c {config}"
@@ -211,7 +209,7 @@ def test_a_node_that_does_not_run_cannot_be_killed(config: str) -> None:
     assert "a log is created only when" in refusal("node", "logs", "n1", "-c", config)
 
 
-def test_the_last_lines_of_a_log_are_shown(config: str) -> None:
+def test_node_logs_shows_last_lines(config: str) -> None:
     data = Path(config).parent / "data"
     data.mkdir()
     (data / "n1.log").write_text("one\ntwo\nthree\n")
@@ -219,7 +217,7 @@ def test_the_last_lines_of_a_log_are_shown(config: str) -> None:
     assert json.loads(run("node", "logs", "n1", "-n", "1", "-c", config, "-o", "json").stdout)["lines"] == ["three"]
 
 
-def test_a_participant_is_checked_before_it_is_run(config: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_participant_run_validates_accounts(config: str, monkeypatch: pytest.MonkeyPatch) -> None:
     called: list[tuple[object, ...]] = []
 
     def serve_accounts(
@@ -239,7 +237,7 @@ def test_a_participant_is_checked_before_it_is_run(config: str, monkeypatch: pyt
     assert called == [(Path("a.db"), "bank-a", config, {"alice": 100, "bob": -5})]
 
 
-def test_an_invalid_participant_name_is_refused_and_creates_no_file(config: str, tmp_path: Path) -> None:
+def test_invalid_participant_name_creates_no_file(config: str, tmp_path: Path) -> None:
     error = json_error("participant", "run", "--name", "Bank", "--db", str(tmp_path / "a.db"), "-c", config)
     assert "'Bank' is not a name" in error["message"]
     assert error["exit_code"] == 2
@@ -260,18 +258,18 @@ def test_an_invalid_participant_name_is_refused_and_creates_no_file(config: str,
         (("bench", "failover", "--nodes", "1"), "3, 5 or 7"),
     ],
 )
-def test_a_drill_that_cannot_be_run_is_refused_at_once(arguments: tuple[str, ...], says: str) -> None:
+def test_invalid_drill_and_bench_options_are_rejected(arguments: tuple[str, ...], says: str) -> None:
     assert says in refusal(*arguments)
 
 
-def test_the_drills_are_listed() -> None:
+def test_drill_ls_lists_drills() -> None:
     drills = json.loads(run("drill", "ls", "-o", "json").stdout)["drills"]
     names = {drill["name"] for drill in drills}
     assert {"kill-leader", "kill-follower", "kill-all", "pause-leader", "kill-participant", "kill-coordinator"} <= names
     assert all(name in run("drill", "ls").stdout for name in names)
 
 
-def test_a_broken_promise_is_exit_code_6_and_names_the_transaction(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_violation_exits_6_and_shows_txid(monkeypatch: pytest.MonkeyPatch) -> None:
     violation = AuditViolation("outcome lost", TXID, "acknowledged, and no node knows it")
     report = DrillReport("kill-all", [violation], {"transactions": 7}, 1)
     monkeypatch.setattr("raftcoord.tools.drills.catalog.run", lambda name, options, on_event: report)
@@ -283,7 +281,7 @@ def test_a_broken_promise_is_exit_code_6_and_names_the_transaction(monkeypatch: 
     assert json.loads(run("drill", "run", "kill-all", "-o", "json").stdout)["held"] is False
 
 
-def test_an_abort_is_an_answer_with_exit_code_3(config: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_abort_prints_outcome_and_exits_3(config: str, monkeypatch: pytest.MonkeyPatch) -> None:
     outcome = Outcome(TXID, False, "alice has not enough", 3, 17, "bank-a")
     monkeypatch.setattr("raftcoord.client.synchronous.Client.submit", lambda *_, **__: outcome)
     result = run("submit", "-", "-c", config, stdin=ONE_BRANCH)
@@ -293,14 +291,14 @@ def test_an_abort_is_an_answer_with_exit_code_3(config: str, monkeypatch: pytest
     assert (value["state"], value["branch"], value["reason"]) == ("ABORTED", "bank-a", "alice has not enough")
 
 
-def test_a_commit_is_exit_code_0(config: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_commit_exits_0(config: str, monkeypatch: pytest.MonkeyPatch) -> None:
     outcome = Outcome(TXID, True, "", 3, 17)
     monkeypatch.setattr("raftcoord.client.synchronous.Client.submit", lambda *_, **__: outcome)
     result = run("submit", "-", "-c", config, stdin=ONE_BRANCH)
     assert (result.exit_code, result.stdout) == (0, f"COMMITTED {TXID} (term 3, index 17)\n")
 
 
-def test_an_outcome_in_doubt_has_the_txid_and_the_next_step(config: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_in_doubt_error_suggests_resolve(config: str, monkeypatch: pytest.MonkeyPatch) -> None:
     def submit(*_: object, **__: object) -> Outcome:
         raise errors.InDoubt(TXID, "no node answered in time")
 
@@ -309,9 +307,7 @@ def test_an_outcome_in_doubt_has_the_txid_and_the_next_step(config: str, monkeyp
     assert json_error("submit", "-", "-c", config, stdin=ONE_BRANCH)["txid"] == str(TXID)
 
 
-def test_an_unexpected_error_is_one_sentence_that_says_how_to_see_more(
-    config: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_internal_error_hides_traceback_by_default(config: str, monkeypatch: pytest.MonkeyPatch) -> None:
     def stop_all(_: LocalCluster) -> list[str]:
         raise KeyError("surprise")
 
@@ -323,7 +319,7 @@ def test_an_unexpected_error_is_one_sentence_that_says_how_to_see_more(
     assert "Traceback (most recent call last)" in shown.stderr
 
 
-def test_an_error_includes_its_notes(config: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_error_message_includes_notes(config: str, monkeypatch: pytest.MonkeyPatch) -> None:
     def stop_all(_: LocalCluster) -> list[str]:
         error = errors.Unavailable("no leader")
         error.add_note("the files are kept in /tmp/x")
@@ -333,7 +329,7 @@ def test_an_error_includes_its_notes(config: str, monkeypatch: pytest.MonkeyPatc
     assert refusal("down", "-c", config, code=5) == "no leader; the files are kept in /tmp/x"
 
 
-def test_ctrl_c_is_exit_code_130_and_one_line(config: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ctrl_c_exits_130_with_one_line(config: str, monkeypatch: pytest.MonkeyPatch) -> None:
     def stop_all(_: LocalCluster) -> list[str]:
         raise KeyboardInterrupt
 
@@ -344,7 +340,7 @@ def test_ctrl_c_is_exit_code_130_and_one_line(config: str, monkeypatch: pytest.M
     assert (told.stderr.strip(), json.loads(told.stdout)["error"]["kind"]) == ("", "Interrupted")
 
 
-def test_ctrl_c_during_submit_says_how_to_get_the_outcome(config: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ctrl_c_during_submit_suggests_resolve(config: str, monkeypatch: pytest.MonkeyPatch) -> None:
     def submit(*_: object, **__: object) -> Outcome:
         raise KeyboardInterrupt
 
@@ -357,7 +353,7 @@ def test_ctrl_c_during_submit_says_how_to_get_the_outcome(config: str, monkeypat
     )
 
 
-def test_a_file_that_is_not_a_database_is_refused_and_stays_unchanged(config: str) -> None:
+def test_non_database_file_is_rejected_and_unchanged(config: str) -> None:
     before = Path(config).read_bytes()
     says = refusal("participant", "run", "--name", "bank-a", "--db", config, "-c", config)
     assert says == (
@@ -366,8 +362,8 @@ def test_a_file_that_is_not_a_database_is_refused_and_stays_unchanged(config: st
     assert Path(config).read_bytes() == before
 
 
-def test_an_unknown_name_gets_the_most_similar_one(config: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Before any node is asked, which may take seconds."""
+def test_unknown_name_suggests_closest_match(config: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The name is checked before contacting any node, which may take seconds."""
     monkeypatch.setattr("raftcoord.resolver.listing.cluster_of", lambda _: pytest.fail("a node is asked"))
     path = Path(config)
     path.write_text(path.read_text() + "resources:\n  - name: ledger\n    url: postgresql://localhost/ledger\n")
@@ -377,7 +373,7 @@ def test_an_unknown_name_gets_the_most_similar_one(config: str, monkeypatch: pyt
     assert refusal("drill", "run", "kil-leader").endswith("; did you mean 'kill-leader'?")
 
 
-def test_resource_init_continues_after_a_resource_that_fails(config: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_resource_init_continues_after_failure(config: str, monkeypatch: pytest.MonkeyPatch) -> None:
     path = Path(config)
     urls = "".join(
         f"  - name: {name}\n    url: sqlite:////nowhere/{name}.db\n" for name in ("ledger", "orders", "audit")
@@ -400,7 +396,7 @@ def test_resource_init_continues_after_a_resource_that_fails(config: str, monkey
     assert [row.get("error") for row in rows] == ["resource ledger refuses", "resource orders refuses", None]
 
 
-def test_a_database_that_cannot_prepare_is_exit_code_2(config: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_resource_init_exits_2_if_prepare_is_disabled(config: str, monkeypatch: pytest.MonkeyPatch) -> None:
     path = Path(config)
     path.write_text(path.read_text() + "resources:\n  - name: ledger\n    url: postgresql://localhost/ledger\n")
     lacks = Finding("max_prepared_transactions is 0", "set it", True)
@@ -411,14 +407,14 @@ def test_a_database_that_cannot_prepare_is_exit_code_2(config: str, monkeypatch:
         assert (result.exit_code, "two-phase commit cannot be used in ledger" in result.stdout) == (code, code == 2)
 
 
-def test_a_full_disk_is_not_reported_as_a_bug() -> None:
+def test_full_disk_is_not_reported_as_bug() -> None:
     with Path("/dev/full").open("w") as full:
         done = subprocess.run([*PROGRAM, "drill", "ls"], stdout=full, stderr=subprocess.PIPE, text=True, check=False)
     assert (done.returncode, "No space left on device: free up disk space" in done.stderr) == (1, True)
     assert "bug" not in done.stderr
 
 
-def test_the_shell_completes_names(config: str) -> None:
+def test_shell_completes_nodes_resources_and_drills(config: str) -> None:
     path = Path(config)
     path.write_text(path.read_text() + "resources:\n  - name: ledger\n    url: postgresql://localhost/ledger\n")
     for words, found in (
@@ -433,7 +429,7 @@ def test_the_shell_completes_names(config: str) -> None:
         assert [each.value for each in completion.get_completions(before, begun)] == found
 
 
-def test_options_for_nodes_are_refused_for_a_running_cluster(config: str) -> None:
+def test_bench_rejects_nodes_option_with_config(config: str) -> None:
     assert "and cannot be combined with -c" in refusal("bench", "decide", "-c", config, "--nodes", "5")
 
 
@@ -450,7 +446,7 @@ def test_options_for_nodes_are_refused_for_a_running_cluster(config: str) -> Non
         ('{"steps": [{"a": {"$result": "b.x"}}, {"b": 2}]}', "which is not a result of an earlier step"),
     ],
 )
-def test_a_saga_that_cannot_be_read_is_refused_before_anything_is_sent(
+def test_invalid_saga_fails_before_sending(
     text: str, why: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write_local_config(tmp_path)
@@ -461,7 +457,7 @@ def test_a_saga_that_cannot_be_read_is_refused_before_anything_is_sent(
 
 
 @pytest.mark.parametrize("command", [["status"], ["up", "-d"], ["sim", "run", "--seeds", "1:2"]])
-def test_a_deleted_working_directory_is_reported(
+def test_deleted_working_directory_is_reported(
     command: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     gone = tmp_path / "gone"
@@ -471,7 +467,7 @@ def test_a_deleted_working_directory_is_reported(
     assert "the current directory was deleted" in refusal(*command)
 
 
-def test_the_help_of_a_drill_shows_what_it_does_and_takes() -> None:
+def test_drill_help_shows_only_its_options() -> None:
     shown = CliRunner().invoke(main, ["drill", "run", "databases-transfers", "--help"], prog_name="raftcoord").output
     assert "databases-transfers: " in shown
     assert "--transfers" in shown

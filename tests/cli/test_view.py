@@ -1,4 +1,4 @@
-"""The views of the cluster: nodes that do not take part, and the rates between two views."""
+"""Cluster status: reports on missing nodes, and throughput between two snapshots."""
 
 from __future__ import annotations
 
@@ -16,10 +16,8 @@ from raftcoord_cli import view
 from raftcoord_cli.view import pace_between
 
 
-def test_waiting_for_a_leader_names_nodes_that_ended_or_listen_elsewhere(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """cluster.yaml was changed while n1 ran, so it is not found. Reading its log, or waiting longer, would not help."""
+def test_leader_timeout_explains_missing_nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """n1 is running but unreachable because cluster.yaml changed, so advice to read its log would not help."""
     monkeypatch.setattr(view, "LEADER_TIMEOUT_S", 0)
 
     async def nodes(timeout: float) -> Any:
@@ -50,7 +48,7 @@ def node(committed: int, *, pid: int = 1, ran: int = 0, applied: int = 0) -> dic
     return {"committed": committed, "aborted": 0, "durations": durations, "pid": pid, "applied_index": applied}
 
 
-def test_decisions_are_counted_once_and_durations_of_all_nodes() -> None:
+def test_throughput_counts_each_decision_once() -> None:
     before = {"n1": node(100), "n2": node(90)}
     now = {"n1": node(300, ran=5), "n2": node(290, ran=15)}
     pace = pace_between(before, now, 2.0)
@@ -60,13 +58,13 @@ def test_decisions_are_counted_once_and_durations_of_all_nodes() -> None:
     assert pace.text() == "100 committed/s, 0 aborted/s, within 8 ms (p50), 10 ms (p99)"
 
 
-def test_a_node_that_restarted_does_not_count() -> None:
+def test_throughput_ignores_restarted_node() -> None:
     away = Unavailable("gone")
     assert pace_between({}, {"n1": node(5)}, 1.0) is None
     assert pace_between({"n1": node(900, pid=1), "n2": away}, {"n1": node(5, pid=2), "n2": node(7)}, 1.0) is None
 
 
-def test_a_node_that_catches_up_does_not_count() -> None:
+def test_throughput_ignores_node_catching_up() -> None:
     before = {"n1": node(900, applied=900), "n2": node(0, applied=100)}
     pace = pace_between(before, {"n1": node(920, applied=920), "n2": node(820, applied=920)}, 1.0)
     assert pace is not None

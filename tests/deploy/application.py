@@ -58,7 +58,7 @@ class Application:
         (directory / "raftcoord.env").write_text("".join(f"{name}={value}\n" for name, value in variables.items()))
 
     def start_postgresql(self) -> dict[str, str]:
-        """Start a server with the shop's databases, and return the variables that lead to it."""
+        """Start a server with the shop's databases, and return its connection environment variables."""
         server = DatabaseServer("postgresql")
         self._site.stack.callback(server.stop)
         server.start()
@@ -85,7 +85,7 @@ class Application:
         assert actions() == ["charge", "charge", "mail", "mail"]
 
     def check_backup(self, volume: Path, run_job: Callable[[], object]) -> None:
-        """The job must replace an expired backup by one that can be restored."""
+        """Check that the backup job deletes an expired backup and writes a restorable one."""
         (volume / "ledger-old").touch()
         os.utime(volume / "ledger-old", (0, 0))
         run_job()
@@ -103,12 +103,12 @@ def _order(address: str, key: str) -> int:
 
 
 def readable_keys(sandbox: Sandbox) -> set[str]:
-    """The contents of all files with a private key that are mounted in ``sandbox``."""
+    """Return the contents of all private key files mounted in ``sandbox``."""
     return {sandbox.run("cat", path) for path in sandbox.run("grep", "-Rl", "PRIVATE KEY", "/etc/raftcoord").split()}
 
 
 def http_status(address: str, path: str, credentials: Path | None = None, port: int = 7601) -> int:
-    """The status of a request to a node, or 0 if the connection fails."""
+    """Return the HTTP status of a request to a node, or 0 if the connection fails."""
     context, headers = ssl._create_unverified_context(), {}
     if credentials is not None and credentials.suffix == ".token":
         headers["Authorization"] = f"Bearer {credentials.read_text().split()[0]}"

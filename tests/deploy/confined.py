@@ -1,7 +1,7 @@
-"""Run a command with the system calls that a systemd unit leaves it: ``confined.py UNIT COMMAND...``; needs libseccomp.
+"""Run a command under a systemd unit's system call filter: ``confined.py UNIT COMMAND...``. Requires libseccomp.
 
-What systemd does for MemoryDenyWriteExecute=, RestrictAddressFamilies= and SystemCallFilter= is done here in the same
-way. Its other restrictions are namespaces, which only root can make.
+This reproduces MemoryDenyWriteExecute=, RestrictAddressFamilies= and SystemCallFilter=. The unit's other restrictions
+use namespaces, which require root.
 """
 
 from __future__ import annotations
@@ -18,19 +18,19 @@ from typing import Final
 
 ALLOW: Final = 0x7FFF0000
 REFUSE: Final = 0x00050000
-"""With the error number added: the call fails with it."""
+"""The seccomp action that fails a call with the errno in its low bits."""
 
 NOT_EQUAL, EQUAL, MASKED = 1, 4, 7
 PR_SET_NO_NEW_PRIVS: Final = 38
 FAMILIES: Final = 46
-"""Address families that Linux knows."""
+"""The number of address families in Linux."""
 
 PROT_WRITE, PROT_EXEC = 2, 4
 SHM_EXEC: Final = 0o100000
 
 
 class Compared(ctypes.Structure):
-    """struct scmp_arg_cmp."""
+    """libseccomp's ``struct scmp_arg_cmp``, a condition on a system call argument."""
 
     _fields_ = [("arg", ctypes.c_uint), ("op", ctypes.c_int), ("a", ctypes.c_uint64), ("b", ctypes.c_uint64)]
 
@@ -49,12 +49,12 @@ library.seccomp_rule_add_array.argtypes = [
 
 
 def settings(unit: Path, name: str) -> list[str]:
-    """What the unit says for ``name``, one for each line."""
+    """Return all values of the setting ``name`` in a unit file."""
     return [line.partition("=")[2] for line in unit.read_text().splitlines() if line.startswith(f"{name}=")]
 
 
 def system_calls(group: str) -> Iterator[str]:
-    """The calls of systemd's ``@group``, and of the groups in it."""
+    """Yield the system calls in a systemd ``@group``, including nested groups."""
     listed = subprocess.run(["systemd-analyze", "syscall-filter", group], capture_output=True, text=True, check=True)
     for line in listed.stdout.splitlines()[1:]:
         word = line.strip()
@@ -65,14 +65,14 @@ def system_calls(group: str) -> Iterator[str]:
 
 
 class Filter:
-    """One filter of the kernel; of several the strictest answer counts."""
+    """A seccomp filter. If several are loaded, the strictest action applies."""
 
     def __init__(self, otherwise: int) -> None:
         self._filter = library.seccomp_init(otherwise)
 
     def add(self, action: int, call: str, *compared: Compared) -> None:
         number = library.seccomp_syscall_resolve_name(call.encode())
-        if number >= 0:  # others are not of this architecture
+        if number >= 0:  # negative if this architecture lacks the call
             array = (Compared * len(compared))(*compared)
             done = library.seccomp_rule_add_array(self._filter, action, number, len(compared), array)
             assert done == 0, (call, done)
@@ -82,7 +82,7 @@ class Filter:
 
 
 def confine(unit: Path) -> None:
-    """What the unit asks for, for this process and all that it becomes."""
+    """Apply the unit's restrictions to this process and to any program that it executes."""
     assert ctypes.CDLL(None).prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) == 0
     calls = set(system_calls("@default"))
     for setting in settings(unit, "SystemCallFilter"):

@@ -1,4 +1,4 @@
-"""A place to run a deployment, and an application for it."""
+"""Fixtures for a sandboxed deployment and its sample application."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The contents of the deployment files and their page."""
+"""Parses the deployment files and the commands in their documentation."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ IMAGE_ENVIRONMENT: Final = dict(each.split("=", 1) for each in _instruction("ENV
 
 
 def documented_commands(heading: str) -> list[str]:
-    """The shell commands under this heading in the pages on deployment."""
+    """Return the shell commands under ``heading`` in the deployment pages."""
     names = ("reference/setups.md", "operations/deploy.md", "operations/containers.md")
     pages = [(ROOT / "docs" / name).read_text() for name in names]
     section = "".join(page.partition(f"\n## {heading}\n")[2].partition("\n## ")[0] for page in pages)
@@ -34,5 +34,5 @@ def documented_commands(heading: str) -> list[str]:
 
 
 def unit_settings(unit: Path, name: str) -> list[str]:
-    """The values of ``name`` in a systemd unit, one for each line."""
+    """Return all values of the setting ``name`` in a systemd unit."""
     return re.findall(rf"^{name}=(.*)$", unit.read_text(), re.MULTILINE)

@@ -44,7 +44,7 @@ class RunningPod(NamedTuple):
 
 
 class Kubernetes:
-    """Pods start, stop and receive files only during ``wait`` and ``script``."""
+    """A test cluster whose pods start, stop and receive files only during ``wait`` and ``script``."""
 
     def __init__(self, site: Site, application: Mount) -> None:
         skip_without("etcd", "kube-apiserver", "kube-controller-manager", "kubectl", "openssl")

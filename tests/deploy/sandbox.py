@@ -34,7 +34,7 @@ def skip_without(*programs: str) -> None:
 
 
 def output_of(command: Sequence[str | Path], directory: Path | None = None, **environment: str) -> str:
-    """The output of a command, which must succeed."""
+    """Run a command, assert that it succeeds, and return its stdout."""
     variables = {**os.environ, "PATH": PATH, **environment}
     done = subprocess.run(
         command, cwd=directory, env=variables, capture_output=True, text=True, timeout=120, check=False
@@ -54,7 +54,7 @@ class Mount(NamedTuple):
 
 
 class Sandbox(NamedTuple):
-    """A started process. ``as_user``: the command prefix that sets its user and environment."""
+    """A sandboxed process. ``as_user`` is the command prefix that sets its user and environment."""
 
     process: subprocess.Popen[bytes]
     as_user: list[str]
@@ -63,7 +63,7 @@ class Sandbox(NamedTuple):
 
     @property
     def pid(self) -> int:
-        """Process 1 of the namespace. Raises OSError or ValueError if it is not running."""
+        """The host PID of the namespace's init process. Raises OSError or ValueError if it is not running."""
         return _child_of(_child_of(self.process.pid))
 
     @property
@@ -106,7 +106,7 @@ class Site:
         self._started = 0
 
     def address(self, host: str) -> str:
-        """The address of ``host``. After this call, every sandbox can resolve the name."""
+        """Return the loopback address for ``host``, and make the name resolvable in every sandbox."""
         if host not in self._addresses:
             self._addresses[host] = f"{self._network}.{len(self._addresses)}"
             with self._hosts.open("a") as file:

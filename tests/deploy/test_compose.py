@@ -67,9 +67,7 @@ def compose(site: Site, application: Application) -> Compose:
     return compose
 
 
-def test_a_crashed_order_is_finished_and_every_service_stops(
-    compose: Compose, site: Site, application: Application
-) -> None:
+def test_compose_stack_recovers_crashed_order(compose: Compose, site: Site, application: Application) -> None:
     application.migrate(compose.running["web"], "Compose")
     assert compose.running["resolver"].stop() == 0  # the shop's own processes finish the crashed order
     application.check_orders(compose.running["web"])
@@ -81,7 +79,7 @@ def test_a_crashed_order_is_finished_and_every_service_stops(
     assert [each.stop() for each in reversed(compose.running.values())] == [0] * 6
 
 
-def test_a_revoked_certificate_is_refused(compose: Compose, site: Site) -> None:
+def test_revoked_certificate_is_rejected(compose: Compose, site: Site) -> None:
     certificate = site.volume("shop-certs") / "client.shop.pem"
     assert http_status(site.address("n1"), "/metrics", certificate) == 200
     compose.run("certs", "revoke", "client:shop")
@@ -89,7 +87,7 @@ def test_a_revoked_certificate_is_refused(compose: Compose, site: Site) -> None:
     until(lambda: http_status(site.address("n1"), "/metrics", certificate) == 401, "the certificate is refused")
 
 
-def test_the_health_check_requires_a_port_only_of_a_node(compose: Compose, site: Site) -> None:
+def test_health_check_probes_port_only_for_nodes(compose: Compose, site: Site) -> None:
     def is_healthy(service: str, host: str) -> bool:
         check = [word.replace("127.0.0.1", site.address(host)) for word in HEALTH_CHECK]
         return compose.running[service].exit_code_of(*check) == 0

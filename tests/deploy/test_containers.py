@@ -1,4 +1,4 @@
-"""The image and the manifests of docs/deploy agree with raftcoord and each other, and Kubernetes would take them."""
+"""The image and manifests in docs/deploy are valid, and consistent with raftcoord and with each other."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ PODS = OBJECTS["StatefulSet"]["spec"]["template"]["spec"]
 (NODE,) = PODS["containers"]
 
 
-def test_each_pod_is_a_node_that_the_others_find_by_name() -> None:
+def test_pod_names_and_ports_match_cluster_yaml() -> None:
     config = Config.load(MANIFESTS / "cluster.yaml")
     stateful, service = OBJECTS["StatefulSet"], OBJECTS["Service"]
     name = stateful["metadata"]["name"]
@@ -47,7 +47,7 @@ def test_each_pod_is_a_node_that_the_others_find_by_name() -> None:
         assert node.listens_at(node.peer).everywhere
 
 
-def test_a_pod_finds_its_files_where_the_image_looks_for_them() -> None:
+def test_pod_mounts_match_image_paths() -> None:
     config = Config.load(MANIFESTS / "cluster.yaml")
     mounted = {mount["name"]: mount for mount in NODE["volumeMounts"]}
     configuration = Path(IMAGE_ENVIRONMENT["RAFTCOORD_CONFIG"])
@@ -59,7 +59,7 @@ def test_a_pod_finds_its_files_where_the_image_looks_for_them() -> None:
     assert {volume["name"] for volume in PODS["volumes"]} | {"data"} == set(mounted)
 
 
-def test_a_pod_mounts_only_its_own_key_and_lists_that_receive_updates() -> None:
+def test_pod_mounts_only_own_key_and_credential_lists() -> None:
     secrets = {volume["name"]: volume["secret"] for volume in PODS["volumes"] if "secret" in volume}
     key, lists = (mount for mount in NODE["volumeMounts"] if mount["name"] in secrets)
     assert key["subPathExpr"] == "node.$(NODE).pem"
@@ -68,7 +68,7 @@ def test_a_pod_mounts_only_its_own_key_and_lists_that_receive_updates() -> None:
 
 
 def open_ports(labels: dict[str, str]) -> set[int]:
-    """The ports of a node that the policy opens to a pod with ``labels`` in the same namespace."""
+    """Return the node ports that the network policy opens to a same-namespace pod with ``labels``."""
     policy = next(yaml.safe_load_all((MANIFESTS / "network-policy.yaml").read_text()))["spec"]
     assert policy["podSelector"]["matchLabels"] == OBJECTS["Service"]["spec"]["selector"]
     return {
@@ -80,12 +80,12 @@ def open_ports(labels: dict[str, str]) -> set[int]:
     }
 
 
-def test_the_network_policy_admits_nodes_and_no_unlabelled_pod() -> None:
+def test_network_policy_blocks_unlabelled_pods() -> None:
     assert open_ports(OBJECTS["Service"]["spec"]["selector"]) == {port["containerPort"] for port in NODE["ports"]}
     assert not open_ports({})
 
 
-def test_selectors_match_the_labels_of_the_pods() -> None:
+def test_selectors_match_pod_labels() -> None:
     labels = OBJECTS["StatefulSet"]["spec"]["template"]["metadata"]["labels"]
     (apart,) = PODS["affinity"]["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
     (spread,) = PODS["topologySpreadConstraints"]
@@ -95,13 +95,13 @@ def test_selectors_match_the_labels_of_the_pods() -> None:
     assert OBJECTS["Service"]["spec"]["selector"] == labels
 
 
-def test_the_image_and_the_pods_have_the_same_user_who_is_not_root() -> None:
+def test_image_and_pods_use_same_non_root_user() -> None:
     user = PODS["securityContext"]["runAsUser"]
     assert f"USER {user}:{PODS['securityContext']['runAsGroup']}\n" in CONTAINERFILE
     assert user > 0
 
 
-def test_kubernetes_takes_the_manifests() -> None:
+def test_manifests_match_kubernetes_schemas() -> None:
     """scripts/nightly installs the schemas, which are large."""
     schemas = pytest.importorskip("kubernetes_validate", reason="pip install kubernetes-validate brings the schemas")
     if shutil.which("kubectl") is None:
@@ -121,7 +121,7 @@ def test_kubernetes_takes_the_manifests() -> None:
 
 
 @pytest.mark.parametrize("name", ["resolver", "web", "worker", "operator"])
-def test_the_other_pods_are_deployed_and_do_not_count_as_nodes(name: str) -> None:
+def test_client_pods_are_not_selected_as_nodes(name: str) -> None:
     assert f"{name}.yaml" in yaml.safe_load((MANIFESTS / "kustomization.yaml").read_text())["resources"]
     *_, deployment = yaml.safe_load_all((MANIFESTS / f"{name}.yaml").read_text())
     labels = deployment["spec"]["template"]["metadata"]["labels"]
@@ -129,16 +129,16 @@ def test_the_other_pods_are_deployed_and_do_not_count_as_nodes(name: str) -> Non
     assert not OBJECTS["Service"]["spec"]["selector"].items() <= labels.items()
 
 
-def test_kubernetes_leaves_restarts_to_the_script() -> None:
+def test_statefulset_uses_on_delete_updates() -> None:
     assert OBJECTS["StatefulSet"]["spec"]["updateStrategy"] == {"type": "OnDelete"}
 
 
 @pytest.mark.nightly
 @pytest.mark.cluster
-def test_the_health_check_of_the_image_knows_a_node_that_answers(tmp_path: Path) -> None:
+def test_image_health_check_detects_paused_node(tmp_path: Path) -> None:
     made = with_certificates(tmp_path, 1)
     port, unused = free_ports(2)
-    proxy = f"http://127.0.0.1:{unused}"  # a container gets that of its host, which cannot reach the node
+    proxy = f"http://127.0.0.1:{unused}"  # containers inherit the host's proxy, which cannot reach the node
     (node,) = made.nodes
     config = replace(made, nodes=(replace(node, http=Address("127.0.0.1", port)),))
     assert config.path is not None
@@ -165,7 +165,7 @@ def test_the_health_check_of_the_image_knows_a_node_that_answers(tmp_path: Path)
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("options", [[], ["--http"]], ids=["client port", "http port"])
-def test_the_health_check_uses_the_ports_of_init(options: list[str], tmp_path: Path) -> None:
+def test_health_check_uses_configured_ports(options: list[str], tmp_path: Path) -> None:
     file = ["-c", str(tmp_path / "cluster.yaml")]
     assert raftcoord("init", "--nodes", "1", *options, *file).code == 0
     cluster = LocalCluster(Config.load(tmp_path), throwaway=True)
@@ -191,8 +191,8 @@ sys.exit(main.main(sys.argv[1:]))
 """
 
 
-def test_the_first_process_of_a_container_can_be_stopped_while_it_starts(tmp_path: Path) -> None:
-    """The system ignores a signal to it for which there is no handler. To read a large ledger takes minutes."""
+def test_node_as_pid_1_handles_sigterm_during_startup(tmp_path: Path) -> None:
+    """PID 1 ignores signals that have no handler, and loading a large ledger takes minutes."""
     own = ["unshare", "--pid", "--fork", "--kill-child"]
     if shutil.which("unshare") is None or subprocess.run([*own, "true"], capture_output=True, check=False).returncode:
         pytest.skip("only root makes processes of their own here, with unshare of util-linux")

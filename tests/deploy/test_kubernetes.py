@@ -33,7 +33,7 @@ def cluster(site: Site, application: Application, directory: Path) -> Kubernetes
     return cluster
 
 
-def test_a_crashed_order_is_finished_and_operators_can_work(
+def test_deployment_supports_recovery_backup_and_admin(
     cluster: Kubernetes, site: Site, application: Application
 ) -> None:
     operator, node = cluster.pod("raftcoord-operator"), cluster.pod("raftcoord-1")
@@ -76,7 +76,7 @@ def test_credentials_change_without_a_restart(cluster: Kubernetes, site: Site, d
     assert statuses("observer.b.token") == [0, 401, 401]
 
 
-def test_restart_stops_at_a_bad_image_and_continues_with_a_corrected_one(cluster: Kubernetes, directory: Path) -> None:
+def test_rolling_restart_halts_until_bad_image_is_fixed(cluster: Kubernetes, directory: Path) -> None:
     set_tag = "kubectl set image statefulset/raftcoord node=raftcoord:"
     cluster.fewest_ready_nodes = 3
     for _ in range(2):  # a repeat must not stop a second node

@@ -1,6 +1,4 @@
-"""The units of docs/deploy/systemd are right for systemd, leave little to misuse, and a node lives with
-what they leave.
-"""
+"""The units in docs/deploy/systemd are valid and hardened, and a node works under their restrictions."""
 
 from __future__ import annotations
 
@@ -20,14 +18,14 @@ from tests.deploy.files import UNITS
 
 INSTALLED = re.compile(r"/opt/\S+/bin(?=/)")
 EXPOSURE_MAX = 15
-"""Of 100, as `systemd-analyze security` counts. A service without any restriction has 96."""
+"""Maximum `systemd-analyze security` exposure score, out of 100. An unrestricted service scores 96."""
 
 pytestmark = pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="there is no systemd-analyze here")
 
 
 @pytest.fixture(params=sorted(path.name for path in UNITS.glob("*.service")))
 def unit(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
-    """The unit for the raftcoord of this environment, which is not installed where the unit says."""
+    """Copy a unit, pointing its commands at this Python environment."""
     text = (UNITS / request.param).read_text()
     assert INSTALLED.search(text)
     copy = tmp_path / request.param
@@ -39,21 +37,21 @@ def analyze(*arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(["systemd-analyze", *arguments], capture_output=True, text=True, check=False)
 
 
-def test_systemd_finds_nothing_wrong(unit: Path) -> None:
+def test_unit_passes_systemd_verify(unit: Path) -> None:
     done = analyze("verify", "--man=no", str(unit))
     assert (done.returncode, done.stderr) == (0, "")
     unit.write_text(unit.read_text().replace("NoNewPrivileges=yes", "NoNewPrivilege=yes"))
     assert "NoNewPrivilege" in analyze("verify", "--man=no", str(unit)).stderr
 
 
-def test_a_service_is_left_little_that_it_could_misuse(unit: Path) -> None:
+def test_unit_exposure_score_is_low(unit: Path) -> None:
     done = analyze("security", "--offline=yes", f"--threshold={EXPOSURE_MAX}", str(unit))
     assert done.returncode == 0, done.stdout
 
 
 @pytest.mark.skipif(find_library("seccomp") is None, reason="there is no libseccomp here")
 @pytest.mark.cluster
-def test_a_node_decides_with_the_system_calls_that_its_unit_leaves(tmp_path: Path) -> None:
+def test_node_commits_under_syscall_filter(tmp_path: Path) -> None:
     config = write_local_config(tmp_path, 1)
     confined = [sys.executable, str(Path(__file__).with_name("confined.py")), str(UNITS / "raftcoord-node@.service")]
     node = [sys.executable, "-m", "raftcoord.node", str(config.path), "n1"]

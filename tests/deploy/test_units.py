@@ -58,7 +58,7 @@ def start(site: Site, name: str, users: dict[str, int], application: Mount) -> S
 
 
 @pytest.mark.parametrize("database", ["postgresql", "sqlite"])
-def test_a_crashed_order_is_finished(site: Site, application: Application, database: str) -> None:
+def test_systemd_deployment_recovers_crashed_order(site: Site, application: Application, database: str) -> None:
     skip_without("systemd-analyze")
     users = {"raftcoord": 10001, "shop": 10001 if database == "sqlite" else 10002}
     files = site.volume("root/srv/raftcoord", users["raftcoord"])

@@ -1,9 +1,12 @@
-"""Clients that make one decision after the other, on a machine of their own. test_machines.py asks them over pipes.
+"""Clients that make decisions continuously on their own machine, controlled by test_machines.py over pipes.
 
     python -m tests.networks.clients CLUSTER.YAML COUNT
 
-``leader``: its name, "" if there is none. ``report``: of each client since the last report, the txids of its decisions
-and its longest time without one (seconds). ``outcomes TXID...``: what each node says of them.
+Commands:
+
+- ``leader`` prints the leader's name, or "" if there is none.
+- ``report`` prints each client's decided txids and longest stall in seconds since the last report.
+- ``outcomes TXID...`` prints the outcomes that each node returns.
 """
 
 from __future__ import annotations
@@ -22,7 +25,7 @@ from raftcoord.tls.keyring import keyring_for
 
 
 class Deciding:
-    """One client, in a thread."""
+    """A client that makes decisions in a background thread."""
 
     def __init__(self, path: str) -> None:
         self._client = Client.from_config(path)
@@ -43,7 +46,7 @@ class Deciding:
             sleep(0.005)
 
     def report(self) -> dict[str, Any]:
-        """See above. A time without a decision that has not ended counts as well."""
+        """Return and reset the decided txids and the longest stall, including a stall still in progress."""
         with self._lock:
             longest_s = max(self._longest_s, monotonic() - self._last_s)
             told, self._decided, self._longest_s = self._decided, [], 0.0
@@ -51,7 +54,7 @@ class Deciding:
 
 
 def leader(client: Client) -> str:
-    """The leader of the newest term, as it says itself."""
+    """Return the node that claims leadership in the newest term, or "" if there is none."""
     leading = [
         each for each in client.nodes(timeout=1.0).values() if isinstance(each, dict) and each["role"] == "leader"
     ]
@@ -59,7 +62,7 @@ def leader(client: Client) -> str:
 
 
 def outcomes(path: str, txids: list[str]) -> dict[str, list[str]]:
-    """For each node the outcomes that it gives for ``txids``, each once."""
+    """Return the distinct outcomes that each node reports for ``txids``."""
     found, config = {}, Config.load(path)
     for node in config.nodes:
         only = [NodeAddress(node.client.host, node.client.port)]
@@ -69,7 +72,7 @@ def outcomes(path: str, txids: list[str]) -> dict[str, list[str]]:
 
 
 def main(path: str, count: int) -> None:
-    """Answer until the pipe is closed."""
+    """Serve commands until stdin is closed."""
     asking = Client.from_config(path)
     clients = [Deciding(path) for _ in range(count)]
     answers: dict[str, Callable[[list[str]], Any]] = {

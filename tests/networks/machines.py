@@ -28,7 +28,7 @@ PACKAGES = {"ip": "iproute2", "vde_switch": "vde-switch", "wirefilter": "vde-wir
 
 
 def skip_without_machines(programs: Sequence[str] = tuple(PACKAGES)) -> None:
-    """Skip the test if machines cannot be made here. The end of the run names the reason."""
+    """Skip the test, with a reason for the summary, if network namespaces are unavailable."""
     if reason := _why_not(programs):
         pytest.skip(f"NOT TESTED: nodes in network namespaces: {reason}")
 
@@ -47,7 +47,7 @@ def _why_not(programs: Sequence[str]) -> str:
 
 
 class Machines:
-    """Between ``__enter__`` and ``__exit__``, which ends what runs on them. ``addresses``: by name."""
+    """A context manager that creates a network namespace per machine and kills their processes on exit."""
 
     def __init__(self, names: Sequence[str]) -> None:
         self.addresses = {name: f"10.71.0.{number}" for number, name in enumerate(names, 1)}
@@ -102,11 +102,11 @@ class Machines:
         return process
 
     def unplug(self, name: str) -> None:
-        """Nothing comes from it or gets to it any more, and nobody is told."""
+        """Take the machine's link down without notifying its peers."""
         _ip("-n", self._switch, "link", "set", name, "down")
 
     def destroy(self, name: str) -> None:
-        """Unplug it, and kill the processes that were started on it, including those in the background."""
+        """Unplug the machine and kill all its processes, including background processes."""
         self.unplug(name)
         while pids := _ip("netns", "pids", self._place(name)).split():
             for pid in pids:
@@ -118,7 +118,7 @@ class Machines:
         _ip("-n", self._switch, "link", "set", name, "up")
 
     def move(self, name: str, address: str) -> None:
-        """It has another address from now on."""
+        """Change the machine's IP address."""
         place = self._place(name)
         _ip("-n", place, "address", "flush", "dev", "eth0")
         _ip("-n", place, "address", "add", f"{address}/24", "dev", "eth0")
@@ -126,10 +126,10 @@ class Machines:
 
     @contextlib.contextmanager
     def slow_link(self, name: str, delay_ms: int, jitter_ms: int = 0, loss_percent: float = 0) -> Iterator[None]:
-        """Delay and lose packets to and from the machine ``name`` inside the block. Once for each machine.
+        """Delay and drop a machine's packets during the block. This can be used only once per machine.
 
-        The way of a packet: machine - bridge - near tap - hub - wirefilter - far tap - switch. wirefilter cannot open
-        two taps, and ignores fractions of a millisecond.
+        Packets travel machine - bridge - near tap - hub - wirefilter - far tap - switch, because wirefilter cannot open
+        two taps. It also ignores fractions of a millisecond.
         """
         bridge, near, far = (f"{name}-{part}" for part in ("bridge", "near", "far"))
         inside = ("-n", self._switch)

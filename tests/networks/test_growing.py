@@ -138,7 +138,7 @@ def grow(hosts: Hosts, buyers: Buyers) -> None:
 
 
 def freeze_with_branches(hosts: Hosts, pids: list[int]) -> set[str]:
-    """Stop all processes that can finish a branch, if some are prepared. Returns these branches."""
+    """If any branches are prepared, suspend the processes that could finish them and return the branches."""
     for pid in pids:
         os.kill(pid, signal.SIGSTOP)
     if hosts.prepared():
@@ -150,7 +150,7 @@ def freeze_with_branches(hosts: Hosts, pids: list[int]) -> set[str]:
     return set()
 
 
-def test_the_shop_grows_to_three_hosts_and_survives_the_first(hosts: Hosts) -> None:
+def test_shop_grows_to_three_hosts_and_survives_host_loss(hosts: Hosts) -> None:
     web = hosts.start("host1", "exec gunicorn shop.wsgi")
     with closing(Buyers(hosts.web("host1"))) as buyers:
         buyers.wait_for(30)

@@ -1,4 +1,4 @@
-"""A cluster whose nodes stand on machines of their own (machines.py): one vanishes, or the network is a bad one."""
+"""A cluster on separate simulated machines (machines.py) survives a lost machine and a lossy network."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ pytestmark = [pytest.mark.nightly, pytest.mark.cluster]
 NODES = ("n1", "n2", "n3")
 CLIENTS = 8
 VANISHED = int(os.environ.get("RAFTCOORD_VANISHED", "6"))
-"""How often the leader's machine vanishes."""
+"""Number of times to unplug the leader's machine."""
 
 PAUSE_S_MAX = 5.0
-"""A client that waits longer (s) does not detect that the machine is gone, but waits until TCP gives up."""
+"""Maximum client stall. A longer stall means that the client waited for TCP to time out."""
 
 
 class Cluster:
-    """``ask``: the clients (clients.py). ``tls``: with certificates, and the nodes listen on all addresses."""
+    """Runs nodes and clients (clients.py) on ``machines``. With ``tls``, the nodes listen on all addresses."""
 
     def __init__(self, machines: Machines, directory: Path, open_files: ExitStack, tls: bool) -> None:
         self.machines = machines
@@ -60,7 +60,7 @@ class Cluster:
         return json.loads(self._clients.stdout.readline())
 
     def leader(self, *, other_than: str = "") -> str:
-        """As soon as there is one."""
+        """Wait for a leader other than ``other_than``, and return its name."""
         return str(until(lambda: (name := self.ask("leader")) != other_than and name, "there is another leader"))
 
 
@@ -72,7 +72,7 @@ def cluster(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Cluster]
 
 
 class Pauses:
-    """The longest time without a decision of each client, from now on."""
+    """Tracks each client's longest time without a decision."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -88,7 +88,7 @@ class Pauses:
         return all(client["decided"] for client in clients)
 
 
-def test_everybody_goes_on_soon_after_the_leaders_machine_has_vanished(cluster: Cluster) -> None:
+def test_clients_fail_over_when_leader_is_unplugged(cluster: Cluster) -> None:
     pauses_s: list[float] = []
     for _ in range(VANISHED):
         leader = cluster.leader()
@@ -107,7 +107,7 @@ def test_everybody_goes_on_soon_after_the_leaders_machine_has_vanished(cluster: 
     )
 
 
-def test_a_slow_network_that_loses_packets_changes_no_outcome(cluster: Cluster) -> None:
+def test_lossy_network_does_not_change_outcomes(cluster: Cluster) -> None:
     cluster.leader()
     decided: list[str] = []
 

@@ -1,6 +1,4 @@
-"""The cluster of docs/deploy/kubernetes, a machine for each pod: nodes find each other by name, wherever
-one comes back.
-"""
+"""The Kubernetes cluster.yaml on simulated machines: nodes find each other by name after an address change."""
 
 from __future__ import annotations
 
@@ -26,10 +24,10 @@ pytestmark = [pytest.mark.nightly, pytest.mark.cluster]
 
 CLUSTER = ROOT / "docs" / "deploy" / "kubernetes" / "cluster.yaml"
 WITH_HOSTS = ("unshare", "--mount", "sh", "-c", 'mount --bind "$0" /etc/hosts && exec "$@"')
-"""Before a file and a command: it finds the hosts of that file."""
+"""A command prefix that takes a file and a command, and runs the command with that file as /etc/hosts."""
 
 
-def test_a_pod_that_comes_back_with_another_address_is_found(tmp_path: Path) -> None:
+def test_pod_rejoins_with_new_ip_address(tmp_path: Path) -> None:
     skip_without_machines()
     path, hosts = tmp_path / "cluster.yaml", tmp_path / "hosts"
     path.write_text(CLUSTER.read_text().replace("data_dir: /var/lib/raftcoord", "data_dir: data"))

@@ -1,1 +1,1 @@
-"""How fast: rates and latencies, measured from outside the nodes."""
+"""Benchmarks that measure throughput and latency from outside the nodes."""

@@ -1,7 +1,7 @@
-"""Decisions, transfers, locks and failovers, measured from a client process over loopback.
+"""Benchmarks decisions, transfers, locks and failovers from a client process over loopback.
 
-Decisions and transfers use bare connections of the wire protocol, so that the result is the speed of the cluster and
-not of a client library. Locks use the asynchronous client, as programs do.
+Decisions and transfers use raw wire-protocol connections, to measure the cluster rather than the client library. Locks
+use the asynchronous client, as applications do.
 """
 
 from __future__ import annotations
@@ -48,21 +48,21 @@ KILLS_MAX: Final = 10_000
 CALL_TIMEOUT_MS: Final = 10_000
 _ACCOUNTS: Final = 10_000
 _FOLLOWER_S: Final = 3.0
-"""How long to wait for the connection to a follower (s), which may be further away than the leader."""
+"""Timeout for connecting to a follower, which may be further away than the leader."""
 _FAILOVER_RATE_PER_S: Final = 200.0
 _FAILOVER_REST_S: Final = (0.3, 0.8)
 _FAILOVER_HOLD_S: Final = (0.8, 1.2)
 
 _CLUSTERS: Final = (1, 2, 4)
 _TURNS: Final = 5
-"""How often each number of clusters is measured."""
+"""Number of measurement rounds for each cluster count."""
 
 Request = tuple[str, list[Any]]
 OnResult = Callable[[Measured], None]
 
 
 def requests_to(links: Sequence[NodeLink], request: Callable[[], Request]) -> Operation:
-    """The operation that sends ``request()`` to one of ``links`` in turn. The answer must be COMMITTED."""
+    """Return an operation that sends ``request()`` to ``links`` round-robin and expects COMMITTED."""
     turn = itertools.cycle(links)
 
     def begin(done: Done) -> None:
@@ -91,16 +91,17 @@ def requests_to(links: Sequence[NodeLink], request: Callable[[], Request]) -> Op
 
 
 def decision() -> Request:
-    """A COMMIT without branches, for a new txid."""
+    """Return a request that commits a new txid without branches."""
     return "decide", [TxId.new(), int(Verdict.COMMIT), [], "", CALL_TIMEOUT_MS]
 
 
 def decide(
     options: BenchOptions, config: Config | None = None, on_result: OnResult = lambda measured: None
 ) -> BenchReport:
-    """Decisions without branches, on the running cluster of ``config`` or on a throwaway one; blocks.
+    """Benchmark branchless decisions on the cluster in ``config``, or on a throwaway cluster.
 
-    They go through the leader; with one in flight, also through a follower. Unavailable if the cluster has no leader.
+    Requests go through the leader and, at a concurrency of 1, also through a follower. Raises Unavailable if the
+    cluster has no leader.
     """
 
     async def measure_on(links: Sequence[NodeLink], cluster: LocalCluster) -> BenchReport:
@@ -138,14 +139,13 @@ def decide(
 
 
 def clusters(options: BenchOptions, on_result: OnResult = lambda measured: None) -> BenchReport:
-    """Transactions on 1, 2 and 4 throwaway clusters side by side; blocks.
+    """Benchmark 1, 2 and 4 throwaway clusters running side by side.
 
-    Each cluster gets ``options.rate_per_s`` transactions. If that is 0, the number in flight in total is the same
-    in each case.
+    Each cluster receives ``options.rate_per_s`` transactions per second. If that is 0, the total concurrency is the
+    same in each case.
 
-    Each transaction is the part of the clusters in one over two databases: its decision, and the report that both
-    branches are complete. All clusters run all the time, and the cases alternate, so that other programs disturb all
-    of them alike.
+    Each operation is the cluster's share of a two-database transaction: the decision and the completion of both
+    branches. All clusters stay up and the cases alternate, so that background load affects them equally.
     """
     plan = ClusterPlan(options.nodes, options.seed, clients=1, prefer=LEADER, tls=options.tls)
 
@@ -179,7 +179,7 @@ def clusters(options: BenchOptions, on_result: OnResult = lambda measured: None)
 
 
 def _committing(clients: Sequence[AsyncClient]) -> Callable[[], Coroutine[Any, Any, None]]:
-    """A function that commits a transaction of two branches through the next of ``clients``."""
+    """Return a function that commits a two-branch transaction through ``clients``, round-robin."""
     turn, branches = itertools.cycle(clients), ("orders", "stock")
 
     async def commit() -> None:
@@ -193,7 +193,7 @@ def _committing(clients: Sequence[AsyncClient]) -> Callable[[], Coroutine[Any, A
 
 
 def _together(turns: Sequence[Measured]) -> Measured:
-    """Several measurements of the same as one. The percentiles are the medians of the turns."""
+    """Merge repeated measurements, taking the median of each percentile."""
     answers, seconds = sum(each.answers for each in turns), sum(each.seconds for each in turns)
     used_us = {
         role: sum(each.cpu_us_per_operation[role] * each.answers for each in turns) / answers
@@ -213,10 +213,9 @@ def _together(turns: Sequence[Measured]) -> Measured:
 
 
 def transfer(options: BenchOptions, on_result: OnResult = lambda measured: None) -> BenchReport:
-    """Transactions over two SQLite participants on a throwaway cluster; blocks.
+    """Benchmark transactions over two SQLite participants on a throwaway cluster.
 
-    They go through the leader, like those of clients that follow it; if ``options.prefer`` is "any", through all
-    nodes in turn.
+    Requests go to the leader, or to all nodes round-robin if ``options.prefer`` is "any".
     """
     source = Generated(options.seed, banks=1, accounts=_ACCOUNTS)
     opening, orders = source.opening(), source.orders()
@@ -236,7 +235,7 @@ def transfer(options: BenchOptions, on_result: OnResult = lambda measured: None)
 
 
 def locks(options: BenchOptions, on_result: OnResult = lambda measured: None) -> BenchReport:
-    """Free locks, taken and released on a throwaway cluster; blocks. Each needs two proposals."""
+    """Benchmark uncontended locks on a throwaway cluster. Acquiring and releasing a lock takes two proposals."""
     numbers = itertools.count()
 
     async def work(cluster: DrillCluster) -> BenchReport:
@@ -261,7 +260,7 @@ async def _measured(
     meter: CpuMeter,
     on_result: OnResult,
 ) -> BenchReport:
-    """One measurement for each number in flight."""
+    """Measure ``operation`` at each concurrency level in ``options.in_flight``."""
     results = []
     for number in options.in_flight:
         results.append(await measure(what, through, operation, number, options.seconds, meter))
@@ -276,9 +275,9 @@ def failover(
     on_event: OnEvent = lambda event: None,
     delay_ms: float = 0.0,
 ) -> DrillReport:
-    """kill -9 of the leader ``kills`` times (1 to KILLS_MAX) under load; blocks. See ``failover_s_*`` in the figures.
+    """Kill the leader ``kills`` times under load, and report the ``failover_s_*`` figures.
 
-    ``delay_ms``: see BenchOptions.
+    See BenchOptions for ``delay_ms``.
     """
     check_delay(delay_ms)
     if not 1 <= kills <= KILLS_MAX:

@@ -1,12 +1,12 @@
-"""The cost of the coordinator: transfers between two real databases with it and without it, in one run.
+"""Measures the coordinator's overhead by running two-database transfers with and without it.
 
-Both kinds use the same processes, threads, connections and statements (transfer_process.py). They alternate (plain,
-coordinated, coordinated, plain), so that changes of the machine's speed affect both. Afterwards the balances, payments
-and prepared transactions must agree with the number of transfers. Each database has its own server with durable writes,
-and the nodes are processes of a throwaway cluster. The warm-up does not count.
+Both variants use the same processes, threads, connections and statements (transfer_process.py). They alternate (plain,
+coordinated, coordinated, plain), so that drift in machine speed affects them equally. Warm-up is excluded. Afterwards,
+the balances, payments and prepared transactions are checked against the transfer count. Each database has its own
+server with fsync enabled, and the nodes form a throwaway cluster.
 
-All processes share the cores of this machine, including the nodes. So there are two ratios: of the rates, and of the
-CPU time of clients and databases.
+Because the nodes share this machine's cores, two ratios are reported: throughput, and the CPU time of clients and
+databases alone.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ KINDS: Final = {
 WARM_UP_S: Final = 0.5
 _COUNT_S: Final = 0.2
 _ROUND_S: Final = 1.0
-"""About how long one kind runs until the other one continues (seconds)."""
+"""Approximate time for which one variant runs before switching to the other."""
 
 _ROUND: Final = (PLAIN, COORDINATED, COORDINATED, PLAIN)
 _CENTS: Final = 10**9
@@ -58,9 +58,9 @@ _CENTS: Final = 10**9
 
 @dataclass(frozen=True, slots=True)
 class Rate:
-    """All transfers of one kind, with their latencies (ms).
+    """Throughput and latency for one benchmark variant.
 
-    ``cpu_us_per_operation``: CPU time of a transfer by role (usage.py); {} if it is not known.
+    ``cpu_us_per_operation`` is keyed by process role (see usage.py), and is empty if CPU time is unavailable.
     """
 
     transfers: int
@@ -73,12 +73,13 @@ class Rate:
 
 @dataclass(frozen=True, slots=True)
 class Compared:
-    """Both kinds over one pair of databases, with one number of workers.
+    """Plain and coordinated results for one database pair and worker count.
 
-    ``ratio``: coordinated to plain transfers per second; ``ratio_min``, ``ratio_max``: of single turns.
-
-    ``ratio_without_nodes``: plain to coordinated CPU time of clients and databases for a transfer. With the nodes on
-    other machines and enough workers, ``ratio`` would be about the same. NaN if it is not known.
+    Attributes:
+        ratio: Coordinated throughput divided by plain throughput.
+        ratio_min, ratio_max: The extremes of that ratio in individual rounds.
+        ratio_without_nodes: Plain divided by coordinated CPU time in clients and databases, or NaN if unknown. It
+            estimates ``ratio`` with enough workers and with the nodes on other machines.
     """
 
     pair: str
@@ -92,13 +93,13 @@ class Compared:
     ratio_without_nodes: float = math.nan
     driver: str = ""
     round_trips: Mapping[str, float] = field(default_factory=dict)
-    """For each kind: the round trips of one branch, including the statements of the transfer."""
+    """Round trips per branch, including the transfer's own statements, keyed by variant."""
     round_trip_ms: float = math.nan
-    """The measured time of ``SELECT 1`` from a client, before the load."""
+    """Client-side latency of ``SELECT 1``, measured before the load starts."""
 
 
 def databases(options: BenchOptions, on_result: Callable[[Compared], None] = lambda compared: None) -> BenchReport:
-    """Compare them; blocks. Raises ConfigError if a server or a driver is not installed."""
+    """Compare plain and coordinated transfers. Raises ConfigError if a server or driver is not installed."""
     pairs = [pair for pair in options.pairs if drivers_for(options.driver, KINDS[pair])]
     if len(pairs) < len(options.pairs) and options.pairs != BenchOptions().pairs:
         served = [pair for pair, kinds in KINDS.items() if drivers_for(options.driver, kinds)]
@@ -148,11 +149,11 @@ class Bank:
 
     @property
     def pid(self) -> int | None:
-        """The server, whose connections may be child processes."""
+        """The PID of the main server process, which may fork a child per connection."""
         return self._server.pid
 
     def count(self) -> tuple[int, int]:
-        """The number of payments, and the cents that they moved. Raises RaftcoordError if the accounts do not agree."""
+        """Return the count and sum of the payments. Raises RaftcoordError if they do not match the balances."""
         ((payments, moved),) = self.banks.rows("SELECT count(*), coalesce(sum(cents), 0) FROM payments")
         gained, prepared = self.banks.cents() - ACCOUNTS * _CENTS, self.banks.prepared()
         if moved != gained or prepared:
@@ -165,7 +166,7 @@ class Bank:
 
 @dataclass(frozen=True, slots=True)
 class Turn:
-    """A turn of one kind: the latency of each transfer (ms), its length (s), and the CPU time by role (s)."""
+    """Raw results of one measurement round: per-operation latencies, duration, and CPU time keyed by role."""
 
     took_ms: Sequence[float]
     seconds: float
@@ -177,7 +178,7 @@ class Turn:
 
 
 class _Workers:
-    """The processes that transfer. ``threads``: of each. ``config``, ``urls``: lead to the nodes and the banks."""
+    """A pool of transfer processes. ``threads`` gives the thread count for each process."""
 
     def __init__(
         self,
@@ -204,12 +205,12 @@ class _Workers:
         self._meter = CpuMeter(pids, forking=(DATABASES,))
 
     def measure(self, kind: str, seconds: float) -> Turn:
-        """Transfer in all processes at once. Raises RaftcoordError if one of them fails."""
+        """Run transfers in all processes concurrently. Raises RaftcoordError if a process fails."""
 
         def ask(process: subprocess.Popen[str]) -> list[float]:
             assert process.stdin is not None
             assert process.stdout is not None
-            with suppress(BrokenPipeError):  # it has ended, and its stderr says why
+            with suppress(BrokenPipeError):  # the process has exited; its stderr is reported below
                 process.stdin.write(f"{kind} {seconds}\n")
                 process.stdin.flush()
             if answer := process.stdout.readline():
@@ -223,18 +224,18 @@ class _Workers:
             told = list(pool.map(ask, self._processes))
         ran_s, used_s = perf_counter() - began_s, used_between(cpu_before_s, self._meter.read())
         if kind == PLAIN:
-            used_s.pop(NODES, None)  # plain transfers do not use them
+            used_s.pop(NODES, None)  # plain transfers do not use the nodes
         return Turn([each for took in told for each in took], ran_s, used_s)
 
     def close(self) -> None:
-        """Kill them."""
+        """Kill the worker processes."""
         for process in self._processes:
             process.kill()
             process.communicate()
 
 
 def _round_trips(cluster: DrillCluster, driver: str, banks: Sequence[Bank]) -> dict[str, float]:
-    """See Compared. One worker counts them before the measurement, which the proxies would slow down."""
+    """Count round trips per branch in a separate one-worker run, because the proxies would skew the timings."""
     found = {}
     with ExitStack() as stack:
         proxies = [stack.enter_context(closing(CountingProxy(bank.banks.url))) for bank in banks]
@@ -291,7 +292,7 @@ def _compare(
 
 
 def rate_of(turns: Sequence[Turn]) -> Rate:
-    """All turns of one kind together. The CPU time is known if it is known for each turn."""
+    """Aggregate the rounds of one variant. CPU time is included only if every round has it."""
     took_ms = [each for turn in turns for each in turn.took_ms]
     seconds = sum(turn.seconds for turn in turns)
     roles = turns[0].used_s if all(turn.used_s for turn in turns) else ()
@@ -301,7 +302,7 @@ def rate_of(turns: Sequence[Turn]) -> Rate:
 
 
 def _counted(banks: Sequence[Bank]) -> int:
-    """The number of transfers that both banks have. Raises RaftcoordError if they differ."""
+    """Return the number of stored transfers. Raises RaftcoordError if the two banks disagree."""
     (paid, moved), (received, gained) = (bank.count() for bank in banks)
     if paid != received or moved + gained:
         raise RaftcoordError(
@@ -312,7 +313,7 @@ def _counted(banks: Sequence[Bank]) -> int:
 
 
 def ratio_without_nodes(plain: Rate, coordinated: Rate) -> float:
-    """See Compared."""
+    """Return plain divided by coordinated CPU time per transfer, excluding the nodes, or NaN if unknown."""
     plain_us, coordinated_us = (
         sum(us for role, us in rate.cpu_us_per_operation.items() if role != NODES) for rate in (plain, coordinated)
     )

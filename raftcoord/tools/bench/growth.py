@@ -1,9 +1,8 @@
-"""How a ledger grows: the rate of decisions, and the memory and disk space of each node, while a throwaway cluster is
-filled. Then a node is restarted, with its data and without it.
+"""Measures throughput, memory and disk usage as a ledger grows, then times a node's restart and replacement.
 
-A decision counts if it was answered with COMMITTED. Decisions have no branches, so that nothing else grows. A restarted
-node is back when it votes and has applied everything that was decided before, not when its process runs; a client looks
-for pauses in the meantime.
+Only decisions acknowledged as COMMITTED are counted. They have no branches, so only the ledger grows. A restarted node
+counts as recovered once it is a voter and has applied all earlier decisions. A client measures stalls during the
+recovery.
 """
 
 from __future__ import annotations
@@ -38,23 +37,21 @@ DECISIONS_MAX: Final = 100_000_000
 STEPS: Final = 10
 
 DECISION_BYTES: Final = 100
-"""Disk space of a decision without branches in node.db: 79 were measured."""
+"""Disk budget per branchless decision in node.db. The measured size is 79 bytes."""
 
 NODE_BYTES: Final = 160 << 20
-"""Other files of a node, at most: the end of its log, and the write-ahead log."""
+"""Upper bound for a node's other files: the tail of its Raft log and the write-ahead log."""
 
 BACK_TIMEOUT_S: Final = 4 * 3600.0
-"""How long a node may take until it has all decisions (seconds): a hundred million are copied in less."""
+"""Timeout for a node to catch up. It is enough to copy 100 million decisions."""
 
 _IN_FLIGHT: Final = 512
 _AGAIN_S: Final = 0.05
-"""The pause before the next leader is tried (seconds)."""
+"""Delay before retrying with a new leader."""
 
 _PROGRESS_S: Final = 0.5
 _DECIDE_EVERY_S: Final = 0.01
-"""The pause between two decisions of the client that looks for pauses (seconds), so that it does not slow the
-others down.
-"""
+"""Delay between the stall monitor's decisions, so that it adds little load."""
 
 _DECIDE_TIMEOUT_S: Final = 5.0
 _KILL_AGAIN_S: Final = 0.1
@@ -63,9 +60,7 @@ _MILLION: Final = 1_000_000
 
 @dataclass(frozen=True, slots=True)
 class GrowthOptions:
-    """``decisions``: DECISIONS_MIN to DECISIONS_MAX; ``nodes``: 3, 5 or 7. Raises ConfigError for a value
-    out of range.
-    """
+    """Options for the growth benchmark. Out-of-range values raise ConfigError."""
 
     decisions: int = _MILLION
     nodes: int = 3
@@ -82,17 +77,17 @@ class GrowthOptions:
 
     @property
     def disk_bytes(self) -> int:
-        """The disk space that it needs: a ledger on each node and, while one is copied, the copy on both sides."""
+        """The disk space required: one ledger per node, plus a temporary copy at each end of a transfer."""
         ledgers = self.nodes + 2
         return ledgers * self.decisions * DECISION_BYTES + self.nodes * NODE_BYTES + COPY_SPARE_BYTES
 
 
 @dataclass(frozen=True, slots=True)
 class GrowthStep:
-    """The state when the ledger had ``decisions``. ``seconds``, ``rate_per_s``: of the decisions since the step before.
+    """Measurements taken when the ledger reached ``decisions`` entries.
 
-    ``resident_bytes``: the memory of each node, {} if it is not known; ``disk_bytes``: of its files.
-    ``..._per_million``: the growth since the ledger was empty, for each million decisions.
+    ``seconds`` and ``rate_per_s`` cover the interval since the previous step. Sizes are keyed by node, and memory is
+    omitted if unknown. The ``_per_million`` fields give the growth per million decisions since the ledger was empty.
     """
 
     decisions: int
@@ -106,7 +101,7 @@ class GrowthStep:
 
 @dataclass(frozen=True, slots=True)
 class Comeback:
-    """``node`` was back after ``seconds``. ``longest_pause_s``: between two decisions of a client in the meantime."""
+    """How long a node took to recover, and the longest stall that a client saw during that time."""
 
     node: str
     seconds: float
@@ -115,7 +110,10 @@ class Comeback:
 
 @dataclass(slots=True)
 class GrowthReport:
-    """``restart``: of a node with its data; ``copy``: of one without. None if it was ``interrupted`` before."""
+    """Results of the growth benchmark.
+
+    ``restart`` and ``copy`` time a node's recovery with and without its data. They may be None after an interrupt.
+    """
 
     nodes: int
     steps: list[GrowthStep] = field(default_factory=list)
@@ -128,7 +126,7 @@ class GrowthReport:
 
 
 def growth(options: GrowthOptions, on_event: OnEvent = lambda event: None) -> GrowthReport:
-    """Measure it; blocks. After Ctrl-C the report has the steps so far; if there are none, KeyboardInterrupt."""
+    """Run the growth benchmark. On Ctrl-C, return the completed steps, or re-raise if there are none."""
     check_disk(options, Path(tempfile.gettempdir()))
     report = GrowthReport(options.nodes)
     plan = ClusterPlan(options.nodes, seed=1, clients=1, prefer=LEADER)
@@ -180,7 +178,7 @@ class Filling:
 
     @contextlib.asynccontextmanager
     async def _progress(self, text: Callable[[], str]) -> AsyncIterator[None]:
-        """Inside, there is a progress event twice a second."""
+        """Emit a progress event twice a second during the block."""
 
         async def tell() -> None:
             while True:
@@ -196,10 +194,9 @@ class Filling:
     # -- filling ----------------------------------------------------------------------------------------------------
 
     async def decide(self, made: int, goal: int) -> None:
-        """Make decisions until there are ``goal``, of which there are ``made``. If the leader is lost, the next one
-        gets the rest.
+        """Raise the decision count from ``made`` to ``goal``, failing over if the leader is lost.
 
-        Decisions without an answer do not count, so the ledger may have a few more.
+        Unacknowledged decisions are not counted, so the ledger may end up with a few more.
         """
         patient_until_s = perf_counter() + STALL_S
         while made < goal:
@@ -213,7 +210,7 @@ class Filling:
                 await asyncio.sleep(_AGAIN_S)
 
     async def _through_leader(self, made: int, goal: int) -> ClosedLoop:
-        """Until all are answered, or one has failed."""
+        """Send the remaining decisions to the current leader, stopping at the first failure."""
         leader = await self._cluster.leader()
         begun = itertools.count(1)
 
@@ -242,7 +239,7 @@ class Filling:
         self._tell("step", f"{decisions:,} decisions, the last {more:,} at {more / seconds:,.0f}/s")
 
     def _sizes(self) -> tuple[dict[str, int], dict[str, int]]:
-        """The memory and the disk space of each node (bytes)."""
+        """Return the memory and disk usage in bytes, each keyed by node name."""
         cluster = self._cluster.local
         resident = {name: resident_bytes(pid) for name, pid in node_pids(cluster).items()}
         known = {name: size for name, size in resident.items() if size is not None}
@@ -251,10 +248,9 @@ class Filling:
     # -- a node returns ---------------------------------------------------------------------------------------------
 
     async def _comeback(self, name: str, *, emptied: bool) -> Comeback:
-        """Kill node ``name``, a follower, and start it again. ``emptied``: without its data, so that it must
-        be replaced.
+        """Kill and restart a follower, and time its recovery.
 
-        The time counts from the start, or from the replacement.
+        If ``emptied`` is set, the node is also wiped and replaced, and timing starts at the replacement.
         """
         cluster = self._cluster
         then = "its data is deleted, and it gets a copy of the ledger" if emptied else "it starts again"
@@ -283,19 +279,19 @@ class Filling:
         return back
 
     async def _applied_index(self) -> int:
-        """How far the leader has applied the log."""
+        """Return the leader's applied index."""
         leader = await self._cluster.leader()
         node = await self._cluster.links[NodeName(leader.name)].ask("node", timeout_s=LEADER_TIMEOUT_S)
         return int(node["applied_index"])
 
     async def _caught_up(self, name: str, index: int) -> None:
-        """Wait until ``name`` votes and has applied the log up to ``index``."""
+        """Wait until the node is a voter and has applied the log up to ``index``."""
         link = NodeLink(self._cluster.config.node(name), random.Random(1))
 
         async def position() -> tuple[str, int]:
             if crashed := self._cluster.crashed():
                 raise RaftcoordError(f"node {crashed[0]} exited unexpectedly; check its log")
-            with contextlib.suppress(RaftcoordError):  # it does not answer while it reads its copy
+            with contextlib.suppress(RaftcoordError):  # the node is unresponsive while it loads the snapshot
                 node = await link.ask("node")
                 return node["role"], node["applied_index"]
             return "", 0
@@ -316,7 +312,7 @@ class Filling:
 
 
 async def start_interruptibly(cluster: DrillCluster, name: str) -> None:
-    """Start a node, which may read its data for minutes. If this is cancelled, it kills the node instead of waiting."""
+    """Start a node. On cancellation, kill it rather than wait minutes for it to load its data."""
     starting = asyncio.ensure_future(cluster.start(name))
     try:
         await asyncio.wait([starting])  # not shield, which logs the error of the killed start in Python 3.14
@@ -324,13 +320,13 @@ async def start_interruptibly(cluster: DrillCluster, name: str) -> None:
         while not starting.done():
             await cluster.kill(name)
             await asyncio.wait([starting], timeout=_KILL_AGAIN_S)
-        starting.exception()  # it was killed, so it did not start
+        starting.exception()  # discard the startup error caused by the kill
         raise
     starting.result()
 
 
 class PauseWatch:
-    """A client that makes one decision at a time, until it is cancelled."""
+    """Detects cluster stalls by making one decision at a time until cancelled."""
 
     def __init__(self, client: AsyncClient) -> None:
         self._client = client
@@ -338,7 +334,7 @@ class PauseWatch:
         self._decided_s = perf_counter()
 
     def longest_s(self) -> float:
-        """The longest time from one decision to the next, including the current one."""
+        """Return the longest gap between decisions, including the time since the latest decision."""
         return max(self._longest_s, perf_counter() - self._decided_s)
 
     async def run(self) -> None:

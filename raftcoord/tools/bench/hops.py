@@ -1,7 +1,7 @@
-"""Where the time of one decision goes: from the client to the leader, to a follower and back, hop by hop.
+"""Breaks down the latency of a decision along its path from client to leader, to a follower and back.
 
-The nodes note the times while decisions are made one at a time. All processes of a machine share the clock. The notes
-cost some microseconds for each decision, so the sum is slightly higher than the latency that ``bench decide`` measures.
+The nodes record timestamps from the machine-wide clock while decisions are made one at a time. Tracing costs a few
+microseconds per decision, so the total slightly exceeds the latency from ``bench decide``.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ SECONDS_MAX: Final = 60.0
 
 
 class HopEnd(NamedTuple):
-    """``event``: the event that ends the hop. ``at_leader``: at the leader; otherwise at the follower."""
+    """The event that ends a hop, and whether it occurs at the leader or at the follower."""
 
     what: str
     event: str
@@ -50,14 +50,14 @@ STEPS: Final = (
     HopEnd("the leader commits and applies the entry", "Applied", True),
 )
 _SYNCED: Final = 5
-"""The place of that moment in the list of a decision, which begins with the call."""
+"""Index of the follower's Synced timestamp in a decision's trace, where index 0 is the client's call."""
 
 ANSWERED: Final = "leader to client: the answer is read"
 
 
 @dataclass(frozen=True, slots=True)
 class Hop:
-    """Half of the decisions took at most ``us_p50`` microseconds for it, and 9 of 10 at most ``us_p90``."""
+    """The median and 90th percentile duration of one hop, in microseconds."""
 
     what: str
     us_p50: float
@@ -65,7 +65,7 @@ class Hop:
 
 
 def hops(seconds: float = 5.0, nodes: int = 3) -> BenchReport:
-    """Follow single decisions through a throwaway cluster for ``seconds`` (0.1 to SECONDS_MAX); blocks."""
+    """Trace individual decisions through a throwaway cluster for ``seconds``."""
     if not 0.1 <= seconds <= SECONDS_MAX:
         raise ConfigError(f"the duration must be from 0.1 to {SECONDS_MAX:g} s, got {seconds:g}")
     if nodes not in (3, 5, 7):
@@ -88,16 +88,16 @@ def hops(seconds: float = 5.0, nodes: int = 3) -> BenchReport:
 
 
 def followed(calls: Iterable[tuple[float, float]], leader: Notes, followers: Sequence[Notes]) -> Iterable[Hop]:
-    """The time that the decisions made in ``calls`` (from, until) spent on each hop.
+    """Yield latency statistics for each hop, given the (start, end) time of each call.
 
-    Unavailable if none can be followed.
+    Raises Unavailable if no call can be traced.
     """
     at_leader, at_followers = _by_event(leader), [_by_event(notes) for notes in followers]
     ways = []
     for called, answered in calls:
         found = (_way(called, answered, at_leader, follower) for follower in at_followers)
         if known := [way for way in found if way is not None]:
-            ways.append(min(known, key=lambda way: way[_SYNCED]))  # the first follower that had it on its disk
+            ways.append(min(known, key=lambda way: way[_SYNCED]))  # the follower that synced first
     if not ways:
         raise Unavailable(
             "no decision could be traced between the nodes; run the benchmark again when the machine is less busy"
@@ -117,7 +117,7 @@ def _by_event(notes: Notes) -> Mapping[str, list[float]]:
 def _way(
     called: float, answered: float, leader: Mapping[str, list[float]], follower: Mapping[str, list[float]]
 ) -> list[float] | None:
-    """The time of the call, of each hop and of the answer; None if the decision did not go through this follower."""
+    """Return the timestamps of the call, each hop and the response, or None if this follower was not involved."""
     way = [called]
     for step in STEPS:
         times = (leader if step.at_leader else follower)[step.event]
@@ -140,21 +140,19 @@ NOTED: Final[dict[type, str]] = {
 }
 
 _NOTES_MAX: Final = 2_000_000
-"""A minute of single decisions. The newest are kept."""
+"""Capacity of the event ring buffer, enough for a minute of sequential decisions."""
 
 Notes = list[tuple[float, str]]
-"""(time, name of the event), in order. The clock is perf_counter, which all processes of a machine share."""
+"""Ordered (timestamp, event name) pairs. Timestamps use perf_counter, which all processes on a machine share."""
 
 
 def notes_of(directory: Path, name: str) -> Path:
-    """The file for the notes of node ``name``; ``directory``: the data_dir of the cluster."""
+    """Return the path of a node's trace file. ``directory`` is the cluster's data_dir."""
     return directory / f"{name}.hops.json"
 
 
 def run(arguments: list[str]) -> int:
-    """Run a node that notes the time of each event of a decision, and writes its notes next to its log
-    when it stops.
-    """
+    """Run a node that timestamps decision events and writes them to its trace file on exit."""
     notes: deque[tuple[float, str]] = deque(maxlen=_NOTES_MAX)
 
     def note(event: object) -> None:
@@ -164,7 +162,7 @@ def run(arguments: list[str]) -> int:
     code = main(arguments, Overrides(observer=note, observes_all=True))
     try:
         path = notes_of(Config.load(arguments[0]).data_dir, arguments[1])
-    except (ConfigError, IndexError):  # the node has reported it
+    except (ConfigError, IndexError):  # main() has already reported the error
         return code
     path.write_text(json.dumps(list(notes)), encoding="utf-8")
     return code

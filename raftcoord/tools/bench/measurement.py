@@ -1,8 +1,8 @@
-"""The loops that the benchmarks measure with, their options and their report.
+"""Load loops, options and reports shared by the benchmarks.
 
-In a closed loop the next operation begins as soon as one has ended. The warm-up does not count, neither its operations
-nor its CPU time. Every operation must succeed: a rate of refused requests is an error. Time is perf_counter, because
-the clock of the event loop may be as coarse as a decision is long.
+A closed loop starts the next operation as soon as one finishes. Warm-up operations and their CPU time are excluded. Any
+failed operation aborts the measurement. Timing uses perf_counter, because the event loop's clock may be too coarse to
+resolve a single decision.
 """
 
 from __future__ import annotations
@@ -24,41 +24,43 @@ from raftcoord.tools.drills.report import rounded
 from raftcoord.tools.drills.runner import run_on_cluster
 
 IN_FLIGHT_MAX: Final = 4_096
-"""A node's own limit of open requests on one connection."""
+"""Matches a node's limit on concurrent requests per connection."""
 
 WORKERS_MAX: Final = 60
-"""One connection each; the PostgreSQL of the drills accepts 64."""
+"""Each worker needs a connection, and the temporary PostgreSQL server accepts 64."""
 
 SECONDS_MAX: Final = 3_600.0
 DELAY_MS_MAX: Final = 1_000.0
 ROUND_TRIP_MS_MAX: Final = 20.0
-"""A turn of one second must have room for several transactions."""
+"""Maximum simulated round-trip time. Several transactions must still fit into a one-second round."""
 
 RATE_MAX: Final = 100_000.0
 PAIRS: Final = ("postgresql", "mariadb", "mixed", "mysql")
 WARM_UP_S: Final = 0.5
 PACE_S: Final = 0.005
-"""How often a load with a fixed rate begins operations (seconds)."""
+"""Interval at which a fixed-rate load starts operations."""
 
 STALL_S: Final = 15.0
-"""How long a measurement waits for its last answers (seconds)."""
+"""Timeout for outstanding responses at the end of a measurement."""
 
 _T = TypeVar("_T")
 
 
 @dataclass(frozen=True, slots=True)
 class BenchOptions:
-    """The options of all benchmarks. Raises ConfigError for a value out of range.
+    """Options shared by the benchmarks. Out-of-range values raise ConfigError.
 
-    ``seconds``: of each measurement; 0.1 to SECONDS_MAX. ``in_flight``: operations at a time, one measurement for each
-    number, 1 to IN_FLIGHT_MAX. ``prefer``: see Client. ``tls``: encrypted connections. ``delay_ms``: how long a message
-    between two nodes takes, in addition; 0 to DELAY_MS_MAX. ``rate_per_s``: of each of several clusters, up to
-    RATE_MAX; 0: as many as possible.
-
-    Of databases: ``pairs``: of PAIRS; ``workers``: threads that transfer, one measurement for each number, 1 to
-    WORKERS_MAX; ``processes``: how many processes share the threads; 0: one for each core; ``driver``: its name, or
-    "sqlalchemy"; "": the first one of each database; ``round_trip_ms``: added to each round trip between a client and
-    a database or node, 0 to ROUND_TRIP_MS_MAX.
+    Attributes:
+        in_flight: The concurrency levels to measure.
+        seconds: The duration of each measurement.
+        pairs: The database pairs to measure, from PAIRS.
+        workers: The worker thread counts to measure.
+        processes: The number of processes that share those threads, or 0 for one per core.
+        prefer: See Client.
+        delay_ms: Extra one-way latency between nodes.
+        rate_per_s: The fixed rate per cluster in ``bench clusters``, or 0 for no limit.
+        driver: A driver name, "sqlalchemy", or "" for each database's first driver.
+        round_trip_ms: Extra round-trip time from clients to databases and nodes.
     """
 
     in_flight: tuple[int, ...] = (1, 64, 512)
@@ -106,14 +108,14 @@ class BenchOptions:
 
 
 def check_delay(delay_ms: float) -> None:
-    """Raise ConfigError for a delay between nodes that no network has."""
+    """Raise ConfigError if the simulated delay between nodes is out of range."""
     if not 0 <= delay_ms <= DELAY_MS_MAX:
         raise ConfigError(f"the delay between the nodes must be from 0 to {DELAY_MS_MAX:g} ms, got {delay_ms:g}")
 
 
 @dataclass(frozen=True, slots=True)
 class BenchReport:
-    """``results``: a dataclass for each measurement, in their order."""
+    """A benchmark's results, with one dataclass instance per measurement, in run order."""
 
     benchmark: str
     nodes: int
@@ -125,7 +127,7 @@ class BenchReport:
 
 
 def as_json(value: Any) -> Any:
-    """``value`` with rounded numbers, and None for NaN."""
+    """Recursively round the numbers in ``value`` and replace NaN with None."""
     match value:
         case dict():
             return {name: as_json(each) for name, each in value.items()}
@@ -137,9 +139,9 @@ def as_json(value: Any) -> Any:
 
 @dataclass(frozen=True, slots=True)
 class Measured:
-    """One measurement. ``through``: the nodes or the client that were called. Latencies are in ms.
+    """The result of one measurement. ``through`` names the nodes or client that handled the calls.
 
-    ``cpu_us_per_operation``: CPU time of an operation by role (usage.py); {} if it is not known.
+    ``cpu_us_per_operation`` is keyed by process role (see usage.py), and is empty if CPU time is unavailable.
     """
 
     what: str
@@ -163,7 +165,7 @@ class Measured:
         took_ms: Sequence[float],
         used_s: Mapping[str, float] | None = None,
     ) -> Measured:
-        """``took_ms``: of each operation; ``used_s``: CPU time by role."""
+        """Compute statistics from per-operation latencies (``took_ms``) and per-role CPU time (``used_s``)."""
         count = len(took_ms)
         latencies = percentile(took_ms, 50), percentile(took_ms, 99), max(took_ms, default=math.nan)
         return cls(
@@ -173,14 +175,14 @@ class Measured:
 
 Done = Callable[[RaftcoordError | None], None]
 Operation = Callable[[Done], None]
-"""Begins an operation. It must call its argument when the operation has ended, with the error if it failed."""
+"""A function that starts an operation and later invokes its callback with the error, or None on success."""
 
 
 class ClosedLoop:
-    """Begins an operation whenever one has ended, until ``stopped`` or the first error.
+    """Starts a new operation whenever one finishes, until ``stopped`` is set or an operation fails.
 
-    It needs no futures or tasks, whose cost would be a part of the result. ``calls``: if it is a list, it gets the time
-    when each operation began and ended (perf_counter). ``answered``: how many have succeeded.
+    It uses callbacks because futures and tasks would add measurable overhead. If ``calls`` is a list, each operation's
+    start and end time is appended to it. ``answered`` counts successful operations.
     """
 
     def __init__(self, operation: Operation) -> None:
@@ -197,7 +199,6 @@ class ClosedLoop:
             self.begin()
 
     def begin(self) -> None:
-        """Begin an operation."""
         self.open += 1
         began_s = perf_counter()
 
@@ -219,7 +220,7 @@ class ClosedLoop:
 
 
 class PacedLoop(ClosedLoop):
-    """Begins ``rate_per_s`` operations per second, whether or not earlier ones have ended."""
+    """An open loop that starts ``rate_per_s`` operations per second, regardless of completions."""
 
     def __init__(self, operation: Operation, rate_per_s: float) -> None:
         super().__init__(operation)
@@ -228,7 +229,7 @@ class PacedLoop(ClosedLoop):
         self._begun = 0
 
     def start(self, in_flight: int) -> None:
-        """Begin the operations that are due, now and every PACE_S."""
+        """Start all operations that are due, and schedule the next check after PACE_S."""
         if self.stopped or self.failed is not None:
             return
         due = int((perf_counter() - self._began_s) * self._rate_per_s)
@@ -242,11 +243,11 @@ class PacedLoop(ClosedLoop):
         asyncio.get_running_loop().call_later(PACE_S, self.start, in_flight)
 
     def _continue(self) -> None:
-        """The next operation begins on time."""
+        """Do nothing, because the timer starts the next operation."""
 
 
 def coroutine(work: Callable[[], Coroutine[Any, Any, None]]) -> Operation:
-    """The operation that runs ``work()`` in a task."""
+    """Wrap a coroutine function as an Operation that runs in a task."""
     running: set[asyncio.Task[None]] = set()  # the event loop has only weak references
 
     def begin(done: Done) -> None:
@@ -273,11 +274,10 @@ async def measure(
     calls: list[tuple[float, float]] | None = None,
     rate_per_s: float = 0.0,
 ) -> Measured:
-    """Keep ``in_flight`` operations open for ``seconds`` after a warm-up, and until at least one has ended.
+    """Warm up, then measure ``operation`` for ``seconds``, or longer if no call has finished by then.
 
-    ``calls``: see ClosedLoop. ``rate_per_s``: the number that begins per second instead; ``in_flight`` is then 0.
-
-    Raises the first error of an operation, or Unavailable if some do not end.
+    The load is either ``in_flight`` concurrent calls or, if set, a fixed ``rate_per_s``. See ClosedLoop for ``calls``.
+    Raises the first operation error, or Unavailable if operations hang.
     """
     calls = [] if calls is None else calls
     meter = meter or CpuMeter({})
@@ -301,5 +301,5 @@ async def measure(
 
 
 def measured_on(plan: ClusterPlan, work: Callable[[DrillCluster], Coroutine[Any, Any, _T]]) -> _T:
-    """Run ``work`` on a throwaway cluster whose files are removed, with the fastest event loop; blocks."""
+    """Run ``work`` on a throwaway cluster, using uvloop if it is installed."""
     return run_on_cluster(plan, work, fast=True)

@@ -19,12 +19,12 @@ from raftcoord.tools.bench.usage import CLIENTS, DATABASES, NODES, CpuMeter, nod
 
 PROVIDER_MS_MAX: Final = 500.0
 _TAIL_S: Final = 0.25
-"""If the tasks lag further behind the last order, the rest counts as time of the turn (s)."""
+"""Grace period for tasks after the last order. Any further lag is added to the round's duration."""
 
 
 @dataclass(frozen=True, slots=True)
 class OrderRates:
-    """``ratio``: coordinated to plain orders per second. ``failed`` and ``refunds``: of coordinated orders."""
+    """Plain and coordinated order throughput. ``failed`` and ``refunds`` count only coordinated orders."""
 
     database: str
     case: str
@@ -38,7 +38,7 @@ class OrderRates:
     failed: int
     refunds: int
     round_trip_ms: float
-    """The measured time of ``SELECT 1`` from a client, before the load."""
+    """Client-side latency of ``SELECT 1``, measured before the load starts."""
 
 
 def orders(
@@ -49,7 +49,10 @@ def orders(
     popular: bool = False,
     on_result: Callable[[OrderRates], None] = lambda rates: None,
 ) -> BenchReport:
-    """Compare them; blocks. ``popular``: all buy the same item. Raises ConfigError if a server is not installed."""
+    """Compare coordinated orders with hand-written SQL. Raises ConfigError if a server is not installed.
+
+    With ``popular``, all buyers order the same item.
+    """
     if not 0 <= provider_ms <= PROVIDER_MS_MAX:
         raise ConfigError(f"--provider must be from 0 to {PROVIDER_MS_MAX:g} ms")
 
@@ -62,7 +65,7 @@ def orders(
 
 
 class _Buyers:
-    """The processes of one kind, each with a worker for tasks. ``threads``: the buyers in each."""
+    """The shop processes for one variant, each with a task worker. ``threads`` gives the buyers per process."""
 
     def __init__(self, stack: ExitStack, site: Site, kind: str, threads: Sequence[int]) -> None:
         self._site = site
@@ -96,7 +99,7 @@ class _Buyers:
 def _compare(site: Site, options: BenchOptions, workers: int, provider_ms: float, case: str) -> OrderRates:
     processes = min(workers, options.processes or os.cpu_count() or 1)
     threads = [workers // processes + (number < workers % processes) for number in range(processes)]
-    rounds = max(1, round(options.seconds / max(1.0, provider_ms / 50)))  # a turn has room for 20 calls in a row
+    rounds = max(1, round(options.seconds / max(1.0, provider_ms / 50)))  # fit 20 sequential calls into a round
     execute(site.session, "DELETE FROM orders", "UPDATE items SET sold = 0 WHERE sold > 0")
     with ExitStack() as stack:
         plain, ours = (_Buyers(stack, site, kind, threads) for kind in (PLAIN, COORDINATED))

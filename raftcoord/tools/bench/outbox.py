@@ -38,17 +38,17 @@ MESSAGES_MAX: Final = 1_000_000
 _BODY_BYTES: Final = 200
 _POLL_S: Final = 0.02
 _WAIT_S: Final = 60.0
-"""How long a server has to start, and the relay to send its next message (s)."""
+"""Timeout for a broker to start, and for the relay to make progress."""
 _SERVERS: Final = {
     "redis": ("redis-server", "--bind", "127.0.0.1", "--save", "", "--appendonly", "yes", "--appendfsync", "always"),
     "nats": ("nats-server", "--addr", "127.0.0.1", "--jetstream", "--store_dir", "."),
 }
-"""By scheme, which is also the module of the client."""
+"""Broker command lines, keyed by URL scheme. The scheme is also the client library's module name."""
 
 
 @dataclass(frozen=True, slots=True)
 class RelayRate:
-    """Medians of all pairs. ``ratio``: the relay's rate divided by that of the plain loop in the same pair."""
+    """Median results of the paired runs. ``ratio`` is relay throughput divided by plain-loop throughput."""
 
     broker: str
     messages: int
@@ -67,7 +67,7 @@ def outbox(
     pairs: int = 3,
     on_result: Callable[[RelayRate], None] = lambda rate: None,
 ) -> BenchReport:
-    """Measure each broker with each backlog; blocks. Raises ConfigError or Unavailable."""
+    """Measure each broker with each backlog size. Raises ConfigError or Unavailable."""
     if not all(1 <= count <= MESSAGES_MAX for count in messages):
         raise ConfigError(f"--messages must be from 1 to {MESSAGES_MAX}")
     for target in targets:
@@ -92,7 +92,7 @@ def outbox(
 
 
 def _check(target: str) -> None:
-    """The plain senders take simple URLs, and no message must go to a topic of the user."""
+    """Reject broker URLs that the baseline senders cannot handle, or that name one of the user's topics."""
     url = BrokerUrl(target, "the broker")
     has_topic = url.scheme in ("kafka", "nats") and url.path.strip("/")
     if (
@@ -122,7 +122,7 @@ def _compare(backlog: _Backlog, target: str, messages: int, keys: int, pairs: in
                     rates.append(messages / empty())
         except RaftcoordError:
             raise
-        except Exception as error:  # the clients have no common error
+        except Exception as error:  # the client libraries share no base exception
             raise Unavailable(
                 f"the measurement failed: {text_of_error(error)}; check that {broker} is running"
             ) from error
@@ -131,7 +131,7 @@ def _compare(backlog: _Backlog, target: str, messages: int, keys: int, pairs: in
 
 
 class _Backlog:
-    """An outbox. Both ways to empty it first send one message, so that the time to connect does not count."""
+    """Fills and drains an outbox table. Each drain sends a warm-up message first, to exclude connection time."""
 
     def __init__(self, url: str, session: DriverSession) -> None:
         ensure_tables(session)

@@ -72,7 +72,7 @@ def _nats(url: str, topic: str) -> Iterator[Send]:
             await asyncio.gather(*waiting)
 
     async def ignore(error: Exception) -> None:
-        """``connect`` raises an error, too."""
+        """Ignore connection errors, since ``connect`` also raises them."""
 
     with _event_loop() as loop:
         client = loop.run(import_module("nats").connect(url, max_reconnect_attempts=1, error_cb=ignore))
@@ -127,4 +127,4 @@ BY_SCHEME: Final[dict[str, tuple[str, Callable[[str, str], AbstractContextManage
     "kafka": ("Kafka", _kafka),
     "amqp": ("RabbitMQ", _rabbitmq),
 }
-"""The name of each broker, and its sender for a URL and a topic."""
+"""Each broker's display name and sender factory, keyed by URL scheme."""

@@ -22,10 +22,10 @@ _PROBES: Final = 31
 
 
 class CountingProxy:
-    """A proxy for the server of ``url`` on this machine. ``round_trips``: how often the server has begun an answer.
+    """A TCP proxy for a local server that counts round trips and adds ``delay_ms`` to each.
 
-    ``delay_ms``: added to each round trip. Requests wait for all of it and answers for none, which a client cannot
-    distinguish from two halves. It needs one timer instead of two, and each timer ends a little late.
+    The whole delay is applied to requests. A client cannot distinguish this from a symmetric delay, and one timer
+    overshoots less than two.
     """
 
     def __init__(self, url: str, delay_ms: float = 0.0) -> None:
@@ -38,7 +38,7 @@ class CountingProxy:
         threading.Thread(target=self._accept, daemon=True).start()
 
     def close(self) -> None:
-        """Accept no more connections. The open ones end with their clients."""
+        """Stop accepting connections. Existing connections stay open until their clients close them."""
         with suppress(OSError):
             self._listener.shutdown(socket.SHUT_RDWR)
         self._listener.close()
@@ -53,7 +53,7 @@ class CountingProxy:
             for each in (client, server):
                 each.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             last, sources = server, [client, server]
-            requests: deque[tuple[float, bytes]] = deque()  # with the time when each is due
+            requests: deque[tuple[float, bytes]] = deque()  # (due time, data)
             while True:
                 wait_s = max(0.0, requests[0][0] - perf_counter()) if requests else None
                 # poll and epoll would round the timeout up to whole milliseconds.
@@ -76,12 +76,12 @@ class CountingProxy:
 
 
 def delayed_url(stack: ExitStack, url: str, delay_ms: float) -> str:
-    """The URL of the same database with longer round trips. ``stack`` closes the proxy."""
+    """Return a URL that reaches the database through a delaying proxy, which ``stack`` closes."""
     return stack.enter_context(closing(CountingProxy(url, delay_ms))).url if delay_ms else url
 
 
 def delayed_config(stack: ExitStack, config: Config, delay_ms: float) -> Path:
-    """A cluster.yaml for clients, with longer round trips to every node. ``stack`` closes the proxies."""
+    """Return the path of a cluster.yaml that routes clients through delaying proxies, which ``stack`` closes."""
     assert config.path is not None
     if not delay_ms:
         return config.path
@@ -95,7 +95,7 @@ def delayed_config(stack: ExitStack, config: Config, delay_ms: float) -> Path:
 
 
 def measure_round_trip_ms(*urls: str) -> float:
-    """The median time of ``SELECT 1`` in these databases."""
+    """Return the median latency of ``SELECT 1`` across the given databases."""
     took_ms = []
     for url in urls:
         with closing(drivers.connect(url)) as session:

@@ -1,4 +1,4 @@
-"""How long a call of a service takes inside a transaction, compared with the same request without one.
+"""Compares the latency of a service call inside a transaction with the same request sent directly.
 
 ``python -m raftcoord.tools.bench.service_calls service PORT`` runs the service, which answers at once and stores
 nothing. ``adapter URL CONFIG`` connects it to the cluster, like ``raftcoord participant http``.
@@ -30,7 +30,7 @@ _PAYLOAD: Final = {"item": "tea", "amount": 1}
 
 
 def calls(options: BenchOptions, on_result: Callable[[Measured], None] = lambda measured: None) -> BenchReport:
-    """One call of the service at a time, on a throwaway cluster; blocks."""
+    """Benchmark sequential service calls on a throwaway cluster."""
 
     async def work(cluster: DrillCluster) -> BenchReport:
         (port,) = free_ports(1)
@@ -74,7 +74,7 @@ def _measured(config: Config, url: str, seconds: float) -> tuple[Measured, ...]:
 
 
 def _repeated(what: str, work: Callable[[], float], seconds: float) -> Measured:
-    """Repeat ``work``, which returns how long the part to measure took (s)."""
+    """Call ``work`` repeatedly and summarize the durations, in seconds, that it returns."""
     for _ in range(50):
         work()
     began_s, took_ms = perf_counter(), list[float]()
@@ -86,7 +86,7 @@ def _repeated(what: str, work: Callable[[], float], seconds: float) -> Measured:
 class _CalledService(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
     disable_nagle_algorithm = True
-    wbufsize = -1  # one packet for each answer
+    wbufsize = -1  # send each response as one packet
     joined: Final[dict[str, str]] = {}
 
     def do_POST(self) -> None:
@@ -111,7 +111,7 @@ class _CalledService(BaseHTTPRequestHandler):
         self.wfile.write(body)
 
     def log_message(self, *_: object) -> None:
-        """Nothing is logged."""
+        """Suppress the request log."""
 
 
 def _main(role: str, *given: str) -> None:

@@ -19,7 +19,11 @@ urlpatterns: list[Any] = []
 
 
 class ServicePlan(NamedTuple):
-    """``listener``: an inherited socket. ``ports``: of all services. ``database``: an entry of Django's DATABASES."""
+    """The configuration of one service.
+
+    ``listener`` is an inherited socket descriptor, ``ports`` maps service names to ports, and ``database`` is an entry
+    for Django's DATABASES.
+    """
 
     name: str
     listener: int
@@ -100,7 +104,7 @@ def _serve(plan: ServicePlan) -> None:
             self.cfg.set("workers", _PROCESSES)
             self.cfg.set("threads", plan.threads)
             self.cfg.set("loglevel", "warning")
-            if "control_socket_disable" in self.cfg.settings:  # it would replace that of the user's own gunicorn
+            if "control_socket_disable" in self.cfg.settings:  # do not overwrite another gunicorn's socket
                 self.cfg.set("control_socket_disable", True)
 
         def load(self) -> Any:

@@ -46,7 +46,7 @@ _WARM_UP_S: Final = 2.0
 
 @dataclass(frozen=True, slots=True)
 class CheckoutRates:
-    """``ratio``: joined to separate checkouts per second. ``failed``: joined checkouts, which the rate omits."""
+    """Checkout throughput with separate and joined commits. The joined rate excludes the ``failed`` checkouts."""
 
     case: str
     workers: int
@@ -59,7 +59,7 @@ class CheckoutRates:
 
 
 def services(options: BenchOptions, on_result: Callable[[CheckoutRates], None] = lambda rates: None) -> BenchReport:
-    """Compare them; blocks. Raises ConfigError if PostgreSQL or a package is not installed."""
+    """Compare joined and separate commits. Raises ConfigError if PostgreSQL or a package is not installed."""
     if missing := [name for name in ("django", "gunicorn", "psycopg", "requests") if find_spec(name) is None]:
         raise ConfigError(f"this benchmark needs more packages; run: pip install {' '.join(missing)}")
 
@@ -92,13 +92,13 @@ def _compare(shop: _Shop, case: str, workers: int, seconds: float) -> CheckoutRa
 
 
 class _Shop:
-    """The services, their databases on one server, and their buyers. ``stack`` removes them."""
+    """Runs the three services, their shared database server and the buyers. ``stack`` cleans them up."""
 
     def __init__(self, stack: ExitStack, cluster: DrillCluster, buyers: int, stop: threading.Event) -> None:
         self._stack, self._stop, self._numbers = stack, stop, itertools.count()
         self._placed: set[str] = set()
         self.failed: dict[str, int | None] = {}
-        """By reference: the status, or None without a response."""
+        """HTTP status of each failed checkout (None if there was no response), keyed by order reference."""
         settings = {"max_connections": "400", "max_prepared_transactions": "400"}
         try:
             server = DatabaseServer("postgresql", durable=True, settings=settings)
@@ -158,7 +158,7 @@ class _Shop:
             self.turn(kind, DISTINCT, buyers, seconds)
 
     def turn(self, kind: str, case: str, buyers: int, seconds: float) -> Turn:
-        """Each buyer checks out at least once."""
+        """Run one measurement round, in which each buyer checks out at least once."""
         cpu_before_s, began_s = self._meter.read(), perf_counter()
         with ThreadPoolExecutor(buyers) as pool:
             took_ms = list(

@@ -1,7 +1,7 @@
-"""A process of ``bench orders`` and ``bench tasks``, with raftcoord or with hand-written SQL.
+"""The subprocess for ``bench orders`` and ``bench tasks``, using either raftcoord or hand-written SQL.
 
-``python -m raftcoord.tools.bench.shop_process KIND CONFIG URL`` reads lines of JSON from stdin: the name of a method of
-``Shop``, and its arguments. It answers each with the result. After any error it ends with the reason on stderr.
+``python -m raftcoord.tools.bench.shop_process KIND CONFIG URL`` reads JSON lines from stdin, each with a ``Shop``
+method name and arguments, and prints each result. On an error it prints the reason to stderr and exits.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from raftcoord.tools.bench.usage import resident_bytes
 from raftcoord.types import TxId
 
 _THREADS: Final = 8
-"""As in raftcoord's worker."""
+"""Matches the default thread count of raftcoord's worker."""
 _BATCH: Final = 100
 _FILL_ROWS: Final = 1_000
 _GATHER_S: Final = 0.05
@@ -41,7 +41,7 @@ _WAIT_S: Final = 60.0
 
 
 class Shop(abc.ABC):
-    """The measurements, which are the same for both kinds. The provider only sleeps, and a task does nothing."""
+    """Measurement code shared by both variants. The payment provider only sleeps, and tasks do no work."""
 
     def __init__(self, url: str) -> None:
         database = registry.of_url(url)
@@ -57,7 +57,7 @@ class Shop(abc.ABC):
 
     @abc.abstractmethod
     def start_worker(self) -> None:
-        """Run tasks in this process from now on."""
+        """Start running tasks in this process."""
 
     @abc.abstractmethod
     def fill(self, backlog: int) -> None:
@@ -67,11 +67,11 @@ class Shop(abc.ABC):
     def _order(self, key: str, item: int, provider_s: float, case: str) -> None: ...
 
     def open(self) -> None:
-        """Run the tasks of orders from now on."""
+        """Start running the tasks that orders schedule."""
         self.start_worker()
 
     def orders(self, threads: int, seconds: float, provider_s: float, case: str) -> tuple[list[float], int, int]:
-        """The latency of each order (ms), the number of failed orders, and the number of refunds."""
+        """Place orders for ``seconds``. Return their latencies in ms, the failure count and the refund count."""
         took_ms, failed, end_s = list[float](), list[int](), monotonic() + seconds
         self._refunds.clear()
 
@@ -93,7 +93,7 @@ class Shop(abc.ABC):
         return took_ms, len(failed), len(self._refunds)
 
     def drain(self, backlog: int, seconds: float) -> tuple[float, int | None]:
-        """Tasks per second, for ``seconds`` or nine tenths of the backlog, and then the memory of this process."""
+        """Run tasks for ``seconds`` or until 90% of the backlog is done. Return the rate and the resident memory."""
         self.start_worker()
         self.wait_for_tasks(1)
         while monotonic() < self._first_at + seconds and self._started < backlog * 0.9:
@@ -101,11 +101,11 @@ class Shop(abc.ABC):
         return self._started / (monotonic() - self._first_at), resident_bytes(os.getpid())
 
     def started(self) -> int:
-        """The number of tasks that this process has started."""
+        """Return the number of tasks that this process has started."""
         return self._started
 
     def wait_for_tasks(self, number: int) -> dict[str, float]:
-        """Wait until so many tasks have started. Returns the start times of those with a name."""
+        """Wait until ``number`` tasks have started, and return their start times keyed by name."""
         until = monotonic() + _WAIT_S
         while self._started < number:
             if monotonic() > until:
@@ -120,7 +120,7 @@ class Shop(abc.ABC):
             self._started += 1
 
     def _connection(self) -> Any:
-        """This thread's connection."""
+        """Return this thread's connection, opening it on first use."""
         if not hasattr(self._local, "connection"):
             driver, statements = self._database.synchronous_driver(), self._database.statements
             assert driver is not None
@@ -155,7 +155,7 @@ def _pay(key: str, seconds: float) -> str:
 
 
 class CoordinatedShop(Shop):
-    """An order has a key, a step and a task, and the default options."""
+    """The raftcoord variant, in which each order has a key, a step and a task, with default options."""
 
     def __init__(self, url: str, config: str) -> None:
         super().__init__(url)
@@ -178,18 +178,18 @@ class CoordinatedShop(Shop):
         self._client = Client.from_config(self._config, resources={BRANCH: self._url}, worker=True)
 
     def schedule(self, name: str) -> float:
-        """Commit one task. Returns the time at which the commit has returned."""
+        """Commit one task, and return the time at which the commit finished."""
         self._client.run(lambda tx: tx.after_commit(self._confirm, name), timeout=_WAIT_S)
         return monotonic()
 
     def fill(self, backlog: int) -> None:
-        """It copies the row of one task, because a transaction for each would take minutes."""
+        """Fill the backlog by copying one task's row, because a transaction per task would take minutes."""
         self.schedule("")
         assert self._client._settings.home is not None
         store = self._client._settings.home.open()
         table = store.tasks.table
         waiting = table.where(state=JobState.WAITING)
-        store.tasks.update(f"{waiting} AND {HAS_LEASE}", state=JobState.DONE)  # the leases of the last worker
+        store.tasks.update(f"{waiting} AND {HAS_LEASE}", state=JobState.DONE)  # leased by the previous worker
         model = store.tasks.select(f"{waiting} LIMIT 1")[0].row(is_step=False)
         same = {name: table.literal(value) for name, value in model.items() if name not in ("id", "due_ms")}
         into, rest = f"{table.name} (id, due_ms, {', '.join(same)})", ", ".join(same.values())
@@ -210,7 +210,10 @@ class CoordinatedShop(Shop):
 
 
 class PlainShop(Shop):
-    """It commits an intent before the charge, and then the key, order and task. It has no recovery and no history."""
+    """The hand-written baseline, without recovery or history.
+
+    It commits an intent before the charge, then commits the key, order and task together.
+    """
 
     def start_worker(self) -> None:
         for _ in range(_THREADS):
@@ -227,7 +230,7 @@ class PlainShop(Shop):
         first = f"SELECT id FROM jobs ORDER BY id LIMIT {count}"
         first += " FOR UPDATE SKIP LOCKED" if self._database.server else ""
         while True:
-            if self._database.statements.steps.for_update:  # it has no LIMIT in such a subquery
+            if self._database.statements.steps.for_update:  # MySQL and MariaDB forbid LIMIT in an IN subquery
                 cursor.execute(first)
                 if rows := [each for (each,) in cursor.fetchall()]:
                     self._sql(cursor, f"DELETE FROM jobs WHERE id IN ({', '.join('?' * len(rows))})", *rows)
@@ -259,7 +262,7 @@ def _fail(error: BaseException | None) -> NoReturn:
 
 
 def main(kind: str, config: str, url: str) -> None:
-    """Answer until stdin ends."""
+    """Serve requests until stdin is closed."""
     threading.excepthook = lambda raised: _fail(raised.exc_value)
     try:
         shop = PlainShop(url) if kind == PLAIN else CoordinatedShop(url, config)
@@ -267,7 +270,7 @@ def main(kind: str, config: str, url: str) -> None:
             name, *arguments = json.loads(line)
             sys.stdout.write(json.dumps(getattr(shop, name)(*arguments)) + "\n")
             sys.stdout.flush()
-    except Exception as error:  # also of a driver; the parent process reports it
+    except Exception as error:  # includes driver errors; the parent process reports them
         _fail(error)
 
 

@@ -1,4 +1,4 @@
-"""The temporary database and the processes (shop_process.py) of ``bench orders`` and ``bench tasks``."""
+"""Manages the temporary database and subprocesses (shop_process.py) for ``bench orders`` and ``bench tasks``."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ _T = TypeVar("_T")
 
 
 class ShopProcess:
-    """Calls the methods of a ``Shop`` in another process. ``log``: its stderr."""
+    """Calls the methods of a ``Shop`` in a subprocess whose stderr goes to ``log``."""
 
     def __init__(self, site: Site, process: subprocess.Popen[bytes], log: IO[bytes]) -> None:
         self._site, self._process, self._log = site, process, log
@@ -46,11 +46,11 @@ class ShopProcess:
 
     def send(self, *call: object) -> None:
         assert self._process.stdin is not None
-        with suppress(BrokenPipeError):  # ``answer`` reports why it has ended
+        with suppress(BrokenPipeError):  # reading the response reports why the process exited
             os.write(self._process.stdin.fileno(), json.dumps(call).encode() + b"\n")
 
     def answer(self) -> Any:
-        """Raises RaftcoordError if the process has failed, or the benchmark was interrupted."""
+        """Read the next response. Raises RaftcoordError if the process failed or the benchmark was interrupted."""
         assert self._process.stdout is not None
         while not select.select([self._process.stdout], [], [], _POLL_S)[0]:
             self._site.pause(0)
@@ -67,9 +67,10 @@ class ShopProcess:
 
 
 class Site:
-    """A database with durable writes and the tables of a shop. ``stack`` removes it.
+    """A temporary database with the shop's tables and fsync enabled. ``stack`` removes it.
 
-    ``delay_ms``: added to each round trip of its processes. ``round_trip_ms``: as measured; NaN without a server.
+    ``delay_ms`` is added to each round trip from a shop process. ``round_trip_ms`` is the measured round-trip time, or
+    NaN for SQLite.
     """
 
     def __init__(
@@ -104,13 +105,13 @@ class Site:
         self.round_trip_ms = measure_round_trip_ms(self._client_url) if database.server else math.nan
 
     def pause(self, seconds: float) -> None:
-        """Raises RaftcoordError if the benchmark was interrupted."""
+        """Sleep for ``seconds``. Raises RaftcoordError if the benchmark is interrupted."""
         if self._stop.wait(seconds):
             raise RaftcoordError("the benchmark was interrupted")
 
     @contextmanager
     def process(self, kind: str) -> Iterator[ShopProcess]:
-        """It is killed at the end."""
+        """Start a shop process, and kill it when the block exits."""
         command = python(f"{__package__}.shop_process", kind, str(self._client_config), self._client_url)
         pipe = subprocess.PIPE
         with (
@@ -130,7 +131,7 @@ def on_sites(
     measure: Callable[[Site], Iterable[_T]],
     on_result: Callable[[_T], None],
 ) -> BenchReport:
-    """Measure each kind of database; blocks. One node is enough, because a single database commits without it."""
+    """Run ``measure`` on each named database. One node suffices, because single-database commits bypass it."""
     for database in map(registry.named, names):
         if delay_ms and database.server is None:
             raise ConfigError(f"--round-trip needs a database server, and {database.title} has none; omit the option")

@@ -17,12 +17,12 @@ from raftcoord.tools.drills.client_history import percentile
 BACKLOG_MIN: Final = 100
 BACKLOG_MAX: Final = 1_000_000
 _PAUSE_S: Final = 0.08
-"""The average time between two commits whose tasks are timed (s)."""
+"""Average interval between commits in the task latency measurement."""
 
 
 @dataclass(frozen=True, slots=True)
 class StartLatency:
-    """The time from the return of a commit to the start of its task, without a backlog."""
+    """The delay between a commit and the start of its task, when there is no backlog."""
 
     ms_p50: float
     ms_p95: float
@@ -30,9 +30,10 @@ class StartLatency:
 
 @dataclass(frozen=True, slots=True)
 class TaskRates:
-    """Medians of all pairs. ``resident_bytes``: the most memory of the worker at the end of a turn, if it is known.
+    """Median task throughput over the paired runs.
 
-    ``same_process``, ``other_process``: by where the worker runs. They are measured once for each database.
+    ``resident_bytes`` is the worker's largest end-of-round memory use, if known. ``same_process`` and ``other_process``
+    are the start latencies for an in-process and a separate worker, measured once per database.
     """
 
     database: str
@@ -46,7 +47,7 @@ class TaskRates:
     same_process: StartLatency
     other_process: StartLatency
     round_trip_ms: float
-    """The measured time of ``SELECT 1`` from a client, before the load."""
+    """Client-side latency of ``SELECT 1``, measured before the load starts."""
 
 
 def tasks(
@@ -56,7 +57,7 @@ def tasks(
     pairs: int = 3,
     on_result: Callable[[TaskRates], None] = lambda rates: None,
 ) -> BenchReport:
-    """Measure each backlog, the smallest first; blocks. Raises ConfigError."""
+    """Measure task throughput for each backlog size, smallest first. Raises ConfigError."""
     if not all(BACKLOG_MIN <= backlog <= BACKLOG_MAX for backlog in backlogs):
         raise ConfigError(f"--backlog must be from {BACKLOG_MIN} to {BACKLOG_MAX}")
 
@@ -82,9 +83,9 @@ def tasks(
 
 
 def _latency(site: Site, producer: ShopProcess, worker: ShopProcess, seconds: float) -> StartLatency:
-    """The commits do not wait for their tasks, or they would always follow a poll of the worker."""
+    """Measure task start latency. Commits are randomly spaced so that they do not synchronize with worker polls."""
     first = worker.ask("started") + 1
-    producer.ask("schedule", "")  # it opens the connections
+    producer.ask("schedule", "")  # warm up the connections
     worker.ask("wait_for_tasks", first)
     commits = {}
     for number in range(first, first + max(1, round(seconds / _PAUSE_S))):

@@ -1,8 +1,8 @@
-"""A process of ``bench databases``: threads or tasks that each make one transfer at a time (transferrers.py).
+"""The subprocess for ``bench databases``. Its threads or tasks each run one transfer at a time (transferrers.py).
 
-``python -m raftcoord.tools.bench.transfer_process CONFIG WORKERS SEED DRIVER URL URL`` reads lines ``KIND SECONDS``
-from stdin. It answers each with a line of JSON: how long each transfer took (ms). A transfer counts if both databases
-have committed it. After any error the process ends with the reason on stderr.
+``python -m raftcoord.tools.bench.transfer_process CONFIG WORKERS SEED DRIVER URL URL`` reads ``KIND SECONDS`` lines
+from stdin. For each, it prints a JSON list with the latency in ms of every transfer that both databases committed. On
+an error it prints the reason to stderr and exits.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ async def _in_tasks(config: str, count: int, rng: random.Random, driver: Driver,
 
 
 def main(config: str, count: str, seed: str, driver: str, *urls: str) -> None:
-    """Transfer until stdin ends."""
+    """Run the requested measurements until stdin is closed."""
     drivers, rng = transferrers.drivers_for(driver, [url.partition(":")[0] for url in urls]), random.Random(seed)
     assert drivers is not None
     if drivers[0].asynchronous:
@@ -68,5 +68,5 @@ def main(config: str, count: str, seed: str, driver: str, *urls: str) -> None:
 if __name__ == "__main__":
     try:
         main(*sys.argv[1:])
-    except Exception as error:  # also of a driver; the parent process reports it
+    except Exception as error:  # includes driver errors; the parent process reports them
         sys.exit(f"{type(error).__name__}: {' '.join(str(error).split())}")

@@ -1,10 +1,11 @@
-"""One worker of ``bench databases``, for each kind of driver: a plain transfer and a coordinated one.
+"""Plain and coordinated transfers for ``bench databases``, implemented for each kind of driver.
 
-    plain         the statements of the transfer, prepare in both, commit in both. No decision is recorded, so after a
-                  crash the outcome is unknown
-    coordinated   the same statements inside ``client.transaction()``, with its markers and a replicated decision
+- A plain transfer runs its statements, then prepares and commits in both databases. It records no decision, so a crash
+  leaves the outcome unknown.
+- A coordinated transfer runs the same statements inside ``client.transaction()``, which adds markers and a replicated
+  decision.
 
-All methods are coroutines. Those for synchronous drivers block, and end in their first step.
+All transfer methods are coroutines. With synchronous drivers, they block and never suspend.
 """
 
 from __future__ import annotations
@@ -32,9 +33,9 @@ _WITH_OWN_TPC: Final = ("psycopg2", "pg8000")
 
 
 def drivers_for(name: str, kinds: Sequence[str]) -> list[Driver] | None:
-    """The driver ``name`` for each kind of database, or the first one for "" and SQLALCHEMY.
+    """Return the driver for each database kind, or None if driver ``name`` does not support them all.
 
-    None if it does not serve one of them. Raises ConfigError if it is unknown or not installed.
+    The names "" and SQLALCHEMY select each database's default. Raises ConfigError for an unknown or missing driver.
     """
     known = {driver.name: driver for each in registry.DATABASES if each.server for driver in each.drivers}
     if name in ("", SQLALCHEMY):
@@ -47,7 +48,7 @@ def drivers_for(name: str, kinds: Sequence[str]) -> list[Driver] | None:
 
 
 class Transfer(NamedTuple):
-    """The first database pays ``cents`` to the same account in the second."""
+    """A transfer of ``cents`` from an account in the first database to the same account in the second."""
 
     txid: TxId
     account: int
@@ -68,7 +69,7 @@ def _by_hand(driver: Driver) -> NativeTpcSql:
 
 
 class _Side:
-    """A synchronous connection."""
+    """Runs one branch of a transfer on a synchronous connection."""
 
     def __init__(self, branch: str, driver: Driver, url: str) -> None:
         self.branch, self.connection = branch, driver.connect(url)
@@ -106,7 +107,7 @@ class _Side:
 
 
 class Transferrer:
-    """For synchronous drivers."""
+    """Runs transfers through synchronous drivers."""
 
     def __init__(self, client: Client, drivers: Sequence[Driver], urls: Sequence[str]) -> None:
         self._client = client
@@ -129,7 +130,7 @@ class Transferrer:
 
 
 class SessionTransferrer:
-    """SQLAlchemy's Session with ``twophase=True``, and raftcoord's."""
+    """Runs plain transfers through SQLAlchemy's two-phase Session, and coordinated ones through raftcoord's."""
 
     def __init__(self, client: Client, drivers: Sequence[Driver], urls: Sequence[str]) -> None:
         from sqlalchemy import create_engine, make_url, orm
@@ -158,7 +159,7 @@ class SessionTransferrer:
 
 
 class AsyncTransferrer:
-    """For asynchronous drivers. Both connections are of one ``driver``."""
+    """Runs transfers through two connections from the same asynchronous driver."""
 
     def __init__(self, client: AsyncClient, driver: Driver, connections: Sequence[Any]) -> None:
         self._client, self._sql = client, _by_hand(driver)

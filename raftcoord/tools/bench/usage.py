@@ -1,7 +1,7 @@
-"""The CPU time, memory and disk space of processes, measured from outside.
+"""Measures the CPU time, memory and disk usage of other processes.
 
-CPU time is the sum of all processes that took part, or unknown: a sum without one of them would look like a better
-result. Only Linux shows it for other processes.
+CPU time is reported only if it is available for every process, because a partial sum would understate the cost. Reading
+another process's CPU time requires Linux.
 """
 
 from __future__ import annotations
@@ -22,16 +22,16 @@ CLIENTS, PARTICIPANTS, DATABASES = "clients", "participants", "databases"
 
 _PROC: Final = Path("/proc")
 _CPU_CLOCK: Final = 2
-"""CPUCLOCK_SCHED of Linux: what clock_getcpuclockid(3) adds to a pid, for the time of all of its threads."""
+"""Linux's CPUCLOCK_SCHED, which clock_getcpuclockid(3) combines with a PID to form a process-wide clock ID."""
 
 _LOOKS_MAX: Final = 10
 
 
 class CpuMeter:
-    """The CPU time of processes, by role. ``pids``: of each role; None: an unknown process.
+    """Measures the CPU time of processes, grouped by role.
 
-    ``forking``: roles whose processes have child processes that do the work, like PostgreSQL with one for
-    each connection.
+    ``pids`` maps each role to its PIDs, with None for an unknown process. Roles in ``forking`` include child processes,
+    such as PostgreSQL's per-connection backends.
     """
 
     def __init__(self, pids: Mapping[str, Collection[int | None]], forking: Collection[str] = ()) -> None:
@@ -40,14 +40,14 @@ class CpuMeter:
 
     @classmethod
     def of_cluster(cls, cluster: LocalCluster, leader: str, participants: Collection[int | None] = ()) -> Self:
-        """For the leader, the followers, ``participants``, and this process as the client."""
+        """Create a meter for the leader, the followers, ``participants``, and this process as the client."""
         return cls.of_clusters([(cluster, leader)], participants)
 
     @classmethod
     def of_clusters(
         cls, clusters: Iterable[tuple[LocalCluster, str]], participants: Collection[int | None] = ()
     ) -> Self:
-        """The same for several clusters, each with the name of its leader."""
+        """Create a meter for several clusters, given as (cluster, leader name) pairs."""
         leaders: list[int | None] = []
         followers: list[int | None] = []
         for cluster, leader in clusters:
@@ -57,7 +57,7 @@ class CpuMeter:
         return cls({LEADER: leaders, FOLLOWERS: followers, CLIENTS: [os.getpid()], PARTICIPANTS: participants})
 
     def read(self) -> dict[str, float]:
-        """The CPU time of each role until now (s); {} if it is not known for every process."""
+        """Return the CPU seconds used so far by each role, or {} if any process cannot be measured."""
         try:
             return {role: sum(self._used_s(role, pid) for pid in pids) for role, pids in self._pids.items()}
         except (OSError, LookupError):
@@ -70,17 +70,17 @@ class CpuMeter:
 
 
 def used_between(before: Mapping[str, float], after: Mapping[str, float]) -> dict[str, float]:
-    """The CPU time of each role between two readings (s); {} if one of them is not known."""
+    """Return the CPU seconds used by each role between two readings, or {} if either reading is empty."""
     return {role: after[role] - before[role] for role in after} if before and after else {}
 
 
 def per_operation_us(used_s: Mapping[str, float], operations: int) -> dict[str, float]:
-    """CPU time of an operation by role (microseconds); {} if there were none."""
+    """Return the CPU microseconds per operation for each role, or {} if there were no operations."""
     return {role: seconds * 1e6 / operations for role, seconds in used_s.items()} if operations else {}
 
 
 def node_pids(cluster: LocalCluster) -> dict[str, int | None]:
-    """The pid of each node that was started on this machine and runs; None for the others."""
+    """Return each node's PID, or None for a node that is not running locally."""
     pids: dict[str, int | None] = {}
     for node in cluster.config.nodes:
         pids[node.name] = None
@@ -90,7 +90,7 @@ def node_pids(cluster: LocalCluster) -> dict[str, int | None]:
 
 
 def resident_bytes(pid: int | None) -> int | None:
-    """The memory of a process; None if it is not known."""
+    """Return a process's resident memory, or None if it is unavailable."""
     try:
         pages = (_PROC / str(pid) / "statm").read_text(encoding="ascii").split()[1]
     except OSError:
@@ -99,7 +99,7 @@ def resident_bytes(pid: int | None) -> int | None:
 
 
 def disk_bytes(directory: Path) -> int:
-    """The disk space of the files in ``directory``. Some may be removed at the same time."""
+    """Return the disk space used by the files in ``directory``, tolerating concurrent deletions."""
     return sum(_sizes(directory.iterdir()))
 
 
@@ -110,20 +110,17 @@ def _sizes(paths: Iterable[Path]) -> Iterable[int]:
 
 
 def _own_s(pid: int) -> float:
-    """The CPU time of the process ``pid`` with all its threads.
-
-    OSError if it has ended, or if the system does not show it.
-    """
+    """Return a process's CPU time. Raises OSError if it has exited or the platform is unsupported."""
     if not (_PROC / "self" / "stat").exists():
         raise ProcessLookupError(pid)
     return time.clock_gettime(~pid << 3 | _CPU_CLOCK)
 
 
 def _family_s(pid: int) -> float:
-    """The same with its child processes, including those that have ended.
+    """Return the CPU time of a process and its children, including children that have exited.
 
-    When a child ends, its time is added to the parent. If one ended between the readings, it would count twice or not
-    at all, so they are repeated until none has.
+    An exiting child's time moves to its parent, so it could be missed or counted twice. The reading is retried if a
+    child exits during it.
     """
     for _ in range(_LOOKS_MAX):
         ended_s = _ended_children_s(pid)
@@ -135,6 +132,6 @@ def _family_s(pid: int) -> float:
 
 
 def _ended_children_s(pid: int) -> float:
-    """cutime and cstime of proc_pid_stat(5), which have a resolution of 10 ms."""
+    """Return the CPU time of reaped children (cutime + cstime in proc_pid_stat(5)), at 10 ms resolution."""
     fields = (_PROC / str(pid) / "stat").read_text(encoding="utf-8", errors="replace").rpartition(")")[2].split()
     return (int(fields[13]) + int(fields[14])) / os.sysconf("SC_CLK_TCK")

@@ -1,1 +1,1 @@
-"""The product in a minute, on a throwaway cluster that is killed under load."""
+"""Short demos that inject faults into a throwaway cluster under load."""

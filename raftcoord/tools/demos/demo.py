@@ -1,8 +1,8 @@
-"""The demo: payment orders flow through a throwaway cluster while its leader and a bank are killed; then the audit.
+"""Demos that pay orders through a throwaway cluster, inject faults and audit the result.
 
-In the demo on databases, orders flow from PostgreSQL to MariaDB while everything that takes part is killed once: the
-leader, a program between its decision and its commits, the resolver together with another such program, and a database
-server. No lock may be left.
+The basic demo kills the leader and a bank. The database demo pays from PostgreSQL to MariaDB and kills the leader, a
+program in mid-commit, the resolver together with another such program, and a database server. It also checks that no
+lock is left behind.
 """
 
 from __future__ import annotations
@@ -42,10 +42,10 @@ NODES_ALLOWED: Final = (1, 3, 5, 7)
 COUNT: Final = 1_500
 IN_FLIGHT: Final = 64
 GIVE_UP_S: Final = 60.0
-"""How long one order is tried (seconds): longer than the loss of the leader and of a bank."""
+"""How long to keep retrying an order. It outlasts the leader and bank outages."""
 
 STRIKE_AT: Final = 0.4
-"""The leader is killed when this share of the first half of the orders is paid, the home bank in the second half."""
+"""Progress through each half of the orders at which a fault occurs: first a leader kill, then a bank kill."""
 
 _LEADER_HOLD_S: Final = 2.0
 _BANK_HOLD_S: Final = 0.5
@@ -55,11 +55,13 @@ _OTHER_PROCESSES: Final = 2
 
 @dataclass(frozen=True, slots=True)
 class DemoOptions:
-    """``orders``: a file of payment orders; without one, ``count`` orders are generated from ``seed``.
+    """Options for a demo. None selects the default, and invalid values raise ConfigError.
 
-    ``nodes``: one of NODES_ALLOWED. ``in_flight``: orders at a time, 1 to 1024; with ``databases`` the number of
-    programs, 2 to 16. ``keep``: keep the files. ``tls``: encrypted connections, with a certificate for each process.
-    None: the default of the demo. Raises ConfigError for anything else.
+    Attributes:
+        orders: An order file. By default, ``count`` orders are generated from ``seed``.
+        in_flight: The number of concurrent orders or, with ``databases``, the number of programs.
+        keep: Whether to keep the demo's files.
+        tls: Whether to use TLS, with a certificate per process.
     """
 
     orders: Path | None = None
@@ -84,7 +86,7 @@ class DemoOptions:
 
 
 def run_demo(options: DemoOptions, on_event: OnEvent = lambda event: None) -> DrillReport:
-    """Run the demo; blocks. ``on_event`` is called while it runs.
+    """Run the basic demo, reporting progress to ``on_event``.
 
     Raises ConfigError for a file of orders that cannot be read. All processes are stopped, even on KeyboardInterrupt.
     """
@@ -124,14 +126,14 @@ def run_demo(options: DemoOptions, on_event: OnEvent = lambda event: None) -> Dr
 
 
 def orders_for(options: DemoOptions, count: int) -> tuple[Order, ...]:
-    """The orders of the file, or generated ones. Raises ConfigError that says what is wrong with the file."""
+    """Load the order file or generate orders. Raises ConfigError for an invalid file."""
     if options.orders is not None:
         return order_files.load(options.orders)
     return tuple(islice(Generated(options.seed, banks=_BANKS).orders(), options.count or count))
 
 
 async def _pay(trial: Trial, orders: Sequence[Order], in_flight: int, act: Act, hold_s: float) -> list[Order]:
-    """Pay ``orders``, with a fault on the way. Returns those that could not be paid."""
+    """Pay ``orders`` while injecting one fault, and return the orders that remain unpaid."""
     load = trial.load
     strike_at = load.paid + STRIKE_AT * len(orders)
     async with asyncio.TaskGroup() as group:
@@ -150,9 +152,9 @@ async def finished(
     did: Callable[[Mapping[str, int | float]], Sequence[str]],
     next_steps: Sequence[str],
 ) -> DrillReport:
-    """The end of a demo, as soon as nothing more is paid.
+    """Audit the demo after the last payment and build its report.
 
-    ``did``: a line for each thing that was done, if every promise held.
+    ``did`` returns the summary lines, and is called only if there are no violations.
     """
     paid_in_s = trial.now_s()
     if unpaid:
@@ -173,12 +175,12 @@ async def finished(
 
 
 def faults_of(trial: Trial) -> list[str]:
-    """A line for each fault."""
+    """Return a line that describes each injected fault."""
     return [f"{fault.at_s:.1f} s: {fault.what}; {fault.healed}" for fault in trial.faults]
 
 
 def audited(options: DemoOptions, figures: Mapping[str, int | float]) -> str:
-    """What the audit compared."""
+    """Describe the checks that the audit performed."""
     return (
         f"asked each of the {options.nodes} nodes for every outcome, compared both banks of every order with it, and "
         f"counted the money: {text_of(int(figures.get('opening_cents', 0)))} before and after"
@@ -186,7 +188,7 @@ def audited(options: DemoOptions, figures: Mapping[str, int | float]) -> str:
 
 
 def paid(figures: Mapping[str, int | float]) -> str:
-    """What was paid, and how many attempts had to be repeated."""
+    """Describe the paid orders and the number of retries."""
     check(figures["committed"] == figures["orders_paid"], "each order is paid by one committed transaction")
     again = int(figures["transactions"] - figures["orders_paid"])
     kinds = {"aborted": "aborted", "never_attempted": "refused before anything was attempted"}
@@ -204,7 +206,7 @@ def paid(figures: Mapping[str, int | float]) -> str:
 DATABASE_COUNT: Final = 1_000
 PROGRAMS: Final = 4
 SPAN_S: Final = 20.0
-"""The orders fall due over this time (seconds), so that each fault strikes while there is work."""
+"""Time over which the orders are spread, so that every fault occurs under load."""
 
 _CLIENTS: Final = 2
 _SAFETY_NET: Final = "`raftcoord demo` needs no database, and no driver"
@@ -216,13 +218,13 @@ _NEXT_STEPS: Final = (
 
 
 def check_possible() -> None:
-    """Raise ConfigError with what to install, if a server or a driver is missing."""
+    """Raise ConfigError with installation advice if a database server or driver is missing."""
     if lack := lack_of_databases():
         raise ConfigError(f"the database demo cannot run here: {lack}. {_SAFETY_NET}")
 
 
 def strikes(programs: Sequence[PayingProgram], seed: int) -> tuple[tuple[float, Act, float], ...]:
-    """For each fault: the share of the orders that is paid when it strikes, the act, and how long it lasts (seconds).
+    """Return the fault schedule as (fraction of orders paid, fault, duration in seconds) tuples.
 
     An odd ``seed`` kills MariaDB, an even one PostgreSQL.
     """
@@ -235,7 +237,7 @@ def strikes(programs: Sequence[PayingProgram], seed: int) -> tuple[tuple[float, 
 
 
 def run_databases_demo(options: DemoOptions, on_event: OnEvent = lambda event: None) -> DrillReport:
-    """Run the demo; blocks. ``on_event`` is called while it runs.
+    """Run the database demo, reporting progress to ``on_event``.
 
     Raises ConfigError for a file of orders that cannot be read, or if a server or a driver is missing. All processes
     are stopped and their files removed, even on KeyboardInterrupt.

@@ -1,7 +1,7 @@
-"""The demo that keeps running: a throwaway cluster with little load, which a user breaks on its dashboard until Ctrl-C.
+"""An interactive demo: a lightly loaded cluster into which the user injects faults from a dashboard until Ctrl-C.
 
-The audit at the end and the clean-up are those of the other demos. The length of a pause is never a violation here,
-because the user may have killed every node and left.
+It ends with the same audit and cleanup as the other demos. Stalls are not violations, because the user may leave every
+node down.
 """
 
 from __future__ import annotations
@@ -48,10 +48,9 @@ OnReady = Callable[[InteractiveDemo], None]
 
 
 def hold_demo(options: DemoOptions, on_ready: OnReady, on_event: OnEvent = lambda event: None) -> DrillReport:
-    """Run it until Ctrl-C; blocks. ``on_ready`` is called when the dashboard is served. Of ``options``: nodes,
-    seed, keep, tls.
+    """Run the interactive demo until Ctrl-C, calling ``on_ready`` once the dashboard is up.
 
-    Raises ConfigError if the packages for the dashboard are not installed.
+    Only the nodes, seed, keep and tls options apply. Raises ConfigError if the dashboard's dependencies are missing.
     """
     try:
         from raftcoord.tools.demos.interactive_page import served
@@ -91,30 +90,27 @@ def hold_demo(options: DemoOptions, on_ready: OnReady, on_event: OnEvent = lambd
             audited(options, report.figures),
         ]
         more = {"did": did if report.held else [], "next_steps": ["raftcoord init --http; raftcoord up -d"]}
-        return replace(report, interrupted=False, more=more)  # Ctrl-C is its usual end
+        return replace(report, interrupted=False, more=more)  # Ctrl-C is the normal way to end this demo
 
     return run_trial(plan, on_event, hold)
 
 
 _REPAIRS: Final = {"restart": "kill", "resume": "pause", "reconnect": "cut off"}
-"""The action that each of these undoes."""
+"""Maps each repair action to the fault that it undoes."""
 
 
 class Controls:
-    """The actions that the dashboard offers for the nodes and banks, one at a time.
-
-    Use it in the event loop of the trial.
-    """
+    """Runs the dashboard's fault and repair actions one at a time, in the trial's event loop."""
 
     def __init__(self, trial: Trial) -> None:
         self._trial = trial
         self._cluster = trial.cluster
         self._broken = {name: dict[str, ActiveFault]() for name in (*trial.cluster.nodes, *trial.cluster.participants)}
-        """What each of them suffers from now, by the action that caused it."""
+        """Active faults, keyed by process name and then by action."""
         self._lock = asyncio.Lock()
 
     def offers(self) -> dict[str, list[str]]:
-        """The actions that are possible now, by node or bank."""
+        """Return the currently available actions, keyed by node or bank name."""
         return {name: list(self._offered(name)) for name in self._broken}
 
     def _offered(self, name: str) -> Iterator[str]:
@@ -131,7 +127,7 @@ class Controls:
             yield "cut off"
 
     async def act(self, what: str, name: str) -> None:
-        """Carry out an action. Raises LocalProtocolError if it is not possible now."""
+        """Run an action. Raises LocalProtocolError if it is not currently available."""
         async with self._lock:
             offers = self.offers()
             if what not in offers.get(name, ()):
@@ -150,7 +146,7 @@ class Controls:
             self._broken[name][what] = await self._trial.inject(partial(act, name=name))
 
     async def repair(self) -> None:
-        """Undo everything that is still broken."""
+        """Heal all active faults."""
         async with self._lock:
             for name, broken in self._broken.items():
                 for what in tuple(broken):
@@ -160,7 +156,7 @@ class Controls:
         await self._trial.heal(self._broken[name].pop(what))
 
     async def _cut_off(self, cluster: DrillCluster, name: str) -> FaultSteps:
-        """Several nodes can be cut off at a time. A link is repaired when neither of its ends is."""
+        """Isolate a node. On healing, links to other isolated nodes stay cut."""
         cluster.network.divide([name], [other for other in cluster.nodes if other != name])
         yield FaultStep(f"{name} cut off from the other nodes")
         for pair, line in cluster.network.lines.items():

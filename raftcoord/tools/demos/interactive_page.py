@@ -1,8 +1,7 @@
-"""The dashboard of ``demo --hold``, with buttons that break the cluster.
+"""The dashboard for ``demo --hold``, with buttons that inject faults.
 
-The process of the demo serves it, on loopback only, so it works even when every node is down. It has the same guard
-against requests from other web pages as a node's port (node/http/guard.py). No node serves ``act``, so a node's own
-dashboard has no such buttons.
+The demo process serves it on loopback, so it works even when every node is down. It uses the same cross-origin
+protection as a node's HTTP port (node/http/guard.py). Nodes do not serve ``act``, so their dashboards lack the buttons.
 """
 
 from __future__ import annotations
@@ -42,7 +41,7 @@ _SERVED: Final[Mapping[str, Operation[Any, Any]]] = {each.name: each for each in
 
 
 class _DashboardHandler:
-    """``loop``: the event loop of the demo, which ``controls`` needs. The web server has its own."""
+    """Handles dashboard requests on the web server's event loop, and runs ``controls`` actions on ``loop``."""
 
     def __init__(self, nodes: ClusterNodes, controls: Controls, loop: asyncio.AbstractEventLoop) -> None:
         self._nodes = nodes
@@ -77,7 +76,7 @@ class _DashboardHandler:
 
 @contextlib.asynccontextmanager
 async def served(nodes: ClusterNodes, controls: Controls) -> AsyncIterator[str]:
-    """Serve the dashboard inside; its address."""
+    """Serve the dashboard for the duration of the block, and yield its URL."""
     handler = _DashboardHandler(nodes, controls, asyncio.get_running_loop())
     routes = [*dashboard.routes(), Route("/v1/{name}", handler.operate, methods=["GET", "POST"])]
     app = Starlette(routes=routes, exception_handlers=ERRORS, lifespan=handler.open)

@@ -1,1 +1,1 @@
-"""Real processes, real faults, an audit, a verdict."""
+"""Drills: inject faults into real processes under load, then audit the results."""

@@ -1,4 +1,4 @@
-"""The audit of a trial: it compares the answers to the clients, the ledger of every node, and the books of every bank.
+"""Audits a trial by comparing the clients' responses, every node's ledger and every bank's books.
 
 It has no I/O. These rules must hold for every transaction that a client has begun:
 
@@ -32,11 +32,11 @@ from raftcoord.tools.history.checker import judge
 from raftcoord.types import State, TxId
 
 SHOWN_MAX: Final = 100
-"""Violations in a report. A lost ledger breaks a promise for each transaction; the report also has their number."""
+"""Maximum number of violations listed in a report. A lost ledger causes one per transaction."""
 
 
 class LedgerRow(NamedTuple):
-    """A transaction in the ledger of one node. ``outstanding``: branches that have not acknowledged the outcome."""
+    """A transaction in one node's ledger. ``outstanding`` lists the branches that have not acknowledged the outcome."""
 
     state: State
     outstanding: tuple[str, ...] = ()
@@ -48,7 +48,7 @@ UNDECIDED: Final = LedgerRow(State.UNDECIDED)
 
 
 class Payment(NamedTuple):
-    """One side of an order in the books of a bank."""
+    """The debit or credit that an order leaves in a bank's books."""
 
     txid: TxId
     account: str
@@ -57,9 +57,9 @@ class Payment(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Books:
-    """A bank at the end: the balances (cents), the finished transactions with their outcome, and the prepared ones.
+    """A bank's final state: balances in cents, outcomes of finished transactions, and prepared transactions.
 
-    ``payments``: only banks in databases record them.
+    Only DatabaseBanks record ``payments``.
     """
 
     balances: Mapping[str, int]
@@ -69,8 +69,10 @@ class Books:
 
 
 class AuditViolation(NamedTuple):
-    """A broken promise. ``txid``: None if it concerns an account. ``why``: the history of the transaction, if the nodes
-    were asked.
+    """A violated guarantee.
+
+    ``txid`` is None if the violation concerns an account. ``why`` is the transaction's history, if it was fetched from
+    the nodes.
     """
 
     kind: str
@@ -85,14 +87,14 @@ class AuditViolation(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class AuditResult:
-    """``held``: no promise was broken. ``figures``: what was compared; the names have units."""
+    """The result of an audit. ``held`` is True if there are no violations. Keys of ``figures`` include their unit."""
 
     held: bool
     violations: tuple[AuditViolation, ...]
     figures: Mapping[str, int | float]
 
     def to_json(self) -> dict[str, Any]:
-        """As JSON values; at most SHOWN_MAX violations, and their number."""
+        """Return a JSON object with the violation count and the first SHOWN_MAX violations."""
         return {
             "held": self.held,
             "violation_count": len(self.violations),
@@ -108,10 +110,14 @@ def audit(
     opening: Opening,
     books: Mapping[str, Books],
 ) -> AuditResult:
-    """Check all rules.
+    """Check all audit rules.
 
-    ``attempts``: the order of each transaction that was begun; ``told``: the answers to the clients; ``ledgers``: node
-    -> txid -> row (a missing txid counts as UNDECIDED); ``opening``, ``books``: the banks before and after.
+    Args:
+        attempts: The order that each started transaction tried to pay.
+        told: The responses that the clients received.
+        ledgers: Ledger rows, keyed by node and txid. A missing txid counts as UNDECIDED.
+        opening: The balances before the trial.
+        books: The state of each bank after the trial.
     """
     case = _Case(attempts, list(told), ledgers, opening, books)
     case.settle_outcomes()
@@ -132,7 +138,7 @@ def audit(
 
 @dataclass(slots=True)
 class _Case:
-    """The evidence, and the outcome of each transaction."""
+    """Holds the evidence of a trial and checks it against the rules in the module docstring."""
 
     attempts: Mapping[TxId, Order]
     told: list[Told]
@@ -143,14 +149,14 @@ class _Case:
     unattempted: set[TxId] = field(default_factory=set)
 
     def settle_outcomes(self) -> None:
-        """The outcome of a transaction is that of the first node that has one. ``nodes`` reports differences."""
+        """Take each transaction's outcome from the first node that has one. ``check_nodes`` reports differences."""
         for txid in self.attempts:
             states = (rows.get(txid, UNDECIDED).state for rows in self.ledgers.values())
             self.outcome[txid] = next((state for state in states if state in _FINAL), None)
         self.unattempted = {told.txid for told in self.told if told.certainty == "not attempted"}
 
     def nodes(self) -> Iterator[AuditViolation]:
-        """one ledger, settled."""
+        """Check that every attempted transaction is complete and has the same outcome on all nodes."""
         for txid, outcome in self.outcome.items():
             if outcome is None:
                 if txid not in self.unattempted:
@@ -174,13 +180,16 @@ class _Case:
                     )
 
     def history(self) -> Iterator[AuditViolation]:
-        """history. Resolves of participants are not recorded. No drill lasts so long that decisions are forgotten."""
+        """Check that the client history is linearizable.
+
+        The participants' resolve calls are not recorded. No drill runs long enough for decisions to be forgotten.
+        """
         found = judge(operations(self.attempts, self.told), unseen_resolves=True, horizon_ms=0)
         for violation in found.violations:
             yield AuditViolation(violation.kind, violation.txid, violation.what)
 
     def clients(self) -> Iterator[AuditViolation]:
-        """told, certain. Names each node that has lost the outcome."""
+        """Check the clients' responses against the ledgers, reporting each node that lost or changed an outcome."""
         for told in self.told:
             txid, state = told.txid, told.state
             if told.certainty == "not attempted" and self.outcome[txid] is State.COMMITTED:
@@ -198,7 +207,10 @@ class _Case:
                     )
 
     def entries(self) -> Iterator[AuditViolation]:
-        """told, at the same entry. One violation for each answer. It comes last, because no money depends on it."""
+        """Check that each decision is still at the term and index reported to the client.
+
+        Yields at most one violation per response. This check runs last because no money depends on it.
+        """
         for told in self.told:
             if not told.index:
                 continue
@@ -213,7 +225,7 @@ class _Case:
                     break
 
     def banks(self) -> Iterator[AuditViolation]:
-        """all, nothing, and settled for prepared branches."""
+        """Check that both banks applied each commit, neither applied an abort, and no branch is still prepared."""
         for txid, outcome in self.outcome.items():
             sides = {bank: self._finished(bank, txid) for bank in self.attempts[txid].banks}
             says = ", ".join(
@@ -232,7 +244,7 @@ class _Case:
                 yield AuditViolation("left prepared", txid, f"it is still prepared at {bank}")
 
     def unsubmitted(self) -> Iterator[AuditViolation]:
-        """submitted."""
+        """Check that banks applied only transactions that were submitted to them."""
         for bank, book in self.books.items():
             for txid, state in book.finished.items():
                 order = self.attempts.get(txid)
@@ -242,7 +254,7 @@ class _Case:
                     )
 
     def payments(self) -> Iterator[AuditViolation]:
-        """as ordered. ``banks`` and ``unsubmitted`` find missing payments and those without an order."""
+        """Check that each payment matches its order. Other checks find missing payments and those without an order."""
         for bank, book in self.books.items():
             written: dict[TxId, list[tuple[str, str, int]]] = defaultdict(list)
             for txid, account, cents in book.payments:
@@ -255,7 +267,7 @@ class _Case:
                     )
 
     def paid_twice(self) -> Iterator[AuditViolation]:
-        """once."""
+        """Check that no order was committed twice."""
         paid: dict[int, TxId] = {}
         for txid in self._committed():
             other = paid.setdefault(self.attempts[txid].order_id, txid)
@@ -266,7 +278,7 @@ class _Case:
                 )
 
     def accounts(self) -> Iterator[AuditViolation]:
-        """money, for each account."""
+        """Check that each balance equals the opening balance plus the committed orders."""
         moves: dict[tuple[str, str], int] = defaultdict(int)
         touched: dict[tuple[str, str], TxId] = {}
         for txid, order in self.attempts.items():
@@ -290,7 +302,7 @@ class _Case:
                 yield AuditViolation("balance", None, f"account {account} of {bank} was never opened, but exists")
 
     def sums(self) -> Iterator[AuditViolation]:
-        """money, for all banks together."""
+        """Check that the total balance of all banks is unchanged."""
         before, after = self._opening_cents(), self._closing_cents()
         if before != after:
             word = "created" if after > before else "lost"

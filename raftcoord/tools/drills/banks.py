@@ -1,4 +1,4 @@
-"""The SQLite banks of a drill: the process that runs several of them, and their books, read from outside.
+"""Runs a drill's SQLite banks, several per process, and reads their books for the audit.
 
     python -m raftcoord.tools.drills.banks --config cluster.yaml --name banks-1 bank-aa=aa.db bank-bb=bb.db
 
@@ -37,7 +37,7 @@ from raftcoord.types import Branch, State, TxId
 
 
 def open_banks(directory: Path, opening: Opening) -> dict[Branch, Path]:
-    """Create a database with its accounts for each bank. Returns the paths."""
+    """Create a database with the opening accounts for each bank, and return the paths."""
     paths = {bank: directory / f"{bank}.db" for bank in opening}
     for bank, path in paths.items():
         with closing(SqliteParticipant(path)) as participant:
@@ -46,7 +46,7 @@ def open_banks(directory: Path, opening: Opening) -> dict[Branch, Path]:
 
 
 def read_books(path: Path) -> Books:
-    """The current content of a bank's database, from one snapshot. Raises CorruptionError if it cannot be read."""
+    """Read a bank's books from a single snapshot. Raises CorruptionError if the database is unreadable."""
     try:
         with closing(_connect(path)) as db:
             db.execute("BEGIN")
@@ -63,7 +63,7 @@ def read_books(path: Path) -> Books:
 
 
 def prepared_in(paths: Mapping[Branch, Path]) -> list[TxId]:
-    """The transactions of all prepared branches in these databases."""
+    """Return the txids of all prepared branches in the given databases."""
     found = []
     for path in paths.values():
         with closing(_connect(path)) as db:
@@ -79,7 +79,7 @@ def _connect(path: Path) -> sqlite3.Connection:
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Run the banks until they are stopped; the exit code."""
+    """Run the banks until they are stopped, and return the exit code."""
     parser = argparse.ArgumentParser(
         prog="python -m raftcoord.tools.drills.banks", description="Several banks in one process."
     )
@@ -104,7 +104,7 @@ def main(arguments: list[str] | None = None) -> int:
 
 
 async def _serve(config: Config, name: str, banks: Mapping[str, Path]) -> None:
-    """Run a worker for each bank, until all are stopped or one fails, whose error is raised."""
+    """Run one worker per bank until all are stopped. If a worker fails, raise its error."""
     addresses = [node.client for node in config.nodes]
     with contextlib.ExitStack() as stack:
         workers = []

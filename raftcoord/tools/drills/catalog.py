@@ -1,6 +1,6 @@
-"""All drills, as data. To add one, add an entry here.
+"""The catalog of built-in drills. To add a drill, add an entry here.
 
-The command line, its help, the nightly run and the check of the options follow from the entry.
+The command line, its help, the nightly run and option validation are all derived from the entries.
 """
 
 from __future__ import annotations
@@ -273,11 +273,11 @@ _ALL: Final = (
 )
 
 DRILLS: Final[dict[str, Drill]] = {drill.name: drill for drill in _ALL}
-"""By name."""
+"""Built-in drills, keyed by name."""
 
 
 def drill_named(name: str) -> Drill:
-    """The drill ``name``. Raises ConfigError if there is none."""
+    """Look up a built-in drill. Raises ConfigError if the name is unknown."""
     try:
         return DRILLS[name]
     except KeyError:
@@ -289,7 +289,7 @@ def drill_named(name: str) -> Drill:
 
 
 def run(which: str | Drill, options: DrillOptions, on_event: OnEvent = lambda event: None) -> DrillReport:
-    """Run the drill ``which``; blocks. Raises ConfigError for an unknown name, or for options that it does not take."""
+    """Run a drill and return its report. Raises ConfigError for an unknown name or unsupported options."""
     drill = drill_named(which) if isinstance(which, str) else which
     drill.check(options)
     details = RunDetails.now(drill.argument, drill.claim, options)

@@ -1,8 +1,7 @@
-"""The answers that the clients got, and when.
+"""Records the responses that clients receive during a trial.
 
-The history has every call of every client, with the time before the call and the time after its return, on one clock
-(``loop.time()``, seconds). Only these answers count as promises of the cluster. Nothing in it comes from a
-node directly.
+Each call is recorded with its start and end time on a single clock (``loop.time()``, in seconds). The audit holds the
+cluster only to these responses. Nothing in the history is read directly from a node.
 """
 
 from __future__ import annotations
@@ -33,10 +32,14 @@ _ENDINGS: Final[dict[Certainty, Ending]] = {
 
 
 class Told(NamedTuple):
-    """One answer to one client. ``state``: COMMITTED or ABORTED if ``certainty`` is "known", else None.
+    """A response that a client received.
 
-    "unknown": the call ended in doubt. "not attempted": the error promises that nothing was done. ``reason``: of the
-    abort, or the error. ``term``, ``index``: the place of the decision in the log; 0 if not known.
+    Attributes:
+        certainty: "known" if the call returned an outcome, "unknown" if it ended in doubt, and "not attempted" if its
+            error guarantees that nothing was done.
+        state: COMMITTED or ABORTED if the outcome is known, otherwise None.
+        reason: The abort reason or error message.
+        term, index: The decision's log position, or 0 if unknown.
     """
 
     txid: TxId
@@ -51,7 +54,7 @@ class Told(NamedTuple):
     index: int = 0  # type: ignore[assignment]
 
     def resolved(self, answer: Answer) -> Told:
-        """The same with the outcome in ``answer``, if it is final."""
+        """Return a copy with the outcome from ``answer``, or this response unchanged if ``answer`` is not final."""
         if not answer.final:
             return self
         return self._replace(
@@ -59,7 +62,7 @@ class Told(NamedTuple):
         )
 
     def operation(self) -> RecordedCall:
-        """The same for the history checker."""
+        """Convert this response to the history checker's format."""
         ending = _ENDINGS[self.certainty]
         return RecordedCall(
             self.client,
@@ -76,9 +79,9 @@ class Told(NamedTuple):
 
 
 def operations(attempts: Iterable[TxId], told: Iterable[Told]) -> list[RecordedCall]:
-    """Every submit and resolve of the clients.
+    """Return all submit and resolve calls in the history checker's format.
 
-    A submit that never returned is open, and counts as called before all others.
+    A submit that never returned is treated as still open, and as having started before all other calls.
     """
     recorded = [answer.operation() for answer in told]
     returned = {operation.txid for operation in recorded if operation.kind is CallKind.SUBMIT}
@@ -87,22 +90,22 @@ def operations(attempts: Iterable[TxId], told: Iterable[Told]) -> list[RecordedC
 
 
 class History:
-    """The answers to all clients of a run, in the order of the returns."""
+    """The responses that all clients received during a run, in order of arrival."""
 
     def __init__(self) -> None:
         self.attempts: dict[TxId, Order] = {}
-        """The order of each transaction, from before its submit on."""
+        """The payment order for each txid, recorded before the transaction is submitted."""
         self.told: list[Told] = []
         self.committed = 0
-        """Answers that said COMMITTED."""
+        """Number of COMMITTED responses."""
         self.last_commit_s = -math.inf
-        """When the last of them returned."""
+        """Arrival time of the latest COMMITTED response."""
         self.longest_pause_s = 0.0
-        """The largest gap between the returns of two successive commits (seconds)."""
+        """Longest gap between two consecutive COMMITTED responses."""
         self._doubtful: dict[TxId, None] = {}
 
     def begin(self, txid: TxId, order: Order) -> None:
-        """A client is about to submit ``order`` as ``txid``."""
+        """Record that a client is about to submit ``order`` as ``txid``."""
         check(txid not in self.attempts, f"txid {txid} is submitted twice by the drill")
         self.attempts[txid] = order
         self._doubtful[txid] = None
@@ -119,24 +122,24 @@ class History:
             self.last_commit_s = told.returned_s
 
     def doubtful(self) -> tuple[TxId, ...]:
-        """Transactions without a known outcome: no answer yet, or only answers in doubt."""
+        """Return the transactions that have no response yet, or only in-doubt responses."""
         return tuple(self._doubtful)
 
     def commits(self) -> Iterator[Told]:
-        """The answers that said COMMITTED, in the order of the returns."""
+        """Yield the COMMITTED responses in order of arrival."""
         return (told for told in self.told if told.state is State.COMMITTED)
 
     def latencies_ms(self) -> list[float]:
-        """How long each committed submit took its client (ms), in the order of the returns."""
+        """Return the latency of each committed submit, in order of arrival."""
         return [(told.returned_s - told.called_s) * 1000 for told in self.commits() if told.op == "submit"]
 
     def first_commit_after(self, answers: int, term: int) -> float | None:
-        """When the first commit of a later term than ``term`` returned, without the first ``answers`` answers."""
+        """Return the arrival time of the first commit in a term after ``term``, skipping ``answers`` responses."""
         later = itertools.islice(self.told, answers, None)
         return next((told.returned_s for told in later if told.state is State.COMMITTED and told.term > term), None)
 
     def write(self, path: Path) -> None:
-        """Write the history as JSON lines, one for each answer, for the analysis of a broken promise."""
+        """Write one JSON line per response, for use in debugging a violation."""
         with path.open("w", encoding="utf-8") as file:
             for told in self.told:
                 row = told._asdict() | {
@@ -148,22 +151,22 @@ class History:
 
 
 def percentile(values: Sequence[float], percent: float) -> float:
-    """The smallest of ``values`` that at least ``percent`` (0 to 100) of them do not exceed; NaN if there are none."""
+    """Return the nearest-rank percentile (0 to 100) of ``values``, or NaN if there are no values."""
     if not values:
         return math.nan
     ordered = sorted(values)
     return ordered[max(0, math.ceil(len(ordered) * percent / 100) - 1)]
 
 
-# -- the course of a trial over time, in seconds since its beginning ---------------------------------------------------
+# -- timeline (times are seconds since the start of the trial) ---------------------------------------------------------
 
 
 STEP_S: Final = 0.5
 STEPS_MAX: Final = 600
-"""Points of a plot. A longer trial has longer steps."""
+"""Maximum number of points in a plot. Longer trials use longer steps."""
 
 CAUSES_MAX: Final = 12
-"""How many causes of aborts are counted separately. The others are counted together."""
+"""Maximum number of abort causes listed separately. The rest are grouped together."""
 
 CAUSE_LENGTH_MAX: Final = 160
 BEFORE: Final = "before faults"
@@ -173,14 +176,14 @@ _DETAIL: Final = re.compile(r"'[^']*'|\b[0-9]+(?:[.,:][0-9]+)*")
 
 
 class Stretch(NamedTuple):
-    """A time from ``start_s`` to ``end_s``."""
+    """A time interval, in seconds."""
 
     start_s: float
     end_s: float
 
 
 class PhaseLatency(NamedTuple):
-    """The latency of the commits in a phase; NaN if there are none."""
+    """Commit latency before, during or after faults. The percentiles are NaN if nothing committed."""
 
     phase: str
     commits: int
@@ -190,10 +193,12 @@ class PhaseLatency(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Timeline:
-    """One value for each step of ``step_s``. ``in_flight``, ``in_doubt``: the maximum in the step.
+    """Time series for a trial, with one value per ``step_s`` seconds.
 
-    ``in_doubt``: branches that voted yes and have no outcome yet; NaN if they were not counted in the step.
-    ``leaders``: when the first commit under each new leader returned.
+    Attributes:
+        in_flight: The peak number of open transactions in each step.
+        in_doubt: The peak number of prepared branches without an outcome, or NaN for a step without samples.
+        leaders: The arrival time of the first commit under each new leader.
     """
 
     step_s: float
@@ -216,9 +221,9 @@ class Timeline:
 def timeline(
     told: Iterable[Told], faults: Sequence[Stretch], began_s: float, in_doubt: Iterable[tuple[float, int]] = ()
 ) -> Timeline | None:
-    """The timeline of a trial that began at ``began_s`` on the clients' clock; None if nothing was submitted.
+    """Build the timeline of a trial, or return None if nothing was submitted.
 
-    ``in_doubt``: pairs of a time and the number of branches in doubt.
+    ``began_s`` is the start time on the clients' clock. ``in_doubt`` holds (time, in-doubt branch count) samples.
     """
     submits = [
         each._replace(called_s=each.called_s - began_s, returned_s=each.returned_s - began_s)
@@ -230,7 +235,7 @@ def timeline(
     commits = sorted((each for each in submits if each.state is State.COMMITTED), key=lambda each: each.returned_s)
     end_s = max(each.returned_s for each in submits)
     step_s = STEP_S * max(1, math.ceil(end_s / STEP_S / STEPS_MAX))
-    count = max(1, math.floor(end_s / step_s))  # only whole steps: a part of one would look like a loss of speed
+    count = max(1, math.floor(end_s / step_s))  # a partial last step would look like a drop in throughput
     latencies: list[list[float]] = [[] for _ in range(count)]
     for each in commits:
         if (step := int(each.returned_s / step_s)) < count:
@@ -251,7 +256,7 @@ def timeline(
 
 
 def cause(reason: str) -> str:
-    """The reason without parentheses, quoted names and numbers, so that aborts of one kind have the same text."""
+    """Strip parentheses, quoted names and numbers from an abort reason, so that similar aborts can be grouped."""
     return _DETAIL.sub("…", _ASIDE.sub("", reason)).strip()[:CAUSE_LENGTH_MAX] or "no reason was given"
 
 
@@ -260,7 +265,7 @@ def _latency_ms(told: Told) -> float:
 
 
 def latency_during_faults(made: Timeline | None) -> dict[str, float]:
-    """The p99 latency of the commits during faults, and of those before the first fault, as figures of a report."""
+    """Return the p99 commit latency during faults and before the first fault, as report figures."""
     phases = () if made is None else made.phases
     found = {phase.phase: phase.p99_ms for phase in phases if phase.commits}
     if DURING not in found:
@@ -270,7 +275,7 @@ def latency_during_faults(made: Timeline | None) -> dict[str, float]:
 
 
 def _leaders(commits: Iterable[Told]) -> list[float]:
-    """A later term has another leader, or the same one again."""
+    """Return the time of the first commit in each new term, even if the same node was re-elected."""
     found: list[float] = []
     last = 0
     for each in commits:
@@ -281,7 +286,7 @@ def _leaders(commits: Iterable[Told]) -> list[float]:
 
 
 def _sampled(samples: Iterable[tuple[float, int]], step_s: float, count: int) -> list[float]:
-    """The maximum in each step."""
+    """Return the largest sample in each step, or NaN for a step without samples."""
     most = [math.nan] * count
     for at_s, value in samples:
         if (step := int(at_s / step_s)) < count:
@@ -310,7 +315,7 @@ def _longest_pause(commits: Sequence[Told]) -> Stretch | None:
 
 
 def _phases(commits: Iterable[Told], faults: Sequence[Stretch]) -> list[PhaseLatency]:
-    """A commit that was open at any time during a fault belongs to that phase."""
+    """Group commit latencies by phase. A commit that overlaps a fault at all counts as "during faults"."""
     first_s = min((fault.start_s for fault in faults), default=math.inf)
     latencies: dict[str, list[float]] = {BEFORE: [], DURING: [], "after faults": []}
     for each in commits:
@@ -323,7 +328,7 @@ def _phases(commits: Iterable[Told], faults: Sequence[Stretch]) -> list[PhaseLat
 
 
 def _aborts(submits: Collection[Told]) -> list[tuple[str, int]]:
-    """Transactions that were not committed, by cause, the most frequent first."""
+    """Count uncommitted transactions by cause, most frequent first."""
     ends = {"known": "", "unknown": "in doubt: ", "not attempted": "not attempted: "}
     causes = Counter(
         ends[each.certainty] + cause(each.reason) for each in submits if each.state is not State.COMMITTED

@@ -1,9 +1,9 @@
-"""The cluster of a drill, a demo or a benchmark: nodes, banks, databases with a resolver, and clients.
+"""Manages the nodes, banks, databases, resolver and clients of a drill, demo or benchmark.
 
-It is a throwaway cluster of processes on this machine, or the running cluster of a user (user_nodes.py). A fault breaks
-it by name: ``kill``, ``start``, ``pause`` and ``resume`` take the name of a node, of a participant's process, of a
-program, of a kind of database server, or RESOLVER. Processes and directories that it did not create are never touched,
-except by the commands that the user gave.
+The nodes are either a throwaway local cluster or a user's running cluster (user_nodes.py). Faults address processes by
+name: ``kill``, ``start``, ``pause`` and ``resume`` accept a node, a participant process, a program, a kind of database
+server, or RESOLVER. Processes and directories that the drill did not create are touched only through the user's hook
+commands.
 """
 
 from __future__ import annotations
@@ -46,36 +46,35 @@ from raftcoord.types import Branch, NodeName, State, TxId, Verdict
 RESOLVER: Final = "resolver"
 
 READY_TIMEOUT_S: Final = 30.0
-"""How long the cluster may take until it has a leader and every bank is connected to every node (seconds)."""
+"""Timeout for electing a leader and connecting every bank to every node."""
 
 DECIDE_TIMEOUT_S: Final = 0.4
-"""How long a node has to acknowledge a decision when a fault checks whether it can (seconds): much longer
-than one takes.
-"""
+"""Timeout for the probe that checks whether a node can decide. A decision normally takes far less."""
 
 REFUSED_TIMEOUT_S: Final = 10.0
-"""How long it may take until a node that lost its data is refused (seconds): the others dial it at least
-every second.
-"""
+"""Timeout for a wiped node to be refused by its peers, which dial it at least once a second."""
 
 LEDGER_TIMEOUT_S: Final = 60.0
-"""How long all nodes together may take to return their ledgers (seconds)."""
+"""Timeout for reading the ledgers of all nodes."""
 
 LOCKS_TIMEOUT_S: Final = 30.0
-"""How long a branch may stay prepared after the process that can finish it is running again (seconds); longer is
-a violation.
-"""
+"""How long a branch may stay prepared once the process that can finish it has restarted. Longer is a violation."""
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterPlan:
-    """``opening``: the accounts of the SQLite participants; ``participants``: process name -> the banks that run in it.
+    """Describes the cluster to start.
 
-    ``databases``: by the name of the resource; with any of them there is a resolver as well. ``clients``: enough for
-    each node to have some. ``prefer``: "any" spreads the clients over the nodes, so that all of them coordinate;
-    "leader" as clients do by default. ``node_module``: the module that a node process runs. ``breakable_links``: the
-    nodes are connected through network.py. ``delay_s``: how long a message between two nodes takes, in addition.
-    ``user_nodes``: use these running nodes instead of starting some.
+    Attributes:
+        opening: The opening balances of the SQLite participants.
+        participants: The banks that run in each process, keyed by process name.
+        databases: Databases, keyed by resource name. If there are any, a resolver is started too.
+        clients: The number of clients. The default is enough to give every node some.
+        prefer: "any" spreads the clients so that every node coordinates. "leader" is the client library's default.
+        node_module: The module that node processes run.
+        breakable_links: Whether peer traffic passes through the proxy in network.py.
+        delay_s: Extra one-way latency between nodes.
+        user_nodes: Running nodes to use instead of starting new ones.
     """
 
     nodes: int
@@ -99,7 +98,7 @@ class ClusterPlan:
 
 
 def spread_banks(opening: Opening, processes: int) -> dict[str, tuple[Branch, ...]]:
-    """The first bank, which is the home bank, in its own process; the others spread over up to ``processes`` more."""
+    """Give the home bank (the first) its own process, and spread the other banks over up to ``processes`` more."""
     home, *others = opening
     groups: dict[str, tuple[Branch, ...]] = {str(home): (home,)}
     for number in range(min(processes, len(others))):
@@ -109,11 +108,10 @@ def spread_banks(opening: Opening, processes: int) -> dict[str, tuple[Branch, ..
 
 
 class DrillCluster:
-    """All processes of a drill, and the actions on them.
+    """Starts, breaks and inspects the processes of a drill.
 
     The constructor only writes files. ``running`` starts the processes, and the caller must call ``end`` afterwards.
-
-    ``locks_held_s``: after each kill around databases, how long it took until its locks were free (seconds).
+    ``locks_held_s`` records how long database locks stayed held after each kill.
     """
 
     def __init__(self, directory: Path, plan: ClusterPlan) -> None:
@@ -124,13 +122,13 @@ class DrillCluster:
         self.databases = DrillDatabases(plan.databases, directory)
         self.clients: list[AsyncClient] = []
         self.programs: dict[str, LocalProcess] = {}
-        """Started by faults and benchmarks. ``end`` kills those that still run."""
+        """Client programs started by faults and benchmarks. ``end`` kills any that are still running."""
         self.locks_held_s: list[float] = []
         self.points_hit: Counter[NodePoint] = Counter()
         self.on_attempt: Callable[[TxId, Order], None] = lambda txid, order: None
-        """Called with each transaction that a program of a fault has begun, for the audit."""
+        """Callback that registers transactions started by a fault's own programs with the audit."""
         self._certificates: list[Path] = []
-        """Written to a directory of the user."""
+        """Certificate files written to the user's directory, which ``end`` removes."""
         self._network: BreakableNetwork | None = None
         self._processes: LocalCluster | UserNodes
         if plan.user_nodes is not None:
@@ -169,7 +167,7 @@ class DrillCluster:
 
     @property
     def network(self) -> BreakableNetwork:
-        """The links between the nodes, if the plan makes them breakable."""
+        """The proxy network between the nodes. It exists only if the plan has breakable or delayed links."""
         assert self._network is not None
         return self._network
 
@@ -187,12 +185,12 @@ class DrillCluster:
         return self._process(f"participant {name}", name, command)
 
     def program(self, name: str, command: Sequence[str] = ()) -> LocalProcess:
-        """Add a program to ``programs``. It is not started yet."""
+        """Register a program in ``programs`` without starting it."""
         self.programs[name] = self._process(name, name, command)
         return self.programs[name]
 
     def _other(self, name: str) -> LocalProcess:
-        """A participant's process, or a program."""
+        """Look up a participant process or program by name."""
         return self.participants.get(name) or self.programs[name]
 
     def _process(self, what: str, name: str, command: Sequence[str]) -> LocalProcess:
@@ -203,10 +201,10 @@ class DrillCluster:
 
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[Self]:
-        """Start everything and connect it; on the way out, close the connections and stop the database servers."""
+        """Start and connect all processes. On exit, close the connections and stop the database servers."""
         async with contextlib.AsyncExitStack() as stack:
             if self.plan.databases:
-                # In a thread of the running loop: a server ends with the thread that started it.
+                # Use the loop's thread pool, because a server dies with the thread that started it.
                 stack.push_async_callback(asyncio.to_thread, self.databases.stop)
                 await asyncio.to_thread(self._start_databases)
             if self._network is not None:
@@ -252,7 +250,7 @@ class DrillCluster:
             )
 
     def end(self) -> None:
-        """Kill all processes that still run, or return the user's nodes to their earlier state. Blocks."""
+        """Kill all remaining processes. A user's nodes are restored to their earlier state instead."""
         for path in self._certificates:
             path.unlink(missing_ok=True)
         with contextlib.ExitStack() as stack:
@@ -269,7 +267,7 @@ class DrillCluster:
     # -- breaking and repairing -------------------------------------------------------------------------------------
 
     async def kill(self, name: str) -> None:
-        """kill -9."""
+        """Kill the named process with SIGKILL."""
         self._running.discard(name)
         if name in self.nodes:
             await asyncio.to_thread(self._processes.kill, name)
@@ -279,7 +277,7 @@ class DrillCluster:
             await asyncio.to_thread((self.local.resolver if name == RESOLVER else self._other(name)).kill)
 
     async def start(self, name: str, *, wait_ready: bool = True) -> None:
-        """Start a killed process on its own data; it is ready when this returns, unless ``wait_ready`` is False."""
+        """Restart a killed process with its existing data, and wait until it is ready if ``wait_ready`` is set."""
 
         def start() -> None:
             if name in self.nodes:
@@ -298,14 +296,14 @@ class DrillCluster:
             self._running.add(name)
 
     async def stop(self, name: str) -> float:
-        """SIGTERM of a node; how long it took until the node had ended (seconds)."""
+        """Stop a node with SIGTERM and return the seconds it took to exit."""
         began_s = asyncio.get_running_loop().time()
         self._running.discard(name)
         await asyncio.to_thread(self._processes.stop, name)
         return asyncio.get_running_loop().time() - began_s
 
     async def pause(self, name: str) -> None:
-        """SIGSTOP of a node, a participant's process or a program."""
+        """Suspend a node, participant process or program with SIGSTOP."""
         if name in self.nodes:
             self._paused.add(name)
             await asyncio.to_thread(self._processes.pause, name)
@@ -313,7 +311,7 @@ class DrillCluster:
             await asyncio.to_thread(self._other(name).pause)
 
     async def resume(self, name: str) -> None:
-        """SIGCONT."""
+        """Resume a suspended process with SIGCONT."""
         if name in self.nodes:
             await asyncio.to_thread(self._processes.resume, name)
             self._paused.discard(name)
@@ -321,9 +319,9 @@ class DrillCluster:
             await asyncio.to_thread(self._other(name).resume)
 
     async def refuses_to_start(self, name: str, because: str) -> bool:
-        """Start a killed node.
+        """Try to restart a node, and return whether it failed with a message containing ``because``.
 
-        True if it refuses with a message that contains ``because``; another refusal is raised.
+        Any other startup error is raised.
         """
         try:
             await self.start(name)
@@ -334,7 +332,6 @@ class DrillCluster:
         return False
 
     def data_dir(self, name: str) -> Path:
-        """The directory of a node."""
         return self.config.node(name).data_dir
 
     async def wipe(self, name: str) -> None:
@@ -349,13 +346,13 @@ class DrillCluster:
         aside.rename(self.data_dir(other))
 
     async def change_members(self, step: str, name: str) -> bool:
-        """``step``: add, remove or replace node ``name``. Whether a leader confirmed it within READY_TIMEOUT_S."""
+        """Add, remove or replace a node. Return whether a leader confirmed the change within READY_TIMEOUT_S."""
 
         async def changed() -> bool:
             for node, link in self.links.items():
-                # It does not lead, or is not connected to the new node yet.
+                # The request fails if this node is not the leader, or is not yet connected to the new node.
                 with contextlib.suppress(RaftcoordError, RpcError):
-                    if node != name or step == "remove":  # the node itself may lead, and is then the one that can do it
+                    if node != name or step == "remove":  # the node being removed may itself be the leader
                         await link.ask("change_members", [step, name], timeout_s=REFUSED_TIMEOUT_S)
                         return True
             return False
@@ -365,7 +362,7 @@ class DrillCluster:
     # -- observing --------------------------------------------------------------------------------------------------
 
     def choose(self, names: Sequence[str]) -> str:
-        """One of ``names``, by the seed."""
+        """Pick a name with the seeded random generator."""
         return self.rng.choice(names)
 
     @property
@@ -374,15 +371,15 @@ class DrillCluster:
         return [name for name in self.nodes if name in self._running - self._paused]
 
     def pid(self, name: str) -> int | None:
-        """The process of a node, while it runs."""
+        """Return a node's process ID, or None if it is not running."""
         return self._processes.pid(name)
 
     def crashed(self) -> list[str]:
-        """Nodes that ended although no fault killed them."""
+        """Return the nodes that exited without being killed by a fault."""
         return sorted(name for name in self._running if self.pid(name) is None)
 
     async def ends(self, name: str, seconds: float) -> bool:
-        """Whether a node ends by itself within ``seconds``, as the caller expects."""
+        """Wait up to ``seconds`` for an expected node exit, and return whether it happened."""
         self._running.discard(name)
         if await wait_until(lambda: self.pid(name) is None, seconds):
             return True
@@ -390,20 +387,20 @@ class DrillCluster:
         return False
 
     async def shown(self) -> dict[str, dict[str, Any]]:
-        """The status of each node that answers."""
+        """Return the status of each responsive node, keyed by name."""
         return await shown_by(self.links.values())
 
     async def leader(self) -> Leader:
-        """The node that leads the latest term. Unavailable if there is none for a while."""
+        """Return the leader of the latest term. Raises Unavailable if none is elected in time."""
         return await leader_among(self.links.values())
 
     async def busiest_node(self) -> str:
-        """The node that coordinates the most transactions now."""
+        """Return the node that is coordinating the most transactions."""
         shown = await self.shown()
         return max(self.nodes, key=lambda name: shown[name]["running"] if name in shown else -1)
 
     async def takes_part(self, name: str) -> bool:
-        """Whether node ``name`` follows a leader or leads, within READY_TIMEOUT_S."""
+        """Return whether the node becomes a leader or an active follower within READY_TIMEOUT_S."""
 
         async def is_member() -> bool:
             return is_taking_part((await self.shown()).get(name))
@@ -411,8 +408,9 @@ class DrillCluster:
         return await wait_until(is_member, READY_TIMEOUT_S)
 
     async def refused_by(self, name: str) -> str:
-        """A node that refuses node ``name`` as wiped or replaced; "" if ``name`` takes part, or after
-        REFUSED_TIMEOUT_S.
+        """Wait until a peer refuses node ``name`` as wiped or replaced, and return the peer's name.
+
+        Return "" if the node is accepted or REFUSED_TIMEOUT_S expires.
         """
 
         async def refusing() -> list[str]:
@@ -423,7 +421,7 @@ class DrillCluster:
         return next(iter(await wait_until(refusing, REFUSED_TIMEOUT_S)), "")
 
     async def decides(self, name: str) -> bool:
-        """Whether node ``name`` acknowledges a new COMMIT without branches within DECIDE_TIMEOUT_S."""
+        """Return whether the node acknowledges a new COMMIT without branches within DECIDE_TIMEOUT_S."""
         question = [TxId.new(), int(Verdict.COMMIT), [], "", round(1000 * DECIDE_TIMEOUT_S)]
         try:
             await self.links[NodeName(name)].ask("decide", question, timeout_s=2 * DECIDE_TIMEOUT_S)
@@ -432,7 +430,7 @@ class DrillCluster:
         return True
 
     async def decides_again(self, names: Sequence[str]) -> bool:
-        """Whether one of the nodes ``names`` does so within READY_TIMEOUT_S."""
+        """Return whether any of the given nodes acknowledges a new COMMIT within READY_TIMEOUT_S."""
 
         async def one_does() -> bool:
             return any(await asyncio.gather(*map(self.decides, names)))
@@ -440,7 +438,7 @@ class DrillCluster:
         return await wait_until(one_does, READY_TIMEOUT_S)
 
     async def outcome(self, txid: TxId) -> State:
-        """The outcome of ``txid`` from any node. Unavailable if no node returns one for a while."""
+        """Resolve ``txid`` through any running node. Raises Unavailable after READY_TIMEOUT_S."""
 
         async def known() -> State | None:
             for name in self.up:
@@ -457,14 +455,14 @@ class DrillCluster:
         return found
 
     async def in_doubt(self) -> int | None:
-        """How many branches are prepared now; None if a database does not answer."""
+        """Return the number of prepared branches, or None if a database is unreachable."""
         try:
             return len(prepared_in(self.files)) + len(await asyncio.to_thread(self.databases.prepared))
         except ConnectionLost:
             return None
 
     async def unlocked(self, txids: Iterable[TxId], since_s: float) -> float:
-        """Wait until none of ``txids`` is prepared in a database; the seconds since ``since_s`` (``loop.time()``)."""
+        """Wait until no database has any of ``txids`` prepared. Return the seconds since loop time ``since_s``."""
         waiting = set(txids)
 
         async def is_free() -> bool:
@@ -480,9 +478,9 @@ class DrillCluster:
         return held_s
 
     async def settled(self, seconds: float) -> str:
-        """Wait until nothing is running, outstanding or prepared.
+        """Wait until no transaction is running, outstanding or prepared.
 
-        Returns what is left after ``seconds``; "" if nothing is.
+        Return "" on success, or a description of the unfinished work after ``seconds``.
         """
         left = ["the nodes were not asked"]
 
@@ -513,12 +511,12 @@ class DrillCluster:
         return [*left, f"{prepared} branches prepared"] if prepared else left
 
     async def ledgers(self, txids: Iterable[TxId]) -> dict[str, dict[TxId, LedgerRow]]:
-        """Each node's ledger rows of ``txids``. Unavailable if one does not return them."""
+        """Fetch the ledger rows for ``txids`` from every node. Raises Unavailable if a node does not respond."""
         asked = tuple(txids)
         until_s = asyncio.get_running_loop().time() + LEDGER_TIMEOUT_S
         rows = await asyncio.gather(*(link.rows(asked, until_s) for link in self.links.values()))
         return dict(zip(self.links, rows, strict=True))
 
     def books(self) -> dict[str, Books]:
-        """The current books of every bank, in files and in databases."""
+        """Read the current books of every bank, whether it is a participant or a database."""
         return {bank: read_books(path) for bank, path in self.files.items()} | self.databases.books()

@@ -1,17 +1,16 @@
-"""kill -9 of a program, or of a database server, at every point of a transaction over two databases.
+"""Kills a program or a database server at every point of a two-database transaction.
 
-For each pair of drivers, each point and each victim, a program pays through ``client.transaction()`` until it reaches
-the point. Then the victim is killed, and the resolver finishes the transaction. These must hold:
+For each driver pair, crash point and victim, a program pays through ``client.transaction()`` until it reaches the
+point. The victim is then killed, and the resolver finishes the transaction. The drill checks that:
 
-- Both databases have applied the outcome in the ledger: both paid, or neither did.
-- A program that survived got the outcome in the ledger.
-- After a kill behind the decision the outcome is COMMITTED; after an earlier kill it is not.
-- Nothing is prepared, and another connection can update the same rows. The time until then is measured, from the kill
-  of the program, or from when the killed server answers again. It is a figure, and only a violation after
-  FREE_TIMEOUT_S.
-- At the end no decision is open, and no damage was recorded.
+- Both databases applied the ledger's outcome: both paid, or neither did.
+- A surviving program received the ledger's outcome.
+- The outcome is COMMITTED exactly if the program was killed after the decision.
+- No branch stays prepared, and another connection can update the same rows. The delay is measured from the program's
+  death or the server's recovery. It is a violation only if it exceeds FREE_TIMEOUT_S.
+- At the end, no decision is open and no damage is recorded.
 
-A matrix in which nothing was run is broken.
+The drill also fails if no case could be run.
 """
 
 from __future__ import annotations
@@ -52,13 +51,13 @@ LANES: Final = 3
 OPENING_CENTS: Final = 1_000_000
 FOUNDED_S: Final = 30.0
 AIM_S: Final = 2.0
-"""99 of 100 locks should be free within this time (s)."""
+"""Target for the p99 time until locks are released."""
 
 FREE_TIMEOUT_S: Final = 30.0
-"""It is a violation if a lock is held for longer (s)."""
+"""Holding a lock for longer than this is a violation."""
 
 PROGRAM_TIMEOUT_S: Final = 60.0
-"""How long a program may take to reach its point, or to end (s). The machine may be busy."""
+"""Timeout for a program to reach its crash point or finish. It allows for a busy machine."""
 
 _LOOK_EVERY_S: Final = 0.01
 _SHOWN_MAX: Final = 5
@@ -66,7 +65,7 @@ _Entry = TypeVar("_Entry", HeldAtPoint, Told)
 
 
 class ProgramOutcome(enum.StrEnum):
-    """The result of a transaction, as the program got it."""
+    """The result of a transaction, as seen by the program."""
 
     COMMITTED = "committed"
     ABORTED = "aborted"
@@ -75,7 +74,7 @@ class ProgramOutcome(enum.StrEnum):
 
 
 class CrashCase(NamedTuple):
-    """``victim``: PROGRAM, or the kind of server that is killed."""
+    """One cell of the crash matrix. ``victim`` is PROGRAM or the kind of server to kill."""
 
     drivers: DriverPair
     point: Point
@@ -86,8 +85,13 @@ class CrashCase(NamedTuple):
 
 
 class CaseResult(NamedTuple):
-    """``outcome``: in the ledger; ``told``: to the program; ``free_s``: until both rows were free;
-    ``wrong``: violations.
+    """The result of one crash case.
+
+    Attributes:
+        outcome: The outcome in the ledger.
+        told: The outcome that the program received.
+        free_s: The time until both rows were unlocked.
+        wrong: The violations found.
     """
 
     case: CrashCase
@@ -112,7 +116,7 @@ class CaseResult(NamedTuple):
 
 
 def run(options: DrillOptions, on_event: OnEvent = lambda event: None) -> DrillReport:
-    """Run the matrix; blocks. Databases and drivers that are not installed are listed as not tested."""
+    """Run the crash matrix. Databases and drivers that are not installed are reported as not tested."""
     began_s = time.monotonic()
     wanted = chosen(options.pairs, options.drivers)
     if options.mysql:
@@ -153,7 +157,7 @@ def run(options: DrillOptions, on_event: OnEvent = lambda event: None) -> DrillR
 def report_of(
     results: Sequence[CaseResult], not_tested: list[str], left: list[str], options: DrillOptions
 ) -> DrillReport:
-    """``left``: what was still open, prepared or damaged at the end."""
+    """Build the drill report. ``left`` describes anything still open, prepared or damaged at the end."""
     violations = [
         AuditViolation("contradiction", None, f"{result.case}: {each}") for result in results for each in result.wrong
     ]
@@ -196,13 +200,13 @@ def _bank(lane: int) -> str:
 
 
 def _databases(kind: str, lane: int) -> tuple[Branch, Branch]:
-    """The names of the two databases of that kind that a lane uses."""
+    """Return the names of the two ``kind`` databases that a lane uses."""
     head = kind if named(kind).server else f"{kind}-{lane + 1}"
     return Branch(f"{head}-a"), Branch(f"{head}-b")
 
 
 def _cases(pairs: Sequence[DriverPair], options: DrillOptions) -> Iterator[CrashCase]:
-    """Programs first, because they run in parallel; then the servers, which all programs need."""
+    """Yield the program kills, which can run in parallel, and then the server kills, which affect every lane."""
     victims = options.victims or (PROGRAM, SERVER)
     if PROGRAM in victims:
         yield from (CrashCase(pair, point, PROGRAM) for pair in pairs for point in Point)
@@ -214,7 +218,7 @@ def _cases(pairs: Sequence[DriverPair], options: DrillOptions) -> Iterator[Crash
 
 
 class _Lane(NamedTuple):
-    """Two accounts in each kind of database. Programs in different lanes do not disturb each other."""
+    """A private pair of accounts per database kind, so that concurrent programs do not block each other."""
 
     bank: str
     accounts: dict[str, tuple[AccountWatch, AccountWatch]]
@@ -225,7 +229,7 @@ class _Lane(NamedTuple):
 
 
 class _Program:
-    """A program that runs ``job``, in its own process."""
+    """A subprocess that runs a CrashJob."""
 
     def __init__(self, cluster: DrillCluster, job: CrashJob) -> None:
         self.process = cluster.program(job.name, programs.command(crash_program.run, job))
@@ -233,11 +237,11 @@ class _Program:
         self.process.start()
 
     def held(self) -> TxId:
-        """Wait until it has reached its point. Returns its transaction."""
+        """Wait until the program reaches its crash point, and return its txid."""
         return self._next(HeldAtPoint).txid
 
     def told(self) -> ProgramOutcome:
-        """Wait for the result of its transaction."""
+        """Wait for the outcome that the program receives."""
         state = self._next(Told).state
         return ProgramOutcome.IN_DOUBT if state is None else ProgramOutcome(str(state).lower())
 
@@ -255,7 +259,7 @@ class _Program:
 
 
 class _Matrix:
-    """The run. All methods block; they return soon after ``stop`` is set."""
+    """Runs the crash cases. All methods block, but return soon after ``stop`` is set."""
 
     def __init__(
         self, cluster: DrillCluster, pairs: list[DriverPair], tell: Callable[[str], None], stop: threading.Event
@@ -269,7 +273,7 @@ class _Matrix:
         self._client: Client
 
     def run(self, options: DrillOptions, lanes: int) -> tuple[list[CaseResult], list[str]]:
-        """The results, and what is left over at the end."""
+        """Run all cases. Return their results and descriptions of any unfinished work."""
         with contextlib.ExitStack() as stack:
             self._client = stack.enter_context(Client.from_config(self._cluster.config))
             self._cluster_id = self._client.cluster_id(timeout=FOUNDED_S)
@@ -359,7 +363,7 @@ class _Matrix:
         return CaseResult(case, str(state), told, free_s, wrong)
 
     def _left_over(self, accounts: list[AccountWatch]) -> list[str]:
-        """Open decisions, prepared branches and damage, after the resolver has had its time."""
+        """Wait for the resolver, then describe any remaining open decisions, prepared branches and damage."""
         deadline = time.monotonic() + FREE_TIMEOUT_S
         while True:
             waiting = self._client.transactions("open", limit=_SHOWN_MAX)

@@ -1,7 +1,7 @@
-"""A program that pays from one database to another, and waits at one point of the transaction to be killed.
+"""A program that transfers money between two databases and stops at a chosen point, where it can be killed.
 
-It writes an entry to its journal when it has reached the point. SIGHUP lets it continue, and then the journal gets the
-result of the transaction.
+The program writes a journal entry when it reaches that point. On SIGHUP it continues and journals the transaction's
+result.
 """
 
 from __future__ import annotations
@@ -28,8 +28,10 @@ ACCOUNT: Final = "1"
 
 
 class CrashJob(NamedTuple):
-    """``drivers``, ``urls``, ``branches``: of the paying branch, and of the other. ``bank``: in both.
-    ``stop``: a Point.
+    """Arguments of the crash program.
+
+    ``drivers``, ``urls`` and ``branches`` list the paying side first. ``bank`` exists in both databases. ``stop`` is
+    the Point at which the program waits.
     """
 
     name: str
@@ -47,7 +49,7 @@ class CrashJob(NamedTuple):
 
 
 def run(job: CrashJob) -> None:
-    """Pay, and write the result to the journal."""
+    """Run the transfer and write its result to the journal."""
     journal, txids = Journal(job.journal), list[TxId]()
 
     def reached(point: Point, txid: TxId) -> None:
@@ -79,7 +81,7 @@ def _pay(job: CrashJob, reporter: PointReporter) -> None:
         connections = [DRIVERS[name].connect(url) for name, url in zip(job.drivers, job.urls, strict=True)]
         client.events.attach(reporter, holds=True)
         with client.transaction(timeout=10.0) as tx:
-            assert tx.txid is not None  # the nodes decide a transaction whose txid was read
+            assert tx.txid is not None  # reading the txid forces the decision to go through the cluster
             for connection, branch, cents in zip(connections, job.branches, (-CENTS, CENTS), strict=True):
                 execute(tx.enlist(connection, branch), _payment(job.bank, cents))
 
@@ -105,7 +107,7 @@ PAIRS: Final = (*combinations(KINDS, 2), *zip(KINDS, KINDS, strict=True))
 
 
 class DriverPair(NamedTuple):
-    """The drivers of one program: for the branch that is prepared first, and for the other."""
+    """The drivers for a program's two branches, in the order in which the branches are prepared."""
 
     first: Driver
     second: Driver
@@ -124,7 +126,7 @@ class DriverPair(NamedTuple):
 
 
 def driver_pairs() -> Iterator[DriverPair]:
-    """Two kinds of databases with every combination of their drivers, and one kind with each driver twice."""
+    """Yield every driver combination for two different database kinds, and each driver paired with itself."""
     for first_kind, second_kind in PAIRS:
         for asynchronous in (False, True):
             drivers = [each for each in DRIVERS.values() if each.asynchronous is asynchronous or each.everywhere]
@@ -135,7 +137,7 @@ def driver_pairs() -> Iterator[DriverPair]:
 
 
 def covering(pairs: list[DriverPair]) -> list[DriverPair]:
-    """A few of them that include all kinds and all drivers."""
+    """Greedily select a small subset of ``pairs`` that covers every database combination and driver."""
     chosen: list[DriverPair] = []
     missing = {word for pair in pairs for word in _words(pair)}
     while missing:
@@ -146,7 +148,10 @@ def covering(pairs: list[DriverPair]) -> list[DriverPair]:
 
 
 def chosen(pairs: tuple[str, ...], drivers: tuple[str, ...]) -> list[DriverPair]:
-    """The pairs of these kinds that only use these drivers; empty: any. Raises ConfigError for an unknown name."""
+    """Return the driver pairs that match both filters. An empty filter matches everything.
+
+    Raises ConfigError for an unknown name, or if nothing matches.
+    """
     known_pairs = ["-".join(pair) for pair in PAIRS]
     for given, known in ((pairs, known_pairs), (drivers, list(DRIVERS))):
         if unknown := set(given) - set(known):
@@ -172,8 +177,8 @@ def execute(connection: Any, sql: str) -> None:
 
 
 async def execute_async(connection: Any, sql: str) -> None:
-    """Execute ``sql`` on an asynchronous connection, or on one of sqlite3."""
-    if hasattr(connection, "fetchrow"):  # asyncpg has no such cursors
+    """Execute ``sql`` on an asynchronous or sqlite3 connection."""
+    if hasattr(connection, "fetchrow"):  # asyncpg has no DB-API cursors
         await connection.execute(sql)
         return
     cursor = await finished(connection.cursor())
@@ -182,7 +187,7 @@ async def execute_async(connection: Any, sql: str) -> None:
 
 
 async def finished(result: Any) -> Any:
-    """``result``, awaited if necessary."""
+    """Return ``result``, awaiting it first if it is awaitable."""
     return await result if inspect.isawaitable(result) else result
 
 

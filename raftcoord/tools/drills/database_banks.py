@@ -1,4 +1,4 @@
-"""Banks in PostgreSQL, MariaDB or SQLite: their accounts, and a row for each payment.
+"""Test banks stored in PostgreSQL, MariaDB or SQLite, with an accounts table and a payments table.
 
     home = make_banks(DatabaseServer("postgresql"), "bank-home")
     home.open({Branch("bank-home"): {"1": 10_000}})
@@ -36,7 +36,7 @@ from raftcoord.tools.drills.orders import HOME_BANK, Opening, Order
 from raftcoord.types import Branch, State, TxId
 
 LOCK_WAIT_S: Final = 5
-"""How long an order waits for a row that another order has locked (seconds)."""
+"""Timeout for a row lock held by another order."""
 
 _TABLES: Final = (
     "CREATE TABLE accounts (bank VARCHAR(40) NOT NULL, account VARCHAR(20) NOT NULL, cents BIGINT NOT NULL, "
@@ -56,7 +56,7 @@ class OrderRefused(RaftcoordError):
 
 @dataclass(frozen=True, slots=True)
 class DatabaseBanks:
-    """The banks of one database. ``name``: the resource, and so its branches; ``url``: as in cluster.yaml."""
+    """The banks stored in one database. ``name`` and ``url`` are the resource's name and URL in cluster.yaml."""
 
     name: str
     url: str
@@ -66,10 +66,10 @@ class DatabaseBanks:
         return self.url.startswith("sqlite:")
 
     def connect(self) -> Any:
-        """A connection for a program, with autocommit off."""
+        """Open an application connection with autocommit off."""
         if self.is_sqlite:
             return sqlite3.connect(self.url.removeprefix("sqlite:///"), LOCK_WAIT_S)
-        # Programs of a drill connect often, and MySQL's default TLS would take most of their processor time.
+        # Drill programs reconnect often, and MySQL's default TLS would consume most of their CPU time.
         session = drivers.connect(self.url + ("?ssl_disabled=true" if self.url.startswith("mysql:") else ""))
         connection = session.connection
         try:
@@ -85,7 +85,7 @@ class DatabaseBanks:
         return connection
 
     def open(self, opening: Opening) -> None:
-        """Create the tables, the accounts of ``opening`` with their balances, and the marks."""
+        """Create the bank tables, the marker table and the opening accounts."""
         rows = (
             f"('{bank}', '{account}', {cents})"
             for bank, accounts in opening.items()
@@ -99,14 +99,14 @@ class DatabaseBanks:
                 session.execute(Statement(f"INSERT INTO accounts VALUES {', '.join(some)}", outside=True))
 
     def belong_to(self, cluster: str) -> None:
-        """Register the marks that ``open`` created as those of this resource of ``cluster``."""
+        """Register this resource of ``cluster`` as the owner of the marker table."""
         with self.outside() as session:
             session.run(session.dialect.add_owner(Owner(cluster, self.name)))
 
     def books(self) -> dict[Branch, Books]:
-        """Balances and payments of each bank. Call it when no program pays: several statements read them.
+        """Read each bank's balances and payments. The read is not atomic, so no payments may be in progress.
 
-        A prepared branch does not say which bank it concerns, so all of them stand in the books of the first bank.
+        Prepared branches do not identify their bank, so they are all listed under the first bank.
         """
         balances: dict[str, dict[str, int]] = defaultdict(dict)
         finished: dict[str, dict[TxId, State]] = defaultdict(dict)
@@ -121,7 +121,7 @@ class DatabaseBanks:
         return {bank: Books(balances[bank], finished[bank], prepared.get(bank, ()), payments[bank]) for bank in banks}
 
     def prepared(self) -> list[TxId]:
-        """The transactions of any cluster that have a prepared branch on this server."""
+        """Return the txids of all prepared branches on this server, from any cluster."""
         with self.outside() as session:
             return [each.gid.txid for each in session.run(session.dialect.list_prepared(None))]
 
@@ -130,13 +130,13 @@ class DatabaseBanks:
         return int(cents)
 
     def rows(self, sql: str) -> list[tuple[Any, ...]]:
-        """The rows that ``sql`` returns on a separate connection."""
+        """Run ``sql`` on a separate connection and return its rows."""
         with self.outside() as session:
             return session.execute(Statement(sql, reads=True)).rows
 
     @contextlib.contextmanager
     def outside(self) -> Iterator[DriverSession]:
-        """A separate connection with autocommit. Raises ConnectionLost if the server is down."""
+        """Open a separate autocommit session. Raises ConnectionLost if the server is down."""
         session = drivers.connect(self.url)
         try:
             yield session
@@ -145,9 +145,7 @@ class DatabaseBanks:
 
 
 def make_banks(server: DatabaseServer | None, name: str, directory: Path | None = None) -> DatabaseBanks:
-    """An empty database for the resource ``name`` on the running ``server``; without one, an SQLite file in
-    ``directory``.
-    """
+    """Create an empty database for resource ``name`` on ``server``, or an SQLite file if ``server`` is None."""
     if server is None:
         assert directory is not None
         path = directory / f"{name}.db"
@@ -158,16 +156,16 @@ def make_banks(server: DatabaseServer | None, name: str, directory: Path | None 
 
 
 class PlannedDatabase(NamedTuple):
-    """A database with the accounts of ``opening``; {}: an empty one. Databases of one ``kind`` are on one server."""
+    """A database to create, with its opening balances, if any. Databases of the same ``kind`` share a server."""
 
     kind: str
     opening: Opening
 
 
 class DrillDatabases:
-    """The databases of a drill, and a server of each kind.
+    """Manages a drill's databases, with one server per database kind.
 
-    All methods block. There are no databases before ``start``.
+    All methods block. The databases are created by ``start``.
     """
 
     def __init__(self, planned: Mapping[Branch, PlannedDatabase], directory: Path) -> None:
@@ -176,7 +174,7 @@ class DrillDatabases:
         self._planned = planned
         self._directory = directory
         self._lock = threading.Lock()
-        """``stop`` may be called while ``start`` still runs in another thread."""
+        """Serializes ``start`` and ``stop``, which may be called from different threads."""
 
     def start(self) -> None:
         """Start the servers, and open the accounts."""
@@ -194,9 +192,9 @@ class DrillDatabases:
                     self.banks[name].open(opening)
 
     def start_server(self, kind: str) -> None:
-        """Start a server for the first time, or after a kill; it answers when this returns.
+        """Start or restart a server, and wait until it accepts connections.
 
-        A server may crash by itself while it recovers. It is then started once more, as a service manager does.
+        A server may crash during recovery, so the start is retried once, as a service manager would do.
         """
         for is_last in (False, True):
             try:
@@ -216,12 +214,12 @@ class DrillDatabases:
             self.servers.clear()
 
     def prepared(self, kind: str = "") -> list[TxId]:
-        """The prepared transactions in all databases, or in those of ``kind``."""
+        """Return the prepared txids in the databases of ``kind`` (default: all databases)."""
         chosen = [name for name, database in self._planned.items() if kind in ("", database.kind)]
         return [txid for name in chosen for txid in self.banks[name].prepared()]
 
     def books(self) -> dict[str, Books]:
-        """The books of every bank. A bank in a database where it was not opened counts as another bank."""
+        """Read every bank's books. Rows in the wrong database are reported under a separate bank name."""
         return {
             bank if bank in self._planned[Branch(name)].opening else f"{bank} in {name}": books
             for name, banks in self.banks.items()
@@ -230,9 +228,9 @@ class DrillDatabases:
 
 
 class AccountWatch:
-    """Repeated looks at one account of ``banks``, without waiting for locks.
+    """Polls one account without blocking on its locks.
 
-    Close it in the thread that used it; another thread may use it afterwards.
+    Close the object in the thread that used it. Another thread can reuse it afterwards.
     """
 
     def __init__(self, banks: DatabaseBanks, bank: str, account: str) -> None:
@@ -245,12 +243,12 @@ class AccountWatch:
         return int(cents)
 
     def prepared(self, cluster: str) -> list[TxId]:
-        """The transactions that ``cluster`` has prepared for this branch."""
+        """Return the txids that ``cluster`` has prepared in this resource."""
         listed = self._do(lambda session: session.run(session.dialect.list_prepared(cluster)))
         return [each.gid.txid for each in listed if each.gid.branch == self.banks.name]
 
     def is_free(self, cluster: str, txid: TxId) -> bool:
-        """True if ``txid`` is not prepared, and an update of the account from this connection succeeds."""
+        """Return whether ``txid`` is no longer prepared and the account can be updated."""
         if txid in self.prepared(cluster):
             return False
         try:
@@ -270,7 +268,7 @@ class AccountWatch:
         return self._do(lambda session: session.execute(Statement(text, reads=True, outside=True)).rows)
 
     def _do(self, work: Callable[[DriverSession], _T]) -> _T:
-        """Call ``work`` with a connection; open another one if the server was killed in between."""
+        """Call ``work`` with a session, reconnecting if the server was killed since the last call."""
         if self._session is not None:
             with contextlib.suppress(ConnectionLost):
                 return work(self._session)
@@ -281,17 +279,17 @@ class AccountWatch:
 
 
 def pay(order: Order, txid: TxId, home: Any, other: Any, mark: str = "%s") -> None:
-    """Pay ``order`` on two enlisted connections: to the home bank's database, and to the others'. Raises OrderRefused.
+    """Pay ``order`` using enlisted connections to both databases. Raises OrderRefused.
 
-    The home bank's side always comes first, even when the other bank pays. All programs take locks in the same order,
-    so there is no deadlock across databases. ``mark``: the drivers' placeholder for a parameter.
+    The home bank is always updated first, even if it is the payee. This fixed lock order prevents deadlocks across
+    databases. ``mark`` is the driver's parameter placeholder.
     """
     for bank, account, cents in sorted(order.sides, key=lambda side: side[0] != HOME_BANK):
         pay_side(home if bank == HOME_BANK else other, order.order_id, txid, bank, account, cents, mark)
 
 
 def pay_side(connection: Any, order_id: int, txid: TxId, bank: str, account: str, cents: int, mark: str = "%s") -> None:
-    """Write one side of an order: the new balance of the account, and a row for the payment. Raises OrderRefused."""
+    """Update one account's balance and insert the payment row. Raises OrderRefused."""
     cursor = connection.cursor()
     try:
         cursor.execute(

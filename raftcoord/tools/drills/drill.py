@@ -1,4 +1,4 @@
-"""A drill as data, whether it comes from the catalog or from a file of the user."""
+"""The definition of a drill, and the parser for users' drill files."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ from raftcoord.types import checked_name
 DURATION_S: Final = 15.0
 RATE_PER_S: Final = 200.0
 UNDER_LOAD: Final = frozenset(("duration_s", "rounds", "rate", "cluster", "hooks"))
-"""The options of a drill with faults under load."""
+"""Options accepted by drills that inject faults under load."""
 
 ALL: Final = "all"
-"""Heals all faults."""
+"""The name in a ``heal`` step that stands for all active faults."""
 
 StepKind = Literal["load", "fault", "wait", "heal", "expect"]
 
@@ -35,12 +35,14 @@ EXPECTATIONS: Final = {
     "no_commit_for_s": "no new transaction commits for {:g} s",
     "longest_pause_s": "so far the longest pause without a commit is at most {:g} s",
 }
-"""The expectations that a step can have, in words."""
+"""Description templates for ``expect`` steps, keyed by expectation name."""
 
 
 class DrillStep(NamedTuple):
-    """``place``: file and line. ``name``: of the fault or of the expectation; ``number``: orders per
-    second, or seconds.
+    """One step of a drill file.
+
+    ``place`` is the file and line, ``name`` is the fault or expectation, and ``number`` is a rate in orders per second
+    or a time in seconds.
     """
 
     place: str
@@ -64,20 +66,21 @@ class DrillStep(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Drill:
-    """What a drill breaks and when, and the promise that it checks.
+    """Defines which faults a drill injects, when it injects them, and which guarantee it checks.
 
-    ``claim``: that promise, in one sentence.
-
-    ``faults``: names in FAULTS. They are injected in turn, each healed before the next: ``rest_s`` (shortest and
-    longest time, chosen by the seed) before each, which lasts ``hold_s``. ``rounds``: how many faults; None: as many as
-    fit into the duration. ``prefer``: see ClusterPlan. ``only_by_name``: why `drill run all` leaves it out; "":
-    it does not.
-
-    ``steps``, ``nodes``, ``file``: of a drill file, whose steps run once, in their order.
-
-    ``run``: for a drill that is not a series of faults under load. It must stop every process that it started, even on
-    KeyboardInterrupt, and remove its files unless a promise was broken or ``options.keep``. ``lacks``: returns what is
-    not installed for it, or "". ``takes``: the options that it uses.
+    Attributes:
+        claim: The guarantee, in one sentence.
+        faults: Keys of FAULTS. They are injected round-robin, and each is healed before the next.
+        rest_s: The range of the seeded random delay before each fault.
+        hold_s: The range of each fault's duration.
+        rounds: The number of faults to inject, or None to fill the drill's duration.
+        prefer: See ClusterPlan.
+        only_by_name: The reason why `drill run all` skips this drill, if it does.
+        steps, nodes, file: Set for a drill file, whose steps run once, in order.
+        run: A custom runner. It must stop every process that it starts, even on KeyboardInterrupt, and remove its files
+            unless there is a violation or ``options.keep`` is set.
+        lacks: Returns a description of missing software, or "".
+        takes: The options that the drill accepts.
     """
 
     name: str
@@ -99,23 +102,23 @@ class Drill:
 
     @property
     def all_faults(self) -> tuple[DrillFault, ...]:
-        """The faults that it injects."""
+        """The faults that this drill injects."""
         names = self.faults or (step.name for step in self.steps if step.kind == "fault")
         return tuple(FAULTS[name] for name in names)
 
     @property
     def argument(self) -> str:
-        """Its name on the command line."""
+        """The command-line argument that selects this drill."""
         return self.file or self.name
 
     def lack(self, options: DrillOptions) -> str:
-        """Why it cannot run on this machine, or on the cluster of ``options``; "" if it can."""
+        """Return the reason why this drill cannot run on this machine or the selected cluster, or "" if it can."""
         if lacks := self.lacks(options) or next(filter(None, (fault.lacks() for fault in self.all_faults)), ""):
             return lacks
         return "" if options.cluster is None else user_nodes.refusal(self.all_faults, options)
 
     def check(self, options: DrillOptions) -> None:
-        """Raise ConfigError for options that it does not take."""
+        """Raise ConfigError if this drill does not support ``options``."""
         has_nodes = options.nodes != DrillOptions().nodes
         if options.cluster is not None:
             if has_nodes:
@@ -135,7 +138,7 @@ class Drill:
             raise ConfigError(f"drill {self.name} does not take {FLAGS[unknown[0]]}; {instead}")
 
     def described(self, options: DrillOptions) -> tuple[str, ...]:
-        """Its steps with these options, in words."""
+        """Describe the steps that this drill would run with ``options``."""
         if not self.faults:
             return tuple(map(str, self.steps))
         rest, hold = (f"{least:g} to {most:g} s" for least, most in (self.rest_s, self.hold_s))
@@ -165,7 +168,7 @@ _EXAMPLES: Final = {
 
 
 def load(path: Path) -> Drill:
-    """The drill in the file ``path``. A ConfigError names the line and a correct example.
+    """Load a drill file such as the one below. A ConfigError gives the invalid line and a correct example.
 
     name: lost-majority
     claim: Without a majority nothing is decided, and no earlier decision is lost.
@@ -190,7 +193,7 @@ def load(path: Path) -> Drill:
 
 
 def parse(text: str, path: Path) -> Drill:
-    """The drill in ``text``. ``path``: for errors, and for the command that repeats the drill. Raises ConfigError."""
+    """Parse a drill file's text, or raise ConfigError. ``path`` appears in errors and in the rerun command."""
     if not text.strip():
         raise ConfigError(f"{path}:1: the file is empty; write {_EXAMPLES['name']} and {_EXAMPLES['steps']}")
     keys = strict_yaml.read(text, str(path), _EXAMPLES).mapping(["name", "steps"], ["claim", "nodes"])
@@ -258,7 +261,7 @@ def _step(item: Value) -> DrillStep:
 
 
 def _check_faults(items: list[Value], steps: tuple[DrillStep, ...], nodes: int) -> None:
-    """A heal needs an active fault. A fault needs enough nodes, and must not disturb another active one."""
+    """Reject steps that heal an inactive fault, need more nodes, or conflict with an active fault."""
     active: list[str] = []
     for item, step in zip(items, steps, strict=True):
         if step.kind == "heal":

@@ -1,8 +1,9 @@
-"""A node that carries out the wishes of a drill (failpoints.py): ``python -m raftcoord.tools.drills.failpoint_node
-CLUSTER_YAML NAME``.
+"""A node with failpoints (see failpoints.py).
 
-It is an ordinary node otherwise, with the same main program. It observes the events of the node, and sends SIGKILL to
-itself inside the call that reports the event, so that the node sends nothing after that point.
+    python -m raftcoord.tools.drills.failpoint_node CLUSTER_YAML NAME
+
+It runs the regular main program with an event observer attached. The observer sends SIGKILL to its own process from
+inside the event callback, so the node sends nothing after the failpoint.
 """
 
 from __future__ import annotations
@@ -25,33 +26,33 @@ from raftcoord.tools.drills.failpoints import FailpointConfig, NodePoint, PointH
 from raftcoord.types import State, TxId, Vote, VoteKind
 
 RETIRE_MS: Final = 500
-"""How often the leader checks what may be forgotten (ms). The usual minute is longer than a drill."""
+"""Interval at which the leader checks for expired decisions. The default of a minute is longer than a drill."""
 
 
 class Failpoints:
-    """Carries out the wishes for node ``name``. ``directory``: the data_dir of the cluster."""
+    """Applies the failpoint settings of node ``name``. ``directory`` is the cluster's data_dir."""
 
     def __init__(self, directory: Path, name: str) -> None:
         self._directory = directory
         self._name = name
         self._wish = FailpointConfig()
         self._silent: dict[TxId, set[str]] = {}
-        """The branches without a yes vote, of each transaction that began after the wish."""
+        """Branches that have not yet voted yes, for each transaction started since the settings were loaded."""
         self._decided: TxId | None = None
         self._has_sent = False
-        """Whether something was sent to a participant in this pass of the event loop."""
+        """Whether a message was sent to a participant in this event loop iteration."""
 
     def look(self) -> None:
-        """Read the wish again."""
+        """Reload the settings file."""
         self._silent.clear()
         self._wish = read_wish(self._directory, self._name)
 
     def wall_ms(self, real_ms: int) -> int:
-        """The time for this node."""
+        """Return the wall-clock time with the configured offset applied."""
         return real_ms + self._wish.clock_ms
 
     def sync_s(self) -> float:
-        """How much longer each sync takes."""
+        """Return the extra delay for each fsync."""
         return self._wish.sync_ms / 1000
 
     def __call__(self, event: object) -> None:
@@ -70,7 +71,7 @@ class Failpoints:
                 self._decided = txid
                 self._reached(NodePoint.DECIDED, txid)
             case Delivering(txid) if txid == self._decided and not self._has_sent and point is NodePoint.REPLIED:
-                # The next pass writes the reply first, then calls this, and then sends the delivery.
+                # The next loop iteration writes the reply, runs this callback, and only then delivers the outcome.
                 asyncio.get_running_loop().call_soon(self._reached, point, txid)
             case Acknowledged(txid) if txid in self._silent:
                 self._reached(NodePoint.ACKNOWLEDGED, txid)
@@ -90,10 +91,10 @@ class Failpoints:
 
 
 def run(arguments: list[str]) -> int:
-    """Run the node; its exit code."""
+    """Run the node and return its exit code."""
     try:
         rig = Failpoints(Config.load(arguments[0]).data_dir, arguments[1])
-    except (ConfigError, IndexError):  # the main program reports it
+    except (ConfigError, IndexError):  # main() reports the error
         return main(arguments)
     rig.look()
     signal.signal(signal.SIGUSR1, lambda *_: rig.look())
@@ -105,6 +106,6 @@ def run(arguments: list[str]) -> int:
 
 
 if __name__ == "__main__":
-    # uvloop writes everything at the end of a pass, so there would be no moment between the reply and the delivery.
+    # uvloop flushes all writes at the end of an iteration, which leaves no gap between reply and delivery.
     sys.modules["uvloop"] = None  # type: ignore[assignment]
     sys.exit(run(sys.argv[1:]))

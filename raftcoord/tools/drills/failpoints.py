@@ -1,8 +1,8 @@
-"""Wishes to a rigged node (failpoint_node.py): kill itself at a point of a transaction, or have a wrong clock or
-a slow disk.
+"""Settings that make a failpoint node (failpoint_node.py) crash mid-transaction, skew its clock or slow its disk.
 
-A wish is a file next to the node's directory, and SIGUSR1 tells the node to read it. Several nodes can get the wish to
-die at the same point. The first one there creates a file that only one can create, and the others drop the wish.
+The settings are stored in a file next to the node's directory, and SIGUSR1 makes the node reload them. Several nodes
+can be armed with the same crash point. The first to reach it creates a claim file exclusively and dies; the others
+disarm.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _CLAIM: Final = "point.json"
 
 
 class NodePoint(enum.StrEnum):
-    """Where the node that coordinates a transaction can be killed, in their order."""
+    """The points at which a transaction's coordinator can be killed, in protocol order."""
 
     SUBMITTED = "after the submit, before a branch was asked"
     VOTED = "after the votes, before the proposal"
@@ -33,14 +33,17 @@ class NodePoint(enum.StrEnum):
 
     @property
     def outcome(self) -> State:
-        """The outcome that the transaction must have: only its coordinator can have proposed COMMIT."""
+        """The required outcome after a crash at this point, given that only the coordinator can propose COMMIT."""
         return State.ABORTED if self in (NodePoint.SUBMITTED, NodePoint.VOTED) else State.COMMITTED
 
 
 class FailpointConfig(NamedTuple):
-    """``point``: where to die; None: nowhere. ``clock_ms``: how far the clock is ahead (ms); negative: behind.
+    """The failpoint settings of one node.
 
-    ``sync_ms``: how much longer each sync of the journal takes (ms).
+    Attributes:
+        point: The point at which the node kills itself, if any.
+        clock_ms: The clock offset. A positive value sets the clock ahead.
+        sync_ms: The extra delay for each journal fsync.
     """
 
     point: NodePoint | None = None
@@ -49,19 +52,19 @@ class FailpointConfig(NamedTuple):
 
 
 class PointHit(NamedTuple):
-    """Node ``name`` killed itself in transaction ``txid``."""
+    """Records that node ``name`` killed itself during transaction ``txid``."""
 
     name: str
     txid: TxId
 
 
 def write_wish(directory: Path, name: str, wish: FailpointConfig) -> None:
-    """For node ``name``. ``directory``: the data_dir of the cluster."""
+    """Store the failpoint settings for node ``name``. ``directory`` is the cluster's data_dir."""
     _wish_file(directory, name).write_text(json.dumps(wish), encoding="utf-8")
 
 
 def read_wish(directory: Path, name: str) -> FailpointConfig:
-    """The current wish for node ``name``."""
+    """Return the failpoint settings of node ``name``, or the defaults if it has none."""
     try:
         point, *others = json.loads(_wish_file(directory, name).read_text(encoding="utf-8"))
     except FileNotFoundError:
@@ -74,7 +77,7 @@ def _wish_file(directory: Path, name: str) -> Path:
 
 
 def claim(directory: Path, hit: PointHit) -> bool:
-    """Whether node ``hit.name`` is the first at the point, and must die there. The file outlives it."""
+    """Try to create the claim file. Return True if this node reached the crash point first and must die."""
     try:
         file = os.open(directory / _CLAIM, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     except FileExistsError:
@@ -84,7 +87,7 @@ def claim(directory: Path, hit: PointHit) -> bool:
 
 
 def claimed(directory: Path) -> PointHit | None:
-    """The node that died at the point; None if there is none yet."""
+    """Read the claim file, or return None if no node has reached the crash point yet."""
     try:
         name, txid = json.loads((directory / _CLAIM).read_text(encoding="utf-8"))
     except (FileNotFoundError, json.JSONDecodeError):  # the file is missing, or not written yet
@@ -93,12 +96,12 @@ def claimed(directory: Path) -> PointHit | None:
 
 
 def forget_claim(directory: Path) -> None:
-    """Allow the next claim."""
+    """Delete the claim file, so that a node can claim the next crash point."""
     (directory / _CLAIM).unlink(missing_ok=True)
 
 
 class SlowJournalDisk(JournalDisk):
-    """``longer_s``: returns how much longer each sync takes now (seconds)."""
+    """A journal disk that sleeps for ``longer_s()`` seconds after each fsync."""
 
     def __init__(self, longer_s: Callable[[], float]) -> None:
         self._longer_s = longer_s

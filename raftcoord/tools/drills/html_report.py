@@ -1,7 +1,7 @@
-"""The report of drills as one HTML file, which needs no network, script or other file.
+"""Renders drill reports as a self-contained HTML file.
 
-It begins with a summary of one page for readers who were not there, and ends with the figures. A policy in its head
-forbids the browser to load or run anything.
+The report opens with a one-page summary and ends with detailed figures. A Content Security Policy prevents the browser
+from loading resources or running scripts.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ from raftcoord.tools.drills.series import DrillRun, SeriesReport, rows
 
 _POLICY: Final = "default-src 'none'; style-src 'unsafe-inline'"
 RESULTS: Final = '<pre hidden="hidden" id="results">'
-"""The JSON of the results follows this text in a page."""
+"""The opening tag of the JSON results embedded in a page."""
 
 _COLUMNS: Final = ("drill", "verdict", "faults", "work done", "longest pause (s)", "time (s)")
 
 
 def page(series: SeriesReport) -> str:
-    """The whole file. For several drills it begins with an overview."""
+    """Render the complete HTML report, starting with an overview if there are several drills."""
     results = series.to_json()
     several = len(series.runs) + len(series.left_out) > 1
     title = "raftcoord drills" if several else f"raftcoord drill {series.runs[0].name}"
@@ -44,9 +44,9 @@ def page(series: SeriesReport) -> str:
 
 
 def document(title: str, results: Mapping[str, Any], *content: Markup, style: str = "") -> str:
-    """A page with ``content``. It also contains ``results`` as hidden JSON, for `raftcoord report`.
+    """Wrap ``content`` in an HTML page, and embed ``results`` as hidden JSON for `raftcoord report`.
 
-    ``style``: additional CSS rules.
+    ``style`` adds CSS rules.
     """
     head = element(
         "head",
@@ -66,9 +66,9 @@ def document(title: str, results: Mapping[str, Any], *content: Markup, style: st
 
 
 def overview(results: Mapping[str, Any]) -> Iterable[Markup]:
-    """A table of all drills, and those that were not run. ``results``: as SeriesReport.to_json returns them.
+    """Render a table of all drills and notes on skipped drills, given the output of SeriesReport.to_json.
 
-    If they come from several files, there is a column for the file; otherwise each name is a link to its section.
+    Results merged from several files get a file column. Otherwise, each drill name links to its section.
     """
     lines = []
     for run, row in zip(results["drills"], rows(results), strict=True):
@@ -87,7 +87,7 @@ def overview(results: Mapping[str, Any]) -> Iterable[Markup]:
 
 
 def summary(rows: Iterable[Sequence[str]], *more: Markup) -> Markup:
-    """Labels with their texts, then ``more``; on a separate page in print."""
+    """Render (label, text) rows followed by ``more``, as a block that prints on its own page."""
     return element("div", table(("", ""), rows), *more, class_="summary")
 
 
@@ -96,7 +96,7 @@ def _anchor(name: str) -> str:
 
 
 def _drill(run: DrillRun, *, titled: bool) -> Markup:
-    """``titled``: with its name as a heading, if the page has several drills."""
+    """Render one drill's section, with its name as a heading if ``titled`` is set."""
     title = [element("h2", run.name)] if titled else []
     report = run.report
     if report is None:
@@ -121,7 +121,7 @@ def _drill(run: DrillRun, *, titled: bool) -> Markup:
 
 
 def _appendix(report: DrillReport, *, titled: bool) -> Markup:
-    """For readers who compare runs, or repeat one."""
+    """Render the figures and details needed to compare or reproduce a run."""
     return element(
         "div",
         element("h2", f"Appendix: {report.name}" if titled else "Appendix"),
@@ -145,7 +145,7 @@ def _violations(report: DrillReport) -> Iterable[Markup]:
 
 
 def _why(found: Why) -> Iterable[Markup]:
-    """What the nodes remember of a transaction."""
+    """Render a transaction's history as reported by the nodes."""
     yield element("h3", "Transaction ", element("code", str(found.txid)))
     yield element("p", " ".join(found.sentences))
     lines = [(clock_text(each.at_ms), each.node or "-", each.text) for each in found.timeline]
@@ -154,7 +154,7 @@ def _why(found: Why) -> Iterable[Markup]:
 
 
 def _done(report: DrillReport) -> Iterable[Markup]:
-    """The numbers of the faults are those in the plots."""
+    """Render the list of injected faults, numbered as in the plots."""
     yield element("h3", "Actions")
     if report.faults:
         yield element("ol", *(element("li", line) for line in report_text.faults(report)))
@@ -193,7 +193,7 @@ def _phase(phase: PhaseLatency) -> Sequence[str]:
 
 
 def _cases(report: DrillReport) -> Iterable[Markup]:
-    """The crash matrix."""
+    """Render the crash matrix table, if the report has one."""
     if rows := report.more.get("rows"):
         names = ("pair", "killed", "point", "outcome", "told", "locks_free_s")
         cells = [(*(str(row[name]) for name in names), "held" if row["held"] else "BROKEN") for row in rows]
@@ -213,7 +213,7 @@ def _environment(report: DrillReport) -> Iterable[Markup]:
 
 
 def table(heads: Sequence[str], rows: Iterable[Sequence[str]], numbers_from: int = 99) -> Markup:
-    """``numbers_from``: from this column on there are numbers."""
+    """Render a table. Columns from index ``numbers_from`` onwards are right-aligned."""
 
     def cells(name: str, row: Sequence[str]) -> Markup:
         return element(

@@ -1,7 +1,7 @@
-"""The load of a trial: clients submit orders, and their answers go into the history.
+"""Generates load for a trial by submitting orders and recording the responses in the history.
 
-No order is paid twice: a new transaction for an order begins only when the one before is known to be aborted, or was
-certainly not attempted. A transaction in doubt is resolved first. The load does not judge the answers; the audit does.
+To avoid double payment, an order is retried only if its previous transaction is known to be aborted or was never
+attempted. An in-doubt transaction is resolved first. Checking the responses is left to the audit.
 """
 
 from __future__ import annotations
@@ -18,15 +18,15 @@ from raftcoord.tools.drills.orders import Order
 from raftcoord.types import Answer, Outcome, Payload, State, TxId
 
 SUBMIT_TIMEOUT_S: Final = 5.0
-"""The timeout of a transaction (seconds): longer than several elections."""
+"""Transaction timeout. It is long enough for several elections."""
 
 RESOLVE_TIMEOUT_S: Final = 2.0
 RETRY_S_MIN: Final = 0.01
 RETRY_S_MAX: Final = 0.5
-"""Bounds of the pause before the next attempt at an order (seconds). It doubles, with jitter."""
+"""Bounds of the jittered exponential backoff between attempts to pay an order."""
 
 _RESOLVERS: Final = 32
-"""How many outcomes are resolved at a time."""
+"""Maximum number of concurrent resolve calls."""
 
 
 class LoadClient(Protocol):
@@ -38,10 +38,13 @@ class LoadClient(Protocol):
 
 
 class Load:
-    """Submits orders through ``clients`` in turn. ``in_flight``: their open transactions. ``held_back``: orders that
-    were skipped because of the limit.
+    """Submits orders through ``clients``, round-robin.
 
-    ``paid``, ``exhausted``: how many orders ``pay_all`` has paid, and whether it has ended.
+    Attributes:
+        in_flight: The number of open transactions.
+        held_back: The number of orders skipped because of the in-flight limit.
+        paid: The number of orders that ``pay_all`` has paid.
+        exhausted: Whether ``pay_all`` has finished.
     """
 
     def __init__(self, clients: Sequence[LoadClient], history: History, rng: random.Random) -> None:
@@ -57,17 +60,16 @@ class Load:
         self._stopped = asyncio.Event()
 
     def stop(self) -> None:
-        """Begin no further transactions. The open ones continue."""
+        """Stop starting transactions, and let open transactions finish."""
         self._stopped.set()
 
     # -- two kinds of load ------------------------------------------------------------------------------------------
 
     async def at_rate(self, orders: Iterator[Order], rate_per_s: float, in_flight_max: int) -> None:
-        """Submit ``rate_per_s`` orders per second until ``stop``, each once, whatever its outcome. The rate
-        can be changed.
+        """Submit orders at a fixed rate, without retries, until ``stop`` is called.
 
-        It does not depend on the answers. An order that is due while ``in_flight_max`` transactions are
-        open is skipped.
+        The load is open-loop: an order that falls due while ``in_flight_max`` transactions are open is skipped. Set
+        ``self.rate_per_s`` to change the rate.
         """
         loop = asyncio.get_running_loop()
         self.rate_per_s = rate_per_s
@@ -83,7 +85,7 @@ class Load:
                 open_transactions.create_task(self.attempt(order))
 
     async def pay_all(self, orders: Iterable[Order], in_flight: int, give_up_s: float) -> list[Order]:
-        """Pay every order, ``in_flight`` at a time, with another transaction after each abort.
+        """Pay every order, ``in_flight`` at a time, retrying after aborts.
 
         Returns the orders that were not paid within ``give_up_s`` seconds each, or not begun because of ``stop``.
         """
@@ -182,7 +184,7 @@ class Load:
         return told
 
     async def resolve_doubtful(self, until_s: float) -> None:
-        """Resolve every outcome that no client knows, until all are known, or until ``until_s`` (``loop.time()``)."""
+        """Resolve in-doubt transactions until none remains or the loop time reaches ``until_s``."""
         loop = asyncio.get_running_loop()
         while (doubtful := self.history.doubtful()) and loop.time() < until_s:
             waiting = iter(doubtful)

@@ -1,4 +1,4 @@
-"""A program that counts under locks until it is killed."""
+"""A program that increments lock-protected counters until it is killed."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ FENCED, UNFENCED = "fenced", "unfenced"
 
 
 class LockingJob(NamedTuple):
-    """``database``: an SQLite file with both tables, and with that of fences."""
+    """Arguments of the locking program. ``database`` is the SQLite file with the counter and fence tables."""
 
     config: str
     database: str
@@ -25,19 +25,19 @@ class LockingJob(NamedTuple):
 
 
 class _HeldLock(NamedTuple):
-    """A lock as it was when the program took it."""
+    """A lock's names and fencing token at the time it was acquired."""
 
     names: tuple[str, ...]
     token: int
 
 
 def count_under_locks(job: LockingJob) -> None:
-    """The program: it counts under locks until it is killed.
+    """Increment lock-protected counters until the process is killed.
 
-    Each lock guards two counters. The program takes a lock, reads its counters, waits a moment and writes them, each
-    with a row that says so. One of the two counters has a fence, which the program passes before it reads: from then on
-    no earlier holder can write. The program never checks whether it has lost its lock, and shows the fence the token
-    with which it began, like a program that was paused just after such a check.
+    Each lock guards two counters. The program acquires a lock, reads both counters, sleeps briefly, and writes each
+    back with a row that records the increment. One counter is fenced before the read, which shuts out earlier holders.
+    The program never checks whether it has lost the lock and always presents its original token, like a program that
+    was paused just after such a check.
     """
     with Client.from_config(job.config, name=job.name) as client:
         while True:

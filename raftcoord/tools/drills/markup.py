@@ -1,11 +1,9 @@
-"""Builds HTML and SVG, and plots over time with a band for each fault.
+"""Builds HTML and SVG, including time-series plots with a shaded band for each fault.
 
-Only ``element`` creates markup; every other text is escaped. The result is also well-formed XML, so that a parser can
-check a page.
+Only ``element`` creates markup; all other text is escaped. The output is well-formed XML, so tests can parse it.
 
-The SVG of a plot only has lines and areas, and is stretched to the width of the page. All texts are HTML elements
-placed in percent, so they keep their size on a phone. Each line has its name at its end. There are two or
-three grid lines.
+A plot's SVG contains only lines and areas, and stretches to the page width. Labels are HTML elements positioned in
+percent, so they keep their size on a phone.
 """
 
 from __future__ import annotations
@@ -28,9 +26,7 @@ class Markup(str):
 
 
 def element(name: str, /, *content: str, **attributes: str | float) -> Markup:
-    """``<name ...>content</name>``. An attribute is written ``class_`` for ``class`` and ``aria_label`` for
-    ``aria-label``.
-    """
+    """Return ``<name ...>content</name>``. Pass ``class`` as ``class_`` and ``aria-label`` as ``aria_label``."""
     written = "".join(f' {_named(key)}="{_escaped(str(value))}"' for key, value in attributes.items())
     if name in _EMPTY:
         return Markup(f"<{name}{written}/>")
@@ -38,7 +34,7 @@ def element(name: str, /, *content: str, **attributes: str | float) -> Markup:
 
 
 def joined(*content: str) -> Markup:
-    """All texts together; those that are not Markup are escaped."""
+    """Concatenate strings, escaping any that are not Markup."""
     return Markup("".join(each if isinstance(each, Markup) else _escaped(each) for each in content))
 
 
@@ -47,7 +43,7 @@ def _named(key: str) -> str:
 
 
 def _escaped(text: str) -> str:
-    """Characters that XML does not allow are replaced, because the reason of a participant can contain anything."""
+    """Escape ``text`` and replace characters that XML forbids, which may occur in a participant's abort reason."""
     return html.escape(
         "".join(each if each.isprintable() or each in "\n\t" else "\N{REPLACEMENT CHARACTER}" for each in text)
     )
@@ -59,17 +55,17 @@ def _escaped(text: str) -> str:
 _WIDTH: Final = 1000.0
 _HEIGHT: Final = 100.0
 _TIMES_MAX: Final = 5
-"""Labels of the time axis that fit on a phone."""
+"""Maximum number of time-axis labels that fit on a phone screen."""
 
 _NUMBER_GAP: Final = 0.05
-"""If two faults are closer than this share of the width, only the first one gets a number."""
+"""Minimum distance between fault labels, as a fraction of the plot width. Closer labels are omitted."""
 
 _NAME_GAP: Final = 0.14
-"""Minimum distance between the names of two lines, as a part of the height."""
+"""Minimum distance between line labels, as a fraction of the plot height."""
 
 
 class PlotLine(NamedTuple):
-    """``name``: "" for the only line of a plot. ``kind``: the CSS class with its colour. NaN is a gap."""
+    """A data series, in which NaN marks a gap. ``kind`` is its CSS class. A plot's only line has an empty ``name``."""
 
     name: str
     kind: str
@@ -77,14 +73,14 @@ class PlotLine(NamedTuple):
 
 
 class Scale(NamedTuple):
-    """``place``: the height of a value, 0 to 1. ``ticks``: the values with a grid line, and their labels."""
+    """A y-axis scale. ``place`` maps a value to a height from 0 to 1. ``ticks`` holds (value, label) grid lines."""
 
     place: Callable[[float], float]
     ticks: Sequence[tuple[float, str]]
 
 
 def plots(timeline: Timeline) -> Markup:
-    """Commits per second, latency, transactions in flight, branches in doubt."""
+    """Plot throughput, latency, in-flight transactions and in-doubt branches."""
     step = f"{timeline.step_s:g} s" if timeline.step_s != 0.5 else "half second"
     commits = [PlotLine("", "main", timeline.commits_per_s)]
     latency = [PlotLine("p99", "high", timeline.p99_ms), PlotLine("p50", "main", timeline.p50_ms)]
@@ -99,14 +95,14 @@ def plots(timeline: Timeline) -> Markup:
 
 
 def linear(values: Iterable[float]) -> Scale:
-    """From 0 to a round number above all values."""
+    """Return a linear scale from 0 to a round number that covers all values."""
     most = max((value for value in values if not math.isnan(value)), default=0.0)
     top = _round_up(max(most, 1.0))
     return Scale(lambda value: value / top, [(value, f"{value:,g}") for value in (0.0, top / 2, top)])
 
 
 def logarithmic(values: Iterable[float]) -> Scale:
-    """Milliseconds, between two powers of ten."""
+    """Return a logarithmic scale in milliseconds, bounded by powers of ten."""
     known = [max(value, 0.01) for value in values if not math.isnan(value)] or [1.0, 10.0]
     low, high = math.floor(math.log10(min(known))), math.ceil(math.log10(max(known)))
     high = max(high, low + 1)
@@ -162,8 +158,9 @@ def plot(
     label: str = "",
     name_gap: float = _NAME_GAP,
 ) -> Markup:
-    """``along``: the labels of the x axis, with their places from 0 to 1. ``label``: for readers who cannot
-    see the plot.
+    """Render a line plot.
+
+    ``along`` holds x-axis labels with their positions from 0 to 1. ``label`` is the text for screen readers.
     """
     drawn = element(
         "svg",
@@ -187,7 +184,7 @@ def plot(
 
 
 def _band(fault: Stretch, width_s: float) -> Markup:
-    """Wide enough to be visible even for a short fault."""
+    """Draw a fault's band, with a minimum width that keeps short faults visible."""
     left = min(fault.start_s / width_s, 1.0) * _WIDTH
     width = max(min(fault.end_s / width_s, 1.0) * _WIDTH - left, 2.0)
     return element("rect", x=f"{left:.1f}", y=0, width=f"{width:.1f}", height=_HEIGHT, class_="fault")
@@ -204,7 +201,7 @@ def _grid(height: float) -> Markup:
 
 
 def _drawn(line: PlotLine, scale: Scale, *, filled: bool) -> Iterable[Markup]:
-    """A path for each part without a gap. A single point becomes a short dash."""
+    """Draw one path per contiguous run of values. An isolated point becomes a short dash."""
     step = _WIDTH / len(line.values)
     for known, piece in groupby(enumerate(line.values), key=lambda each: not math.isnan(each[1])):
         if not known:
@@ -230,7 +227,7 @@ def _times(width_s: float) -> list[float]:
 
 
 def _numbers(faults: Sequence[Stretch], width_s: float) -> Iterable[Markup]:
-    """The number of the fault in the list, above its band."""
+    """Label each fault's band with its number in the fault list."""
     last = -math.inf
     for number, fault in enumerate(faults, 1):
         middle = min((fault.start_s + fault.end_s) / 2 / width_s, 1.0)
@@ -240,7 +237,7 @@ def _numbers(faults: Sequence[Stretch], width_s: float) -> Iterable[Markup]:
 
 
 def _names(lines: Sequence[PlotLine], scale: Scale, gap: float) -> Iterable[Markup]:
-    """The name of each line next to its last value, with enough distance between them."""
+    """Label each line next to its last value, keeping the labels at least ``gap`` apart."""
     ends = []
     for line in lines:
         known = [value for value in line.values if not math.isnan(value)]
@@ -254,7 +251,7 @@ def _names(lines: Sequence[PlotLine], scale: Scale, gap: float) -> Iterable[Mark
 
 
 def _pause(pause: Stretch, width_s: float) -> Markup:
-    """A bar on the time axis as long as the pause, with the length above it."""
+    """Mark the longest commit gap with a labelled bar on the time axis."""
     left, right = pause.start_s / width_s, pause.end_s / width_s
     side = "starts" if left < 0.5 else "ends"
     label = element("span", f"longest pause {pause.end_s - pause.start_s:.2f} s")

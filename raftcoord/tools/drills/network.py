@@ -1,12 +1,10 @@
-"""The network between the nodes of a throwaway cluster. Links can be cut, even in one direction, slowed down or made
-unreliable, without root rights.
+"""A TCP proxy between nodes that can cut links (even one way), delay them or make them flaky, without root access.
 
-Each node has its own cluster.yaml, in which the peer address of every other node is a port of this process. The process
-forwards the bytes to the real port. Clients and participants connect to the nodes directly, so they are never cut off.
+Each node gets its own cluster.yaml, in which its peers' addresses point to proxy ports. Clients and participants
+connect directly and are unaffected.
 
-Bytes that cannot pass are kept, not dropped, as with TCP: a connection delivers every byte in order, or it ends. When a
-link is healed, they arrive late, unless the connection was closed in the meantime. While a link is cut in either
-direction, no new connection is established.
+As with TCP, a connection either delivers every byte in order or closes. Blocked data is buffered and arrives when the
+link is healed, unless the connection has closed by then. New connections wait while a link is cut in either direction.
 """
 
 from __future__ import annotations
@@ -26,23 +24,21 @@ from raftcoord.config import Address, Config
 from raftcoord.processes.ports import free_ports
 
 HELD_BYTES_MAX: Final = 256 << 10
-"""How many bytes one direction of a connection keeps before its sender must wait: about as many as the buffers
-of a socket.
-"""
+"""Bytes buffered per connection and direction before backpressure applies. Roughly the size of a socket buffer."""
 
 STALL_S: Final = 0.2
-"""The delay after a lost packet: the shortest time after which Linux sends it again."""
+"""Delay caused by a lost packet, equal to Linux's minimum retransmission timeout."""
 
 STALL_RATE: Final = 0.02
 RESET_RATE: Final = 0.002
-"""The share of the messages on an unreliable link that are lost at first, and that end the connection."""
+"""Fractions of messages on a flaky link that are delayed by packet loss and that reset the connection."""
 
 Pair = tuple[str, str]
-"""Sender and receiver."""
+"""The names of a sending and a receiving node."""
 
 
 class OneWayLine:
-    """The direction from one node to another, over all their connections."""
+    """The fault settings for all traffic from one node to another."""
 
     def __init__(self, rng: random.Random) -> None:
         self.is_cut = False
@@ -52,24 +48,22 @@ class OneWayLine:
         self._rng = rng
 
     def heal(self) -> None:
-        """Back to normal; the kept bytes are sent."""
+        """Clear all faults and flush the buffered data."""
         self.is_cut, self.delay_s, self.is_flaky = False, 0.0, False
         for flow in tuple(self.flows):
             flow.pass_on()
 
     def takes_s(self) -> float:
-        """The delay of the next piece (seconds)."""
+        """Return the delay for the next chunk."""
         return self.delay_s + (STALL_S if self.is_flaky and self._rng.random() < STALL_RATE else 0.0)
 
     def breaks(self) -> bool:
-        """Whether the next piece ends its connection."""
+        """Decide at random whether the next chunk resets its connection."""
         return self.is_flaky and self._rng.random() < RESET_RATE
 
 
 class Flow:
-    """One direction of one connection: bytes from ``source`` go to ``target`` in order, when the link
-    lets them pass.
-    """
+    """Forwards one direction of a connection from ``source`` to ``target``, subject to the link's faults."""
 
     def __init__(self, line: OneWayLine, source: asyncio.Transport, target: asyncio.Transport) -> None:
         self.is_full = False
@@ -85,7 +79,7 @@ class Flow:
         line.flows[self] = None
 
     def take(self, said: bytes) -> None:
-        """The next piece; b"": the source has closed the connection."""
+        """Queue a chunk for forwarding. An empty chunk means that the source closed the connection."""
         if said and self._line.breaks():
             self._source.abort()
             self._target.abort()
@@ -98,7 +92,7 @@ class Flow:
             self._source.pause_reading()
 
     def pass_on(self) -> None:
-        """Send all pieces that are due, if they can pass."""
+        """Send all chunks that are due, unless the link is cut or the target's buffer is full."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -119,7 +113,7 @@ class Flow:
 
 
 class LineEnd(asyncio.Protocol):
-    """The connection of this process with a node. ``others``: the flow towards this node."""
+    """The proxy's connection to one node. ``others`` is the flow of data towards that node."""
 
     def __init__(self, ends: set[LineEnd]) -> None:
         self.transport: asyncio.Transport
@@ -130,11 +124,11 @@ class LineEnd(asyncio.Protocol):
         self._early: list[bytes] = []
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self.transport = cast("asyncio.Transport", transport)  # that of uvloop is no subclass of it
+        self.transport = cast("asyncio.Transport", transport)  # uvloop's transport is not a subclass
         self._ends.add(self)
 
     def join(self, flow: Flow, others: Flow) -> None:
-        """From now on ``flow`` gets the bytes of this node."""
+        """Start forwarding this node's data to ``flow``, including any data already received."""
         self._flow, self.others = flow, others
         for said in self._early:
             flow.take(said)
@@ -178,7 +172,7 @@ class BreakableNetwork:
         self._ends: set[LineEnd] = set()
 
     def config_of(self, name: str) -> Config:
-        """The configuration for node ``name``: every other node has a port of this process."""
+        """Return the configuration for node ``name``, with its peers' addresses replaced by proxy ports."""
         nodes = (
             node
             if node.name == name
@@ -204,28 +198,28 @@ class BreakableNetwork:
     # -- breaking and repairing -----------------------------------------------------------------------------------
 
     def cut(self, senders: Iterable[str], receivers: Collection[str]) -> None:
-        """Messages from ``senders`` do not reach ``receivers``. The other direction is not affected."""
+        """Block messages from ``senders`` to ``receivers``, leaving the reverse direction open."""
         for sender in senders:
             for receiver in receivers:
                 self.lines[sender, receiver].is_cut = True
 
     def divide(self, one_side: Collection[str], other_side: Collection[str]) -> None:
-        """Neither side reaches the other."""
+        """Block messages between the two groups in both directions."""
         self.cut(one_side, other_side)
         self.cut(other_side, one_side)
 
     def slow(self, one: str, other: str, delay_s: float) -> None:
-        """Both directions get this delay (s)."""
+        """Delay messages between two nodes by ``delay_s`` in each direction."""
         for pair in ((one, other), (other, one)):
             self.lines[pair].delay_s = delay_s
 
     def shake(self) -> None:
-        """Every link loses packets and connections."""
+        """Make every link lose packets and drop connections."""
         for line in self.lines.values():
             line.is_flaky = True
 
     def heal(self) -> None:
-        """Everything passes again."""
+        """Clear the faults on all links."""
         for line in self.lines.values():
             line.heal()
 

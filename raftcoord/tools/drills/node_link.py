@@ -1,6 +1,6 @@
-"""A connection to one particular node, for the audit, the faults and the benchmarks.
+"""Connections pinned to a single node, used by the audit, faults and benchmarks.
 
-A client asks another node if one does not answer. This connection returns the answer of its node, or an error.
+Unlike a client, a link does not fail over. It returns its own node's response or raises an error.
 """
 
 from __future__ import annotations
@@ -28,19 +28,16 @@ from raftcoord.types import NodeName, State, TxId
 
 ASK_TIMEOUT_S: Final = 1.0
 ROWS_IN_FLIGHT: Final = 256
-"""Requests for ledger rows that one node gets at a time."""
+"""Maximum number of concurrent ledger row requests per node."""
 
 LEADER_TIMEOUT_S: Final = 15.0
-"""How long to wait for a leader (seconds): dozens of elections."""
+"""Timeout for a leader to be elected. It allows for dozens of elections."""
 
 _LOOK_S: Final = 0.02
 
 
 class NodeLink:
-    """Keeps a client connection to ``node`` open between ``start`` and ``stop``.
-
-    ``keyring``: the certificate, with TLS.
-    """
+    """Keeps a client connection to ``node`` open between ``start`` and ``stop``. With TLS, ``keyring`` is required."""
 
     def __init__(self, node: NodeConfig, rng: random.Random, keyring: Keyring | None = None) -> None:
         self.name: str = node.name
@@ -69,9 +66,9 @@ class NodeLink:
         return self._dialer.conn
 
     async def ask(self, method: str, params: Iterable[Any] = (), *, timeout_s: float = ASK_TIMEOUT_S) -> Any:
-        """One request to this node.
+        """Send a request to this node and return the result.
 
-        Unavailable if it is not connected, closes the connection or does not answer in time.
+        Raises Unavailable if the node is not connected, disconnects or times out.
         """
         connection = self._dialer.conn
         if connection is None:
@@ -87,8 +84,7 @@ class NodeLink:
             raise codes.to_error(error) from None
 
     async def rows(self, txids: Iterable[TxId], until_s: float) -> dict[TxId, LedgerRow]:
-        """The rows of ``txids`` in this node's ledger. Unavailable if it does not return them by ``until_s``
-        (``loop.time()``)."""
+        """Fetch this node's ledger rows for ``txids``. Raises Unavailable after loop time ``until_s``."""
         rows: dict[TxId, LedgerRow] = {}
         waiting = iter(txids)
 
@@ -107,7 +103,7 @@ class NodeLink:
         raise first
 
     async def open_rows(self) -> list[Row]:
-        """The newest decisions that a branch has not acknowledged, as this node has applied them."""
+        """Fetch this node's newest decisions that still have unacknowledged branches."""
         operation = operations.TRANSACTIONS
         wanted = operation.encode(operation.given("open", limits.ROWS_MAX, None))
         return operation.answer.read(await self.ask(operation.method, wanted)).rows
@@ -129,7 +125,7 @@ class NodeLink:
     # -- the handler of the connection: nodes send no requests to clients ----------------------------------------------
 
     def on_open(self, conn: Connection) -> None:
-        """See Handler."""
+        """Do nothing, because a new connection needs no setup."""
 
     def on_hello(self, conn: Connection, role: str, details: dict[str, Any]) -> dict[str, Any]:
         raise RemoteProtocolError("a hello from the end that was dialed")
@@ -141,29 +137,29 @@ class NodeLink:
         raise RemoteProtocolError(f"the notification {method!r} to a client")
 
     def on_closed(self, conn: Connection, reason: str) -> None:
-        """The dialer connects again."""
+        """Do nothing, because the dialer reconnects automatically."""
 
 
 def links_to(config: Config, seed: int) -> dict[NodeName, NodeLink]:
-    """A link to each node, by name. They are not started yet."""
+    """Create an unstarted link to each node, keyed by node name."""
     keyring = keyring_for(config.tls)
     return {node.name: NodeLink(node, random.Random(seed), keyring) for node in config.nodes}
 
 
 async def shown_by(links: Iterable[NodeLink]) -> dict[str, dict[str, Any]]:
-    """The status of each node that answers."""
+    """Return the status of each responsive node, keyed by name."""
     asked = tuple(links)
     answers = await asyncio.gather(*(link.ask("node") for link in asked), return_exceptions=True)
     return {link.name: answer for link, answer in zip(asked, answers, strict=True) if isinstance(answer, dict)}
 
 
 def is_taking_part(node: dict[str, Any] | None) -> bool:
-    """Whether a node with the status ``node`` leads or follows a leader. None: it does not answer."""
+    """Return whether a node's status shows a leader or an active follower. None stands for an unresponsive node."""
     return node is not None and node["role"] in ("leader", "follower") and node["leader"] is not None
 
 
 async def leader_among(links: Iterable[NodeLink]) -> Leader:
-    """The node that leads the latest term. Unavailable if there is none for LEADER_TIMEOUT_S."""
+    """Return the leader of the latest term. Raises Unavailable after LEADER_TIMEOUT_S without a leader."""
     asked = tuple(links)
 
     async def leader() -> Leader | None:

@@ -1,4 +1,4 @@
-"""The options of all drills. Each drill takes some of them (``Drill.takes``) and refuses the others."""
+"""Drill options. Each drill accepts the subset in ``Drill.takes`` and rejects the rest."""
 
 from __future__ import annotations
 
@@ -35,27 +35,30 @@ FLAGS: Final = {
     "lanes": "--at-a-time",
     "mysql": "--mysql",
 }
-"""The options that not every drill takes, by their names on the command line."""
+"""Command-line flags for drill-specific options, keyed by field name."""
 
 
 @dataclass(frozen=True, slots=True)
 class DrillOptions:
-    """None or empty: the default of the drill. Raises ConfigError for a value that no drill takes.
+    """Options for a drill run. None or an empty value selects the drill's default. Invalid values raise ConfigError.
 
-    All drills: ``seed`` of orders, victims and times; ``nodes``: one of NODES; ``keep``: keep the files;
-    ``node_module``: see ClusterPlan.
-
-    ``duration_s``: how long faults are injected, 1 to DURATION_S_MAX; ``rounds``: this many faults instead, 1 to
-    ROUNDS_MAX; ``rate``: orders per second, 0.1 to RATE_MAX.
-
-    ``cluster``: the cluster.yaml of a running cluster to use; ``hooks``: commands for its nodes (user_nodes.py).
-
-    ``transfers``: how many orders, 1 to ORDERS_MAX; ``workers``: programs that pay them, 1 to WORKERS_MAX; ``orders``:
-    a file of orders, repeated until there are enough.
-
-    ``pairs``, ``drivers``: only these; ``few``: a few pairs of drivers that include all kinds and all drivers, and
-    servers are killed only for the first; ``victims``: PROGRAM, SERVER or both; ``lanes``: programs at a time, 1
-    to LANES_MAX; ``mysql``: a MySQL server instead of MariaDB.
+    Attributes:
+        seed: The random seed for orders, victims and timing.
+        keep: Whether to keep the drill's files.
+        node_module: See ClusterPlan.
+        duration_s: How long to inject faults.
+        rounds: A number of faults to inject, instead of a duration.
+        rate: Orders per second.
+        cluster: The cluster.yaml of a running cluster to use.
+        hooks: Commands that control that cluster's nodes (user_nodes.py).
+        transfers: The number of orders to pay.
+        workers: The number of paying programs.
+        orders: An order file, repeated as often as needed.
+        pairs, drivers: Filters for the crash matrix.
+        few: Whether to run only enough driver pairs to cover all kinds and drivers, with server kills for the first.
+        victims: PROGRAM, SERVER or both.
+        lanes: The number of concurrent programs.
+        mysql: Whether to use MySQL instead of MariaDB.
     """
 
     seed: int = 1
@@ -98,14 +101,14 @@ class DrillOptions:
             raise ConfigError(f"{min(unknown)!r} cannot be killed; use program or server")
 
     def only(self, takes: frozenset[str]) -> DrillOptions:
-        """The same without the options that not every drill takes, except those in ``takes``."""
+        """Return a copy in which drill-specific options outside ``takes`` are reset to their defaults."""
         defaults: dict[str, Any] = {
             each.name: each.default for each in fields(self) if each.name in self.given() - takes
         }
         return replace(self, **defaults)
 
     def arguments(self) -> list[str]:
-        """These options on the command line. The node count is left out if it is the default."""
+        """Format these options as command-line arguments, omitting the default node count."""
         words = [f"--seed {self.seed}", *([f"--nodes {self.nodes}"] if self.nodes != DrillOptions().nodes else [])]
         for name in (each for each in FLAGS if each in self.given()):
             value = getattr(self, name)
@@ -114,7 +117,7 @@ class DrillOptions:
         return words
 
     def given(self) -> set[str]:
-        """The names of the given options, of those that not every drill takes."""
+        """Return the names of the drill-specific options that are set."""
         return {name for name in FLAGS if getattr(self, name)}
 
 

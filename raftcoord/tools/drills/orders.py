@@ -1,4 +1,4 @@
-"""Payment orders: the work of the demo and of the drills.
+"""Payment orders, the workload for demos and drills.
 
 An order moves money from an account of the home bank to an account of another bank, or back: one transaction with two
 branches. Amounts are whole cents, never floats.
@@ -28,7 +28,7 @@ HOME_BANK: Final = Branch("bank-home")
 
 COLUMNS: Final = ("order_id", "account_from", "bank_to", "account_to", "amount", "purpose")
 ORDERS_MAX: Final = 1_000_000
-"""Orders in one file. They and their history are kept in memory (about 1 kB each)."""
+"""Maximum number of orders per file. Each order and its history take about 1 kB of memory."""
 
 CENTS_MAX: Final = 10**12
 """Largest amount of one order (cents), so that the sum of ORDERS_MAX of them fits SQLite's 64-bit integers."""
@@ -67,13 +67,11 @@ class Order:
 
     @property
     def sides(self) -> tuple[tuple[Branch, str, int], tuple[Branch, str, int]]:
-        """Bank, account, and the cents that a committed order adds: first for the paying account, then
-        for the other.
-        """
+        """The debit and the credit, each as (bank, account, balance change in cents)."""
         return (self.bank_from, self.account_from, -self.cents), (self.bank_to, self.account_to, self.cents)
 
     def payloads(self) -> dict[str, Any]:
-        """The payloads. The paying bank refuses to overdraw the account, and the other bank refuses an unknown one."""
+        """Return each bank's payload. The paying bank rejects overdrafts, and the payee rejects unknown accounts."""
         return {
             self.bank_from: [{"op": "add", "key": self.account_from, "amount": -self.cents, "min": 0}],
             self.bank_to: [{"op": "add", "key": self.account_to, "amount": self.cents}],
@@ -81,10 +79,7 @@ class Order:
 
 
 def cents_of(text: str) -> int:
-    """The exact cents of an amount such as "245.20", "245,20", "1,488.20" or "33".
-
-    Raises ValueError with the reason.
-    """
+    """Parse an amount such as "245.20", "245,20", "1,488.20" or "33" into cents. Raises ValueError if invalid."""
     if _AMBIGUOUS_AMOUNT.fullmatch(text):
         raise ValueError(
             f"amount {text!r} may have three decimals or a thousands separator; write it with two decimals"
@@ -99,13 +94,13 @@ def cents_of(text: str) -> int:
 
 
 def text_of(cents: int) -> str:
-    """``cents`` as an amount: 212289936 -> "2,122,899.36"."""
+    """Format cents as an amount, for example 212289936 as "2,122,899.36"."""
     sign = "-" if cents < 0 else ""
     return f"{sign}{abs(cents) // 100:,}.{abs(cents) % 100:02d}"
 
 
 def load(path: Path) -> tuple[Order, ...]:
-    """The orders in the file ``path``. Raises ConfigError with the line and the reason; no line is skipped."""
+    """Load an order file. An invalid line raises ConfigError with its number and the reason."""
     try:
         raw = path.read_bytes()
     except OSError as error:
@@ -116,7 +111,7 @@ def load(path: Path) -> tuple[Order, ...]:
 
 
 def parse(text: str, source: str) -> tuple[Order, ...]:
-    """The orders in ``text``. ``source``: its name in errors (ConfigError)."""
+    """Parse the text of an order file. ``source`` names the file in ConfigError messages."""
     lines = io.StringIO(text, newline="")
     header_line, separator, names = _header(lines, source)
     table = csv.reader(lines, delimiter=separator, skipinitialspace=True)
@@ -161,7 +156,7 @@ def _header(lines: Iterator[str], source: str) -> tuple[int, str, list[str]]:
 
 
 def _by_name(names: list[str], cells: list[str]) -> dict[str, str]:
-    """The cells of a line by column name. Editors and spreadsheets drop and add empty cells at the end of a line."""
+    """Map column names to cells, tolerating the trailing empty cells that editors and spreadsheets add or drop."""
     cells = [cell.strip() for cell in cells]
     if any(cells[len(names) :]):
         raise ValueError(f"the line has {len(cells)} columns, but the header has {len(names)}")
@@ -181,12 +176,12 @@ def _order_of(line: Mapping[str, str]) -> Order:
 
 
 def bank_named(letters: str) -> Branch:
-    """The participant of the bank with these two letters."""
+    """Return the participant name for a two-letter bank code."""
     return Branch(f"bank-{letters.lower()}")
 
 
 def both_ways(orders: Iterable[Order]) -> Iterator[Order]:
-    """The same orders, but those with an even id go from the other bank to the home bank."""
+    """Yield ``orders``, swapping payer and payee in those with an even ID."""
     for order in orders:
         if order.order_id % 2:
             yield order
@@ -201,7 +196,7 @@ def both_ways(orders: Iterable[Order]) -> Iterator[Order]:
 
 
 def opening_for(orders: Iterable[Order], spare_cents: int = 100_00) -> Opening:
-    """Balances for ``orders``: a payer can pay all its orders and keeps ``spare_cents``; a receiver has 0."""
+    """Return opening balances that let each payer cover its orders with ``spare_cents`` left. Payees start at 0."""
     opening: dict[Branch, dict[str, int]] = {HOME_BANK: {}}
     for order in orders:
         paying, receiving = (opening.setdefault(bank, {}) for bank in order.banks)
@@ -212,10 +207,12 @@ def opening_for(orders: Iterable[Order], spare_cents: int = 100_00) -> Opening:
 
 @dataclass(frozen=True, slots=True)
 class Generated:
-    """Generated orders, the same for the same ``seed``.
+    """Generates random orders deterministically from ``seed``.
 
-    ``banks``: how many other banks, 1 to 26. ``accounts``: how many at each bank. ``empty_every``: one of this many
-    paying accounts is empty, so that the home bank refuses its orders; 0: none is.
+    Attributes:
+        banks: The number of banks besides the home bank, from 1 to 26.
+        accounts: The number of accounts per bank.
+        empty_every: If nonzero, every nth paying account is empty, so that its orders are rejected.
     """
 
     seed: int
@@ -230,7 +227,7 @@ class Generated:
             )
 
     def orders(self) -> Iterator[Order]:
-        """Orders without end."""
+        """Yield orders indefinitely."""
         rng = random.Random(self.seed)
         banks = self._banks()
         order_id = 0
@@ -246,7 +243,7 @@ class Generated:
             )
 
     def opening(self, cents: int = 10**9) -> Opening:
-        """Every account that an order can use. The paying ones have ``cents`` each, except for the empty ones."""
+        """Return the opening balances of all accounts. Each non-empty paying account starts with ``cents``."""
         opening: dict[Branch, Mapping[str, int]] = {
             HOME_BANK: {str(n): 0 if self._empty(n) else cents for n in range(1, self.accounts + 1)}
         }

@@ -1,8 +1,8 @@
-"""A program that pays orders from one database to another, and gets killed.
+"""A program that pays orders between two databases and resumes its work after being killed.
 
-Each attempt at an order is one ``client.transaction()`` over two connections. The program begins another attempt only
-when the one before is known to be aborted. After kill -9 it finds in its journal which outcomes it must ask for first;
-it never reads them from a database.
+Each attempt is one ``client.transaction()`` over two connections. An order is retried only if the previous attempt is
+known to be aborted. After a restart, the program finds its in-doubt transactions in its journal and resolves them
+through the cluster, never by reading a database.
 """
 
 from __future__ import annotations
@@ -36,20 +36,23 @@ from raftcoord.tools.drills.programs import (
 from raftcoord.types import Branch, State, TxId
 
 ATTEMPT_S: Final = 5.0
-"""The timeout of a transaction (seconds): longer than several elections."""
+"""Transaction timeout. It is long enough for several elections."""
 
 RESOLVE_S: Final = 2.0
 RETRY_S_MIN: Final = 0.02
 RETRY_S_MAX: Final = 0.5
-"""Bounds of the pause before the next attempt (seconds)."""
+"""Bounds of the backoff between attempts."""
 
 
 class PayingJob(NamedTuple):
-    """``resources``: of the home bank's database and of the others'. ``client``: the program's number in the history.
+    """Arguments of a paying program.
 
-    Order n of those that are left is due ``first_s`` + n * ``every_s`` after the program is ready. ``left``: the share
-    of the commits that the program leaves to the resolver. ``seed``, ``programs``: for programs that generate their
-    orders and share them.
+    Attributes:
+        resources: The resource names for the home bank and for the other banks.
+        client: The program's client ID in the history.
+        first_s, every_s: The nth remaining order is due ``first_s + n * every_s`` seconds after startup.
+        left: The fraction of commits to leave to the resolver.
+        seed, programs: Used by programs that generate their own share of the orders.
     """
 
     name: str
@@ -67,19 +70,20 @@ class PayingJob(NamedTuple):
         print(f"raftcoord program {self.name} ready", flush=True)
 
     def point_file(self, point: str) -> Path:
-        """If this file exists, the first process of this kind that reaches ``point`` removes it and kills itself."""
+        """Return the trigger file for ``point``. The first process of this kind to get there deletes it and dies."""
         kind = self.name.partition("-")[0]  # both programs and workers send refunds
         return Path(self.directory) / f"kill a {kind} {point}"
 
     def file(self, what: str) -> Path:
-        """``what``: journal, orders, or stop. If the last exists, the program stops in the middle of its
-        next commit.
+        """Return the path of the program's "journal", "orders" or "stop" file.
+
+        If the stop file exists, the program halts in the middle of its next commit.
         """
         return Path(self.directory) / f"{self.name}.{what}"
 
 
 class Payer:
-    """``banks``: the home bank's database and the others'."""
+    """Pays orders and journals each attempt. ``banks`` holds the home bank's database, then the other database."""
 
     def __init__(self, job: PayingJob, node: Client, banks: tuple[DatabaseBanks, DatabaseBanks]) -> None:
         self._job = job
@@ -91,7 +95,7 @@ class Payer:
         node.events.attach(PointReporter(self._reached), holds=True)
 
     def pay(self, order: Order, begun: TxId | None) -> None:
-        """Pay ``order``, however long it takes. ``begun``: an earlier attempt whose outcome is not known."""
+        """Retry ``order`` until it commits. ``begun`` is an in-doubt earlier attempt to resolve first."""
         failures = 0
         doubtful = begun
         while True:
@@ -105,12 +109,12 @@ class Payer:
             failures += 1
 
     def _attempt(self, order: Order) -> Told | None:
-        """None if a database is down, so that nothing was begun."""
+        """Try once to pay ``order``. Return None without starting a transaction if a database is down."""
         if not self._is_connected():
             return None
         tx = self._node.transaction(timeout=ATTEMPT_S)
         txid = tx.txid
-        assert txid is not None  # it is read before the block
+        assert txid is not None  # always set when read before entering the block
         self._leaves_commit = random.random() < self._job.left
         self._journal.write(Begun(txid, order))
         called_s = time.monotonic()
@@ -181,7 +185,7 @@ class Payer:
 
 
 def unfinished(journal: Path) -> tuple[set[int], dict[int, TxId]]:
-    """The orders that an earlier program knows to be paid, and the transactions that it left in doubt, by order."""
+    """Return the paid order IDs in a journal, and its in-doubt txids keyed by order ID."""
     order_of: dict[TxId, int] = {}
     paid: set[int] = set()
     doubtful: dict[int, TxId] = {}
@@ -198,7 +202,7 @@ def unfinished(journal: Path) -> tuple[set[int], dict[int, TxId]]:
 
 
 def pay_all(job: PayingJob) -> None:
-    """Pay all orders that are left."""
+    """Pay the job's remaining orders."""
     config = Config.load(Path(job.config))
     home, other = (DatabaseBanks(name, config.resource(name).url()) for name in job.resources)
     orders = [Order(*row) for row in json.loads(job.file("orders").read_text(encoding="utf-8"))]

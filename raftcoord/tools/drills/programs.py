@@ -1,13 +1,12 @@
-"""Programs that a drill starts in order to kill them: their jobs, the points where they stop, and the journal that
-survives them.
+"""The entry point, crash points and journal of the client programs that drills start and kill.
 
     python -m raftcoord.tools.drills.programs raftcoord.tools.drills.paying_program pay_all PayingJob JOB
 
 JOB is the job as JSON, such as '{"name": "program-1", ...}'.
 
-The journal is a file of JSON lines. A program writes a line before it does what the line announces, and after each
-answer before it acts on it. So after kill -9 the audit knows every transaction that was begun, and the program's
-successor knows which outcomes it must ask for. The file is not synced: in a drill only processes fail, not the machine.
+The journal is a write-ahead log of JSON lines. A program records each transaction before starting it, and each response
+before acting on it. After a kill, the audit can therefore list every transaction, and the restarted program can resolve
+those in doubt. The file is not fsynced, because drills crash processes, not machines.
 """
 
 from __future__ import annotations
@@ -33,15 +32,15 @@ from raftcoord.types import State, TxId, Verdict
 
 
 def command(work: Callable[[Any], object], job: Any) -> list[str]:
-    """The command line of a process that calls ``work(job)``.
+    """Return the command line for a process that calls ``work(job)``.
 
-    ``job``: a NamedTuple of JSON values, from the same module.
+    ``job`` must be a NamedTuple of JSON values, defined in the same module as ``work``.
     """
     return python(__name__, work.__module__, work.__name__, type(job).__name__, json.dumps(job._asdict()))
 
 
 def main(module: str, work: str, job: str, values: str) -> int:
-    """Such a process; its exit code."""
+    """Call the function named on the command line, and return the exit code."""
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGHUP})  # before any thread starts, so that only sigwait gets it
     daemon.exit_with_parent()
     there = import_module(module)
@@ -54,20 +53,20 @@ def main(module: str, work: str, job: str, values: str) -> int:
 
 
 class Begun(NamedTuple):
-    """The program is about to pay ``order`` as ``txid``."""
+    """Journal entry written just before the program tries to pay ``order`` as ``txid``."""
 
     txid: TxId
     order: Order
 
 
 class HeldAtPoint(NamedTuple):
-    """The program waits to be killed, at a certain point of transaction ``txid``."""
+    """Journal entry written when the program halts at a crash point in transaction ``txid``."""
 
     txid: TxId
 
 
 class LeftToResolver(NamedTuple):
-    """COMMIT is decided for ``txid``, and the program leaves the commits in the databases to the resolver."""
+    """Journal entry written when the program leaves the branches of committed ``txid`` to the resolver."""
 
     txid: TxId
 
@@ -77,14 +76,14 @@ _KINDS: Final[dict[str, type[Entry]]] = {kind.__name__: kind for kind in (Begun,
 
 
 class Journal:
-    """Appends to ``path``. A half-written line of an earlier program is removed."""
+    """Appends entries to a journal file, after discarding any partial line left by a killed program."""
 
     def __init__(self, path: Path) -> None:
         self._file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND, 0o600)
         os.ftruncate(self._file, path.read_bytes().rfind(b"\n") + 1)
 
     def write(self, entry: Entry) -> None:
-        """Write one line; it survives the process when this returns."""
+        """Append an entry without buffering, so that it survives a kill."""
         row = entry._asdict() | {"txid": str(entry.txid)}
         if isinstance(entry, Begun):
             row["order"] = astuple(entry.order)
@@ -92,14 +91,14 @@ class Journal:
 
 
 class JournalReader:
-    """Reads ``path`` while it grows."""
+    """Incrementally reads a journal that is still being written."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
         self._read = 0
 
     def new(self) -> Iterator[Entry]:
-        """The entries since the last call; none if the file does not exist yet."""
+        """Yield the entries added since the last call. A missing file counts as empty."""
         try:
             with self._path.open("rb") as file:
                 file.seek(self._read)
@@ -138,10 +137,7 @@ class Point(enum.StrEnum):
 
 
 class PointReporter:
-    """An observer of a client.
-
-    It calls ``reached`` at each point of each transaction, before the transaction continues.
-    """
+    """A client observer that calls ``reached`` at each crash point, before the transaction continues."""
 
     def __init__(self, reached: Callable[[Point, TxId], None]) -> None:
         self._reached = reached

@@ -1,4 +1,4 @@
-"""The events of a drill, a demo or a benchmark, and its report; both also as JSON."""
+"""Progress events and final reports for drills, demos and benchmarks."""
 
 from __future__ import annotations
 
@@ -21,10 +21,7 @@ EventKind = Literal["start", "progress", "fault", "heal", "settle", "audit", "ke
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """Something worth a line while it runs.
-
-    ``at_s``: seconds since the beginning. ``figures``: the state of the work.
-    """
+    """A progress event. ``at_s`` is the time since the start of the run, and ``figures`` holds the current counters."""
 
     at_s: float
     kind: EventKind
@@ -37,9 +34,7 @@ OnEvent = Callable[[Event], None]
 
 @dataclass(frozen=True, slots=True)
 class RunDetails:
-    """``claim``: the promise that was tested. ``command``: repeats the run. ``machine``: version, cores,
-    Python and system.
-    """
+    """Report metadata: the guarantee tested, the rerun command, a description of the machine, and the start time."""
 
     claim: str = ""
     command: str = ""
@@ -48,7 +43,7 @@ class RunDetails:
 
     @classmethod
     def now(cls, argument: str, claim: str, options: DrillOptions) -> RunDetails:
-        """Of a drill that begins now on this machine. ``argument``: the drill on the command line."""
+        """Describe a run that starts now on this machine. ``argument`` selects the drill on the command line."""
         cores = os.cpu_count() or 1
         machine = (
             f"raftcoord {__version__}, {cores} {'core' if cores == 1 else 'cores'}, "
@@ -58,15 +53,15 @@ class RunDetails:
 
 
 def command_of(argument: str, options: DrillOptions) -> str:
-    """The command that runs a drill with these options."""
+    """Return the command that runs a drill with the given options."""
     return " ".join(("raftcoord drill run", argument, *options.arguments()))
 
 
 @dataclass(slots=True)
 class FaultRecord:
-    """One fault: what was done and when (seconds since the beginning).
+    """Records an injected fault, with times in seconds since the start of the run.
 
-    ``first_commit_s``: from the fault to the first commit of a later term, if it took the leader away.
+    If the fault deposed the leader, ``first_commit_s`` is the delay until the first commit in a later term.
     """
 
     what: str
@@ -87,12 +82,15 @@ class FaultRecord:
 
 @dataclass(frozen=True, slots=True)
 class DrillReport:
-    """The result of a drill or a demo.
+    """The result of a drill or demo.
 
-    ``directory``: the files, if they were kept. ``if_held``: the text of the verdict HELD; "": what the audit compared.
-    ``more``: JSON values that only this drill has. ``interrupted``: it was ended early, and the verdict is about the
-    time until then. ``setting``: the cluster and its load, in words. ``cluster``: the name of the user's cluster; "": a
-    temporary one.
+    Attributes:
+        directory: The location of the run's files, if they were kept.
+        if_held: Custom text for a HELD verdict. The default summarizes the audit.
+        more: Additional drill-specific JSON fields.
+        interrupted: Whether the run was stopped early, so that the verdict covers only part of it.
+        setting: A description of the cluster and load.
+        cluster: The name of the user's cluster, or "" for a throwaway cluster.
     """
 
     name: str
@@ -137,15 +135,15 @@ class DrillReport:
 
     @property
     def agreement(self) -> str:
-        """What was compared, without a contradiction."""
+        """A summary of the checks that passed."""
         return compared(self.figures) if self.interrupted or not self.if_held else self.if_held
 
     def adding(self, figures: Mapping[str, int | float], **changes: Any) -> DrillReport:
-        """The same report with more figures, and with other ``changes``."""
+        """Return a copy with ``figures`` merged in and the fields in ``changes`` replaced."""
         return replace(self, figures={**self.figures, **figures}, **changes)
 
     def to_json(self) -> dict[str, Any]:
-        """As JSON values; at most SHOWN_MAX violations, and their number."""
+        """Return the report as a JSON object, listing at most SHOWN_MAX violations."""
         return {
             "drill": self.name,
             "claim": self.details.claim,
@@ -168,7 +166,7 @@ class DrillReport:
 
 
 def compared(figures: Mapping[str, int | float]) -> str:
-    """What the audit has compared, in words."""
+    """Summarize how many transactions, nodes and banks the audit compared."""
     parts = {name: figures[name] for name in ("committed", "aborted", "never_attempted", "undecided")}
     check(sum(parts.values()) == figures["transactions"], f"{figures['transactions']} transactions are not {parts}")
     always = ("committed", "aborted")
@@ -180,7 +178,7 @@ def compared(figures: Mapping[str, int | float]) -> str:
 
 
 def client_figures(history: History) -> dict[str, int | float]:
-    """The latency of committed transactions (ms), and the longest time without a commit (s)."""
+    """Return the commit latency percentiles and the longest gap between commits."""
     latencies = history.latencies_ms()
     return {
         "commit_latency_ms_p50": percentile(latencies, 50),
@@ -190,7 +188,7 @@ def client_figures(history: History) -> dict[str, int | float]:
 
 
 def failover_figures(faults: Sequence[FaultRecord]) -> dict[str, int | float]:
-    """The time from the loss of a leader to the first commit of a later term (seconds), over all such faults."""
+    """Return statistics on the time from losing a leader to the first commit in a later term."""
     times = [fault.first_commit_s for fault in faults if fault.first_commit_s is not None]
     if not times:
         return {}
@@ -203,7 +201,7 @@ def failover_figures(faults: Sequence[FaultRecord]) -> dict[str, int | float]:
 
 
 def rounded(value: float | int | None) -> float | int | None:
-    """Six digits after the point; None for NaN, which JSON does not have."""
+    """Round a float to six decimal places. NaN becomes None, because JSON cannot represent it."""
     if isinstance(value, float):
         return round(value, 6) if value == value else None
     return value

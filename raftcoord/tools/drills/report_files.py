@@ -1,4 +1,4 @@
-"""The files with the results of drills: how they are written, and how several are read and joined."""
+"""Writes, reads and merges drill report files."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ from raftcoord.tools.drills.series import SeriesRow
 
 
 class ReportFile:
-    """Opens ``path``. Raises ConfigError if it cannot be written. Use it in a ``with`` statement.
+    """A context manager for a report file. Raises ConfigError if ``path`` is not writable.
 
-    It is opened before the drill, so that a wrong path is refused at once and not after minutes of work. An older
-    report stays until the new one is written. No empty file is left.
+    The file is opened before the drill so that a bad path fails immediately. An existing report is kept until the new
+    one is written, and a new file is removed if it stays empty.
     """
 
     def __init__(self, path: Path) -> None:
@@ -55,10 +55,10 @@ class ReportFile:
 
 
 def junit(results: Mapping[str, Any]) -> str:
-    """The results as JUnit XML for build servers, with a test case for each drill.
+    """Render the output of SeriesReport.to_json as JUnit XML, with one test case per drill.
 
-    A broken promise is a failure. A drill that could not be run is an error, and one that was left out is skipped.
-    ``results``: as SeriesReport.to_json returns them; a drill can also have the ``file`` that it comes from.
+    A violation is a failure, a drill that could not run is an error, and an omitted drill is skipped. A drill may have
+    a ``file`` key that names its source report.
     """
     runs = results["drills"]
     skipped = [(each["drill"], each["why"]) for each in results["left_out"]]
@@ -107,11 +107,10 @@ BYTES_MAX: Final = 256 << 20
 
 
 def joined(paths: Iterable[Path]) -> dict[str, Any]:
-    """The results in all files, like SeriesReport.to_json; each has its ``file``. Raises ConfigError with the
-    name of a file.
+    """Merge report files into the format of SeriesReport.to_json, adding a ``file`` key to each drill.
 
-    A file is the output of ``raftcoord drill run -o json``, or the HTML page of ``--report``, which contains
-    the same JSON.
+    Each file is either the output of ``raftcoord drill run -o json`` or an HTML report, which embeds the same JSON. An
+    invalid file raises ConfigError.
     """
     found: dict[str, list[Any]] = {"drills": [], "left_out": [], "not_begun": []}
     for path in paths:
@@ -123,12 +122,12 @@ def joined(paths: Iterable[Path]) -> dict[str, Any]:
 
 
 def rows(results: Mapping[str, Any]) -> list[tuple[str, SeriesRow]]:
-    """The file of each drill, and its row."""
+    """Return a (source file, table row) pair for each drill."""
     return [(run["file"], row) for run, row in zip(results["drills"], series.rows(results), strict=True)]
 
 
 def page(results: Mapping[str, Any]) -> str:
-    """The table as an HTML page, then a section for each drill that was broken or could not be run."""
+    """Render merged results as an HTML table, followed by a section for each drill that failed or could not run."""
     return document(
         "raftcoord drills",
         results,
@@ -161,7 +160,7 @@ def _read(path: Path) -> dict[str, Any]:
 
 
 def _checked(read: Any, path: Path) -> dict[str, Any]:
-    """Like SeriesReport.to_json. Raises one of the errors above for JSON of another form."""
+    """Normalize parsed JSON to the format of SeriesReport.to_json. The caller handles errors from malformed input."""
     if "error" in read:  # the drill could not be run
         said = f"NOT RUN: {read['error']['message']}"
         return {"drills": [{"drill": path.stem, "held": None, "verdict": said}], "left_out": [], "not_begun": []}

@@ -1,6 +1,4 @@
-"""A report in words, for its text and its HTML form: what was done, what was found, and the figures with
-labels and units.
-"""
+"""Human-readable descriptions of faults, results and figures, shared by the text and HTML reports."""
 
 from __future__ import annotations
 
@@ -14,7 +12,7 @@ from raftcoord.tools.drills.orders import text_of
 from raftcoord.tools.drills.report import DrillReport, FaultRecord
 
 FAULTS_SHOWN: Final = 20
-"""Faults that are listed. A long drill has thousands, and the JSON report lists them all."""
+"""Maximum number of faults to list. A long drill has thousands, which appear only in the JSON report."""
 
 _KINDS_SHOWN: Final = 5
 _ROLE: Final = re.compile(r"\S+, (?:the (leader) of term \d+|a (follower))")
@@ -22,7 +20,7 @@ _TEMPORARY: Final = "a temporary one, started for the drill; no other cluster wa
 
 
 def summary(report: DrillReport) -> list[tuple[str, str]]:
-    """Labels and texts for readers who do not know drills."""
+    """Return (label, text) rows that summarize a drill for non-specialists."""
     details, aborted, wall_s = report.details, report.figures.get("aborted"), report.figures.get("wall_s")
     took = f"{wall_s:.0f} s, start and audit included" if wall_s else ""
     next_step = "Run the drill again without stopping it." if report.interrupted else "None."
@@ -45,7 +43,7 @@ def summary(report: DrillReport) -> list[tuple[str, str]]:
 
 
 def overview(results: Mapping[str, Any]) -> list[tuple[str, str]]:
-    """The same for several drills. ``results``: as SeriesReport.to_json returns them."""
+    """Return (label, text) rows that summarize several drills, given the output of SeriesReport.to_json."""
     runs = results["drills"]
     figures = [run.get("figures", {}) for run in runs]
     clusters = dict.fromkeys(run.get("cluster") or "temporary ones, started for the drills" for run in runs)
@@ -67,7 +65,7 @@ def _interruption(pause_s: float | None) -> str:
 
 
 def counted(results: Mapping[str, Any]) -> str:
-    """How many drills held, in one line."""
+    """Return a line that counts the drills that passed, failed or did not run."""
     runs = results["drills"]
     broken, not_run = (sum(run["held"] is how for run in runs) for how in (False, None))
     parts = [f"{len(runs) - broken - not_run} of {len(runs)} drills held"]
@@ -77,7 +75,7 @@ def counted(results: Mapping[str, Any]) -> str:
 
 
 def result(report: DrillReport) -> str:
-    """Whether every promise was kept."""
+    """Return a sentence that states whether all guarantees held."""
     if count := len(report.violations):
         return f"{count} broken promise{'' if count == 1 else 's'}"
     if report.interrupted:
@@ -86,7 +84,7 @@ def result(report: DrillReport) -> str:
 
 
 def found(report: DrillReport) -> list[str]:
-    """The result, and the longest time without a commit."""
+    """Return lines for the result and the longest gap between commits."""
     pause_s = report.figures.get("longest_pause_s", math.nan)
     pause = [] if math.isnan(pause_s) else [f"the longest pause without a commit was {pause_s:.2f} s"]
     return [result(report), *pause]
@@ -96,7 +94,7 @@ def found(report: DrillReport) -> list[str]:
 
 
 def failures(report: DrillReport) -> str:
-    """The failures that the drill caused, with their counts."""
+    """Summarize the injected faults by kind, with counts."""
     if counts := killed(report):
         return counts
     kinds = Counter(
@@ -109,14 +107,14 @@ def failures(report: DrillReport) -> str:
 
 
 def done(report: DrillReport) -> list[str]:
-    """A line for the cluster and its load, and one for each fault."""
+    """Return a line that describes the cluster and load, followed by a line per fault."""
     counts = report.more.get("points", {}).items()
     points = f"points that were hit: {'; '.join(f'{count} x {point}' for point, count in counts)}" if counts else ""
     return [line for line in (report.setting, *faults(report), faults_left(report), killed(report), points) if line]
 
 
 def faults(report: DrillReport) -> list[str]:
-    """The first faults, with their times and how they were healed."""
+    """Describe when and how the first FAULTS_SHOWN faults were injected and healed."""
 
     def sentence(fault: FaultRecord) -> str:
         healed = f"; at {fault.healed_at_s:.1f} s: {fault.healed}" if fault.healed_at_s is not None else ""
@@ -126,13 +124,13 @@ def faults(report: DrillReport) -> list[str]:
 
 
 def faults_left(report: DrillReport) -> str:
-    """How many more faults there were; "" if there were none."""
+    """Return a note with the number of unlisted faults, or "" if all are listed."""
     more = len(report.faults) - FAULTS_SHOWN
     return f"and {more} more faults" if more > 0 else ""
 
 
 def killed(report: DrillReport) -> str:
-    """How often each kind of process was killed, in a drill that counts it."""
+    """Format the kill count for each kind of process, or return "" if the drill does not count kills."""
     counts = ", ".join(f"{count} x {what}" for what, count in report.more.get("killed", {}).items())
     return f"killed: {counts}" if counts else ""
 
@@ -174,10 +172,10 @@ _LABELS: Final = {
     "declined_given_up": "undos of declined cards given up",
     "payments": "payments in the databases",
 }
-"""By the name without its unit and rank. Other names are shown with spaces."""
+"""Display labels, keyed by figure name without its unit and percentile. Other names are shown with spaces."""
 
 _REPEATED: Final = frozenset(("attempts", "never_decided", "cents_before", "cents_after"))
-"""Former names of figures, for programs. Readers see each figure once."""
+"""Legacy aliases of other figures. They stay in the JSON for compatibility, but are not displayed."""
 
 _RANKS: Final = {"p50": "median", "p99": "99th percentile", "max": "longest"}
 _UNITS: Final[Mapping[str, Callable[[float], str]]] = {
@@ -190,21 +188,19 @@ _NAME: Final = re.compile(r"(.+?)(?:_(per_s|ms|s|cents))?(?:_(p50|p99|max))?")
 
 
 class ShownFigure(NamedTuple):
-    """A figure for readers."""
+    """A figure's label and value, formatted for display."""
 
     label: str
     value: str
 
 
 def listed(figures: Mapping[str, int | float]) -> list[ShownFigure]:
-    """All figures of a report, each once."""
+    """Format all figures for display, skipping legacy aliases."""
     return [shown(name, value) for name, value in figures.items() if name not in _REPEATED]
 
 
 def shown(name: str, value: float) -> ShownFigure:
-    """The figure ``name``, which ends with its unit (``_s``, ``_ms``, ``_cents``, ``_per_s``) and perhaps its
-    rank (``_p50``).
-    """
+    """Format a figure according to the unit (such as ``_ms``) and percentile (such as ``_p50``) in its name."""
     match = _NAME.fullmatch(name)
     stem, unit, rank = match.groups() if match else (name, None, None)
     label = _LABELS.get(stem, stem.replace("_", " "))

@@ -1,7 +1,7 @@
-"""Runs a coroutine on a drill's cluster, and cleans up afterwards.
+"""Runs a coroutine on a drill cluster and cleans up afterwards.
 
-Every process that was started ends, whether the coroutine returns, fails, or is interrupted by SIGINT, SIGTERM or
-SIGHUP. The directory is removed unless it has something to show.
+All processes are stopped, whether the coroutine returns, raises, or is interrupted by SIGINT, SIGTERM or SIGHUP. The
+directory is removed unless it is needed for debugging.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ def run_on_cluster(
     *,
     fast: bool = False,
 ) -> T:
-    """Run ``work`` on a new cluster; blocks. A signal ends it as KeyboardInterrupt.
+    """Run ``work`` on a new cluster and return its result. Termination signals raise KeyboardInterrupt.
 
-    The directory is kept if ``work`` fails, and the error has a note with its path; or if ``keep`` of the result is
-    true. ``fast``: see ``run``.
+    The directory is kept if ``keep(result)`` is true, or if ``work`` raises, in which case its path is added to the
+    error as a note. See ``run`` for ``fast``.
     """
 
     async def on_cluster() -> T:
@@ -59,10 +59,10 @@ def run_on_cluster(
 
 
 def run(work: Coroutine[Any, Any, T], *, fast: bool = False) -> T:
-    """Like asyncio.run, but a signal ends it as KeyboardInterrupt.
+    """Run a coroutine like asyncio.run, but convert termination signals to KeyboardInterrupt.
 
-    ``fast``: with uvloop, if it is installed. Not for a history of clients: uvloop's time() is that of the beginning of
-    a pass, in whole milliseconds, so an answer would seem to have arrived too early.
+    ``fast`` selects uvloop if it is installed. Do not use it when recording a client history: uvloop caches time() per
+    iteration, in whole milliseconds, so responses would appear to arrive too early.
     """
     with asyncio.Runner(loop_factory=loops.fast() if fast else None) as runner:
         return runner.run(_interruptible(work))
@@ -70,7 +70,7 @@ def run(work: Coroutine[Any, Any, T], *, fast: bool = False) -> T:
 
 @contextlib.contextmanager
 def first_interrupt(notice: Callable[[], None]) -> Iterator[None]:
-    """Inside, the first Ctrl-C calls ``notice`` and ends nothing; the next one interrupts."""
+    """Make the first Ctrl-C in the block call ``notice`` instead of interrupting. A second Ctrl-C interrupts."""
     loop, before = asyncio.get_running_loop(), signal.getsignal(signal.SIGINT)
 
     def restore() -> None:
@@ -90,9 +90,9 @@ def first_interrupt(notice: Callable[[], None]) -> Iterator[None]:
 
 
 async def in_thread(work: Callable[[threading.Event], T]) -> T:
-    """Run ``work`` in a thread.
+    """Run ``work(stop_event)`` in a thread.
 
-    If this is cancelled, it sets the event and waits, because the thread may own processes.
+    On cancellation, set the event and wait for the thread, because it may own subprocesses.
     """
     stop = threading.Event()
     working = asyncio.ensure_future(asyncio.to_thread(work, stop))
@@ -142,7 +142,7 @@ def _directory() -> Iterator[Path]:
 
 @contextlib.contextmanager
 def _signals_ignored() -> Iterator[None]:
-    """A second Ctrl-C must not leave processes behind."""
+    """Ignore termination signals during cleanup, so that a second Ctrl-C cannot leave processes behind."""
     before = {}
     with contextlib.suppress(ValueError):  # not the main thread
         before = {number: signal.signal(number, signal.SIG_IGN) for number in (signal.SIGINT, *_ENDING)}

@@ -1,7 +1,7 @@
-"""Runs several drills, one at a time.
+"""Runs several drills in sequence.
 
-A wrong name or option is refused before the first drill begins. A drill that is broken or cannot be run does not stop
-the next one; Ctrl-C does.
+Names and options are validated before the first drill starts. The series continues after a failed drill, but stops on
+Ctrl-C.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from raftcoord.tools.drills.options import FLAGS, DrillOptions
 from raftcoord.tools.drills.report import DrillReport, Event, OnEvent, command_of
 
 ALL: Final = "all"
-"""Stands for all drills that can run here in a few minutes."""
+"""The name that selects every drill that can run on this machine within a few minutes."""
 
 
 class LeftOut(NamedTuple):
@@ -31,13 +31,13 @@ class LeftOut(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class SeriesPlan:
-    """``drills``: in their order, each with the options that it takes."""
+    """The drills to run, in order and each with its own options, and the drills to skip."""
 
     drills: tuple[tuple[Drill, DrillOptions], ...]
     left_out: tuple[LeftOut, ...] = ()
 
     def to_json(self) -> dict[str, Any]:
-        """The steps of each drill, as JSON values."""
+        """Return a JSON object that describes each drill's steps."""
         return {
             "would_run": [
                 {
@@ -54,7 +54,7 @@ class SeriesPlan:
 
 
 class DrillRun(NamedTuple):
-    """A drill that was begun. ``error``: the reason if there is no report."""
+    """The result of a started drill: either its report or the error that prevented one."""
 
     name: str
     report: DrillReport | None
@@ -62,14 +62,14 @@ class DrillRun(NamedTuple):
 
     @property
     def verdict(self) -> str:
-        """In one word."""
+        """The verdict: HELD, BROKEN, INTERRUPTED or NOT RUN."""
         if self.report is not None:
             return self.report.word
         return "INTERRUPTED" if isinstance(self.error, KeyboardInterrupt) else "NOT RUN"
 
     @property
     def why(self) -> str:
-        """Why there is no report. A KeyboardInterrupt has no text."""
+        """The error message, or "Ctrl-C" for a KeyboardInterrupt, which has no message."""
         return str(self.error or "") or "Ctrl-C"
 
     def to_json(self) -> dict[str, Any]:
@@ -79,7 +79,7 @@ class DrillRun(NamedTuple):
 
 
 class SeriesRow(NamedTuple):
-    """A drill in the table at the end."""
+    """One drill's row in the summary table."""
 
     drill: str
     verdict: str
@@ -91,7 +91,7 @@ class SeriesRow(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class SeriesReport:
-    """``not_begun``: the drills after Ctrl-C."""
+    """The results of a series of drills. ``not_begun`` lists the drills skipped because of Ctrl-C."""
 
     runs: Sequence[DrillRun]
     left_out: Sequence[LeftOut] = ()
@@ -111,11 +111,11 @@ class SeriesReport:
 
     @property
     def error(self) -> BaseException | None:
-        """The first one."""
+        """The first error raised by any drill, or None."""
         return next((run.error for run in self.runs if run.error is not None), None)
 
     def rows(self) -> list[SeriesRow]:
-        """One for each drill that was begun."""
+        """Return a summary row for each started drill."""
         return rows(self.to_json())
 
     def to_json(self) -> dict[str, Any]:
@@ -128,7 +128,7 @@ class SeriesReport:
 
 
 def rows(results: Mapping[str, Any]) -> list[SeriesRow]:
-    """One for each drill. ``results``: as SeriesReport.to_json returns them."""
+    """Return a summary row for each drill in the output of SeriesReport.to_json."""
     return [_row(run["drill"], run["verdict"].partition(":")[0], run.get("figures", {})) for run in results["drills"]]
 
 
@@ -149,9 +149,9 @@ def _row(name: str, verdict: str, figures: Mapping[str, Any]) -> SeriesRow:
 
 
 def planned(names: Iterable[str], options: DrillOptions, own: Iterable[Drill] = ()) -> SeriesPlan:
-    """The drills ``names``, then those of the user. "all" stands for those that can run here in a few minutes.
+    """Plan the named built-in drills, expanding "all", followed by the user's drills in ``own``.
 
-    Raises ConfigError for an unknown name, for an option that none of them takes, or that one of them refuses.
+    Raises ConfigError for an unknown name, an option that no drill accepts, or a value that some drill rejects.
     """
     wanted = list(names)
     left_out: list[LeftOut] = []
@@ -193,7 +193,7 @@ def run(
     on_event: OnEvent = lambda event: None,
     on_report: Callable[[DrillReport], None] = lambda report: None,
 ) -> SeriesReport:
-    """Run them; blocks. ``on_report`` is called after each."""
+    """Run the planned drills, calling ``on_report`` after each."""
     runs: list[DrillRun] = []
     names = [drill.name for drill, _ in plan.drills]
     for number, (drill, options) in enumerate(plan.drills, 1):

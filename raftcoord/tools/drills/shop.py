@@ -1,4 +1,4 @@
-"""A shop with keys, steps and tasks, while its programs, its workers, nodes and the resolver are killed.
+"""A drill that runs a shop with keys, steps and tasks while killing programs, workers, nodes and the resolver.
 
 Each order is also a payment between two databases, so the usual audit compares the responses, the ledger and both
 databases. The provider's books are audited after the workers have finished all jobs. The seed chooses the amounts and
@@ -64,7 +64,7 @@ WITH_SERVER: Final = "databases-shop"
 TAKES: Final = frozenset(("duration_s", "rounds"))
 
 SETTLE_S: Final = 90.0
-"""How long a request, or all remaining jobs, may take after a kill (seconds): several leases of a job."""
+"""Timeout for a request, or all remaining jobs, to finish after a kill. It spans several job leases."""
 
 _PROGRAMS: Final = 2
 _WORKERS: Final = 2
@@ -78,7 +78,7 @@ _ANY_MOMENT: Final = ""
 
 
 def run(name: str, options: DrillOptions, on_event: OnEvent = lambda event: None) -> DrillReport:
-    """Run the drill NAME on SQLite, or WITH_SERVER on PostgreSQL; blocks."""
+    """Run the shop drill, on PostgreSQL if ``name`` is WITH_SERVER and on SQLite otherwise."""
     if name == WITH_SERVER and (lack := lack_of_postgresql()):
         raise ConfigError(lack)
     kind = "postgresql" if name == WITH_SERVER else "sqlite"
@@ -89,14 +89,14 @@ def run(name: str, options: DrillOptions, on_event: OnEvent = lambda event: None
 
 
 def lack_of_postgresql() -> str:
-    """The reason why WITH_SERVER cannot run on this machine, or "" if it can."""
+    """Return a message if PostgreSQL or psycopg is not installed, otherwise ""."""
     if importlib.util.find_spec("psycopg") is None:
         return "psycopg is not installed (pip install 'psycopg[binary]')"
     return database_servers.missing().get("PostgreSQL", "")
 
 
 def release_after_deaths(homes: Homes) -> list[JobRow]:
-    """Release the jobs that are held after the deaths of their workers, and return them.
+    """Release and return the jobs that were put on hold because their workers kept dying.
 
     The shop's undo and task do not fail by themselves, so a job with fewer failures is held for another reason.
     """
@@ -183,14 +183,14 @@ class _ShopTrial:
         return self._trial.interrupted or bool(self._trial.broken)
 
     def _check_processes(self) -> None:
-        """Add a violation for each program or worker that has ended by itself."""
+        """Record a violation for each program or worker that exited unexpectedly."""
         for each in (*self._programs.all, *self._workers):
             if each.is_up and each.process.pid is None:
                 each.is_up = False
                 self._trial.violated("program fell", f"{each.name} has ended by itself: {each.last_line()}")
 
     async def _each_program_sells(self, when: str) -> None:
-        """A key that stays locked stops only one of the programs."""
+        """Check that every program commits another order, since a stuck request key blocks only one of them."""
         told = self._trial.history.told
         before = len(told)
 
@@ -201,7 +201,7 @@ class _ShopTrial:
             self._trial.violated("stalled", f"a program committed no order for {SETTLE_S:g} s {when}")
 
     async def _kill_in_turn(self) -> None:
-        """Without a number of rounds, each kind of process is killed at least once."""
+        """Kill processes round-robin. Unless ``rounds`` is set, every kind of process is killed at least once."""
         trial, options = self._trial, self._options
         acts: dict[str, Iterator[Act]] = {
             "program": self._kills(self._programs.all, AFTER_CHARGE, BEFORE_CHARGE, AFTER_REFUND, *Point, _ANY_MOMENT),
@@ -222,7 +222,7 @@ class _ShopTrial:
                 return
 
     def _kills(self, processes: list[PayingProgram], first: str, *others: str) -> Iterator[Act]:
-        """Kills at each point in turn. Even the shortest run includes the point ``first``."""
+        """Yield kill faults that cycle through the crash points, starting with ``first`` so every run covers it."""
         for point in itertools.cycle((first, *self._rng.sample(others, len(others)))):
             yield partial(kill_at, point, processes) if point else partial(kill_program, self._rng.choice(processes))
 
@@ -274,7 +274,7 @@ class _ShopTrial:
 
     @contextlib.asynccontextmanager
     async def _releasing(self) -> AsyncIterator[None]:
-        """Inside, held jobs are released regularly, because a held undo blocks the retries of its request."""
+        """Periodically release held jobs during the block, because a held undo blocks retries of its request."""
         over = asyncio.Event()
 
         async def watch() -> None:

@@ -34,7 +34,7 @@ from raftcoord.types import State, TxId
 _log: Final = logging.getLogger(__name__)
 
 SALES_TABLE: Final = "CREATE TABLE sales (txid CHAR(32), charge TEXT, order_id BIGINT, cents BIGINT)"
-"""It has no unique column, so that only the request's key prevents a second sale."""
+"""The table has no unique constraint, so only the request key prevents a duplicate sale."""
 
 KEY_PREFIX: Final = "order-"
 
@@ -45,11 +45,11 @@ BEFORE_MAIL: Final = "before a mail"
 AFTER_MAIL: Final = "after a mail"
 
 _UNDO_AFTER_S: Final = 3.0
-"""Short, so that undos run between the kills, and some of them race with a retry."""
+"""The undo delay is short, so that undos run between kills and some race with a retry."""
 
 
 class Customer(enum.Enum):
-    """The course of an order. After a kill, all customers retry except for GIVES_UP."""
+    """The scenario that an order follows. After a kill, every customer except GIVES_UP retries."""
 
     RETRIES = 0
     GIVES_UP = 1
@@ -67,7 +67,7 @@ def shop_orders(seed: int) -> Generated:
 
 
 class Shop:
-    """The step, the task and the requests. A process has one instance."""
+    """Defines the shop's step and task, and handles its requests. Each process has one instance."""
 
     def __init__(self, job: PayingJob) -> None:
         config, provider = Config.load(Path(job.config)), Provider(Path(job.directory))
@@ -76,7 +76,7 @@ class Shop:
         self._banks = [DatabaseBanks(name, config.resource(name).url()) for name in job.resources]
         self._attempts: dict[TxId, Attempt] = {}
 
-        # They are defined here so that a process that only imports the drills has no steps or tasks.
+        # Defined here so that merely importing the drills registers no steps or tasks.
         @step(name="charge")
         def charge(key: str, order_id: int, cents: int) -> str:
             if Customer.of(order_id) is Customer.IS_DECLINED:
@@ -114,7 +114,7 @@ class Shop:
             self._journal.write(told)
 
     def _request(self, client: Client, order: Order) -> TxId | None:
-        """Retry until there is a response: the transaction that has committed the order, or None for a refusal."""
+        """Retry the request until it completes. Return the committed txid, or None if the order is refused."""
         failures, connections = 0, contextlib.ExitStack()
 
         def buy(tx: Attempt) -> str:

@@ -26,7 +26,7 @@ _LOCK_WAIT_S: Final = 30.0
 
 
 class ProviderCall(NamedTuple):
-    """``charge``: the id of the charge that the call creates, refunds or confirms."""
+    """A call to the provider. ``charge`` is the ID of the charge that the call creates, refunds or confirms."""
 
     action: Literal["charge", "refund", "mail"]
     key: str
@@ -45,7 +45,7 @@ class Sale(NamedTuple):
 
 
 class Provider:
-    """The provider of the drill in ``directory``. All methods block."""
+    """A fake provider that records its calls in an SQLite file in ``directory``. All methods block."""
 
     def __init__(self, directory: Path) -> None:
         self._path = directory / "provider.db"
@@ -66,7 +66,7 @@ class Provider:
 
 
 def audit_provider(calls: Sequence[ProviderCall], sales: Sequence[Sale]) -> AuditResult:
-    """Check all rules. ``calls``: in the order of their arrival."""
+    """Check the provider's calls against the shop's sales. ``calls`` must be in order of arrival."""
     by_key: dict[str, ProviderCall] = {}
     violations = []
     for call in calls:

@@ -1,13 +1,12 @@
-"""Orders between PostgreSQL and MariaDB, paid by several programs while programs, nodes and the resolver are killed.
+"""A drill that pays orders between PostgreSQL and MariaDB while killing programs, nodes and the resolver.
 
-Half of the commits are left to the resolver, and orders with an even id are paid back. In the end every order must be
-paid exactly once, on both sides, to the cent, and no branch may be prepared. The seed chooses the victims; the timing
-depends on the machine.
+Half of the commits are left to the resolver, and orders with an even ID run in the reverse direction. Every order must
+be paid exactly once in both databases, and no branch may stay prepared. The seed selects the victims; timing depends on
+the machine.
 
-MariaDB sometimes answers OK to a commit from another session, and still keeps the branch, locked and not listed, until
-it is restarted. The resolver records that as damage, and says to restart the server. This drill does so, and counts it.
-
-With MySQL instead of MariaDB, that server is killed too, because some of its releases lose prepared branches.
+MariaDB sometimes acknowledges a commit from another session but keeps the branch locked and unlisted until a restart.
+The resolver records this as damage and advises a restart, which the drill performs and counts. When MySQL replaces
+MariaDB, the server is also killed, because some MySQL releases lose prepared branches.
 """
 
 from __future__ import annotations
@@ -50,20 +49,20 @@ TAKES: Final = frozenset(("transfers", "workers", "orders", "duration_s", "mysql
 TRANSFERS: Final = 2_000
 WORKERS: Final = 8
 LEFT: Final = 0.5
-"""The share of the commits that is left to the resolver."""
+"""Fraction of commits left to the resolver."""
 
 SETTLE_S: Final = 90.0
-"""How long everything may take to finish after the last order (s); the audit reports what is still open."""
+"""Timeout for open transactions to finish after the last order. The audit reports any that remain."""
 
 STALLED_S: Final = 120.0
-"""The drill is broken if no order is paid for this long (s)."""
+"""The drill fails if no order is paid for this long."""
 
 _ORDERS_PER_S_MAX: Final = 200
-"""How many orders are generated for each second of a duration."""
+"""Number of orders to generate per second of requested duration."""
 
 _SPARE_CENTS: Final = 1_000_000_00
 _ORDERS_PER_KILL: Final = {"program": (8, 80), "node": (16, 160), "resolver": (16, 160), "mysql": (50, 150)}
-"""A kill follows after this many more orders, and not after a time, so that a slow machine makes progress as well."""
+"""Range of orders paid between kills. Counting orders rather than seconds ensures progress on a slow machine."""
 
 _DOWN_S: Final = {"program": (0.0, 0.0), "node": (0.3, 1.5), "resolver": (0.3, 1.5), "mysql": (0.0, 0.0)}
 _LOOK_EVERY_S: Final = 1.0
@@ -71,7 +70,7 @@ _CLIENTS: Final = 2
 
 
 def run(options: DrillOptions, on_event: OnEvent = lambda event: None) -> DrillReport:
-    """Run it; blocks. ConfigError if a server is not installed."""
+    """Run the transfer drill. Raises ConfigError if a database server is not installed."""
     orders = tuple(both_ways(orders_of(options)))
     databases = two_databases(opening_for(orders, _SPARE_CENTS), "mysql" if options.mysql else "mariadb")
     plan = ClusterPlan(options.nodes, options.seed, databases=databases, clients=_CLIENTS)
@@ -79,7 +78,7 @@ def run(options: DrillOptions, on_event: OnEvent = lambda event: None) -> DrillR
 
 
 def orders_of(options: DrillOptions) -> tuple[Order, ...]:
-    """Numbered from 1, whatever their ids in a file: an order that is used twice becomes two orders."""
+    """Load or generate the orders, renumbered from 1 so that repeats of a file get distinct IDs."""
     count = options.transfers or TRANSFERS
     if options.transfers is None and options.duration_s is not None:
         count = min(ORDERS_MAX, math.ceil(options.duration_s * _ORDERS_PER_S_MAX))
@@ -152,7 +151,7 @@ class _Transfers:
         )
 
     async def _until_paid(self) -> None:
-        """Until every order is paid, the time is over, or nothing moves."""
+        """Wait until every order is paid, the duration expires, or progress stalls."""
         loop, trial, load = asyncio.get_running_loop(), self._trial, self._trial.load
         until_s = loop.time() + (self._options.duration_s or math.inf)
         while load.paid < len(self._orders) and loop.time() < until_s and not (trial.interrupted or trial.broken):
@@ -164,7 +163,7 @@ class _Transfers:
                 trial.violated("stalled", f"no order was paid for {STALLED_S:g} s")
 
     async def _keep_killing(self, victim: str) -> None:
-        """One kind of victim, one at a time. Victims of other kinds may be down at the same time."""
+        """Repeatedly kill one process of kind ``victim``. Processes of other kinds may be down at the same time."""
         trial, rng = self._trial, random.Random(f"{self._options.seed}-{victim}")
         await self._have_paid(rng.randint(1, _ORDERS_PER_KILL[victim][0]))
         while not self._is_over:
@@ -184,7 +183,7 @@ class _Transfers:
 
     @contextlib.asynccontextmanager
     async def _damage_repaired(self) -> AsyncIterator[None]:
-        """Inside, MariaDB is restarted whenever damage is recorded: it lists the hidden branch again then."""
+        """Restart MariaDB whenever damage is recorded during the block, so that it lists the hidden branch again."""
         over = asyncio.Event()
 
         async def watch() -> None:

@@ -1,7 +1,7 @@
-"""A cluster under load, with faults, and then the verdict. Drills, demos and the failover benchmark are trials.
+"""A trial runs a cluster under load, injects faults and audits the result.
 
-``finish`` is their common end: settle what is open, audit, report. The verdict rests on the audit. A cluster that does
-not commit again after a fault is a violation, and so is a trial in which nothing was committed.
+Drills, demos and the failover benchmark are all trials, and end by calling ``finish``. Besides the audit's findings, a
+trial fails if the cluster does not commit again after a fault, or never commits at all.
 """
 
 from __future__ import annotations
@@ -35,25 +35,22 @@ from raftcoord.tools.drills.runner import first_interrupt, run_on_cluster
 from raftcoord.types import TxId
 
 BACK_TIMEOUT_S: Final = 20.0
-"""How long a cluster may take to commit again after a fault is healed (seconds); longer is a violation."""
+"""Timeout for the first commit after a fault is healed. Exceeding it is a violation."""
 
 QUIET_TIMEOUT_S: Final = 40.0
-"""How long everything may take to settle after the last order (seconds); the audit reports what is still open."""
+"""Timeout for open transactions to finish after the last order. The audit reports any that remain."""
 
 EXPLAINED_MAX: Final = 5
-"""How many transactions of broken promises are explained by the nodes.
-
-A lost ledger breaks one promise for each transaction.
-"""
+"""Maximum number of violating transactions whose history is fetched. A lost ledger affects every transaction."""
 
 _PROGRESS_S: Final = 0.5
 _COUNT_S: Final = 0.2
 
 
 class ActiveFault(NamedTuple):
-    """A fault that is not healed yet.
+    """A fault that has not been healed yet.
 
-    ``at_s``: on the loop's clock; ``answers_before``: how many the clients had by then.
+    ``at_s`` is the loop time at injection, and ``answers_before`` is the number of responses recorded by then.
     """
 
     steps: FaultSteps
@@ -64,9 +61,13 @@ class ActiveFault(NamedTuple):
 
 
 class Trial:
-    """``faults``: what was done to the cluster. ``broken``: violations that the audit does not find.
+    """Drives the load, faults and audit of one run.
 
-    ``interrupted``: see ``interruptible``. ``back_s``, ``quiet_s``: see BACK_TIMEOUT_S and QUIET_TIMEOUT_S.
+    Attributes:
+        faults: The faults injected so far.
+        broken: The violations found so far.
+        interrupted: Whether Ctrl-C was pressed (see ``interruptible``).
+        back_s, quiet_s: Adjustable values of ``BACK_TIMEOUT_S`` and ``QUIET_TIMEOUT_S``.
     """
 
     def __init__(self, cluster: DrillCluster, on_event: OnEvent) -> None:
@@ -79,7 +80,7 @@ class Trial:
         self.broken: list[AuditViolation] = []
         self.interrupted = False
         self.settled_in_s = math.nan
-        """How long ``finish`` waited until nothing was open."""
+        """How long ``finish`` waited for open transactions to complete."""
         self._in_doubt: list[tuple[float, int]] = []
         self._on_event = on_event
         self._loop = asyncio.get_running_loop()
@@ -88,22 +89,21 @@ class Trial:
     # -- events -----------------------------------------------------------------------------------------------------
 
     def now_s(self) -> float:
-        """Seconds since the beginning."""
+        """Return the seconds since the trial started."""
         return self._loop.time() - self._began_s
 
     def event(self, kind: EventKind, text: str) -> None:
-        """Report an event, with the state of the work."""
+        """Emit an event with the current progress counters."""
         load, history = self.load, self.history
         figures = {"committed": history.committed, "in_flight": load.in_flight, "faults": len(self.faults)}
         self._on_event(Event(self.now_s(), kind, text, figures | {"longest_pause_s": history.longest_pause_s}))
 
     def violated(self, kind: str, what: str, txid: TxId | None = None) -> None:
-        """Add a violation."""
         self.broken.append(AuditViolation(kind, txid, what))
 
     @contextlib.asynccontextmanager
     async def showing_progress(self) -> AsyncIterator[None]:
-        """Inside, there is a progress event twice a second. Branches in doubt are counted more often, for the plots."""
+        """Emit progress events twice a second during the block, and sample the in-doubt branches for the plots."""
 
         async def show() -> None:
             while True:
@@ -125,9 +125,9 @@ class Trial:
 
     @contextlib.contextmanager
     def interruptible(self) -> Iterator[None]:
-        """Inside, the first Ctrl-C only sets ``interrupted``.
+        """Make the first Ctrl-C in the block set ``interrupted`` instead of raising.
 
-        The caller must then end its load, heal its faults, and finish.
+        The caller must then stop its load, heal its faults and call ``finish``.
         """
 
         def interrupt() -> None:
@@ -140,16 +140,16 @@ class Trial:
             yield
 
     async def rest(self, seconds: float) -> None:
-        """Wait, but not after Ctrl-C."""
+        """Sleep for ``seconds``, returning early on Ctrl-C."""
         await wait_until(lambda: self.interrupted, seconds)
 
     # -- faults -----------------------------------------------------------------------------------------------------
 
     async def strike(self, act: Act, hold_s: float, until: Callable[[], bool] = lambda: False) -> None:
-        """Inject a fault, heal it after ``hold_s`` seconds, when ``until`` holds or on Ctrl-C, and wait for the
-        next commit.
+        """Inject a fault, heal it, and wait for the next commit.
 
-        If the cluster does not recover, that is a violation and not an error: the audit must still follow.
+        The fault lasts ``hold_s`` seconds, or ends early on Ctrl-C or when ``until()`` is true. A failure to recover is
+        recorded as a violation rather than raised, so that the audit still runs.
         """
         try:
             fault = await self.inject(act)
@@ -178,7 +178,7 @@ class Trial:
         return ActiveFault(steps, record, injected.deposed, began_s, answers_before)
 
     async def heal(self, fault: ActiveFault) -> bool:
-        """False, with a violation, if the fault could not be healed or found a broken promise."""
+        """Heal a fault. If healing or one of the fault's checks fails, record a violation and return False."""
         try:
             fault.record.healed = (await anext(fault.steps)).what
         except RaftcoordError as error:
@@ -189,22 +189,22 @@ class Trial:
         return True
 
     def failed(self, error: RaftcoordError) -> None:
-        """A fault raised ``error``. That is a violation, except for HookFailed, which is raised."""
+        """Record a fault's error as a violation. HookFailed is re-raised instead."""
         if isinstance(error, HookFailed):
             raise error
         kind, txid = (error.kind, error.txid) if isinstance(error, PromiseBroken) else ("not back", None)
         self.violated(kind, str(error), txid)
 
     async def commits_again(self, when: str) -> None:
-        """Wait for the next commit, or for the end of the orders. It is a violation if neither comes."""
+        """Wait until another transaction commits or the orders run out. Record a violation on timeout."""
         since_s = self._loop.time()
         if not await wait_until(lambda: self.history.last_commit_s > since_s or self.load.exhausted, self.back_s):
             self.violated("stalled", f"no commit for {self.back_s:g} s {when}")
 
     async def _failover_s(self, deposed: Leader, fault: ActiveFault) -> float | None:
-        """From the fault to the first commit of a later term.
+        """Return the time from the fault to the first commit in a later term.
 
-        Decisions of the old leader may still arrive after the fault.
+        The term matters because the old leader's decisions may still arrive after the fault.
         """
 
         def first_s() -> float | None:
@@ -219,10 +219,10 @@ class Trial:
     async def finish(
         self, name: str, *, keep: bool = False, own_audit: Callable[[], Awaitable[dict[str, int | float]]] | None = None
     ) -> DrillReport:
-        """Resolve what is in doubt, wait until nothing is open, audit, and report.
+        """Resolve in-doubt transactions, wait for the cluster to settle, run the audit and return the report.
 
-        The files are kept if there is a violation, or if ``keep``. ``own_audit``: adds the violations of a drill's own
-        rules, and returns its figures.
+        Files are kept if there is a violation or ``keep`` is set. ``own_audit`` records drill-specific violations and
+        returns additional figures.
         """
         await self._settle()
         figures = await own_audit() if own_audit else {}
@@ -270,10 +270,10 @@ class Trial:
         return dict(found.figures)
 
     async def _explain(self) -> None:
-        """Add what the nodes remember of the first transactions with a violation."""
+        """Attach transaction histories from the nodes to the first few violations."""
         found: dict[TxId, Why] = {}
         for txid in list(dict.fromkeys(each.txid for each in self.broken if each.txid is not None))[:EXPLAINED_MAX]:
-            with contextlib.suppress(RaftcoordError):  # no node answers, which another violation says
+            with contextlib.suppress(RaftcoordError):  # unreachable nodes are reported as a separate violation
                 found[txid] = await self.cluster.clients[0].why(txid)
         self.broken[:] = [each._replace(why=found.pop(each.txid, None)) if each.txid else each for each in self.broken]
 
@@ -281,14 +281,14 @@ class Trial:
 def run_trial(
     plan: ClusterPlan, on_event: OnEvent, work: Callable[[Trial], Coroutine[Any, Any, DrillReport]]
 ) -> DrillReport:
-    """Run ``work``, which must call ``finish``, on a new cluster; blocks."""
+    """Run ``work`` as a trial on a new cluster. ``work`` must call ``finish``."""
     return report_on(plan, lambda cluster: work(Trial(cluster, on_event)))
 
 
 def report_on(plan: ClusterPlan, work: Callable[[DrillCluster], Coroutine[Any, Any, DrillReport]]) -> DrillReport:
-    """The report that ``work`` returns, with the time that everything took; blocks.
+    """Run ``work`` on a new cluster and add the wall-clock time to its report.
 
-    Keeps the files that the report names.
+    The files are kept if the report's ``directory`` is set.
     """
     began_s = time.perf_counter()
     report = run_on_cluster(plan, work, keep=lambda report: report.directory is not None)

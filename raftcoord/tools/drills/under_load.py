@@ -1,4 +1,4 @@
-"""Runs a drill that injects faults under load, from the catalog or from a file of the user."""
+"""Runs built-in and user-defined drills that inject faults under load."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from raftcoord.tools.drills.user_nodes import UserNodes
 from raftcoord.types import State
 
 IN_FLIGHT_MAX: Final = 256
-"""How many transactions the load keeps open. Further orders are held back, as by a client with a bounded pool."""
+"""Maximum number of open transactions. Excess orders are skipped, as in a client with a bounded pool."""
 
 _BANKS: Final = 3
 _ACCOUNTS: Final = 500
@@ -31,7 +31,7 @@ _EMPTY_EVERY: Final = 20
 
 
 def run(drill: Drill, options: DrillOptions, on_event: OnEvent = lambda event: None) -> DrillReport:
-    """Run the drill; blocks."""
+    """Run the drill and return its report."""
     orders = Generated(options.seed, banks=_BANKS, accounts=_ACCOUNTS, empty_every=_EMPTY_EVERY)
     opening, faults = orders.opening(), drill.all_faults
     is_rigged = any(fault.rigged for fault in faults) and options.node_module == NODE
@@ -77,7 +77,7 @@ def run(drill: Drill, options: DrillOptions, on_event: OnEvent = lambda event: N
 
 
 async def _inject_in_turn(trial: Trial, drill: Drill, options: DrillOptions) -> None:
-    """One fault at a time, and at least one."""
+    """Inject the drill's faults one at a time until its rounds or duration are used up. At least one is injected."""
     rng = random.Random(options.seed)
     rounds = options.rounds or drill.rounds
     until_s = trial.now_s() + (options.duration_s or DURATION_S)
@@ -92,9 +92,9 @@ async def _inject_in_turn(trial: Trial, drill: Drill, options: DrillOptions) -> 
 
 
 async def _run_steps(trial: Trial, steps: Sequence[DrillStep]) -> None:
-    """Until the last step, Ctrl-C, or a violation. Then all faults are healed.
+    """Run a drill file's steps, stopping early on Ctrl-C or a violation, then heal all faults.
 
-    An expectation that is not met is a violation with its line. A fault that cannot be injected is an error.
+    An unmet expectation is recorded as a violation with its line number. A fault that cannot be injected raises.
     """
     active: dict[str, ActiveFault] = {}
 
@@ -127,8 +127,9 @@ async def _run_steps(trial: Trial, steps: Sequence[DrillStep]) -> None:
 
 
 async def _is_met(trial: Trial, name: str, seconds: float) -> bool:
-    """Only transactions that begin now count: an earlier answer may have been on its way when the fault
-    was injected.
+    """Return whether an expectation is met.
+
+    Only new transactions count, because earlier responses may have been in transit when the fault was injected.
     """
     since_s, answers = asyncio.get_running_loop().time(), len(trial.history.told)
 

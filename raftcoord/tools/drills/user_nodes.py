@@ -1,8 +1,8 @@
-"""A drill on the running cluster of a user, instead of a throwaway one.
+"""Runs drills against a user's existing cluster.
 
-The drill uses its own participants, whose names must be free, and are free again afterwards. It touches the user's
-processes only through the commands that the user gave. However the drill ends, killed nodes are started and paused ones
-continue. Accounts and databases that existed before are never touched.
+The drill registers its own participants under unused names and removes them afterwards. It controls the user's nodes
+only through the user's hook commands, and always restarts killed nodes and resumes paused ones. Existing accounts and
+databases are never touched.
 """
 
 from __future__ import annotations
@@ -33,11 +33,11 @@ HOOKS: Final = {
     PAUSE: "stop it with SIGSTOP",
     RESUME: "let it continue with SIGCONT",
 }
-"""The actions that a user can give commands for, and what each command must do."""
+"""The required effect of each hook command, keyed by action."""
 
 _COMMAND_S: Final = 60.0
 _CHANGE_S: Final = 30.0
-"""How long a node may take to end, or to listen, after the command has returned (s)."""
+"""Timeout for a node to exit or start listening after a hook command returns."""
 
 _FORGET_S: Final = 10.0
 _LOOK_S: Final = 0.05
@@ -45,7 +45,7 @@ _PLACE: Final = re.compile(r"\{(\w*)\}")
 
 
 def hooks_of(given: Iterable[str]) -> dict[str, str]:
-    """The commands in ``--hook ACTION=COMMAND``, by action. Raises ConfigError."""
+    """Parse ``--hook ACTION=COMMAND`` values into commands keyed by action. Raises ConfigError."""
     hooks: dict[str, str] = {}
     for text in given:
         action, _, command = text.partition("=")
@@ -74,7 +74,7 @@ def _words(command: str, action: str) -> list[str]:
 
 
 def refusal(faults: Sequence[DrillFault], options: DrillOptions) -> str:
-    """Why a drill with these faults cannot run on the cluster of ``options``; "" if it can. Raises ConfigError."""
+    """Return the reason why ``faults`` cannot run on the user's cluster, or "". Invalid hooks raise ConfigError."""
     hooks = hooks_of(options.hooks)
     if not faults or any(fault.hooks is None for fault in faults):
         return "it needs the files, the links or the databases of a throwaway cluster"
@@ -88,7 +88,7 @@ def _needed(faults: Iterable[DrillFault]) -> list[str]:
 
 
 def framed(steps: Sequence[str], faults: Sequence[DrillFault], options: DrillOptions) -> list[str]:
-    """The steps of a drill; on the cluster of ``options``, with those before and after them."""
+    """Return the step descriptions, adding setup and cleanup steps if the drill uses an existing cluster."""
     if options.cluster is None:
         return list(steps)
     config, hooks = Config.load(options.cluster), hooks_of(options.hooks)
@@ -109,10 +109,9 @@ def _filled(config: Config, command: str, action: str, name: str) -> list[str]:
 
 
 class UserNodes:
-    """The running nodes of the cluster that ``config`` describes, with the methods of LocalCluster that a drill needs.
+    """Controls a user's running nodes through hooks, with the subset of LocalCluster's interface that drills need.
 
-    ``hooks``: see ``hooks_of``. ``names``: of the drill's participants. All methods block. The creator must call
-    ``give_back`` after the participants have ended.
+    ``names`` lists the drill's participants. All methods block. Call ``give_back`` after the participants have exited.
     """
 
     def __init__(self, config: Config, hooks: Mapping[str, str], names: Sequence[str]) -> None:
@@ -124,9 +123,9 @@ class UserNodes:
 
     @classmethod
     def of(cls, options: DrillOptions, names: Sequence[str]) -> UserNodes:
-        """The nodes of the cluster in ``options``.
+        """Check the cluster selected by ``options`` and return its nodes.
 
-        Raises ConfigError if it cannot be used, Unavailable if a node is down.
+        Raises ConfigError if the cluster is unsuitable, and Unavailable if a node is down.
         """
         assert options.cluster is not None
         nodes = cls(Config.load(options.cluster.absolute()), hooks_of(options.hooks), names)
@@ -146,15 +145,15 @@ class UserNodes:
         return nodes
 
     def start_all(self) -> list[str]:
-        """They run already."""
+        """Do nothing, because the nodes are already running."""
         return []
 
     def start_resolver(self) -> bool:
-        """The user's resolver does the work."""
+        """Do nothing, because the user runs the resolver."""
         return False
 
     def pid(self, name: str) -> int | None:
-        """0 stands for an unknown process, None for one that the drill has killed."""
+        """Return None if the drill has killed the node. Otherwise return 0, since the real PID is unknown."""
         return None if name in self._down else 0
 
     def kill(self, name: str) -> bool:
@@ -176,7 +175,7 @@ class UserNodes:
         return True
 
     def start(self, name: str, *, wait_ready: bool = True) -> None:
-        """The node listens when this returns, unless ``wait_ready`` is False."""
+        """Run the start hook, and wait until the node is listening if ``wait_ready`` is set."""
         self._run(START, name)
         if wait_ready and not wait(lambda: self._listens(name), _CHANGE_S):
             raise RaftcoordError(
@@ -195,10 +194,7 @@ class UserNodes:
         return True
 
     def give_back(self) -> None:
-        """Start and continue every node, and forget the participants of the drill.
-
-        Raises RaftcoordError with what failed.
-        """
+        """Restart or resume every node and unregister the drill's participants. Raises RaftcoordError on failure."""
         left = []
         for again, names in ((self.resume, list(self._paused)), (self._start_ended, list(self._down))):
             for name in names:
@@ -214,7 +210,7 @@ class UserNodes:
             raise RaftcoordError(f"the cluster was not restored to its state before the drill: {'; '.join(left)}")
 
     def _start_ended(self, name: str) -> None:
-        """Unless it still runs, because the command to end it failed."""
+        """Start the node unless it is still running because the kill or stop hook failed."""
         if not self._listens(name):
             self.start(name)
 
@@ -250,14 +246,12 @@ class UserNodes:
 
 
 def _forget(config: Config, names: set[str]) -> list[str]:
-    """Free the names, and complete the transactions that wait for them: a drill that was ended at once
-    leaves some open.
+    """Unregister the participants, and complete any transactions that an interrupted drill left waiting for them.
 
-    Returns which names could not be freed, and why.
+    Return an error message for each participant that could not be unregistered.
     """
     with Client.from_config(config, name="drill", prefer=ANY) as client:
-        # No node knows this txid, so the node that is asked first makes sure that it is up to date. The client
-        # stays with it.
+        # Querying an unknown txid forces the node to catch up first. The client keeps using that node.
         client.status(TxId.new())
         bound = {row.name for row in client.participants()} & names
         left = [f"{name}: {why}" for name in sorted(bound) if (why := _forgotten(client, name))]
@@ -272,13 +266,13 @@ def _forget(config: Config, names: set[str]) -> list[str]:
 
 
 def _forgotten(client: Client, name: str) -> str:
-    """Why the name of a participant that has just ended is not free; "" if it is."""
+    """Unregister a participant that has just exited. Return "" on success, or the error message."""
     until = time.monotonic() + _FORGET_S
     while True:
         try:
             client.forget_participant(name, "drill")
             return ""
-        except (LocalProtocolError, Unavailable) as error:  # a node may not have noticed its end yet
+        except (LocalProtocolError, Unavailable) as error:  # a node may not have detected the exit yet
             if time.monotonic() > until:
                 return str(error)
             time.sleep(_LOOK_S)

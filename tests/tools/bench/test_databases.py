@@ -1,4 +1,4 @@
-"""The benchmark of databases: it compares like with like, and what was counted is what the databases have."""
+"""``bench databases`` measures both variants and checks its counts against the databases."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from raftcoord.types import TxId
 
 @pytest.fixture
 def temp(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Throwaway clusters are made here, so that a test sees what is left of them."""
+    """Put throwaway clusters in ``tmp_path``, so that tests can check for leftovers."""
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     return tmp_path
 
@@ -38,7 +38,7 @@ def bank() -> Iterator[Bank]:
 
 @pytest.mark.nightly
 @pytest.mark.cluster
-def test_both_kinds_transfer_over_a_pair_and_leave_nothing_behind(temp: Path) -> None:
+def test_benchmark_measures_both_variants_and_cleans_up(temp: Path) -> None:
     told: list[Compared] = []
     options = BenchOptions(pairs=("mixed",), workers=(1, 3), seconds=0.3, processes=2, nodes=1)
     report = bench_databases.databases(options, told.append)
@@ -70,7 +70,7 @@ GID = f"rc1.00000000000000aa.{TxId.new()}.first"
     ],
     ids=["money without a payment", "a payment without money", "a branch left prepared"],
 )
-def test_a_bank_whose_books_do_not_agree_is_no_rate(bank: Bank, spoil: list[str], undo: str) -> None:
+def test_inconsistent_books_raise_error(bank: Bank, spoil: list[str], undo: str) -> None:
     assert bank.count() == (0, 0)
     with bank.banks.outside() as session:
         for sql in spoil:
@@ -82,7 +82,7 @@ def test_a_bank_whose_books_do_not_agree_is_no_rate(bank: Bank, spoil: list[str]
 
 @pytest.mark.nightly
 @pytest.mark.cluster
-def test_failed_transfer_ends_the_benchmark_with_an_error(
+def test_failed_transfer_aborts_benchmark(
     postgresql: DatabaseServer, temp: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(bench_databases, "_CENTS", 2**63 - 1)
@@ -90,7 +90,7 @@ def test_failed_transfer_ends_the_benchmark_with_an_error(
         bench_databases.databases(BenchOptions(pairs=("postgresql",), workers=(1,), seconds=0.1, nodes=1))
 
 
-def test_a_server_that_is_not_installed_is_said_with_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_server_error_gives_install_command(monkeypatch: pytest.MonkeyPatch) -> None:
     def absent(self: DatabaseServer, kind: str, **_: Any) -> None:
         raise ServerNotInstalled("no PostgreSQL server is installed (apt-get install postgresql)")
 
@@ -113,13 +113,13 @@ def test_a_server_that_is_not_installed_is_said_with_what_to_install(monkeypatch
         ({"nodes": 5}, {"nodes": 6}),
     ],
 )
-def test_the_options_hold_at_the_bound_and_not_past_it(good: dict[str, Any], bad: dict[str, Any]) -> None:
+def test_options_enforce_bounds(good: dict[str, Any], bad: dict[str, Any]) -> None:
     BenchOptions(**good)
     with pytest.raises(ConfigError, match=r"must be|; use "):
         BenchOptions(**bad)
 
 
-def test_the_report_is_json_with_units_in_its_names() -> None:
+def test_report_serializes_nan_as_null() -> None:
     rate = Rate(0, 1.0, 0.0, math.nan, math.nan)
     report = BenchReport("databases", 3, (Compared("mixed", 8, 2, rate, rate, math.nan, math.nan, math.nan),))
     (written,) = json.loads(json.dumps(report.to_json(), allow_nan=False))["results"]

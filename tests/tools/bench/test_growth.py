@@ -1,6 +1,4 @@
-"""The benchmark of growth: it counts what was answered, leaves nothing behind, and reports what it has when it is
-interrupted.
-"""
+"""``bench growth`` counts only acknowledged decisions, cleans up, and reports partial results on Ctrl-C."""
 
 from __future__ import annotations
 
@@ -41,14 +39,14 @@ from raftcoord.types import State
 
 @pytest.fixture
 def temp(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Throwaway clusters are made here, so that a test sees what is left of them."""
+    """Put throwaway clusters in ``tmp_path``, so that tests can check for leftovers."""
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     return tmp_path
 
 
 @pytest.mark.nightly
 @pytest.mark.cluster
-def test_a_ledger_is_filled_and_a_node_comes_back_with_its_data_and_without(temp: Path) -> None:
+def test_growth_measures_fill_restart_and_replacement(temp: Path) -> None:
     events: list[Event] = []
     report = growth.growth(GrowthOptions(decisions=2_005), events.append)
     assert [step.decisions for step in report.steps] == [2_005 * number // 10 for number in range(1, 11)]
@@ -67,10 +65,10 @@ def test_a_ledger_is_filled_and_a_node_comes_back_with_its_data_and_without(temp
 
 
 def running(directory: Path) -> list[str]:
-    """The processes, as far as the system shows them, that were told of ``directory``."""
+    """Return the command lines of running processes that mention ``directory``."""
     found = []
     for path in Path("/proc").glob("[0-9]*/cmdline"):
-        with contextlib.suppress(OSError):  # it has ended
+        with contextlib.suppress(OSError):  # the process has exited
             found.append(path.read_text(errors="replace"))
     return [command for command in found if str(directory) in command]
 
@@ -82,7 +80,7 @@ def running(directory: Path) -> list[str]:
 )
 @pytest.mark.nightly
 @pytest.mark.cluster
-def test_ctrl_c_shows_what_was_measured_and_leaves_nothing(tmp_path: Path, decisions: str, at: str, row: str) -> None:
+def test_ctrl_c_shows_partial_results_and_cleans_up(tmp_path: Path, decisions: str, at: str, row: str) -> None:
     program = "from raftcoord_cli.main import main; main()"
     command = [sys.executable, "-u", "-c", program, "bench", "growth", "--decisions", decisions]
     environment = os.environ | {"TMPDIR": str(tmp_path)}
@@ -102,7 +100,7 @@ def test_ctrl_c_shows_what_was_measured_and_leaves_nothing(tmp_path: Path, decis
 
 
 def interrupted(steps: int) -> GrowthReport:
-    """What becomes of Ctrl-C after so many steps."""
+    """Run a stubbed benchmark that receives Ctrl-C after ``steps`` steps."""
     step = GrowthStep(1_000, 1.0, 1_000.0, {}, {"n1": 1}, {}, {"n1": 1.0})
 
     def measured_on(plan: object, scene: Callable[[Any], Any]) -> None:
@@ -116,13 +114,13 @@ def interrupted(steps: int) -> GrowthReport:
         return growth.growth(GrowthOptions())
 
 
-def test_ctrl_c_before_anything_was_measured_has_no_report() -> None:
+def test_ctrl_c_before_first_step_gives_no_report() -> None:
     assert interrupted(steps=1).to_json()["interrupted"]
     with pytest.raises(KeyboardInterrupt):
         interrupted(steps=0)
 
 
-def test_the_report_of_growth_is_json_with_units_in_its_names() -> None:
+def test_growth_report_serializes_to_json() -> None:
     step = GrowthStep(1_000, 1.0, 1_000.0, {"n1": 5}, {"n1": 7}, {"n1": 5000.0}, {"n1": 7000.0})
     written = json.loads(json.dumps(GrowthReport(3, [step], Comeback("n2", 1.5, 0.25)).to_json(), allow_nan=False))
     assert written == {
@@ -157,13 +155,13 @@ def test_the_report_of_growth_is_json_with_units_in_its_names() -> None:
         ({"nodes": 7}, {"nodes": 2}),
     ],
 )
-def test_the_options_of_growth_hold_at_the_bound_and_not_past_it(good: dict[str, int], bad: dict[str, int]) -> None:
+def test_growth_options_enforce_bounds(good: dict[str, int], bad: dict[str, int]) -> None:
     GrowthOptions(**good)
     with pytest.raises(ConfigError, match=r"must be from|needs 3|; use "):
         GrowthOptions(**bad)
 
 
-def test_a_disk_without_room_is_refused_before_anything_is_started(temp: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_insufficient_disk_space_fails_early(temp: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     options = GrowthOptions(decisions=10_000_000)
     free = [options.disk_bytes]
     monkeypatch.setattr(shutil, "disk_usage", lambda path: SimpleNamespace(free=free[0]))
@@ -178,7 +176,7 @@ def test_a_disk_without_room_is_refused_before_anything_is_started(temp: Path, m
 
 
 class Lossy:
-    """A node, and the link to it, that commits ``answers`` calls and loses all others."""
+    """A fake node link that commits the first ``answers`` calls and fails the rest."""
 
     def __init__(self, answers: int, loss: RpcError) -> None:
         self.answers = answers
@@ -201,7 +199,7 @@ class Lossy:
 
 
 def filled(nodes: list[Lossy], decisions: int) -> None:
-    """Fill a ledger on ``nodes``, which lead in turn: the next one when one has lost a call."""
+    """Fill a ledger through fake nodes, each of which leads until it fails a call."""
 
     class Elections:
         local = SimpleNamespace(config=SimpleNamespace(nodes=()))
@@ -218,23 +216,23 @@ def filled(nodes: list[Lossy], decisions: int) -> None:
     asyncio.run(fill())
 
 
-def test_a_lost_leader_does_not_end_it_and_each_counted_decision_was_answered() -> None:
+def test_fill_continues_after_leader_loss() -> None:
     lost = RpcError(codes.CONNECTION_LOST, "killed")
     nodes = [Lossy(700, lost), Lossy(1, lost), Lossy(10_000, lost)]
     filled(nodes, 3_000)
     assert [node.committed for node in nodes] == [700, 1, 2_299]
 
 
-def test_an_error_that_another_leader_would_not_cure_ends_it() -> None:
+def test_fill_stops_on_non_retryable_error() -> None:
     nodes = [Lossy(700, RpcError(codes.BAD_REQUEST, "no such thing")), Lossy(10_000, RpcError(0, ""))]
     with pytest.raises(RaftcoordError, match="no such thing"):
         filled(nodes, 3_000)
 
 
-# -- coming back
+# -- node recovery
 
 
-def test_a_pause_lasts_until_the_next_decision_whatever_fails_between(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pause_includes_failed_decisions(monkeypatch: pytest.MonkeyPatch) -> None:
     now_s = [0.0]
     steps = iter([(0.5, True), (2.0, False), (3.0, False), (1.0, True), (0.5, True)])
 
@@ -257,7 +255,7 @@ def test_a_pause_lasts_until_the_next_decision_whatever_fails_between(monkeypatc
     assert watch.longest_s() == 7.0, "a pause that has not ended"
 
 
-def test_an_interrupted_start_does_not_wait_until_the_node_has_read_everything() -> None:
+def test_cancelled_start_kills_loading_node() -> None:
     complaints: list[dict[str, Any]] = []
 
     async def scene() -> None:

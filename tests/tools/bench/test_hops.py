@@ -1,4 +1,4 @@
-"""The way of a single decision: each step is there, and the steps add up to what the client waited."""
+"""``bench hops`` traces every hop of a decision, and the hops add up to the client's latency."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ NEARER = notes(1.003, 1.004, 1.005, 1.006, at_leader=False)
 FARTHER = notes(1.003, 1.004, 1.0065, 1.0067, at_leader=False)
 
 
-def test_every_step_of_a_decision_is_the_time_since_the_one_before() -> None:
+def test_hop_duration_is_time_since_previous_event() -> None:
     found = list(followed([(1.0, 1.009)], LEADER, [FARTHER, NEARER]))
     assert [hop.what for hop in found] == [*(step.what for step in STEPS), ANSWERED]
     assert [hop.us_p50 for hop in found] == pytest.approx([1000] * 9), (
@@ -29,7 +29,7 @@ def test_every_step_of_a_decision_is_the_time_since_the_one_before() -> None:
     )
 
 
-def test_steps_between_two_calls_belong_to_neither() -> None:
+def test_events_outside_a_call_are_ignored() -> None:
     late = [(at + 1, what) for at, what in NEARER]
     with pytest.raises(Unavailable, match="no decision could be traced"):
         list(followed([(1.0, 1.009)], LEADER, [late]))
@@ -37,7 +37,7 @@ def test_steps_between_two_calls_belong_to_neither() -> None:
 
 @pytest.mark.cluster
 @pytest.mark.nightly
-def test_decisions_are_followed_through_real_nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_decisions_are_traced_through_real_nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     report = hops(seconds=0.5)
     assert len(report.results) == len(STEPS) + 1

@@ -1,4 +1,4 @@
-"""The loops that benchmarks measure with."""
+"""The benchmarks' load loops."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from raftcoord.errors import Unavailable
 from raftcoord.tools.bench.measurement import Done, measure
 
 
-def test_a_fixed_rate_does_not_depend_on_how_fast_operations_end() -> None:
+def test_fixed_rate_is_independent_of_latency() -> None:
     begun: list[float] = []
 
     def operation(done: Done) -> None:
@@ -24,7 +24,7 @@ def test_a_fixed_rate_does_not_depend_on_how_fast_operations_end() -> None:
     assert result.in_flight == 0
 
 
-def test_a_rate_that_is_too_high_ends_the_measurement() -> None:
+def test_unsustainable_rate_raises_unavailable() -> None:
     with pytest.raises(
         Unavailable, match=r"this machine cannot run 100,000 transactions per second; use a lower --rate"
     ):

@@ -21,7 +21,7 @@ def test_measured_round_trip_includes_the_delay(postgresql: DatabaseServer) -> N
         assert measure_round_trip_ms(delayed_url(stack, postgresql.url(), 5)) >= 5
 
 
-def test_delayed_requests_arrive_in_order_after_the_client_has_closed() -> None:
+def test_proxy_delivers_delayed_data_after_client_closes() -> None:
     pieces = [bytes([number]) * 1000 for number in range(100)]
     with (
         socket.create_server(("127.0.0.1", 0)) as listener,
@@ -36,7 +36,7 @@ def test_delayed_requests_arrive_in_order_after_the_client_has_closed() -> None:
 
 @pytest.mark.nightly
 @pytest.mark.cluster
-def test_statements_and_decisions_of_transfers_are_delayed() -> None:
+def test_delay_applies_to_databases_and_nodes() -> None:
     proxies = []
 
     def recorded(url: str, delay_ms: float) -> CountingProxy:

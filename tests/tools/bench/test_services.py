@@ -23,7 +23,7 @@ def test_no_checkout_fails_with_more_buyers_than_workers() -> None:
     assert all(each["ratio"] > 0 for each in results)
 
 
-def test_the_audit_finds_a_missing_update(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_audit_detects_missing_update(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(services, "ITEMS", -1)  # the tables have no items
     done = CliRunner().invoke(main, COMMAND)
     assert (done.exit_code, "the databases differ" in done.output) == (1, True), done.output

@@ -1,4 +1,4 @@
-"""CPU time is that of all who took part, of the measured interval alone, or it is not told."""
+"""CPU time covers all processes during the measured interval, and is omitted if it is incomplete."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ ON_LINUX = pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells 
 
 @contextmanager
 def process(program: str) -> Iterator[tuple[int, Callable[[], None]]]:
-    """A process that runs ``program``, and what lets it take its next step: each step reads a line and prints one."""
+    """Start ``program``, and yield its PID and a function that advances it by one step."""
     command = [sys.executable, "-c", f"import subprocess, sys\n{program}"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as running:
         assert running.stdin is not None
@@ -62,7 +62,7 @@ child.stdout.readline()
 
 @ON_LINUX
 @pytest.mark.parametrize("child", [CHILD_ENDS, CHILD_STAYS], ids=["ended", "alive"])
-def test_cpu_time_of_children_counts_for_a_forking_server(child: str) -> None:
+def test_forking_server_cpu_time_includes_children(child: str) -> None:
     with process(step("") + step(child) + "sys.stdin.readline()") as (pid, go_on):
         go_on()
         alone, family = CpuMeter({"databases": [pid]}), CpuMeter({"databases": [pid]}, forking=("databases",))
@@ -75,7 +75,7 @@ def test_cpu_time_of_children_counts_for_a_forking_server(child: str) -> None:
 
 
 @ON_LINUX
-def test_the_time_of_a_role_is_that_of_all_its_processes() -> None:
+def test_role_cpu_time_sums_its_processes() -> None:
     with process(step(BUSY)) as (one, first), process(step(BUSY)) as (other, second):
         first()
         second()
@@ -83,7 +83,7 @@ def test_the_time_of_a_role_is_that_of_all_its_processes() -> None:
 
 
 @ON_LINUX
-def test_nothing_is_told_if_one_process_is_not_known_or_has_ended() -> None:
+def test_cpu_time_is_omitted_if_a_process_is_missing() -> None:
     with process(step("")) as (pid, _):
         assert CpuMeter({"leader": [pid], "participants": []}).read().keys() == {"leader"}
         assert CpuMeter({"leader": [pid], "followers": [pid, None]}).read() == {}
@@ -91,7 +91,7 @@ def test_nothing_is_told_if_one_process_is_not_known_or_has_ended() -> None:
         assert CpuMeter({"leader": [pid]}, forking).read() == {}
 
 
-def test_nothing_is_told_where_the_system_does_not_know(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_usage_is_omitted_without_procfs(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(usage, "_PROC", tmp_path)
     with process(step("")) as (pid, _):
         assert CpuMeter({"leader": [pid]}).read() == {}
@@ -99,7 +99,7 @@ def test_nothing_is_told_where_the_system_does_not_know(monkeypatch: pytest.Monk
         assert usage.resident_bytes(pid) is None
 
 
-def test_a_reading_that_is_missing_makes_no_figure() -> None:
+def test_missing_reading_gives_empty_usage() -> None:
     assert used_between({"clients": 1.0}, {"clients": 3.5}) == {"clients": 2.5}
     assert used_between({}, {"clients": 3.5}) == used_between({"clients": 1.0}, {}) == {}
     assert per_operation_us({"clients": 2.5}, 1000) == {"clients": 2500.0}
@@ -107,7 +107,7 @@ def test_a_reading_that_is_missing_makes_no_figure() -> None:
 
 
 class EveryAnswerTakesASecond(CpuMeter):
-    """Of CPU time, that is, from the very first one on."""
+    """A fake node and CPU meter that charges one CPU second per response, including during warm-up."""
 
     def __init__(self) -> None:
         self.answers = 0
@@ -132,7 +132,7 @@ class EveryAnswerTakesASecond(CpuMeter):
 
 
 @pytest.mark.parametrize("in_flight", [1, 16])
-def test_the_cpu_time_of_the_warm_up_does_not_count(in_flight: int) -> None:
+def test_warm_up_cpu_time_is_excluded(in_flight: int) -> None:
     node = EveryAnswerTakesASecond()
     link: NodeLink = node  # type: ignore[assignment]
     operation = bench.requests_to([link], lambda: ("decide", []))
@@ -144,9 +144,7 @@ def test_the_cpu_time_of_the_warm_up_does_not_count(in_flight: int) -> None:
 @pytest.mark.nightly
 @ON_LINUX
 @pytest.mark.cluster
-def test_nodes_of_a_running_cluster_are_measured_if_this_user_owns_them(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_running_cluster_cpu_time_needs_all_pids(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     config = write_local_config(tmp_path)
     cluster = LocalCluster(config)
     options = BenchOptions(in_flight=(8,), seconds=0.2)
@@ -167,14 +165,14 @@ def turn(transfers: int, **used_s: float) -> Turn:
     return Turn([1.0] * transfers, 1.0, used_s)
 
 
-def test_the_turns_of_one_kind_add_up() -> None:
+def test_rounds_are_aggregated() -> None:
     rate = rate_of([turn(100, clients=0.1, nodes=0.2), turn(300, clients=0.3, nodes=0.4)])
     assert (rate.transfers, rate.seconds, rate.rate_per_s) == (400, 2.0, 200.0)
     assert rate.cpu_us_per_operation == pytest.approx({"clients": 1000.0, "nodes": 1500.0})
     assert rate_of([turn(100, clients=0.1), turn(300)]).cpu_us_per_operation == {}
 
 
-def test_the_ratio_without_nodes_is_that_of_the_work_of_clients_and_databases() -> None:
+def test_ratio_without_nodes_excludes_node_cpu_time() -> None:
     def rate(**cpu_us: float) -> Rate:
         return Rate(100, 1.0, 100.0, 1.0, 1.0, cpu_us)
 

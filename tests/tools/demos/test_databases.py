@@ -1,4 +1,4 @@
-"""The demo on real databases: everything is killed once and it holds; and it is not blind."""
+"""The database demo survives its kills, and its audit detects tampering."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ COMMAND = [sys.executable, "-c", "from raftcoord_cli.main import main; main()", 
 def servers(
     postgresql: DatabaseServer, mariadb: DatabaseServer, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[list[DatabaseServer]]:
-    """The servers that the demo starts. The two of the session are here so that what is missing is skipped and said."""
+    """Yield the servers that the demo starts. The server fixtures only skip the test if one is not installed."""
     started: list[DatabaseServer] = []
     start = DrillDatabases.start
 
@@ -56,7 +56,7 @@ def servers(
 
 @pytest.mark.nightly
 @pytest.mark.cluster
-def test_everything_is_killed_once_and_every_order_is_paid_once_on_both_sides(servers: list[DatabaseServer]) -> None:
+def test_demo_pays_every_order_once_despite_kills(servers: list[DatabaseServer]) -> None:
     report = run_databases_demo(DemoOptions(count=200, seed=2, databases=True))
     assert report.held, report.verdict
     assert report.verdict.startswith("HELD: demo --databases: ")
@@ -75,10 +75,8 @@ def test_everything_is_killed_once_and_every_order_is_paid_once_on_both_sides(se
 
 @pytest.mark.nightly
 @pytest.mark.cluster
-def test_it_is_not_blind(servers: list[DatabaseServer], monkeypatch: pytest.MonkeyPatch) -> None:
-    """Behind the demo's back, before it looks: a credit that is gone, a payment that nobody made, branches
-    left prepared.
-    """
+def test_demo_audit_detects_tampering(servers: list[DatabaseServer], monkeypatch: pytest.MonkeyPatch) -> None:
+    """Before the audit, the test deletes a credit, forges a payment and leaves branches prepared."""
     monkeypatch.setattr(databases_demo, "strikes", lambda programs, seed: ())
     monkeypatch.setattr(databases_demo, "SPAN_S", 0.5)
     monkeypatch.setattr(trial, "QUIET_TIMEOUT_S", 0.5)
@@ -118,7 +116,7 @@ def test_it_is_not_blind(servers: list[DatabaseServer], monkeypatch: pytest.Monk
 
 
 def leave_prepared(bank: DatabaseBanks, txid: TxId) -> None:
-    """A branch of another cluster, which the resolver leaves alone."""
+    """Prepare a branch under another cluster's ID, so that the resolver ignores it."""
     gid = gids.make("00000000000000bb", txid, "stranger")
     with bank.outside() as session:
         if session.dialect.name == "postgresql":
@@ -172,7 +170,7 @@ def _command(pid: int) -> list[str]:
         return []
 
 
-def test_without_a_server_it_says_what_to_install_and_what_works_without(tmp_path: Path) -> None:
+def test_missing_server_error_suggests_alternatives(tmp_path: Path) -> None:
     done = subprocess.run(
         [*COMMAND, "-o", "json"],
         capture_output=True,
@@ -187,7 +185,7 @@ def test_without_a_server_it_says_what_to_install_and_what_works_without(tmp_pat
     assert list(tmp_path.iterdir()) == []
 
 
-def test_without_drivers_it_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_driver_error_gives_install_command(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftcoord.tools.database_servers.missing", lambda **options: {})
     monkeypatch.setattr("importlib.util.find_spec", lambda name: None if name == "pymysql" else name)
     with pytest.raises(ConfigError, match=r"pip install 'psycopg\[binary\]'"):
@@ -218,7 +216,7 @@ def told(txid: TxId, state: State | None) -> Told:
     return Told(txid, 1, "submit", 1.0, 2.0, "unknown" if state is None else "known", state)
 
 
-def test_a_journal_tells_the_next_program_what_is_paid_and_what_to_ask_for(tmp_path: Path) -> None:
+def test_journal_recovers_paid_and_in_doubt_orders(tmp_path: Path) -> None:
     path = tmp_path / "journal"
     journal = Journal(path)
     paid, aborted, doubtful, killed = (TxId.new() for _ in range(4))
@@ -242,7 +240,7 @@ def test_a_journal_tells_the_next_program_what_is_paid_and_what_to_ask_for(tmp_p
     ]
 
 
-def test_line_half_written_at_the_kill_is_truncated_and_never_read(tmp_path: Path) -> None:
+def test_partial_journal_line_is_discarded(tmp_path: Path) -> None:
     path = tmp_path / "journal"
     first, second = (Begun(TxId.new(), order) for order in ORDERS_PAID[:2])
     reader = JournalReader(path)

@@ -1,6 +1,4 @@
-"""``raftcoord demo --hold``: a user breaks its cluster over HTTP, and Ctrl-C ends it with an audit and
-leaves nothing.
-"""
+"""``raftcoord demo --hold`` accepts faults over HTTP, then audits and cleans up on Ctrl-C."""
 
 from __future__ import annotations
 
@@ -66,7 +64,7 @@ def held(tmp_path: Path) -> Iterator[Held]:
 
 @pytest.mark.nightly
 @pytest.mark.cluster
-def test_faults_injected_by_hand_pass_the_audit_and_leave_no_files(held: Held) -> None:
+def test_manually_injected_faults_pass_audit(held: Held) -> None:
     cluster = held.cluster()
     leader = cluster["leader"]
     assert cluster["acts"][leader] == ["kill", "pause", "cut off"]
@@ -94,7 +92,7 @@ def test_faults_injected_by_hand_pass_the_audit_and_leave_no_files(held: Held) -
 
 
 class Recorded:
-    """A playground that records what it is asked for."""
+    """Fake dashboard controls that record the requested actions."""
 
     def __init__(self) -> None:
         self.acts: list[tuple[str, str]] = []
@@ -103,7 +101,7 @@ class Recorded:
         self.acts.append((what, name))
 
 
-def test_no_other_web_page_can_break_it() -> None:
+def test_dashboard_rejects_cross_origin_actions() -> None:
     """A browser sends such requests for any page that its user visits."""
     playground: Any = Recorded()
     kill = {"what": "kill", "name": "n1"}

@@ -1,5 +1,6 @@
-"""A node with an injected bug: ``python -m tests.tools.drills.broken_node CLUSTER_YAML NAME``, from the
-repository root.
+"""A node with an injected bug. Run it from the repository root:
+
+    python -m tests.tools.drills.broken_node CLUSTER_YAML NAME
 
 RAFTCOORD_BUG names one of BUGS, and RAFTCOORD_BUG_IN the module that runs with it [default: raftcoord.node].
 """
@@ -43,10 +44,10 @@ from raftcoord.types import State, TxId, Verdict
 
 FALL_S = 1.0
 LAZY_S = 1.0
-"""How much later than the reply a COMMIT is proposed, so that a single kill -9 loses some."""
+"""Delay between the premature reply and the proposal, long enough for one kill to lose some commits."""
 
 HASTE_S = 0.02
-"""Less than a round trip over slow links."""
+"""Delay before a false abort is reported. It is shorter than a round trip over slow links."""
 
 PAUSE_S = 1.5
 
@@ -103,7 +104,7 @@ def _founded_by_the_file(self: Identities) -> Members | None:
 
 
 def presume_commit(self: Consensus, command: Command, deadline: float, done: Callable[[Any], None]) -> None:
-    """A request for the outcome of an undecided transaction makes it a COMMIT."""
+    """Resolve undecided transactions as COMMIT instead of ABORT."""
     if isinstance(command, Decide) and "presumed abort" in command.reason:
         command = command._replace(verdict=Verdict.COMMIT, reason="")
     _propose(self, command, deadline, done)
@@ -122,7 +123,7 @@ def go_on_after_errors() -> None:
 
 
 def vote_for_all_who_ask() -> None:
-    """Hazard H12: without pre-votes, a node that returns deposes the leader."""
+    """Disable pre-vote, so that a returning node deposes the leader (hazard H12)."""
 
     def stand(self: PatchedRaft, now: float) -> None:
         if self.admitted and self.may_stand and self._is_overdue(now):
@@ -133,7 +134,7 @@ def vote_for_all_who_ask() -> None:
 
 
 def stand_after_a_pause() -> None:
-    """After a pause a node starts an election at once, as if the leader had been silent."""
+    """Start an election immediately after a process pause, as if the leader had timed out."""
     elect, looked_at = PatchedRaft._elect, [float("inf")]
 
     def stand(self: PatchedRaft, now: float) -> None:
@@ -152,7 +153,7 @@ def believe_any_owner() -> None:
 
 
 def fall_by_itself() -> None:
-    """Node n1 ends soon after its first decision."""
+    """Make node n1 exit soon after its first decision."""
     apply_all = Ledger.apply_all
 
     def apply_and_fall(self: Ledger, commands: Sequence[Command], term: int, index: int) -> list[Result]:
@@ -185,7 +186,7 @@ def start_anew_on_damage() -> None:
 
 
 def forget_the_mark() -> None:
-    """Ignore the mark that says how far the journal must reach."""
+    """Ignore the stored mark of the journal's last synced position."""
     files.read_mark = lambda directory: NOTHING
 
 
@@ -214,7 +215,7 @@ def tell_a_branch_the_opposite() -> None:
 
 
 def refuse_changes() -> None:
-    """Refuse every change of the members."""
+    """Reject all membership changes."""
 
     def refuse(*_: Any) -> None:
         raise Unavailable("this node changes no members")
@@ -223,7 +224,7 @@ def refuse_changes() -> None:
 
 
 def believe_its_own_clock() -> None:
-    """The leader uses only its own clock to decide what may be forgotten."""
+    """Make the leader advance the horizon by its own clock alone."""
     HorizonAdvancer.clock_agrees = lambda self: True  # type: ignore[method-assign]
     HorizonAdvancer._offsets = lambda self: [0]  # type: ignore[method-assign]
 

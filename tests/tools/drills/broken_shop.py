@@ -1,4 +1,4 @@
-"""The shop drill with a bug in the raftcoord of its programs and workers, whose leases are short.
+"""Runs the shop drill with short job leases and a raftcoord bug injected into its programs and workers.
 
 RAFTCOORD_BUG=forget-undo python -m tests.tools.drills.broken_shop drill run shop --rounds 2
 """
@@ -33,14 +33,14 @@ def new_task_key(tries: Tries, jobs: Any, job: Any) -> JobState:
 
 
 def die_three_times(tries: Tries, jobs: Any, job: Any) -> JobState:
-    """The process starts again with the same pid, so the drill does not report its end."""
+    """Simulate repeated worker deaths with exec, which keeps the PID and so goes unnoticed by the drill."""
     if job.request_key == "order-2" and job.failures < limits.JOB_DEATHS_MAX:
         os.execv(sys.executable, sys.orig_argv)
     return _call_task(tries, jobs, job)
 
 
 def lose_refusal(refusal: Refused, reason: str) -> None:
-    """The first refusal of program 1 is the declined card of order 3."""
+    """Restart program 1 at its first refusal, which is the declined card of order 3."""
     if '"client": 0' in sys.argv[-1] and "sell" in sys.argv and "HAS_DIED" not in os.environ:
         os.execve(sys.executable, sys.orig_argv, {**os.environ, "HAS_DIED": "1"})
     _refuse(refusal, reason)

@@ -19,7 +19,7 @@ TXID = TxId.new()
 
 
 def report(name: str = "storm", *, broken: bool = False, text: str = "plain") -> DrillReport:
-    """Ten seconds with two faults, a pause of three seconds, and ``text`` wherever a text comes from others."""
+    """Build a 10 s report with two faults and a 3 s stall, using ``text`` for every untrusted string."""
     commits = [n / 10 for n in range(100) if not 20 <= n < 50]
     told = [Told(TxId.new(), 0, "submit", at_s, at_s + 0.05, "known", State.COMMITTED) for at_s in commits]
     told.append(Told(TXID, 0, "submit", 1.0, 2.0, "known", State.ABORTED, text))

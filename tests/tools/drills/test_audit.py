@@ -1,4 +1,4 @@
-"""Every way of breaking a promise is found, and names its transaction."""
+"""The audit detects each kind of violation and identifies the transaction."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ COMMITTED, ABORTED = State.COMMITTED, State.ABORTED
 
 
 class Case(NamedTuple):
-    """Evidence that a test can falsify in one place."""
+    """Consistent audit evidence, which each test corrupts in one place."""
 
     paid: TxId
     refused: TxId
@@ -51,7 +51,7 @@ class Case(NamedTuple):
 
 @pytest.fixture
 def case() -> Case:
-    """One committed and one aborted order, and everything as it should be."""
+    """Return consistent evidence for one committed and one aborted order."""
     paid, refused = TxId.new(), TxId.new()
     rows = {paid: LedgerRow(COMMITTED, (), 2, 7), refused: LedgerRow(ABORTED, (), 2, 8)}
     return Case(
@@ -67,7 +67,7 @@ def case() -> Case:
     )
 
 
-def test_kept_promises_are_held(case: Case) -> None:
+def test_consistent_evidence_passes_audit(case: Case) -> None:
     verdict = case.verdict()
     assert verdict.held
     assert verdict.figures == {
@@ -89,95 +89,95 @@ def test_kept_promises_are_held(case: Case) -> None:
     }
 
 
-def test_an_acknowledged_outcome_that_a_node_has_lost_is_found(case: Case) -> None:
+def test_audit_detects_outcome_lost_on_one_node(case: Case) -> None:
     del case.ledgers["n2"][case.paid]
     assert case.found() == [("nodes differ", case.paid), ("lost", case.paid)]
 
 
-def test_an_acknowledged_outcome_that_all_nodes_have_lost_is_found(case: Case) -> None:
+def test_audit_detects_outcome_lost_on_all_nodes(case: Case) -> None:
     for rows in case.ledgers.values():
         rows[case.refused] = UNDECIDED
     assert case.found() == [("undecided", case.refused), *[("lost", case.refused)] * 3]
 
 
-def test_an_acknowledged_outcome_that_has_changed_is_found(case: Case) -> None:
+def test_audit_detects_changed_outcome(case: Case) -> None:
     case.told[1] = case.told[1]._replace(state=COMMITTED)
     assert case.found() == [("changed", case.refused)] * 3
 
 
-def test_nodes_with_the_same_outcome_from_different_entries_are_found(case: Case) -> None:
+def test_audit_detects_different_log_positions(case: Case) -> None:
     case.ledgers["n3"][case.paid] = LedgerRow(COMMITTED, (), 3, 7)
     assert case.found() == [("nodes differ", case.paid)]
 
 
-def test_two_clients_with_different_answers_are_found(case: Case) -> None:
+def test_audit_detects_conflicting_responses(case: Case) -> None:
     case.told.append(case.told[0]._replace(op="resolve", state=ABORTED))
     assert case.found()[0] == ("two outcomes", case.paid)
 
 
-def test_an_outcome_told_although_nobody_can_have_made_it_is_found(case: Case) -> None:
+def test_audit_detects_commit_without_proposer(case: Case) -> None:
     answer = case.told[0]
     case.told[0] = answer._replace(certainty="not attempted", state=None)
     case.told.append(answer._replace(op="resolve", called_s=2.0, returned_s=2.1))
     assert case.found() == [("outcome without a writer", case.paid), ("denied", case.paid)]
 
 
-def test_an_answer_from_before_what_was_committed_already_is_found(case: Case) -> None:
+def test_audit_detects_out_of_order_commit(case: Case) -> None:
     case.told[0] = case.told[0]._replace(term=2, index=7)
     case.told[1] = case.told[1]._replace(op="submit", called_s=2.0, returned_s=2.1, state=COMMITTED, term=2, index=6)
     assert case.found()[0] == ("out of order", case.refused)
 
 
-def test_an_outcome_told_from_another_entry_than_the_ledgers_is_found(case: Case) -> None:
+def test_audit_detects_response_with_wrong_log_index(case: Case) -> None:
     case.told[0] = case.told[0]._replace(term=2, index=7)
     assert case.found() == []
     case.told[0] = case.told[0]._replace(index=9)
     assert case.found() == [("moved", case.paid)]
 
 
-def test_an_abort_that_a_participant_in_doubt_has_made_is_no_violation(case: Case) -> None:
+def test_audit_accepts_abort_by_in_doubt_participant(case: Case) -> None:
     refusal = case.told[1]._replace(certainty="not attempted", state=None)
     case.told[1:] = [refusal, case.told[1]._replace(op="resolve", called_s=2.0, returned_s=2.1, term=2, index=8)]
     assert case.found() == []
 
 
-def test_a_commit_that_was_said_not_to_be_attempted_is_found(case: Case) -> None:
+def test_audit_detects_commit_reported_as_not_attempted(case: Case) -> None:
     case.told[0] = case.told[0]._replace(certainty="not attempted", state=None)
     assert case.found() == [("denied", case.paid)]
 
 
-def test_an_unattempted_transaction_that_was_resolved_to_an_abort_is_no_violation(case: Case) -> None:
+def test_audit_accepts_abort_of_unattempted_transaction(case: Case) -> None:
     case.told[1] = case.told[1]._replace(certainty="not attempted", state=None)
     assert case.found() == []
 
 
-def test_an_unattempted_transaction_needs_no_outcome(case: Case) -> None:
+def test_unattempted_transaction_needs_no_outcome(case: Case) -> None:
     case.told[1] = case.told[1]._replace(certainty="not attempted", state=None)
     for rows in case.ledgers.values():
         del rows[case.refused]
     assert case.found() == []
 
 
-def test_an_unknown_outcome_that_was_never_settled_is_found(case: Case) -> None:
+def test_audit_detects_unresolved_transaction(case: Case) -> None:
     case.told[1] = case.told[1]._replace(certainty="unknown", state=None)
     for rows in case.ledgers.values():
         del rows[case.refused]
     assert case.found() == [("undecided", case.refused)]
 
 
-def test_an_unknown_outcome_that_was_settled_is_no_violation(case: Case) -> None:
+def test_audit_accepts_resolved_in_doubt_transaction(case: Case) -> None:
     case.told[0] = case.told[0]._replace(certainty="unknown", state=None)
     verdict = case.verdict()
     assert verdict.held
     assert verdict.figures["once_in_doubt"] == 1
 
 
-def test_a_branch_that_was_never_acknowledged_is_found(case: Case) -> None:
+def test_audit_detects_unacknowledged_branch(case: Case) -> None:
     case.ledgers["n1"][case.paid] = LedgerRow(COMMITTED, (OTHER,), 2, 7)
     assert case.found() == [("left open", case.paid)]
 
 
-def test_a_commit_that_one_bank_has_not_applied_is_found(case: Case) -> None:
+def test_audit_detects_commit_missing_at_one_bank(case: Case) -> None:
     case.finished[OTHER].clear()
     case.balances[OTHER]["20"] = 0
     kinds = case.found()
@@ -186,19 +186,19 @@ def test_a_commit_that_one_bank_has_not_applied_is_found(case: Case) -> None:
     assert ("money", None) in kinds
 
 
-def test_a_commit_that_no_bank_has_applied_is_found(case: Case) -> None:
+def test_audit_detects_commit_missing_at_both_banks(case: Case) -> None:
     case.finished[OTHER].clear()
     case.finished[HOME_BANK][case.paid] = ABORTED
     case.balances[OTHER]["20"], case.balances[HOME_BANK]["10"] = 0, 1000
     assert ("not done", case.paid) in case.found()
 
 
-def test_an_abort_that_a_bank_has_applied_is_found(case: Case) -> None:
+def test_audit_detects_bank_committing_after_abort(case: Case) -> None:
     case.finished[HOME_BANK][case.refused] = COMMITTED
     assert case.found() == [("done alone", case.refused)]
 
 
-def test_a_bank_that_decided_alone_while_nobody_decided_is_found(case: Case) -> None:
+def test_audit_detects_bank_committing_without_decision(case: Case) -> None:
     case.told.pop()
     for rows in case.ledgers.values():
         del rows[case.refused]
@@ -206,29 +206,29 @@ def test_a_bank_that_decided_alone_while_nobody_decided_is_found(case: Case) -> 
     assert case.found() == [("undecided", case.refused), ("done alone", case.refused)]
 
 
-def test_a_branch_left_prepared_is_found(case: Case) -> None:
+def test_audit_detects_leftover_prepared_branch(case: Case) -> None:
     case.prepared[OTHER].add(case.refused)
     assert case.found() == [("left prepared", case.refused)]
 
 
-def test_a_transaction_that_nobody_submitted_is_found(case: Case) -> None:
+def test_audit_detects_unsubmitted_transaction(case: Case) -> None:
     txid = TxId.new()
     case.finished[OTHER][txid] = COMMITTED
     assert case.found() == [("stranger", txid)]
 
 
-def test_a_tombstone_of_a_transaction_that_nobody_submitted_is_no_violation(case: Case) -> None:
+def test_audit_accepts_tombstone_for_unknown_txid(case: Case) -> None:
     case.finished[OTHER][TxId.new()] = ABORTED
     assert case.found() == []
 
 
-def test_a_transaction_at_a_bank_that_has_no_part_in_it_is_found(case: Case) -> None:
+def test_audit_detects_commit_at_uninvolved_bank(case: Case) -> None:
     case.balances["bank-bb"], case.prepared["bank-bb"] = {}, set()
     case.finished["bank-bb"] = {case.paid: COMMITTED}
     assert case.found() == [("stranger", case.paid)]
 
 
-def test_an_order_that_was_paid_twice_is_found(case: Case) -> None:
+def test_audit_detects_double_payment(case: Case) -> None:
     again = TxId.new()
     case.attempts[again] = case.attempts[case.paid]
     for rows in case.ledgers.values():
@@ -239,24 +239,24 @@ def test_an_order_that_was_paid_twice_is_found(case: Case) -> None:
     assert case.found() == [("paid twice", again)]
 
 
-def test_money_that_moved_without_an_order_is_found_although_the_sum_is_right(case: Case) -> None:
+def test_audit_detects_wrong_balances_with_correct_total(case: Case) -> None:
     case.balances[HOME_BANK]["10"] -= 1
     case.balances[OTHER]["20"] += 1
     assert case.found() == [("balance", case.paid), ("balance", case.paid)]
 
 
-def test_a_cent_that_was_created_is_found(case: Case) -> None:
+def test_audit_detects_one_cent_surplus(case: Case) -> None:
     case.balances[OTHER]["21"] += 1
     assert case.found() == [("balance", case.refused), ("money", None)]
 
 
-def test_an_account_that_vanished_or_appeared_is_found(case: Case) -> None:
+def test_audit_detects_missing_and_extra_accounts(case: Case) -> None:
     del case.balances[OTHER]["21"]
     case.balances[OTHER]["99"] = 0
     assert case.found() == [("balance", case.refused), ("balance", None)]
 
 
-def test_a_report_shows_a_bounded_number_of_violations_and_counts_all() -> None:
+def test_report_truncates_violations_but_counts_all() -> None:
     violations = tuple(AuditViolation("lost", TxId.new(), "gone") for _ in range(SHOWN_MAX + 1))
     report = AuditResult(False, violations, {}).to_json()
     assert report["violation_count"] == SHOWN_MAX + 1
@@ -264,13 +264,13 @@ def test_a_report_shows_a_bounded_number_of_violations_and_counts_all() -> None:
     assert report["violations"][0]["txid"] == str(violations[0].txid)
 
 
-# -- banks that write down what they have paid, and orders both ways --------------------------------------------------
+# -- banks with payment records, and orders in both directions --------------------------------------------------------
 
 ORDERS = tuple(both_ways(Order(n, str(n), OTHER, str(n + 10), 100 * n, "") for n in (1, 2, 3)))
 
 
 class Paid:
-    """Three orders paid, the second one at its second attempt; which a test can falsify in one place."""
+    """Consistent evidence for three paid orders, the second of which needed a retry."""
 
     def __init__(self) -> None:
         self.attempts: dict[TxId, Order] = {}

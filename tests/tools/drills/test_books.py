@@ -1,4 +1,4 @@
-"""The banks' books are read as they were committed."""
+"""Reading the books of an SQLite bank."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from raftcoord.types import Branch, State, TxId
 BANK = Branch("bank-aa")
 
 
-def test_a_new_bank_holds_its_opening(tmp_path: Path) -> None:
+def test_new_bank_has_opening_balances(tmp_path: Path) -> None:
     paths = open_banks(tmp_path, {BANK: {"1": 100, "2": 0}})
     assert read_books(paths[BANK]) == Books({"1": 100, "2": 0}, {}, ())
 
 
-def test_books_show_every_branch_state_while_the_participant_runs(tmp_path: Path) -> None:
+def test_books_are_readable_while_participant_runs(tmp_path: Path) -> None:
     paths = open_banks(tmp_path, {BANK: {"1": 100, "2": 0, "3": 0}})
     done, undone, open_ = (TxId.new() for _ in range(3))
     with closing(SqliteParticipant(paths[BANK])) as participant:
@@ -34,7 +34,7 @@ def test_books_show_every_branch_state_while_the_participant_runs(tmp_path: Path
         assert prepared_in(paths) == [open_]
 
 
-def test_a_database_that_is_none_is_reported(tmp_path: Path) -> None:
+def test_corrupt_database_raises_corruption_error(tmp_path: Path) -> None:
     path = tmp_path / "bank.db"
     path.write_bytes(b"x" * 5000)
     with pytest.raises(CorruptionError, match=r"bank\.db"):

@@ -1,4 +1,4 @@
-"""A drill can fail: each judge finds the bug that was injected into real nodes, and names what shows it."""
+"""Each drill detects a bug injected into real nodes and reports the expected violation."""
 
 from __future__ import annotations
 
@@ -16,9 +16,10 @@ from tests.support.paths import ROOT
 
 
 class InjectedBug(NamedTuple):
-    """``kind``: of a violation that must be found, as a pattern; ``says``: a part of its text.
+    """A bug and the drill that must detect it.
 
-    ``nightly``: it takes long, or another case shows the same.
+    ``kind`` is a pattern for the expected violation, and ``says`` is part of its message. Slow or redundant cases are
+    marked ``nightly``.
     """
 
     bug: str
@@ -33,7 +34,7 @@ class InjectedBug(NamedTuple):
 
 
 LOST = "lost|changed|undecided|nodes differ|out of order|done alone"
-"""What is found of an acknowledged COMMIT that was lost depends on what became of it."""
+"""Violation kinds that a lost COMMIT can cause, depending on what happened to the transaction afterwards."""
 
 CASES = (
     InjectedBug(
@@ -108,7 +109,7 @@ CASES = (
         "kill-coordinator",
         "not done|half done",
         "it is COMMITTED",
-        6,  # about one kill in four interrupts no transaction that shows it
+        6,  # about one kill in four does not trigger the bug
         names_transaction=True,
         rate=200,
         nightly=True,
@@ -183,7 +184,7 @@ ELSEWHERE = {
 """For these drills the injected bug is in the resolver, the programs or the workers."""
 
 
-def test_every_drill_was_seen_to_fail() -> None:
+def test_every_drill_has_a_failing_case() -> None:
     assert {case.drill for case in CASES} | ELSEWHERE.keys() == catalog.DRILLS.keys()
 
 
@@ -194,11 +195,9 @@ def named(case: InjectedBug) -> Any:
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("case", [named(case) for case in CASES])
-def test_an_injected_bug_is_found_by_its_judge(
-    case: InjectedBug, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_drill_detects_injected_bug(case: InjectedBug, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
-    if case.nightly:  # some of these bugs let the drill wait for such a limit
+    if case.nightly:  # some bugs make the drill wait out these timeouts
         monkeypatch.setattr(storage, "FULL_TIMEOUT_S", 6.0)
         monkeypatch.setattr(nodes, "STOP_S", 2.0)
         monkeypatch.setattr(trial, "BACK_TIMEOUT_S", 8.0)

@@ -1,4 +1,4 @@
-"""What a killed client has begun is known to the audit, and a branch that stays prepared is named."""
+"""A killed client's transactions reach the audit, and branches that stay prepared are reported."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ OPENING = Generated(1, banks=2, accounts=5).opening()
 
 
 class Cluster(SimpleNamespace):
-    """Two SQLite banks, and programs that are never started."""
+    """A fake cluster with two SQLite banks, whose programs are never started."""
 
     def __init__(self, directory: Path) -> None:
         attempts: dict[TxId, Order] = {}
@@ -50,15 +50,13 @@ def test_two_clients_pay_different_orders(tmp_path: Path) -> None:
     assert len(one | other) == 6
 
 
-def test_a_branch_that_stays_prepared_after_the_kill_breaks_a_promise(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_branch_left_prepared_after_kill_is_violation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(clients, "FREE_TIMEOUT_S", 0.0)
     cluster: Any = Cluster(tmp_path)
     begun: dict[TxId, Order] = {}
 
     def begin(process: LocalProcess) -> None:
-        """The program begins a transaction, of which one bank prepares its part."""
+        """Simulate a program that starts a transaction and prepares one branch."""
         txid, order = TxId.new(), next(Generated(1, banks=2, accounts=5).orders())
         Journal(tmp_path / f"{process.what}.jsonl").write(Begun(txid, order))
         participant = SqliteParticipant(cluster.files[HOME_BANK])

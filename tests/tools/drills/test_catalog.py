@@ -17,7 +17,7 @@ from raftcoord_cli.main import main
 
 
 def throwaway(options: DrillOptions, on_event: OnEvent) -> DrillReport:
-    """A drill of a few lines; it is broken when it lasts for 13 s."""
+    """A stub drill that fails if its duration is 13 s."""
     on_event(Event(0.0, "start", "nothing goes wrong"))
     broken = [AuditViolation("unlucky", None, "13 s")] if options.duration_s == 13 else []
     return DrillReport("throwaway", broken, {"orders": 0}, options.seed, if_held="nothing was done")
@@ -36,7 +36,7 @@ def cli(*arguments: str) -> tuple[int, str]:
 
 
 @pytest.mark.usefixtures("added")
-def test_one_entry_makes_a_drill_that_is_listed_and_run() -> None:
+def test_catalog_entry_is_listed_and_runnable() -> None:
     assert ["throwaway", "for", "a", "test"] in [line.split() for line in cli("ls")[1].splitlines()]
     listed = {each["name"]: each for each in json.loads(cli("ls", "-o", "json")[1])["drills"]}
     assert listed["throwaway"] == {"name": "throwaway", "summary": "for a test", "options": ["--duration"]}
@@ -48,7 +48,7 @@ def test_one_entry_makes_a_drill_that_is_listed_and_run() -> None:
 
 
 @pytest.mark.usefixtures("added")
-def test_an_option_that_a_drill_does_not_take_is_refused_with_those_that_it_takes() -> None:
+def test_unsupported_option_error_lists_valid_options() -> None:
     code, output = cli("run", "throwaway", "--rate", "5")
     assert (code, "drill throwaway does not take --rate; it takes --duration" in output) == (2, True)
     for drill in DRILLS.values():
@@ -56,7 +56,7 @@ def test_an_option_that_a_drill_does_not_take_is_refused_with_those_that_it_take
         drill.check(DrillOptions())
 
 
-def test_the_drills_over_databases_are_listed_with_the_others_and_share_their_names() -> None:
+def test_drills_reject_options_of_other_drills() -> None:
     assert {"databases-transfers", "databases-crash-matrix", "kill-all"} <= DRILLS.keys()
     for name, option in (
         ("databases-transfers", "rounds"),
@@ -67,12 +67,12 @@ def test_the_drills_over_databases_are_listed_with_the_others_and_share_their_na
             drill_named(name).check(DrillOptions(**{option: 3}))  # type: ignore[arg-type]
 
 
-def test_every_option_of_a_drill_is_one_of_the_command() -> None:
+def test_help_lists_every_drill_option() -> None:
     help_text = cli("run", "--help")[1]
     assert all(flag in help_text for flag in FLAGS.values())
 
 
-def test_a_dry_run_shows_the_options_that_were_given() -> None:
+def test_dry_run_reflects_options() -> None:
     code, shown = cli("run", "kill-all", "--dry-run", "--duration", "5", "--rate", "30")
     assert code == 0
     assert "load: 30 orders/s" in shown

@@ -1,4 +1,4 @@
-"""The history keeps what clients were told, and knows what they do not know."""
+"""The client history records responses and tracks in-doubt transactions."""
 
 from __future__ import annotations
 
@@ -33,13 +33,13 @@ def history_of(*answers: Told) -> History:
     return history
 
 
-def test_a_transaction_without_an_answer_is_doubtful() -> None:
+def test_transaction_without_response_is_in_doubt() -> None:
     history, txid = History(), TxId.new()
     history.begin(txid, ORDER)
     assert history.doubtful() == (txid,)
 
 
-def test_an_answer_in_doubt_leaves_it_doubtful_until_an_outcome_is_told() -> None:
+def test_transaction_stays_in_doubt_until_resolved() -> None:
     txid = TxId.new()
     history = history_of(told(txid, 1.0, None))
     assert history.doubtful() == (txid,)
@@ -47,19 +47,19 @@ def test_an_answer_in_doubt_leaves_it_doubtful_until_an_outcome_is_told() -> Non
     assert history.doubtful() == ()
 
 
-def test_a_promise_that_nothing_was_attempted_leaves_no_doubt() -> None:
+def test_unattempted_transaction_is_not_in_doubt() -> None:
     txid = TxId.new()
     assert history_of(told(txid, 1.0, None)._replace(certainty="not attempted")).doubtful() == ()
 
 
-def test_the_longest_pause_lies_between_two_commits_and_ignores_aborts() -> None:
+def test_longest_pause_ignores_aborts() -> None:
     a, b, c, d = (TxId.new() for _ in range(4))
     history = history_of(told(a, 1.0), told(b, 1.5), told(c, 3.0, State.ABORTED), told(d, 4.0))
     assert history.longest_pause_s == 2.5
     assert history_of(told(a, 1.0)).longest_pause_s == 0.0
 
 
-def test_the_first_commit_of_a_later_term_ends_a_failover() -> None:
+def test_first_commit_after_requires_later_term() -> None:
     a, b, c = (TxId.new() for _ in range(3))
     history = history_of(told(a, 1.0, term=3), told(b, 2.0, term=3), told(c, 2.7, term=4))
     assert history.first_commit_after(0, term=2) == 1.0
@@ -68,12 +68,12 @@ def test_the_first_commit_of_a_later_term_ends_a_failover() -> None:
     assert history.first_commit_after(1, term=4) is None
 
 
-def test_latencies_are_those_of_committed_submits() -> None:
+def test_latencies_include_only_commits() -> None:
     a, b = TxId.new(), TxId.new()
     assert history_of(told(a, 1.0), told(b, 2.0, State.ABORTED)).latencies_ms() == [500.0]
 
 
-def test_a_txid_is_begun_once_and_answered_only_after_that() -> None:
+def test_history_rejects_duplicate_and_unknown_txids() -> None:
     txid = TxId.new()
     history = history_of(told(txid, 1.0))
     with pytest.raises(Halt):
@@ -82,7 +82,7 @@ def test_a_txid_is_begun_once_and_answered_only_after_that() -> None:
         history.add(told(TxId.new(), 1.0))
 
 
-def test_every_answer_is_an_operation_for_the_checker() -> None:
+def test_responses_convert_to_checker_operations() -> None:
     a, b, c = (TxId.new() for _ in range(3))
     answers = [told(a, 1.0), told(b, 2.0, None), told(b, 3.0, None)._replace(op="resolve")]
     answers.append(told(c, 4.0, None)._replace(certainty="not attempted"))
@@ -101,7 +101,7 @@ def test_every_answer_is_an_operation_for_the_checker() -> None:
     assert judge(recorded, unseen_resolves=False, horizon_ms=0).valid
 
 
-def test_a_submit_that_never_returned_may_have_taken_effect() -> None:
+def test_submit_without_response_may_have_committed() -> None:
     txid = TxId.new()
     (resolved,) = operations((), [told(txid, 1.0)._replace(op="resolve")])
     assert not judge([resolved], unseen_resolves=True, horizon_ms=0).valid
@@ -109,7 +109,7 @@ def test_a_submit_that_never_returned_may_have_taken_effect() -> None:
     assert judge(recorded, unseen_resolves=True, horizon_ms=0).valid
 
 
-def test_the_history_is_kept_as_json_lines(tmp_path: Path) -> None:
+def test_history_is_written_as_json_lines(tmp_path: Path) -> None:
     txid = TxId.new()
     history_of(told(txid, 1.0)).write(tmp_path / "history.jsonl")
     (line,) = (tmp_path / "history.jsonl").read_text().splitlines()
@@ -117,7 +117,7 @@ def test_the_history_is_kept_as_json_lines(tmp_path: Path) -> None:
     assert (row["txid"], row["state"], row["order_id"]) == (str(txid), "COMMITTED", 1)
 
 
-def test_percentiles_are_values_that_occurred() -> None:
+def test_percentile_uses_nearest_rank() -> None:
     values = [float(n) for n in range(100, 0, -1)]
     assert [percentile(values, percent) for percent in (0, 1, 50, 99, 100)] == [1, 1, 50, 99, 100]
     assert percentile([7.0], 99) == 7.0

@@ -1,4 +1,4 @@
-"""The crash matrix: what it finds on real servers, and that it can find something."""
+"""The crash matrix passes on real servers and detects violations."""
 
 from __future__ import annotations
 
@@ -44,12 +44,10 @@ def cli(*arguments: str) -> Any:
 
 @pytest.mark.nightly
 @pytest.mark.cluster
-def test_both_sides_are_equal_and_free_whatever_is_killed_wherever(
+def test_databases_agree_after_kill_at_every_point(
     record_property: Callable[[str, object], None], capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Each pair and each driver that is here, a program killed at each point; a server of each kind killed
-    at each point.
-    """
+    """Covers each installed driver and database pair, killing a program and each kind of server at every point."""
     report = run(DrillOptions(few=True, nodes=1))
     with capsys.disabled():
         for each in report.more["not_tested"]:
@@ -65,7 +63,7 @@ def test_both_sides_are_equal_and_free_whatever_is_killed_wherever(
 
 @pytest.mark.nightly
 @pytest.mark.cluster
-def test_the_command_prints_a_table_and_a_verdict() -> None:
+def test_command_prints_table_and_verdict() -> None:
     done = cli("crashes", "--pair", "sqlite-sqlite", "--driver", "sqlite3", "--nodes", "1", "--kill", "program")
     assert done.exit_code == 0, done.output
     rows = [" ".join(line.split()) for line in done.output.splitlines()]
@@ -73,12 +71,12 @@ def test_the_command_prints_a_table_and_a_verdict() -> None:
     assert "HELD: databases-crash-matrix: 5 kills" in done.output.splitlines()[-1]
 
 
-# -- it can find something ----------------------------------------------------------------------------------------
+# -- detecting violations -----------------------------------------------------------------------------------------
 
 
 @pytest.mark.cluster
 @pytest.mark.slow("a node and a program start, and a drill gives up")
-def test_without_a_resolver_locks_stay_and_the_matrix_is_broken(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_matrix_detects_stuck_locks_without_resolver(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(LocalCluster, "start_resolver", lambda self: False)
     monkeypatch.setattr(crash_matrix, "FREE_TIMEOUT_S", 0.3)
     monkeypatch.setattr(crash_matrix, "Point", [Point.AFTER_DECISION])
@@ -132,20 +130,20 @@ def test_without_a_resolver_locks_stay_and_the_matrix_is_broken(monkeypatch: pyt
         ),
     ],
 )
-def test_a_contradiction_is_named(
+def test_contradictions_are_described(
     point: Point, state: State, told: ProgramOutcome, moved: tuple[int, int], wrong: str
 ) -> None:
     found = list(crash_matrix._contradictions(CrashCase(DRIVER_PAIR, point, PROGRAM), state, told, moved))
     assert (wrong in found[0]) if wrong else not found
 
 
-def test_nothing_run_is_not_held_and_says_what_was_not_there() -> None:
+def test_empty_matrix_fails_and_lists_missing_servers() -> None:
     report = report_of([], ["postgresql: no PostgreSQL server is installed"], [], DrillOptions())
     assert not report.held
     assert "nothing was run: postgresql: no PostgreSQL server" in report.verdict
 
 
-def test_a_row_that_does_not_hold_breaks_the_verdict() -> None:
+def test_failed_case_fails_the_drill() -> None:
     row = CaseResult(
         CrashCase(DRIVER_PAIR, Point.AFTER_DECISION, PROGRAM), "COMMITTED", ProgramOutcome.KILLED, 0.4, ("half of it",)
     )
@@ -156,7 +154,7 @@ def test_a_row_that_does_not_hold_breaks_the_verdict() -> None:
 # -- what is run --------------------------------------------------------------------------------------------------
 
 
-def test_every_pair_and_every_driver_occurs() -> None:
+def test_matrix_covers_every_pair_and_driver() -> None:
     every = list(driver_pairs())
     assert {pair.kinds for pair in every} == {"-".join(pair) for pair in PAIRS}
     assert {driver.name for pair in every for driver in pair} == set(DRIVERS)
@@ -167,13 +165,13 @@ def test_every_pair_and_every_driver_occurs() -> None:
     assert len(few) < 14
 
 
-def test_a_program_uses_drivers_of_one_kind() -> None:
+def test_pairs_do_not_mix_sync_and_async_drivers() -> None:
     for pair in driver_pairs():
         kinds = {driver.asynchronous for driver in pair if driver.name != "sqlite3"}
         assert len(kinds) <= 1
 
 
-def test_unknown_choice_is_refused_with_the_valid_ones() -> None:
+def test_invalid_choice_error_lists_valid_choices() -> None:
     with pytest.raises(ConfigError, match="'oracle' is not a valid choice; choose from psycopg"):
         chosen((), ("oracle",))
     with pytest.raises(ConfigError, match="'a-b' is not a valid choice; choose from postgresql-mariadb"):
@@ -187,12 +185,12 @@ def test_unknown_choice_is_refused_with_the_valid_ones() -> None:
         assert cli("crashes", *arguments).exit_code == 2
 
 
-def test_the_help_names_the_interval_that_is_in_force() -> None:
+def test_resolver_help_shows_actual_safety_default() -> None:
     shown = CliRunner().invoke(main, ["resolver", "run", "--help"]).output
     assert f"[default: {limits.RESOLVER_SAFETY_MS / 1000:g};" in shown
 
 
-def test_a_program_that_fails_is_an_error_of_the_drill_and_no_outcome(tmp_path: Path) -> None:
+def test_failing_program_raises_drill_error(tmp_path: Path) -> None:
     urls = (f"sqlite:///{tmp_path}/nowhere/a.db", f"sqlite:///{tmp_path}/b.db")
     cluster, drivers = DrillCluster(tmp_path, ClusterPlan(1, 1)), ("sqlite3", "sqlite3")
     config = str(cluster.config_path)

@@ -1,4 +1,4 @@
-"""Orders between PostgreSQL and MariaDB under kills: they hold on real servers, and the audit finds what does not."""
+"""The PostgreSQL-to-MariaDB transfer drill passes under kills, and its audit detects failures."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ ORDERS = {n: Order(n, str(n), Branch("bank-aa"), str(n + 10), 100 * n, "") for n
 
 @pytest.mark.nightly
 @pytest.mark.cluster
-def test_every_order_is_paid_once_whatever_is_killed(
+def test_every_order_is_paid_once_despite_kills(
     postgresql: DatabaseServer, mariadb: DatabaseServer, capsys: pytest.CaptureFixture[str]
 ) -> None:
     report = run(DrillOptions(transfers=100, workers=3))
@@ -54,7 +54,7 @@ def test_every_order_is_paid_once_whatever_is_killed(
 
 
 @pytest.mark.nightly
-def test_without_a_resolver_what_is_left_to_it_is_found(
+def test_drill_detects_open_branches_without_resolver(
     postgresql: DatabaseServer, mariadb: DatabaseServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(LocalCluster, "start_resolver", lambda self: False)
@@ -68,7 +68,7 @@ def test_without_a_resolver_what_is_left_to_it_is_found(
 # -- what is run --------------------------------------------------------------------------------------------------
 
 
-def test_a_file_of_orders_is_used_again_until_there_are_enough(tmp_path: Path) -> None:
+def test_order_file_repeats_to_fill_transfer_count(tmp_path: Path) -> None:
     file = tmp_path / "orders.tsv"
     rows = [
         "order_id\taccount_from\tbank_to\taccount_to\tamount\tpurpose",
@@ -80,7 +80,7 @@ def test_a_file_of_orders_is_used_again_until_there_are_enough(tmp_path: Path) -
     assert [(order.order_id, order.cents) for order in orders] == [(1, 150), (2, 250), (3, 150), (4, 250), (5, 150)]
 
 
-def test_odd_orders_go_one_way_and_even_ones_the_other() -> None:
+def test_even_orders_are_reversed() -> None:
     first, second, third = both_ways(ORDERS.values())
     assert (first, third) == (ORDERS[1], ORDERS[3])
     assert second.sides == (("bank-aa", "12", -200), (HOME_BANK, "2", 200))
@@ -96,7 +96,7 @@ def test_options_out_of_range_are_refused(wrong: dict[str, Any]) -> None:
     assert CliRunner().invoke(main, ["drill", "databases", "transfers", *arguments]).exit_code == 2
 
 
-def test_a_file_that_is_not_there_is_refused_before_anything_is_started(tmp_path: Path) -> None:
+def test_missing_order_file_is_usage_error(tmp_path: Path) -> None:
     done = CliRunner().invoke(main, ["drill", "databases", "transfers", "--orders", str(tmp_path / "no.tsv")])
     assert (done.exit_code, "cannot read the orders" in done.output) == (2, True)
 
@@ -113,7 +113,7 @@ def test_a_file_that_is_not_there_is_refused_before_anything_is_started(tmp_path
 def test_ctrl_c_leaves_nothing_behind(
     postgresql: DatabaseServer, mariadb: DatabaseServer, tmp_path: Path, drill: tuple[str, ...]
 ) -> None:
-    """A terminal sends it to every process of the group. The drill ends in order, and leaves no process and no file."""
+    """The signal goes to the whole process group, as it would from a terminal."""
     command = [sys.executable, "-c", "from raftcoord_cli.main import main; main()", "drill", "databases", *drill]
     process = subprocess.Popen(
         command,
@@ -146,7 +146,7 @@ def _command_of(pid: int) -> str:
 
 
 def one_program(directory: Path) -> PayingPrograms:
-    """It pays one order, on a cluster that does not exist."""
+    """Return a single paying program with one order and a missing cluster.yaml."""
 
     def program(name: str) -> LocalProcess:
         return LocalProcess(f"program {name}", [], directory / "log", directory / "pid")
@@ -156,7 +156,7 @@ def one_program(directory: Path) -> PayingPrograms:
     return PayingPrograms(cluster, load, [ORDERS[1]], 1, ("ledger", "orders"))
 
 
-def test_a_program_that_gives_up_is_named_with_the_last_line_of_its_log(tmp_path: Path) -> None:
+def test_failed_program_is_reported_with_last_log_line(tmp_path: Path) -> None:
     programs = one_program(tmp_path)
     (program,) = programs.all
     with pytest.raises(RaftcoordError, match=r"absent\.yaml"):
@@ -167,8 +167,8 @@ def test_a_program_that_gives_up_is_named_with_the_last_line_of_its_log(tmp_path
     assert "absent.yaml" in program.last_line()
 
 
-def test_a_program_that_has_just_paid_all_and_ended_has_not_failed(tmp_path: Path) -> None:
-    """Its last entry may not have been read when its end is noticed."""
+def test_program_exit_after_last_payment_is_not_failure(tmp_path: Path) -> None:
+    """The exit may be detected before the last journal entry has been read."""
     programs = one_program(tmp_path)
     (program,) = programs.all
     program.is_up = True

@@ -1,4 +1,4 @@
-"""Banks in databases: what they show is what stands there, and nothing of an order that was not committed."""
+"""Database banks record committed orders on both sides and keep no trace of refused orders."""
 
 from __future__ import annotations
 
@@ -50,9 +50,7 @@ def attempt(client: Client, banks: tuple[DatabaseBanks, DatabaseBanks], order: O
         return tx.txid
 
 
-def test_an_order_stands_on_both_sides_with_its_transaction(
-    client: Client, banks: tuple[DatabaseBanks, DatabaseBanks]
-) -> None:
+def test_committed_order_is_stored_in_both_banks(client: Client, banks: tuple[DatabaseBanks, DatabaseBanks]) -> None:
     home, other = banks
     sum_before, home_before = home.cents() + other.cents(), home.cents()
     txid = attempt(client, banks, ORDER)
@@ -61,17 +59,15 @@ def test_an_order_stands_on_both_sides_with_its_transaction(
     assert home.books()[HOME_BANK].finished[txid] is State.COMMITTED
     assert other.books()[AA].finished[txid] is State.COMMITTED
     assert home.rows("SELECT account, cents FROM payments WHERE order_id = 7") == [("1", -2_500)]
-    assert txid not in (*home.prepared(), *other.prepared())  # of other tests there may be some
+    assert txid not in (*home.prepared(), *other.prepared())  # other tests may have prepared branches
 
 
 def written(banks: tuple[DatabaseBanks, DatabaseBanks]) -> list[object]:
-    """Their books without what is prepared, which is that of the whole server."""
+    """Return the books without prepared branches, which may belong to other tests on the same server."""
     return [{name: replace(found, prepared=()) for name, found in bank.books().items()} for bank in banks]
 
 
-def test_an_order_that_is_refused_leaves_nothing_on_either_side(
-    client: Client, banks: tuple[DatabaseBanks, DatabaseBanks]
-) -> None:
+def test_refused_order_changes_neither_bank(client: Client, banks: tuple[DatabaseBanks, DatabaseBanks]) -> None:
     before = written(banks)
     with pytest.raises(OrderRefused, match="order 8: account 1 of bank-home does not exist, or would be overdrawn"):
         attempt(client, banks, POOR)
@@ -81,7 +77,7 @@ def test_an_order_that_is_refused_leaves_nothing_on_either_side(
     assert written(banks) == before
 
 
-def test_a_prepared_branch_is_in_the_books(banks: tuple[DatabaseBanks, DatabaseBanks]) -> None:
+def test_books_list_prepared_branch(banks: tuple[DatabaseBanks, DatabaseBanks]) -> None:
     for each, bank in zip(banks, (HOME_BANK, AA), strict=True):
         gid = gids.make("00000000000000bb", TxId.new(), each.name)
         with each.outside() as session:

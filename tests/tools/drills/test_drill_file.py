@@ -1,4 +1,4 @@
-"""A drill of one's own: its file is read strictly, and its steps are played."""
+"""User-defined drill files are validated strictly, and their steps run in order."""
 
 from __future__ import annotations
 
@@ -64,24 +64,24 @@ def cli(*arguments: str) -> tuple[int, str]:
         (HEAD + "  - wait:1\n", "but is 'wait:1'; write KEY: VALUE, with a space after the colon"),
     ],
 )
-def test_a_wrong_step_is_an_error_that_names_the_line(text: str, says: str) -> None:
+def test_invalid_step_error_includes_line_number(text: str, says: str) -> None:
     with pytest.raises(ConfigError) as caught:
         parse(text, Path("mine.yaml"))
     assert says in str(caught.value)
 
 
-def test_a_fault_may_begin_again_after_it_was_healed() -> None:
+def test_healed_fault_can_be_injected_again() -> None:
     steps = "  - fault: wipe-node\n  - heal: all\n  - fault: wipe-node\n  - heal: wipe-node\n  - fault: kill-all\n"
     assert len(parse(HEAD + steps, Path("mine.yaml")).steps) == 6
 
 
 @pytest.mark.parametrize("fault", ["kill-participant", "slow-links"])
-def test_some_faults_can_begin_while_no_node_runs(fault: str) -> None:
+def test_node_independent_fault_may_follow_kill_all(fault: str) -> None:
     steps = f"  - fault: kill-all\n  - fault: {fault}\n"
     assert len(parse(HEAD + steps, Path("mine.yaml")).steps) == 3
 
 
-def test_the_docs_name_every_step_fault_and_expectation() -> None:
+def test_docs_list_every_step_fault_and_expectation() -> None:
     table = DOCS.partition("## Your own drill")[2].partition("\n## ")[0]
     assert all(f"`{kind}: " in table for kind in KINDS)
     assert all(f"{{{name}: " in table for name in EXPECTATIONS)
@@ -89,14 +89,14 @@ def test_the_docs_name_every_step_fault_and_expectation() -> None:
     assert sorted(listed) == sorted(FAULTS)
 
 
-def test_the_example_of_the_help_is_accepted(tmp_path: Path) -> None:
+def test_help_example_is_valid(tmp_path: Path) -> None:
     example = cli("--help")[1].partition("\n  name: ")[2].partition("\n\n")[0]
     (tmp_path / "mine.yaml").write_text(f"name: {example}\n".replace("\n  ", "\n"))
     code, text = cli("--file", str(tmp_path / "mine.yaml"), "--dry-run")
     assert (code, "kill-majority" in text) == (0, True), text
 
 
-def test_a_dry_run_shows_the_steps_and_begins_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dry_run_lists_steps_without_running_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftcoord.tools.drills.catalog.run", lambda *_: pytest.fail("it was begun"))
     file = tmp_path / "mine.yaml"
     file.write_text(EXAMPLE)
@@ -134,7 +134,7 @@ def test_invalid_drill_is_refused(
 
 @pytest.mark.nightly
 @pytest.mark.cluster
-def test_the_example_of_the_docs_holds(tmp_path: Path) -> None:
+def test_documented_drill_passes(tmp_path: Path) -> None:
     file = tmp_path / "lost-majority.yaml"
     file.write_text(EXAMPLE)
     code, output = cli("--file", str(file), "-o", "json")
@@ -147,9 +147,7 @@ def test_the_example_of_the_docs_holds(tmp_path: Path) -> None:
 @pytest.mark.cluster
 @pytest.mark.slow("a node is killed and started again under load")
 @pytest.mark.nightly
-def test_an_expectation_that_is_not_met_is_a_broken_promise_with_its_line(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_unmet_expectation_is_reported_with_line_number(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))  # the files of a broken drill are kept
     file = tmp_path / "mine.yaml"
     file.write_text(

@@ -1,4 +1,4 @@
-"""A rigged node dies at the point of a transaction that is wanted, and at no other."""
+"""A failpoint node kills itself exactly at the configured point."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ ONE, OTHER = TxId.new(), TxId.new()
 
 
 def events_of(txid: TxId) -> list[object]:
-    """A transaction of two branches that commits."""
+    """Return the node events for a committed two-branch transaction."""
     return [
         Submitting(txid, ("a", "b")),
         Asking(txid, "a"),
@@ -45,7 +45,7 @@ def events_of(txid: TxId) -> list[object]:
 
 
 class Killed(BaseException):
-    """In place of SIGKILL."""
+    """Raised instead of sending SIGKILL."""
 
 
 @pytest.fixture
@@ -69,7 +69,7 @@ def rigged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[Failpoi
     ("point", "seen"),
     [(NodePoint.SUBMITTED, 1), (NodePoint.VOTED, 5), (NodePoint.DECIDED, 6), (NodePoint.ACKNOWLEDGED, 9)],
 )
-def test_it_dies_at_the_event_that_is_the_point(
+def test_node_dies_at_configured_point(
     rigged: Callable[[FailpointConfig], Failpoints], tmp_path: Path, point: NodePoint, seen: int
 ) -> None:
     async def scenario() -> int:
@@ -85,10 +85,10 @@ def test_it_dies_at_the_event_that_is_the_point(
     assert claimed(tmp_path) == PointHit("n1", ONE)
 
 
-def test_failpoint_after_the_reply_is_between_client_write_and_branch_write(
+def test_replied_failpoint_fires_before_delivery(
     rigged: Callable[[FailpointConfig], Failpoints],
 ) -> None:
-    """Both are written in the next pass of the loop, in the order in which they were said."""
+    """The reply and the delivery are both written in the next loop iteration, in the order they were queued."""
 
     async def scenario() -> list[str]:
         loop, written = asyncio.get_running_loop(), list[str]()
@@ -106,28 +106,28 @@ def test_failpoint_after_the_reply_is_between_client_write_and_branch_write(
     assert asyncio.run(scenario()) == ["reply", "killed", "delivery"]
 
 
-def test_only_the_first_node_at_the_point_dies(rigged: Callable[[FailpointConfig], Failpoints], tmp_path: Path) -> None:
+def test_only_first_node_at_failpoint_dies(rigged: Callable[[FailpointConfig], Failpoints], tmp_path: Path) -> None:
     assert claim(tmp_path, PointHit("n2", OTHER))
     rig = rigged(FailpointConfig(NodePoint.SUBMITTED))
     for event in events_of(ONE)[:1]:
         rig(event)
     assert claimed(tmp_path) == PointHit("n2", OTHER)
     forget_claim(tmp_path)
-    rig(Submitting(OTHER, ("a",)))  # it has forgotten the wish
+    rig(Submitting(OTHER, ("a",)))  # the node has disarmed the failpoint
     assert claimed(tmp_path) is None
 
 
-def test_its_clock_is_as_wrong_as_is_wanted(rigged: Callable[[FailpointConfig], Failpoints]) -> None:
+def test_clock_offset_is_applied(rigged: Callable[[FailpointConfig], Failpoints]) -> None:
     assert rigged(FailpointConfig(clock_ms=-5)).wall_ms(1000) == 995
 
 
-def test_its_syncs_are_as_slow_as_is_wanted(
+def test_fsync_delay_is_applied(
     rigged: Callable[[FailpointConfig], Failpoints], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     slept: list[float] = []
     monkeypatch.setattr(
         failpoints, "time", SimpleNamespace(sleep=slept.append)
-    )  # not the module's: other threads sleep, too
+    )  # patching time.sleep itself would affect other threads
     with (tmp_path / "journal").open("wb") as file:
         SlowJournalDisk(rigged(FailpointConfig()).sync_s).sync(file.fileno())
         SlowJournalDisk(rigged(FailpointConfig(sync_ms=100)).sync_s).sync(file.fileno())

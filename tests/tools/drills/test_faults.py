@@ -1,4 +1,4 @@
-"""A fault hits the node or participant that it names, and heals exactly that."""
+"""Each fault affects and heals only its target node or participant."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from raftcoord.tools.drills.faults.table import FAULTS
 
 
 class Recorded:
-    """A cluster that records each action. n2 leads term 7, n3 is the busiest."""
+    """A fake cluster that records actions. n2 is the leader in term 7, and n3 is the busiest node."""
 
     def __init__(self) -> None:
         self.nodes: Sequence[str] = ("n1", "n2", "n3")
@@ -106,14 +106,14 @@ def at_once(monkeypatch: pytest.MonkeyPatch) -> None:
         (partial(kill, name="bank-home"), ["kill bank-home", "start bank-home"]),
     ],
 )
-def test_a_fault_heals_what_it_has_hit_and_nothing_else(fault: Act, done: list[str]) -> None:
+def test_fault_heals_only_its_target(fault: Act, done: list[str]) -> None:
     injected, healed, recorded = strike(fault)
     assert recorded == done
     assert injected.what
     assert healed
 
 
-def test_a_second_fault_takes_a_node_that_the_first_one_has_left() -> None:
+def test_fault_targets_only_running_nodes() -> None:
     async def scenario() -> list[str]:
         target = Recorded()
         target.up = ("n1", "n2")
@@ -125,7 +125,7 @@ def test_a_second_fault_takes_a_node_that_the_first_one_has_left() -> None:
 
 
 def broken(fault: Act, **meanwhile: object) -> PromiseBroken:
-    """What healing it says, if this has become of the cluster meanwhile."""
+    """Inject a fault, change the fake cluster's attributes, and return the violation raised by healing."""
 
     async def scenario() -> PromiseBroken:
         target = Recorded()
@@ -140,18 +140,18 @@ def broken(fault: Act, **meanwhile: object) -> PromiseBroken:
 
 
 @pytest.mark.parametrize("leader", [Leader("n2", 8), Leader("n3", 8)])
-def test_a_follower_that_deposes_the_leader_breaks_a_promise(leader: Leader) -> None:
+def test_paused_follower_deposing_leader_is_violation(leader: Leader) -> None:
     error = broken(pause_follower, leads=leader)
     assert error.kind == "deposed"
     assert f"{leader.name} leads in term 8" in str(error)
 
 
-def test_a_wiped_node_that_nobody_refuses_breaks_a_promise() -> None:
+def test_wiped_node_must_be_refused_then_rejoin() -> None:
     assert broken(wipe_node, refusing="").kind == "not refused"
     assert broken(wipe_node, partakes=False).kind == "not back"
 
 
-def test_only_a_fault_that_takes_the_leader_from_a_majority_deposes_it() -> None:
+def test_only_leader_faults_report_deposed_leader() -> None:
     deposed = {fault: strike(fault)[0].deposed for fault in (kill_leader, pause_leader, kill_follower, kill_all)}
     assert deposed == {
         kill_leader: Leader("n2", 7),
@@ -161,28 +161,28 @@ def test_only_a_fault_that_takes_the_leader_from_a_majority_deposes_it() -> None
     }
 
 
-def test_every_drill_of_the_issue_is_in_the_catalog() -> None:
+def test_catalog_contains_core_drills() -> None:
     named = {"kill-leader", "kill-follower", "kill-all", "pause-leader", "kill-participant", "kill-coordinator"}
     assert named | {"pause-follower", "wipe-node"} <= DRILLS.keys()
     assert all(name == drill.name and drill.summary for name, drill in DRILLS.items())
 
 
-def test_a_fault_is_made_anew_for_each_injection() -> None:
+def test_each_injection_creates_new_generator() -> None:
     for fault in FAULTS.values():
         assert fault.act(Recorded()) is not fault.act(Recorded())  # type: ignore[arg-type]
 
 
-def test_in_rounds_the_leader_is_killed_every_second_time() -> None:
+def test_rounds_drill_kills_leader_every_other_round() -> None:
     drill = DRILLS["rounds-kill-node"]
     assert [fault.act for fault in drill.all_faults] == [kill_leader, kill_node]
     assert drill.rounds == 50
 
 
-def test_an_unknown_drill_is_refused_with_the_names_that_there_are() -> None:
+def test_unknown_drill_error_suggests_similar_name() -> None:
     with pytest.raises(ConfigError, match="'kill-everything'; did you mean"):
         drill_named("kill-everything")
 
 
-def test_every_fault_is_in_words_and_in_a_drill() -> None:
+def test_every_fault_is_described_and_used() -> None:
     assert all(name == fault.name and fault.what for name, fault in FAULTS.items())
     assert {name for drill in DRILLS.values() for name in drill.faults} == FAULTS.keys()

@@ -1,4 +1,4 @@
-"""The load pays each order at most once, whatever its clients are told."""
+"""The load generator pays each order at most once, whatever responses it receives."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ ORDERS = tuple(islice(Generated(1).orders(), 20))
 
 
 class Scripted:
-    """A client whose first submits end as ``script`` says, and whose every later one commits."""
+    """A fake client whose first submits follow ``script``. Later submits commit."""
 
     def __init__(self, *script: str, resolves_to: State = State.COMMITTED) -> None:
         self.script = list(script)
@@ -59,14 +59,14 @@ def pay(client: Scripted, *orders: Order, in_flight: int = 1, give_up_s: float =
     return history, asyncio.run(load.pay_all(orders, in_flight, give_up_s))
 
 
-def test_every_order_is_paid_once_when_all_is_well() -> None:
+def test_every_order_is_paid_once_without_faults() -> None:
     client = Scripted()
     history, unpaid = pay(client, *ORDERS, in_flight=4)
     assert unpaid == []
     assert len(client.submitted) == history.committed == len(ORDERS)
 
 
-def test_an_aborted_or_unattempted_order_is_paid_by_a_new_transaction() -> None:
+def test_failed_order_is_retried_with_new_txid() -> None:
     client = Scripted("no", "aborted", "unavailable", "overloaded")
     history, unpaid = pay(client, ORDERS[0])
     assert unpaid == []
@@ -74,7 +74,7 @@ def test_an_aborted_or_unattempted_order_is_paid_by_a_new_transaction() -> None:
     assert [told.certainty for told in history.told] == ["known", "known", "not attempted", "not attempted", "known"]
 
 
-def test_a_transaction_in_doubt_that_was_committed_is_not_paid_again() -> None:
+def test_in_doubt_order_is_not_retried_if_committed() -> None:
     client = Scripted("doubt")
     client.unreachable = 2
     history, unpaid = pay(client, ORDERS[0])
@@ -84,7 +84,7 @@ def test_a_transaction_in_doubt_that_was_committed_is_not_paid_again() -> None:
     assert history.committed == 1
 
 
-def test_a_transaction_in_doubt_that_was_aborted_is_paid_by_a_new_one() -> None:
+def test_in_doubt_order_is_retried_if_aborted() -> None:
     client = Scripted("doubt", resolves_to=State.ABORTED)
     history, unpaid = pay(client, ORDERS[0])
     assert unpaid == []
@@ -92,7 +92,7 @@ def test_a_transaction_in_doubt_that_was_aborted_is_paid_by_a_new_one() -> None:
     assert history.committed == 1
 
 
-def test_an_order_whose_outcome_stays_unknown_is_given_up_and_not_paid_again() -> None:
+def test_unresolvable_order_is_not_resubmitted() -> None:
     client = Scripted("doubt")
     client.unreachable = 10_000
     history, unpaid = pay(client, ORDERS[0], give_up_s=0.05)
@@ -100,7 +100,7 @@ def test_an_order_whose_outcome_stays_unknown_is_given_up_and_not_paid_again() -
     assert history.doubtful() == tuple(client.submitted)
 
 
-def test_an_order_that_is_always_refused_is_given_up() -> None:
+def test_repeatedly_aborted_order_stays_unpaid() -> None:
     client = Scripted(*["no"] * 1000)
     _, unpaid = pay(client, ORDERS[0], give_up_s=0.05)
     assert unpaid == [ORDERS[0]]
@@ -119,7 +119,7 @@ def at_rate(client: Scripted, until: Callable[[Load], bool], *, in_flight_max: i
     return asyncio.run(scenario())
 
 
-def test_at_a_rate_each_order_is_submitted_once_whatever_becomes_of_it() -> None:
+def test_fixed_rate_load_never_retries() -> None:
     client = Scripted("no", "doubt", "unavailable")
     history, load = at_rate(client, lambda load: load.history.committed >= 10, in_flight_max=8)
     assert len(client.submitted) == len(history.attempts) >= 13
@@ -127,14 +127,14 @@ def test_at_a_rate_each_order_is_submitted_once_whatever_becomes_of_it() -> None
     assert len(history.doubtful()) == 1
 
 
-def test_an_order_that_finds_no_room_is_held_back() -> None:
+def test_orders_over_in_flight_limit_are_skipped() -> None:
     client = Scripted()
     history, load = at_rate(client, lambda load: load.held_back >= 3, in_flight_max=0)
     assert history.attempts == {}
     assert load.held_back >= 3
 
 
-def test_doubtful_orders_are_resolved_until_none_is_left() -> None:
+def test_all_in_doubt_orders_are_resolved() -> None:
     async def scenario() -> History:
         client = Scripted("doubt", "doubt", resolves_to=State.ABORTED)
         client.unreachable = 3

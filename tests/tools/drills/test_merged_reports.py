@@ -1,4 +1,4 @@
-"""Results of drills from several files make one table, whichever form each has."""
+"""``raftcoord report`` merges JSON and HTML reports into one table."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def written(path: Path, value: Any) -> Path:
 
 @pytest.fixture
 def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[Path]:
-    """One drill as JSON, several as HTML, and one that could not be run."""
+    """Write a JSON report, an HTML report of several drills, and an error report."""
     several = SeriesReport(
         [run_of(report("fog", broken=True, text=EVIL)), run_of(report("calm"))], [LeftOut("long", "it is")]
     )
@@ -40,7 +40,7 @@ def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[Path]:
     ]
 
 
-def test_every_drill_of_every_file_has_its_row_and_a_broken_one_its_exit_code(files: list[Path]) -> None:
+def test_merged_report_lists_drills_and_sets_exit_code(files: list[Path]) -> None:
     code, output = cli(*files)
     assert code == 6
     rows = [line.split()[1:3] for line in output.splitlines()[3:7]]
@@ -49,7 +49,7 @@ def test_every_drill_of_every_file_has_its_row_and_a_broken_one_its_exit_code(fi
     assert (cli(files[0])[0], cli(files[2])[0]) == (0, 1)
 
 
-def test_the_joined_results_can_be_joined_again(files: list[Path], tmp_path: Path) -> None:
+def test_merged_report_can_be_merged_again(files: list[Path], tmp_path: Path) -> None:
     html, xml = tmp_path / "all.html", tmp_path / "all.xml"
     code, output = cli(*files, "--html", html, "--junit", xml, "-o", "json")
     joined = json.loads(output)
@@ -74,7 +74,7 @@ def test_the_joined_results_can_be_joined_again(files: list[Path], tmp_path: Pat
         "[" * 9999,
     ],
 )
-def test_file_without_a_result_is_named_and_nothing_is_written(files: list[Path], tmp_path: Path, text: str) -> None:
+def test_invalid_report_file_is_rejected(files: list[Path], tmp_path: Path, text: str) -> None:
     strange, html = written(tmp_path / "strange.json", text), tmp_path / "all.html"
     code, output = cli(*files, strange, "--html", html)
     assert (code, f"{strange} does not contain a drill result" in output, html.exists()) == (2, True, False)

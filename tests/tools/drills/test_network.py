@@ -1,4 +1,4 @@
-"""The links between nodes: what is cut is held back, what is healed goes on in order. On real sockets."""
+"""The fault-injecting proxy, on real sockets: a cut link buffers data and delivers it in order after healing."""
 
 from __future__ import annotations
 
@@ -28,16 +28,16 @@ class Talk(NamedTuple):
     far: tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
     async def says(self, text: bytes) -> None:
-        """n1 speaks."""
+        """Send data from n1."""
         self.near[1].write(text)
 
     async def hears(self, text: bytes) -> None:
-        """n2 hears exactly that next."""
+        """Assert that n2 receives ``text`` next."""
         async with asyncio.timeout(SOON_S):
             assert await self.far[0].readexactly(len(text)) == text
 
     async def answers(self, text: bytes) -> None:
-        """n2 speaks, and n1 hears it."""
+        """Send data from n2 and assert that n1 receives it."""
         self.far[1].write(text)
         async with asyncio.timeout(SOON_S):
             assert await self.near[0].readexactly(len(text)) == text
@@ -53,7 +53,7 @@ async def silent(reader: asyncio.StreamReader) -> bool:
 
 
 def talking(directory: Path, scene: Callable[[Talk], Awaitable[T]]) -> T:
-    """``scene`` over a network whose n2 accepts connections; n1 finds it where its own cluster.yaml says."""
+    """Run ``scene`` with a connection from n1 to n2 through the proxy."""
     config = write_local_config(directory)
 
     async def scenario() -> T:
@@ -81,7 +81,7 @@ async def dial(config: Config) -> tuple[asyncio.StreamReader, asyncio.StreamWrit
     return await asyncio.open_connection(peer.host, peer.port)
 
 
-def test_data_sent_during_a_cut_arrives_in_order_after_healing(tmp_path: Path) -> None:
+def test_blocked_data_arrives_in_order_after_healing(tmp_path: Path) -> None:
     async def scene(talk: Talk) -> None:
         await talk.says(b"before ")
         await talk.hears(b"before ")
@@ -96,7 +96,7 @@ def test_data_sent_during_a_cut_arrives_in_order_after_healing(tmp_path: Path) -
     talking(tmp_path, scene)
 
 
-def test_a_division_cuts_both_ways_and_nobody_else(tmp_path: Path) -> None:
+def test_partition_cuts_only_links_between_groups(tmp_path: Path) -> None:
     network = BreakableNetwork(write_local_config(tmp_path), random.Random(1))
     network.divide(["n1"], ["n2", "n3"])
     cut = {pair for pair, line in network.lines.items() if line.is_cut}
@@ -106,7 +106,7 @@ def test_a_division_cuts_both_ways_and_nobody_else(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("cut", [("n1", "n2"), ("n2", "n1")])
-def test_no_connection_comes_about_while_either_way_is_cut(tmp_path: Path, cut: tuple[str, str]) -> None:
+def test_cut_in_either_direction_blocks_new_connections(tmp_path: Path, cut: tuple[str, str]) -> None:
     async def scene(talk: Talk) -> None:
         talk.network.cut([cut[0]], [cut[1]])
         reader, writer = await dial(talk.network.config_of("n1"))
@@ -131,7 +131,7 @@ def test_proxy_delivers_data_before_eof(tmp_path: Path) -> None:
     talking(tmp_path, scene)
 
 
-def test_a_slow_link_takes_its_time_each_way(tmp_path: Path) -> None:
+def test_slow_link_delays_both_directions(tmp_path: Path) -> None:
     async def scene(talk: Talk) -> None:
         talk.network.slow("n1", "n2", 0.2)
         began_s = asyncio.get_running_loop().time()
@@ -143,7 +143,7 @@ def test_a_slow_link_takes_its_time_each_way(tmp_path: Path) -> None:
     talking(tmp_path, scene)
 
 
-def test_a_flaky_link_loses_connections(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_flaky_link_drops_connections(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(networks, "RESET_RATE", 1.0)
 
     async def scene(talk: Talk) -> None:
@@ -155,7 +155,7 @@ def test_a_flaky_link_loses_connections(tmp_path: Path, monkeypatch: pytest.Monk
     talking(tmp_path, scene)
 
 
-def test_sender_blocks_on_a_full_cut_link_and_loses_nothing(tmp_path: Path) -> None:
+def test_cut_link_applies_backpressure_without_loss(tmp_path: Path) -> None:
     much = random.Random(1).randbytes(64 * HELD_BYTES_MAX)
 
     async def scene(talk: Talk) -> None:

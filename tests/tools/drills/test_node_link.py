@@ -1,4 +1,4 @@
-"""The audit and the benchmarks get the answer of the node that they asked, or an error."""
+"""A NodeLink returns its own node's response or raises an error."""
 
 from __future__ import annotations
 
@@ -31,11 +31,11 @@ CLOSED = socket.socket()
 CLOSED.bind(("127.0.0.1", 0))
 atexit.register(CLOSED.close)
 CLOSED_PORT = CLOSED.getsockname()[1]
-"""It is bound here and does not listen, so a connection is refused."""
+"""A port that is bound but not listening, so connections to it are refused."""
 
 
 class Node:
-    """A node's client port that has one decision and commits whatever it is told to decide, until ``refuses``."""
+    """A fake node with one recorded decision. It commits every new decision unless ``refuses`` is set."""
 
     def __init__(self) -> None:
         self.refuses = ""
@@ -102,7 +102,7 @@ async def _up(link: NodeLink) -> bool:
     return link.connection is not None
 
 
-def test_recorded_decision_is_a_row_and_an_unrecorded_one_needs_a_barrier() -> None:
+def test_rows_fall_back_to_status_for_unknown_txid() -> None:
     async def scene(link: NodeLink, node: Node) -> dict[TxId, LedgerRow]:
         return await link.rows([KNOWN, UNKNOWN], asyncio.get_running_loop().time() + 5)
 
@@ -112,11 +112,11 @@ def test_recorded_decision_is_a_row_and_an_unrecorded_one_needs_a_barrier() -> N
     }
 
 
-def test_the_leader_is_the_node_that_says_so() -> None:
+def test_leader_is_found_from_node_status() -> None:
     assert linked(lambda link, node: leader_among([link])) == Leader("n1", 4)
 
 
-def test_a_node_that_does_not_answer_is_unavailable_and_not_waited_for() -> None:
+def test_request_timeout_raises_unavailable() -> None:
     async def scene(link: NodeLink, node: Node) -> None:
         with pytest.raises(Unavailable, match="did not respond to 'silence'"):
             await link.ask("silence", timeout_s=0.01)
@@ -124,7 +124,7 @@ def test_a_node_that_does_not_answer_is_unavailable_and_not_waited_for() -> None
     linked(scene)
 
 
-def test_a_node_that_cannot_be_reached_is_unavailable() -> None:
+def test_unreachable_node_raises_unavailable() -> None:
     async def scenario() -> None:
         link = NodeLink(config_of(CLOSED_PORT), random.Random(0))
         link.start()
@@ -139,7 +139,7 @@ def test_a_node_that_cannot_be_reached_is_unavailable() -> None:
     asyncio.run(scenario())
 
 
-def test_a_refusal_keeps_its_kind() -> None:
+def test_remote_error_keeps_its_type() -> None:
     async def scene(link: NodeLink, node: Node) -> None:
         with pytest.raises(LocalProtocolError, match="no method nonsense"):
             await link.ask("nonsense")
@@ -156,7 +156,7 @@ def measured(in_flight: int, refuses: str = "") -> tuple[Measured, Node]:
 
 
 @pytest.mark.parametrize("in_flight", [1, 16])
-def test_a_closed_loop_keeps_so_many_calls_open_and_no_more(in_flight: int) -> None:
+def test_closed_loop_keeps_exact_concurrency(in_flight: int) -> None:
     result, node = measured(in_flight)
     assert node.open_max == in_flight
     assert node.open == 0
@@ -165,7 +165,7 @@ def test_a_closed_loop_keeps_so_many_calls_open_and_no_more(in_flight: int) -> N
     assert 0 < result.latency_ms_p50 <= result.latency_ms_p99 <= result.latency_ms_max
 
 
-def test_a_benchmark_that_loses_its_node_is_unavailable() -> None:
+def test_benchmark_raises_unavailable_on_disconnect() -> None:
     async def scene(link: NodeLink, node: Node) -> None:
         def hang_up() -> tuple[str, list[object]]:
             assert link.connection is not None
@@ -178,6 +178,6 @@ def test_a_benchmark_that_loses_its_node_is_unavailable() -> None:
         linked(scene)
 
 
-def test_a_benchmark_of_refused_calls_is_an_error_and_no_rate() -> None:
+def test_benchmark_fails_on_aborted_decision() -> None:
     with pytest.raises(RaftcoordError, match=r"is ABORTED, not committed \(no such thing"):
         measured(4, refuses="no such thing")

@@ -37,18 +37,18 @@ def refusal(*lines: str) -> str:
     return str(caught.value)
 
 
-def test_a_line_becomes_an_order_with_exact_cents() -> None:
+def test_line_parses_to_order_with_exact_cents() -> None:
     (order,) = parsed("29401\t1\tYZ\t87144583\t245.20\tHH")
     assert order == Order(29401, "1", checked_branch("bank-yz"), "87144583", 24520, "HH")
 
 
-def test_the_last_line_may_lack_its_newline_and_the_purpose_may_be_empty() -> None:
+def test_final_newline_and_purpose_are_optional() -> None:
     (order,) = parse(HEADER + "1\t2\tAB\t3\t4.00\t", "orders.tsv")
     assert order.purpose == ""
     assert parsed("1\t2\tAB\t3\t4.00") == (order,)
 
 
-def test_an_order_takes_from_the_home_bank_and_gives_to_the_other() -> None:
+def test_payloads_debit_home_bank_and_credit_payee() -> None:
     (order,) = parsed("1\t22\tAB\t33\t4.05\tLO")
     assert order.payloads() == {
         "bank-home": [{"op": "add", "key": "22", "amount": -405, "min": 0}],
@@ -103,7 +103,7 @@ def test_inexact_amount_is_refused(text: str) -> None:
         cents_of(text)
 
 
-def test_cents_are_written_as_people_write_money() -> None:
+def test_cents_are_formatted_with_separators() -> None:
     assert [text_of(cents) for cents in (0, 5, 212289936, -1234)] == ["0.00", "0.05", "2,122,899.36", "-12.34"]
 
 
@@ -121,32 +121,32 @@ def test_cents_are_written_as_people_write_money() -> None:
         ("1\t2\tAB\t3\t4.00\tH", "purpose 'H'"),
     ],
 )
-def test_a_wrong_line_is_named_with_what_is_wrong(line: str, what: str) -> None:
+def test_invalid_line_error_gives_number_and_reason(line: str, what: str) -> None:
     text = refusal("9\t2\tAB\t3\t4.00\tHH", line)
     assert text.startswith("orders.tsv:3: ")
     assert what in text
 
 
-def test_an_order_id_twice_is_refused() -> None:
+def test_duplicate_order_id_is_rejected() -> None:
     assert "orders.tsv:3: order_id 1 is already in an earlier line" in refusal(
         "1\t2\tAB\t3\t4.00\tHH", "1\t2\tAB\t3\t5.00\tHH"
     )
 
 
 @pytest.mark.parametrize("text", ["", "order_id,account_from\n", "1\t2\tAB\t3\t4.00\tHH\n"])
-def test_a_file_without_the_column_names_is_refused(text: str) -> None:
+def test_file_without_header_is_rejected(text: str) -> None:
     with pytest.raises(ConfigError, match=r"orders.tsv:1: the header must have the column names"):
         parse(text, "orders.tsv")
 
 
-def test_line_numbers_count_the_title() -> None:
+def test_line_numbers_include_title_lines() -> None:
     with pytest.raises(ConfigError, match=r"^orders:4: amount '1,234' may have three decimals"):
         parse(f"Orders\n\n{HEADER}1\t2\tAB\t3\t1,234\n", "orders")
     with pytest.raises(ConfigError, match=r"^orders:2: .* it lacks amount"):
         parse("Orders\n" + HEADER.replace("amount", "sum"), "orders")
 
 
-def test_a_file_without_orders_is_refused() -> None:
+def test_file_without_orders_is_rejected() -> None:
     with pytest.raises(ConfigError, match="no order"):
         parse(HEADER, "orders.tsv")
 
@@ -172,13 +172,13 @@ def test_a_file_without_orders_is_refused() -> None:
         ),
     ],
 )
-def test_orders_are_read_as_people_save_them(raw: bytes, tmp_path: Path) -> None:
+def test_common_spreadsheet_exports_are_accepted(raw: bytes, tmp_path: Path) -> None:
     path = tmp_path / "orders.tsv"
     path.write_bytes(raw)
     assert load(path) == parsed("1\t2\tAB\t3\t4.00\tHH")
 
 
-def test_a_file_that_cannot_be_read_is_a_config_error(tmp_path: Path) -> None:
+def test_unreadable_file_raises_config_error(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="No such file"):
         load(tmp_path / "none.tsv")
     (tmp_path / "latin.tsv").write_bytes(b"\xff")
@@ -187,7 +187,7 @@ def test_a_file_that_cannot_be_read_is_a_config_error(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(not REAL.exists(), reason="the real payment orders are not beside the project")
-def test_the_real_file_has_its_published_totals() -> None:
+def test_real_order_file_matches_published_totals() -> None:
     orders = load(REAL)
     assert len(orders) == 6471
     assert sum(order.cents for order in orders) == 212_289_936
@@ -202,13 +202,13 @@ def test_opening_balances_cover_all_orders() -> None:
     assert opening_for(orders, spare_cents=7) == {"bank-home": {"2": 907}, "bank-ab": {"3": 0}, "bank-cd": {"3": 0}}
 
 
-def test_generated_orders_depend_on_the_seed_alone() -> None:
+def test_generated_orders_are_deterministic() -> None:
     first, again, other = (tuple(islice(Generated(seed).orders(), 50)) for seed in (1, 1, 2))
     assert first == again
     assert first != other
 
 
-def test_generated_orders_name_only_opened_accounts() -> None:
+def test_generated_orders_use_existing_accounts() -> None:
     source = Generated(3, banks=2, accounts=20, empty_every=10)
     opening = source.opening(cents=500)
     for order in islice(source.orders(), 200):

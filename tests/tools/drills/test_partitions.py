@@ -1,4 +1,4 @@
-"""A partition hits the links that it names, asks both sides, and heals whatever it finds."""
+"""Partition faults cut the right links, check both sides, and always heal the network."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ FAULTS = (
 
 
 class Divisible:
-    """A cluster of five nodes on a real network, of which n2 leads term 7: who reaches a majority both ways decides."""
+    """A fake five-node cluster led by n2 in term 7. A node can decide if it has two-way links to a majority."""
 
     def __init__(self, directory: Path) -> None:
         self.nodes: Sequence[str] = ("n1", "n2", "n3", "n4", "n5")
@@ -64,7 +64,7 @@ class Divisible:
         return any([await self.decides(name) for name in names])
 
     def broken(self) -> set[tuple[str, str]]:
-        """The lines that are not as they should be."""
+        """Return the links that are cut, flaky or delayed."""
         lines = self.network.lines.items()
         return {pair for pair, line in lines if line.is_cut or line.is_flaky or line.delay_s}
 
@@ -76,7 +76,7 @@ def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Divisible:
 
 
 def struck(cluster: Divisible, fault: Act) -> tuple[FaultStep, set[tuple[str, str]]]:
-    """What it says, and the lines that it breaks until it is healed."""
+    """Inject and heal a fault. Return its first step and the links that it affected."""
 
     async def scenario() -> tuple[FaultStep, set[tuple[str, str]]]:
         steps = fault(cluster)  # type: ignore[arg-type]
@@ -89,25 +89,25 @@ def struck(cluster: Divisible, fault: Act) -> tuple[FaultStep, set[tuple[str, st
     return asyncio.run(scenario())
 
 
-def test_the_leader_is_cut_off_both_ways_from_all_others(cluster: Divisible) -> None:
+def test_partition_leader_cuts_both_directions(cluster: Divisible) -> None:
     step, broken = struck(cluster, partition_leader)
     assert broken == {pair for other in ("n1", "n3", "n4", "n5") for pair in (("n2", other), (other, "n2"))}
     assert step.deposed == Leader("n2", 7)
 
 
-def test_a_leader_that_hears_nobody_is_heard(cluster: Divisible) -> None:
+def test_deafen_leader_cuts_only_inbound_links(cluster: Divisible) -> None:
     step, broken = struck(cluster, deafen_leader)
     assert broken == {(other, "n2") for other in ("n1", "n3", "n4", "n5")}
     assert step.deposed == Leader("n2", 7)
 
 
-def test_the_nodes_are_divided_into_a_majority_and_a_minority(cluster: Divisible) -> None:
+def test_partition_halves_isolates_largest_minority(cluster: Divisible) -> None:
     _, broken = struck(cluster, partition_halves)
     assert len(broken) == 2 * 2 * 3
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-def test_the_network_is_healed_also_when_a_fault_is_given_up(cluster: Divisible, fault: Act) -> None:
+def test_cancelled_fault_heals_network(cluster: Divisible, fault: Act) -> None:
     async def scenario() -> None:
         steps = fault(cluster)  # type: ignore[arg-type]
         await anext(steps)
@@ -119,7 +119,7 @@ def test_the_network_is_healed_also_when_a_fault_is_given_up(cluster: Divisible,
 
 
 @pytest.mark.parametrize("fault", [partition_leader, deafen_leader])
-def test_a_leader_that_acknowledges_alone_breaks_a_promise(cluster: Divisible, fault: Act) -> None:
+def test_commit_by_isolated_leader_is_violation(cluster: Divisible, fault: Act) -> None:
     cluster.liars = ["n2"]
     with pytest.raises(PromiseBroken, match=r"n2, .* has acknowledged a COMMIT that no majority can have") as caught:
         struck(cluster, fault)
@@ -128,14 +128,14 @@ def test_a_leader_that_acknowledges_alone_breaks_a_promise(cluster: Divisible, f
 
 
 @pytest.mark.parametrize("fault", [partition_leader, partition_halves, deafen_leader])
-def test_a_majority_that_does_not_go_on_breaks_a_promise(cluster: Divisible, fault: Act) -> None:
+def test_stalled_majority_is_violation(cluster: Divisible, fault: Act) -> None:
     cluster.is_stuck = True
     with pytest.raises(PromiseBroken) as caught:
         struck(cluster, fault)
     assert caught.value.kind == "stalled"
 
 
-def test_a_follower_that_hears_nobody_and_deposes_the_leader_breaks_a_promise(cluster: Divisible) -> None:
+def test_deaf_follower_deposing_leader_is_violation(cluster: Divisible) -> None:
     async def scenario() -> None:
         steps = deafen_follower(cluster)  # type: ignore[arg-type]
         await anext(steps)
@@ -146,5 +146,5 @@ def test_a_follower_that_hears_nobody_and_deposes_the_leader_breaks_a_promise(cl
     asyncio.run(scenario())
 
 
-def test_every_fault_of_the_network_gets_breakable_links() -> None:
+def test_network_faults_require_breakable_links() -> None:
     assert {fault.act for fault in TABLE.values() if fault.breaks_links} == set(FAULTS)

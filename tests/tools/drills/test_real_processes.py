@@ -1,4 +1,4 @@
-"""The drills and the demo with real processes: short, but nothing is simulated."""
+"""Short runs of the drills and the demo with real processes."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.support.paths import ROOT
 
 @pytest.fixture
 def temp(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Throwaway clusters are made here, so that a test sees what is left of them."""
+    """Put throwaway clusters in ``tmp_path``, so that tests can check for leftovers."""
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     return tmp_path
 
@@ -42,7 +42,7 @@ def running(directory_pids: list[int]) -> list[int]:
 
 @pytest.mark.cluster
 @pytest.mark.slow("a leader is elected, killed under load and replaced")
-def test_a_cluster_whose_leader_is_killed_holds_and_leaves_nothing_behind(temp: Path) -> None:
+def test_kill_leader_drill_passes_and_cleans_up(temp: Path) -> None:
     started: list[int] = []
     events: list[Event] = []
 
@@ -66,7 +66,7 @@ def test_a_cluster_whose_leader_is_killed_holds_and_leaves_nothing_behind(temp: 
 
 @pytest.mark.cluster
 @pytest.mark.nightly
-def test_nodes_that_reply_before_the_commit_are_called_broken(temp: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_drill_detects_reply_before_commit(temp: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAFTCOORD_BUG", "reply-before-commit")
     monkeypatch.setenv("PYTHONPATH", str(ROOT), prepend=":")
     options = DrillOptions(rounds=1, rate=400, node_module="tests.tools.drills.broken_node")
@@ -81,7 +81,7 @@ def test_nodes_that_reply_before_the_commit_are_called_broken(temp: Path, monkey
 
 @pytest.mark.nightly
 @pytest.mark.cluster
-def test_a_wiped_node_is_refused_until_it_is_replaced_and_then_agrees(temp: Path) -> None:
+def test_wiped_node_is_refused_until_replaced(temp: Path) -> None:
     report = catalog.run("wipe-node", DrillOptions(rounds=1, rate=100))
     assert report.held, report.verdict
     (fault,) = report.faults
@@ -91,7 +91,7 @@ def test_a_wiped_node_is_refused_until_it_is_replaced_and_then_agrees(temp: Path
 
 @pytest.mark.nightly
 @pytest.mark.cluster
-def test_the_majority_goes_on_without_a_leader_that_is_cut_off(temp: Path) -> None:
+def test_majority_commits_while_leader_is_isolated(temp: Path) -> None:
     report = catalog.run("partition-leader", DrillOptions(rounds=1, rate=100))
     assert report.held, report.verdict
     (fault,) = report.faults
@@ -104,7 +104,7 @@ def test_the_majority_goes_on_without_a_leader_that_is_cut_off(temp: Path) -> No
 
 @pytest.mark.nightly
 @pytest.mark.cluster
-def test_a_follower_that_was_paused_deposes_nobody(temp: Path) -> None:
+def test_paused_follower_does_not_depose_leader(temp: Path) -> None:
     report = catalog.run("pause-follower", DrillOptions(rounds=1, rate=100))
     assert report.held, report.verdict
     (fault,) = report.faults
@@ -113,7 +113,7 @@ def test_a_follower_that_was_paused_deposes_nobody(temp: Path) -> None:
 
 @pytest.mark.nightly
 @pytest.mark.cluster
-def test_the_demo_pays_every_order_once_through_two_kills(temp: Path) -> None:
+def test_demo_pays_every_order_once_despite_kills(temp: Path) -> None:
     report = run_demo(DemoOptions(count=400, in_flight=16))
     assert report.held, report.verdict
     assert report.figures["orders_paid"] == 400
@@ -128,8 +128,8 @@ def test_the_demo_pays_every_order_once_through_two_kills(temp: Path) -> None:
 @pytest.mark.cluster
 @pytest.mark.slow("a drill is interrupted when all nodes are down")
 @pytest.mark.nightly
-def test_ctrl_c_heals_the_fault_audits_what_was_done_and_leaves_nothing_behind(temp: Path) -> None:
-    """In a drill of several: the ones after it are not begun."""
+def test_ctrl_c_heals_audits_and_cleans_up(temp: Path) -> None:
+    """The remaining drills in the series are skipped."""
     program = "from raftcoord_cli.main import main; main(['drill', 'run', 'kill-all', 'kill-leader', '--rate', '10'])"
     environment = os.environ | {"TMPDIR": str(temp)}
     command = [sys.executable, "-u", "-c", program]
@@ -152,8 +152,8 @@ def test_ctrl_c_heals_the_fault_audits_what_was_done_and_leaves_nothing_behind(t
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 @pytest.mark.nightly
 @pytest.mark.cluster
-def test_an_interrupted_drill_stops_all_that_it_has_started(temp: Path, number: signal.Signals) -> None:
-    """By the second Ctrl-C, or by SIGTERM."""
+def test_interrupted_drill_stops_its_processes(temp: Path, number: signal.Signals) -> None:
+    """The drill is stopped by a second Ctrl-C or by SIGTERM."""
     program = (
         "from raftcoord.tools.drills.catalog import DrillOptions, run\n"
         "def tell(event):\n"
@@ -185,7 +185,7 @@ def test_an_interrupted_drill_stops_all_that_it_has_started(temp: Path, number: 
 @pytest.mark.cluster
 @pytest.mark.slow("a cluster with its participants starts and ends")
 @pytest.mark.nightly
-def test_a_drill_that_fails_stops_all_and_names_the_files_that_it_keeps(temp: Path) -> None:
+def test_crashed_drill_stops_processes_and_keeps_files(temp: Path) -> None:
     started: list[int] = []
 
     def on_event(event: Event) -> None:
@@ -202,10 +202,8 @@ def test_a_drill_that_fails_stops_all_and_names_the_files_that_it_keeps(temp: Pa
 
 @pytest.mark.nightly
 @pytest.mark.cluster
-def test_a_follower_is_measured_even_if_it_is_connected_after_the_leader(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """As when the benchmark runs next to the leader, and the followers are far away."""
+def test_benchmark_waits_for_slow_follower_connection(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Simulates a benchmark that runs near the leader and far from the followers."""
     cluster = LocalCluster(write_local_config(tmp_path), throwaway=True)
     try:
         cluster.start_all()
@@ -226,7 +224,7 @@ def test_a_follower_is_measured_even_if_it_is_connected_after_the_leader(
 
 @pytest.mark.nightly
 @pytest.mark.cluster
-def test_decisions_and_transfers_are_measured_from_outside_the_nodes(temp: Path) -> None:
+def test_cluster_benchmarks_return_measurements(temp: Path) -> None:
     measured: list[Measured] = []
     report = bench.decide(BenchOptions(in_flight=(1, 8), seconds=0.2), on_result=measured.append)
     assert [(each.what, each.in_flight) for each in measured] == [
@@ -248,6 +246,6 @@ def test_decisions_and_transfers_are_measured_from_outside_the_nodes(temp: Path)
     assert list(temp.iterdir()) == []
 
 
-def test_a_malformed_bank_is_refused_in_one_sentence(capsys: pytest.CaptureFixture[str]) -> None:
+def test_malformed_bank_argument_is_rejected(capsys: pytest.CaptureFixture[str]) -> None:
     assert banks.main(["--config", "none.yaml", "--name", "x", "bank-aa"]) == 1
     assert "'bank-aa' is not a bank; write BANK=DB" in capsys.readouterr().err

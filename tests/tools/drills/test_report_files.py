@@ -1,4 +1,4 @@
-"""The report is one file that needs nothing else, escapes every text, and has its place before the drill begins."""
+"""Report files are self-contained, escape untrusted text, and are opened before the drill starts."""
 
 from __future__ import annotations
 
@@ -37,13 +37,13 @@ COUNTED = {
 
 
 def parsed(*runs: DrillRun, **more: object) -> Xml.Element:
-    """A page is well-formed XML as well, so that a parser finds what a browser would forgive."""
+    """Render a report and parse it as XML, which catches errors that a browser would tolerate."""
     written = page(SeriesReport(runs, **more))  # type: ignore[arg-type]
     assert written.startswith("<!DOCTYPE html>\n")
     return Xml.fromstring(written)
 
 
-def test_a_report_needs_no_network_no_script_and_no_other_file() -> None:
+def test_html_report_is_self_contained() -> None:
     written = page(SeriesReport([run_of(report())]))
     assert not re.search(r"<script|<link|<img|<iframe|\bsrc=|url\(|@import|https?:|//", written)
     assert "default-src 'none'" in written.replace("&#x27;", "'")
@@ -51,13 +51,13 @@ def test_a_report_needs_no_network_no_script_and_no_other_file() -> None:
     assert "width=device-width" in written
 
 
-def test_every_text_that_comes_from_others_is_escaped() -> None:
+def test_untrusted_text_is_escaped() -> None:
     root = parsed(run_of(report(broken=True, text=EVIL)))
     assert [element for element in root.iter() if element.tag == "script"] == []
     assert text_of(root).count(SHOWN) >= 8, "fault, healing, setting, violation, its timeline, cause, not tested"
 
 
-def test_the_plots_have_the_faults_as_bands_and_stay_within_their_frame() -> None:
+def test_plots_show_fault_bands_within_bounds() -> None:
     root = parsed(run_of(report()))
     plots = root.findall(".//svg")
     assert [caption.findtext("strong") for caption in root.findall(".//figcaption")] == [
@@ -81,7 +81,7 @@ def test_the_plots_have_the_faults_as_bands_and_stay_within_their_frame() -> Non
     assert "longest pause 3.1" in text_of(root)
 
 
-def test_a_scale_ends_at_a_round_number_above_every_value() -> None:
+def test_scale_ends_at_round_number() -> None:
     assert [text for _, text in linear([3.0, 187.0]).ticks] == ["0", "100", "200"]
     assert [text for _, text in linear([math.nan]).ticks] == ["0", "0.5", "1"]
     assert [text for _, text in logarithmic([4.0, 1500.0]).ticks] == ["1 ms", "10 ms", "100 ms", "1 s", "10 s"]
@@ -89,7 +89,7 @@ def test_a_scale_ends_at_a_round_number_above_every_value() -> None:
         assert 0 <= scale.place(7.3) <= 1
 
 
-def test_a_broken_promise_stands_there_with_its_transaction() -> None:
+def test_html_report_shows_violation_with_history() -> None:
     text = text_of(parsed(run_of(report(broken=True, text="a strange answer"))))
     assert "BROKEN\n: 1 broken promise" in text
     assert f"lost\n{TXID}\na strange answer" in text
@@ -98,7 +98,7 @@ def test_a_broken_promise_stands_there_with_its_transaction() -> None:
     assert "2025-06-15 15:06:40.000Z\nn1\na strange answer" in text
 
 
-def test_the_text_of_a_broken_drill_has_the_timeline_too(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_text_report_shows_transaction_history(monkeypatch: pytest.MonkeyPatch) -> None:
     drill = Drill("storm", "for a test", run=lambda *_: report(broken=True, text=EVIL), takes=frozenset())
     monkeypatch.setitem(DRILLS, "storm", drill)
     code, output = cli()
@@ -107,7 +107,7 @@ def test_the_text_of_a_broken_drill_has_the_timeline_too(monkeypatch: pytest.Mon
     assert "\x1b" not in output.partition("What is known of")[2].partition("Figures")[0]
 
 
-def test_a_drill_begins_with_a_summary_of_one_page_and_ends_with_the_figures() -> None:
+def test_report_starts_with_summary_and_ends_with_figures() -> None:
     about = RunDetails("No outcome is lost.", "raftcoord drill run storm --seed 1", "2 cores", "2026-01-31 12:00 UTC")
     killed = [FaultRecord(f"kill -9 of n{term}, the leader of term {term}", term) for term in (1, 2)]
     made = replace(report(), cluster="shop", details=about, faults=[*killed, FaultRecord(EVIL, 3.0)], setting="3 nodes")
@@ -134,14 +134,14 @@ def test_a_drill_begins_with_a_summary_of_one_page_and_ends_with_the_figures() -
     assert sorted(heads, key=text.index) == heads
 
 
-def test_a_summary_says_what_to_do_after_a_broken_promise_and_after_ctrl_c() -> None:
+def test_summary_gives_next_step_after_failure_or_ctrl_c() -> None:
     assert "keep the files in /t" in dict(report_text.summary(report(broken=True)))["Next step"]
     assert dict(report_text.summary(replace(report(), interrupted=True, figures=COUNTED)))["Next step"].startswith(
         "Run the drill"
     )
 
 
-def test_several_drills_begin_with_a_summary_and_their_table() -> None:
+def test_series_report_starts_with_overview() -> None:
     fog = DrillRun("fog", None, Unavailable("no node has led"))
     root = parsed(run_of(report()), run_of(report("calm")), fog, left_out=[LeftOut("rounds", "it takes long")])
     first, second = root.findall(".//table")[:2]
@@ -154,7 +154,7 @@ def test_several_drills_begin_with_a_summary_and_their_table() -> None:
     assert "Left out: rounds: it takes long" in text_of(root)
 
 
-def test_junit_has_one_case_for_each_drill_and_a_failure_with_the_verdict() -> None:
+def test_junit_has_one_case_per_drill() -> None:
     broken = report("fog", broken=True, text=EVIL)
     error = DrillRun("calm", None, Unavailable("no node has led"))
     series = SeriesReport([run_of(report()), run_of(broken), error], [LeftOut("rounds", "it takes long")])
@@ -173,12 +173,12 @@ def test_junit_has_one_case_for_each_drill_and_a_failure_with_the_verdict() -> N
     assert failure.get("message", "").startswith(f"BROKEN: fog: lost of transaction {TXID}: <script>")
 
 
-# -- the place of the report
+# -- report paths
 
 
 @pytest.fixture
 def begun(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """The seeds of the drills that were begun. Seed 3 is ended by an error."""
+    """Register a stub drill that raises for seed 3, and return the list of seeds that it runs with."""
     begun: list[int] = []
 
     def storm(options: DrillOptions, on_event: OnEvent) -> DrillReport:
@@ -196,7 +196,7 @@ def cli(*arguments: str) -> tuple[int, str]:
     return result.exit_code, result.output
 
 
-def test_both_reports_are_written_in_place_of_older_ones(begun: list[int], tmp_path: Path) -> None:
+def test_reports_overwrite_existing_files(begun: list[int], tmp_path: Path) -> None:
     html, xml = tmp_path / "r.html", tmp_path / "r.xml"
     html.write_text("older and longer" * 10_000)
     code, output = cli("--report", str(html), "--junit", str(xml))
@@ -207,15 +207,13 @@ def test_both_reports_are_written_in_place_of_older_ones(begun: list[int], tmp_p
 
 
 @pytest.mark.parametrize("option", ["--report", "--junit"])
-def test_a_report_that_cannot_be_written_is_refused_before_the_drill(
-    begun: list[int], tmp_path: Path, option: str
-) -> None:
+def test_unwritable_report_fails_before_drill_starts(begun: list[int], tmp_path: Path, option: str) -> None:
     code, output = cli(option, str(tmp_path / "absent" / "r.html"))
     assert (code, begun) == (2, [])
     assert "cannot be written: No such file or directory. Nothing was started" in output
 
 
-def test_a_drill_that_is_not_begun_leaves_no_report_and_keeps_the_old_one(begun: list[int], tmp_path: Path) -> None:
+def test_rejected_run_leaves_report_files_unchanged(begun: list[int], tmp_path: Path) -> None:
     new, old = tmp_path / "new.html", tmp_path / "old.html"
     old.write_text("old")
     assert cli("--report", str(new), "--junit", str(tmp_path / "absent" / "r.xml"))[0] == 2
@@ -224,7 +222,7 @@ def test_a_drill_that_is_not_begun_leaves_no_report_and_keeps_the_old_one(begun:
     assert old.read_text() == "old"
 
 
-def test_a_drill_that_ends_with_an_error_is_one_in_the_reports(begun: list[int], tmp_path: Path) -> None:
+def test_drill_error_appears_in_reports(begun: list[int], tmp_path: Path) -> None:
     xml = tmp_path / "r.xml"
     code, output = cli("--seed", "3", "--junit", str(xml), "--report", str(tmp_path / "r.html"))
     assert (code, "error: no node has led" in output) == (5, True)

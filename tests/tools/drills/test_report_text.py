@@ -1,4 +1,4 @@
-"""The text of a drill says first what was claimed, done and found, and ends with what repeats it."""
+"""A drill's text report gives the claim, actions and result, and ends with the rerun command."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def _added(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(DRILLS, "storm", drill)
 
 
-def test_the_output_leads_from_the_claim_to_the_command_that_repeats_it() -> None:
+def test_report_sections_appear_in_order() -> None:
     result = CliRunner().invoke(main, ["drill", "run", "storm", "--duration", "2.5", "--rate", "50", "--seed", "7"])
     heads = ["Claim", "Actions", "Result", "Figures", "To repeat it"]
     lines = result.stdout.splitlines()
@@ -52,22 +52,21 @@ def test_the_output_leads_from_the_claim_to_the_command_that_repeats_it() -> Non
     assert lines[-1] == "HELD: storm: all agree"
 
 
-def test_the_points_that_were_hit_are_counted() -> None:
+def test_report_counts_failpoint_hits() -> None:
     report = DrillReport("storm", [], {}, 1, more={"points": {NodePoint.VOTED: 2, NodePoint.REPLIED: 1}})
     assert report_text.done(report) == [
         "points that were hit: 2 x after the votes, before the proposal; 1 x after the reply, before delivery"
     ]
 
 
-def test_a_broken_promise_is_found_before_the_figures() -> None:
+def test_violations_appear_before_figures() -> None:
     result = CliRunner().invoke(main, ["drill", "run", "storm", "--seed", "13"])
     found = result.stdout.partition("Result")[2].partition("Figures")[0]
     assert "1 broken promise" in found
     assert f"lost {TXID}: n2 says UNDECIDED" in found
 
 
-def test_the_command_that_repeats_a_drill_is_understood_as_it_stands(monkeypatch: pytest.MonkeyPatch) -> None:
-    """With every option that there is."""
+def test_rerun_command_reproduces_options(monkeypatch: pytest.MonkeyPatch) -> None:
     options = DrillOptions(
         seed=5, nodes=5, duration_s=2.5, transfers=7, pairs=("a-b", "c d"), few=True, victims=("server",), lanes=2
     )
@@ -96,9 +95,9 @@ def test_the_command_that_repeats_a_drill_is_understood_as_it_stands(monkeypatch
         ("failover_s_p50", math.nan, "from the loss of a leader to the next commit, median", "none"),
     ],
 )
-def test_a_figure_has_a_label_and_a_unit(name: str, value: float, label: str, written: str) -> None:
+def test_figure_has_label_and_unit(name: str, value: float, label: str, written: str) -> None:
     assert shown(name, value) == (label, written)
 
 
-def test_every_drill_says_what_it_claims() -> None:
+def test_every_drill_has_a_claim() -> None:
     assert all(drill.claim.endswith(".") for drill in DRILLS.values())

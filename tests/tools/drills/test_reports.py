@@ -1,4 +1,4 @@
-"""Options are checked at birth, and reports are plain JSON."""
+"""Option validation, verdicts and the JSON form of reports."""
 
 from __future__ import annotations
 
@@ -37,12 +37,12 @@ HELD = {
 }
 
 
-def test_a_held_drill_says_so_in_one_line() -> None:
+def test_passing_verdict_summarizes_audit() -> None:
     report = DrillReport("kill-leader", (), HELD, 1)
     assert report.verdict.startswith("HELD: kill-leader: 3 transactions, 2 committed, 1 aborted; 3 nodes and 4 banks")
 
 
-def test_the_figures_of_a_verdict_add_up_and_the_rest_is_named() -> None:
+def test_verdict_counts_must_add_up() -> None:
     figures = {**HELD, "transactions": 1003, "committed": 1000, "never_attempted": 2}
     report = DrillReport("kill-leader", (), figures, 1)
     assert "1003 transactions, 1000 committed, 1 aborted, 2 never attempted; 3 nodes" in report.verdict
@@ -50,7 +50,7 @@ def test_the_figures_of_a_verdict_add_up_and_the_rest_is_named() -> None:
         _ = replace(report, figures={**figures, "transactions": 1004}).verdict
 
 
-def test_the_attempts_that_paid_nothing_are_named() -> None:
+def test_demo_summary_counts_failed_attempts() -> None:
     figures = {**HELD, "orders_paid": 2, "moved_cents": 1_50}
     said = "paid 2 orders, 1.50 in all, each exactly once"
     assert paid(figures) == f"{said}; failed attempts that were retried: 1 (1 aborted)"
@@ -63,7 +63,7 @@ def test_the_attempts_that_paid_nothing_are_named() -> None:
         paid({**figures, "orders_paid": 3})
 
 
-def test_the_time_of_a_drill_includes_its_start_and_end(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wall_time_includes_setup_and_teardown(monkeypatch: pytest.MonkeyPatch) -> None:
     def run(*_: Any, **__: Any) -> DrillReport:
         time.sleep(0.05)
         return DrillReport("kill-leader", (), HELD, 1)
@@ -73,7 +73,7 @@ def test_the_time_of_a_drill_includes_its_start_and_end(monkeypatch: pytest.Monk
     assert trial.report_on(ClusterPlan(3, 1), work).figures["wall_s"] >= 0.05
 
 
-def test_a_broken_drill_names_the_transaction_and_where_the_files_are() -> None:
+def test_failed_report_includes_txid_and_directory() -> None:
     txid = TxId.new()
     broken = (AuditViolation("lost", txid, "n2 says UNDECIDED"), AuditViolation("money", None, "1.00 was created"))
     report = DrillReport("kill-all", broken, {"x": math.nan}, 1, Path("/t"), [FaultRecord("kill -9", 1.23456)])
@@ -85,7 +85,7 @@ def test_a_broken_drill_names_the_transaction_and_where_the_files_are() -> None:
     assert written["directory"] == "/t"
 
 
-def test_failovers_are_counted_only_where_a_leader_was_lost() -> None:
+def test_failover_figures_count_only_leader_losses() -> None:
     faults = [
         FaultRecord("a", 0.0, first_commit_s=0.4),
         FaultRecord("b", 1.0),
@@ -100,7 +100,7 @@ def test_failovers_are_counted_only_where_a_leader_was_lost() -> None:
     assert failover_figures(faults[1:2]) == {}
 
 
-def test_figures_of_clients_that_were_told_nothing_are_not_numbers() -> None:
+def test_latency_is_nan_for_empty_history() -> None:
     assert math.isnan(client_figures(History())["commit_latency_ms_p50"])
 
 
@@ -118,7 +118,7 @@ def test_figures_of_clients_that_were_told_nothing_are_not_numbers() -> None:
         ({"rounds": 10_000}, {"rounds": 10_001}),
     ],
 )
-def test_drill_options_hold_at_the_bound_and_not_past_it(good: dict[str, Any], bad: dict[str, Any]) -> None:
+def test_drill_options_enforce_bounds(good: dict[str, Any], bad: dict[str, Any]) -> None:
     drill_named("kill-leader").check(DrillOptions(**good))
     with pytest.raises(ConfigError, match=r"must be from|needs 3|; use "):
         drill_named("kill-leader").check(DrillOptions(**bad))
@@ -136,7 +136,7 @@ def test_drill_options_hold_at_the_bound_and_not_past_it(good: dict[str, Any], b
         ({"databases": True, "in_flight": 16}, {"databases": True, "in_flight": 17}),
     ],
 )
-def test_demo_options_hold_at_the_bound_and_not_past_it(good: dict[str, Any], bad: dict[str, Any]) -> None:
+def test_demo_options_enforce_bounds(good: dict[str, Any], bad: dict[str, Any]) -> None:
     DemoOptions(**good)
     with pytest.raises(ConfigError, match=r"must be from|needs 3|; use "):
         DemoOptions(**bad)
@@ -153,26 +153,26 @@ def test_demo_options_hold_at_the_bound_and_not_past_it(good: dict[str, Any], ba
         ({"nodes": 5}, {"nodes": 6}),
     ],
 )
-def test_bench_options_hold_at_the_bound_and_not_past_it(good: dict[str, Any], bad: dict[str, Any]) -> None:
+def test_bench_options_enforce_bounds(good: dict[str, Any], bad: dict[str, Any]) -> None:
     BenchOptions(**good)
     with pytest.raises(ConfigError, match=r"must be from|needs 3|; use "):
         BenchOptions(**bad)
 
 
 @pytest.mark.parametrize(("kills", "nodes"), [(0, 3), (10_001, 3), (1, 1), (1, 4)])
-def test_a_failover_benchmark_refuses_what_it_cannot_run(kills: int, nodes: int) -> None:
+def test_failover_benchmark_rejects_invalid_arguments(kills: int, nodes: int) -> None:
     with pytest.raises(ConfigError):
         bench.failover(kills, nodes)
 
 
-def test_measurements_are_json_with_units_in_their_names() -> None:
+def test_measurements_serialize_to_json() -> None:
     measured = Measured("decide through the leader", "n1", 64, 5.0, 100, 20.0, 1.0, 2.0, math.nan)
     written = json.loads(json.dumps(BenchReport("decide", 3, (measured,)).to_json(), allow_nan=False))
     assert written["results"][0]["rate_per_s"] == 20.0
     assert written["results"][0]["latency_ms_max"] is None
 
 
-def test_the_home_bank_has_a_process_of_its_own() -> None:
+def test_home_bank_gets_its_own_process() -> None:
     opening = Generated(1, banks=5).opening()
     assert spread_banks(opening, 2) == {
         "bank-home": ("bank-home",),

@@ -1,4 +1,4 @@
-"""Several drills run one after the other, and one that cannot is known before the first begins."""
+"""A series validates all its drills first, then runs them in order."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ FIGURES = {"transactions": 9, "faults": 2, "commits_per_s": 187.4, "longest_paus
 
 
 def drill_of(name: str, done: list[str]) -> Drill:
-    """Broken when it lasts for 13 s, interrupted at 14 s, ended by an error at 15 s."""
+    """Return a stub drill that fails for a duration of 13 s, is interrupted for 14 s, and raises for 15 s."""
 
     def run(options: DrillOptions, on_event: OnEvent) -> DrillReport:
         done.append(f"{name} {options.duration_s} {options.workers}")
@@ -37,7 +37,7 @@ def drill_of(name: str, done: list[str]) -> Drill:
 
 @pytest.fixture
 def done(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """Three drills, and what is done in them."""
+    """Replace the catalog with three stub drills, and return the log of their runs."""
     done: list[str] = []
     monkeypatch.setattr(catalog, "DRILLS", DRILLS)
     for name in tuple(DRILLS):
@@ -52,7 +52,7 @@ def cli(*arguments: str) -> tuple[int, str]:
     return result.exit_code, result.output
 
 
-def test_drills_run_in_turn_and_end_with_a_table(done: list[str]) -> None:
+def test_series_runs_in_order_and_prints_table(done: list[str]) -> None:
     code, output = cli("fog", "storm")
     assert (code, done) == (0, ["fog None None", "storm None None"])
     table = [line.split() for line in output.splitlines()[-2:]]
@@ -60,7 +60,7 @@ def test_drills_run_in_turn_and_end_with_a_table(done: list[str]) -> None:
     assert "drill 2 of 2: storm" in output
 
 
-def test_one_broken_drill_is_exit_code_6_and_the_next_one_runs(done: list[str]) -> None:
+def test_series_continues_after_violation_and_exits_6(done: list[str]) -> None:
     code, output = cli("storm", "calm", "--duration", "13", "-o", "json")
     report = json.loads(output)
     assert (code, report["held"]) == (6, False)
@@ -68,13 +68,13 @@ def test_one_broken_drill_is_exit_code_6_and_the_next_one_runs(done: list[str]) 
     assert done == ["storm 13.0 None", "calm None None"]
 
 
-def test_a_drill_that_cannot_be_run_is_no_verdict_and_the_next_one_runs(done: list[str]) -> None:
+def test_series_continues_after_drill_error(done: list[str]) -> None:
     code, output = cli("storm", "calm", "--duration", "15")
     assert (code, len(done)) == (5, 2)
     assert "not run: storm: no node has led for 15 s" in output
 
 
-def test_after_ctrl_c_no_further_drill_begins(done: list[str]) -> None:
+def test_ctrl_c_skips_remaining_drills(done: list[str]) -> None:
     code, output = cli("storm", "fog", "--duration", "14")
     assert (code, len(done)) == (130, 1)
     assert output.splitlines()[-1] == "not begun: fog"
@@ -88,15 +88,13 @@ def test_after_ctrl_c_no_further_drill_begins(done: list[str]) -> None:
         (("storm", "fog", "--nodes", "1"), "drill storm cannot run on 1 nodes"),
     ],
 )
-def test_invalid_arguments_are_refused_before_the_first_drill(
-    done: list[str], arguments: tuple[str, ...], says: str
-) -> None:
+def test_invalid_arguments_fail_before_first_drill(done: list[str], arguments: tuple[str, ...], says: str) -> None:
     code, output = cli(*arguments)
     assert (code, says in output, done) == (2, True, [])
 
 
 @pytest.mark.usefixtures("done")
-def test_all_leaves_out_what_cannot_run_here_and_what_takes_long_and_says_why(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_run_all_skips_slow_and_unavailable_drills(monkeypatch: pytest.MonkeyPatch) -> None:
     lacking = Drill(
         "lacking",
         "",
@@ -118,5 +116,5 @@ def test_all_leaves_out_what_cannot_run_here_and_what_takes_long_and_says_why(mo
         planned(["storm", "lacking"], DrillOptions())
 
 
-def test_the_drill_of_fifty_rounds_runs_only_by_its_name() -> None:
+def test_only_fifty_round_drill_is_excluded_from_all() -> None:
     assert [name for name, drill in DRILLS.items() if drill.only_by_name] == ["rounds-kill-node"]

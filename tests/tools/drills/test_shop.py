@@ -1,4 +1,4 @@
-"""The shop drill holds under real kills, and its audit finds each kind of wrong books."""
+"""The shop drill passes under real kills, and its audit detects each kind of provider discrepancy."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ CHARGE, MAIL = ProviderCall("charge", "a", "ch-a", 1, 950), ProviderCall("mail",
 OTHER, REFUND = ProviderCall("charge", "b", "ch-b", 1, 950), ProviderCall("refund", "b-undo", "ch-b")
 
 
-def test_repeated_calls_and_a_refunded_charge_pass_the_audit(tmp_path: Path) -> None:
+def test_audit_accepts_repeated_calls_and_refunds(tmp_path: Path) -> None:
     Provider(tmp_path).create()
     for call in [OTHER, REFUND, CHARGE, MAIL] * 2:
         Provider(tmp_path).receive(call)
@@ -59,17 +59,17 @@ def test_repeated_calls_and_a_refunded_charge_pass_the_audit(tmp_path: Path) -> 
         ("wrong mail", [CHARGE, MAIL, OTHER, REFUND, ProviderCall("mail", "new", "ch-b")]),
     ],
 )
-def test_the_audit_finds_wrong_books(kind: str, calls: list[ProviderCall]) -> None:
+def test_audit_detects_provider_discrepancies(kind: str, calls: list[ProviderCall]) -> None:
     assert [each.kind for each in audit_provider(calls, [SALE]).violations] == [kind]
 
 
 @pytest.mark.parametrize("option", ["--rate=5", "--workers=2", "--transfers=5", "--mysql", "--few", "--nodes=1"])
-def test_an_option_that_does_not_apply_is_refused(option: str) -> None:
+def test_unsupported_option_is_rejected(option: str) -> None:
     done = CliRunner().invoke(main, ["drill", "run", "shop", option])
     assert (done.exit_code, "drill shop " in done.output) == (2, True)
 
 
-def test_a_worker_does_not_take_the_kill_of_a_program() -> None:
+def test_workers_and_programs_use_separate_kill_files() -> None:
     first, second, worker = (
         PayingJob(name, "", "", ("", ""), 0, 0, 0, 0).point_file("after a refund")
         for name in ("program-1", "program-2", "worker-1")
@@ -80,7 +80,7 @@ def test_a_worker_does_not_take_the_kill_of_a_program() -> None:
 @pytest.mark.nightly
 @pytest.mark.cluster
 @pytest.mark.parametrize(("name", "servers"), [("shop", []), ("databases-shop", ["postgresql"])])
-def test_the_books_are_right_after_each_kind_of_kill(name: str, servers: list[str]) -> None:
+def test_shop_drill_passes_with_every_kind_of_kill(name: str, servers: list[str]) -> None:
     report = catalog.run(name, DrillOptions(duration_s=1))
     assert report.held, report.verdict
     assert report.more["killed"].keys() == {"program", "worker", "node", "resolver", *servers}
@@ -106,7 +106,7 @@ def run_with(bug: str, name: str, rounds: int, directory: Path) -> tuple[int, di
         ("ignore-key", "databases-shop", "paid twice"),
     ],
 )
-def test_an_injected_bug_breaks_the_drill(bug: str, name: str, kind: str, tmp_path: Path) -> None:
+def test_shop_drill_detects_injected_bug(bug: str, name: str, kind: str, tmp_path: Path) -> None:
     code, report = run_with(bug, name, 2, tmp_path)
     assert code == 6
     assert report["verdict"].startswith(f"BROKEN: {name}: {kind}")
@@ -117,7 +117,7 @@ def test_an_injected_bug_breaks_the_drill(bug: str, name: str, kind: str, tmp_pa
 @pytest.mark.parametrize(
     ("death", "figure"), [("die-three-times", "held_jobs_released"), ("lose-refusal", "declined_given_up")]
 )
-def test_a_job_that_needs_an_operator_is_handled_and_counted(death: str, figure: str, tmp_path: Path) -> None:
+def test_drill_handles_and_counts_stuck_jobs(death: str, figure: str, tmp_path: Path) -> None:
     code, report = run_with(death, "shop", 1, tmp_path)
     assert code == 0, report["verdict"]
     assert report["figures"][figure] >= 1
@@ -125,7 +125,7 @@ def test_a_job_that_needs_an_operator_is_handled_and_counted(death: str, figure:
 
 @pytest.mark.nightly
 @pytest.mark.cluster
-def test_ctrl_c_audits_the_orders_so_far_and_removes_the_files(tmp_path: Path) -> None:
+def test_ctrl_c_audits_and_cleans_up(tmp_path: Path) -> None:
     command = [sys.executable, "-c", "from raftcoord_cli.main import main; main()", "drill", "run", "shop"]
     environment = {**os.environ, "TMPDIR": str(tmp_path)}
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, env=environment) as run:

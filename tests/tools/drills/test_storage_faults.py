@@ -1,4 +1,4 @@
-"""What a damaged disk leaves is what the drill says, and the node finds it."""
+"""A node detects each kind of journal corruption that the drills inject."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.storage.journals import lived
     ],
 )
 @pytest.mark.parametrize("empty_segment", [False, True])
-def test_a_harmed_journal_is_refused(
+def test_corrupted_journal_is_rejected(
     tmp_path: Path, harm: Callable[[Path, random.Random], str], says: str, empty_segment: bool
 ) -> None:
     directory = lived(tmp_path / "n1")

@@ -1,4 +1,4 @@
-"""A trial passes only if the cluster came back, something was done, and the audit found nothing."""
+"""A trial passes only if the cluster recovers, commits at least one order, and passes the audit."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ ORDERS: tuple[Order, ...] = tuple(islice(SOURCE.orders(), 5))
 
 
 class World:
-    """A cluster and its only client: every order is committed at once, on one node and in two banks, in memory."""
+    """An in-memory fake of a cluster and its client, with one node and two banks. Every order commits."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -76,7 +76,7 @@ class World:
 
 
 def harmless(world: World, error: RaftcoordError | None = None) -> Act:
-    """Takes the leader of term 1 away in name only; ``error``: what healing it raises."""
+    """Return a fake fault that only advances the term. If ``error`` is given, healing raises it."""
 
     async def fault(cluster: Any) -> FaultSteps:
         yield FaultStep("kill -9 of nobody", Leader("n1", 1))
@@ -109,19 +109,19 @@ def world(tmp_path: Path) -> World:
     return World(tmp_path)
 
 
-def test_a_trial_without_a_flaw_holds_and_keeps_nothing(world: World) -> None:
+def test_clean_trial_passes_and_keeps_no_files(world: World) -> None:
     kinds, _, events = on_trial(world, judged)
     assert kinds == []
     assert [event.kind for event in events] == ["settle", "audit"]
     assert not (world.directory / "history.jsonl").exists()
 
 
-def test_a_trial_in_which_nothing_was_committed_has_proved_nothing(world: World) -> None:
+def test_trial_without_commits_fails(world: World) -> None:
     report, _, _ = on_trial(world, lambda trial: trial.finish("a trial"))
     assert [violation.kind for violation in report.violations] == ["nothing done"]
 
 
-def test_a_flaw_that_the_audit_finds_breaks_the_trial_and_keeps_the_files(world: World) -> None:
+def test_audit_violation_fails_trial_and_keeps_files(world: World) -> None:
     world.balances[HOME_BANK]["1"] += 1
     kinds, _, events = on_trial(world, judged)
     assert kinds == ["balance", "money"]
@@ -129,9 +129,7 @@ def test_a_flaw_that_the_audit_finds_breaks_the_trial_and_keeps_the_files(world:
     assert (world.directory / "history.jsonl").read_text().count("\n") == len(ORDERS)
 
 
-def test_a_broken_promise_comes_with_what_the_nodes_remember_of_its_transaction(
-    world: World, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_violations_include_transaction_history(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(trials, "EXPLAINED_MAX", 3)
 
     async def work(trial: Trial) -> DrillReport:
@@ -146,12 +144,12 @@ def test_a_broken_promise_comes_with_what_the_nodes_remember_of_its_transaction(
     assert explained[0].to_json()["why"]["why"] == "Committed by n1."
 
 
-def test_transaction_not_settled_in_time_is_a_violation(world: World) -> None:
+def test_unsettled_transaction_is_violation(world: World) -> None:
     world.left = "3 open at node n1"
     assert on_trial(world, judged)[0] == ["unsettled"]
 
 
-def test_an_audit_that_a_node_does_not_answer_is_no_pass(world: World) -> None:
+def test_unreachable_node_fails_audit(world: World) -> None:
     world.unreachable = True
     assert on_trial(world, judged)[0] == ["unreachable"]
 
@@ -168,7 +166,7 @@ def struck(world: World, fault: Act) -> tuple[list[str], Trial]:
     return kinds, trial
 
 
-def test_a_failover_is_timed_to_the_first_commit_of_a_later_term(world: World) -> None:
+def test_failover_time_ends_at_first_commit_in_new_term(world: World) -> None:
     kinds, trial = struck(world, harmless(world))
     assert kinds == []
     (record,) = trial.faults
@@ -177,17 +175,17 @@ def test_a_failover_is_timed_to_the_first_commit_of_a_later_term(world: World) -
     assert record.first_commit_s >= 0.02
 
 
-def test_a_node_that_does_not_come_back_is_a_violation(world: World) -> None:
+def test_failed_node_restart_is_violation(world: World) -> None:
     kinds, _ = struck(world, harmless(world, RaftcoordError("node n1 did not start: its node.db is damaged")))
     assert kinds == ["not back"]
 
 
-def test_a_node_that_ended_by_itself_is_a_violation(world: World) -> None:
+def test_unexpected_node_exit_is_violation(world: World) -> None:
     world.down = ["n2"]
     assert struck(world, harmless(world))[0] == ["node fell"]
 
 
-def test_a_cluster_that_commits_no_more_is_stalled(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cluster_without_commits_is_reported_as_stalled(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(trials, "BACK_TIMEOUT_S", 0.05)
 
     async def work(trial: Trial) -> list[str]:

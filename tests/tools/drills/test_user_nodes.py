@@ -1,4 +1,4 @@
-"""Drills on a cluster of the user: they break nodes by the user's commands alone, and leave everything as it was."""
+"""Drills on an existing cluster control nodes only through hooks, and restore the cluster afterwards."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ ACTIONS = ("kill", "start", "pause", "resume")
 
 
 class Staging:
-    """Three nodes and a participant of the user, and what the user types."""
+    """A user's three-node cluster with one participant, and the commands that run drills on it."""
 
     def __init__(self, directory: Path) -> None:
         config = write_local_config(directory)
@@ -46,7 +46,7 @@ class Staging:
         return ended.code, json.loads(ended.stdout)
 
     def is_as_before(self) -> bool:
-        """Every node runs, and of participants there is the user's alone. Nothing waits for another one."""
+        """Return whether all nodes are up, no transaction is open, and only the user's participant is registered."""
         with Client.from_config(self.path) as client:
             names = [row.name for row in client.participants(timeout=20.0)]
             if client.transactions("open", timeout=20.0):
@@ -67,7 +67,7 @@ def staging(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Staging]:
 
 @pytest.mark.slow("the leader of a real cluster is killed under load")
 @pytest.mark.nightly
-def test_a_fault_by_the_users_commands_is_judged_and_everything_is_as_before(staging: Staging) -> None:
+def test_drill_with_hooks_passes_and_restores_cluster(staging: Staging) -> None:
     code, report = staging.run("kill-leader", "--rounds", "1", hooks=staging.hooks)
     assert (code, report["held"], report["figures"]["failovers"]) == (0, True, 1), report["verdict"]
     assert report["cluster"] == staging.cluster.config.cluster
@@ -75,7 +75,7 @@ def test_a_fault_by_the_users_commands_is_judged_and_everything_is_as_before(sta
 
 
 @pytest.mark.nightly
-def test_a_fault_of_the_drills_own_participants_needs_no_command(staging: Staging) -> None:
+def test_participant_fault_needs_no_hooks(staging: Staging) -> None:
     code, report = staging.run("kill-participant", "--rounds", "1")
     assert (code, report["held"]) == (0, True), report["verdict"]
     until(staging.is_as_before, "everything is as before")
@@ -83,7 +83,7 @@ def test_a_fault_of_the_drills_own_participants_needs_no_command(staging: Stagin
 
 @pytest.mark.nightly
 def test_ctrl_c_twice_leaves_no_node_down(staging: Staging) -> None:
-    """The first one heals and audits, the second ends it at once: not before the node runs again."""
+    """The first Ctrl-C starts the audit. The second skips it, but the killed node is still restarted."""
     running = subprocess.Popen(
         [*PROGRAM, *staging.drill("kill-follower", "--rounds", "1", hooks=staging.hooks)],
         stdout=subprocess.PIPE,
@@ -103,7 +103,7 @@ def test_ctrl_c_twice_leaves_no_node_down(staging: Staging) -> None:
 
 
 @pytest.mark.nightly
-def test_a_command_that_fails_is_an_error_and_no_verdict(staging: Staging) -> None:
+def test_failing_hook_is_error_not_violation(staging: Staging) -> None:
     code, said = staging.run(
         "kill-leader", "--rounds", "1", hooks=["kill=sh -c 'echo no such unit; exit 5'", "start=true"]
     )
@@ -115,7 +115,7 @@ def test_a_command_that_fails_is_an_error_and_no_verdict(staging: Staging) -> No
     until(staging.is_as_before, "everything is as before")
 
 
-def test_a_dry_run_shows_the_commands_and_runs_none(staging: Staging) -> None:
+def test_dry_run_shows_hooks_without_running_them(staging: Staging) -> None:
     code, said = staging.run("pause-leader", "--dry-run", hooks=["pause=touch {node}-{host}", "resume=false"])
     (plan,) = said["would_run"]
     assert code == 0
@@ -123,8 +123,8 @@ def test_a_dry_run_shows_the_commands_and_runs_none(staging: Staging) -> None:
     assert not Path("n1-127.0.0.1").exists()
 
 
-def test_nothing_waits_for_the_participants_of_a_drill_that_was_ended_at_once(staging: Staging) -> None:
-    """A COMMIT that waits for a branch is never forgotten, and an alert would go on for ever."""
+def test_cleanup_completes_branches_of_drill_participants(staging: Staging) -> None:
+    """Otherwise the COMMIT would stay open permanently and keep triggering alerts."""
     with Client.from_config(staging.path) as client:
         client.decide(TxId.new(), COMMIT, ["bank-zz", "shop"])
         client.decide(TxId.new(), COMMIT, ["bank-zz"])
@@ -152,14 +152,14 @@ def test_nothing_waits_for_the_participants_of_a_drill_that_was_ended_at_once(st
         (["databases-transfers"], [], "it needs the files, the links or the databases of a throwaway cluster"),
     ],
 )
-def test_impossible_drill_is_refused_with_the_reason(
+def test_unsupported_drill_is_rejected_with_reason(
     staging: Staging, arguments: list[str], hooks: list[str], says: str
 ) -> None:
     code, said = staging.run(*arguments, hooks=hooks)
     assert (code, says in said["error"]["message"]) == (2, True), said
 
 
-def test_a_name_that_a_participant_of_the_user_has_is_not_taken(staging: Staging) -> None:
+def test_participant_name_conflict_is_rejected(staging: Staging) -> None:
     staging.cluster.start_participant("bank-aa", staging.path.parent / "aa.db")
     try:
         code, said = staging.run("kill-participant")

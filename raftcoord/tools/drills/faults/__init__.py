@@ -1,1 +1,1 @@
-"""The faults that drills inject. ``table.FAULTS`` lists them; the other modules carry them out."""
+"""The faults that drills inject. ``table.FAULTS`` lists them, and the other modules implement them."""

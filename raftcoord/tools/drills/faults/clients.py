@@ -1,6 +1,4 @@
-"""Faults of clients: one is killed in the middle of its transactions, one asks for more than its share, and programs
-with locks are paused and killed.
-"""
+"""Client faults: a client killed mid-transaction, a greedy client, and paused or killed lock holders."""
 
 from __future__ import annotations
 
@@ -34,21 +32,20 @@ IN_FLIGHT: Final = 32
 GREEDY_IN_FLIGHT: Final = 512
 BEGIN_TIMEOUT_S: Final = 15.0
 FREE_TIMEOUT_S: Final = 30.0
-"""How long a bank may have a branch prepared after its client was killed (seconds): longer than the client's
-own timeout.
-"""
+"""How long a branch may stay prepared after its client is killed. It exceeds the client's transaction timeout."""
 
 _SUBMIT_S: Final = 5.0
 _RETRY_S: Final = 0.05
-"""After a refusal (seconds)."""
+"""Backoff after a rejected submit."""
 
 _ORDERS_EACH: Final = 10**9
-"""Order numbers reserved for each client, so that no order is paid by two."""
+"""Size of each client's range of order IDs. Disjoint ranges prevent two clients from paying the same order."""
 
 
 class BusyJob(NamedTuple):
-    """``number``: of the client, from 1. ``banks``, ``accounts``: see Generated. ``in_flight``:
-    transactions at a time.
+    """Arguments of a busy client.
+
+    ``number`` identifies the client, starting at 1. ``banks`` and ``accounts`` are passed to ``Generated``.
     """
 
     config: str
@@ -59,13 +56,13 @@ class BusyJob(NamedTuple):
     in_flight: int
 
     def orders(self) -> Iterator[Order]:
-        """The orders of this client, without end."""
+        """Yield this client's orders indefinitely."""
         for order in Generated(self.number, banks=self.banks, accounts=self.accounts).orders():
             yield replace(order, order_id=self.number * _ORDERS_EACH + order.order_id)
 
 
 def submit_all(job: BusyJob) -> None:
-    """The program: it keeps ``in_flight`` transactions open until it is killed."""
+    """Keep ``job.in_flight`` transactions open until the process is killed."""
     asyncio.run(_submit_all(job))
 
 
@@ -89,7 +86,7 @@ async def _submit_all(job: BusyJob) -> None:
 
 
 class BusyClient:
-    """Such a client in its own process."""
+    """A client subprocess that keeps a fixed number of transactions in flight."""
 
     def __init__(self, cluster: DrillCluster, in_flight: int) -> None:
         opening, number = cluster.plan.opening, len(cluster.programs) + 1
@@ -100,13 +97,13 @@ class BusyClient:
         self.process = cluster.program(name, programs.command(submit_all, self.job))
 
     async def start(self) -> None:
-        """Returns when it has begun its first transactions."""
+        """Start the process and wait until it has created its journal."""
         await asyncio.to_thread(self.process.start)
         if not await wait_until(self.journal.exists, BEGIN_TIMEOUT_S):
             raise RaftcoordError(f"{self.process.what} did not start; see {self.process.log_path}")
 
     async def kill(self, cluster: DrillCluster) -> Sequence[TxId]:
-        """Returns the transactions that it had begun, and reports them to the audit."""
+        """Kill the process, register the transactions it started with the audit, and return their txids."""
         await asyncio.to_thread(self.process.kill)
         begun = [entry for entry in JournalReader(self.journal).new() if isinstance(entry, Begun)]
         for txid, order in begun:
@@ -115,7 +112,7 @@ class BusyClient:
 
 
 async def kill_client(cluster: DrillCluster) -> FaultSteps:
-    """Each of its open transactions must end, although it is gone."""
+    """Kill a busy client and check that none of its transactions stays prepared."""
     client = BusyClient(cluster, IN_FLIGHT)
     await client.start()
     yield FaultStep(f"another client has begun, with {IN_FLIGHT} transactions in flight")
@@ -126,7 +123,7 @@ async def kill_client(cluster: DrillCluster) -> FaultSteps:
 
 
 async def _still_prepared(cluster: DrillCluster, txids: set[TxId]) -> list[TxId]:
-    """Those of ``txids`` that a bank still has prepared after FREE_TIMEOUT_S."""
+    """Return the txids that are still prepared at a bank after waiting up to FREE_TIMEOUT_S."""
 
     def left() -> list[TxId]:
         return [txid for txid in prepared_in(cluster.files) if txid in txids]
@@ -135,7 +132,7 @@ async def _still_prepared(cluster: DrillCluster, txids: set[TxId]) -> list[TxId]
 
 
 async def crowd_out(cluster: DrillCluster) -> FaultSteps:
-    """A client keeps hundreds of transactions in flight, while others have a few."""
+    """Run a client that keeps hundreds of transactions in flight while the others have only a few."""
     client = BusyClient(cluster, GREEDY_IN_FLIGHT)
     await client.start()
     yield FaultStep(f"a greedy client keeps {GREEDY_IN_FLIGHT} transactions in flight")
@@ -152,15 +149,15 @@ _TABLES: Final = (
     "CREATE TABLE counts (number INTEGER PRIMARY KEY, lock TEXT, kind TEXT, program TEXT)",
 )
 _NODE_FAULTS: Final[tuple[Act, ...]] = (kill_leader, pause_follower, pause_leader, kill_follower)
-"""Injected in turn. Before each of them, programs are paused and one is killed."""
+"""Node faults to inject, in order. Before each fault, some lock holders are paused and one is killed."""
 
 _REST_S: Final = 0.4
 _PAUSE_S: Final = 2 * TTL_S
-"""Longer than a lock lasts without its holder."""
+"""How long a lock holder is paused. It exceeds the lock's TTL."""
 
 
 async def disturb_lock_holders(cluster: DrillCluster) -> FaultSteps:
-    """Programs that count under locks are paused for longer than a lock lasts, and killed; so are nodes."""
+    """Pause and kill lock holders and nodes, then check that no fenced counter lost an increment."""
     number = len(cluster.programs)
     database = cluster.directory / f"counters-{number}.db"
     await asyncio.to_thread(_prepare, database)
@@ -171,7 +168,7 @@ async def disturb_lock_holders(cluster: DrillCluster) -> FaultSteps:
     await asyncio.gather(*(cluster.start(name, wait_ready=False) for name in counting))
     try:
         for act in _NODE_FAULTS:
-            paused = cluster.rng.sample(counting, PROGRAMS // 2)  # enough of them for some to hold a lock
+            paused = cluster.rng.sample(counting, PROGRAMS // 2)  # enough to include some current lock holders
             await asyncio.gather(*map(cluster.pause, paused))
             await asyncio.sleep(_PAUSE_S)
             await asyncio.gather(*map(cluster.resume, paused))
@@ -211,7 +208,7 @@ def _prepare(database: Path) -> None:
 
 
 def _lost(database: Path, kind: str) -> tuple[int, int]:
-    """How many counts are missing in the counters of that kind, and how many there were."""
+    """Return the number of lost increments and the total number of increments for the counters of ``kind``."""
     with closing(sqlite3.connect(database, timeout=10)) as connection:
         ((amount,),) = connection.execute("SELECT sum(amount) FROM counters WHERE kind = ?", (kind,))
         ((counts,),) = connection.execute("SELECT count(*) FROM counts WHERE kind = ?", (kind,))

@@ -1,7 +1,7 @@
-"""Faults around databases: programs that pay, the resolver and database servers are killed.
+"""Faults for database drills, which kill paying programs, the resolver and database servers.
 
-The journals of the programs are read every 20 ms, and their answers added to the history of the clients. No program is
-ever asked, because a killed one cannot answer.
+A killed program cannot be queried, so the drill polls the programs' journals every 20 ms and copies their responses
+into the client history.
 """
 
 from __future__ import annotations
@@ -35,13 +35,13 @@ if TYPE_CHECKING:
     from raftcoord.tools.drills.cluster import DrillCluster
 
 LEDGER: Final = Branch("ledger")
-"""The resource in PostgreSQL: the home bank."""
+"""The PostgreSQL resource, which stores the home bank."""
 ORDERS: Final = Branch("orders")
-"""The resource in MariaDB: all other banks."""
+"""The MariaDB resource, which stores all other banks."""
 
 
 def two_databases(opening: Opening, second: str = "mariadb") -> Mapping[Branch, PlannedDatabase]:
-    """The home bank of ``opening`` in PostgreSQL, the others in the kind of server ``second``."""
+    """Plan a PostgreSQL database for the home bank and a database of kind ``second`` for the other banks."""
     others = {bank: accounts for bank, accounts in opening.items() if bank != HOME_BANK}
     return {
         LEDGER: PlannedDatabase("postgresql", {HOME_BANK: opening[HOME_BANK]}),
@@ -50,7 +50,7 @@ def two_databases(opening: Opening, second: str = "mariadb") -> Mapping[Branch, 
 
 
 def lack_of_databases(*, mysql: bool = False) -> str:
-    """Which of the two servers and their drivers are not installed, and how to install them; "" if all are."""
+    """Describe the missing database servers and drivers and how to install them, or return "" if none is missing."""
     absent = [why for title, why in servers.missing(variants=mysql).items() if not (mysql and title == "MariaDB")]
     if not all(importlib.util.find_spec(driver) for driver in ("psycopg", "pymysql")):
         absent.append("psycopg or PyMySQL is not installed (pip install 'psycopg[binary]' 'PyMySQL[rsa]')")
@@ -61,18 +61,19 @@ def lack_of_databases(*, mysql: bool = False) -> str:
 
 
 STOP_TIMEOUT_S: Final = 30.0
-"""How long it may take until a program that is to stop in the middle of a commit has a decision (seconds)."""
+"""Timeout for a program to reach its next decision after it is asked to stop mid-commit."""
 
 POINT_TIMEOUT_S: Final = 90.0
-"""How long it may take until a process reaches the point of its kill (seconds): several leases of a job."""
+"""Timeout for a process to reach its crash point. It spans several job leases."""
 
 _READ_EVERY_S: Final = 0.02
 
 
 class PayingProgram:
-    """One program.
+    """A restartable subprocess that pays orders.
 
-    ``held_in``: the transaction in whose commit it waits to be killed. ``is_up``: no fault has killed it.
+    ``held_in`` is the transaction in which the program is waiting to be killed. ``is_up`` is True from a start until a
+    fault kills the program.
     """
 
     def __init__(
@@ -96,22 +97,22 @@ class PayingProgram:
         job.file("orders").write_text(json.dumps([astuple(order) for order in orders]), encoding="utf-8")
 
     def start(self) -> None:
-        """Start it, for the first time or after a kill; it is ready when this returns. Blocks."""
+        """Start or restart the program, and block until it is ready."""
         self.held_in = None
         self.job.file("stop").unlink(missing_ok=True)
         self.process.command = programs.command(self._work, self.job)
-        self.job = self.job._replace(client=self.job.client + self._starts_of_all)  # each start is another client
+        self.job = self.job._replace(client=self.job.client + self._starts_of_all)  # use a new client ID per start
         self.process.start()
         self.process.wait_ready()
         self.is_up = True
 
     def kill(self) -> None:
-        """kill -9. Blocks."""
+        """Send SIGKILL and block until the process has exited."""
         self.is_up = False
         self.process.kill()
 
     async def kill_in_mid_commit(self) -> TxId:
-        """kill -9 when COMMIT is decided, and neither database has committed. Returns the transaction."""
+        """Kill the program after COMMIT is decided but before either database commits, and return the txid."""
         self.job.file("stop").touch()
         if (held_in := await wait_until(lambda: self.held_in, STOP_TIMEOUT_S)) is None:
             raise RaftcoordError(
@@ -121,16 +122,18 @@ class PayingProgram:
         return held_in
 
     def last_line(self) -> str:
-        """The last line of its log."""
+        """Return the last line of the program's log."""
         return "".join(self.process.log_path.read_text(errors="replace").splitlines()[-1:])
 
 
 class PayingPrograms:
-    """``count`` programs that pay ``orders``. What they do counts as done by ``load``.
+    """A group of ``count`` programs that share ``orders`` and report their progress to ``load``.
 
-    ``resources``: of the home bank's database and of the others'. ``rate_per_s``: how many orders fall due per second,
-    over all programs. ``left``: the share of the commits that is left to the resolver. ``work``: the function that each
-    program runs. Without ``orders``, it must generate them from ``seed``.
+    Args:
+        resources: The resource names for the home bank and for the other banks.
+        rate_per_s: The combined order rate of all programs.
+        left: The fraction of commits to leave to the resolver.
+        work: The function that each program runs. If ``orders`` is empty, it must generate them from ``seed``.
     """
 
     def __init__(
@@ -168,9 +171,9 @@ class PayingPrograms:
 
     @contextlib.asynccontextmanager
     async def at_work(self) -> AsyncIterator[None]:
-        """They run inside. On the way out those that still run are killed, and all journals are read to their end."""
+        """Run the programs for the duration of the block. On exit, kill them and read the rest of their journals."""
         try:
-            async with asyncio.TaskGroup() as group:  # a journal that cannot be read ends the block
+            async with asyncio.TaskGroup() as group:  # an unreadable journal cancels the block
                 reading = group.create_task(self._keep_reading())
                 try:
                     await asyncio.gather(*(asyncio.to_thread(program.start) for program in self.all))
@@ -183,18 +186,18 @@ class PayingPrograms:
         self._read()
 
     async def have_paid(self, orders: float, seconds: float) -> None:
-        """Wait until that many orders are paid, for at most ``seconds``, and not after a program has failed."""
+        """Wait until ``orders`` orders are paid, a program fails, or ``seconds`` have passed."""
         await wait_until(lambda: self.load.paid >= orders or self.failed(), seconds)
 
     def unpaid(self) -> list[Order]:
-        """The orders that no program knows to be paid."""
+        """Return the orders for which no program has journaled a commit."""
         return [order for order in self._orders if order.order_id not in self._paid]
 
     def failed(self) -> list[str]:
-        """Programs that ended by themselves although they had orders to pay, with the last line of their logs."""
+        """Describe each program that exited with orders still unpaid, including its last log line."""
         ended = [program for program in self.all if program.is_up and program.process.pid is None]
         if ended:
-            self._read()  # the last payments before their end
+            self._read()  # pick up payments made just before the exit
         return [
             f"{program.name} has ended by itself: {program.last_line()}"
             for program in ended
@@ -207,7 +210,7 @@ class PayingPrograms:
             await asyncio.sleep(_READ_EVERY_S)
 
     def _read(self) -> None:
-        """Add the new entries of all journals to the history, in the order of the returns."""
+        """Add new journal entries to the history, ordered by response time."""
         history, told = self.load.history, list[Told]()
         for program in self.all:
             for entry in program.journal.new():
@@ -235,7 +238,7 @@ class PayingPrograms:
 
 
 async def kill_program(program: PayingProgram, cluster: DrillCluster) -> FaultSteps:
-    """At any moment. It is started again on the orders that it has left."""
+    """Kill a program at an arbitrary moment, then restart it with its remaining orders."""
     await asyncio.to_thread(program.kill)
     yield FaultStep(f"kill -9 of {program.name}")
     await asyncio.to_thread(program.start)
@@ -243,7 +246,7 @@ async def kill_program(program: PayingProgram, cluster: DrillCluster) -> FaultSt
 
 
 async def kill_at(point: str, candidates: Sequence[PayingProgram], cluster: DrillCluster) -> FaultSteps:
-    """The first of the ``candidates`` that reaches ``point`` kills itself."""
+    """Make the first candidate that reaches ``point`` kill itself, then restart it."""
     candidates[0].job.point_file(point).touch()
     ended = await wait_until(lambda: [each for each in candidates if each.process.pid is None], POINT_TIMEOUT_S)
     if not ended:
@@ -258,7 +261,7 @@ async def kill_at(point: str, candidates: Sequence[PayingProgram], cluster: Dril
 
 
 async def kill_in_mid_commit(program: PayingProgram, cluster: DrillCluster) -> FaultSteps:
-    """The resolver must finish the commit before the program is started again."""
+    """Kill a program mid-commit, and restart it only after the resolver has finished the commit."""
     left = await program.kill_in_mid_commit()
     since_s = asyncio.get_running_loop().time()
     yield FaultStep(f"kill -9 of {program.name} after its decision to commit, before its commits")
@@ -268,12 +271,12 @@ async def kill_in_mid_commit(program: PayingProgram, cluster: DrillCluster) -> F
 
 
 def kill_resolver(cluster: DrillCluster) -> FaultSteps:
-    """The programs continue, and their unfinished commits wait."""
+    """Kill the resolver. The programs keep running, but commits left to the resolver wait for its restart."""
     return kill(cluster, "resolver")
 
 
 async def kill_resolver_in_mid_commit(program: PayingProgram, cluster: DrillCluster) -> FaultSteps:
-    """Both are killed, so the commit waits until the resolver runs again."""
+    """Kill the resolver and a committing program, then check that the restarted resolver finishes the commit."""
     await cluster.kill("resolver")
     left = await program.kill_in_mid_commit()
     yield FaultStep(f"kill -9 of the resolver, and of {program.name} before its commits")
@@ -286,7 +289,7 @@ async def kill_resolver_in_mid_commit(program: PayingProgram, cluster: DrillClus
 
 
 async def kill_server(kind: str, cluster: DrillCluster) -> FaultSteps:
-    """kill -9 of a database server. The resolver must finish the branches that were prepared there."""
+    """Kill and restart a database server, then check that the resolver finishes its prepared branches."""
     title = named(kind).title
     await cluster.kill(kind)
     yield FaultStep(f"kill -9 of the {title} server")

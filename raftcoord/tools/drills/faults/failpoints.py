@@ -1,6 +1,6 @@
-"""Faults inside a node: it kills itself at a point of a transaction, its clock is wrong, its disk is slow.
+"""Faults inside a node: crashes at protocol points, clock skew and slow disks.
 
-The nodes run failpoint_node.py, which carries out the wishes that these faults write (drills/failpoints.py).
+These faults write failpoint settings (drills/failpoints.py), so the nodes must run failpoint_node.py.
 """
 
 from __future__ import annotations
@@ -22,24 +22,20 @@ if TYPE_CHECKING:
     from raftcoord.tools.drills.cluster import DrillCluster
 
 POINT_TIMEOUT_S: Final = 15.0
-"""How long it may take until a transaction reaches a point of the protocol (seconds): under load it takes
-milliseconds.
-"""
+"""Timeout for some transaction to reach a crash point. Under load, this takes milliseconds."""
 
 _HOUR_MS: Final = 3600 * 1000
 CLOCK_H: Final = 48
-"""How far a clock jumps (hours): longer than decisions are kept, so a leader that trusted only its own clock
-would forget all.
+"""Size of a clock jump. It exceeds the retention period, so a leader that trusted only its own clock would forget every
+decision.
 """
 
 SYNC_MS: Final = 100
-"""How much longer a sync takes on a slow disk (ms): a hundred times what a good disk takes, but not enough for
-an election.
-"""
+"""Extra fsync latency of a slow disk. It is about 100 times a good disk's, but too short to trigger an election."""
 
 
 def kill_at(point: NodePoint) -> Act:
-    """kill -9 of the node that coordinates a transaction, at ``point`` of it, which determines the outcome."""
+    """Return a fault that kills a coordinator at ``point`` and checks the transaction's outcome."""
 
     async def kill(cluster: DrillCluster) -> FaultSteps:
         leader = await cluster.leader()
@@ -59,7 +55,7 @@ def kill_at(point: NodePoint) -> Act:
 
 
 async def _killed_at(cluster: DrillCluster, point: NodePoint) -> PointHit | None:
-    """The first node that reached ``point`` of a transaction, where it killed itself; None after POINT_TIMEOUT_S."""
+    """Arm ``point`` on all running nodes and return the resulting crash, or None after POINT_TIMEOUT_S."""
     directory = cluster.config.data_dir
     forget_claim(directory)
     for name in cluster.up:
@@ -75,7 +71,7 @@ async def _killed_at(cluster: DrillCluster, point: NodePoint) -> PointHit | None
 
 
 def _wish(cluster: DrillCluster, name: str, **wanted: Any) -> None:
-    """Change a part of the wish for node ``name``."""
+    """Update a node's failpoint settings and signal the node to reload them."""
     directory = cluster.config.data_dir
     write_wish(directory, name, read_wish(directory, name)._replace(**wanted))
     if (pid := cluster.pid(name)) is not None:
@@ -92,7 +88,7 @@ async def _wished(cluster: DrillCluster, name: str, wanted: str, value: int) -> 
 
 
 async def jump_ahead(cluster: DrillCluster) -> FaultSteps:
-    """The leader, which proposes how much may be forgotten, has a clock that is two days ahead."""
+    """Set the leader's clock two days ahead, and check that the horizon does not advance early."""
     leader = await cluster.leader()
     async with _wished(cluster, leader.name, "clock_ms", CLOCK_H * _HOUR_MS):
         yield FaultStep(f"the clock of {leader.name}, the leader of term {leader.term}, jumps {CLOCK_H} hours ahead")
@@ -105,7 +101,7 @@ async def jump_ahead(cluster: DrillCluster) -> FaultSteps:
 
 
 async def jump_back(cluster: DrillCluster) -> FaultSteps:
-    """For a follower every new transaction is in the future."""
+    """Set a follower's clock two days back, so that every new txid appears to come from the future."""
     name = await follower(cluster)
     async with _wished(cluster, name, "clock_ms", -CLOCK_H * _HOUR_MS):
         yield FaultStep(f"the clock of {name}, a follower, jumps {CLOCK_H} hours back")
@@ -115,7 +111,7 @@ async def jump_back(cluster: DrillCluster) -> FaultSteps:
 
 
 async def slow_disk_of_leader(cluster: DrillCluster) -> FaultSteps:
-    """The leader handles messages between its own syncs, and each decision waits for the disks of a majority."""
+    """Slow down the leader's disk. It handles messages between fsyncs, and decisions wait for a majority of disks."""
     leader = await cluster.leader()
     async with _wished(cluster, leader.name, "sync_ms", SYNC_MS):
         yield FaultStep(f"each sync of {leader.name}, the leader of term {leader.term}, takes {SYNC_MS} ms longer")
@@ -123,7 +119,7 @@ async def slow_disk_of_leader(cluster: DrillCluster) -> FaultSteps:
 
 
 async def slow_disk_of_follower(cluster: DrillCluster) -> FaultSteps:
-    """The others are a majority without it, and it must not depose the leader."""
+    """Slow down a follower's disk, and check that the leader keeps its term."""
     before = await cluster.leader()
     name = await follower(cluster)
     async with _wished(cluster, name, "sync_ms", SYNC_MS):

@@ -1,7 +1,7 @@
-"""Links between nodes are cut, slow or unreliable. The cluster must have ``breakable_links``.
+"""Network faults: partitions, latency and packet loss. The cluster must have ``breakable_links``.
 
-No node on the smaller side of a partition may acknowledge a decision, and the larger side must continue to decide.
-These faults check both. The links are healed however a fault ends.
+The partition faults check that the minority acknowledges no decision and that the majority keeps deciding. Links are
+healed even if a fault raises.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ if TYPE_CHECKING:
     from raftcoord.tools.drills.cluster import DrillCluster
 
 SLOW_S: Final = 0.2
-"""Delay each way between the leader and a distant follower."""
+"""One-way delay between the leader and a slow follower."""
 
 SLOWED_S: Final = 0.04
-"""Delay each way between all nodes: less than a heartbeat, so that no node counts as lost."""
+"""One-way delay when all links are slow. It is below the heartbeat interval, so no node is considered down."""
 
 
 @contextlib.contextmanager
@@ -34,7 +34,7 @@ def _healed_after(cluster: DrillCluster) -> Iterator[BreakableNetwork]:
 
 
 def _divide(choose: Callable[[DrillCluster, Leader], Sequence[str]]) -> Act:
-    """Cut off the nodes that ``choose`` returns, which are a minority, from all others."""
+    """Return a fault that partitions the minority selected by ``choose`` from the other nodes."""
 
     async def divide(cluster: DrillCluster) -> FaultSteps:
         leader = await cluster.leader()
@@ -55,7 +55,7 @@ def _divide(choose: Callable[[DrillCluster, Leader], Sequence[str]]) -> Act:
 
 
 def _listed(names: Sequence[str]) -> str:
-    """``n1, n2 and n3``."""
+    """Join names in the form "n1, n2 and n3"."""
     return " and ".join(filter(None, (", ".join(names[:-1]), names[-1])))
 
 
@@ -63,11 +63,11 @@ partition_leader: Final = _divide(lambda cluster, leader: [leader.name])
 partition_halves: Final = _divide(
     lambda cluster, leader: sorted(cluster.rng.sample(cluster.nodes, len(cluster.nodes) // 2))
 )
-"""The largest possible minority, chosen by the seed; the leader may be in it."""
+"""A fault that isolates a random minority of maximum size, which may include the leader."""
 
 
 async def deafen_leader(cluster: DrillCluster) -> FaultSteps:
-    """The leader can send but not receive. It must step down, or no node ever decides again."""
+    """Block all messages to the leader. It must step down so that the other nodes can decide again."""
     leader = await cluster.leader()
     others = [name for name in cluster.nodes if name != leader.name]
     with _healed_after(cluster) as network:
@@ -79,7 +79,7 @@ async def deafen_leader(cluster: DrillCluster) -> FaultSteps:
 
 
 async def deafen_follower(cluster: DrillCluster) -> FaultSteps:
-    """A follower can send requests for votes, but not receive. It must not depose the leader (hazard H12)."""
+    """Block all messages to a follower, and check that its vote requests do not depose the leader (hazard H12)."""
     before = await cluster.leader()
     name = cluster.choose([name for name in cluster.nodes if name != before.name])
     with _healed_after(cluster) as network:
@@ -91,9 +91,9 @@ async def deafen_follower(cluster: DrillCluster) -> FaultSteps:
 
 
 async def form_ring(cluster: DrillCluster) -> FaultSteps:
-    """Each node reaches only its neighbours in a ring, which are just a majority. The leader must keep its term.
+    """Limit each node to the ring neighbours that give it a bare majority, and check that the leader keeps its term.
 
-    Of three nodes each would reach all others, so there the leader and one follower are cut off from each other.
+    A ring of three nodes is fully connected, so in that case the link between the leader and one follower is cut.
     """
     before = await cluster.leader()
     ring = [before.name, *(name for name in cluster.nodes if name != before.name)]
@@ -115,7 +115,7 @@ async def form_ring(cluster: DrillCluster) -> FaultSteps:
 
 
 async def slow_follower(cluster: DrillCluster) -> FaultSteps:
-    """The majority forms without the distant follower."""
+    """Delay the link between the leader and one follower, so that the majority forms without that follower."""
     leader = await cluster.leader()
     name = cluster.choose([name for name in cluster.nodes if name != leader.name])
     with _healed_after(cluster) as network:
@@ -125,7 +125,7 @@ async def slow_follower(cluster: DrillCluster) -> FaultSteps:
 
 
 async def slow_links(cluster: DrillCluster) -> FaultSteps:
-    """All nodes are far from each other."""
+    """Add latency to every link."""
     with _healed_after(cluster) as network:
         for number, one in enumerate(cluster.nodes):
             for other in cluster.nodes[number + 1 :]:
@@ -135,7 +135,7 @@ async def slow_links(cluster: DrillCluster) -> FaultSteps:
 
 
 async def shake_links(cluster: DrillCluster) -> FaultSteps:
-    """Every link loses packets and connections."""
+    """Make every link lose packets and drop connections."""
     with _healed_after(cluster) as network:
         network.shake()
         yield FaultStep("every link between nodes loses packets and connections")
@@ -143,7 +143,7 @@ async def shake_links(cluster: DrillCluster) -> FaultSteps:
 
 
 async def _must_not_decide(cluster: DrillCluster, names: Sequence[str], why: str) -> None:
-    """Checked at once, while a leader among them still acts as one."""
+    """Check that none of the nodes can decide. Call this right after a partition, before the leader steps down."""
     answers = await asyncio.gather(*map(cluster.decides, names))
     if alone := [name for name, decided in zip(names, answers, strict=True) if decided]:
         raise PromiseBroken(
@@ -152,7 +152,7 @@ async def _must_not_decide(cluster: DrillCluster, names: Sequence[str], why: str
 
 
 async def _must_decide(cluster: DrillCluster, majority: Sequence[str]) -> None:
-    """Unless another fault has left no majority of them running."""
+    """Check that the majority side can decide, unless other faults have left it without a quorum."""
     left = [name for name in majority if name in cluster.up]
     if 2 * len(left) > len(cluster.nodes) and not await cluster.decides_again(majority):
         raise PromiseBroken("stalled", f"{_listed(majority)} are a majority and reach each other, but decide nothing")

@@ -1,4 +1,4 @@
-"""Nodes and participants are killed, paused, restarted, wiped, and removed from the cluster."""
+"""Faults that kill, pause, restart, wipe or remove nodes and participants."""
 
 from __future__ import annotations
 
@@ -11,22 +11,22 @@ if TYPE_CHECKING:
     from raftcoord.tools.drills.cluster import DrillCluster
 
 STEADY_S: Final = 1.5
-"""How long the leader must keep its term after a follower has returned (seconds): longer than an election takes."""
+"""How long the leader must keep its term after a follower returns. It exceeds the duration of an election."""
 
 STOP_S: Final = 5.0
-"""How long a node may take to end after SIGTERM (seconds)."""
+"""How long a node may take to exit after SIGTERM."""
 
 _CRASH_EVERY_S: Final = (0.05, 0.6)
-"""Pause between two crashes of a storm (seconds). A node needs about half a second until it serves."""
+"""Range of the delay between crashes in a restart storm. A node takes about half a second to start."""
 
 
 def choose_follower(cluster: DrillCluster, leader: Leader) -> str:
-    """A running follower; the leader if no other node runs."""
+    """Pick a running follower, or the leader if it is the only running node."""
     return cluster.choose([name for name in cluster.up if name != leader.name] or cluster.up)
 
 
 async def follower(cluster: DrillCluster) -> str:
-    """The same under the current leader."""
+    """Pick a running follower of the current leader."""
     return choose_follower(cluster, await cluster.leader())
 
 
@@ -57,11 +57,11 @@ kill_node: Final = _kill("node")
 kill_leader: Final = _kill("leader")
 kill_follower: Final = _kill("follower")
 kill_coordinator: Final = _kill("coordinator")
-"""The node that coordinates the most transactions: it leaves participants and clients in doubt."""
+"""A fault that kills the busiest coordinator, leaving its participants and clients in doubt."""
 
 
 async def kill_all(cluster: DrillCluster) -> FaultSteps:
-    """Only what is on the disks is left."""
+    """Kill all nodes at once, so that they must recover from disk."""
     names = tuple(cluster.up)
     await asyncio.gather(*map(cluster.kill, names))
     yield FaultStep(f"kill -9 of all {len(names)} nodes at once")
@@ -70,7 +70,7 @@ async def kill_all(cluster: DrillCluster) -> FaultSteps:
 
 
 async def kill_majority(cluster: DrillCluster) -> FaultSteps:
-    """The remaining nodes must not decide anything."""
+    """Kill a majority of the nodes, and check that the rest cannot decide."""
     names = cluster.rng.sample(list(cluster.up), len(cluster.nodes) // 2 + 1)
     await asyncio.gather(*map(cluster.kill, names))
     if alone := [name for name in cluster.up if await cluster.decides(name)]:
@@ -81,7 +81,7 @@ async def kill_majority(cluster: DrillCluster) -> FaultSteps:
 
 
 async def crash_repeatedly(cluster: DrillCluster) -> FaultSteps:
-    """kill -9 of one node after another, often before it serves, as under a supervisor that restarts at once."""
+    """Keep killing random nodes, often during startup, and restart each immediately, as a supervisor would."""
     over, crashes = asyncio.Event(), 0
 
     async def storm() -> None:
@@ -109,7 +109,7 @@ async def crash_repeatedly(cluster: DrillCluster) -> FaultSteps:
 
 
 async def pause_leader(cluster: DrillCluster) -> FaultSteps:
-    """SIGSTOP for longer than an election takes: when it continues, it still acts as leader at first."""
+    """Suspend the leader for longer than an election, so that it resumes as a stale leader."""
     leader = await cluster.leader()
     await cluster.pause(leader.name)
     yield FaultStep(f"{leader.name}, the leader of term {leader.term}, paused", leader)
@@ -118,7 +118,7 @@ async def pause_leader(cluster: DrillCluster) -> FaultSteps:
 
 
 async def pause_follower(cluster: DrillCluster) -> FaultSteps:
-    """SIGSTOP for many election timeouts: when it continues, it must not depose the leader (hazard H12)."""
+    """Suspend a follower for many election timeouts, and check that it does not depose the leader (hazard H12)."""
     before = await cluster.leader()
     name = choose_follower(cluster, before)
     await cluster.pause(name)
@@ -130,7 +130,7 @@ async def pause_follower(cluster: DrillCluster) -> FaultSteps:
 
 
 async def must_still_lead(cluster: DrillCluster, before: Leader, after: str) -> None:
-    """Raise PromiseBroken if ``before`` was deposed. ``after``: what happened in between."""
+    """Raise ``PromiseBroken`` if leader ``before`` was deposed. ``after`` describes the fault, for the message."""
     leader = await cluster.leader()
     if leader != before:
         raise PromiseBroken(
@@ -144,10 +144,7 @@ async def must_still_lead(cluster: DrillCluster, before: Leader, after: str) -> 
 
 
 async def restart_in_turn(cluster: DrillCluster) -> FaultSteps:
-    """SIGTERM and start of each node, the leader last, as in an upgrade.
-
-    The next one waits until the node takes part again.
-    """
+    """Gracefully restart each node, leader last, waiting for each to rejoin before stopping the next."""
     leader = await cluster.leader()
     names = sorted(cluster.up, key=lambda name: name == leader.name)
     await _stop(cluster, names[0])
@@ -175,10 +172,7 @@ async def _must_take_part(cluster: DrillCluster, name: str, after: str) -> None:
 
 
 async def wipe_node(cluster: DrillCluster) -> FaultSteps:
-    """A follower loses its data directory.
-
-    The others must refuse the new node until it has replaced the old one (hazard H16).
-    """
+    """Delete a follower's data, and check that its peers refuse it until it is replaced (hazard H16)."""
     leader = await cluster.leader()
     name = choose_follower(cluster, leader)
     await _start_without_data(cluster, name)
@@ -195,7 +189,7 @@ async def _start_without_data(cluster: DrillCluster, name: str) -> None:
 
 
 async def _must_be_refused(cluster: DrillCluster, name: str) -> str:
-    """The node that refuses ``name``, which was started without its data."""
+    """Check that a peer refuses the wiped node ``name``, and return the peer's name."""
     refusing = await cluster.refused_by(name)
     if not refusing:
         raise PromiseBroken("not refused", f"{name} was wiped, and no node refused it under its old name")
@@ -203,7 +197,7 @@ async def _must_be_refused(cluster: DrillCluster, name: str) -> str:
 
 
 async def replace_lost(cluster: DrillCluster, name: str) -> str:
-    """Replace node ``name``, which was started without its data. Returns the node that refused it before."""
+    """Replace the wiped node ``name``, and return the peer that had refused it."""
     refusing = await _must_be_refused(cluster, name)
     await cluster.change_members("replace", name)
     await _must_take_part(cluster, name, "replaced")
@@ -211,7 +205,7 @@ async def replace_lost(cluster: DrillCluster, name: str) -> str:
 
 
 async def change_members(cluster: DrillCluster) -> FaultSteps:
-    """A follower is removed and added again. Another node is killed during each change."""
+    """Remove a follower and add it back, killing another node during each change."""
     name = await follower(cluster)
     killed = await _change_with_kill(cluster, "remove", name)
     yield FaultStep(f"{name} removed from the cluster, during a kill -9 of {killed}")
@@ -221,7 +215,7 @@ async def change_members(cluster: DrillCluster) -> FaultSteps:
 
 
 async def replace_member(cluster: DrillCluster) -> FaultSteps:
-    """A follower loses its data, and another node is killed while it is replaced."""
+    """Wipe a follower and replace it, killing another node during the replacement."""
     name = await follower(cluster)
     await _start_without_data(cluster, name)
     yield FaultStep(f"{name}, a follower, has lost its data")
@@ -232,7 +226,10 @@ async def replace_member(cluster: DrillCluster) -> FaultSteps:
 
 
 async def _change_with_kill(cluster: DrillCluster, step: str, name: str) -> str:
-    """Returns the node that was killed. The request is repeated until a leader confirms it, which is safe."""
+    """Change the membership while killing another node, and return that node's name.
+
+    The request is idempotent and is retried until a leader confirms it.
+    """
     changing = asyncio.create_task(cluster.change_members(step, name))
     try:
         await asyncio.sleep(cluster.rng.uniform(0.0, 0.02))
@@ -250,12 +247,12 @@ async def _change_with_kill(cluster: DrillCluster, step: str, name: str) -> str:
 
 
 def kill_participant(cluster: DrillCluster) -> FaultSteps:
-    """Its prepared branches must survive and get their outcome."""
+    """Kill a participant. Its prepared branches must survive the restart and receive their outcomes."""
     return kill(cluster, cluster.choose(tuple(cluster.participants)))
 
 
 def pause_participant(cluster: DrillCluster) -> FaultSteps:
-    """SIGSTOP: its branches stay prepared, and new transactions with it are aborted after their timeout."""
+    """Suspend a participant. Its branches stay prepared, and new transactions that involve it time out."""
     return pause(cluster, cluster.choose(tuple(cluster.participants)))
 
 
@@ -263,7 +260,7 @@ def pause_participant(cluster: DrillCluster) -> FaultSteps:
 
 
 async def kill(cluster: DrillCluster, name: str) -> FaultSteps:
-    """``name``: of a node, of a participant's process, or "resolver"."""
+    """Kill and later restart a node, a participant process or "resolver"."""
     await cluster.kill(name)
     yield FaultStep(f"kill -9 of {_called(cluster, name)}")
     await cluster.start(name)
@@ -271,7 +268,7 @@ async def kill(cluster: DrillCluster, name: str) -> FaultSteps:
 
 
 async def pause(cluster: DrillCluster, name: str) -> FaultSteps:
-    """SIGSTOP and SIGCONT. ``name``: as for ``kill``."""
+    """Suspend the named process with SIGSTOP, and later resume it with SIGCONT."""
     await cluster.pause(name)
     yield FaultStep(f"{_called(cluster, name)} paused")
     await cluster.resume(name)

@@ -1,4 +1,4 @@
-"""A fault as a record, and the steps that carry it out."""
+"""Types that define a fault and its inject and heal steps."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ if TYPE_CHECKING:
 
 
 class PromiseBroken(RaftcoordError):
-    """A fault found a broken promise.
+    """Raised when a fault detects a violated guarantee.
 
-    ``kind``: of the violation. ``txid``: the transaction that shows it, if there is one.
+    ``kind`` classifies the violation, and ``txid`` is the affected transaction, if any.
     """
 
     def __init__(self, kind: str, what: str, txid: TxId | None = None) -> None:
@@ -27,12 +27,13 @@ class PromiseBroken(RaftcoordError):
 
 
 class HookFailed(RaftcoordError):
-    """A command of the user failed. That proves nothing about the cluster."""
+    """Raised when a user's hook command fails. This does not count as a violation."""
 
 
 class FaultStep(NamedTuple):
-    """``what`` was done, in words. ``deposed``: the leader, if the step took it away from a majority that can
-    elect another.
+    """Describes the injection or healing of a fault.
+
+    ``deposed`` is the former leader, if the step separated it from a majority that can elect a new one.
     """
 
     what: str
@@ -41,26 +42,27 @@ class FaultStep(NamedTuple):
 
 FaultSteps = AsyncGenerator[FaultStep, None]
 Act = Callable[["DrillCluster"], FaultSteps]
-"""Injects a fault and yields, then heals it and yields again.
+"""An async generator function that injects a fault and yields, then heals the fault and yields again.
 
-It may check promises about the cluster (PromiseBroken), but never the outcome of a transaction: that is for the audit.
-Every process that it kills runs again afterwards.
+It may check cluster-level guarantees and raise ``PromiseBroken``, but leaves transaction outcomes to the audit. It must
+restart every process that it kills.
 """
 
 
 @dataclass(frozen=True, slots=True)
 class DrillFault:
-    """``name``: in drills and in the files of users. ``what``: the fault in words.
+    """A named fault and its requirements.
 
-    What it needs:
-
-    ``hooks``: the commands for the nodes of a running cluster (user_nodes.py); None: it needs a throwaway cluster.
-    ``alone``: it checks something that another fault at the same time would disturb.
-    ``breaks_links``: the nodes are connected through network.py. Only one such fault can be active.
-    ``needs_running_node``: it cannot begin while all nodes are down.
-    ``needs_peers``: it is not possible with one node. Faults that break links need not say so.
-    ``rigged``: the nodes carry out wishes (drills/failpoints.py).
-    ``lacks``: returns why it is not possible on this machine, or "".
+    Attributes:
+        name: The name used in the catalog and in drill files.
+        what: A human-readable description.
+        hooks: The hooks needed on a running cluster (user_nodes.py), or None if a throwaway cluster is required.
+        alone: Whether a concurrent fault would invalidate this fault's checks.
+        breaks_links: Whether the fault needs the proxy in network.py. Only one such fault can be active.
+        needs_running_node: Whether at least one node must be running.
+        needs_peers: Whether the cluster needs more than one node. Implied by ``breaks_links``.
+        rigged: Whether the nodes need failpoints (drills/failpoints.py).
+        lacks: Returns the reason why this machine cannot run the fault, or "".
     """
 
     name: str

@@ -1,7 +1,7 @@
-"""The storage of a node fails: a full disk, damaged files, the data of another node.
+"""Storage faults: a full disk, corrupted files and swapped data directories.
 
-The node must stop or refuse to start, with a message that says why, and must never continue with less than it has
-acknowledged. A damaged node is then replaced, as an operator would do it.
+The node must stop or refuse to start with an explanatory message, rather than run without data that it has
+acknowledged. A corrupted node is then replaced, as an operator would do.
 """
 
 from __future__ import annotations
@@ -20,28 +20,27 @@ if TYPE_CHECKING:
     from raftcoord.tools.drills.cluster import DrillCluster
 
 FULL_BYTES: Final = 64 << 10
-"""No file of the node can grow beyond this length. The journal is longer after some seconds, the log of the process is
-shorter."""
+"""File size limit that simulates a full disk. The journal exceeds it within seconds, but the log file does not."""
 
 FULL_TIMEOUT_S: Final = 30.0
-"""How long a node may run that cannot write to its disk (seconds). It writes all the time."""
+"""Timeout for a node to exit once its disk is full. Under load, a node writes constantly."""
 
 _LOST_SECTORS: Final = 16
-"""How much of the journal's end is cut off: more than the last batch, which may not have been acknowledged yet."""
+"""Sectors to cut from the end of the journal. This exceeds the last batch, which may be unacknowledged."""
 
 _LOST_BATCHES: Final = 2
-"""How many of the last writes a disk loses. The last one may not have been acknowledged yet."""
+"""Number of trailing write batches to discard. One is not enough, because the last may be unacknowledged."""
 
 
 def lack_of_limits() -> str:
-    """Why this machine cannot simulate a full disk; "" if it can."""
+    """Return the reason why this machine cannot simulate a full disk, or "" if it can."""
     return "" if hasattr(resource, "prlimit") else "only Linux can limit the files of a running process"
 
 
 async def fill_disk(cluster: DrillCluster) -> FaultSteps:
-    """A follower cannot write any more.
+    """Simulate a full disk on a follower.
 
-    It must stop, because it cannot know how much of a failed write is on the disk.
+    The node must exit, because it cannot determine how much of a failed write reached the disk.
     """
     name = await follower(cluster)
     pid = cluster.pid(name)
@@ -56,7 +55,7 @@ async def fill_disk(cluster: DrillCluster) -> FaultSteps:
 
 
 def _damage(harm: Callable[[Path, random.Random], str]) -> Act:
-    """``harm`` damages the directory of a node, and returns what it did."""
+    """Return a fault that calls ``harm``, which corrupts a follower's directory and returns a description."""
 
     async def damage(cluster: DrillCluster) -> FaultSteps:
         name = await follower(cluster)
@@ -83,7 +82,7 @@ def _cut_journal(directory: Path, rng: random.Random) -> str:
 
 def _flip_bit(directory: Path, rng: random.Random) -> str:
     path, written = _newest_journal(directory)
-    at = rng.choice(written) * SECTOR + rng.randrange(24)  # in the head of a record, or in its first bytes
+    at = rng.choice(written) * SECTOR + rng.randrange(24)  # hit a record's header or first payload bytes
     with path.open("r+b") as file:
         file.seek(at)
         (byte,) = file.read(1)
@@ -103,9 +102,9 @@ def _lose_batches(directory: Path, rng: random.Random) -> str:
 
 
 def _newest_journal(directory: Path) -> tuple[Path, list[int]]:
-    """The newest segment with data, and the numbers of its written sectors.
+    """Return the newest non-empty journal segment and the indexes of its written sectors.
 
-    A kill can leave a newer one without any.
+    A kill can leave an empty segment after it.
     """
     paths = [path for path in directory.glob("journal-*") if path.read_bytes().strip(b"\0")]
     path = max(paths, key=lambda path: int(path.name.removeprefix("journal-")))
@@ -113,16 +112,16 @@ def _newest_journal(directory: Path) -> tuple[Path, list[int]]:
 
 
 cut_journal: Final = _damage(_cut_journal)
-"""The journal ends in the middle of an acknowledged record (a torn tail)."""
+"""A fault that truncates the journal in the middle of an acknowledged record (a torn tail)."""
 
 lose_batches: Final = _damage(_lose_batches)
-"""The disk has lost writes that it reported as synced. The journal itself looks undamaged."""
+"""A fault that discards fsynced writes while leaving the journal well-formed."""
 
 flip_bit: Final = _damage(_flip_bit)
 
 
 async def swap_data(cluster: DrillCluster) -> FaultSteps:
-    """Two nodes are started on each other's directory. If they ran, each would vote twice, under two names."""
+    """Swap two nodes' data directories and check that both refuse to start, since they could otherwise vote twice."""
     one, other = sorted(cluster.rng.sample(list(cluster.up), 2))
     for name in (one, other):
         await cluster.kill(name)

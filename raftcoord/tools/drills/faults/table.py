@@ -1,4 +1,4 @@
-"""All faults that a drill, or a drill file of a user, can name. To add one, write its act and add a record here."""
+"""The registry of faults that drills can use. To add a fault, implement it and add an entry here."""
 
 from __future__ import annotations
 
@@ -166,6 +166,6 @@ _ALL: Final = (
 )
 
 FAULTS: Final[dict[str, DrillFault]] = {fault.name: fault for fault in _ALL}
-"""By name."""
+"""All faults, keyed by name."""
 
 KILLS_AT_POINTS: Final = tuple(f"kill-{name}" for name in _POINTS)
