@@ -1,6 +1,6 @@
-"""The answers of the operations: their values, and the codecs that clients and nodes share.
+"""Response types and the codecs that clients and nodes share.
 
-A decoded answer is complete and of the expected type. Anything else raises UnreadableAnswer, which is never treated
+A decoded response is complete and has the expected type. Anything else raises UnreadableAnswer, which is never treated
 as an outcome.
 """
 
@@ -17,14 +17,16 @@ from raftcoord.types import State, TxId, TxnStatus, Vote, VoteKind
 T = TypeVar("T")
 
 Row = dict[str, Any]
-"""One transaction as a node shows it: txid (TxId), state (State), branches, outstanding, reason, branch, cause
-(AbortCause or None), code, at_ms, term, index.
+"""A transaction as reported by a node.
 
-``running``: the progress, if this node coordinates it. ``closed``: branches that an operator has closed."""
+The keys are txid (TxId), state (State), branches, outstanding, reason, branch, cause (AbortCause or None), code, at_ms,
+term and index. ``running`` holds the progress if this node is the coordinator, and ``closed`` lists the branches that
+an operator has closed.
+"""
 
 
 class DamageRow(NamedTuple):
-    """A branch that ended outside the protocol: what happened, and who has acknowledged it ("": not yet)."""
+    """A branch that ended outside the protocol. ``acknowledged_by`` is empty until an operator acknowledges it."""
 
     txid: TxId
     branch: str
@@ -34,7 +36,7 @@ class DamageRow(NamedTuple):
 
 
 class DamagePage(NamedTuple):
-    """Damaged branches, unacknowledged ones first; the number of these, and of all."""
+    """A page of damaged branches, unacknowledged first, with the unacknowledged and total counts."""
 
     shown: list[DamageRow]
     pending: int
@@ -42,11 +44,14 @@ class DamagePage(NamedTuple):
 
 
 class ParticipantRow(NamedTuple):
-    """A participant as one node sees it. ``identity``: of its state, "" if unknown; ``who``: the operator who
-    bound it, or "".
+    """A participant's status on one node.
 
-    ``before``: the identity that the operator replaced; ``sessions``: the number of instances connected to this node;
-    ``refused``: identities of other states that this node has refused under the same name.
+    Attributes:
+        identity: The identity of the participant's storage, or "" if unknown.
+        who: The operator who registered that identity, or "".
+        before: The identity that the operator replaced.
+        sessions: The number of instances connected to this node.
+        refused: Other identities that this node has rejected under the same name.
     """
 
     name: str
@@ -59,7 +64,10 @@ class ParticipantRow(NamedTuple):
 
 
 class ActRow(NamedTuple):
-    """An action of an operator. ``key``: for the next page; ``at_ms``: Unix time; ``who``, ``why``: "" if unknown."""
+    """An audit log entry.
+
+    ``key`` is the pagination cursor, and ``at_ms`` is Unix time. ``who`` and ``why`` are empty if unknown.
+    """
 
     key: TxId
     at_ms: int
@@ -69,21 +77,21 @@ class ActRow(NamedTuple):
 
 
 class ManyAcknowledged(NamedTuple):
-    """How many damages were acknowledged, and how many are left."""
+    """The number of damaged branches that were acknowledged, and the number remaining."""
 
     acknowledged: int
     left: int
 
 
 class FinishedSpan(NamedTuple):
-    """No transaction made from ``since_ms`` until before ``before_ms`` (Unix time) is open or can still be decided."""
+    """A half-open Unix time range. No transaction created in this range is open or can still be decided."""
 
     since_ms: int
     before_ms: int
 
 
 class Page(NamedTuple, Generic[T]):
-    """Rows. ``is_cut``: there are more, which did not fit."""
+    """One page of a listing. ``is_cut`` is true if more rows follow."""
 
     rows: list[T]
     is_cut: bool
@@ -110,14 +118,16 @@ class CertificateStatus(TypedDict):
 
 
 class NodeStatus(TypedDict, total=False):
-    """The status of a node, as it reports it. Nodes of other releases may omit keys.
+    """A node's self-reported status. Nodes running other releases may omit keys.
 
-    ``committed``, ``aborted``: decisions applied since it started; ``durations``: of the transactions that it has run
-    since then, see times.py; ``oldest_open_ms``: when the oldest open transaction was decided (Unix time), 0 if
-    none is open.
-
-    ``resources``: the databases in its cluster.yaml; ``reports``: the latest reports of resolvers and participants, see
-    problems.py; ``absent``: known participants that are not connected to it, which may be incomplete if there are many.
+    Attributes:
+        committed: The number of commits applied since startup.
+        aborted: The number of aborts applied since startup.
+        durations: A latency histogram of the transactions run since startup; see times.py.
+        oldest_open_ms: The Unix time at which the oldest open transaction was decided, or 0 if none is open.
+        resources: The databases in the node's cluster.yaml.
+        reports: The latest reports from resolvers and participants; see problems.py.
+        absent: Known participants that are not connected to this node. A long list may be truncated.
     """
 
     node: str
@@ -159,7 +169,7 @@ class NodeStatus(TypedDict, total=False):
 
 
 def not_raised(answering: Mapping[str, NodeStatus]) -> str:
-    """A message if the cluster's version is older than the one that all its nodes can read, else ""."""
+    """Return a warning if every node supports a newer version than the cluster uses, or else ""."""
     version = max((info.get("cluster_version", 0) for info in answering.values()), default=0)
     newest = min((info.get("newest_version", 0) for info in answering.values()), default=0)
     if newest <= version:
@@ -171,7 +181,7 @@ def not_raised(answering: Mapping[str, NodeStatus]) -> str:
 
 
 class UnreadableAnswer(RemoteProtocolError):
-    """A node's answer cannot be decoded, so it is unknown what the node did."""
+    """A node's response cannot be decoded, so the request may or may not have taken effect."""
 
     def __init__(self, result: object) -> None:
         super().__init__(
@@ -181,7 +191,7 @@ class UnreadableAnswer(RemoteProtocolError):
 
 
 class Codec(NamedTuple, Generic[T]):
-    """How an answer is encoded and decoded. ``read`` raises UnreadableAnswer."""
+    """The decoder and encoder for a response type. ``read`` raises UnreadableAnswer."""
 
     read: Callable[[Any], T]
     write: Callable[[T], Any]
@@ -213,7 +223,7 @@ def _known(result: Any) -> TxnStatus:
 
 
 def _inferred(state: State, reason: str, branch: str) -> tuple[AbortCause | None, str | None]:
-    """The cause and the code of an answer without these fields. A node of an earlier release sends only the text."""
+    """Infer the cause and code from the reason text, which is all that older nodes send."""
     if state is State.ABORTED:
         return cause_of(reason, branch), code_of(reason)
     return None, LOST_CODE if reason == LOST_REASON and state is State.FORGOTTEN else None
@@ -234,7 +244,7 @@ def _settled(result: Any) -> TxnStatus:
 
 KNOWN: Final[Codec[TxnStatus]] = Codec(_known, _write_known)
 SETTLED: Final[Codec[TxnStatus]] = Codec(_settled, _write_known)
-"""The same, except that UNDECIDED is not a valid answer."""
+"""The codec for a final transaction status. It rejects UNDECIDED."""
 
 # -- rows ---------------------------------------------------------------------------------------------------------
 
@@ -248,7 +258,7 @@ def _is_number(value: object) -> bool:
 
 
 def is_time_ms(value: object) -> bool:
-    """Whether it can be shown as a date."""
+    """Return whether ``value`` is a millisecond timestamp that can be formatted as a date."""
     return type(value) is int and 0 <= value <= limits.TIME_MS_MAX
 
 
@@ -337,9 +347,9 @@ def _participant(result: Any) -> ParticipantRow:
 
 
 def pages_of(read: Callable[[Any], T], write: Callable[[T], Any]) -> Codec[Page[T]]:
-    """A codec for pages.
+    """Return a codec for pages of rows.
 
-    A truncated page is a map, which older clients refuse, so that they do not treat it as complete.
+    A truncated page is encoded as a map, so older clients reject it instead of treating it as complete.
     """
 
     def read_page(result: Any) -> Page[T]:
@@ -371,7 +381,7 @@ DAMAGES: Final[Codec[DamagePage]] = Codec(
 )
 PARTICIPANTS: Final = pages_of(_participant, ParticipantRow._asdict)
 
-# -- what was done ------------------------------------------------------------------------------------------------
+# -- other responses
 
 
 def _acknowledged(result: Any) -> ManyAcknowledged:
@@ -432,7 +442,7 @@ CLOSED: Final[Codec[int]] = Codec(_closed, lambda count: {"closed": count})
 PAUSED: Final[Codec[int]] = Codec(_paused, lambda left_ms: {"paused_ms": left_ms})
 DONE: Final[Codec[None]] = Codec(_done, lambda _: True)
 RECORD: Final[Codec[dict[str, Any]]] = Codec(_record, _as_it_is)
-"""The recorded values, by name: of a binding, the horizon, or the members."""
+"""The codec for a dict of recorded values, such as a participant binding, the horizon or the members."""
 STATUS: Final[Codec[NodeStatus]] = Codec(_status, _as_it_is)
 
 

@@ -1,4 +1,4 @@
-"""The rule by which programs, Django and commands find their cluster in environment variables.
+"""Reads the cluster settings from environment variables, for applications, Django and the CLI.
 
 Callers use it only if they have no explicit setting. An empty variable counts as unset.
 """
@@ -17,7 +17,7 @@ RESOURCES: Final = "RAFTCOORD_RESOURCES"
 
 
 class ClusterSource(NamedTuple):
-    """Where a cluster is described. At most one of the two is set."""
+    """A cluster URL or a configuration file path. At most one is set."""
 
     url: str = ""
     config: Path | None = None

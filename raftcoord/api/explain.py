@@ -1,11 +1,11 @@
-"""The answer of ``txn why``: one explanation and one timeline, made from what every node remembers of a transaction.
+"""Builds the explanation and timeline for ``txn why`` from every node's trace of a transaction.
 
-The sentences name the cause and the next step, and say what is unknown. Only recorded outcomes are reported
-as outcomes.
+The explanation gives the cause, the next step, and any missing information. Only recorded outcomes are reported as
+outcomes.
 
-Each node reports its steps by its own clock, and how far the clocks of the other nodes are ahead. All times are
-converted to the clock of one node. That is accurate to a few milliseconds, and two steps may be closer together than
-that. So steps that follow from the decision are never shown before it. Other steps of one node keep their order.
+Each node reports events by its own clock, together with its peers' clock offsets. All times are converted to one
+reference clock. The conversion is accurate only to a few milliseconds, so events caused by the decision are explicitly
+sorted after it. Other events from the same node keep their order.
 """
 
 from __future__ import annotations
@@ -23,19 +23,19 @@ from raftcoord.types import Answer, State, TxId
 
 _BRANCHES_SHOWN: Final = 5
 _CLOCKS_APART_MS: Final = 50
-"""From this difference on, the answer mentions that the clocks differ."""
+"""The smallest clock skew that the explanation mentions (ms)."""
 
 _TAIL_MS: Final = 1_000
-"""The normal time between an outcome and the last step that follows from it is shorter than this (ms)."""
+"""An upper bound on the usual delay between a decision and the last event that it causes (ms)."""
 
 _NEVER_MS: Final = 1 << 62
 
 
 class Moment(NamedTuple):
-    """One line of the timeline: the time (Unix, ms) and the node; "": it comes from the ledger.
+    """A timeline entry.
 
-    ``kind``: a StepKind, or "" for other events; ``branch``: "" if it concerns the whole transaction. Both are for
-    diagrams.
+    ``at_ms`` is Unix time, and ``node`` is empty for entries from the ledger. Diagrams use ``kind`` (a StepKind, or ""
+    for other events) and ``branch`` ("" for events of the whole transaction).
     """
 
     at_ms: int
@@ -46,9 +46,9 @@ class Moment(NamedTuple):
 
 
 class Why(NamedTuple):
-    """``sentences``: the explanation; ``unknown``: missing information; ``votes``: the answers of the branches.
+    """The explanation of a transaction's state.
 
-    ``state`` None: it is unknown whether there is an outcome.
+    ``unknown`` describes missing information. ``state`` is None if the state could not be determined.
     """
 
     txid: TxId
@@ -59,7 +59,7 @@ class Why(NamedTuple):
     votes: list[BranchVote]
 
     def about(self, branch: str) -> str:
-        """Why this branch is outstanding, and what to do; "" if it is not.
+        """Return the sentence that explains why ``branch`` is outstanding, or "" if there is none.
 
         Such a sentence begins with the branch's name.
         """
@@ -82,9 +82,10 @@ def explained(
     answer: Answer | RaftcoordError | None,
     problems: Sequence[Problem] = (),
 ) -> Why:
-    """The explanation. ``told``: each node's answer; ``answer``: to ``status``, for use when no node has a decision.
+    """Explain a transaction from each node's trace or error.
 
-    ``problems``: those that databases and participants have now.
+    ``answer`` is the ``status`` response, which is used if no node has a decision. ``problems`` lists the current
+    database and participant problems.
     """
     traces = [each for each in told.values() if isinstance(each, Trace)]
     silent = [f"{name} does not answer: {each}" for name, each in told.items() if isinstance(each, RaftcoordError)]
@@ -108,7 +109,7 @@ class _Explanation:
         self._answer = answer
         # The traces show missing participants, and the overdue work that belongs to this transaction.
         self._problems = [each for each in problems if each.kind is not ProblemKind.NOT_CONNECTED and not each.work]
-        self._reference = max(traces, key=lambda trace: len(trace.clocks))  # the leader has compared all
+        self._reference = max(traces, key=lambda trace: len(trace.clocks))  # the leader has every offset
         self._now_ms = self._reference.now_ms
         self._row = _decided_row(traces)
 
@@ -139,7 +140,7 @@ class _Explanation:
             yield f"Aborted at {how}: {cause}{row['reason'] or 'no reason was given'}."
 
     def _coordinator(self) -> str:
-        """The node that ran the transaction; "": a program ran it itself, or it is too long ago."""
+        """Return the coordinating node, or "" if a client was the coordinator or the trace has expired."""
         return next((trace.node for trace in self._traces if _find(trace, StepKind.SUBMITTED)), "")
 
     def _outstanding(self, row: Row) -> Iterator[str]:
@@ -188,7 +189,7 @@ class _Explanation:
         return f"{late}: {self._why_late(name, where)}"
 
     def _why_late(self, name: str, where: list[str]) -> str:
-        """Why a connected participant has not acknowledged."""
+        """Explain why a connected participant has not acknowledged the outcome."""
         postponed = self._latest(StepKind.POSTPONED, name)
         sent = self._latest(StepKind.SENT, name)
         if postponed is not None:
@@ -204,12 +205,12 @@ class _Explanation:
         return f"it is connected to {', '.join(where)} and gets the outcome within seconds."
 
     def _called(self) -> list[str]:
-        """The participants of a block that may have done their part."""
+        """Return the participants called with ``tx.call`` that may have prepared."""
         votes = [] if self._coordinator() else votes_of(None, self._traces)
         return [each.branch for each in votes if each.vote in ("yes", "none")]
 
     def _not_named(self, row: Row) -> Iterator[str]:
-        """Branches that the decision does not name. They must be undone, but the ledger does not wait for them."""
+        """Describe branches that the decision omits. They must roll back, but the ledger does not wait for them."""
         told = {step.branch for trace in self._traces for step in trace.steps if step.kind is StepKind.POSTPONED}
         for name in sorted(told.union(self._called()).difference(row["branches"])):
             if undone := self._latest(StepKind.ACKNOWLEDGED, name):
@@ -274,7 +275,7 @@ class _Explanation:
         return max(found, key=lambda step: step.last_ms, default=None)
 
     def _ahead_ms(self, trace: Trace) -> int | None:
-        """How far that node's clock is ahead of the reference node's; None: they were not compared."""
+        """Return how far the node's clock is ahead of the reference clock, or None if that was not measured."""
         if trace is self._reference:
             return 0
         if trace.node in self._reference.clocks:
@@ -302,13 +303,13 @@ class _Explanation:
                 )
 
     def _forgotten(self) -> Iterator[str]:
-        """Report that a node may have taken part and no longer remembers it."""
+        """Yield a note if no node has a record of how the transaction started."""
         row = self._row or {"at_ms": self._txid.ms, "reason": ""}
         kinds = {step.kind for trace in self._traces for step in trace.steps}
         if kinds & {StepKind.SUBMITTED, StepKind.ASKED} or (StepKind.DECIDED in kinds and not _is_presumed(row)):
             return
         since_ms = max(trace.since_ms for trace in self._traces)
-        # The txid has the time of the client's clock, which may be ahead.
+        # The txid's timestamp comes from the client's clock, which may be ahead.
         began_ms = min(self._txid.ms, row["at_ms"])
         if self._silent or began_ms < since_ms or any(self._unseen()):
             how = "began" if kinds else "ran"
@@ -321,7 +322,7 @@ class _Explanation:
             yield "A program ran it over its own connections; the nodes only recorded the decision."
 
     def _unseen(self) -> Iterator[str]:
-        """Periods in which a node did not run, or could not store its steps, while the transaction ran."""
+        """Describe the periods during the transaction when a node was down or could not store its trace."""
         steps = [self._moved(trace, step) for trace in self._traces for step in trace.steps]
         row = self._row or {"at_ms": self._txid.ms, "branches": [], "outstanding": ["its votes"]}
         whole = {(StepKind.SUBMITTED, ""), *((StepKind.ACKNOWLEDGED, branch) for branch in row["branches"])}
@@ -370,7 +371,7 @@ class _Explanation:
         return sorted(found, key=lambda moment: moment.at_ms)
 
     def _prepared_databases(self, at_ms: int) -> Iterator[Moment]:
-        """A COMMIT is the only message about them, so their votes get its time."""
+        """Yield a yes vote for each database. Nodes see only the COMMIT, so the votes use its timestamp."""
         if self._row is not None and self._row["state"] is State.COMMITTED:
             for name in self._row["branches"]:
                 if any(name in trace.resources for trace in self._traces):
@@ -378,12 +379,12 @@ class _Explanation:
                     yield Moment(at_ms, "", f"{name} votes yes: the {who} has prepared it")
 
     def _acts(self) -> Iterator[Moment]:
-        """Actions of operators."""
+        """Yield a timeline entry for each branch that an operator closed."""
         for closing in (self._row or {}).get("closed", ()):
             yield Moment(closing["at_ms"], "", f"{closing['who']} closed {closing['branch']}: {closing['why']}")
 
     def _leaderships(self, found: Iterable[Moment]) -> Iterator[Moment]:
-        """Each new leader once, as the first node saw it, while the transaction ran."""
+        """Yield each leader change during the transaction, at the earliest time that any node observed it."""
         times = [moment.at_ms for moment in found]
         is_open = self._row is None or bool(self._row["outstanding"])
         first_ms, last_ms = min(times, default=_NEVER_MS), _NEVER_MS if is_open else max(times, default=0)
@@ -402,13 +403,13 @@ _AFTER_DECISION: Final = (StepKind.SENT, StepKind.POSTPONED, StepKind.ACKNOWLEDG
 
 
 def _decided_row(traces: Iterable[Trace]) -> Row | None:
-    """The decision from the node that knows most acknowledgements, because others may lag."""
+    """Return the decision from the node with the most acknowledgements, because other nodes may lag."""
     rows = [trace.row for trace in traces if trace.row and trace.row["state"] is not State.UNDECIDED]
     return min(rows, key=lambda row: len(row["outstanding"]), default=None)
 
 
 def _is_presumed(row: Row) -> bool:
-    """Whether the transaction was aborted by a request for its outcome."""
+    """Return whether the transaction was aborted by a request for its outcome."""
     return row.get("cause") == AbortCause.DECIDED_ELSEWHERE
 
 

@@ -26,7 +26,7 @@ _FAILING: Final = ("undoing", "waiting", "recheck", "held")
 
 
 def with_steps(why: Why, found: HomeRows) -> Why:
-    """``why`` with the rows of the home databases."""
+    """Return ``why``, extended with the attempts, steps and tasks found in the home databases."""
     if mistake := found.mistaken_id(why.txid):
         return Why(why.txid, None, [mistake], [], [], [])
     sentences, timeline, state = list(why.sentences), list(why.timeline), why.state

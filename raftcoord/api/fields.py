@@ -1,7 +1,7 @@
-"""The kinds of values in requests, with their bounds.
+"""Field types and validators for request parameters.
 
-Clients check values before they send a request, and nodes check them again before they act on it. An invalid value
-raises LocalProtocolError, whose text says what to give instead. The checks use neither the ledger nor a clock.
+Clients validate values before sending a request, and nodes validate them again on receipt. An invalid value raises
+LocalProtocolError with a message that describes the valid values. Validation uses neither the ledger nor a clock.
 """
 
 from __future__ import annotations
@@ -35,14 +35,11 @@ _T = TypeVar("_T")
 
 
 Schema = Mapping[str, Any]
-"""The JSON Schema of a value. The checks accept every value that it allows, except where several values depend on each
-other."""
+"""A field's JSON Schema. Validators accept everything that it allows, apart from cross-field constraints."""
 
 
 class WireField(NamedTuple):
-    """A kind of value. ``give`` checks what a caller passes in Python, ``read`` what came over the wire. Both return
-    the same type.
-    """
+    """A field type. ``give`` validates caller input and ``read`` validates wire data; both return the same type."""
 
     give: Callable[[Any], Any]
     read: Callable[[Any], Any]
@@ -50,7 +47,7 @@ class WireField(NamedTuple):
 
 
 def checked_by(check: Callable[[Any], Any], schema: Schema) -> WireField:
-    """A kind of value that ``check`` accepts from both callers and the wire."""
+    """Return a field that uses ``check`` for both caller input and wire data."""
     return WireField(check, check, schema)
 
 
@@ -63,8 +60,9 @@ def _one_of(values: Iterable[str]) -> Schema:
 
 
 def line_of(length_max: int) -> Schema:
-    """The pattern allows only ASCII, although all printable characters are accepted: JSON Schema cannot
-    express those.
+    """Return the schema for a non-blank line of text.
+
+    The validators accept all printable characters. JSON Schema cannot express that, so the pattern allows only ASCII.
     """
     return {"type": "string", "pattern": "^[ -~]*[!-~][ -~]*$", "maxLength": length_max}
 
@@ -93,7 +91,7 @@ _NAMES: Final[Schema] = {"type": "array", "items": _NAME, "maxItems": limits.BRA
 
 
 def optional(field: WireField) -> WireField:
-    """The same kind of value, or None."""
+    """Return a variant of ``field`` that also accepts None."""
     return WireField(
         lambda value: None if value is None else field.give(value),
         lambda value: None if value is None else field.read(value),
@@ -102,7 +100,7 @@ def optional(field: WireField) -> WireField:
 
 
 def rows_of(kind: Any, most: int) -> WireField:
-    """Up to ``most`` rows of the NamedTuple ``kind``, whose fields are annotated like those of a request."""
+    """Return a field for up to ``most`` rows of the NamedTuple ``kind``, which is annotated like a request."""
     columns = [hint.__metadata__[0] for hint in get_type_hints(kind, include_extras=True).values()]
     width = len(columns)
 
@@ -126,9 +124,7 @@ def rows_of(kind: Any, most: int) -> WireField:
 
 
 def txid(value: object) -> TxId:
-    """``value`` (a TxId or 32 hex digits) as a TxId. Only nodes check its time, because the clock of this machine
-    may be wrong.
-    """
+    """Convert a TxId or 32 hex digits to a TxId. Only nodes check the timestamp, since the local clock may be wrong."""
     return value if type(value) is TxId else TxId.parse(value)
 
 
@@ -169,7 +165,7 @@ def _branch(value: object) -> str:
 
 
 def branches(value: Iterable[str]) -> tuple[str, ...]:
-    """Branch names in any iterable except a string, without duplicates and at most BRANCHES_MAX."""
+    """Validate up to BRANCHES_MAX unique branch names, given as any iterable except a string."""
     if value == ():
         return ()
     if isinstance(value, (str, bytes, Mapping)) or not isinstance(value, Iterable):
@@ -177,7 +173,7 @@ def branches(value: Iterable[str]) -> tuple[str, ...]:
     names = tuple(value)
     try:
         return _checked_branches(names)
-    except TypeError:  # one that cannot be hashed
+    except TypeError:  # a name is unhashable
         raise LocalProtocolError(f"branches must be a list of names, got {_short(names)}") from None
 
 
@@ -194,7 +190,7 @@ def _read_branches(value: object) -> tuple[str, ...]:
 
 @functools.lru_cache(maxsize=4096)
 def _checked_branches(names: tuple[str, ...]) -> tuple[str, ...]:
-    """Cached, because programs use few different sets of branches, and checking one takes as long as sending it."""
+    """Validate branch names. The result is cached, because the same sets recur and validation is as slow as sending."""
     check_count(len(names))
     for name in names:
         checked_name(name, "branch")
@@ -285,7 +281,7 @@ BRANCHES_BY_TXID: Final = WireField(
         "minProperties": 1,
     },
 )
-"""Txid -> branches; a list of pairs on the wire. At most BRANCHES_SETTLED_MAX branches in total."""
+"""Branch names keyed by txid, sent as a list of pairs. The total is limited to BRANCHES_SETTLED_MAX."""
 
 # -- texts --------------------------------------------------------------------------------------------------------
 
@@ -319,7 +315,7 @@ def _reason(value: object) -> str:
 
 
 def _read_reason(value: object) -> str:
-    """A long reason is truncated, because an abort must not fail for that."""
+    """Decode an abort reason. A long reason is truncated so that the abort still succeeds."""
     if type(value) is not str:
         raise LocalProtocolError(f"the reason must be text, got {type(value).__name__}")
     return value[: limits.REASON_LENGTH_MAX]
@@ -344,7 +340,7 @@ def _cause(value: object) -> AbortCause:
 
 
 def _read_cause(value: object) -> AbortCause:
-    """A cause of a later release is accepted, because an abort must not fail for that."""
+    """Decode an abort cause. Causes from newer releases are accepted so that the abort still succeeds."""
     return cause_named(value) if type(value) is str else _cause(value)
 
 
@@ -357,14 +353,14 @@ def _code(value: object) -> str:
 CAUSE: Final = WireField(_cause, _read_cause, _one_of(cause.value for cause in AbortCause))
 CODE: Final = checked_by(_code, {"type": "string", "pattern": f"^{CODE_PATTERN}$"})
 WHO: Final = checked_by(_who, line_of(limits.WHO_LENGTH_MAX))
-"""The name of the person or program that acts."""
+"""The name of the person or program making the request."""
 WHY: Final = checked_by(_why, line_of(limits.REASON_LENGTH_MAX))
 """An operator's reason."""
 REASON: Final = WireField(_reason, _read_reason, {"type": "string", "maxLength": limits.REASON_LENGTH_MAX})
 ERROR: Final = checked_by(_read_reason, {"type": "string"})
-"""The text of an error. A long one is truncated."""
+"""An error message, truncated if it is too long."""
 WHAT: Final = WireField(_what, _read_what, {"type": "string", "minLength": 1, "maxLength": limits.REASON_LENGTH_MAX})
-"""What happened to a branch."""
+"""A description of what happened to a branch."""
 
 
 def _credentials(value: object) -> tuple[str, ...]:
@@ -381,7 +377,7 @@ CREDENTIALS: Final = checked_by(
 
 
 def _of(what: str, values: tuple[str, ...]) -> WireField:
-    """One of ``values``."""
+    """Return a field that accepts only the strings in ``values``."""
 
     def check(value: object) -> str:
         if type(value) is str and value in values:
@@ -396,7 +392,7 @@ def _name_of(what: str) -> WireField:
 
 
 def up_to(most: int) -> WireField:
-    """The maximum number of rows in a listing, from 1 to ``most``."""
+    """Return a field for a listing's row limit, from 1 to ``most``."""
 
     def check(value: object) -> int:
         if type(value) is int and 1 <= value <= most:
@@ -451,13 +447,13 @@ def _flag(value: object) -> bool:
 
 FLAG: Final = checked_by(_flag, {"type": "boolean"})
 COUNT: Final = checked_by(_count, _whole(0, limits.TIME_MS_MAX))
-"""A number of things, or a duration (ms)."""
+"""A non-negative count, or a duration in milliseconds."""
 TIME_MS: Final = checked_by(_time_ms, _whole(0, limits.TIME_MS_MAX))
 LOG_INDEX: Final = checked_by(_log_index, _whole(0, limits.LOG_INDEX_MAX))
 PREFIX: Final = checked_by(_prefix, {"type": "string", "pattern": "^[0-9a-f]{0,32}$"})
 """The first hex digits of a txid."""
 KIND: Final = optional(checked_by(_kind, _one_of(KINDS)))
-"""The state of the transactions to list; None: any."""
+"""The state filter for a transaction listing, or None for all states."""
 STEP: Final = _of("membership change", STEPS)
 NODE: Final = _name_of("node")
 PARTICIPANT: Final = _name_of("participant")
@@ -472,7 +468,7 @@ def _digest(value: object) -> str:
 
 
 def checked_identity(value: object) -> str:
-    """``value`` if it is the identity of a participant's state: 32 hex digits."""
+    """Validate and return a participant's storage identity, which has 32 hex digits."""
     if not is_identity(value):
         raise LocalProtocolError(
             f"a participant's identity must be 32 hex digits, random and stored with its state, got {_short(value)}"
@@ -481,7 +477,7 @@ def checked_identity(value: object) -> str:
 
 
 def seconds(value: object) -> float:
-    """``value`` if it is a valid timeout in seconds, within TIMEOUT_MS_MIN..TIMEOUT_MS_MAX."""
+    """Validate and return a timeout in seconds. The bounds are TIMEOUT_MS_MIN and TIMEOUT_MS_MAX."""
     low, high = limits.TIMEOUT_MS_MIN / 1000, limits.TIMEOUT_MS_MAX / 1000
     if (type(value) is float or type(value) is int) and low <= value <= high:
         return value
@@ -489,12 +485,12 @@ def seconds(value: object) -> float:
 
 
 def milliseconds(duration_s: float) -> int:
-    """A timeout in seconds, converted to milliseconds for the wire."""
+    """Convert a timeout from seconds to the milliseconds used on the wire."""
     return int(duration_s * 1000) or limits.TIMEOUT_MS_MIN
 
 
 def grace(value: object) -> float:
-    """``value`` if it is a number of seconds from 0 to GRACE_MS_MAX."""
+    """Validate and return a grace period in seconds. The bounds are 0 and GRACE_MS_MAX."""
     high = limits.GRACE_MS_MAX / 1000
     if (type(value) is float or type(value) is int) and 0 <= value <= high:
         return value

@@ -1,8 +1,8 @@
-"""The request with which a resolver receives the outcomes of joined branches.
+"""The long-poll request that delivers the outcomes of joined branches to a resolver.
 
-A service keeps no connection after it has prepared, and its caller lacks its password. So the caller sends ``finish``
-to a node, and the node hands the outcome to a resolver of the service's database. The sweep would finish the branch
-too, but only after some hundred milliseconds, during which its rows stay locked.
+A service releases its connection after preparing, and its caller has no credentials for that database. The caller
+therefore sends ``finish`` to a node, which forwards the outcome to the database's resolver. The periodic sweep would
+also finish the branch, but would leave its rows locked for a few hundred milliseconds.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ POLL_MS: Final = 1_000
 """How long a resolver's request waits for an outcome (ms)."""
 
 OUTCOMES_MAX: Final = 32
-"""The outcomes in one answer. The resolver does not sweep while it carries them out."""
+"""The maximum number of outcomes per response. The resolver cannot sweep while it applies them."""
 
 
 class PollOutcomesRequest(NamedTuple):

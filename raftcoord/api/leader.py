@@ -17,10 +17,10 @@ from typing import Any, Final, NamedTuple
 LEADER: Final = "leader"
 
 LEADING: Final = "leading"
-"""The key in a node's hello, and the name of the notification."""
+"""The notification name, which is also the corresponding key in a node's hello."""
 
 FOLLOWS: Final = "follows"
-"""The key in a client's hello that asks for notifications."""
+"""The key in a client's hello that subscribes to leader notifications."""
 
 
 class Leader(NamedTuple):
@@ -31,8 +31,9 @@ class Leader(NamedTuple):
 
 
 class Hint(NamedTuple):
-    """The leader as a node reports it to clients. ``leader`` None: unknown; ``is_full``: this node leads, but has no
-    room for clients.
+    """A leader hint sent to clients.
+
+    ``leader`` is None if the leader is unknown. ``is_full`` means that the sender is the leader and is overloaded.
     """
 
     leader: Leader | None
@@ -44,7 +45,7 @@ class Hint(NamedTuple):
 
 
 def read_hint(said: object) -> Hint | None:
-    """The inverse of ``write``; None for other values, which clients ignore."""
+    """Decode the result of ``Hint.write``. Return None for malformed values, which clients ignore."""
     match said:
         case [str(name), int(term), bool(is_full), *_]:
             return Hint(Leader(name, term) if name else None, is_full)
@@ -52,9 +53,9 @@ def read_hint(said: object) -> Hint | None:
 
 
 def leader_among(said: Mapping[str, Any]) -> Leader | None:
-    """The node that reports that it leads. If several do, because one is cut off, it is the one with the latest term.
+    """Return the leader, given each node's NodeStatus or error.
 
-    ``said``: node name -> its NodeStatus, or the error instead.
+    If several nodes claim leadership during a partition, the highest term wins.
     """
     leaders = [
         Leader(name, status["term"])
@@ -65,9 +66,7 @@ def leader_among(said: Mapping[str, Any]) -> Leader | None:
 
 
 def not_voting(told: Mapping[str, Any]) -> dict[str, str]:
-    """Node name -> why it does not vote, for each node that answers. ``told``: node name -> its NodeStatus, or the
-    error instead.
-    """
+    """Return why each reachable non-voter cannot vote, given each node's NodeStatus or error."""
     found, members = waiting(told), _members(told)
     for name, said in told.items():
         if isinstance(said, dict) and members and name not in found and not members.get(name):
@@ -76,20 +75,20 @@ def not_voting(told: Mapping[str, Any]) -> dict[str, str]:
 
 
 def voters(told: Mapping[str, Any]) -> list[str]:
-    """The voting members, whether they answer or not. If no node knows the members: all nodes in ``told``."""
+    """Return the voting members, including unreachable ones. If no node reports the membership, return all nodes."""
     members = _members(told)
     return [name for name, votes in members.items() if votes] if members else list(told)
 
 
 def _members(told: Mapping[str, Any]) -> dict[str, bool]:
-    """Member name -> whether it votes, from the newest set that a node knows."""
+    """Return each member's voter flag from the newest reported membership."""
     sets = (said for said in told.values() if isinstance(said, dict) and said.get("members"))
     newest = max(sets, key=lambda said: said["epoch"], default=None)
     return {} if newest is None else {member["name"]: member["voter"] for member in newest["members"]}
 
 
 def waiting(told: Mapping[str, Any]) -> dict[str, str]:
-    """Node name -> why it does not take part yet."""
+    """Return the nodes that are still waiting for their peers, as a mapping from name to reason."""
     found = {}
     for name, said in told.items():
         links = said["peers"] if isinstance(said, dict) else {}

@@ -1,6 +1,6 @@
-"""Requests about locks, their fields, and the codecs of the answers.
+"""Lock requests, their fields, and their response codecs.
 
-For lease, ticket and flow see core/tables/locks.py.
+core/tables/locks.py defines the terms lease, ticket and flow.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from raftcoord.types import TicketState
 
 
 def lock_name(value: object) -> str:
-    """``value`` if it is a valid name of a lock, else LocalProtocolError."""
+    """Validate and return a lock name. Raises LocalProtocolError."""
     if type(value) is str and 0 < len(value) <= limits.LOCK_NAME_LENGTH_MAX and is_printable(value) and value.strip():
         return value
     raise LocalProtocolError(
@@ -28,7 +28,7 @@ def lock_name(value: object) -> str:
 
 
 def lock_names(value: Iterable[str]) -> tuple[str, ...]:
-    """The names of locks to take together: without duplicates, sorted."""
+    """Validate a group of unique lock names, and return them sorted."""
     if isinstance(value, (str, bytes)) or not isinstance(value, Iterable):
         raise LocalProtocolError(f"locks must be a list of names, even for a single lock, got {repr(value)[:80]}")
     names = tuple(value)
@@ -106,9 +106,9 @@ LOCK_NAMES: Final = fields.checked_by(
     _no_or_more_names,
     {"type": "array", "items": _NAME_SCHEMA, "maxItems": limits.LOCKS_TOGETHER_MAX, "uniqueItems": True},
 )
-"""No lock, or several."""
+"""A possibly empty list of lock names."""
 FLOW: Final = fields.checked_by(_flow, {**_NUMBER_SCHEMA, "minimum": 0})
-"""0: the caller did not give one."""
+"""The id of the waiting thread or task, or 0 if the caller supplied none."""
 _Lease = Annotated[str, fields.IDENTITY]
 
 # -- requests -----------------------------------------------------------------------------------------------------
@@ -183,7 +183,7 @@ class BreakLockRequest(NamedTuple):
 class LockAnswer(NamedTuple):
     """The state of ticket ``number``.
 
-    ``token``: if it holds its locks; ``why``: who holds them, or how they were lost.
+    ``token`` is set if the ticket holds its locks. Otherwise ``why`` names the holder or explains how they were lost.
     """
 
     number: int
@@ -193,9 +193,10 @@ class LockAnswer(NamedTuple):
 
 
 class LockRow(NamedTuple):
-    """A program that holds locks or waits for them. ``token`` 0: it waits; ``at_ms``: since when (Unix time).
+    """A lock holder or waiter.
 
-    ``txid``: of the transaction that holds them until it is complete; "": the program itself does.
+    ``token`` is 0 for a waiter, and ``at_ms`` is the Unix time at which it began to hold or wait. ``txid`` is the
+    transaction that holds the locks, or "" if the program holds them directly.
     """
 
     names: list[str]
@@ -240,5 +241,5 @@ def _page(result: Any) -> Page[LockRow]:
 
 LOCK_ANSWER: Final[Codec[LockAnswer]] = Codec(_answer, lambda answer: answer)
 LOCK_ANSWERS: Final[Codec[list[LockAnswer]]] = Codec(_answers, lambda answers: answers)
-"""For a renewal: the tickets that no longer hold or wait. For a release: those that had lost their locks before."""
+"""The codec for renewal and release responses, which list the tickets that were lost."""
 LOCK_ROWS: Final[Codec[Page[LockRow]]] = Codec(_page, lambda page: page)

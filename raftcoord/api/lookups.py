@@ -16,10 +16,10 @@ from raftcoord.errors import LocalProtocolError, RaftcoordError
 from raftcoord.types import TxId
 
 ROWS_MAX: Final = 100
-"""The rows that one home returns for a look-up."""
+"""The maximum number of rows that one home database returns for a lookup."""
 
 WAITING_MAX: Final = 16
-"""The look-ups that can wait at one node."""
+"""The maximum number of pending lookups per node."""
 
 POLL_MS: Final = 1_000
 """How long a resolver's request waits for a look-up (ms)."""
@@ -31,7 +31,7 @@ _Text = Annotated[str, fields.REASON]
 
 
 class RowKind(enum.StrEnum):
-    """The values are on the wire."""
+    """The type of a HomeRow. The values are part of the wire format."""
 
     ATTEMPT = "attempt"
     STEP = "step"
@@ -41,7 +41,7 @@ class RowKind(enum.StrEnum):
 class HomeRow(NamedTuple):
     """An attempt, step or task of a request, without its arguments and result.
 
-    ``state``: see AttemptRow and JobState. ``changed_ms``: when it last failed or ended, or 0.
+    See AttemptRow and JobState for ``state``. ``changed_ms`` is the time of the last failure or completion, or 0.
     """
 
     kind: _Text
@@ -81,23 +81,23 @@ class LookUpResult(NamedTuple):
 
 
 class HomeRows(NamedTuple):
-    """``searched``: the rows by home database. ``silent``: the homes whose resolver has not responded."""
+    """A lookup result: rows keyed by home database, and the databases whose resolver did not respond."""
 
     searched: dict[str, tuple[HomeRow, ...]]
     silent: list[str]
 
     def mistaken_id(self, txid: TxId) -> str:
-        """A sentence if ``txid`` is really the id of a step or task, which looks the same; otherwise ""."""
+        """Return a hint if ``txid`` is actually a step or task id, which has the same format. Otherwise return ""."""
         job = next((row for rows in self.searched.values() for row in rows if row.id == str(txid)), None)
         return "" if job is None else f"This is the id of the {job.kind} {job.name}. Its transaction is {job.txid}."
 
     def is_committed(self, txid: TxId) -> bool:
-        """Whether a home database shows that the transaction is committed."""
+        """Return whether a home database shows that the transaction is committed."""
         return any((row.txid, row.state) == (txid, "committed") for rows in self.searched.values() for row in rows)
 
 
 def merged(answers: Iterable[HomeRows | RaftcoordError]) -> HomeRows:
-    """One result from those of all nodes."""
+    """Merge the lookup results from all nodes, ignoring errors."""
     found = [each for each in answers if isinstance(each, HomeRows)]
     searched = {name: rows for each in found for name, rows in each.searched.items()}
     return HomeRows(searched, sorted({name for each in found for name in each.silent} - searched.keys()))

@@ -1,4 +1,4 @@
-"""Inspects the modules that stored rows name. It imports none, so that a row cannot make a program run other code."""
+"""Inspects modules named in stored rows without importing them, so that a row cannot trigger code execution."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ MAIN: Final = ("__main__", "__mp_main__")
 
 
 def importable(module: str) -> str:
-    """The name under which another process imports ``module``. A main script without a file stays "__main__"."""
+    """Return the name under which another process imports ``module``. A main script without a file stays "__main__"."""
     if module not in MAIN:
         return module
     main = sys.modules.get(module)
@@ -24,12 +24,12 @@ def importable(module: str) -> str:
 
 
 def is_loaded(module: str) -> bool:
-    """Whether this process has run the module with this importable name."""
+    """Return whether this process has run the module with this importable name."""
     return module not in MAIN and (module in sys.modules or module == importable("__main__"))
 
 
 def path_of(module: str) -> Path | None:
-    """The file of ``module``, or the directory of a namespace package. None if it is not found."""
+    """Return the module's file or namespace package directory, or None if it is not found."""
     top, *parts = module.split(".")
     try:
         spec = None if top in MAIN else find_spec(top)  # a name with a dot would import the parent
@@ -45,7 +45,7 @@ def path_of(module: str) -> Path | None:
 
 
 def loaded_from(path: Path) -> list[str]:
-    """The importable names under which this process has loaded the file at ``path``."""
+    """Return the importable names under which this process has loaded the file at ``path``."""
     real = path.resolve()
     files = {name: str(namespace(each).get("__file__")) for name, each in sys.modules.copy().items()}
     return [
@@ -54,7 +54,7 @@ def loaded_from(path: Path) -> list[str]:
 
 
 def may_define(path: Path, name: str) -> bool:
-    """False if the module at ``path`` has no function, class or assigned call named ``name``."""
+    """Return False if the source at ``path`` does not define ``name`` as a function, class or call result."""
     if path.is_dir():
         return False
     pattern = rf"^[ \t]*(?:(?:async +def|def|class) +{re.escape(name)}\b|{re.escape(name)} *= *[\w.]+\()"
@@ -65,7 +65,9 @@ def may_define(path: Path, name: str) -> bool:
 
 
 def is_of_application(module: str, *known: str) -> bool:
-    """Whether a loaded module shares its top package with one of ``known``, or is not part of an installed library."""
+    """Return whether a loaded module shares its top package with one of ``known``, or is not part of an installed
+    library.
+    """
     top = module.partition(".")[0]
     if any(top == each.partition(".")[0] for each in known):
         return True
@@ -74,7 +76,7 @@ def is_of_application(module: str, *known: str) -> bool:
 
 
 def namespace(owner: object) -> dict[str, object]:
-    """The ``__dict__`` of a module or class. Unlike ``vars``, this does not load a lazy module."""
+    """Return the ``__dict__`` of a module or class. Unlike ``vars``, this does not load a lazy module."""
     try:
         return object.__getattribute__(owner, "__dict__")  # type: ignore[no-any-return]
     except AttributeError:

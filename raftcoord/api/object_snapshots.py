@@ -35,7 +35,7 @@ EXACT_LEAVES: Final = frozenset(LEAVES) - {bytearray, memoryview}
 """The types that MessagePack restores."""
 
 _REPEATED_ITEMS_MAX: Final = 1 << 22
-"""A list that contains one sublist many times needs little memory, but its snapshot contains every repetition."""
+"""Limits expansion: a sublist that is referenced many times uses little memory, but is stored once per reference."""
 _REUSED_ITEMS_MIN: Final = 64
 
 _COLLECTIONS: Final[dict[str, type]] = {"list": list, "tuple": tuple, "set": set, "frozenset": frozenset}
@@ -50,20 +50,20 @@ _EXACT: Final = frozenset(
     {*EXACT_LEAVES, *_COLLECTIONS.values(), *(kind for kind, _ in _AS_TEXT.values()), dict, datetime, timedelta}
 )
 _UNSTORED: Final = ["unstored"]
-"""Stands for a value of any other type in a typed payload, such as a URL.
+"""The placeholder for an unsupported value, such as a URL, in a typed payload.
 
-It is taken from the payload as it was sent.
+The value is restored from the original payload.
 """
 
 _CLASS_OF_MEMBER: Final = ".__objclass__"
 """The path "shop:Currency.EUR.__objclass__" names an enum's member, and release 0.3.0 follows it to the class."""
 
 _Fallback = Callable[[], Any]
-"""Returns the value at the same place in a payload that was validated again."""
+"""A callable that returns the corresponding value from the revalidated payload."""
 
 
 class DoesNotFit(Exception):
-    """A stored value does not fit the classes of the running program."""
+    """A stored value is incompatible with the current class definitions."""
 
 
 class TooLarge(LocalProtocolError):
@@ -84,11 +84,11 @@ class Detail(Enum):
     RELEASE_0_3 = auto()
     """The form that release 0.3.0 stored, for comparison with its hashes."""
     DATA = auto()
-    """Also the data that release 0.3.0 left out, for hashes. An OrderedDict still equals a dict."""
+    """Adds the data that release 0.3.0 omitted. Used for hashing; an OrderedDict still equals a dict."""
     TYPES = auto()
-    """Also the types that another process can restore. The loss of any other type is logged."""
+    """Adds the types that another process can restore. A warning is logged for any other type."""
     COPY = auto()
-    """All types. The snapshot contains objects, so it cannot be packed."""
+    """Preserves all types. The snapshot contains live objects, so it cannot be serialized."""
 
 
 @dataclasses.dataclass
@@ -97,7 +97,10 @@ class _Copied:
 
 
 class Snapshots:
-    """``is_payload``: what cannot be stored is left out. In a result it is stored as its base type, or is an error."""
+    """Encodes objects as snapshots.
+
+    If ``is_payload`` is true, unsupported values are omitted. Otherwise they are stored as their base type or rejected.
+    """
 
     def __init__(
         self,
@@ -115,10 +118,14 @@ class Snapshots:
         self._reusable: dict[int, tuple[object, Payload, int, int]] = {}
         self._items = self._text_bytes = self._repeated_items = 0
         self.has_more_data = False
-        """With Detail.DATA: the snapshot differs from that of release 0.3.0."""
+        """Whether a Detail.DATA snapshot differs from the release 0.3.0 snapshot."""
 
     def of(self, value: Any) -> Payload:
-        """Raises LocalProtocolError, or TooLarge as soon as the packed snapshot is certain to exceed the limit."""
+        """Return a snapshot of ``value``.
+
+        Raises LocalProtocolError for an unsupported value, or TooLarge as soon as the size limit is certain to be
+        exceeded.
+        """
         if id(value) in self._enclosing:  # such as a reference to the parent that __post_init__ has set
             return self._unstored(value)
         if id(value) in self._reusable:
@@ -133,7 +140,7 @@ class Snapshots:
             snapshot = self._of_class(value) if type(value) not in _EXACT else self._of_builtin(value)
         finally:
             self._enclosing.discard(id(value))
-        if self._items - items >= _REUSED_ITEMS_MIN:  # the reference to the value keeps its id in use
+        if self._items - items >= _REUSED_ITEMS_MIN:  # storing the value prevents reuse of its id
             self._reusable[id(value)] = value, snapshot, self._items - items, self._text_bytes - text_bytes
         return snapshot
 
@@ -229,7 +236,7 @@ class Snapshots:
         return snapshot
 
     def _inexact(self, value: object, snapshot: Payload, how: str) -> Payload:
-        """The ``snapshot`` of a value that it does not restore exactly."""
+        """Handle a lossy ``snapshot``: keep the original value for Detail.COPY, and warn for Detail.TYPES."""
         if self._detail is Detail.COPY and not isinstance(value, memoryview):
             return _Copied(value)
         if self._detail is Detail.TYPES:
@@ -276,7 +283,7 @@ class Snapshots:
         for tag, kind in _COLLECTIONS.items():
             if isinstance(value, kind):
                 items = [self.of(each) for each in value]  # type: ignore[attr-defined]
-                # The items of a set have no position by which one could be found again.
+                # Set items have no position, so an omitted item could not be looked up in the payload.
                 return _UNSTORED if isinstance(value, set | frozenset) and _UNSTORED in items else [tag, *items]
         return self._unstored(value)
 
@@ -288,7 +295,7 @@ class Snapshots:
 
 
 def _with_members(name: str, value: Enum) -> str:
-    """The class's ``name`` with the members in ``value``, if ``auto()`` can give them other numbers after a deploy."""
+    """Append the enum member names to the class path if ``auto()`` could renumber them in a later deploy."""
     members: list[Any] = list(value) if isinstance(value, Flag) else [value]
     if type(value.value) is not int or not members or reduce(or_, members) != value:
         return name
@@ -302,7 +309,7 @@ def _fix(kind: type) -> str:
 
 
 def _is_public(state: dict[str, Any] | None) -> bool:
-    """The attributes of an object with private state are not stored. In an SDK's object they include the API key."""
+    """Return whether all attributes are public. Private state is not stored, because it may hold an SDK's API key."""
     return not any(str(name).startswith("_") for name in state or ())
 
 
@@ -314,11 +321,11 @@ def _is_only_an_offset(zone: tzinfo) -> bool:
     return offset is not None and (type(zone) is not timezone or zone.tzname(None) == timezone(offset).tzname(None))
 
 
-# -- restoring it
+# -- restoring a snapshot
 
 
 class Restorer:
-    """``near``: the module that is searched first for a class that has moved."""
+    """Restores objects from snapshots. The module ``near`` is searched first for classes that have moved."""
 
     def __init__(self, near: str = "", *, is_discarded: bool = False) -> None:
         self._is_discarded = is_discarded
@@ -366,7 +373,7 @@ class Restorer:
         attributes = each_restored(state[0])
         extra = each_restored(state[3]) if state[3:] else {}
         for name, default in _fields(kind).items():
-            if name in extra:  # the class has declared it since
+            if name in extra:  # a former extra that is now a declared field
                 attributes.setdefault(name, extra.pop(name))
             if name not in attributes:  # the field is new
                 attributes[name] = getattr(fallback(), name, None) if fallback else default()
@@ -409,7 +416,7 @@ class Restorer:
         name, *members = path.replace(_CLASS_OF_MEMBER, "").rsplit(".", path.count(_CLASS_OF_MEMBER))
         kind = self._class_of(name, fallback, None)
         try:
-            by_value = kind(value)  # a number that is gone may have been an amount, so the name is not enough
+            by_value = kind(value)  # a removed value may have been an amount, so check more than the name
             if not members:
                 return by_value
             if _is_respelled(by_value, value, members):
@@ -423,7 +430,7 @@ class Restorer:
             ) from None
 
     def _new_struct(self, kind: Any, attributes: dict[str, Any], snapshots: dict[str, Payload]) -> Any:
-        """An instance whose fields the caller replaces. ``__post_init__`` gets copies, because it can change them."""
+        """Create a Struct for the caller to fill in. ``__post_init__`` gets copies, because it may mutate them."""
         if hasattr(kind, "__post_init__") and not self._is_discarded:
             copier = Restorer(self._near, is_discarded=True)
             attributes = attributes | {name: copier.value(each, None) for name, each in snapshots.items()}
@@ -444,7 +451,7 @@ class Restorer:
         return subclasses.AttributeDict(content) if has_access else content
 
     def _class_of(self, name: str, fallback: _Fallback | None, attributes: dict[str, Payload] | None) -> Any:
-        """The class of an instance with these ``attributes``, or of an enum for None."""
+        """Find the class for an instance with these ``attributes``, or the enum class if they are None."""
 
         def fits(kind: type) -> bool:
             if attributes is None or issubclass(kind, Enum):
@@ -473,7 +480,7 @@ class Restorer:
 
 
 def _is_respelled(found: Enum, number: int, names: list[str]) -> bool:
-    """Whether one of the stored ``names`` is gone, and ``found``, which has their ``number``, can replace them."""
+    """Return whether ``found`` matches the stored ``number`` and ``names`` except for a renamed member."""
     known = type(found).__members__
     members: list[Enum] = list(found) if isinstance(found, Flag) else [found]
     kept = [known[each] for each in names if each in known]
@@ -493,7 +500,7 @@ def _at(collection: Any, position: int) -> Any:
 
 
 def _fields(kind: Any) -> dict[str, Callable[[], Any]]:
-    """The fields of a class, each with a function that returns its default or raises DoesNotFit."""
+    """Return the fields of a class, each with a function that returns its default or raises DoesNotFit."""
 
     def default(name: str) -> Any:
         if is_model(kind):
@@ -544,7 +551,7 @@ def _is_named_tuple(kind: type) -> bool:
 
 
 def _has_fields(kind: type) -> bool:
-    """Whether ``kind`` is stored as an "instance" or an "enum"."""
+    """Return whether ``kind`` is stored as an "instance" or an "enum"."""
     return (
         dataclasses.is_dataclass(kind)
         or is_model(kind)
@@ -555,7 +562,7 @@ def _has_fields(kind: type) -> bool:
 
 
 def _class_named(name: str) -> type | None:
-    """The class ``module:name``, if its module is imported."""
+    """Return the class ``module:name``, if its module is imported."""
     module, _, path = name.partition(":")
     is_script = module not in sys.modules and modules.is_loaded(module)
     found: Any = sys.modules.get("__main__" if is_script else module)
@@ -565,11 +572,11 @@ def _class_named(name: str) -> type | None:
 
 
 def _moved_class(name: str, near: str, fits: Callable[[type], bool]) -> type | None:
-    """The class that was ``module:name``: the one with that name in ``near``, or the only one in the application."""
+    """Find a class that has moved from ``module:name``: first in ``near``, then as a unique application match."""
     module, _, path = name.partition(":")
     file = None if modules.is_loaded(module) else modules.path_of(module)
     if file and modules.may_define(file, path.partition(".")[0]):
-        # It has not moved, so only the same file under another import name can have it.
+        # The class has not moved, but its file may be loaded under another module name.
         same = (_class_named(f"{each}:{path}") for each in modules.loaded_from(file))
         return next((kind for kind in same if kind and fits(kind)), None)
     if (nearest := _class_named(f"{near}:{path}")) and fits(nearest):

@@ -1,7 +1,7 @@
-"""Work that raftcoord owes and that is overdue: its form in reports, and its description for operators.
+"""The report format and operator messages for overdue work.
 
-Work is reported by a process that does not depend on the one that should do it. The resolver reads undos, tasks and
-outbox messages from the databases. A participant reports its own branches, and the nodes take over when it is down.
+Overdue work is reported independently of the process that should perform it. The resolver reads undos, tasks and outbox
+messages from the databases. A participant reports its own branches, and the nodes take over when it is down.
 """
 
 from __future__ import annotations
@@ -14,28 +14,28 @@ from raftcoord.api import fields
 from raftcoord.api.times import span_text
 
 COUNT_MAX: Final = 1_000
-"""A node counts the branches of a silent participant up to here. A resolver of release 0.3.0 does so for all work."""
+"""The cap on a node's branch count for an unresponsive participant. Release 0.3.0 resolvers cap all their counts."""
 
 NAMES_MAX: Final = 5
-"""The functions or topics of one kind in a report. The remaining ones are added up under the name OTHERS."""
+"""The maximum number of functions or topics per kind in a report. The rest are summed under OTHERS."""
 OTHERS: Final = "(others)"
 
 
 class WorkKind(enum.StrEnum):
-    """The values are on the wire, and labels of metrics."""
+    """The type of overdue work. The values are used on the wire and as metric labels."""
 
     BRANCHES = "branches"
     UNDOS = "undos"
     TASKS = "tasks"
     MESSAGES = "messages"
     UNKNOWN = "unknown"
-    """The tables cannot be read, or no worker tidies them."""
+    """The tables are unreadable, or no worker is cleaning them up."""
 
 
 class OverdueWork(NamedTuple):
     """The overdue work of one function, topic or participant.
 
-    ``age_ms`` and ``txid``: of the oldest item. ``is_served``: a process is still trying to do it.
+    ``age_ms`` and ``txid`` describe the oldest item. ``is_served`` is true if a process is still attempting the work.
     """
 
     kind: Annotated[str, fields.REASON]
@@ -51,7 +51,10 @@ OVERDUE: Final = fields.rows_of(OverdueWork, NAMES_MAX * len(WorkKind))
 
 
 def oldest_of_each_kind(found: Iterable[OverdueWork]) -> tuple[OverdueWork, ...]:
-    """A resolver's work in as many rows as fit into a report. It has no branches, which leaves room for OTHERS."""
+    """Keep the oldest NAMES_MAX rows of each kind, and sum the rest under OTHERS.
+
+    The extra rows fit into a report because resolvers never report the BRANCHES kind.
+    """
     by_age = sorted(found, key=lambda work: -work.age_ms)
     rows = []
     for kind in WorkKind:
@@ -112,7 +115,7 @@ _ADVICE: Final[dict[tuple[str, bool], tuple[str, str, str]]] = {
 
 
 def described(branch: str, work: OverdueWork) -> tuple[str, str, str, str]:
-    """The problem, its cause, the next step, and the command for it."""
+    """Return the problem, its cause, the recommended action, and the command to run."""
     age = span_text(work.age_ms)
     error = f" Last error: {work.last_error.rstrip('.')}." if work.last_error else ""
     if work.kind == WorkKind.UNKNOWN and work.items:

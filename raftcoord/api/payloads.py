@@ -21,18 +21,18 @@ from raftcoord.types import Payload, checked_name
 
 _INT_MIN, _INT_MAX = -(1 << 63), (1 << 64) - 1
 _ANY: Final = "any"
-"""The participant's name that is used to measure a single payload."""
+"""A placeholder participant name for measuring a single payload."""
 
 
 _INSTEAD: Final = (
     (timedelta, "value.total_seconds()"),
     ((set, frozenset), "sorted(value)"),
 )
-"""Values that database drivers return, and what to send instead."""
+"""Suggested conversions for unsupported types that database drivers return."""
 
 
 def checked_payloads(value: object) -> dict[str, Payload]:
-    """A mapping from participants to payloads, with 1 to BRANCHES_MAX entries, after checking that it can be sent."""
+    """Validate a mapping of 1 to BRANCHES_MAX participants to payloads, and return it as plain values."""
     if not isinstance(value, Mapping):
         raise LocalProtocolError(f"{type(value).__name__} is not a mapping; expected {{participant: payload}}")
     made = dict(value)
@@ -44,14 +44,14 @@ def checked_payloads(value: object) -> dict[str, Payload]:
 
 
 def checked_payload(value: Payload) -> Payload:
-    """The same for one payload whose participant is not known yet."""
+    """Validate a single payload, and return it as plain values."""
     value = _sendable(value, "the payload")
     _check_packed({_ANY: value})
     return value
 
 
 def read_payload(value: object) -> Payload:
-    """See ``read_payloads``."""
+    """Validate a single payload received over the wire."""
     return read_payloads({_ANY: value})[_ANY]
 
 
@@ -65,7 +65,7 @@ def _check_packed(payloads: dict[str, Payload]) -> None:
 
 
 def read_payloads(value: object) -> dict[str, Payload]:
-    """Payloads that came over the wire. Items and nesting need no check, because they were counted in the frame."""
+    """Validate payloads received over the wire. The frame decoder has already checked item count and nesting."""
     if type(value) is not dict:
         raise LocalProtocolError(f"{type(value).__name__} is not a mapping; expected {{participant: payload}}")
     _check_participants(value)
@@ -74,7 +74,7 @@ def read_payloads(value: object) -> dict[str, Payload]:
 
 
 def digest_of(value: Payload) -> str:
-    """16 hex digits, the same for equal payloads. The order of keys makes no difference."""
+    """Return a hash of the payload as 16 hex digits, ignoring key order."""
     return blake2b(frames.packer()(_in_one_order(value)), digest_size=8).hexdigest()
 
 
@@ -85,16 +85,14 @@ def _in_one_order(value: Payload) -> Payload:
 
 
 def checked_steps(value: object) -> dict[str, Payload]:
-    """The steps of a saga in order. ``value``: a mapping as for ``checked_payloads``, or a list of mappings with one
-    participant each.
-    """
+    """Validate saga steps, given as one mapping or as a list of single-entry mappings. Return them in order."""
     steps = checked_payloads(_in_order(value) if isinstance(value, list | tuple) else value)
     check_references(steps)
     return steps
 
 
 def read_steps(value: object) -> dict[str, Payload]:
-    """The same for steps that came over the wire, where a map keeps its order."""
+    """Validate saga steps received over the wire, where maps preserve their order."""
     steps = read_payloads(value)
     check_references(steps)
     return steps
@@ -118,7 +116,7 @@ def _in_order(value: Iterable[object]) -> dict[Any, Payload]:
 
 
 def payload_of_step(step: str, payload: Payload, results: Mapping[str, Payload]) -> Payload:
-    """``payload`` with its references replaced by the results of earlier steps.
+    """Return ``payload`` with its references replaced by the results of earlier steps.
 
     Raises NoSuchResult, or LocalProtocolError if it does not fit into a frame. The sizes are added up before anything
     is built, because a short payload can refer to a long result ten thousand times.
@@ -130,7 +128,7 @@ def payload_of_step(step: str, payload: Payload, results: Mapping[str, Payload])
     if not size:
         return payload
     made = filled(payload, results)
-    packed = pack([[made]])  # as deep as in its frame
+    packed = pack([[made]])  # match the nesting depth in the frame
     _check_size(len(packed) - 2)
     try:
         check_shape(packed, limits.PAYLOAD_ITEMS_MAX)
@@ -142,15 +140,12 @@ def payload_of_step(step: str, payload: Payload, results: Mapping[str, Payload])
 
 
 def payload_with_token(payload: Payload, token: int) -> Payload:
-    """``payload`` with each ``{"$lock": "token"}`` replaced by the fencing token of the transaction's locks.
-
-    It does not become longer.
-    """
+    """Replace each ``{"$lock": "token"}`` in ``payload`` with the fencing token. The payload never grows."""
     return replaced(plain(payload, "the payload"), "$lock", lambda what: token if what == "token" else {"$lock": what})
 
 
 def checked_result(value: object, participant: str) -> Payload:
-    """``value`` as plain values if later steps of the saga can use it as a result, else LocalProtocolError."""
+    """Validate a saga step's result, and return it as plain values. Raises LocalProtocolError."""
     where = f"the result of {participant!r}"
     value = _sendable(value, where)
     packed = frames.packer()(value)
@@ -189,11 +184,11 @@ def _check_items(packed: bytes, who_has: str, advice: str) -> None:
 
 
 class _NotPlain(LocalProtocolError):
-    """A payload contains a value or key of another type than the wire has."""
+    """A payload contains a key or value that the wire format does not support."""
 
 
 def _sendable(value: Any, where: str) -> Payload:
-    """``value`` as plain values. Most payloads are plain already, and are not copied."""
+    """Validate ``value`` and convert it to plain values. A payload that is already plain is not copied."""
     try:
         _check_payload(value, where)
         return value
@@ -208,7 +203,7 @@ def _sendable(value: Any, where: str) -> Payload:
 
 
 def _check_payload(payload: Any, where: str) -> None:
-    """Goes level by level, so that a cycle is reported as too deep nesting instead of raising RecursionError."""
+    """Validate a payload breadth first, so that a cycle hits the nesting limit instead of raising RecursionError."""
     level = [payload]
     for _ in range(limits.PAYLOAD_NESTING_MAX + 1):
         inner: list[Any] = []
@@ -255,7 +250,7 @@ def _check_leaf(item: Any, where: str) -> None:
 
 
 def checked_text(value: str, where: str) -> str:
-    """``value`` if it can be encoded."""
+    """Return ``value``, or raise LocalProtocolError if it cannot be encoded as UTF-8."""
     try:
         value.encode()
     except UnicodeEncodeError:
@@ -266,6 +261,6 @@ def checked_text(value: str, where: str) -> str:
 
 
 def check_count(count: int) -> None:
-    """Raise LocalProtocolError if a transaction may not have this many branches."""
+    """Raise LocalProtocolError if ``count`` exceeds the branch limit."""
     if count > limits.BRANCHES_MAX:
         raise LocalProtocolError(f"a transaction can have at most {limits.BRANCHES_MAX} branches, got {count}")

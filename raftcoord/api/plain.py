@@ -24,21 +24,21 @@ from raftcoord.errors import LocalProtocolError
 from raftcoord.types import Payload
 
 LEAVES: Final = (type(None), bool, int, float, str, bytes, bytearray, memoryview)
-"""The plain values that contain no others."""
+"""The scalar types that the wire format supports."""
 
 
 def is_model(kind: type) -> bool:
-    """Whether ``kind`` is a pydantic model. It does not import pydantic, which is optional."""
+    """Return whether ``kind`` is a pydantic model, without importing the optional pydantic package."""
     return hasattr(kind, "model_validate")
 
 
 def is_struct(kind: type) -> bool:
-    """Whether ``kind`` is a msgspec Struct."""
+    """Return whether ``kind`` is a msgspec Struct."""
     return hasattr(kind, "__struct_config__")
 
 
 def plain(value: Any, where: str) -> Payload:
-    """A copy of ``value`` that consists of plain values. Unknown types stay as they are, for the caller to refuse."""
+    """Convert ``value`` to plain values. Unsupported types are left unchanged for the caller to reject."""
     return _plain(value, where, itertools.count(), 0, False)
 
 
@@ -79,7 +79,7 @@ def _plain(value: Any, where: str, items: Iterator[int], depth: int, in_model: b
 
 
 def _dumped(value: Any) -> Any:
-    """A Struct, a model, or a value inside a model, as its library writes it."""
+    """Serialize a Struct, a model or a model's field value with msgspec or pydantic."""
     if is_struct(type(value)):
         import msgspec
 

@@ -1,4 +1,4 @@
-"""Reports of resolvers and participants, and the problems that follow from them.
+"""Health reports from resolvers and participants, and the problems derived from them.
 
 ``problems_of`` computes the problems from the status of all nodes. The dashboard, ``raftcoord status``, ``txn why`` and
 ``doctor`` show its sentences, and the metrics count them, so they always agree.
@@ -30,7 +30,7 @@ _NONE_SEEN: Final = "Either none is running, or it runs an earlier release that 
 
 
 def database_prefix(named_ms: int) -> str:
-    """The start of the reporter ids of a database's resolvers. ``named_ms``: the result of ``Dialect.named_ms``."""
+    """Return the reporter id prefix for a database's resolvers, given the result of ``Dialect.named_ms``."""
     return f"{DATABASE_TAG}{named_ms:012x}"
 
 
@@ -59,12 +59,12 @@ class ReceivedReport(NamedTuple):
     ago_ms: int
 
     def write(self) -> dict[str, Any]:
-        """The report as a node sends it."""
+        """Encode the report for a node's status response."""
         return {**self.report._asdict(), "ago_ms": self.ago_ms}
 
 
 class ProblemKind(enum.StrEnum):
-    """The label of a metric, and the state of a branch on the dashboard."""
+    """The type of a problem, used as a metric label and as a branch state on the dashboard."""
 
     NO_RESOLVER = "no_resolver"
     UNREACHABLE = "unreachable"
@@ -87,9 +87,7 @@ WORK_PROBLEMS: Final[Mapping[str, ProblemKind]] = {
 
 
 class Problem(NamedTuple):
-    """A problem with ``branches``: ``what`` is wrong, ``why``, the next step ``todo``, and the command
-    ``run`` for it.
-    """
+    """A problem that affects ``branches``, with its description, cause, recommended action and command."""
 
     kind: ProblemKind
     branches: Sequence[str]
@@ -101,7 +99,7 @@ class Problem(NamedTuple):
 
     @property
     def txid(self) -> str:
-        """The oldest transaction concerned, or ""."""
+        """The oldest affected transaction, or ""."""
         return self.work.txid if self.work else ""
 
     @property
@@ -110,12 +108,12 @@ class Problem(NamedTuple):
         return " ".join(filter(None, (self.what, self.why, self.todo, self.run)))
 
     def to_json(self) -> dict[str, Any]:
-        """The problem as a dict of JSON values."""
+        """Return the problem as a dict of JSON values."""
         return {**self._asdict(), "kind": self.kind.value, "work": self.work and self.work._asdict()}
 
 
 def problems_of(told: Mapping[str, Any]) -> list[Problem]:
-    """The problems with databases and participants. ``told``: node name -> its NodeStatus, or the error instead.
+    """Return the current database and participant problems, given each node's NodeStatus or error.
 
     Nodes of earlier releases receive no reports, so they are ignored here.
     """
@@ -134,7 +132,7 @@ def problems_of(told: Mapping[str, Any]) -> list[Problem]:
 
 
 def _newest(answering: Sequence[NodeStatus]) -> dict[str, list[ReceivedReport]]:
-    """For each branch, the latest report of each reporter, from whichever node received it."""
+    """Return each reporter's latest report across all nodes, grouped by branch."""
     found: dict[tuple[str, str], ReceivedReport] = {}
     connected = {name for said in answering for name in said["participants"]}
     for said, row in ((each, row) for each in answering for row in each["reports"]):
@@ -159,7 +157,7 @@ def _live(received: Iterable[ReceivedReport]) -> list[ReportRequest]:
 def _without_resolver(
     resources: Iterable[str], received: Mapping[str, list[ReceivedReport]], listened_ms: int
 ) -> Iterator[Problem]:
-    """``listened_ms``: how long a node has been able to receive reports."""
+    """Yield problems for databases with no live resolver. ``listened_ms`` is the longest node uptime."""
     silent: dict[str, int] = {}
     never: list[str] = []
     for name in resources:
@@ -181,7 +179,7 @@ def _no_resolver(names: Iterable[str], what: str, why: str) -> Problem:
 
 
 def _of_databases(resources: Iterable[str], received: Mapping[str, list[ReceivedReport]]) -> Iterator[Problem]:
-    """If a database has several resolvers, it is enough that one can reach it."""
+    """Yield the problems that resolvers report. A database counts as reachable if any resolver can reach it."""
     for name in resources:
         live = _live(received.get(name, ()))
         reaching = [report for report in live if not report.trouble]
@@ -214,7 +212,7 @@ def _unreachable(who: str, name: str, report: ReportRequest) -> Problem:
 
 
 def _in_trouble(received: Mapping[str, list[ReceivedReport]]) -> Iterator[Problem]:
-    """Problems that participants report."""
+    """Yield a problem for each participant that cannot access its database."""
     for name, its in sorted(received.items()):
         troubled = [report for report in _live(its) if report.trouble]
         if troubled:
@@ -222,7 +220,7 @@ def _in_trouble(received: Mapping[str, list[ReceivedReport]]) -> Iterator[Proble
 
 
 def _overdue(received: Mapping[str, list[ReceivedReport]]) -> Iterator[Problem]:
-    """Several processes may report the same work, so the oldest report counts and they are not added up."""
+    """Yield problems for overdue work. If several processes report the same work, the greatest age wins."""
     for branch, its in sorted(received.items()):
         found = [OverdueWork(*row) for report in _live(its) for row in report.overdue if row[0] in WORK_PROBLEMS]
         oldest = {(work.kind, work.name): work for work in sorted(found, key=lambda work: work.age_ms)}
@@ -231,7 +229,7 @@ def _overdue(received: Mapping[str, list[ReceivedReport]]) -> Iterator[Problem]:
 
 
 def _not_connected(told: Mapping[str, Any], answering: Iterable[NodeStatus]) -> Iterator[Problem]:
-    """Participants that are connected to no node."""
+    """Yield a problem for each participant that is not connected to any node."""
     connected = {name for said in told.values() if isinstance(said, dict) for name in said["participants"]}
     absent = set.intersection(*(set(said["absent"]) for said in answering))
     for name in sorted(absent - connected):

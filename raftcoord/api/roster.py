@@ -24,14 +24,14 @@ if TYPE_CHECKING:
     from raftcoord.config import Config
 
 ROSTER: Final = "roster"
-"""The key in both hellos, and the name of the notification."""
+"""The notification name, which is also the corresponding key in both hello messages."""
 
 RESOLVES: Final = "resolves"
 """The key in a resolver's hello that lists its databases, for nodes that have none in their cluster.yaml."""
 
 
 class NodeAddress(NamedTuple):
-    """The address of a node's client port. ``node``: its name, or "" if only the hello will tell it."""
+    """A node's client address. ``node`` is its name, or "" if the name is unknown until the handshake."""
 
     host: str
     port: int
@@ -43,9 +43,9 @@ class NodeAddress(NamedTuple):
 
 
 class LearnedMembers:
-    """The latest roster that a process has received. Any thread may call its methods.
+    """A thread-safe cache of the latest roster.
 
-    ``allow_remote``: whether addresses on other machines may be used. ``stamp``: replaced after each roster.
+    ``allow_remote`` permits addresses on other machines. ``stamp`` is replaced on every update.
     """
 
     def __init__(self, allow_remote: bool = True) -> None:
@@ -58,7 +58,7 @@ class LearnedMembers:
         self._changing = threading.RLock()
 
     def start_from(self, config: Config) -> None:
-        """Use the members that this machine has recorded, until a node reports them."""
+        """Seed the cache with the locally recorded members until a node sends a roster."""
         from raftcoord.storage.known_members import is_grown, members_of
         from raftcoord.storage.started import with_data
 
@@ -68,16 +68,16 @@ class LearnedMembers:
         rows = [(NodeAddress(node.client.host, node.client.port, node.name), False) for node in usable]
         if members is not config.nodes:
             holding(self._changing, lambda: self._store((0, 0), rows, [node.name for node in members]))
-        if is_grown(config):  # its files are not edited when a node leaves
+        if is_grown(config):  # cluster.yaml is not updated when a node leaves
             self._droppable = {str(node.name) for node in config.nodes}.difference(with_data(config))
         self.stamp = object()
 
     def has_left(self, name: str) -> bool:
-        """Whether this node is only an outdated line in cluster.yaml."""
+        """Return whether the node has left the cluster but is still listed in cluster.yaml."""
         return bool(self._members) and name in self._droppable and name not in self._names
 
     def update(self, roster: object, host: str) -> None:
-        """Store a roster from the node at ``host``, which must belong to our cluster. An invalid one is ignored."""
+        """Store a roster from the node at ``host``, which must belong to our cluster. Invalid rosters are ignored."""
         match roster:
             case [int(recovery), int(epoch), list(rows), *_] if len(rows) <= limits.MEMBERS_MAX:
                 usable = [each for row in rows if (each := self._usable(row, host)) is not None]
@@ -86,12 +86,12 @@ class LearnedMembers:
         self.stamp = object()
 
     def besides(self, configured: Iterable[NodeAddress]) -> list[NodeAddress]:
-        """The members to which no ``configured`` address leads, as far as that is known."""
+        """Return the members that match no ``configured`` node by name or address."""
         taken = {each.node or (each.host, each.port) for each in configured}
         return [each for each in self._members.values() if not taken & {each.node, (each.host, each.port)}]
 
     def name_at(self, address: NodeAddress) -> str:
-        """The name of the member that is reported at ``address``, or ""."""
+        """Return the name of the member that is reported at ``address``, or ""."""
         return next((each.node for each in self._members.values() if each[:2] == address[:2]), "")
 
     def _store(self, version: tuple[int, int], rows: Collection[tuple[NodeAddress, bool]], names: list[object]) -> None:
@@ -111,7 +111,7 @@ class LearnedMembers:
             case [name, str(text), bool(is_confirmed), *_]:
                 with suppress(ConfigError, LocalProtocolError):
                     address = Address.parse(text)
-                    # The loopback address of another machine would lead to this one.
+                    # A loopback address from a remote node would point to the local machine.
                     is_allowed = Address(host, 0).loopback if address.loopback else self.allow_remote
                     if is_allowed and not address.everywhere:
                         return NodeAddress(address.host, address.port, checked_name(name, "node")), is_confirmed

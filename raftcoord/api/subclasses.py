@@ -32,7 +32,7 @@ _CONTENT: Final[dict[type, Callable[[Any], Any]]] = {
 }
 
 FACTORIES: Final[dict[str, type]] = {kind.__name__: kind for kind in _CONTENT}
-"""The factories of a defaultdict that can be stored."""
+"""The defaultdict factories that can be stored, keyed by name."""
 
 
 class AttributeDict(dict[Any, Any]):
@@ -46,7 +46,7 @@ class AttributeDict(dict[Any, Any]):
 
 
 def base_of(kind: type) -> Any:
-    """The built-in type from which instances of ``kind`` can be rebuilt, or None."""
+    """Return the built-in type from which instances of ``kind`` can be rebuilt, or None."""
     if issubclass(kind, Enum) or hasattr(kind, "__del__"):
         return None
     base: Any = next((each for each in _CONTENT if issubclass(kind, each)), None)
@@ -59,12 +59,12 @@ def base_of(kind: type) -> Any:
 
 
 def content_of(value: object) -> Any:
-    """The part of ``value`` that its built-in type holds."""
+    """Return the contents of ``value`` as an instance of its built-in base type."""
     return _CONTENT[base_of(type(value))](value)
 
 
 def attributes_of(value: object) -> dict[str, Any]:
-    """The attributes in the ``__dict__`` and the slots of any object. It calls no method of the object."""
+    """Return an object's ``__dict__`` and slot attributes without calling any of its methods."""
     found = dict(namespace(value))
     for kind in type(value).__mro__:
         if "__slots__" in vars(kind):
@@ -76,7 +76,7 @@ def attributes_of(value: object) -> dict[str, Any]:
 
 
 def state_of(value: object) -> dict[str, Any] | None:
-    """The attributes of ``value``, with the factory of a defaultdict. None stands for ``self.__dict__ = self``."""
+    """Return the attributes of ``value``, including a defaultdict's factory, or None if it is its own ``__dict__``."""
     if namespace(value) is value:
         return None
     factory = {"default_factory": value.default_factory} if isinstance(value, defaultdict) else {}
@@ -84,14 +84,14 @@ def state_of(value: object) -> dict[str, Any] | None:
 
 
 def has_attribute_access(value: object) -> bool:
-    """Whether ``value`` is a dict whose items can be read as attributes."""
+    """Return whether ``value`` is a dict whose items can be read as attributes."""
     return isinstance(value, dict) and (
         hasattr(type(value), "__getattr__") or any(name in value for name in namespace(value))
     )
 
 
 def rebuilt(kind: type, content: Any, state: dict[str, Any] | None) -> Any:
-    """An instance of ``kind`` from the results of ``content_of`` and ``state_of``."""
+    """Rebuild an instance of ``kind`` from the results of ``content_of`` and ``state_of``."""
     base = base_of(kind)
     made = base.__new__(kind, content)
     if issubclass(base, dict):

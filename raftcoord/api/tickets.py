@@ -27,7 +27,7 @@ _RECEIPT: Final = re.compile(rf"({_ID}|{NO_CALL}) ([a-z-]+)((?: {_NAME}){{0,{lim
 
 @dataclass(frozen=True)
 class Ticket:
-    """Allows the service of ``resource`` to prepare a branch. ``used``: the names that it must not use."""
+    """Authorizes the service that owns ``resource`` to prepare a branch. ``used`` lists the names already taken."""
 
     key_id: str
     txid: TxId
@@ -70,7 +70,7 @@ class Ticket:
 
 
 class ReceiptState(enum.StrEnum):
-    """The values are on the wire."""
+    """The result of a joined request. The values are part of the wire format."""
 
     PREPARED = "prepared"
     DECLINED = "declined"
@@ -84,7 +84,7 @@ class ReceiptState(enum.StrEnum):
 
 
 class Receipt(NamedTuple):
-    """``branches``: those that are prepared, or after a failure those that may be."""
+    """A service's reply to a ticket. ``branches`` lists the branches that are prepared, or may be after a failure."""
 
     call_id: str
     state: ReceiptState

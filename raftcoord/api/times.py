@@ -1,4 +1,4 @@
-"""Times and durations: text for people, and the distribution of a node's transaction times."""
+"""Time and duration formatting, and a histogram of transaction latencies."""
 
 from __future__ import annotations
 
@@ -12,15 +12,13 @@ from raftcoord import limits
 
 
 def clock_text(at_ms: int) -> str:
-    """A time in UTC."""
-    within_ms = max(
-        0, min(at_ms, limits.TIME_MS_MAX)
-    )  # the difference between two clocks may have moved it out of range
+    """Format a Unix time in milliseconds as a UTC timestamp."""
+    within_ms = max(0, min(at_ms, limits.TIME_MS_MAX))  # correcting for clock skew may have moved the time out of range
     return datetime.fromtimestamp(within_ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%S.%f")[:-3] + "Z"
 
 
 def span_text(ms: int) -> str:
-    """A duration such as ``350 ms``, ``41 s``, ``3 min``, ``5 h`` or ``9 days``."""
+    """Format a duration, such as ``350 ms``, ``41 s``, ``3 min``, ``5 h`` or ``9 days``."""
     for unit, least_ms, each_ms in _UNITS:
         if ms >= least_ms:
             return f"{ms // each_ms} {unit}"
@@ -35,11 +33,11 @@ _UNITS: Final = (
 )
 
 BOUNDS_MS: Final = (1, 2, 3, 5, 7, 10, 15, 20, 30, 50, 70, 100, 150, 200, 300, 500, 1_000, 2_000, 5_000, 10_000)
-"""Upper bounds of the classes (ms). There is one more class for longer durations."""
+"""The upper bounds of the histogram buckets (ms). An extra bucket holds longer durations."""
 
 
 class Durations:
-    """A histogram. ``counts``: the number of durations in each class since this object was created."""
+    """A duration histogram. ``counts`` holds the number of samples in each bucket."""
 
     def __init__(self) -> None:
         self.counts = [0] * (len(BOUNDS_MS) + 1)
@@ -50,10 +48,7 @@ class Durations:
 
 
 def quantile_ms(counts: Sequence[int], share: float) -> float | None:
-    """The duration (ms) below which ``share`` (0 to 1) of them are, interpolated within its class.
-
-    None: there are none.
-    """
+    """Return the ``share`` quantile (0 to 1) in ms, interpolated within its bucket, or None if there are no samples."""
     wanted = share * sum(counts)
     if not wanted:
         return None

@@ -1,6 +1,6 @@
-"""The steps of a transaction that a node remembers, and the votes that follow from them.
+"""A node's trace of a transaction, and the votes derived from it.
 
-The answers of all nodes together explain the state of a transaction (explain.py).
+explain.py combines the traces from all nodes.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from raftcoord.types import State
 
 
 class StepKind(enum.StrEnum):
-    """A step of a transaction, or of one of its branches. The values are on the wire. Never change them."""
+    """The type of a trace event. The values are part of the wire format and must not change."""
 
     SUBMITTED = "submitted"
     ASKED = "asked"
@@ -27,17 +27,16 @@ class StepKind(enum.StrEnum):
 
 
 BY: Final = "; by "
-"""Separates the branches from the name of the caller, if known, in the detail of SUBMITTED."""
+"""Separates the branch names from the optional caller name in a SUBMITTED event's detail."""
 
 NO_VOTE: Final = "none: "
-"""The detail of VOTED begins with this if no vote arrived. The reason follows."""
+"""Precedes the reason in a VOTED event's detail if no vote arrived."""
 
 
 class TraceStep(NamedTuple):
-    """A step that happened at ``first_ms``, and ``times`` times until ``last_ms`` (Unix time, ms, by that
-    node's clock).
+    """An event that occurred ``times`` times between ``first_ms`` and ``last_ms``, in Unix time on the node's clock.
 
-    ``branch``: "" if it concerns the whole transaction; ``detail``: of the last time.
+    ``branch`` is empty for events of the whole transaction. ``detail`` describes the last occurrence.
     """
 
     kind: StepKind
@@ -49,7 +48,7 @@ class TraceStep(NamedTuple):
 
 
 class Leadership(NamedTuple):
-    """From ``at_ms`` on, the node saw this leader; "": none."""
+    """A leader change that the node observed at ``at_ms``. ``leader`` is empty if there was no leader."""
 
     at_ms: int
     leader: str
@@ -57,11 +56,16 @@ class Leadership(NamedTuple):
 
 
 class Trace(NamedTuple):
-    """Everything that one node remembers of a transaction. ``now_ms``: the node's clock when it answered.
+    """One node's record of a transaction.
 
-    ``since_ms``: earlier steps may be forgotten; ``clocks``: how far the clocks of other nodes are ahead (ms); ``row``:
-    as in the answer to ``show``; ``connected``: branches whose participants are connected to this node; ``resources``:
-    branches that are databases; ``unseen``: periods in which the node did not run, or could not store its steps.
+    Attributes:
+        now_ms: The node's time when it responded.
+        since_ms: The start of the retained history.
+        clocks: How far each peer's clock is ahead (ms).
+        row: The transaction as returned by ``show``.
+        connected: The branches whose participants are connected to this node.
+        resources: The branches that are databases.
+        unseen: The periods when the node was down or could not store its trace.
     """
 
     node: str
@@ -157,10 +161,9 @@ NOT_KNOWN: Final = "not known"
 
 
 class BranchVote(NamedTuple):
-    """A branch's answer to the prepare request.
+    """A branch's response to the prepare request.
 
-    ``vote``: "yes", "no", "read-only", "none" (it did not answer), "not asked", or "not known". ``reason``: of the
-    vote, or "".
+    ``vote`` is "yes", "no", "read-only", "none" (no response), "not asked" or "not known". ``reason`` may be empty.
     """
 
     branch: str
@@ -168,7 +171,7 @@ class BranchVote(NamedTuple):
     reason: str
 
     def text(self) -> str:
-        """The vote as text for people."""
+        """Format the vote for display."""
         if self.vote == NOT_KNOWN and self.reason:
             return f"caused the abort: {self.reason}"
         return f"{self.vote}: {self.reason}" if self.reason else _CALLED.get(self.vote, self.vote)
@@ -182,11 +185,10 @@ _CALLED: Final = {
 
 
 def votes_of(row: Row | None, traces: Iterable[Trace]) -> list[BranchVote]:
-    """The votes of all known branches. ``row``: the decision, if there is one; ``traces``: from all nodes.
+    """Return the vote of every known branch, given the decision (if any) and all nodes' traces.
 
-    The node that ran the transaction remembers every vote. The ledger has less: for a COMMIT the branches that voted
-    yes, and for an ABORT the reason, its cause, and the branches that may have prepared. Votes are not inferred
-    from an abort.
+    The coordinating node records every vote. The ledger records only the yes voters for a COMMIT, and the reason, the
+    cause and the possibly prepared branches for an ABORT. Votes are not inferred from an abort.
     """
     causes = {row["branch"]: row["reason"]} if row and row["branch"] else {}
     called: dict[str, BranchVote] = {}
@@ -208,7 +210,7 @@ def votes_of(row: Row | None, traces: Iterable[Trace]) -> list[BranchVote]:
 def _remembered(
     trace: Trace, submitted: TraceStep, yes: Collection[str], causes: dict[str, str]
 ) -> Iterator[BranchVote]:
-    """From the node that ran the transaction. ``yes``: the branches of the recorded COMMIT."""
+    """Yield the votes in the coordinating node's trace. ``yes`` lists the branches in the recorded COMMIT."""
     asked = {step.branch for step in trace.steps if step.kind is StepKind.ASKED}
     voted = {step.branch: step.detail for step in trace.steps if step.kind is StepKind.VOTED}
     saw_its_end = any(step.kind is StepKind.DECIDED for step in trace.steps)
@@ -224,7 +226,7 @@ def _remembered(
 
 
 def _recorded(row: Row, causes: dict[str, str]) -> Iterator[BranchVote]:
-    """From the ledger."""
+    """Yield the votes that can be inferred from the ledger."""
     committed = row["state"] is State.COMMITTED
     for branch in dict.fromkeys((*row["branches"], *causes)):
         yield BranchVote(branch, "yes" if committed else NOT_KNOWN, causes.get(branch, ""))

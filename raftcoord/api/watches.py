@@ -66,14 +66,14 @@ class WatchPage(NamedTuple):
 
 
 class WatchPosition:
-    """The position of a client. ``after``: the log index up to which it has the outcomes; None: it starts now."""
+    """A watcher's cursor. ``after`` is the last log index consumed, or None to start at the end of the log."""
 
     def __init__(self, after: int | None) -> None:
         self.after = after
 
     @contextmanager
     def asking(self) -> Iterator[None]:
-        """Add the position to errors, so that the caller can continue there without missing outcomes."""
+        """Add the cursor position to errors, so that the caller can resume without missing outcomes."""
         try:
             yield
         except (Unavailable, Overloaded) as error:
@@ -82,7 +82,7 @@ class WatchPosition:
             raise
 
     def take(self, page: WatchPage) -> list[WatchedOutcome | OutcomesMissed]:
-        """The new outcomes in ``page``, which answers a request for those after ``after``."""
+        """Advance the cursor and return the page's outcomes, preceded by an OutcomesMissed if there is a gap."""
         before, self.after = self.after, page.upto
         missed = [OutcomesMissed(before, page.after)] if before is not None and before < page.after else []
         return [*missed, *page.outcomes]

@@ -1,5 +1,4 @@
-"""``client.submit_many(transactions)``: submits a limited number at a time, and yields the results in the order
-of the input.
+"""Implements ``submit_many``, which submits with bounded concurrency and yields results in input order.
 
 The next item is read from the caller's iterable when there is room for it, in the caller's thread. If the iterable
 raises an exception, the results of all items before it are yielded first.
@@ -23,10 +22,10 @@ from raftcoord.types import NoOutcome, Outcome, Payload, TxId
 
 CONCURRENCY: Final = 64
 CONCURRENCY_MAX: Final = 1000
-"""A node accepts some thousand open requests on one connection, and refuses more as overloaded."""
+"""A node allows a few thousand pending requests per connection, and rejects more with Overloaded."""
 
 Submittable = Mapping[str, Payload] | list[Mapping[str, Payload]]
-"""The payloads for ``submit``, or a list: the steps of a saga."""
+"""The payloads for ``submit``, or a list of saga steps."""
 Transactions = Iterable[
     Submittable | tuple[TxId | str | None, Submittable] | tuple[TxId | str | None, Mapping[str, Payload], Sequence[str]]
 ]
@@ -44,14 +43,14 @@ class Submitter(Protocol):
 
 class _Pending(Protocol):
     def done(self) -> bool:
-        """Whether it has ended."""
+        """Return whether the submission has finished."""
 
 
 _B = TypeVar("_B", bound=_Pending)
 
 
 class Submissions:
-    """Submits transactions, at most ``concurrency`` at a time. Checks its arguments."""
+    """Submits transactions, at most ``concurrency`` at a time."""
 
     def __init__(self, client: Submitter, locks: ClientLocks, concurrency: int, timeout: float, wait: str) -> None:
         if type(concurrency) is not int or not 1 <= concurrency <= CONCURRENCY_MAX:
@@ -65,7 +64,7 @@ class Submissions:
         self._wait = fields.WAIT.give(wait)
 
     async def results(self, transactions: Transactions) -> AsyncIterator[Outcome | NoOutcome]:
-        """The results, for the asynchronous client."""
+        """Yield the results in input order, for AsyncClient."""
         begun: deque[asyncio.Task[Outcome | NoOutcome]] = deque()
         flow = self._locks.flow()
         try:
@@ -79,7 +78,7 @@ class Submissions:
     def results_from(
         self, background: BackgroundLoop, transactions: Transactions, flow: LockOwner
     ) -> Iterator[Outcome | NoOutcome]:
-        """The results, for the synchronous client. ``flow``: that of the calling thread."""
+        """Yield the results in input order, for Client. ``flow`` identifies the calling thread."""
         begun: deque[Future[Outcome | NoOutcome]] = deque()
         try:
             for future in self._in_order(
@@ -91,7 +90,7 @@ class Submissions:
                 future.cancel()
 
     def _in_order(self, items: Iterable[Any], begin: Callable[[Any], _B], begun: deque[_B]) -> Iterator[_B]:
-        """Start items, and yield the oldest one in ``begun``. It is removed when the caller continues."""
+        """Start the items, and yield their futures oldest first. Each stays in ``begun`` until the caller resumes."""
         failed = None
         try:
             for item in items:
@@ -108,7 +107,7 @@ class Submissions:
             raise failed
 
     async def _submit(self, item: Any, flow: LockOwner) -> Outcome | NoOutcome:
-        """``flow``: the thread or task that waits for the result."""
+        """Submit one item on behalf of ``flow``, the thread or task that waits for the result."""
         txid, payloads, *locks = item if isinstance(item, tuple) and len(item) in (2, 3) else (None, item)
         submit = self._client.saga if isinstance(payloads, list) else self._client.submit
         named = {"locks": locks[0]} if locks and locks[0] else {}
@@ -125,8 +124,8 @@ class Submissions:
 
 
 def _as_it_is_now(item: Any) -> Any:
-    """A copy, because it is sent later, and the caller may change its lists for the next transaction."""
+    """Return a deep copy, because the caller may modify the item before it is sent."""
     try:
         return deepcopy(item)
-    except Exception:  # it is not a valid payload, and submit raises the reason
+    except Exception:  # the payload is invalid, which submit will report
         return item

@@ -1,12 +1,10 @@
-"""Clients of several clusters, chosen by a key.
+"""Sharding of keys across several clusters.
 
-One cluster decides some thousands of transactions per second. Programs that need more use several clusters side by
-side. Each transaction runs in one of them, and the same databases and services can take part in the
-transactions of all.
+One cluster decides a few thousand transactions per second. For more throughput, an application can use several clusters
+that share the same databases and services. Each transaction runs in one cluster.
 
-A key belongs to the cluster whose name gives the highest hash together with the key (rendezvous hashing). So every
-program chooses the same cluster, whatever the order of its files, and a new cluster takes over only its own share
-of the keys.
+Keys are assigned by rendezvous hashing on the cluster name. The assignment is therefore independent of the order of the
+configuration files, and a new cluster takes over only its own share of the keys.
 """
 
 from __future__ import annotations
@@ -34,7 +32,7 @@ _C = TypeVar("_C", Client, AsyncClient)
 
 
 class _Clients(Generic[_C]):
-    """The common part of both classes. ``make`` creates the client of a cluster."""
+    """The base class of Clusters and AsyncClusters. ``make`` creates the client for one cluster."""
 
     def __init__(self, files: Iterable[str | Path | Config], make: Callable[[Config], _C]) -> None:
         from raftcoord.config import load_clusters  # it imports PyYAML, which `import raftcoord` must not
@@ -87,7 +85,7 @@ class _Clients(Generic[_C]):
         return self._clients[cluster]
 
     def _end(self) -> list[_C]:
-        """The open clients, which the caller closes. No other is opened."""
+        """Mark this object as closed, and return the open clients for the caller to close."""
 
         def take() -> list[_C]:
             self._closed = True

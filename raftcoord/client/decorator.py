@@ -21,9 +21,7 @@ _P = ParamSpec("_P")
 
 
 class Transactional(Protocol):
-    """The type of the decorator: a function of an Attempt becomes one of a Client, and the same for the
-    asynchronous client.
-    """
+    """The decorator's type. It replaces a function's Attempt or AsyncAttempt parameter with the matching client."""
 
     @overload
     def __call__(

@@ -1,4 +1,4 @@
-"""Builds the Config for a command that has only a URL, from the status of a node."""
+"""Builds a Config from a node's status, for commands that are given only a URL."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from raftcoord.errors import Unavailable
 
 
 def discover(url: str) -> Config:
-    """Return the cluster at ``url``. It has no file and no data here. Raises ConfigError or Unavailable."""
+    """Return a Config for the cluster at ``url``, with no local file or data. Raises ConfigError or Unavailable."""
     credentials = credentials_file()
     with Client.from_addresses(map(str, parse_url(url)), credentials=credentials, prefer="any") as client:
         answers = client.nodes()

@@ -1,4 +1,4 @@
-"""A txid that is computed from a key, for programs that identify their work by a key, such as the id of a message.
+"""Derives a txid from an application key, such as a message id.
 
 A txid contains a time, after which the ledger forgets finished transactions. So the time must be stored with the key,
 as queues do for each message:
@@ -20,7 +20,7 @@ from raftcoord.errors import LocalProtocolError
 from raftcoord.types import TxId
 
 _MS_MIN: Final = 100_000_000_000
-"""March 1973. A smaller number is a time in seconds, and would give a txid that the ledger forgets soon."""
+"""March 1973. A smaller value is probably in seconds, and would produce an expired txid."""
 _MS_MAX: Final = (1 << 48) - 1
 
 

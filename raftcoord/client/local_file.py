@@ -1,4 +1,4 @@
-"""Lets ``Client.local`` follow its node when that gets another address and TLS, as the first of several nodes."""
+"""Reloads the address and TLS settings of ``Client.local`` when its node grows into a multi-node cluster."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from raftcoord.tls.keyring import keyring_for, log
 
 
 def local_credentials(config: Config) -> Path | None:
-    """The certificate that was issued for the programs of a local node, if there is one."""
+    """Return the path of the local node's client certificate, or None if there is none."""
     path = None if config.tls is None else config.tls / LOCAL_CLIENT
     return path if path is not None and path.exists() else None
 
@@ -26,7 +26,7 @@ def warn_of_expiry(config: Config) -> None:
 
 
 class LocalFile:
-    """The cluster.yaml at ``path``. ``config``: what it contained when the client was created."""
+    """Tracks changes to the cluster.yaml at ``path``. ``config`` is its content when the client was created."""
 
     def __init__(self, path: Path, config: Config) -> None:
         self._path = path.absolute()
@@ -34,8 +34,8 @@ class LocalFile:
         self._seen = (0, 0)
 
     def reload(self, settings: ClientSettings) -> None:
-        """Apply the file if it has changed. The cluster id stays, so the file cannot lead to another cluster."""
-        with suppress(OSError, ConfigError):  # the next failed connection tries again
+        """Reload the file if it has changed. The cluster id is kept, so the client cannot switch clusters."""
+        with suppress(OSError, ConfigError):  # retried after the next connection failure
             status = self._path.stat()
             seen = status.st_ino, status.st_mtime_ns
             if seen == self._seen:

@@ -1,12 +1,10 @@
-"""Locks: ``with client.lock("order:4711") as lock``, and the same with ``async with``.
+"""Client-side locks and lease renewal.
 
-A client has one lease for each ttl that it locks with. While it has locks, a task renews the leases, three times as
-often as needed. A renewal names the locks that the client still wants, so it also clears those of a request whose fate
-was unknown.
+A client has one lease per distinct ttl. While it has locks, a background task renews each lease three times per ttl. A
+renewal lists the tickets that the client still needs, so it also clears tickets left by requests with unknown results.
 
-Whether a lock may be lost is computed from the clock at each use, because the renewing task can stand still like the
-rest of the program. A lease lasts from the moment when its renewal was sent. The leader counts from when it received
-it, which is later.
+Expiry is checked against the clock on every use, because the renewal task can stall with the rest of the program. The
+client measures the lease from when it sent the renewal, and the leader from the later time at which it arrived.
 """
 
 from __future__ import annotations
@@ -42,7 +40,7 @@ _CLOSE_S: Final = 1.0
 """How long closing a client waits for the cluster to clear its unused tickets (s)."""
 
 Ask = Callable[..., Coroutine[Any, Any, Any]]
-"""AsyncClient.ask."""
+"""The type of ``AsyncClient.ask``."""
 
 
 class AsyncLock:
@@ -80,7 +78,7 @@ class AsyncLock:
 
     @property
     def _is_of_parent(self) -> bool:
-        """Whether it was taken before a fork. Only the parent process holds and renews it."""
+        """Whether the lock was acquired before a fork. Only the parent process holds and renews it."""
         return os.getpid() != self._pid
 
     def check(self) -> None:
@@ -138,10 +136,7 @@ class AsyncLock:
         return self
 
     async def _wait(self, flow: LockOwner, deadline: float) -> LockAnswer:
-        """The state of the ticket, when it no longer waits or at the deadline.
-
-        A node answers after some seconds, so this asks again.
-        """
+        """Long-poll until the ticket stops waiting or the deadline passes, and return its state."""
         lease, locking = self._lease, self._locking
         request = lease.id, self._number, self.names, self._shared, locking.program, flow.number, lease.ttl_ms
         while True:
@@ -165,11 +160,11 @@ class AsyncLock:
         finally:
             self._token = 0
             why = await self._lease.leave(number, self._flow)
-        if why:  # since the last renewal
+        if why:  # the lock was lost after the last renewal
             raise self._lost(why)
 
     def renewed(self, sent_at: float) -> None:
-        """Record that the cluster confirmed the ticket. ``sent_at``: when the client sent the request.
+        """Extend the lock's expiry after the cluster confirms a request sent at ``sent_at``.
 
         A lost lock stays lost: the lease may have ended, and the ticket may come from a repeated request.
         """
@@ -177,7 +172,7 @@ class AsyncLock:
             self._until = max(self._until, sent_at + self._lease.lasts_s)
 
     def lose(self, why: str) -> None:
-        """The cluster has reported the lock as lost."""
+        """Mark the lock as lost, with the reason that the cluster reported."""
         self._why = why
 
     @property
@@ -199,9 +194,9 @@ class AsyncLock:
 
 
 class _Leaving(NamedTuple):
-    """Tickets that one request releases.
+    """A batch of tickets to release in one request.
 
-    ``lost``: the reason for each that was lost before, by number; None: no answer.
+    ``lost`` resolves to the reasons for already lost tickets, keyed by number, or to None if no node responded.
     """
 
     numbers: list[int]
@@ -209,11 +204,11 @@ class _Leaving(NamedTuple):
 
 
 class _Lease:
-    """The lease of all locks of a client with the same ttl."""
+    """The lease shared by all of a client's locks that have the same ttl."""
 
     def __init__(self, locking: ClientLocks, ttl_ms: int) -> None:
         self.id = ""
-        """Random, made with the first ticket, because a program may create its locks before it forks."""
+        """A random id, generated with the first ticket because lock objects may be created before a fork."""
         self.ttl_ms: Final = ttl_ms
         self.lasts_s: Final = ttl_ms / 1000 * (1 - limits.LOCK_CLOCKS_APART)
         self._locking = locking
@@ -222,7 +217,7 @@ class _Lease:
         self._parting: set[int] = set()
         """The tickets that are being released."""
         self._clear_until = 0.0
-        """Until then the cluster may have a ticket that is not needed, from a request whose fate is unknown."""
+        """The time until which the cluster may hold an orphaned ticket from a request with an unknown result."""
         self._hurry = asyncio.Event()
         self._renewing: asyncio.Task[None] | None = None
         self._leaving: _Leaving | None = None
@@ -230,7 +225,7 @@ class _Lease:
         self._is_closed = False
 
     def enter(self, lock: AsyncLock) -> int:
-        """The number of a new ticket for ``lock``. Starts the renewals."""
+        """Register a new ticket for ``lock``, start renewing, and return the ticket number."""
         if (
             taken := len(self._locks) + len(self._parting)
         ) >= limits.LOCK_TICKETS_MAX:  # more do not fit into a renewal
@@ -242,15 +237,15 @@ class _Lease:
         return self._next - 1
 
     def held_by(self, flow: LockOwner) -> Iterator[str]:
-        """The names of the locks that ``flow`` holds. Any thread may call it."""
+        """Yield the names of the locks that ``flow`` holds. This method is thread-safe."""
         for lock in tuple(self._locks.values()):
             if lock.held and lock._flow is flow:
                 yield from lock.names
 
     def _named(self) -> tuple[int, ...]:
-        """The tickets in a renewal.
+        """Return the ticket numbers to list in a renewal.
 
-        Those that are being released stay in it, so that a repeated release can still return the reason for a loss.
+        Tickets being released are included, so that a retried release can still report why a lock was lost.
         """
         return (*self._locks, *self._parting)
 
@@ -296,16 +291,16 @@ class _Lease:
         return lost
 
     def abandon(self, number: int, flow: LockOwner) -> None:
-        """The cluster may have this ticket, and it is not needed: renew now, which clears it.
+        """Drop a ticket that the cluster may still hold, and renew immediately to clear it.
 
-        ``flow`` gets another number, so that it does not seem to wait for itself until then.
+        ``flow`` gets a new number to avoid a false deadlock with its own stale ticket.
         """
         self._locks.pop(number, None)
         flow.number = self._locking.new_number()
         self._clear()
 
     def _clear(self) -> None:
-        """Renew now, which clears all tickets that the renewal does not name."""
+        """Trigger an immediate renewal, which clears all tickets that it does not list."""
         self._clear_until = self._locking.now() + self.ttl_ms / 1000
         self._hurry.set()
         self._go_on()
@@ -316,10 +311,7 @@ class _Lease:
             raise Unavailable("this client was closed while waiting for a lock; the lock was not acquired") from None
 
     async def close(self) -> None:
-        """Clear the tickets that wait, for at most _CLOSE_S.
-
-        Locks that are still held become free when the lease ends.
-        """
+        """Cancel the waiting tickets within ``_CLOSE_S``. Held locks are released when the lease expires."""
         renewing, self._is_closed = self._renewing, True
         for number in [number for number, lock in self._locks.items() if not lock.held]:
             del self._locks[number]
@@ -330,7 +322,7 @@ class _Lease:
         try:
             if self._clear_until:
                 await asyncio.wait((renewing,), timeout=_CLOSE_S)
-        finally:  # even after a cancellation: a lease that is renewed keeps its locks from all others
+        finally:  # stop renewing even after a cancellation, or the locks would never expire
             renewing.cancel()
             await asyncio.gather(renewing, return_exceptions=True)
 
@@ -357,12 +349,12 @@ class _Lease:
             self._renewing = None
 
     def _renewed(self, sent_at: float, numbers: Iterable[int], held: set[int], lost: dict[int, str]) -> None:
-        """Apply the answer to a renewal.
+        """Apply a renewal response.
 
         Tickets that are not in ``held`` may have been granted after the renewal was sent.
         """
         for number in numbers:
-            lock = self._locks.get(number)  # None: it has been released
+            lock = self._locks.get(number)  # None if the lock was released
             if lock is not None and number not in lost:
                 lock.renewed(sent_at)
             elif lock is not None and number in held:
@@ -376,10 +368,9 @@ class _Lease:
 
 
 class ClientLocks:
-    """The leases of one client.
+    """Manages a client's leases.
 
-    ``ask``: AsyncClient.ask. ``program``: the name of the client, shown to programs that wait.
-    ``on_use``: called before each request for a lock.
+    ``program`` is the client name shown to waiters. ``on_use`` is called before each lock request.
     """
 
     def __init__(self, ask: Ask, env: Env, program: str, on_use: Callable[[], None]) -> None:
@@ -392,35 +383,33 @@ class ClientLocks:
         self._flows: WeakKeyDictionary[asyncio.Task[Any], LockOwner] = WeakKeyDictionary()
 
     def lease(self, ttl: float) -> _Lease:
-        """The lease for locks with this ttl (s)."""
+        """Return the lease for locks with a ttl of ``ttl`` seconds."""
         low, high = limits.LOCK_TTL_MS_MIN / 1000, limits.LOCK_TTL_MS_MAX / 1000
         if type(ttl) not in (int, float) or not low <= ttl <= high:
             raise LocalProtocolError(f"ttl must be a number of seconds from {low:g} to {high:g}, got {ttl!r}")
         self._on_use()
         ttl_ms = fields.milliseconds(ttl)
-        return self._leases.get(ttl_ms) or self._leases.setdefault(ttl_ms, _Lease(self, ttl_ms))  # from any thread
+        return self._leases.get(ttl_ms) or self._leases.setdefault(ttl_ms, _Lease(self, ttl_ms))  # thread-safe
 
     def flow(self) -> LockOwner:
-        """The flow of the running task."""
+        """Return the LockOwner for the current task."""
         task = asyncio.current_task()
         if task is None:
             raise LocalProtocolError("an asynchronous lock must be acquired inside an asyncio task")
         return self._flows.setdefault(task, LockOwner(self.new_number()))
 
     def of_transaction(self, names: Iterable[str], flow: LockOwner | None = None) -> TransactionLocks | None:
-        """The locks that a transaction names; None if it names none.
-
-        ``flow``: that of the transaction; None: the running task's.
-        """
+        """Return a transaction's locks, or None if ``names`` is empty. ``flow`` defaults to the current task."""
         if names in ((), []):
             return None
         self._on_use()
         return TransactionLocks(names, self.program, flow or self.flow(), self.new_number)
 
     def work_for(self, flow: LockOwner, names: Iterable[str]) -> None:
-        """The running task is about to take ``names`` for a transaction that ``flow`` waits for.
+        """Attribute the current task to ``flow`` if ``flow`` already holds any of ``names``.
 
-        If ``flow`` holds one of them, that is a deadlock. The nodes detect it because the task then uses the same flow.
+        The task is about to acquire ``names`` while ``flow`` waits for it. Sharing the flow lets the nodes detect the
+        deadlock.
         """
         held = {name for lease in tuple(self._leases.values()) for name in lease.held_by(flow)}
         task = asyncio.current_task()
@@ -428,7 +417,7 @@ class ClientLocks:
             self._flows[task] = flow
 
     def new_number(self) -> int:
-        """A random number for a new flow."""
+        """Return a random id for a new LockOwner."""
         return self.env.rng.getrandbits(62) + 1
 
     async def close(self) -> None:
@@ -449,7 +438,7 @@ class Lock(OneProcess):
     """
 
     def __init__(self, lock: AsyncLock, run: Callable[[_Call], Any]) -> None:
-        """``run``: runs a coroutine of the asynchronous client."""
+        """Wrap an AsyncLock. ``run`` executes a coroutine in the client's background loop."""
         super().__init__()
         self._lock = lock
         self._run = run
@@ -504,7 +493,7 @@ class Lock(OneProcess):
         self._run_whole(lambda: self._lock.__aexit__(*raised), self._lock.release)
 
     def _run_whole(self, call: _Call, afterwards: _Call) -> None:
-        """Run ``call``. If Ctrl-C ends the wait, ``call`` may have taken effect, so ``afterwards`` is run too.
+        """Run ``call``. If Ctrl-C interrupts the wait, run ``afterwards`` to clean up.
 
         Otherwise the lock could stay held, and be renewed, for as long as the client lives.
         """
@@ -519,14 +508,14 @@ class Lock(OneProcess):
 
 
 _flow: ContextVar[tuple[int, int, LockOwner] | None] = ContextVar("raftcoord_flow", default=None)
-"""The flow of a thread, with the process and the thread that it belongs to."""
+"""The current process id, thread id and LockOwner."""
 
 
 def flow_of_thread() -> LockOwner:
-    """The flow of the calling thread.
+    """Return the LockOwner for the calling thread and context.
 
-    Frameworks run each request in a copy of the context, and give its thread to the next request while it still holds a
-    lock. So each copy has its own flow. Otherwise the next request would seem to wait for itself.
+    Frameworks run each request in a copied context, and may reuse its thread while the request still holds a lock. Each
+    context therefore has its own owner. Otherwise the next request would appear to deadlock with itself.
     """
     here, found = (os.getpid(), threading.get_ident()), _flow.get()
     if found is None or found[:2] != here:

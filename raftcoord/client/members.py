@@ -1,4 +1,4 @@
-"""Updates this machine's record of the members from the nodes that respond."""
+"""Updates the local membership record from the reachable nodes."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from raftcoord.tls.keyring import node_credentials
 
 
 def refresh(config: Config, credentials: Path | None = None) -> Mapping[str, Any]:
-    """Ask all nodes, and return their statuses or errors by name. Without valid credentials, there are none."""
+    """Refresh the record, and return each node's status or error. The result is empty without valid credentials."""
     credentials = credentials or node_credentials(config.tls)
     with suppress(ConfigError), Client.from_config(config, name="members", credentials=credentials) as client:
         answers = client.nodes()
@@ -25,13 +25,13 @@ def refresh(config: Config, credentials: Path | None = None) -> Mapping[str, Any
 
 
 def remember_answers(config: Config, answers: Mapping[str, Any]) -> None:
-    """Store the members that the most advanced node reports, if the cluster has grown by invitations."""
+    """Store the membership from the most up-to-date node, if nodes were added by invitation."""
     found = [each for each in answers.values() if isinstance(each, dict) and each.get("members") and each["cluster"]]
     if found and is_grown(config):
         remember_status(config, max(found, key=lambda each: each["applied_index"]))
 
 
 def remember_status(config: Config, status: Mapping[str, Any]) -> None:
-    """Store the members in the status of one node."""
+    """Store the membership reported in one node's status."""
     rows = [(each["name"], each["peer"], each["client"]) for each in status["members"]]
     remember(config, MemberRecord(status["cluster"], status["applied_index"], rows))

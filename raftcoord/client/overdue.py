@@ -1,4 +1,4 @@
-"""The decisions that have waited longest for a branch.
+"""Finds the decisions that have waited longest for an acknowledgement.
 
 Nodes list the newest first, so this is a binary search by time.
 """
@@ -15,18 +15,18 @@ LATE_MS: Final = 2_000
 """A decision counts as late after this time (ms). An acknowledgement normally takes a fraction of a second."""
 
 ROWS: Final = 500
-"""Rows in one answer."""
+"""The number of rows per request."""
 
 
 class LateDecisions(NamedTuple):
-    """Oldest first. ``is_all`` False: there are more. ``rows`` has some of the oldest and then the newest."""
+    """Late decisions, oldest first. If ``is_all`` is false, ``rows`` contains only the oldest and the newest."""
 
     rows: list[Row]
     is_all: bool
 
 
 async def waiting(client: AsyncClient, rows_max: int = ROWS) -> LateDecisions:
-    """The decisions that are older than LATE_MS and that a branch has not acknowledged. Raises Unavailable."""
+    """Return the unacknowledged decisions that are older than LATE_MS. Raises Unavailable."""
     late_ms = TxId.new().ms - LATE_MS
     newest = await _open_before(client, late_ms, rows_max)
     is_all = len(newest) < rows_max
@@ -36,7 +36,7 @@ async def waiting(client: AsyncClient, rows_max: int = ROWS) -> LateDecisions:
 
 
 async def _oldest(client: AsyncClient, until_ms: int, rows_max: int) -> list[Row]:
-    """Search for a time before which some transactions began, but fewer than ``rows_max``."""
+    """Return the oldest open transactions, bisecting on time until fewer than ``rows_max`` match."""
     none_ms, found = 0, list[Row]()
     while until_ms - none_ms > 1:
         middle_ms = (none_ms + until_ms) // 2

@@ -1,4 +1,4 @@
-"""Client: the methods of AsyncClient without ``await``, for any number of threads.
+"""The thread-safe, blocking counterpart of AsyncClient.
 
 Transactions (submit, decide, status, resolve, complete, and the requests of a transaction block) run in the calling
 thread, over blocking connections (transport/thread_requests.py). Locks, batches and the methods for operators go to an

@@ -1,4 +1,4 @@
-"""Finds the due rows of each function, at a cost that does not depend on the number of rows that wait.
+"""Finds each function's due jobs, at a cost that is independent of the backlog size.
 
 The index has the order (state, due_ms). A query for one function would therefore read the whole backlog of another.
 Instead, a survey reads the newest page of due rows, and notes the span of times in which each function has some. If
@@ -19,16 +19,16 @@ from raftcoord.steps.states import Job, JobState, Stage
 
 _SWEEP_ROWS: Final = 2_000
 _SWEEP_PAGE_S: Final = 0.1
-"""The pause between two pages of a sweep (s)."""
+"""The delay between two pages of a sweep (s)."""
 _SWEEP_REST_S: Final = 1.0
-"""The shortest pause between two sweeps (s)."""
+"""The minimum delay between sweeps (s)."""
 _CHOICE_ROWS: Final = 32
-"""Rows that are leased one at a time are chosen at random from this many more, so that workers rarely collide."""
+"""The number of extra candidate rows to choose from at random, so that workers rarely try to lease the same row."""
 
 
 @dataclass
 class Span:
-    """The times between which one function has due rows of one state and stage."""
+    """The ``due_ms`` range of one function's jobs in a given state and stage."""
 
     state: JobState
     name: str
@@ -46,7 +46,9 @@ class _Sweep:
 
 
 class Backlog:
-    """The due rows of ``jobs`` in ``states``, for one thread. ``can_run``: whether this process has a function."""
+    """Tracks the due rows of ``jobs`` in ``states``, for one thread. ``can_run`` tests whether a function is
+    registered.
+    """
 
     def __init__(self, jobs: Jobs, states: Collection[JobState], can_run: Callable[[str, str | None], object]) -> None:
         self.jobs = jobs
@@ -55,7 +57,7 @@ class Backlog:
         self._spans: dict[tuple[JobState, str, Stage], Span] = {}
         self._sweeps: dict[JobState, _Sweep] = {}
         self.unserved: dict[Function, str] = {}
-        """The functions that this process lacks, each with a condition for some of its overdue rows."""
+        """SQL conditions that select overdue rows, keyed by each function that this process cannot run."""
 
     @property
     def spans(self) -> list[Span]:
@@ -67,7 +69,7 @@ class Backlog:
         return bool(self._sweeps)
 
     def probes(self, now_ms: int) -> list[str]:
-        """Queries of which one returns a row if a survey would find any."""
+        """Return cheap queries, at least one of which returns a row if any job is due."""
         return [self.jobs.table.first_due(self.jobs.due_between(state, 0, now_ms)) for state in self._states]
 
     def survey(self, now_ms: int) -> None:
@@ -80,7 +82,7 @@ class Backlog:
                 self._sweeps[state] = _Sweep(monotonic(), monotonic())
 
     def sweep(self, now_ms: int) -> None:
-        """Read the next page of a long backlog, if its pause has ended."""
+        """Read the next page of a long backlog, unless it is too soon after the last page."""
         for state, sweep in self._sweeps.items():
             if monotonic() < sweep.next_at:
                 continue
@@ -91,12 +93,12 @@ class Backlog:
                 sweep.from_ms = 0
             elif (last_ms := max(each.last_ms for each in found)) > sweep.from_ms:
                 sweep.from_ms = last_ms
-            else:  # more than a page has the same time, as after `raftcoord job retry --all`
+            else:  # more than a page of rows share one due_ms, as after `raftcoord job retry --all`
                 count = self._note(state, self.jobs.count_due(state, last_ms, last_ms, None), now_ms)
                 sweep.from_ms, sweep.next_at = last_ms + 1, monotonic() + _SWEEP_PAGE_S * count / _SWEEP_ROWS
 
     def _note(self, state: JobState, found: list[DueRows], now_ms: int) -> int:
-        """Returns the number of rows."""
+        """Merge ``found`` into the spans, and return its total row count."""
         for name, source, stage, first_ms, last_ms, _ in found:
             if self._can_run(name, source):
                 span = self._spans.setdefault((state, name, stage), Span(state, name, stage, first_ms, last_ms))
@@ -116,7 +118,7 @@ class Backlog:
         return bool(leased)
 
     def choose(self, span: Span, count: int, is_known: Callable[[Job], bool]) -> list[Job]:
-        """Some of the oldest rows of ``span``, without their values and without a lease."""
+        """Return a random sample of the oldest rows in ``span``, without loading their values or leasing them."""
         rows = self.jobs.oldest(self._remove(span), count + _CHOICE_ROWS)
         new = [job for job in rows if not is_known(job)]
         if len(new) > count or len(rows) == count + _CHOICE_ROWS:
@@ -124,7 +126,7 @@ class Backlog:
         return random.sample(new, min(count, len(new)))
 
     def _remove(self, span: Span) -> str:
-        """Returns the condition for its rows. If the fetch fails, a later survey finds them again."""
+        """Remove ``span`` and return its SQL condition. If the fetch fails, a later survey finds the rows again."""
         del self._spans[span.state, span.name, span.stage]
         due = self.jobs.due_between(span.state, span.first_ms, span.last_ms)
         return f"{due} AND {self.jobs.of_function(span.name, *span.sources)} AND {span.stage.condition}"

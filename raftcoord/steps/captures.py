@@ -42,7 +42,7 @@ _log: Final = getLogger("raftcoord.steps")
 _warned: Final[set[tuple[str, str]]] = set()
 
 DEFINITIONS_MAX: Final = 1_024
-"""The definitions that are kept for one name. A program may call a factory in every request."""
+"""The maximum number of definitions kept per name. An application may call a factory in every request."""
 _DEPTH_MAX: Final = 6
 _HELPER_DEPTH_MAX: Final = 2
 _VALUES_MAX: Final = 2_000
@@ -75,7 +75,7 @@ class Captures:
         self._unassigned: dict[tuple[str, str], tuple[CellType, Callable[..., Any]]] = {}
 
     def add(self, function: Callable[..., Any], role: str = "") -> None:
-        """``role``: "undo", "lookup", or "" for the function itself."""
+        """Record a function's captured values. ``role`` is "undo", "lookup", or "" for the main function."""
         used = {name: each if _CREDENTIAL.search(name) else _frozen(each) for name, each in _used(function).items()}
         self._read(function, role, _parts(function), used)
         if type(inner := _python_function(function)) is FunctionType:
@@ -85,7 +85,7 @@ class Captures:
                     self._unassigned[role, name] = cell, function
 
     def read_assigned(self) -> bool:
-        """Read the variables that had no value when the decorator ran. Returns whether there was a new one."""
+        """Read closure variables that were unbound at decoration time. Return whether any is now bound."""
         has_read = False
         for (role, name), (cell, function) in self._unassigned.copy().items():
             try:
@@ -104,7 +104,7 @@ class Captures:
         )
 
     def is_same_application(self, other: Captures) -> bool:
-        """Whether both have captured Flask applications, and differ only in the secret for cookies."""
+        """Return whether both capture Flask applications that differ only in their cookie secret."""
         if not self._flask_configs or self._hashes_without_secret != other._hashes_without_secret:
             return False
         # The current settings are compared too, because an account can be configured after the decorator has run.
@@ -140,7 +140,9 @@ class Captures:
 
 
 def _additions(app: Any) -> list[tuple[str, str]]:
-    """The current plain values in a Flask application's extensions, and in the attributes that the program has set."""
+    """Return the current plain values in a Flask application's extensions, and in the attributes that the program has
+    set.
+    """
     standard, visited = _flask_attributes(), dict[str, Any]()
     values = list(_plain_values({at: each for at, each in _parts(app).items() if at not in standard}, None, visited))
     cycles = tuple(f"{path}." for path, each in visited.items() if each is app or each is app.config)
@@ -188,7 +190,7 @@ def update(function: _Registered) -> None:
 
 
 def source_of(function: _Registered) -> Source:
-    """The source for a new job, which records whether the name has other definitions."""
+    """Return the source for a new job, which records whether the name has other definitions."""
     own, others = function._identity, _others(function)
     return own._replace(has_others=bool(others), has_twin=any(each.used == own.used for each in others))
 
@@ -210,7 +212,7 @@ def keep(new: _Registered) -> None:
 
 
 def choose(name: str, job: Source | None, newest: _F) -> _F | str:
-    """The definition that can run ``job``, which is stored under ``name``, or the reason why there is none."""
+    """Return the definition that can run ``job``, which is stored under ``name``, or the reason why there is none."""
     read_assigned(newest)
     definitions = {each._identity.captured: each for each in newest._definitions.copy().values()}
     if job and job.captured in definitions:
@@ -247,7 +249,7 @@ def choose(name: str, job: Source | None, newest: _F) -> _F | str:
 
 
 def _others(function: _Registered) -> list[Source]:
-    """The other definitions of the name that may belong to another account."""
+    """Return the other definitions of the name that may belong to another account."""
     own = function._identity
     return [
         each._identity
@@ -284,17 +286,19 @@ def location(function: Callable[..., Any]) -> str:
 
 
 def code_hash(function: Callable[..., Any]) -> str:
-    """A hash of the names and constants in the code of ``function``."""
+    """Return a hash of the names and constants in the code of ``function``."""
     return _hash(sorted(map(repr, _words_of(function))), 4)
 
 
 def used_hash(function: Callable[..., Any]) -> str:
-    """A hash of the captured values that the code of ``function`` names."""
+    """Return a hash of the captured values that ``function`` refers to by name."""
     return _hash(sorted(_plain_values(_used(function), _words_of(function))), 4)
 
 
 def wrapped_names(function: Any, depth: int = 0) -> set[str]:
-    """The top-level functions and methods that a local function has captured, directly or through other wrappers."""
+    """Return the top-level functions and methods that a local function has captured, directly or through other
+    wrappers.
+    """
     if type(function) is not FunctionType or depth == _DEPTH_MAX:
         return set()
     if "<locals>" not in function.__qualname__:
@@ -303,14 +307,14 @@ def wrapped_names(function: Any, depth: int = 0) -> set[str]:
 
 
 def innermost(function: Any) -> Any:
-    """The function inside any partials, or the class of a callable object."""
+    """Return the function inside any partials, or the class of a callable object."""
     while isinstance(function, partial):
         function = function.func
     return function if hasattr(function, "__qualname__") else type(function)
 
 
 def _are_interchangeable(one: Any, other: Any, depth: int = 0) -> bool:
-    """Whether two functions have the same code, and have captured the same objects or equal plain values."""
+    """Return whether two functions have the same code, and have captured the same objects or equal plain values."""
     if one is other:
         return True
     if depth == 0 and _globals_of(one) is not _globals_of(other):  # the module was imported twice
@@ -329,7 +333,7 @@ def _are_interchangeable(one: Any, other: Any, depth: int = 0) -> bool:
 
 
 def _is_measure(value: Any) -> bool:
-    """Whether a plain value consists of floats, times or durations, which do not identify an account."""
+    """Return whether a plain value consists of floats, times or durations, which do not identify an account."""
     kinds = list(map(type, value)) if type(value) in (tuple, frozenset) and value else [type(value)]
     return all(issubclass(each, float | date | timedelta) and not issubclass(each, Enum) for each in kinds)
 
@@ -339,7 +343,7 @@ def _is_frozen(kind: type) -> bool:
 
 
 def _frozen(value: Any) -> Any:
-    """A list or set as a value that can be plain."""
+    """Convert a small list or set to its immutable form, so that it can count as a plain value."""
     if type(value) in (list, set) and len(value) <= _VALUES_MAX:
         return tuple(value) if type(value) is list else frozenset(value)
     return value
@@ -364,7 +368,7 @@ def _words_of(function: Any) -> set[object]:
 
 
 def _words_with_helpers(function: Any) -> set[object]:
-    """Also the words of the application's functions that it names, to which it can pass a whole object."""
+    """Return the names and constants in ``function`` and in the application helpers to which it may pass objects."""
     words: set[object] = set()
     level = {_python_function(function)} if _code_of(function) else set()
     package = str(getattr(innermost(function), "__module__", ""))
@@ -382,7 +386,10 @@ def _words_with_helpers(function: Any) -> set[object]:
 
 
 def _words_with_properties(kind: type, words: set[object]) -> set[object]:
-    """Also the words of the named properties. Methods count only in a frozen class: others use state that changes."""
+    """Extend ``words`` with the names and constants in the referenced properties.
+
+    Methods are included only for frozen classes, because other methods may use mutable state.
+    """
     for _ in range(_HELPER_DEPTH_MAX):
         for member in [each for base in kind.__mro__ for name, each in list(vars(base).items()) if name in words]:
             if type(member) in (property, cached_property):
@@ -393,7 +400,7 @@ def _words_with_properties(kind: type, words: set[object]) -> set[object]:
 
 
 def _words(code: CodeType) -> Iterator[object]:
-    """The names and constants in ``code``. Its bytecode would differ between versions of Python."""
+    """Yield the names and constants in ``code``. Unlike bytecode, they are stable across Python versions."""
     yield from code.co_names
     for each in code.co_consts:
         if isinstance(each, CodeType):
@@ -403,7 +410,7 @@ def _words(code: CodeType) -> Iterator[object]:
 
 
 def _used(function: Any) -> dict[str, Any]:
-    """The values that a factory gave to ``function``.
+    """Return the values that a factory gave to ``function``.
 
     Settings of decorators and defaults of top-level functions are left out, because deploys change them.
     """
@@ -419,7 +426,9 @@ def _used(function: Any) -> dict[str, Any]:
 
 
 def _parts(value: Any) -> dict[str, Any]:
-    """The values that ``value`` refers to. It avoids ``isinstance`` and ``getattr``, which would load a lazy proxy."""
+    """Return the values that ``value`` refers to. ``isinstance`` and ``getattr`` would load a lazy proxy, so avoid
+    them.
+    """
     kind = type(value)
     if kind is FunctionType:
         code = value.__code__
@@ -447,7 +456,7 @@ def _parts(value: Any) -> dict[str, Any]:
 
 
 def _item_text(item: Any) -> str:
-    """A text for an item of a set, which has no position to use as its path."""
+    """Return a stable string for a set item, which has no position to use as its path."""
     if (text := _plain_text(item)) is not None:
         return text
     return repr([_plain_text(each) for each in _parts(item).values()])
@@ -460,9 +469,9 @@ def _plain_values(
     *,
     with_properties: bool = False,
 ) -> Iterator[tuple[str, str]]:
-    """The path and text of each plain value, nearest first.
+    """Yield the path and text of each reachable plain value, breadth first.
 
-    ``words``: follow only these attributes and keys. ``visited`` receives every value, by path.
+    If ``words`` is given, only those attributes and keys are followed. ``visited`` collects every value by path.
     """
     queue = deque((name, each, 1) for name, each in roots.items())
     seen: dict[int, object] = {}
@@ -487,7 +496,7 @@ def _plain_values(
 
 
 def _plain_text(value: Any, *, is_item: bool = False) -> str | None:
-    """A text for a plain value that is the same in every process; None for other values."""
+    """Return a text for a plain value that is the same in every process; None for other values."""
     kind = type(value)
     if value is None or issubclass(kind, bool | UUID | PurePath | date | timedelta):
         return str(value)

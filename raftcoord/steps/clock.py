@@ -1,4 +1,4 @@
-"""The time of the home database, which all programs and workers share however their own clocks are set."""
+"""The home database's clock, which applications and workers use instead of their local clocks."""
 
 from __future__ import annotations
 
@@ -9,17 +9,17 @@ _steady_s = Env.real().steady_s
 
 
 class DatabaseClock:
-    """Keeps the offset between the database's clock and a steady one, so that reading the time does not block."""
+    """Tracks the database clock's offset from a monotonic clock, so that reading the time needs no query."""
 
     def __init__(self) -> None:
         self._offset_ms = wall_ms() - _steady_ms()
 
     def now_ms(self) -> int:
-        """Unix time in ms."""
+        """Return the database's Unix time in milliseconds."""
         return int(_steady_ms() + self._offset_ms)
 
     def measure(self, session: DriverSession) -> None:
-        """Correct the offset by as little as the answer demands, so that a slow answer does not move the clock."""
+        """Query the clock and apply the smallest consistent correction, so that a slow response does not shift it."""
         before_ms = _steady_ms()
         ((found,),) = execute(session, f"SELECT {session.database.statements.steps.now_ms}", reads=True).rows
         self._offset_ms = min(max(self._offset_ms, int(found) - _steady_ms()), int(found) + 1 - before_ms)

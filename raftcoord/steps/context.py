@@ -1,4 +1,4 @@
-"""``job_context``: state of the request, such as its tenant, that its undos and tasks need in a worker."""
+"""Implements ``job_context``, which passes request state such as the tenant to undos and tasks."""
 
 from __future__ import annotations
 
@@ -57,20 +57,20 @@ def has_required_hook() -> bool:
 
 
 def saved() -> str | None:
-    """The current values as they are stored, or None if there are none."""
+    """Serialize the current context values. Return None if there are none."""
     found = [(name, hook.is_required, call_blocking(hook.save, advice=_SYNCHRONOUS)) for name, hook in HOOKS.items()]
     present = [each for each in found if each[2] is not None]
     return values.dump(present, "the job context", limits.STEP_VALUE_BYTES_MAX) if present else None
 
 
 def required_values(stored: str | None) -> dict[str, Any]:
-    """The values without which the job must not run, by name."""
+    """Return the required values in a serialized context, keyed by name."""
     return {name: value for name, is_required, value in values.load(stored) if is_required} if stored else {}
 
 
 @contextmanager
 def restoring(stored: str | None) -> Iterator[None]:
-    """Activate the result of ``saved``. Raises LocalProtocolError if a required hook is missing."""
+    """Activate a serialized context. Raises LocalProtocolError if a required hook is missing."""
     failure: BaseException | None = None
     with ExitStack() as stack:
         for name, is_required, value in values.load(stored) if stored else ():

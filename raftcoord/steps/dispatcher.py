@@ -1,4 +1,4 @@
-"""Fetches the due jobs for a worker's threads, and keeps their leases until their end is recorded.
+"""Fetches due jobs for a worker's threads, and renews their leases until the results are recorded.
 
 Tasks are leased in batches. An undo is leased by the thread that runs it, after it has checked the claim and the order
 of the steps. So is a job whose earlier lease has expired, because that counts as a try.
@@ -37,18 +37,21 @@ from raftcoord.steps.undo import Undoer
 _log: Final = logging.getLogger("raftcoord.steps")
 
 _AGAIN_S: Final = 0.2
-"""The shortest pause before a row that has stayed due is chosen again (s)."""
+"""The minimum delay before a row that is still due is selected again (s)."""
 _DELAY_MS_MAX: Final = 60_000
-"""How late the pauses of a failing function may make a repeat. The cause may be in some of its jobs alone (ms)."""
+"""The longest that a function's backoff may delay a retry, since only some of its jobs may be failing (ms)."""
 _RECORD_S: Final = 0.05
 """How long a busy worker collects finished tasks for one statement (s)."""
 _GRACE_SHARE: Final = 0.1
-"""The share of a lease's length for which an expired lease can still be renewed once the table is writable."""
+"""The fraction of the lease duration that an owner gets to renew an expired lease once the table is writable."""
 _STOPPED: Final = "its worker was stopped during a try"
 
 
 class Dispatcher(Tries):
-    """One thread calls ``fetch``, ``record``, ``renew`` and ``abandon``. They raise SqlError or ConnectionLost."""
+    """Leases jobs and passes them to the scheduler.
+
+    ``fetch``, ``record``, ``renew`` and ``abandon`` must run in one thread. They raise SqlError or ConnectionLost.
+    """
 
     def __init__(
         self,
@@ -71,9 +74,9 @@ class Dispatcher(Tries):
         self._chosen: dict[RequestId | str, float] = {}
         """The requests and tasks that were handed out without a lease, and when they can be chosen again."""
         self._done: deque[str] = deque()
-        """The tasks that have returned."""
+        """The ids of completed tasks that are not recorded yet."""
         self._unstarted: list[Job] = []
-        """The leased tasks to give back."""
+        """Unstarted tasks whose leases must be released."""
         self._record_at = self._probe_at = 0.0
         self._writable_ms: dict[Kind, int] = {"task": -1, "step": -1}
         """When this worker last checked that it can write to each table."""
@@ -88,7 +91,7 @@ class Dispatcher(Tries):
         return self.is_busy or any(each.is_long or each.spans for each in self.backlogs.values())
 
     def finds_nothing(self) -> bool:
-        """Whether one statement shows that no job is due and no claim waits."""
+        """Return True if a single query shows that no job is due and no claim needs processing."""
         store = self._store
         if self.has_work or store.file is not None or monotonic() < self._probe_at:
             return False
@@ -99,9 +102,9 @@ class Dispatcher(Tries):
             return False
 
     def fetch(self, kind: Kind, *, surveys: bool) -> bool:
-        """Give jobs to each function that has room. Returns whether to call it again at once.
+        """Fetch jobs for each function with spare capacity. Return whether more may be available.
 
-        ``surveys``: first look for rows that have become due.
+        If ``surveys`` is true, first scan for newly due rows.
         """
         backlog, has_more, store = self.backlogs[kind], False, self._store
         if (surveys or backlog.spans) and store.missing_columns and context.has_required_hook():
@@ -134,7 +137,7 @@ class Dispatcher(Tries):
         return job.id in self._leased[kind] or _unit(job) in self._chosen
 
     def record(self, *, is_last: bool = False) -> None:
-        """Record the tasks that have returned, and give back the jobs that no thread has started."""
+        """Record the completed tasks, and release the jobs that no thread has started in time."""
         now, leased = monotonic(), self._leased["task"]
         for job in self._scheduler.take_stale():
             if leased.get(job.id) is job:
@@ -159,7 +162,7 @@ class Dispatcher(Tries):
             self.backlogs[kind].jobs.renew(jobs)
 
     def abandon(self, kind: Kind) -> None:
-        """End the leases at an orderly stop, so that they do not count as deaths.
+        """Release the leases on a graceful shutdown, so that they do not count as crashes.
 
         The jobs may run until the process exits, so their rows are not due before the leases would have expired.
         """
@@ -180,7 +183,7 @@ class Dispatcher(Tries):
             with self._around():
                 if kind == "step":
                     Undoer(store, tries=self).undo_due(job.request, store.now_ms())
-                elif not is_leased:  # its end is recorded at once, because the next job may kill the process
+                elif not is_leased:  # record the result immediately, because the next job may kill the process
                     self.run(store.tasks, job, partial(self.finish_task, store, self._siblings))
                 elif self._siblings.have_committed(store, job, fetched_at):
                     state = self.call_task(store.tasks, job)
@@ -235,5 +238,5 @@ class Dispatcher(Tries):
 
 
 def _unit(job: Job) -> RequestId | str:
-    """What one thread works on: a task, or the steps of a request."""
+    """Return the unit of work that contains ``job``: a task id, or the request that owns a step."""
     return job.id if job.state is JobState.WAITING else job.request

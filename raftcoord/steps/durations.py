@@ -1,4 +1,4 @@
-"""How long the recent calls of each step took, so that a call that would end after the timeout is not started."""
+"""Tracks recent step durations, to avoid starting a step that cannot finish before the timeout."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from raftcoord._internal.env import monotonic
 
 _CALLS: Final = 8
 _KEPT_S: Final = 30.0
-"""A step that is not started is not measured, so the durations must expire (s)."""
+"""How long a measurement is kept (s). It must expire, because a skipped step produces no new measurements."""
 
 
 class StepDurations:
-    """For any thread. Concurrent calls can lose a measurement."""
+    """Recent durations per step. Any thread can use it, but concurrent updates may drop a measurement."""
 
     def __init__(self) -> None:
         self._calls: dict[object, list[tuple[float, float]]] = {}
@@ -21,6 +21,6 @@ class StepDurations:
         self._calls[step] = [*self._calls.get(step, ()), (monotonic(), seconds)][-_CALLS:]
 
     def least_s(self, step: object) -> float:
-        """The shortest duration, because it may depend on the arguments. It is 0 without a recent call."""
+        """Return the shortest recent duration, or 0. The minimum is used because durations vary by argument."""
         oldest = monotonic() - _KEPT_S
         return min([seconds for at, seconds in self._calls.get(step, ()) if at > oldest] or [0.0])

@@ -27,7 +27,8 @@ _NAME: Final = re.compile(rf"[^\W\d][\w.-]{{0,{limits.FUNCTION_NAME_LENGTH_MAX -
 _FORMER_NAME: Final = re.compile(r"\w[\w.-]*")
 _KEY_LIFETIME_S_MAX: Final = 100 * 365 * 24 * 3600
 _LOST_RESPONSE: Final = re.compile(r"(?<!Connect)(?<!Pool)Timeout|Connection(?!Refused)|^(URL|Read|Network)Error$")
-"""HTTP libraries share no base class for these errors, so only the name suggests one. urllib wraps them in URLError."""
+"""Matches errors that suggest a lost response. HTTP libraries share no base class, and urllib wraps them in URLError.
+"""
 
 _log: Final = logging.getLogger("raftcoord.steps")
 
@@ -37,11 +38,11 @@ _Refusals = type[Exception] | Iterable[type[Exception]]
 
 STEPS: Final[Registry[Step[..., Any]]] = Registry()
 TASKS: Final[Registry[Task[...]]] = Registry()
-"""The functions of this process, by name."""
+"""The registered functions, keyed by name."""
 
 
 class _Registered(Decorated):
-    """The common part of Step and Task."""
+    """The base class of Step and Task."""
 
     _KIND: str
     _USAGE: str
@@ -85,7 +86,8 @@ class _Registered(Decorated):
         self._captures.add(function)
         self._identity = self._captures.added_to(Source.of(function, is_named=name is not None, is_strict=is_strict))
         self._replaced: Self | None = None
-        """An earlier definition with equal values. It returns if this one captures more, for example in its undo."""
+        """The earlier definition with equal captured values. It is restored if an undo or lookup here captures more.
+        """
         self._definitions: dict[tuple[str, str], Self] = {}
 
     @property
@@ -97,7 +99,7 @@ class _Registered(Decorated):
         return (self.function,)
 
     def _bind(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> tuple[list[Any], dict[str, Any]]:
-        """The arguments after the key, in one form for all ways to pass them. Raises LocalProtocolError."""
+        """Normalize the arguments after the key. Raises LocalProtocolError if they do not match the signature."""
         try:
             bound = self._signature.bind("key", *args, **kwargs)
         except TypeError as error:
@@ -108,7 +110,7 @@ class _Registered(Decorated):
         return list(bound.args[1:]), bound.kwargs
 
     def _by_name(self, args: list[Any], kwargs: dict[str, Any]) -> tuple[list[Any], dict[str, Any]]:
-        """The result of ``_bind``, with a name for each argument that can be passed by name."""
+        """Convert the positional arguments from ``_bind`` to keyword arguments where possible."""
         parameters = [each for each in self._signature.parameters.values() if each.kind < each.VAR_POSITIONAL][1:]
         if len(args) > len(parameters):  # the function has *args
             return args, kwargs
@@ -122,7 +124,7 @@ class _Registered(Decorated):
         return values.dump(self._by_name(*self._bind(args, kwargs)), what, limits.STEP_VALUE_BYTES_MAX)
 
     def _load_arguments(self, text: str) -> tuple[tuple[Any, ...], dict[str, Any]]:
-        """Stored arguments for the current signature, by position where possible. Raises DoesNotFit."""
+        """Deserialize arguments and bind them to the current signature, by position if possible. Raises DoesNotFit."""
         args, kwargs = self._load_result(text)
         try:
             bound = self._signature.bind("key", *args, **kwargs)
@@ -135,7 +137,7 @@ class _Registered(Decorated):
         return bound.args[1:], bound.kwargs
 
     def _load_result(self, text: str) -> Any:
-        """A stored value of this function. Raises DoesNotFit."""
+        """Deserialize one of this function's stored values. Raises DoesNotFit."""
         return values.load(text, near=self._identity.module)
 
     def __repr__(self) -> str:
@@ -210,11 +212,11 @@ class Step(_Registered, Generic[_P, _R]):
         return self.function, self._undo, self._lookup and inspect.unwrap(self._lookup)
 
     def _digest(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> str:
-        """The hash by which release 0.3.0 recognizes this call."""
+        """Return the hash by which release 0.3.0 recognizes this call."""
         return values.fingerprints(self._bind(args, kwargs))[-1]
 
     def _is_same_call(self, stored: str, new: str) -> bool:
-        """Whether two stored calls give each parameter the same value, of the same type."""
+        """Return whether two stored calls give each parameter the same value, of the same type."""
         try:
             return (
                 stored == new or len({values.typed_digest(self._load_arguments(each)) for each in (stored, new)}) == 1
@@ -281,12 +283,12 @@ def _warn_of_timeouts(kind: type[Exception]) -> None:
 
 
 def is_strict(source: str | None) -> bool:
-    """Whether the job with this source belongs to a step with ``strict_order``."""
+    """Return whether the job with this source belongs to a step with ``strict_order``."""
     return source is not None and Source.parse(source).is_strict
 
 
 def step_arguments(step: Step[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> str:
-    """The arguments as they are stored. Raises LocalProtocolError if the step cannot run with them."""
+    """Validate and serialize a step's arguments. Raises LocalProtocolError."""
     if not isinstance(step, Step):
         raise LocalProtocolError(f"{step!r:.80} is not a step; decorate the function with @raftcoord.step")
     if step._undo is None:
@@ -298,7 +300,7 @@ def step_arguments(step: Step[..., Any], args: tuple[Any, ...], kwargs: Mapping[
 
 
 def task_arguments(task: Task[...], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> str:
-    """The arguments as they are stored. Raises LocalProtocolError if the task cannot run with them."""
+    """Validate and serialize a task's arguments. Raises LocalProtocolError."""
     if not isinstance(task, Task):
         raise LocalProtocolError(f"{task!r:.80} is not a task; decorate the function with @raftcoord.task")
     return task._dump_arguments(args, kwargs)

@@ -1,4 +1,4 @@
-"""Reads a home database for operators: the history of a request.
+"""Reads a request's history from the home database, for operators.
 
 It changes no row, and never returns arguments or results, which can contain customers' data.
 """
@@ -20,14 +20,14 @@ from raftcoord.types import TxId
 
 _NOT_COMMITTED: Final = (JobState.UNDOING, JobState.UNDONE, JobState.RECHECK, JobState.NOT_CALLED)
 _STOPPED: Final = (JobState.HELD, JobState.GIVEN_UP)
-"""These prove an abort only after a failed undo. A restored step may belong to a transaction that committed."""
+"""States that imply an abort only after a failed undo. A restored step may belong to a committed transaction."""
 
 KEPT_MS: Final = round(limits.REQUEST_KEY_S_DEFAULT * 1000)
-"""For a Store of an operator, who does not have the application's options."""
+"""The retention period for operator commands, which have no access to the application's ``key_ttl``."""
 
 
 class JobRow(NamedTuple):
-    """A step or task. ``id`` is its idempotency key at the provider. ``due_ms``: the next try; None if finished."""
+    """A step or task. ``id`` is its provider idempotency key. ``due_ms`` is its next run time, or None if finished."""
 
     id: str
     kind: str
@@ -43,11 +43,11 @@ class JobRow(NamedTuple):
     last_error: str | None
     changed_ms: int
     running: bool = False
-    """A worker has taken it, and has not recorded the end of that try."""
+    """Whether a worker has leased the job and not yet recorded a result."""
 
 
 class AttemptRow(NamedTuple):
-    """One transaction of a request. ``state``: committed, failed, or unknown if it is running or its program died."""
+    """One attempt of a request. ``state`` is "committed", "failed", or "unknown" (still running or crashed)."""
 
     txid: str
     at_ms: int
@@ -56,7 +56,7 @@ class AttemptRow(NamedTuple):
 
 
 class RequestHistory(NamedTuple):
-    """Everything that one home database has about a key in one scope."""
+    """The attempts and jobs that a home database stores for one key and scope."""
 
     resource: str
     scope: str
@@ -68,7 +68,7 @@ class RequestHistory(NamedTuple):
         return any(each.state == "committed" for each in self.attempts)
 
     def inferred(self, attempt: AttemptRow) -> AttemptRow:
-        """``attempt`` as failed, if it has not stored its key and all its steps are being undone.
+        """Return ``attempt``, marked as failed if it stored no key and all its steps are being undone.
 
         An outcome in the ledger has priority: a prepared transaction may have rolled its steps back to a savepoint.
         """
@@ -84,7 +84,7 @@ class RequestHistory(NamedTuple):
 
 
 def look_up(store: Store, text: str) -> list[HomeRow]:
-    """The rows of the requests with this txid or key: those of the txid first, and then the newest."""
+    """Return the rows of requests with this txid or key. Rows with the txid come first, then the newest."""
     wanted: list[dict[str, Value]] = [{"request_key": text}] if text and is_printable(text) else []
     with suppress(LocalProtocolError):  # it is not a txid
         wanted += [request.columns() for request in store.requests_of(TxId.parse(text))]
@@ -104,19 +104,19 @@ def look_up(store: Store, text: str) -> list[HomeRow]:
 
 
 def _settled(store: Store, jobs: list[Job]) -> list[Job]:
-    """Without a worker, committed steps would look as if they had to be undone."""
+    """Mark open steps with committed claims as committed, in case no worker has done so yet."""
     committed = store.committed_steps([job.id for job in jobs if job.state is JobState.OPEN])
     return [job._replace(state=JobState.COMMITTED) if job.id in committed else job for job in jobs]
 
 
 def histories(store: Store, columns: dict[str, Value]) -> Iterator[RequestHistory]:
-    """The requests whose rows have these values, one for each scope."""
+    """Yield one history per scope for the rows that match ``columns``."""
     tables = (store.steps, store.tasks)
     rows = [
         row_of(store, jobs, job)
         for jobs in tables
         for job in _settled(store, jobs.select(jobs.table.where(**columns), has_values=False))
-        if jobs is store.steps or job.state is not JobState.NOT_CALLED  # a task that was taken back
+        if jobs is store.steps or job.state is not JobState.NOT_CALLED  # skip rolled-back tasks
     ]
     states = {(row.scope, row.txid): ("unknown", "") for row in rows}
     states |= {(each.scope, each.txid): ("failed", each.reason) for each in store.attempts(**columns)}

@@ -15,7 +15,7 @@ from raftcoord.steps.captures import code_hash, innermost
 
 
 class Source(NamedTuple):
-    """The column ``source`` of a job. The names of the fields are stored."""
+    """A function's identity, stored in a job's ``source`` column. The field names are part of the stored format."""
 
     module: str = ""
     function: str = ""
@@ -33,11 +33,11 @@ class Source(NamedTuple):
     is_script: bool = False
     is_strict: bool = False
     measures: list[str] | None = None
-    """The names in ``used`` of floats, times and durations."""
+    """The entries in ``used`` whose values are floats, times or durations."""
 
     @classmethod
     def of(cls, function: Callable[..., Any], *, is_named: bool, is_strict: bool) -> Self:
-        """The source without the captured values, which ``Captures`` adds."""
+        """Build a Source without captured values. ``Captures`` adds those later."""
         inner = innermost(function)
         module = str(getattr(inner, "__module__", ""))
         return cls(
@@ -51,7 +51,7 @@ class Source(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """Ignores the fields of later releases. A damaged text gives a Source that matches no function."""
+        """Parse a stored Source, ignoring unknown fields. Malformed text yields a Source that matches no function."""
         try:
             fields = {name: each for name, each in json.loads(text).items() if name in cls._fields}
         except (AttributeError, ValueError):
@@ -63,11 +63,11 @@ class Source(NamedTuple):
         return json.dumps({name: each for name, each in self._asdict().items() if each}, separators=(",", ":"))
 
     def changed_in(self, current: Source) -> list[str]:
-        """The names of the used values that differ in ``current``."""
+        """Return the names of the used values that differ in ``current``."""
         return [name for name, each in (self.used or {}).items() if (current.used or {}).get(name, each) != each]
 
     def is_same_program(self, current: Source, name: str) -> bool:
-        """Whether ``current`` can be this function, named ``name``, possibly after a move to another module."""
+        """Return whether ``current`` can be this function, named ``name``, possibly after a move to another module."""
         if self.module == current.module or (self.is_named and current.is_named):
             return True
         if self.is_script and current.is_script and self.code == current.code:

@@ -1,9 +1,9 @@
-"""The rows of steps and tasks, outside of the transactions that created them.
+"""Reads and updates step and task rows outside the transactions that created them.
 
-states.py defines the rows and their transitions. A worker leases a row before it calls its function. A lease only
-avoids needless repeats: undos and tasks have stable keys, so a repeat is harmless.
+states.py defines the rows and their transitions. A worker leases a row before calling its function. The lease only
+avoids duplicate work: undos and tasks have stable keys, so running them twice is harmless.
 
-Every statement can be repeated, because the pool does that after a lost connection.
+Every statement is idempotent, because the pool retries it after a lost connection.
 """
 
 from __future__ import annotations
@@ -65,9 +65,9 @@ class DueRows(NamedTuple):
 
 
 class Jobs:
-    """One table of steps or tasks. The methods block, and raise SqlError or ConnectionLost.
+    """A table of steps or tasks. The methods block, and raise SqlError or ConnectionLost.
 
-    ``kept_ms``: how long a finished row stays, for operators.
+    Finished rows are kept for ``kept_ms``, so that operators can inspect them.
     """
 
     def __init__(
@@ -82,14 +82,14 @@ class Jobs:
         self._origin = origin
         self._log = RateLimitedLogger(logging.getLogger("raftcoord.steps"), monotonic)
         self.may_have_copies = True
-        """Some copied rows may not be held yet."""
+        """Whether rows from a database copy may still need to be held."""
         self.noun = "undo of step" if is_step else "task"
 
     def _run(self, protocol: Callable[..., SqlProgram[_T]], *args: Any, **kwargs: Any) -> _T:
         return self._pool.run(lambda session: session.run(protocol(*args, **kwargs)))
 
     def select(self, condition: str, *, has_values: bool = True) -> list[Job]:
-        """``has_values``: False omits the arguments and the fields that only steps have."""
+        """Return the matching jobs. If ``has_values`` is false, omit the arguments and the step-only fields."""
         columns = STEP_COLUMNS if self._is_step else TASK_COLUMNS
         columns = columns.replace(IS_DUMPED, f"CASE WHEN {self.table.is_dumped} THEN 1 ELSE 0 END")
         return _jobs(self._run(self.table.select, columns if has_values else WITHOUT_VALUES, condition))
@@ -98,7 +98,7 @@ class Jobs:
         return self._run(self.table.select, columns, condition)
 
     def pages(self, condition: str) -> list[set[str]]:
-        """The ids of the rows that meet ``condition``, in sets that fit into one statement."""
+        """Return the ids of the rows that meet ``condition``, in sets that fit into one statement."""
         ids, size = [each for (each,) in self.columns("id", condition)], limits.JOB_PAGE_ROWS
         return [set(ids[first : first + size]) for first in range(0, len(ids), size)]
 
@@ -106,7 +106,7 @@ class Jobs:
         return self._run(self.table.update, condition, *expressions, **columns)
 
     def apply(self, transition: Transition, rows: str, **columns: Value) -> int:
-        """Change those of ``rows`` that allow ``transition``, and count them. ``rows`` must name ids or a request."""
+        """Apply ``transition`` to the eligible rows, and return their count. ``rows`` must filter by id or request."""
         now_ms, after = self._now_ms(), columns.get("state", transition.value.after)
         if after in FINISHED:
             columns["due_ms"] = now_ms + self._kept_ms
@@ -122,16 +122,16 @@ class Jobs:
         return next(iter(self.select(self.table.where(id=job_id))), None)
 
     def unfinished_of(self, request: RequestId) -> list[Job]:
-        """The unfinished and held rows of a request, oldest first."""
+        """Return the unfinished and held rows of a request, oldest first."""
         rows = self.select(self.table.where(**request.columns(), state=PENDING))
         return sorted(rows, key=lambda job: (job.number, job.id))
 
     def unchanged(self, job: Job) -> str:
-        """The condition that the row was not leased, taken over or finished since it was read."""
+        """Return a SQL condition that matches the row unless it has since been leased, taken over or finished."""
         return f"{self.table.where(id=job.id, owner=job.owner)} AND {self._unfinished}"
 
     def untouched_since(self, ids: Collection[str], attempts: Collection[str]) -> str:
-        """The condition that no worker or other transaction has taken these steps from the txids ``attempts``."""
+        """Return a SQL condition that matches the steps in ``ids`` that ``attempts`` still own."""
         return self.table.where(id=ids, owner=attempts, state=UNFINISHED)
 
     def take_over(self, step: Job, txid: str, due_ms: int, settled_ms: int) -> None:
@@ -140,7 +140,7 @@ class Jobs:
         self.apply(Transition.TAKE_OVER, self.table.where(id=step.id), owner=txid, txid=txid, settled_ms=settled_ms)
 
     def why_copied(self, job: Job) -> str:
-        """The reason to hold a row that came with a dump or copy, or "". It must have been read with its values."""
+        """Return the reason to hold a job that came from a dump or copy, or "". The job's values must be loaded."""
         return DUMPED if job.is_dumped else self._origin.why_foreign(job.origin)
 
     def admit(self, job: Job) -> bool:
@@ -153,22 +153,22 @@ class Jobs:
         return not reason
 
     def hold(self, condition: str, reason: str, **changes: Value) -> None:
-        """Leave unfinished rows to an operator, and log that. ``condition`` must name their ids."""
+        """Hold unfinished rows for an operator, and log an error. ``condition`` must filter by id."""
         if self.apply(Transition.HOLD_RESTORED, condition, last_error=error_text(reason), **changes):
             kind = "step" if self._is_step else "task"
             self._log.error("at least one %s is held (see `raftcoord job ls`), because %s", kind, reason)
 
     def of_function(self, name: str, *sources: str | None) -> str:
-        """The condition that a row has this name and one of these sources."""
+        """Return a SQL condition that matches this function name and any of ``sources``."""
         listed = ", ".join(self.table.literal(each or "-") for each in sources)
         return self.table.where(name=name) + f" AND COALESCE(source, '-') IN ({listed})" * self.table.has("source")
 
     def functions(self, condition: str) -> list[Function]:
-        """The functions of the rows that meet ``condition``."""
+        """Return the functions of the rows that meet ``condition``."""
         return self.columns("DISTINCT name, source", condition)
 
     def due_between(self, state: JobState, first_ms: int, last_ms: int) -> str:
-        """The condition for a range of the index."""
+        """Return a SQL condition for a range of the (state, due_ms) index."""
         return f"{self.table.where(state=state)} AND due_ms BETWEEN {first_ms} AND {last_ms}"
 
     def count_due(
@@ -180,18 +180,18 @@ class Jobs:
         return [DueRows(name, source, Stage(stage), *rest) for name, source, stage, *rest in rows]
 
     def oldest(self, condition: str, count: int) -> list[Job]:
-        """The rows that are due first, without their values. ``condition`` must include ``due_between``."""
+        """Return the rows that are due first, without their values. ``condition`` must include ``due_between``."""
         return _jobs(self._run(self.table.select_due, WITHOUT_VALUES, condition, count))
 
     def lease_oldest(self, condition: str, count: int) -> list[Job]:
-        """Lease the tasks of ``oldest``, except those that another worker is leasing."""
+        """Lease up to ``count`` of the oldest matching tasks, skipping rows that another worker is leasing."""
         owner, until_ms = new_lease(), self._now_ms() + limits.JOB_LEASE_MS
         self._run(self.table.update_due, condition, count, owner=owner, due_ms=until_ms)
         leased = self.select(self.table.where(state=JobState.WAITING, due_ms=until_ms, owner=owner))
         return sorted(leased, key=lambda job: job.at_ms)
 
     def deaths_of(self, job: Job) -> int:
-        """How many leases of the row have expired in a row, or 0 if the present one has not."""
+        """Return the number of consecutive expired leases, or 0 unless the current lease has expired."""
         return job.deaths + 1 if job.has_lease and job.due_ms <= self._now_ms() else 0
 
     def lease(self, job: Job) -> Job | None:
@@ -215,7 +215,7 @@ class Jobs:
         self.apply(Transition.RENEW, self._still_leased(jobs), due_ms=self._now_ms() + limits.JOB_LEASE_MS)
 
     def give_back(self, jobs: Collection[Job]) -> None:
-        """End the leases of tasks that were not started. They return to the front of the queue."""
+        """Release the leases of unstarted tasks, returning them to the front of the queue."""
         self.apply(Transition.GIVE_BACK, self._still_leased(jobs))
 
     def end_leases(self, jobs: Collection[Job], **columns: Value) -> int:
@@ -223,7 +223,7 @@ class Jobs:
         return self.apply(Transition.END_TRY, self._still_leased(jobs), **columns)
 
     def end_held_lease(self, job: Job) -> None:
-        """Record the end of a try that has sent no undo, if an operator has held the row during it."""
+        """Release the lease of a job that an operator held during an attempt, before any undo was sent."""
         self.apply(Transition.END_TRY, f"{self._still_leased([job])} AND {has_state(JobState.HELD)}")
 
     def _still_leased(self, jobs: Collection[Job]) -> str:
@@ -232,7 +232,7 @@ class Jobs:
     def fail(self, job: Job, error: str, transition: Transition = Transition.END_TRY) -> None:
         """Record a failure of a leased row, and end its lease."""
         pause_ms = backoff(job.failures, limits.JOB_RETRY_MS_MIN, limits.JOB_RETRY_MS_MAX)
-        # The attempts of a retry skip the pauses, so many failures do not prove a long outage.
+        # Request retries bypass the backoff, so a high failure count does not imply a long outage.
         pause_ms = min(pause_ms, limits.JOB_RETRY_MS_MIN + max(0, self._now_ms() - job.at_ms))
         self.apply(
             transition,
@@ -244,7 +244,7 @@ class Jobs:
         )
 
     def finish(self, ids: Collection[str], state: JobState, **columns: Value) -> int:
-        """Record the final state after a try, and erase the values."""
+        """Record the final state, and erase the arguments and result."""
         return self.apply(Transition.FINISH, self.table.where(id=ids), state=state, **columns)
 
     def delete_expired(self) -> bool:
@@ -267,6 +267,6 @@ def delete_due(pool: SessionPool, table: Table, now_ms: int, condition: str = "1
 
 
 def error_text(error: object) -> str:
-    """One line for the column ``last_error``."""
+    """Format an error as one line for the ``last_error`` column."""
     text = f"{type(error).__name__}: {error}" if isinstance(error, BaseException) else error
     return sanitize(text, limits.REASON_LENGTH_MAX)

@@ -1,4 +1,4 @@
-"""The second file of a SQLite home, which has the tables that are written outside of transactions.
+"""The journal file of a SQLite home database, which holds the tables written outside transactions.
 
 It is next to the real database file, so that all symbolic links to that file share it.
 """
@@ -18,16 +18,16 @@ from raftcoord.databases.session import DriverSession
 from raftcoord.steps import legacy, tables
 
 SUFFIX: Final = ".steps"
-"""Added to the name of the database file."""
+"""The suffix appended to the database file name."""
 
 
 def path_of(home: Path) -> Path:
-    """The real path of the second file."""
+    """Return the journal file's path, with symbolic links resolved."""
     return Path(f"{home.resolve()}{SUFFIX}").resolve()
 
 
 def connect(database: Database, home: Path) -> DriverSession:
-    """A session on the second file of ``home``. It is created if it is missing."""
+    """Open a session on the journal file of ``home``, creating the file if necessary."""
     path, former = path_of(home), Path(f"{home}{SUFFIX}")
     try:
         if not path.exists():

@@ -1,4 +1,4 @@
-"""Asks the ledger about the transactions of open steps, and of tasks that wait for services."""
+"""Queries the ledger for the outcomes that open steps and waiting tasks depend on."""
 
 from __future__ import annotations
 
@@ -14,23 +14,26 @@ from raftcoord.types import State
 
 _ANSWER_S: Final = 1.0
 _PAUSE_S: Final = 5.0
-"""No request is sent for this time after one has failed. Otherwise each undo would wait for the same timeout (s)."""
+"""The backoff after a failed request, so that each undo does not wait for the same timeout (s)."""
 
 
 class Ledger:
-    """``is_awaited``: an undo waits for a response. Transactions in one database can commit without the ledger."""
+    """A worker's access to the ledger.
+
+    If ``is_awaited`` is true, undos wait for a response. Single-database transactions can commit without the ledger.
+    """
 
     def __init__(self, *, is_awaited: bool = False) -> None:
         self.is_awaited = is_awaited
         self.ask: Callable[[str, float], State] = lambda txid, seconds: State.UNDECIDED
-        """Returns the state of a txid. The client replaces it."""
+        """The function that fetches a transaction's state. The client replaces this default."""
         self.outstanding: Callable[[str, float], list[str] | None] | None = None
         """See SideChannel.outstanding. It is None in a worker without a client."""
         self._ask_at = -math.inf
         self._log = RateLimitedLogger(logging.getLogger("raftcoord.steps"), monotonic)
 
     def state(self, txid: str) -> State | None:
-        """None if the cluster does not respond. It blocks."""
+        """Fetch a transaction's state, blocking. Return None if the cluster does not respond."""
         if monotonic() < self._ask_at:
             return None
         try:
@@ -41,7 +44,7 @@ class Ledger:
             return None
 
     def why_incomplete(self, txid: str) -> str:
-        """The reason why a task of this committed transaction must wait, or "". It blocks."""
+        """Return why this committed transaction's tasks must wait, or "". This method blocks."""
         if self.outstanding is None:
             return "waits for a worker with credentials for the cluster, because its transaction has services"
         if monotonic() >= self._ask_at:

@@ -35,20 +35,20 @@ _SETTLE_MS_MAX: Final = 3_600_000
 
 
 def settled_ms(key_lifetime_ms: int, due_ms: int) -> int:
-    """The earliest final lookup for a call before ``due_ms``. A worker of release 0.3 pauses until then."""
+    """Return the earliest time for a final lookup of a call made before ``due_ms``. Release 0.3 waits until then."""
     return due_ms + min(key_lifetime_ms, _SETTLE_MS_MAX)
 
 
 def first_undo_ms(step: Job, result: str | None) -> int | None:
-    """When the undo of a step that was tried but has no ``undo_ms`` may have been sent, or None.
+    """Return the earliest time at which an attempted undo without ``undo_ms`` may have been sent, or None.
 
-    No undo is sent before its ``result`` is stored, if that can be stored.
+    A storable ``result`` is always stored before the undo is sent.
     """
     return step.at_ms if result == step.result else None
 
 
 def was_taken_back(store: Store, step: Job) -> bool:
-    """Whether a committed transaction of release 0.3 has rolled this step back, which left no claim.
+    """Return whether a committed transaction of release 0.3 has rolled this step back, which left no claim.
 
     The key proves that no commit was lost, except in SQLite, where the step's file may be older than the key's.
     """
@@ -63,7 +63,7 @@ def add_origins(store: Store, jobs: Jobs) -> None:
 
 
 def link_journal(connect: Callable[[Path], DriverSession], home: Path, former: Path, path: Path) -> None:
-    """Make ``former`` a link to ``path``, the second file of a SQLite home.
+    """Make ``former`` a symbolic link to the journal file at ``path``.
 
     If ``home`` is a symbolic link, release 0.3 keeps that file next to it. Its running processes follow the new link.
     """
@@ -75,7 +75,7 @@ def link_journal(connect: Callable[[Path], DriverSession], home: Path, former: P
 
 
 def _merge(connect: Callable[[Path], DriverSession], home: Path, former: Path, path: Path) -> None:
-    """Copy the rows of ``former`` to ``path``, and replace it while it is locked. It can be repeated after a crash."""
+    """Copy the rows in ``former`` to ``path``, and replace it with a link while it is locked. This is idempotent."""
     link = Path(f"{former}.{secrets.token_hex(8)}")
     link.symlink_to(path)
     try:
@@ -109,7 +109,10 @@ def _merge(connect: Callable[[Path], DriverSession], home: Path, former: Path, p
 
 
 def _check_open_steps(journal: DriverSession, home: DriverSession) -> None:
-    """A worker with another second file may have deleted their claims, so a missing claim does not prove an abort."""
+    """Commit or hold the merged open steps.
+
+    A worker that used another journal file may have deleted their claims, so a missing claim does not prove an abort.
+    """
     steps, claims, keys = (Table(home.database, name) for name in (tables.STEPS, tables.CLAIMS, tables.KEYS))
     now_ms = int(execute(journal, f"SELECT {home.database.statements.steps.now_ms}", reads=True).rows[0][0])
     ((shortest_ms,),) = home.run(keys.select("min(due_ms - at_ms)", "1 = 1"))

@@ -1,4 +1,4 @@
-"""Distinguishes the functions with a key that one ``def`` has created, in a decorator or in a factory.
+"""Distinguishes keyed functions that a decorator or factory created from the same ``def``.
 
 A function that is defined in each request can capture other values in a retry. So different values do not prove
 that a key belongs to another operation.
@@ -17,14 +17,14 @@ from raftcoord.steps.captures import used_hash, wrapped_names
 
 
 def variant_of(function: Callable[..., Any]) -> str:
-    """A hash of the values that a local function uses, then the functions that it wraps. "" for other functions."""
+    """Return a local function's captured-value hash and wrapped function names, or "" for other functions."""
     if "<locals>" not in getattr(function, "__qualname__", ""):
         return ""
     return " ".join([used_hash(function), *sorted(wrapped_names(inspect.unwrap(function)))])
 
 
 def are_different(qualname: str, one: str, other: str) -> bool:
-    """Whether two unequal variants wrap different functions, or are both assigned to global variables."""
+    """Return whether two unequal variants wrap different functions, or are both assigned to global variables."""
     ours, theirs = set(one.split()[1:]), set(other.split()[1:])
     if ours - theirs and theirs - ours:
         return True

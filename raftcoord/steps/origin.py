@@ -45,7 +45,7 @@ class Origin:
         self.without_label = f"@{self._place}"
 
     def why_foreign(self, origin: str | None) -> str:
-        """The reason to hold a job with this origin, or ""."""
+        """Return the reason to hold a job with this origin, or ""."""
         if origin in (self.text, ANY_ORIGIN):
             return ""
         label, _, place = (origin or "").partition("@")
@@ -63,7 +63,7 @@ class Origin:
 
 
 def _place_of(file: Path) -> str:
-    """With the inode, because a new file can appear at the path of one that was moved."""
+    """Identify a file by inode and path, because a new file can replace one that was moved."""
     with suppress(OSError):
         return f"{file.stat().st_ino}:{quote(bytes(file.resolve()))}"
     return ""

@@ -14,24 +14,24 @@ _CLAIMED: Final = (JobState.UNDOING, JobState.RECHECK, JobState.WAITING, JobStat
 
 
 class Tally(NamedTuple):
-    """Some unfinished rows of one function."""
+    """Counts of one function's unfinished jobs."""
 
     name: str
     total: int
     overdue: int
     held: int
     late: int
-    """The rows that no worker has taken in time."""
+    """The number of jobs that no worker picked up in time."""
     tried: int
-    """The rows that a worker is trying, or has just tried."""
+    """The number of jobs that a worker is running or recently attempted."""
     with_error: int
     oldest_ms: int
-    """This and ``txid`` are of the oldest overdue row, if there is one."""
+    """The creation time of the oldest overdue job, if any is overdue. ``txid`` refers to the same job."""
     txid: str
 
 
 def is_overdue(now_ms: int) -> str:
-    """The condition that an unfinished row is held, was not taken in time, keeps failing or waiting, or may hang."""
+    """Return a SQL condition for unfinished jobs that are held, late, persistently failing or waiting, or hung."""
     late_ms = now_ms - limits.OVERDUE_MS
     return (
         f"(state = '{JobState.HELD}' OR due_ms < {late_ms} OR (last_error IS NOT NULL AND at_ms < {late_ms}) "
@@ -42,7 +42,7 @@ def is_overdue(now_ms: int) -> str:
 def tallies(jobs: Jobs, condition: str, now_ms: int) -> list[Tally]:
     """Count the rows that meet ``condition``, which must exclude finished ones."""
     late_ms, overdue, held = now_ms - limits.OVERDUE_MS, is_overdue(now_ms), f"state = '{JobState.HELD}'"
-    # A program tries its own undos once, so only the try of an older row shows that a worker runs.
+    # An application attempts its own undos once, so only attempts on older rows indicate a running worker.
     tried = (
         f"({HAS_LEASE} AND due_ms > {now_ms} AND at_ms < {late_ms}) "
         f"OR (changed_ms BETWEEN {late_ms} AND due_ms AND changed_ms > at_ms + {limits.OVERDUE_MS})"
@@ -56,7 +56,7 @@ def tallies(jobs: Jobs, condition: str, now_ms: int) -> list[Tally]:
 
 
 def survey(store: Store, jobs: Jobs, committed_max: int) -> tuple[list[Tally], list[Job]]:
-    """One or more tallies for each function, and the open steps whose commit no worker has recorded.
+    """Return one or more tallies for each function, and the open steps whose commit no worker has recorded.
 
     After ``committed_max`` of those, the remaining open steps are not counted.
     """
@@ -76,13 +76,13 @@ def survey(store: Store, jobs: Jobs, committed_max: int) -> tuple[list[Tally], l
 
 
 def last_error(jobs: Jobs, name: str) -> str:
-    """The latest error among the unfinished rows of a function, or ""."""
+    """Return the latest error among the unfinished rows of a function, or ""."""
     failed = f"{jobs.table.where(state=(JobState.OPEN, *_CLAIMED), name=name)} AND last_error IS NOT NULL"
     return "".join(error for (error,) in jobs.columns("last_error", f"{failed} ORDER BY changed_ms DESC LIMIT 1"))
 
 
 def is_catching_up(store: Store, jobs: Jobs, name: str) -> bool:
-    """Whether a worker has just finished an old row of the function. Its leases can be too short to be seen."""
+    """Return whether a worker recently finished an old job of this function. Short leases can go unobserved."""
     finished = jobs.table.where(state=JobState.UNDONE if jobs is store.steps else JobState.DONE)
     rows = jobs.columns("name, at_ms, changed_ms", f"{finished} ORDER BY due_ms DESC LIMIT {limits.JOB_PAGE_ROWS}")
     late_ms = store.now_ms() - limits.OVERDUE_MS

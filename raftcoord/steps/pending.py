@@ -10,7 +10,7 @@ from raftcoord.steps.states import PENDING, JobState
 from raftcoord.steps.store import Store
 
 _SAMPLE_ROWS: Final = 200
-"""How many of the oldest jobs of each function are tried against the code."""
+"""The number of oldest jobs per function that are checked against the current code."""
 
 
 def unrunnable(store: Store) -> Iterator[str]:

@@ -28,7 +28,7 @@ class Registry(dict[str, _F]):
     """
 
     def add(self, new: _F) -> _F:
-        """Raises LocalProtocolError if a function from another line has the same name and is still in use."""
+        """Register a function. Raises LocalProtocolError if a live function defined elsewhere has the same name."""
         if new.name in self and location(self[new.name].function) != location(new.function):
             reference = weakref.ref(self.pop(new.name))
             gc.collect()  # the earlier one may be a local function of a test that has ended
@@ -46,17 +46,17 @@ class Registry(dict[str, _F]):
         return new
 
     def find(self, name: str, source: str | None) -> _F | None:
-        """The function that a job was scheduled with, if this process has it."""
+        """Return the function that a job was scheduled with, if this process has it."""
         found = self._search(name, source)
         return None if isinstance(found, str) else found
 
     def stored_names(self) -> tuple[str, ...]:
-        """The names of the jobs that this process may be able to run."""
+        """Return the names of the jobs that this process may be able to run."""
         functions = self.copy()
         return tuple(dict.fromkeys([*functions, *(name for each in functions.values() for name in _aliases(each))]))
 
     def why_not(self, name: str, source: str | None, arguments: str | None, result: str | None) -> str:
-        """The reason why this process cannot run a job, and the fix; "" if it can. It contains no stored value."""
+        """Explain why this process cannot run a job, or return "" if it can. The text never includes stored values."""
         found = self._search(name, source)
         if isinstance(found, str):
             return found
@@ -70,7 +70,7 @@ class Registry(dict[str, _F]):
         return ""
 
     def _search(self, name: str, source: str | None) -> _F | str:
-        """The function, or the reason why there is none."""
+        """Return the job's function, or a message that explains why none matches."""
         job = Source.parse(source) if source else None
         current = self.get(name)
         if current:
@@ -108,7 +108,7 @@ def _choose(name: str, job: Source | None, functions: list[_F]) -> _F | str:
 
 
 def _aliases(function: _Registered) -> list[str]:
-    """The job names that its former names can stand for. Both a module and a name can contain dots."""
+    """Return the job names that a function's former names can match. Both modules and names can contain dots."""
     return [each.split(".", at)[-1] for each in function._former_names for at in range(each.count(".") + 1)]
 
 

@@ -24,9 +24,10 @@ _WAITS: Final = "waits for the cluster, to check that its transaction was not co
 
 
 def may_continue(store: Store, step: Job, *, is_own: bool, has_key: bool = False) -> bool:
-    """Whether an unfinished step may be undone or taken over. Otherwise it is held, or must be checked again later.
+    """Return whether an unfinished step may be undone or reused. Otherwise it is held, or checked again later.
 
-    ``is_own``: the caller has run it. ``has_key``: the caller holds the request's key, so no branch holds the claim.
+    ``is_own`` means that the caller ran the step. ``has_key`` means that the caller holds the request's key, so that no
+    branch can hold the claim.
     """
     if step.state is JobState.OPEN and store.steps.why_copied(step) and store.committed_steps([step.id]):
         return False  # clean-up finishes it
@@ -52,7 +53,7 @@ def may_continue(store: Store, step: Job, *, is_own: bool, has_key: bool = False
 
 
 def earlier_steps(store: Store, request: RequestId, own: set[str]) -> tuple[list[Job], Job | None]:
-    """The pending steps of a request for its retry, and one that is in doubt, if there is any."""
+    """Return a request's pending steps, and the first in-doubt step or None."""
     found = store.steps.unfinished_of(request)
     stopped = {
         each.id
@@ -83,7 +84,7 @@ def hold_copied(store: Store) -> None:
 
 
 def hold_dumped(store: Store) -> None:
-    """The part of ``hold_copied`` that does not depend on the environment of the workers."""
+    """Hold the jobs restored from a dump. Unlike ``hold_copied``, this does not need the workers' environment."""
     for jobs in (store.steps, store.tasks):
         _hold_all(store, jobs, jobs.table.is_dumped, DUMPED)
 

@@ -1,4 +1,4 @@
-"""Finds and creates raftcoord's tables in a database. If the user may not create them, the error has the SQL."""
+"""Finds and creates raftcoord's tables. If privileges are missing, the error includes the SQL to run."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from raftcoord.steps.store import reported
 
 @contextmanager
 def connected(resource: ResourceConfig) -> Iterator[DriverSession]:
-    """A session for the block. Raises Unavailable or ConfigError instead of the errors of the database."""
+    """Yield a temporary session, converting database errors to Unavailable or ConfigError."""
     try:
         session = drivers.connect(resource.url())
         try:
@@ -30,12 +30,12 @@ def connected(resource: ResourceConfig) -> Iterator[DriverSession]:
 
 
 def find_tables(session: DriverSession) -> str | None:
-    """The prefix of the tables for keys, steps and tasks; None if this database has none."""
+    """Return the schema prefix of the key, step and task tables, or None if they do not exist."""
     return prefix_of(session, tables.KEYS)
 
 
 def prefix_of(session: DriverSession, table: str) -> str | None:
-    """The schema of ``table`` with a dot, or ""; None if the table does not exist."""
+    """Return the table's schema prefix ("schema." or ""), or None if the table does not exist."""
     if session.dialect.home:  # ask the catalog, because PostgreSQL would log each query of a missing table
         return next(iter(session.run(session.dialect.places(table, found_by_name=True))), None)
     try:
@@ -99,7 +99,7 @@ def _create_marks(session: DriverSession, resource: ResourceConfig) -> None:
 
 
 def home_sql(database: Database) -> list[str]:
-    """The statements that create the tables of a home database. In PostgreSQL, they need the schema of the markers."""
+    """Return the statements that create a home database's tables. In PostgreSQL, the marker schema must exist."""
     prefix = database.dialect.home
     return [*messages.table_statements(database, prefix), *tables.home_tables(database, prefix)]
 

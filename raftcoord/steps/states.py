@@ -35,11 +35,13 @@ from typing import Final, NamedTuple
 Value = str | int | None
 
 ALL_BRANCHES: Final = "*"
-"""In a task's column ``branches``: its transaction has services, so only the ledger has the list."""
+"""The ``branches`` value for a task whose transaction has joined services. Only the ledger has the full list."""
 
 UNINDEXED_STATE: Final = "LOWER(state)"
-"""When an outage begins, the statistics show no unfinished rows. A query for one row could then use the index on the
-state, and read the whole backlog.
+"""An expression that keeps the planner from using the state index.
+
+At the start of an outage, the statistics show no unfinished rows. A single-row query could then choose that index and
+scan the whole backlog.
 """
 
 
@@ -55,7 +57,7 @@ class JobState(enum.StrEnum):
     WAITING = "waiting"
     """The task must run."""
     HELD = "held"
-    """Only an operator continues it."""
+    """The job is on hold until an operator acts."""
     COMMITTED = "committed"
     UNDONE = "undone"
     REFUSED = "refused"
@@ -63,7 +65,7 @@ class JobState(enum.StrEnum):
     NOT_CALLED = "not-called"
     DONE = "done"
     GIVEN_UP = "given-up"
-    """An operator has decided that it is not tried again."""
+    """An operator has cancelled all further attempts."""
 
 
 UNFINISHED: Final = (JobState.OPEN, JobState.UNDOING, JobState.RECHECK, JobState.WAITING)
@@ -72,7 +74,7 @@ FINISHED: Final = tuple(state for state in JobState if state not in PENDING)
 
 
 def has_state(*states: JobState) -> str:
-    """The condition that a row, which is found by its id, has one of these states."""
+    """Return a SQL condition that matches ``states`` without using the state index, for lookups by id."""
     listed = ", ".join(f"'{each}'" for each in states)
     return f"{UNINDEXED_STATE} IN ({listed})"
 
@@ -93,16 +95,16 @@ IS_ACTIVE: Final = "state <> 'open' AND (state <> 'recheck' OR owner <> '')"
 """The condition that a pending row waits neither for its transaction nor for its next lookup."""
 _UNTRIED: Final = f"owner IN (txid, '{_IN_LINE}')"
 _CAN_END: Final = "state <> 'held' OR owner <> ''"
-"""The end of a try is recorded even if an operator has held the row during it."""
+"""The SQL condition for recording an attempt's result, even if an operator held the row during the attempt."""
 _RESUMES: Final = "state IN ('recheck', 'not-called') OR (state = 'held' AND owner = '')"
-"""A late result resumes these rows. An operator's hold stays."""
+"""The SQL condition for rows that a late result resumes. It excludes rows held by an operator."""
 
 _HELD_OWNER: Final = (
     f"CASE WHEN state = 'open' THEN '{_PAUSED_OPEN}' WHEN {_UNTRIED} THEN owner "
     f"WHEN state = 'recheck' THEN '{_PAUSED_RECHECK}' ELSE '{_PAUSED}' END"
 )
 _LAST_SECOND: Final = "{now} - (at_ms & 1023)"
-"""Workers are slower to read many rows that have the same ``due_ms``."""
+"""Spreads ``due_ms`` over the last second, because workers are slow to read many rows with the same value."""
 _NO_OWNER: Final = "owner = ''"
 _END_LEASE: Final = f"owner = CASE WHEN state = 'held' THEN '{_PAUSED}' ELSE '' END"
 _CLEAR_HOLD: Final = "last_error = CASE WHEN failures > 0 THEN last_error END"
@@ -114,12 +116,12 @@ CANCELLED: Final[Mapping[str, Value]] = {"state": JobState.NOT_CALLED, "argument
 
 
 def first_owner(state: JobState, txid: str) -> str:
-    """The owner of a row that the transaction ``txid`` creates."""
+    """Return the owner of a row that the transaction ``txid`` creates."""
     return txid if state is JobState.OPEN else ""
 
 
 def new_lease(deaths: int = 0) -> str:
-    """The owner for a try that follows ``deaths`` expired leases."""
+    """Return a new lease token that encodes ``deaths`` consecutive expired leases."""
     return secrets.token_hex(8) + "!" * deaths
 
 
@@ -127,10 +129,10 @@ class Stage(enum.IntEnum):
     """Why a row is due."""
 
     FIRST = 0
-    """It has not failed, or an operator has removed its pause."""
+    """The job has never failed, or an operator has reset its backoff."""
     REPEAT = 1
     EXPIRED = 2
-    """Its lease has expired."""
+    """The job's lease has expired."""
 
     @property
     def condition(self) -> str:
@@ -146,16 +148,16 @@ STAGE: Final = (
 
 
 class Rule(NamedTuple):
-    """One UPDATE. In its SQL, ``{now}`` stands for the database's time."""
+    """The UPDATE statement for a transition. ``{now}`` is a placeholder for the database's time."""
 
     before: tuple[JobState, ...]
     after: JobState | None = None
-    """None keeps the state. For a step, WAITING stands for UNDOING."""
+    """The new state, or None to keep the current state. For steps, WAITING means UNDOING."""
     sets: tuple[str, ...] = ()
     only: str = "1 = 1"
-    """A further condition for the whole change."""
+    """An extra condition for the whole update."""
     when: str = ""
-    """A further condition that applies only to the change of the state."""
+    """An extra condition for the state change only."""
 
 
 _OPEN: Final = (JobState.OPEN,)
@@ -164,7 +166,7 @@ _HELD: Final = (JobState.HELD,)
 
 @enum.unique
 class Transition(enum.Enum):
-    """The changes of a stored job. The caller selects the rows, and supplies values such as a time or an error."""
+    """A job's state transitions. The caller selects the rows, and supplies values such as a time or an error."""
 
     # By the step's request
     RESTART_GRACE = Rule(_OPEN, sets=("owner = txid", "last_error = NULL", "changed_ms = 0"))
@@ -172,7 +174,7 @@ class Transition(enum.Enum):
     """The caller supplies the retry's txid, which is also the owner."""
     SUPERSEDE = Rule(_OPEN, JobState.UNDOING, (f"owner = '{_IN_LINE}'",))
     SUPERSEDE_RUNNING = Rule(_OPEN, JobState.UNDOING)
-    """The step keeps its grace period, because a repeat would meet the first call."""
+    """The step keeps its grace period, because a retry would overlap the running call."""
     REFUSE = Rule(UNFINISHED, JobState.REFUSED, _ERASE, only="result IS NULL")
     STORE_LATE_RESULT = Rule(
         (*PENDING, JobState.NOT_CALLED),
@@ -199,7 +201,7 @@ class Transition(enum.Enum):
     WAIT_IN_LINE = Rule(UNFINISHED, sets=(f"owner = '{_IN_LINE}'",))
     LEASE = Rule(UNFINISHED)
     LEASE_FIRST_UNDO = Rule(UNFINISHED, JobState.UNDOING, ("changed_ms = {now}", "last_error = NULL"))
-    """For both, the caller supplies ``new_lease``."""
+    """For both lease transitions, the caller supplies an owner from ``new_lease``."""
     RENEW = Rule(PENDING, only=_CAN_END)
     REPEAT_EXPIRED_KEY = Rule(PENDING, sets=(f"settled_ms = {_CALLED_TWICE}",))
     SEND_UNDO = Rule(UNFINISHED, JobState.UNDOING)
@@ -243,11 +245,11 @@ class Transition(enum.Enum):
     GIVE_UP = Rule(PENDING, JobState.GIVEN_UP, _ERASE)
 
     def sql(self, rows: str, now_ms: int, *, is_step: bool) -> list[str]:
-        """The condition, followed by the assignments. ``rows``: a condition that names ids or a request."""
+        """Return the WHERE condition, followed by the assignments. ``rows`` must filter by id or request."""
         rule: Rule = self.value
         sets = list(rule.sets)
         if after := JobState.UNDOING if is_step and rule.after is JobState.WAITING else rule.after:
-            # It comes last, because MariaDB's other assignments would read the new state.
+            # Assign the state last, because MariaDB would use the new value in later assignments.
             sets.append(
                 f"state = CASE WHEN {rule.when} THEN '{after}' ELSE state END" if rule.when else f"state = '{after}'"
             )
@@ -256,7 +258,7 @@ class Transition(enum.Enum):
 
 
 def releases(*, is_forced: bool) -> tuple[Transition, ...]:
-    """The transitions that together release any held row. They must be applied in this order."""
+    """Return the transitions that together release any held row. They must be applied in this order."""
     return (
         Transition.RELEASE_OPEN,
         Transition.RELEASE_NOT_DUE,
@@ -309,12 +311,12 @@ class Job(NamedTuple):
     failures: int
     last_error: str | None
     changed_ms: int = 0
-    """When it last failed or was finished, or when the first try of its undo began."""
+    """The time of the last failure, the completion, or the first undo attempt."""
     source: str | None = None
-    """Identifies its function among those with the same name."""
+    """Distinguishes the job's function from others with the same name."""
     origin: str | None = None
     is_dumped: int = 0
-    """See origin.py for both."""
+    """See origin.py for this field and ``origin``."""
     context: str | None = None
     """The values of ``job_context``."""
     branches: str | None = None
@@ -329,7 +331,7 @@ class Job(NamedTuple):
     follows: int | None = None
     """The highest number among the steps that had ended when this one began, or 0."""
     undo_ms: int | None = None
-    """When the key of its undo was first used."""
+    """When the undo's idempotency key was first used."""
 
     @property
     def request(self) -> RequestId:
@@ -342,12 +344,12 @@ class Job(NamedTuple):
 
     @property
     def has_only_failed(self) -> bool:
-        """Whether neither the step nor its repeats have returned a result."""
+        """Whether every call of the step has failed without returning a result."""
         return self.result is None and self.undo_ms is None and self.failures > self.deaths
 
     @property
     def deaths(self) -> int:
-        """How many leases in a row had expired before the present one."""
+        """The number of consecutive expired leases before the current one."""
         return self.owner.count("!")
 
     @property
@@ -356,37 +358,37 @@ class Job(NamedTuple):
 
     @property
     def is_paused(self) -> bool:
-        """Whether it would run, if an operator had not held it."""
+        """Whether only an operator's hold prevents the job from running."""
         return self.state is JobState.HELD and self.owner not in ("", _PAUSED_RECHECK)
 
     @property
     def was_held_open(self) -> bool:
-        """Whether it is held, and no claim has shown the outcome of its transaction."""
+        """Whether the step was held before its transaction's outcome was known."""
         return self.state is JobState.HELD and self.owner == _PAUSED_OPEN
 
     @property
     def has_lease(self) -> bool:
-        """Whether the end of a try is not recorded. It may be running even if the lease has expired."""
+        """Whether an attempt has no recorded result. It may still be running even if its lease has expired."""
         return len(self.owner) in _LEASE_LENGTHS
 
     @property
     def is_in_line(self) -> bool:
-        """Whether its undo has its first try as soon as the later steps allow it."""
+        """Whether the first undo attempt is waiting only for later steps to be undone."""
         return self.owner == _IN_LINE
 
     @property
     def is_forced(self) -> bool:
-        """Whether an operator has allowed its next try, whatever the age of its keys."""
+        """Whether an operator has authorized the next attempt, even with an expired key."""
         return self.owner == _FORCED
 
     @property
     def needs_operator(self) -> bool:
-        """Whether raftcoord has held it because no automatic action is safe."""
+        """Whether raftcoord held the job because no automatic action is safe."""
         return self.state is JobState.HELD and not self.owner
 
     @property
     def is_unproven(self) -> bool:
-        """Whether it is held because the proof of its commit may be lost."""
+        """Whether the step is held because the record of its commit may be lost."""
         return self.needs_operator and not self.failures
 
     @property
@@ -395,17 +397,17 @@ class Job(NamedTuple):
         return self.settled_ms == _CALLED_TWICE
 
     def has_grace(self, now_ms: int) -> bool:
-        """Whether the undo of an untried step still waits for its transaction or a retry."""
+        """Return whether the undo of an untried step still waits for its transaction or a retry."""
         return not self.is_in_line and self.due_ms > now_ms
 
     def is_leased(self, now_ms: int) -> bool:
         return self.has_lease and self.due_ms > now_ms
 
     def came_after(self, other: Job) -> bool:
-        """Whether this step may depend on ``other``."""
+        """Return whether this step may depend on ``other``."""
         return other.number < self.number if self.follows is None else other.number <= self.follows
 
     def row(self, *, is_step: bool) -> dict[str, Value]:
-        """The columns for an INSERT."""
+        """Return the columns for an INSERT."""
         names = (STEP_COLUMNS if is_step else TASK_COLUMNS).split(", ")
         return {name: getattr(self, name) for name in names if name not in ("NULL", IS_DUMPED)}

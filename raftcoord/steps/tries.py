@@ -1,4 +1,4 @@
-"""One try of an undo or task: its lease, and the record of its failure."""
+"""Runs one attempt of an undo or task: leases the job, and records any failure."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from raftcoord.steps.store import Store
 _log: Final = logging.getLogger("raftcoord.steps")
 
 _ERROR_FAILURES: Final = 3
-"""From this failure of a job on, the log level is ERROR."""
+"""The failure count at which a job's log level rises to ERROR."""
 _KILLS_WORKERS: Final = (
     f"its process ended during {limits.JOB_DEATHS_MAX} tries in a row; it may use too much memory, or run longer than "
     "the process lives. Correct the cause, and use `raftcoord job release`"
@@ -30,18 +30,18 @@ _KILLS_WORKERS: Final = (
 
 
 class Tries:
-    """Tries each job at once, as a program does with its own undos. The worker's subclass shares its threads."""
+    """Runs jobs immediately in the calling thread. The Dispatcher subclass adds scheduling for workers."""
 
     def __init__(self) -> None:
         self._logs: dict[str, RateLimitedLogger] = {}
-        """By function, so that the failures of one do not hide those of another."""
+        """One rate-limited logger per function, so that one function's failures do not hide another's."""
 
     def admits(self, job: Job) -> bool:
-        """Whether this thread may try the undo now."""
+        """Return whether this thread may try the undo now."""
         return True
 
     def is_stalled(self, job: Job) -> bool:
-        """Whether the undo's function keeps failing or hangs, so that its first try may be far away."""
+        """Return whether the undo function is failing or hung, which may delay this job's first attempt."""
         return False
 
     def run(self, jobs: Jobs, job: Job, call: Callable[[Job], bool]) -> None:
@@ -62,7 +62,7 @@ class Tries:
         jobs.fail(job, reason, Transition.HOLD_UNSAFE)
 
     def finish_task(self, store: Store, siblings: Siblings, job: Job) -> bool:
-        """Run a leased task, and record its end. Returns False after a failure."""
+        """Run a leased task, and record its result. Return False if it failed."""
         if not siblings.have_committed(store, job, monotonic()):
             return True
         if (state := self.call_task(store.tasks, job)) is JobState.DONE:

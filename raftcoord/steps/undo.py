@@ -1,4 +1,4 @@
-"""Undoes the steps of a request that were not committed. The program and the worker both use it.
+"""Undoes a request's uncommitted steps, in the application or in a worker.
 
 The first tries go from the newest step to the oldest. A step waits a few seconds for a later one whose undo fails or
 hangs, and without limit if one of the two has ``strict_order``.
@@ -35,14 +35,14 @@ from raftcoord.steps.tries import Tries
 from raftcoord.types import TxId
 
 UNKNOWN: Final = object()
-"""Stands for the result of a call whose response was not received."""
+"""The sentinel result of a call whose response was not received."""
 
 _BLOCKED: Final = "its transaction is still open or prepared; see raftcoord resource ls"
 _ORDER_TRIES: Final = 3
-"""After this number of failures, an undo no longer holds up earlier steps."""
+"""The number of failures after which an undo stops blocking earlier steps."""
 _LOOKUP_PAUSE_MS_MAX: Final = 3_600_000
 _MARGIN_MS_MAX: Final = 600_000
-"""Repeats stop before the end of the key's lifetime, because a call takes time to arrive."""
+"""The maximum safety margin before a key expires, which allows time for a retry to reach the provider (ms)."""
 
 
 @dataclass
@@ -52,9 +52,9 @@ class KnownStep:
     step: Step[..., Any]
     result: Any = UNKNOWN
     unsent_by: str = ""
-    """The txid that has stored the intent, as long as the function was not called."""
+    """The txid that stored the intent, or "" once the step function has been called."""
     calls: list[threading.Event] = field(default_factory=list)
-    """One for each call, which is set at its end. A call can outlast a caller that was cancelled."""
+    """A completion event for each call. A call can outlive a cancelled caller."""
 
     @property
     def is_running(self) -> bool:
@@ -62,7 +62,7 @@ class KnownStep:
 
 
 class UnknownResult(Exception):
-    """The provider did not show what a call has done."""
+    """The result of a call could not be obtained from the provider."""
 
 
 class _NeedsOperator(Exception):
@@ -70,7 +70,7 @@ class _NeedsOperator(Exception):
 
 
 class Undoer:
-    """``known``: the program's own steps, by id."""
+    """Runs a request's undos in order. ``known`` holds the steps that this process ran, keyed by id."""
 
     def __init__(self, store: Store, known: Mapping[str, KnownStep] | None = None, tries: Tries | None = None) -> None:
         self._store = store
@@ -78,9 +78,9 @@ class Undoer:
         self._known = known or {}
         self._tries = tries or Tries()
         self._deferred: set[str] = set()
-        """The steps to look at again soon, for example because their functions had no room."""
+        """The steps to retry soon, for example because their function had no free slot."""
         self._seen: set[str] | None = None
-        """The steps from which a worker has derived the order."""
+        """The steps that existed when the worker determined the undo order."""
         self._blocked: set[str] = set()
         """The steps whose claims were locked."""
 
@@ -98,7 +98,7 @@ class Undoer:
                 self._steps.update(f"{unchanged} AND due_ms <= {now_ms}", due_ms=now_ms + limits.CLAIM_WAIT_MS, **error)
 
     def undo_now(self, request: RequestId, ids: Collection[str], attempts: Collection[str]) -> None:
-        """Give each of the steps ``ids`` its first try. A worker repeats the undos that fail.
+        """Make the first undo attempt for each step in ``ids``. A worker retries any that fail.
 
         The steps of the txids ``attempts`` lose their grace period. Those that a duplicate has taken over keep it.
         """
@@ -113,7 +113,7 @@ class Undoer:
             self._steps.update(ours, due_ms=self._store.now_ms())
 
     def undo_before_call(self, request: RequestId, ids: Collection[str]) -> None:
-        """Try the undos of ``ids`` without their pauses. Their steps must not be open."""
+        """Run the undos for ``ids`` immediately, ignoring any backoff. The steps must not be open."""
         jobs, now_ms = [job for job in self._steps.unfinished_of(request) if job.id in ids], self._store.now_ms()
         self._in_order(jobs, lambda job: not job.is_leased(now_ms), is_urgent=True)
 
@@ -122,7 +122,7 @@ class Undoer:
     def _in_order(
         self, jobs: list[Job], is_chosen: Callable[[Job], bool], until_ms: int = 0, *, is_urgent: bool = False
     ) -> list[Job]:
-        """Undo the chosen ones of ``jobs``, newest first. Returns those that are still to be undone."""
+        """Undo the jobs that satisfy ``is_chosen``, newest first. Return those that still need an undo."""
         later: list[Job] = []
         for listed in reversed(jobs):
             job = listed if listed is jobs[-1] else self._steps.get(listed.id)  # the last undo took time
@@ -155,9 +155,9 @@ class Undoer:
         return is_served or now_ms < later.due_ms + limits.JOB_UNSERVED_MS
 
     def _wait(self, job: Job, blockers: list[Job]) -> None:
-        """Postpone ``job``. It is listed for operators if it waits for a step that has a problem."""
+        """Postpone ``job``, and report it to operators if one of its blockers is failing."""
         failing = next((each for each in blockers if each.last_error and not self._may_commit(each)), None)
-        is_queued = any(each.id in self._deferred for each in blockers)  # the thread that undoes those continues here
+        is_queued = any(each.id in self._deferred for each in blockers)  # their thread will also undo this job
         if failing is None and not job.is_in_line and not is_queued and not any(each.was_tried for each in blockers):
             return  # a transaction may still commit them all
         now_ms, pause_ms = self._store.now_ms(), limits.JOB_RETRY_MS_MIN
@@ -169,7 +169,7 @@ class Undoer:
         )
 
     def _may_commit(self, job: Job) -> bool:
-        """Whether its undo waits only for the end of a transaction."""
+        """Return whether the undo is waiting only for a transaction to finish."""
         return job.state is JobState.OPEN and not job.is_in_line and self._step_of(job) is not None
 
     def _step_of(self, job: Job) -> Step[..., Any] | None:
@@ -213,11 +213,11 @@ class Undoer:
         self._tries.run(self._steps, job, call)
 
     def _has_new_steps(self, request: RequestId) -> bool:
-        """A transaction can add steps while the worker waits for its claim."""
+        """Return whether a transaction added steps while the worker was waiting for a claim."""
         return self._seen is not None and any(job.id not in self._seen for job in self._steps.unfinished_of(request))
 
     def _call_undo(self, job: Job, step: Step[..., Any], *, was_tried: bool, is_forced: bool) -> None:
-        """``is_forced``: an operator has allowed this try, whatever the age of the keys."""
+        """Determine the step's result, and call its undo. ``is_forced`` allows this even with an expired key."""
         if step._undo is None:
             raise LocalProtocolError(f"the step has no undo function; add one with @{step.name}.undo")
         known = self._known.get(job.id) or KnownStep(step)
@@ -239,7 +239,7 @@ class Undoer:
             )
         if (current := self._steps.get(job.id)) is None or current.state not in UNFINISHED:
             self._steps.end_held_lease(job)
-            return  # an operator has held it or given it up while the provider was asked
+            return  # an operator held or gave up the job during the provider call
         if hook := failure_points.hook:
             hook.in_job(Point("before", "undo", _short_name(step._undo), key))
         try:
@@ -270,7 +270,7 @@ class Undoer:
         return earlier_ms
 
     def _find_result(self, job: Job, step: Step[..., Any], *, is_forced: bool) -> Any:
-        """Ask the provider for the result. UNKNOWN: the lookup has found nothing, and the row was updated."""
+        """Get the result from the provider. If the lookup finds nothing, update the row and return UNKNOWN."""
         now_ms = self._store.now_ms()
         if step._lookup is None and not may_repeat(step, now_ms - job.at_ms):
             if not is_forced:
@@ -291,7 +291,7 @@ class Undoer:
         return result
 
     def _check_own_result(self, job: Job, step: Step[..., Any], result: Any) -> None:
-        """A lookup that searches by an order's number also finds the effect of the customer's retry."""
+        """Hold the step if the result may belong to a retry, as when a lookup searches by order number."""
         if self._store.now_ms() - job.at_ms >= self._store.kept_ms:
             others, whose = [], "a later retry, whose records have expired"
         elif (other := self._similar_step(job)) is not None:
@@ -305,7 +305,7 @@ class Undoer:
             )
 
     def _similar_step(self, job: Job) -> Job | None:
-        """A call of the same function that is or may be committed: in the same request, or with the same arguments."""
+        """Find a possibly committed call of the same function, in the same request or with the same arguments."""
         where = self._steps.table.where
         standing = where(name=job.name, state=(JobState.OPEN, JobState.COMMITTED))
         for similar in (where(**job.request.columns()), f"id > '{job.id}' AND {where(digest=job.digest)}"):
@@ -314,7 +314,7 @@ class Undoer:
         return None
 
     def _not_found(self, job: Job, asked_ms: int, last_ms: int) -> None:
-        """A program that was only paused can store a result at any moment. Then the row must stay."""
+        """Schedule another lookup, or stop after ``last_ms``. Skip the row if a stalled application stored a result."""
         row = self._steps.table.where(id=job.id)
         if asked_ms >= last_ms:
             self._steps.apply(Transition.END_LOOKUPS, row)
@@ -324,7 +324,7 @@ class Undoer:
 
 
 def _belongs_to_key(step: Step[..., Any], job: Job, result: Any, others: list[str]) -> bool:
-    """Whether the lookup finds a different result for another step's key, or nothing for a key that was never used.
+    """Return whether the lookup honors keys, by trying other steps' keys and an unused key.
 
     The other step's result comes from the lookup too: its stored one is erased, and may have had another form. Equal
     results prove nothing, because two reservations can both return the same item and quantity.
@@ -348,14 +348,14 @@ def _belongs_to_key(step: Step[..., Any], job: Job, result: Any, others: list[st
 
 
 def _comparable(result: Any) -> str | None:
-    """A hash of ``result``, or None if it cannot be stored."""
+    """Return a hash of ``result``, or None if it cannot be stored."""
     with suppress(LocalProtocolError):
         return values.typed_digest(result)
     return None
 
 
 def _ask(step: Step[..., Any], job: Job, key: str) -> Any:
-    """``ask_provider`` with the job's arguments and context. Raises UnknownResult."""
+    """Call ``ask_provider`` with the job's arguments and context. Raises UnknownResult."""
     assert job.arguments is not None
     try:
         with context.restoring(job.context):
@@ -378,14 +378,14 @@ def _short_name(function: object) -> str:
 
 
 def ask_provider(step: Step[..., Any], key: str, arguments: str) -> Any:
-    """Return the result of an earlier call, from the lookup or else from a repeat. UNKNOWN: the lookup found none."""
+    """Get an earlier call's result by lookup, or else by repeating it. Return UNKNOWN if the lookup finds none."""
     args, kwargs = step._load_arguments(arguments)
     result = user_code.call(step._lookup or step.function, key, *args, **kwargs)
     return UNKNOWN if result is None and step._lookup is not None else result
 
 
 def may_repeat(step: Step[..., Any], age_ms: int) -> bool:
-    """Whether the provider still has a key that was first used ``age_ms`` ago."""
+    """Return whether the provider still has a key that was first used ``age_ms`` ago."""
     return age_ms < step._key_lifetime_ms - min(step._key_lifetime_ms // 10, _MARGIN_MS_MAX)
 
 

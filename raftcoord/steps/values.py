@@ -1,4 +1,4 @@
-"""Arguments and results as text for the database. They come back with their types, and without pickle."""
+"""Serializes arguments and results for the database, preserving their types without pickle."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from raftcoord.steps.captures import innermost
 from raftcoord.types import Payload
 
 _FINGERPRINT_BYTES_MAX: Final = 1 << 30
-"""A fingerprint is only hashed."""
+"""The size limit for fingerprints. It is generous because only their hash is stored."""
 
 
 def dump(value: object, what: str, bytes_max: int) -> str:
-    """``value`` as hex digits. Raises LocalProtocolError, which names ``what``, if it cannot be stored."""
+    """Serialize ``value`` as hex. If it cannot be stored, raise a LocalProtocolError that names ``what``."""
     try:
         return _packed(value, what, bytes_max, Detail.TYPES)[0].hex()
     except TooLarge:  # it may fit without the names of its classes
@@ -34,9 +34,9 @@ def dump(value: object, what: str, bytes_max: int) -> str:
 
 
 def load(text: str, *, near: str = "") -> Any:
-    """The value that ``dump`` stored. Raises DoesNotFit if one of its classes is missing or has changed.
+    """Deserialize the result of ``dump``. Raises DoesNotFit if a class is missing or has changed.
 
-    ``near``: the module that is searched first for a class that has moved.
+    The module ``near`` is searched first for classes that have moved.
     """
     try:
         return Restorer(near).value(_unpacked(text), None)
@@ -50,24 +50,24 @@ def load(text: str, *, near: str = "") -> Any:
 
 
 def digest(text: str) -> str:
-    """A hash of a stored value that does not depend on the order of dictionaries and sets."""
+    """Return a hash of a stored value that does not depend on the order of dictionaries and sets."""
     return _digest(bytes.fromhex(text))
 
 
 def fingerprints(value: object) -> tuple[str, ...]:
-    """The digest to store for ``value``, then that of release 0.3.0 if it differs. Raises LocalProtocolError."""
+    """Return the value's digest, followed by the release 0.3.0 digest if it differs. Raises LocalProtocolError."""
     pack = partial(_packed, value, "the fingerprint", _FINGERPRINT_BYTES_MAX)
     packed, has_more_data = pack(Detail.DATA)
     return (_digest(packed), _digest(pack(Detail.RELEASE_0_3)[0])) if has_more_data else (_digest(packed),)
 
 
 def typed_digest(value: object) -> str:
-    """A hash of ``value`` that includes the classes that can be stored. Raises LocalProtocolError."""
+    """Return a hash of ``value`` that includes the classes that can be stored. Raises LocalProtocolError."""
     return _digest(_packed(value, "the arguments", _FINGERPRINT_BYTES_MAX, Detail.TYPES)[0])
 
 
 def copy_of(value: object, stored: str) -> Any:
-    """A new copy of ``value``, which ``dump`` has turned into ``stored``. It keeps the types that cannot be stored."""
+    """Copy ``value``, keeping even types that cannot be stored. Fall back to its serialized form ``stored``."""
     try:
         return Restorer().value(Snapshots(is_payload=False, detail=Detail.COPY).of(value), None)
     except Exception:  # a subclass can hold items that it hides from ``dump``
@@ -75,13 +75,13 @@ def copy_of(value: object, stored: str) -> Any:
 
 
 def importable_name(function: object) -> str:
-    """The text "module.qualname", which is the same in every process."""
+    """Return the function's "module.qualname", which is the same in every process."""
     named = innermost(function)
     return f"{modules.importable(str(getattr(named, '__module__', '')))}.{named.__qualname__}"
 
 
 def _packed(value: object, what: str, bytes_max: int, detail: Detail) -> tuple[bytes, bool]:
-    """The packed snapshot, and whether it has data that release 0.3.0 left out."""
+    """Return the packed snapshot, and whether it has data that release 0.3.0 left out."""
     snapshots = Snapshots(is_payload=False, purpose="", bytes_max=bytes_max, detail=detail)
     try:
         packed = bytes(msgpack.packb(snapshots.of(value)))

@@ -31,7 +31,7 @@ _RECONNECT_S: Final = 5.0
 
 
 class Pace:
-    """Allows a few events at once, and then one every 50 ms. So the commits of a busy program share statements."""
+    """A rate limiter that allows a short burst, then one event every 50 ms, to coalesce frequent wakeups."""
 
     def __init__(self) -> None:
         self.next_at = 0.0
@@ -41,14 +41,14 @@ class Pace:
 
 
 class Wakeups:
-    """``sending`` and ``listening``: pools for the home database."""
+    """Sends and receives worker notifications through two pools for the home database."""
 
     def __init__(self, sql: StepSql, sending: SessionPool, listening: SessionPool) -> None:
         self._sql = sql
         self._sending = sending
         self._listening = listening
         self._wanted: dict[int, threading.Event] = {}
-        """By pid: the event that the sending thread waits for."""
+        """The event that wakes the sender thread, keyed by pid."""
         self._is_closed = False
 
     def send(self) -> None:
@@ -90,10 +90,10 @@ class Wakeups:
                     selector.register(session.fileno(), selectors.EVENT_READ)
                     if not selector.select(_WAIT_S):
                         return True
-            elif session.is_pooled():  # the subscription would stay with a connection of other clients
+            elif session.is_pooled():  # a pooler would leave the subscription on a shared connection
                 return False
             subscribed = session
-            execute(session, self._sql.listen)  # a repeat only makes the driver read what has arrived
+            execute(session, self._sql.listen)  # repeating LISTEN makes the driver read pending notifications
             session.forget_notifications()
             wake()
             return True

@@ -73,4 +73,4 @@ GIVEN: dict[str, tuple[tuple[Any, ...], list[Any]]] = {
     "locks": ((7, "a"), [{"limit": 7, "name": "a"}]),
     "break_lock": (("a", "ann", "she is away"), ["a", "ann", "she is away"]),
 }
-"""By operation: what a caller gives in Python, and what goes over the wire."""
+"""The Python arguments and their wire form, keyed by operation."""

@@ -9,10 +9,7 @@ from raftcoord.api.leader import not_voting, voters
 
 
 def node(members: dict[str, bool], epoch: int = 1, **awaits: str) -> dict[str, Any]:
-    """How a node describes itself.
-
-    ``members``: whether each votes; ``awaits``: the nodes that it has not met, and why not.
-    """
+    """Build a node status. ``members`` holds the voter flags, and ``awaits`` maps uncontacted peers to reasons."""
     shown = [{"name": name, "voter": votes} for name, votes in members.items()]
     return {
         "epoch": epoch,
@@ -21,7 +18,7 @@ def node(members: dict[str, bool], epoch: int = 1, **awaits: str) -> dict[str, A
     }
 
 
-def test_a_node_that_catches_up_was_removed_or_was_wiped_does_not_vote() -> None:
+def test_learner_removed_and_wiped_nodes_do_not_vote() -> None:
     members = {"n1": True, "n2": True, "n3": True, "n4": False}
     told = {
         "n1": node(members, epoch=2),
@@ -38,7 +35,7 @@ def test_a_node_that_catches_up_was_removed_or_was_wiped_does_not_vote() -> None
     assert voters(told) == ["n1", "n2", "n3"], "n2 still counts for the majority"
 
 
-def test_before_the_cluster_is_founded_every_node_counts() -> None:
+def test_all_nodes_count_as_voters_before_bootstrap() -> None:
     told = {"n1": node({}, n2="connection refused"), "n2": Unavailable("connection refused")}
     assert not_voting(told) == {"n1": "takes no part before it has met n2"}
     assert voters(told) == ["n1", "n2"]

@@ -1,4 +1,4 @@
-"""One table says what a node can be asked: both ends encode and decode by it."""
+"""Request encoding and decoding with the shared operation table."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.api.sample_requests import GIVEN, TXID
 
 
 def sent(value: Any) -> Any:
-    """``value`` as it comes out of a frame."""
+    """Return ``value`` after a round trip through the wire format."""
     header = 4
     return frames.decode(frames.encode((frames.REQUEST, 1, "x", value), frames.packer(), 1 << 21)[header:])[3]
 
@@ -39,7 +39,7 @@ def test_omitted_arguments_get_their_defaults() -> None:
 
 
 @pytest.mark.parametrize("operation", OPERATIONS, ids=[each.name for each in OPERATIONS])
-def test_one_parameter_too_many_or_too_few_is_refused(operation: Operation[Any, Any]) -> None:
+def test_wrong_parameter_count_is_rejected(operation: Operation[Any, Any]) -> None:
     _, wire = GIVEN[operation.name]
     with pytest.raises(LocalProtocolError):
         operation.decode([*wire, 1])
@@ -48,8 +48,8 @@ def test_one_parameter_too_many_or_too_few_is_refused(operation: Operation[Any, 
             operation.decode(wire[:-1])
 
 
-def test_a_txid_that_is_written_in_two_ways_is_one() -> None:
-    """Only the branches that were given last were closed."""
+def test_duplicate_txid_in_two_formats_is_rejected() -> None:
+    """Otherwise only the branches of the last entry would be closed."""
     hyphened = f"{TXID.hex()[:8]}-{TXID.hex()[8:]}"
     with pytest.raises(LocalProtocolError, match="given twice"):
         operations.CLOSE.given({TXID.hex(): ["a"], hyphened: ["b"]}, "ann", "sold")

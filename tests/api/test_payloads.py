@@ -1,4 +1,4 @@
-"""What a participant is given, and what a step of a saga returns: at the bounds, and one past them."""
+"""Conversion and size limits of payloads and saga results."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from raftcoord.api.payloads import checked_payloads, checked_result, payload_of_
 from raftcoord.errors import LocalProtocolError
 
 
-def test_a_result_has_so_many_items_as_its_frame_may_have() -> None:
-    """One more was sent, and the node hung up on the participant."""
+def test_result_item_limit_is_enforced() -> None:
+    """The node disconnects a participant that exceeds the frame's item limit."""
     longest = [0] * (limits.PAYLOAD_ITEMS_MAX - 1)
     assert checked_result(longest, "a") is longest
     with pytest.raises(LocalProtocolError, match="the result of 'a' has more than 65000 items"):
@@ -27,7 +27,7 @@ def test_a_result_has_so_many_items_as_its_frame_may_have() -> None:
 
 
 @pytest.mark.parametrize(("spare", "fits"), [(0, True), (-1, False)])
-def test_a_payload_with_results_has_so_many_bytes_as_any(spare: int, fits: bool) -> None:
+def test_payload_size_limit_includes_inserted_results(spare: int, fits: bool) -> None:
     results: dict[str, Any] = {"a": "x" * 60_000}
     envelope = 3 + 3 + 17 * 3  # of the list, the text and the results
     text = "x" * (limits.PAYLOAD_BYTES_MAX - 17 * 60_000 - envelope - spare)
@@ -40,11 +40,11 @@ def test_a_payload_with_results_has_so_many_bytes_as_any(spare: int, fits: bool)
 
 
 class Name(str):
-    """As numpy and template engines have them."""
+    """A str subclass, like those in numpy and template engines."""
 
 
 @pytest.mark.parametrize("value", [Name("alice"), bytearray(b"x"), memoryview(b"x")])
-def test_texts_and_bytes_of_other_types_are_sent_as_they_are(value: Any) -> None:
+def test_str_and_bytes_variants_are_sent_unchanged(value: Any) -> None:
     assert checked_payloads({"a": {Name("key"): value}}) == {"a": {"key": value}}
 
 
@@ -91,16 +91,16 @@ ID = UUID(int=7)
         (Ticket(date(2030, 1, 2), b"\xff"), {"validUntil": "2030-01-02", "proof": b"\xff"}),
     ],
 )
-def test_the_values_of_an_application_are_sent_as_plain_values(value: Any, sent: Any) -> None:
+def test_application_types_become_plain_values(value: Any, sent: Any) -> None:
     assert checked_payloads({"a": value}) == {"a": sent}
     assert checked_result(value, "a") == sent
 
 
-def test_a_token_is_filled_in_inside_a_dataclass() -> None:
+def test_fencing_token_is_inserted_in_dataclass() -> None:
     assert payload_with_token(Parcel(Size.LARGE, {"$lock": "token"}), 7) == {"size": "L", "more": 7}
 
 
-def test_an_instance_that_contains_itself_is_refused() -> None:
+def test_cyclic_instance_is_rejected() -> None:
     parcel = Parcel(Size.LARGE)
     parcel.more = [parcel, parcel]
     with pytest.raises(LocalProtocolError, match="nested deeper"):
@@ -116,6 +116,6 @@ def test_an_instance_that_contains_itself_is_refused() -> None:
         (object(), "A payload can contain"),
     ],
 )
-def test_a_value_that_cannot_be_sent_is_refused_with_the_fix(value: Any, fix: str) -> None:
+def test_unsupported_value_error_suggests_fix(value: Any, fix: str) -> None:
     with pytest.raises(LocalProtocolError, match=fix):
         checked_payloads({"a": [value]})

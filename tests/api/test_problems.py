@@ -1,4 +1,4 @@
-"""What follows from the reports that nodes have received: the sentences that every view shows."""
+"""The problem messages derived from resolver and participant reports."""
 
 from __future__ import annotations
 
@@ -15,27 +15,27 @@ def report(name: str, ago_ms: int = 100, reporter: str = "a", **said: Any) -> di
 
 
 def node(*reports: dict[str, Any], uptime_s: float = 300.0, **said: Any) -> dict[str, Any]:
-    """How a node describes itself, as far as it matters here."""
+    """Build a minimal node status."""
     about = {"resources": ["ledger"], "participants": [], "absent": [], "uptime_s": uptime_s}
     return {**about, "reports": list(reports), **said}
 
 
 def only(*nodes: dict[str, Any]) -> Problem:
-    """The one problem that they have."""
+    """Return the single problem that these nodes report."""
     (problem,) = problems_of({f"n{number}": each for number, each in enumerate(nodes)})
     return problem
 
 
-def test_a_database_that_a_resolver_reaches_is_no_problem() -> None:
+def test_reachable_database_has_no_problems() -> None:
     assert problems_of({"n1": node(report("ledger")), "n2": Unavailable("connection refused")}) == []
 
 
-def test_the_newest_report_counts_whichever_node_has_it() -> None:
+def test_newest_report_across_nodes_wins() -> None:
     old = report("ledger", 5 * SILENT_MS, trouble="it cannot be reached: refused")
     assert problems_of({"n1": node(old), "n2": node(report("ledger")), "n3": node()}) == []
 
 
-def test_a_resolver_that_stops_reporting_is_missed_after_a_while() -> None:
+def test_silent_resolver_is_reported() -> None:
     assert problems_of({"n1": node(report("ledger", SILENT_MS - 1))}) == []
     problem = only(node(report("ledger", 41_000)), node(report("ledger", 42_000)))
     assert problem.kind is ProblemKind.NO_RESOLVER
@@ -43,19 +43,19 @@ def test_a_resolver_that_stops_reporting_is_missed_after_a_while() -> None:
     assert problem.text.endswith("raftcoord resolver run")
 
 
-def test_missing_report_names_its_start_time_and_older_releases() -> None:
+def test_missing_resolver_hint_mentions_old_releases() -> None:
     problem = only(node(uptime_s=300))
     assert problem.what == "No resolver has reported on ledger since the nodes started 5 min ago."
     assert "or it runs an earlier release that sends no reports" in problem.why
     assert problems_of({"n1": node(uptime_s=3)}) == []
 
 
-def test_without_databases_or_with_nodes_of_an_earlier_release_nothing_is_missed() -> None:
+def test_no_resolver_warning_for_old_nodes_or_no_databases() -> None:
     assert problems_of({"n1": node(resources=[])}) == []
     assert problems_of({"n1": {"uptime_s": 300.0, "participants": []}}) == []
 
 
-def test_a_database_that_no_resolver_reaches_is_named_with_the_reason() -> None:
+def test_unreachable_database_is_reported_with_reason() -> None:
     away = report("ledger", trouble="it cannot be reached: refused", trouble_ms=7_000)
     problem = only(node(away))
     assert problem.kind is ProblemKind.UNREACHABLE
@@ -63,7 +63,7 @@ def test_a_database_that_no_resolver_reaches_is_named_with_the_reason() -> None:
     assert problems_of({"n1": node(away, report("ledger", reporter="b"))}) == [], "another resolver reaches it"
 
 
-def test_branches_that_stay_prepared_are_counted_with_the_age_of_the_oldest() -> None:
+def test_stuck_branches_are_reported_with_count_and_age() -> None:
     assert problems_of({"n1": node(report("ledger", prepared=50, prepared_ms=300))}) == []
     problem = only(node(report("ledger", prepared=2, prepared_ms=180_000, left="rc1.a: no right to end it")))
     assert problem.kind is ProblemKind.LEFT_PREPARED
@@ -71,7 +71,7 @@ def test_branches_that_stay_prepared_are_counted_with_the_age_of_the_oldest() ->
     assert problem.why == "rc1.a: no right to end it."
 
 
-def test_a_participant_is_away_only_if_no_node_has_it() -> None:
+def test_participant_is_absent_only_if_all_nodes_agree() -> None:
     here, away = node(report("ledger"), participants=["bank"]), node(report("ledger"), absent=["bank"])
     of_an_earlier_release = {"uptime_s": 300.0, "participants": ["bank"]}
     assert problems_of({"n1": here, "n2": away}) == []
@@ -79,7 +79,7 @@ def test_a_participant_is_away_only_if_no_node_has_it() -> None:
     assert only(away, away).what == "bank is not connected."
 
 
-def test_a_participant_reports_that_it_cannot_use_its_database() -> None:
+def test_participant_database_outage_is_reported() -> None:
     problem = only(node(report("ledger"), report("bank", trouble="disk full", trouble_ms=2_000), participants=["bank"]))
     assert (problem.kind, problem.branches) == (ProblemKind.UNREACHABLE, ["bank"])
     assert problem.what == "The participant has had no access to the database of bank for 2 s."

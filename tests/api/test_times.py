@@ -1,4 +1,4 @@
-"""How long transactions take, from a few counters."""
+"""The transaction latency histogram."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import raftcoord
 from raftcoord.api.times import BOUNDS_MS, Durations, quantile_ms
 
 
-def test_a_quantile_lies_in_the_class_of_its_durations() -> None:
+def test_quantile_is_interpolated_within_bucket() -> None:
     durations = Durations()
     assert quantile_ms(durations.counts, 0.5) is None
     for ms in [4] * 98 + [400] * 2:
@@ -20,7 +20,7 @@ def test_a_quantile_lies_in_the_class_of_its_durations() -> None:
     assert quantile_ms(durations.counts, 0.99) == 400
 
 
-def test_durations_above_the_last_bound_count_as_that_bound() -> None:
+def test_quantile_is_capped_at_last_bucket() -> None:
     durations = Durations()
     for seconds in (0.001, 0.0011, 3600):
         durations.add(seconds)
@@ -28,7 +28,7 @@ def test_durations_above_the_last_bound_count_as_that_bound() -> None:
     assert quantile_ms(durations.counts, 0.99) == BOUNDS_MS[-1]
 
 
-def test_the_dashboard_has_the_same_classes() -> None:
+def test_dashboard_uses_same_buckets() -> None:
     script = Path(raftcoord.__file__).parent.joinpath("node/http/page/plots.js").read_text(encoding="utf-8")
     found = re.search(r"BOUNDS_MS = \[0, ([^]]*)\]", script)
     assert found is not None

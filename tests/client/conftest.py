@@ -1,4 +1,4 @@
-"""Both clients go through the same tests: what one answers and raises, the other does as well."""
+"""Fixtures that run each test with both Client and AsyncClient."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.memory import MemoryLoop
 
 @pytest.fixture(params=[asynchronous_client_of, blocking_client_of], ids=["asynchronous", "synchronous"])
 def client_of(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> ClientOf:
-    """A client of scripted nodes, to be awaited. ``asyncio.run`` gives the asynchronous one a virtual clock."""
+    """Provide an awaitable client for scripted nodes. With ``asyncio.run``, AsyncClient gets a virtual clock."""
     made: ClientOf = request.param
     if made is asynchronous_client_of:
         monkeypatch.setattr(asyncio.events, "new_event_loop", MemoryLoop)

@@ -1,4 +1,4 @@
-"""A bank that carries out nothing of a kind while its gate is closed."""
+"""A bank participant whose prepares and commits can be blocked."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from raftcoord.participants.sqlite import SqliteParticipant
 
 
 class GatedBank(SqliteParticipant):
-    """``gates``: for Prepare and for Commit, open at first. Alice has 100."""
+    """A bank with initially open ``gates`` for Prepare and Commit. Alice's balance is 100."""
 
     def __init__(self, path: Path) -> None:
         super().__init__(path)

@@ -1,4 +1,4 @@
-"""A commit without databases and nodes: every step is recorded and answered, and one of them can be interrupted."""
+"""Fake databases and nodes that record each step of a commit, and can interrupt one step."""
 
 from __future__ import annotations
 
@@ -25,9 +25,7 @@ CLUSTER = "00000000000000aa"
 
 
 class Step(NamedTuple):
-    """``kind``: the method of BlockIO or ClusterRequests. ``what``: the name of the SQL protocol, the verdict, or the
-    operation.
-    """
+    """A recorded call. ``kind`` is the method name, and ``what`` is the SQL program, verdict or operation."""
 
     kind: str
     session: Any = None
@@ -35,7 +33,7 @@ class Step(NamedTuple):
 
 
 class Dialect:
-    """Each protocol is its own name."""
+    """A dialect that returns each SQL program's name instead of its statements."""
 
     name = "scripted"
 
@@ -48,7 +46,7 @@ class Dialect:
 
 
 class Session(DriverSession):
-    """A connection to nothing. ``started``: the protocol that runs on it."""
+    """A fake connection. ``started`` is the SQL program in progress."""
 
     database: Any = SimpleNamespace(joins=False)
 
@@ -74,7 +72,7 @@ class Session(DriverSession):
 
 
 class ScriptedSideChannel:
-    """Records what a block leaves to the background. ``beating``: the transactions that get heartbeats."""
+    """Records background requests. ``beating`` holds the transactions with active heartbeats."""
 
     def __init__(self) -> None:
         self.beating: set[TxId] = set()
@@ -174,15 +172,19 @@ class ScriptedIO(BlockIO):
 
 
 class Course(ScriptedIO):
-    """One transaction over the databases ``names``.
+    """A scripted transaction over the databases ``names``.
 
-    ``read``: its txid was read. ``overlap``: the databases whose drivers need not wait for an answer. ``reading``:
-    those that have only read; None: they cannot tell. ``in_two_phases``: those that must be prepared. ``refused``: the
-    last one does not prepare. ``decided``: the nodes record the COMMIT. ``pool``: the connections, by branch;
-    None: new ones.
-
-    ``at``: the step of the commit that is interrupted (from 1; 0: none), before it is carried out or ``behind`` it.
-    After that, ``closing`` attempts to close a connection fail or are interrupted as well.
+    Args:
+        read: Whether the txid was read.
+        overlap: The databases whose drivers can send without waiting.
+        reading: The read-only databases, or None if read-only detection is unsupported.
+        in_two_phases: The databases that must always prepare.
+        refused: Whether the last database fails to prepare.
+        decided: Whether the nodes record the COMMIT.
+        pool: Connections to reuse, keyed by branch.
+        at: The 1-based step to interrupt, or 0 for none.
+        behind: Whether to interrupt after that step instead of before it.
+        closing: The number of subsequent close attempts that fail or are interrupted.
     """
 
     def __init__(
@@ -226,7 +228,7 @@ class Course(ScriptedIO):
 
     @property
     def is_local(self) -> bool:
-        """Whether a database commits it alone."""
+        """Whether the transaction commits in one phase."""
         return self.coordinator._is_local
 
     def drive(self, work: Coroutine[Any, Any, Any], interrupt: BaseException | None = None) -> None:
@@ -259,7 +261,7 @@ class Course(ScriptedIO):
         return super().answer(step)
 
     def endings(self, session: Session) -> list[str]:
-        """How the connection was restored or closed, without the attempts that failed."""
+        """Return the successful restore and close calls for the connection."""
         return [
             step.kind
             for step in self.done

@@ -1,4 +1,4 @@
-"""Nodes that do what a test's script says, on real sockets."""
+"""Fake nodes that send scripted responses over real sockets."""
 
 import asyncio
 import threading
@@ -24,7 +24,7 @@ SILENCE = object()
 HANG_UP = object()
 
 Step = Callable[[str, list[Any]], Any]
-"""What a node answers to (method, params): a result, an RpcError, SILENCE, or HANG_UP."""
+"""Maps (method, params) to a result, an RpcError, SILENCE or HANG_UP."""
 
 
 def committed(term: int = 3, index: int = 7) -> list[Any]:
@@ -36,10 +36,13 @@ def aborted(reason: str, branch: str = "", term: int = 3, index: int = 7) -> lis
 
 
 class ScriptedNode:
-    """``answers[method]``: a Step, or what a Step would return. ``asked``: every (method, params) so far.
+    """A fake node.
 
-    ``leading``: whom it says to lead: None as a node of an earlier release, which says nothing. ``readers``: who
-    asked for more.
+    Attributes:
+        answers: A Step or a fixed response for each method.
+        asked: The (method, params) pairs received so far.
+        leading: The leader hint, or None to send none, like an older node.
+        readers: The connections subscribed to leader hints.
     """
 
     def __init__(self, name: str) -> None:
@@ -86,7 +89,7 @@ class ScriptedNode:
         return self.info() | ({} if self.leading is None else {LEADING: self.leading})
 
     def say(self, leader: str, term: int, is_full: bool = False) -> None:
-        """From now on this is what it says of who leads, to its readers at once."""
+        """Set the leader hint, and notify the subscribers."""
         self.leading = [leader, term, is_full]
         for conn in self.readers:
             conn.notify(LEADING, self.leading)
@@ -111,7 +114,7 @@ class ScriptedNode:
 
 
 def in_turn(*answers: Any) -> Step:
-    """Each of ``answers`` once, in order, and then the last for ever."""
+    """Return a Step that sends ``answers`` in order, and then repeats the last one."""
     left = list(answers)
 
     def step(method: str, params: list[Any]) -> Any:
@@ -137,7 +140,7 @@ async def cluster(count: int = 3, make: type[ScriptedNode] = ScriptedNode) -> As
 async def client_of(
     nodes: Sequence[ScriptedNode], first: ScriptedNode | None = None, grace: float = GRACE_S, prefer: str = "leader"
 ) -> AsyncIterator[AsyncClient]:
-    """A client that begins with ``first``."""
+    """Create an AsyncClient that starts at the node ``first``."""
     before = asyncio.all_tasks()
     async with AsyncClient.from_addresses([node.address for node in nodes], grace=grace, prefer=prefer) as client:
         if first is not None:
@@ -147,7 +150,7 @@ async def client_of(
 
 
 class Awaited:
-    """A synchronous client as if it were asynchronous: each call runs in a thread, and is awaited."""
+    """Makes a Client awaitable by running each call in a thread."""
 
     def __init__(self, client: Client, pool: ThreadPoolExecutor) -> None:
         self._client = client
@@ -166,7 +169,7 @@ class Awaited:
 async def blocking_client_of(
     nodes: Sequence[ScriptedNode], first: ScriptedNode | None = None, grace: float = GRACE_S, prefer: str = "leader"
 ) -> AsyncIterator[Any]:
-    """The same of the synchronous client."""
+    """Create an awaitable wrapper around a synchronous Client."""
     client = Client.from_addresses([node.address for node in nodes], grace=grace, prefer=prefer)
     if first is not None:
         client._requests.nodes.in_use = client._requests.nodes.links[nodes.index(first)]
@@ -181,7 +184,7 @@ ClientOf = Callable[..., AbstractAsyncContextManager[Any]]
 
 
 def is_down(link: Link) -> bool:
-    """Whether the client has noticed that there is no connection. The synchronous one looks before each request."""
+    """Return whether the client has detected the disconnect. Client checks before each request."""
     if isinstance(link, BlockingLink):
         link.notice()
     return link.conn is None

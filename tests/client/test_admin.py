@@ -13,7 +13,7 @@ from raftcoord import ABORT, Admin, AsyncAdmin, AsyncClient, Client, LocalProtoc
 METHODS = [name for name in vars(AsyncAdmin) if not name.startswith("_")]
 
 
-def test_every_method_has_the_same_signature_and_docstring_everywhere() -> None:
+def test_admin_signatures_and_docstrings_match() -> None:
     for name in METHODS:
         original = getattr(AsyncAdmin, name)
         for owner in (Admin, Client, AsyncClient):
@@ -22,11 +22,11 @@ def test_every_method_has_the_same_signature_and_docstring_everywhere() -> None:
             assert inspect.iscoroutinefunction(method) is (owner is AsyncClient)
 
 
-def test_a_mock_of_the_synchronous_client_has_synchronous_methods() -> None:
+def test_client_mock_has_synchronous_methods() -> None:
     assert not isinstance(Mock(spec=Client).nodes, AsyncMock)
 
 
-def test_admin_returns_the_same_rows_as_the_client_and_closes_with_it() -> None:
+def test_admin_shares_results_and_lifetime_with_client() -> None:
     async def show() -> object:
         async with cluster.async_client() as client:
             return await client.admin.show(txid, timeout=60)

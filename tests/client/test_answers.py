@@ -1,4 +1,4 @@
-"""An answer of a node is well-formed, or it is no answer."""
+"""Malformed node responses are rejected."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ ROW: dict[str, Any] = {
 }
 
 
-def test_a_row_as_a_node_shows_it_is_read() -> None:
+def test_valid_row_is_decoded() -> None:
     assert answers.ROW.read(ROW) == {**ROW, "txid": TXID, "state": State.COMMITTED, "cause": None, "code": None}
     progress = {"phase": "preparing", "ballots": {"a": "asked"}}
     assert answers.ROW.read({**ROW, "running": progress})["running"] == progress
@@ -32,20 +32,20 @@ def test_a_row_as_a_node_shows_it_is_read() -> None:
 
 @pytest.mark.parametrize("field", ROW)
 @pytest.mark.parametrize("junk", [None, True, [1], {"a": 1}, 2.0, b"x", "x"])
-def test_a_row_with_a_field_of_another_kind_is_unreadable(field: str, junk: object) -> None:
+def test_row_with_wrong_field_type_is_rejected(field: str, junk: object) -> None:
     if type(junk) is not type(ROW[field]) or junk == b"x" or junk == [1]:
         with pytest.raises(UnreadableAnswer):
             answers.ROW.read({**ROW, field: junk})
 
 
 @pytest.mark.parametrize("field", ROW)
-def test_a_row_without_one_of_its_fields_is_unreadable(field: str) -> None:
+def test_row_with_missing_field_is_rejected(field: str) -> None:
     with pytest.raises(UnreadableAnswer):
         answers.ROW.read({key: value for key, value in ROW.items() if key != field})
 
 
 @pytest.mark.parametrize("state", [True, 1.0, 4, None, [1]])
-def test_only_a_number_is_a_state(state: object) -> None:
+def test_non_integer_state_is_rejected(state: object) -> None:
     with pytest.raises(UnreadableAnswer):
         answers.KNOWN.read([state, "", "", 1, 1])
     with pytest.raises(UnreadableAnswer):

@@ -1,6 +1,4 @@
-"""submit_many(): as many at a time as was said, every result in its place, and nothing read before there is
-room for it.
-"""
+"""``submit_many`` limits concurrency, preserves order, and reads its input lazily."""
 
 from __future__ import annotations
 
@@ -38,7 +36,7 @@ ROOM = 4
 
 
 class Counter(ScriptedNode):
-    """Answers when as many are open as can be, the last one first. ``open_max``: how many there were at a time."""
+    """Responds in reverse order once the concurrency limit is reached. ``open_max`` is the peak concurrency."""
 
     def __init__(self, name: str) -> None:
         super().__init__(name)
@@ -65,7 +63,7 @@ async def results(client: Any, items: Any, **options: Any) -> list[Any]:
     return await asyncio.to_thread(lambda: list(client._client.submit_many(items, **options)))
 
 
-def test_results_come_in_order_however_they_end_and_no_more_are_open_than_was_said(client_of: ClientOf) -> None:
+def test_submit_many_keeps_order_and_limits_concurrency(client_of: ClientOf) -> None:
     async def scene() -> None:
         async with cluster(1, Counter) as nodes, client_of(nodes) as client:
             node = cast("Counter", nodes[0])
@@ -78,7 +76,7 @@ def test_results_come_in_order_however_they_end_and_no_more_are_open_than_was_sa
     asyncio.run(scene())
 
 
-def test_each_error_has_its_place_among_the_outcomes(client_of: ClientOf) -> None:
+def test_errors_are_yielded_in_input_order(client_of: ClientOf) -> None:
     async def scene() -> None:
         async with cluster(1) as nodes, client_of(nodes) as client:
             nodes[0].answers["submit"] = lambda method, params: (
@@ -94,7 +92,7 @@ def test_each_error_has_its_place_among_the_outcomes(client_of: ClientOf) -> Non
     asyncio.run(scene())
 
 
-def test_a_list_that_the_caller_uses_for_each_transaction_arrives_as_it_was(client_of: ClientOf) -> None:
+def test_reused_payload_list_is_copied(client_of: ClientOf) -> None:
     def read() -> Iterator[Any]:
         payload: dict[str, int] = {}
         for amount in range(2 * ROOM):
@@ -113,7 +111,7 @@ def test_a_list_that_the_caller_uses_for_each_transaction_arrives_as_it_was(clie
     asyncio.run(scene())
 
 
-def test_started_transactions_yield_results_before_the_iterable_s_error(client_of: ClientOf) -> None:
+def test_results_are_yielded_before_input_error(client_of: ClientOf) -> None:
     def read() -> Iterator[Any]:
         yield PAYLOADS
         raise ValueError("line 2")
@@ -137,7 +135,7 @@ def test_started_transactions_yield_results_before_the_iterable_s_error(client_o
     asyncio.run(scene())
 
 
-def test_the_iterable_is_read_as_results_are_taken_and_stopping_leaves_no_task() -> None:
+def test_input_is_lazy_and_early_stop_leaks_no_task() -> None:
     async def scene() -> None:
         taken = 0
 
@@ -158,7 +156,7 @@ def test_the_iterable_is_read_as_results_are_taken_and_stopping_leaves_no_task()
     asyncio.run(scene())
 
 
-def test_a_batch_that_is_submitted_again_runs_once_and_has_the_same_outcomes(tmp_path: Path) -> None:
+def test_resubmitted_batch_runs_once(tmp_path: Path) -> None:
     with closing(SqliteParticipant(tmp_path / "bank.db")) as bank, testing.cluster() as cluster:
         bank.open_accounts_once({"alice": 100, "bob": 0})
         cluster.serve(bank, "bank")
@@ -178,7 +176,7 @@ def test_a_batch_that_is_submitted_again_runs_once_and_has_the_same_outcomes(tmp
         assert isinstance(other.error, LocalProtocolError)
 
 
-def test_resubmit_returns_the_outcome_and_a_different_transaction_is_refused(tmp_path: Path) -> None:
+def test_resubmit_requires_same_payloads(tmp_path: Path) -> None:
     with closing(SqliteParticipant(tmp_path / "bank.db")) as bank, testing.cluster() as cluster:
         bank.open_accounts_once({"alice": 100})
         cluster.serve(bank, "bank")
@@ -198,8 +196,8 @@ def test_resubmit_returns_the_outcome_and_a_different_transaction_is_refused(tmp
 
 
 @pytest.mark.parametrize("client_of", [client_of, blocking_client_of])  # the cluster needs real time
-def test_the_commit_of_another_transaction_is_not_told_where_the_node_was_lost(client_of: ClientOf) -> None:
-    """Whoever resolves the txid then hears COMMITTED, and that is of other payloads."""
+def test_payload_mismatch_is_detected_after_failover(client_of: ClientOf) -> None:
+    """A plain resolve would return COMMITTED for the earlier transaction, whose payloads differ."""
 
     async def scene(cluster: testing.OneNodeCluster, paid: TxId, first: Outcome) -> None:
         lost = ScriptedNode("lost")
@@ -224,7 +222,7 @@ def test_the_commit_of_another_transaction_is_not_told_where_the_node_was_lost(c
 
 
 def test_forgotten_txid_is_not_reported_as_aborted(client_of: ClientOf) -> None:
-    """It may have been committed when the batch was submitted first, and a program that pays again would pay twice."""
+    """The first submission may have committed, so a retry could pay twice."""
 
     async def scene() -> None:
         async with cluster(1) as nodes, client_of(nodes) as client:
@@ -237,7 +235,7 @@ def test_forgotten_txid_is_not_reported_as_aborted(client_of: ClientOf) -> None:
 
 
 class Slow(Participant):
-    """Votes when it is told to."""
+    """A participant that votes only when the test allows it."""
 
     def __init__(self) -> None:
         self.asked, self.may_vote = threading.Event(), threading.Event()
@@ -257,7 +255,7 @@ class Slow(Participant):
         return ()
 
 
-def test_resubmitted_running_transaction_is_not_reported_as_aborted() -> None:
+def test_resubmit_waits_for_running_transaction() -> None:
     slow, item = Slow(), (TxId.new(), PAYLOADS)
     with (
         testing.cluster() as cluster,
@@ -281,7 +279,7 @@ def test_resubmitted_running_transaction_is_not_reported_as_aborted() -> None:
 
 
 @pytest.mark.parametrize("wrong", [{"concurrency": 0}, {"concurrency": 1001}, {"timeout": 0}, {"wait": "maybe"}])
-def test_submit_many_refuses_invalid_options_before_reading(client_of: ClientOf, wrong: dict[str, Any]) -> None:
+def test_submit_many_validates_options_first(client_of: ClientOf, wrong: dict[str, Any]) -> None:
     async def scene() -> None:
         async with cluster(1) as nodes, client_of(nodes) as client:
             items = iter([PAYLOADS])
@@ -293,7 +291,7 @@ def test_submit_many_refuses_invalid_options_before_reading(client_of: ClientOf,
 
 
 @pytest.mark.parametrize("concurrency", [1, 1000])
-def test_a_concurrency_within_its_bounds_passes(client_of: ClientOf, concurrency: int) -> None:
+def test_valid_concurrency_is_accepted(client_of: ClientOf, concurrency: int) -> None:
     async def scene() -> None:
         async with cluster(1) as nodes, client_of(nodes) as client:
             nodes[0].answers["submit"] = committed()

@@ -21,9 +21,7 @@ def test_local_needs_a_directory_before_the_resources() -> None:
         Client.local({"orders": "sqlite:///orders.db"})
 
 
-def test_cursor_is_refused_and_its_connection_works_with_a_relative_url(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_enlist_rejects_cursor_but_accepts_connection(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     with closing(sqlite3.connect("orders.db")) as orders, testing.cluster({"orders": "sqlite:///orders.db"}) as cluster:
         orders.execute("CREATE TABLE orders (item)")

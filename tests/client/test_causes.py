@@ -1,4 +1,4 @@
-"""The cause, the branch and the code of an abort travel as fields, whatever its text says."""
+"""An abort's cause, branch and code are sent as fields, independently of its reason text."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ MISLEADING = [
 
 
 class Card(Participant):
-    """Votes no as its payload says, or raises if there is none."""
+    """Votes no with the details in its payload, or raises if the payload is empty."""
 
     def identity(self) -> str:
         return "ca" * 16
@@ -78,7 +78,7 @@ def recorded(client: Client, txid: TxId) -> tuple[Any, ...]:
 
 @pytest.mark.parametrize("code", [None, "declined"])
 @pytest.mark.parametrize("text", MISLEADING)
-def test_a_no_is_voted_no_whatever_its_text(client: Client, text: str, code: str | None) -> None:
+def test_no_vote_cause_ignores_reason_text(client: Client, text: str, code: str | None) -> None:
     payload, expected = {"text": text, "code": code}, (AbortCause.VOTED_NO, "card", code)
     outcome = client.submit({"card": payload})
     assert fields(outcome) == recorded(client, outcome.txid) == expected
@@ -97,7 +97,7 @@ def test_a_no_is_voted_no_whatever_its_text(client: Client, text: str, code: str
         ({}, Aborted, AbortCause.PARTICIPANT_FAILED),
     ],
 )
-def test_a_retryable_cause_is_recorded_and_retried(client: Client, payload: Any, kind: Any, cause: AbortCause) -> None:
+def test_retryable_cause_is_recorded_and_retried(client: Client, payload: Any, kind: Any, cause: AbortCause) -> None:
     attempts = []
     with pytest.raises(kind) as raised:
         client.run(lambda tx: attempts.append(tx.txid) or tx.call("card", payload), attempts=2)
@@ -105,7 +105,7 @@ def test_a_retryable_cause_is_recorded_and_retried(client: Client, payload: Any,
     assert recorded(client, attempts[0]) == fields(client.submit({"card": payload})) == (cause, "card", None)
 
 
-def test_an_exception_of_the_application_is_recorded_without_its_message(client: Client) -> None:
+def test_abort_reason_omits_exception_message(client: Client) -> None:
     def fail(tx: Any) -> None:
         txids.append(tx.txid)
         raise KeyError("alice@example.org")
@@ -116,7 +116,7 @@ def test_an_exception_of_the_application_is_recorded_without_its_message(client:
     assert client.status(txids[0]).reason == "rolled back by the application: KeyError"
 
 
-def test_a_violated_constraint_is_not_retried(client: Client, tmp_path: Path) -> None:
+def test_constraint_violation_is_not_retried(client: Client, tmp_path: Path) -> None:
     schema = "CREATE TABLE a (id INTEGER PRIMARY KEY); CREATE TABLE b (a REFERENCES a DEFERRABLE INITIALLY DEFERRED)"
     with closing(sqlite3.connect(tmp_path / "shop")) as connection:
         connection.executescript(f"PRAGMA foreign_keys = ON; {schema}")
@@ -133,7 +133,7 @@ def test_a_violated_constraint_is_not_retried(client: Client, tmp_path: Path) ->
             assert fields(raised.value) == recorded(own.client(), txids[0]) == (AbortCause.REFUSED, "shop", None)
 
 
-def test_answers_of_an_earlier_release_get_their_fields_from_the_text() -> None:
+def test_cause_is_inferred_from_old_node_response() -> None:
     def read(state: State, reason: str, branch: str = "") -> tuple[Any, ...]:
         return answers.KNOWN.read([int(state), reason, branch, 1, 2])[5:]
 
@@ -143,7 +143,7 @@ def test_answers_of_an_earlier_release_get_their_fields_from_the_text() -> None:
     assert answers.KNOWN.read([0, "no", "card", 1, 2, "of-a-later-release", None]).cause is AbortCause.OTHER
 
 
-def test_unavailable_and_forgotten_have_their_txid(cluster: OneNodeCluster, client: Client) -> None:
+def test_unavailable_and_forgotten_errors_carry_txid(cluster: OneNodeCluster, client: Client) -> None:
     txid = TxId.new()
     with cluster.unreachable():
         for ask in (lambda: client.status(txid, timeout=0.05), lambda: client.admit(txid, 0.05)):
@@ -158,7 +158,7 @@ def test_unavailable_and_forgotten_have_their_txid(cluster: OneNodeCluster, clie
     assert forgotten.value.txid == txid
 
 
-def test_run_and_observers_check_their_functions(cluster: OneNodeCluster, client: Client) -> None:
+def test_run_and_observers_validate_callbacks(cluster: OneNodeCluster, client: Client) -> None:
     async def observe(event: object) -> None:
         raise AssertionError
 

@@ -1,4 +1,4 @@
-"""What the caller gives wrongly is refused before anything is sent, with what to give instead."""
+"""Invalid arguments are rejected with a helpful message before anything is sent."""
 
 import asyncio
 from typing import Any
@@ -73,7 +73,7 @@ WRONG: dict[str, tuple[str, dict[str, Any], str]] = {
 
 
 @pytest.mark.parametrize(("method", "given", "says"), WRONG.values(), ids=WRONG.keys())
-def test_wrong_input_is_refused_and_nothing_is_sent(
+def test_invalid_input_is_rejected_before_sending(
     client_of: ClientOf, method: str, given: dict[str, Any], says: str
 ) -> None:
     async def main() -> None:
@@ -88,7 +88,7 @@ def test_wrong_input_is_refused_and_nothing_is_sent(
     asyncio.run(main())
 
 
-def test_every_kind_of_value_arrives_as_it_was_sent(client_of: ClientOf) -> None:
+def test_all_payload_types_round_trip(client_of: ClientOf) -> None:
     payload = [None, True, -(1 << 63), (1 << 64) - 1, 1.5, float("inf"), "\0ä", b"\xff", {"k": [1], "": {}}, []]
 
     async def main() -> None:
@@ -100,7 +100,7 @@ def test_every_kind_of_value_arrives_as_it_was_sent(client_of: ClientOf) -> None
     asyncio.run(main())
 
 
-def test_nesting_at_the_bound_arrives_and_one_past_it_does_not(client_of: ClientOf) -> None:
+def test_payload_nesting_limit_is_enforced(client_of: ClientOf) -> None:
     deepest = nested(limits.PAYLOAD_NESTING_MAX)
 
     async def main() -> None:
@@ -114,7 +114,7 @@ def test_nesting_at_the_bound_arrives_and_one_past_it_does_not(client_of: Client
     asyncio.run(main())
 
 
-def test_payloads_of_max_bytes_arrive_and_one_byte_more_does_not(client_of: ClientOf) -> None:
+def test_payload_size_limit_is_enforced(client_of: ClientOf) -> None:
     room = limits.PAYLOAD_BYTES_MAX - len(frames.packer()({"bank-a": b"x" * 70_000})) + 70_000
 
     async def main() -> None:
@@ -128,7 +128,7 @@ def test_payloads_of_max_bytes_arrive_and_one_byte_more_does_not(client_of: Clie
     asyncio.run(main())
 
 
-def test_branches_at_the_bound_pass_and_one_past_it_does_not() -> None:
+def test_branch_limit_is_enforced() -> None:
     names = [f"b{number}" for number in range(limits.BRANCHES_MAX + 1)]
     assert fields.branches(names[:-1]) == tuple(names[:-1])
     assert len(checked_payloads(dict.fromkeys(names[:-1]))) == limits.BRANCHES_MAX
@@ -137,37 +137,37 @@ def test_branches_at_the_bound_pass_and_one_past_it_does_not() -> None:
             call(names)
 
 
-def test_items_at_the_bound_pass_and_one_past_it_does_not() -> None:
+def test_payload_item_limit_is_enforced() -> None:
     envelope = 3  # the map, a name and the list
     checked_payloads({"a": [None] * (limits.PAYLOAD_ITEMS_MAX - envelope)})
     with pytest.raises(LocalProtocolError, match="more than 65000 items"):
         checked_payloads({"a": [None] * (limits.PAYLOAD_ITEMS_MAX - envelope + 1)})
 
 
-def test_timeouts_at_the_bounds_pass() -> None:
+def test_boundary_timeouts_are_accepted() -> None:
     assert fields.seconds(0.001) == 0.001
     assert fields.seconds(600) == 600
     with pytest.raises(LocalProtocolError):
         fields.seconds(0.0009)
 
 
-def test_the_time_in_a_txid_is_for_the_nodes_to_judge() -> None:
+def test_client_does_not_validate_txid_timestamp() -> None:
     far = TxId.new(1_700_000_000_000 + 2 * limits.DECIDE_FUTURE_MS_MAX)
     assert fields.txid(str(far)) == far
 
 
 @pytest.mark.parametrize("grace", [0, 0.5, limits.GRACE_MS_MAX / 1000])
-def test_a_grace_within_its_bounds_passes(grace: float) -> None:
+def test_valid_grace_is_accepted(grace: float) -> None:
     assert AsyncClient.from_addresses(["127.0.0.1:1"], grace=grace).grace == grace
 
 
 @pytest.mark.parametrize("grace", [-0.001, limits.GRACE_MS_MAX / 1000 + 0.001, True, None, "2", float("nan")])
-def test_a_grace_past_its_bounds_does_not(grace: Any) -> None:
+def test_out_of_range_grace_is_rejected(grace: Any) -> None:
     with pytest.raises(LocalProtocolError, match="grace"):
         AsyncClient.from_addresses(["127.0.0.1:1"], grace=grace)
 
 
-def test_a_txid_may_be_written_as_a_uuid() -> None:
+def test_txid_accepts_uuid_format() -> None:
     txid = TxId.new()
     text = str(txid)
     hyphened = f"{text[:8]}-{text[8:12]}-{text[12:16]}-{text[16:20]}-{text[20:]}"
@@ -175,19 +175,19 @@ def test_a_txid_may_be_written_as_a_uuid() -> None:
 
 
 @pytest.mark.parametrize("addresses", [[], ["127.0.0.1"], ["127.0.0.1:x"], ["127.0.0.1:70000"]])
-def test_addresses_that_are_none_are_a_config_error(addresses: list[str]) -> None:
+def test_invalid_addresses_raise_config_error(addresses: list[str]) -> None:
     with pytest.raises(ConfigError):
         AsyncClient.from_addresses(addresses)
 
 
 @pytest.mark.parametrize("given", ["cluster.yaml", ["127.0.0.1:7501"]])
 @pytest.mark.parametrize("kind", [Client, AsyncClient])
-def test_a_client_of_a_file_name_or_of_addresses_says_how_one_is_made(kind: Any, given: Any) -> None:
+def test_constructor_error_suggests_from_config(kind: Any, given: Any) -> None:
     with pytest.raises(LocalProtocolError, match=rf"client with {kind.__name__}\.from_config\('cluster.yaml'\) or "):
         kind(given)
 
 
-def test_exchanges_end_at_their_deadlines_in_whatever_order_they_came() -> None:
+def test_calls_time_out_in_deadline_order() -> None:
     async def main() -> None:
         loop = asyncio.get_running_loop()
         deadlines = Deadlines(loop)

@@ -1,4 +1,4 @@
-"""A key chooses one of several clusters. The clusters are real processes where a transaction runs."""
+"""Sharding keys across clusters. Tests that run transactions use real node processes."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ KEYS = [f"order-{number}" for number in range(2_000)]
 
 
 def files(directory: Path, *names: str) -> list[Path]:
-    """The cluster.yaml of a cluster with one node for each name."""
+    """Write a single-node cluster.yaml for each name."""
     found = []
     for name in names:
         (directory / name).mkdir(exist_ok=True)
@@ -32,7 +32,7 @@ def chosen(clusters: Clusters) -> dict[str, str]:
     return {key: clusters.name_for(key) for key in KEYS}
 
 
-def test_every_program_chooses_the_same_cluster_for_a_key(tmp_path: Path) -> None:
+def test_key_to_cluster_mapping_is_deterministic(tmp_path: Path) -> None:
     paths = files(tmp_path, "east", "north", "west")
     with Clusters(paths) as clusters, Clusters(reversed(paths)) as others:
         assert clusters.names == ("east", "north", "west")
@@ -44,7 +44,7 @@ def test_every_program_chooses_the_same_cluster_for_a_key(tmp_path: Path) -> Non
         assert all(clusters.name_for(f"e\u0301{key}") == clusters.name_for(f"é{key}") for key in KEYS[:50])
 
 
-def test_a_new_cluster_takes_only_its_share_of_the_keys(tmp_path: Path) -> None:
+def test_new_cluster_takes_only_its_share_of_keys(tmp_path: Path) -> None:
     paths = files(tmp_path, "east", "north", "west")
     with Clusters(paths[:2]) as before, Clusters(paths) as after:
         was, now = chosen(before), chosen(after)
@@ -53,7 +53,7 @@ def test_a_new_cluster_takes_only_its_share_of_the_keys(tmp_path: Path) -> None:
     assert len(KEYS) / 4 < len(moved) < len(KEYS) / 2
 
 
-def test_wrong_files_keys_and_names_get_an_error_that_says_what_to_do(tmp_path: Path) -> None:
+def test_invalid_files_keys_and_names_are_rejected(tmp_path: Path) -> None:
     east, west = files(tmp_path, "east", "west")
     (tmp_path / "other").mkdir()
     namesake = write_local_config(tmp_path / "other", nodes=1, cluster="east")
@@ -102,7 +102,7 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Path]]:
 
 
 @pytest.mark.cluster
-def test_a_transaction_belongs_to_the_cluster_of_its_key(running: list[Path]) -> None:
+def test_for_key_routes_transaction_to_one_cluster(running: list[Path]) -> None:
     with Clusters(running, name="shop") as clusters:
         txids: dict[str, TxId] = {}
         for key in KEYS[:8]:
@@ -118,7 +118,7 @@ def test_a_transaction_belongs_to_the_cluster_of_its_key(running: list[Path]) ->
 
 
 @pytest.mark.cluster
-def test_the_asynchronous_clients_are_chosen_and_closed_in_the_same_way(running: list[Path]) -> None:
+def test_async_clusters_route_keys_and_close(running: list[Path]) -> None:
     async def test() -> None:
         with Clusters(running) as blocking:
             names = {key: blocking.name_for(key) for key in KEYS}
@@ -137,7 +137,7 @@ def test_the_asynchronous_clients_are_chosen_and_closed_in_the_same_way(running:
 
 
 @pytest.mark.cluster
-def test_a_cluster_that_is_down_does_not_concern_the_keys_of_the_other(running: list[Path], tmp_path: Path) -> None:
+def test_cluster_outage_does_not_affect_other_keys(running: list[Path], tmp_path: Path) -> None:
     (down,) = files(tmp_path, "north")
     with Clusters([*running, down]) as clusters:
         key = next(key for key in KEYS if clusters.name_for(key) == "east")

@@ -1,4 +1,4 @@
-"""The client about damage: what is sent, what is read back, and what is refused before anything is sent."""
+"""The client's requests, responses and validation for damaged branches."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def test_damage_is_listed_reported_and_acknowledged() -> None:
     asyncio.run(scene())
 
 
-def test_all_damage_is_acknowledged_in_as_many_requests_as_it_takes() -> None:
+def test_acknowledge_all_repeats_until_done() -> None:
     async def scene() -> None:
         async with cluster(1) as (node,), client_of([node]) as client:
             node.answers["acknowledge_all"] = in_turn({"acknowledged": 500, "left": 3}, {"acknowledged": 3, "left": 0})
@@ -47,7 +47,7 @@ def test_all_damage_is_acknowledged_in_as_many_requests_as_it_takes() -> None:
     asyncio.run(scene())
 
 
-def test_branches_are_closed_with_a_name_and_a_reason() -> None:
+def test_close_branches_sends_operator_and_reason() -> None:
     async def scene() -> None:
         async with cluster(1) as (node,), client_of([node]) as client:
             node.answers["close"] = {"closed": 1}
@@ -66,12 +66,12 @@ def test_branches_are_closed_with_a_name_and_a_reason() -> None:
 
 
 @pytest.mark.parametrize("nonsense", [None, [], {"acknowledged": 0, "left": 5}, {"acknowledged": "1", "left": 0}])
-def test_an_answer_that_would_never_end_is_not_believed(nonsense: object) -> None:
+def test_acknowledge_all_rejects_response_without_progress(nonsense: object) -> None:
     with pytest.raises(UnreadableAnswer):
         answers.ACKNOWLEDGED.read(nonsense)
 
 
-def test_the_synchronous_client_does_the_same() -> None:
+def test_sync_client_supports_damage_methods() -> None:
     async def scene() -> None:
         async with cluster(1) as (node,):
             node.answers["damages"] = {"damages": [ROW], "pending": 1, "total": 1}
@@ -93,7 +93,7 @@ def test_the_synchronous_client_does_the_same() -> None:
     asyncio.run(scene())
 
 
-def test_a_report_is_repeated_at_another_node_until_one_confirms_it() -> None:
+def test_report_damage_fails_over() -> None:
     async def scene() -> None:
         async with cluster(2) as (n1, n2), client_of([n1, n2], n1) as client:
             n1.answers["report_damage"] = RpcError("in_doubt", "not confirmed", {"txid": raw(TXID), "why": "slow"})
@@ -104,7 +104,7 @@ def test_a_report_is_repeated_at_another_node_until_one_confirms_it() -> None:
     asyncio.run(scene())
 
 
-def test_a_report_that_no_node_confirms_is_unavailable() -> None:
+def test_unconfirmed_damage_report_raises_unavailable() -> None:
     async def scene() -> None:
         async with cluster(1) as (node,), client_of([node]) as client:
             with pytest.raises(Unavailable):
@@ -128,9 +128,7 @@ def test_a_report_that_no_node_confirms_is_unavailable() -> None:
         ("resolve", {"txid": TXID, "branch": "no name"}, "is not a name"),
     ],
 )
-def test_damage_methods_refuse_invalid_arguments_before_sending(
-    method: str, arguments: dict[str, Any], says: str
-) -> None:
+def test_damage_methods_validate_arguments(method: str, arguments: dict[str, Any], says: str) -> None:
     async def scene() -> None:
         async with AsyncClient.from_addresses(["127.0.0.1:9"]) as client:
             with pytest.raises(LocalProtocolError, match=says):
@@ -140,7 +138,7 @@ def test_damage_methods_refuse_invalid_arguments_before_sending(
 
 
 @pytest.mark.parametrize("field", ROW)
-def test_damage_with_a_field_of_another_kind_is_unreadable(field: str) -> None:
+def test_damage_with_wrong_field_type_is_rejected(field: str) -> None:
     for junk in (None, [1], 2.5):
         with pytest.raises(UnreadableAnswer):
             answers.DAMAGE.read({**ROW, field: junk})

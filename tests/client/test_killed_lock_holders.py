@@ -1,6 +1,4 @@
-"""kill -9 of the program and of the node that coordinates its transaction: the lock stays until every branch
-is complete.
-"""
+"""A transaction's lock survives kill -9 of the client and the coordinating node."""
 
 from __future__ import annotations
 
@@ -44,7 +42,7 @@ def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
 
 @contextmanager
 def serving(bank: GatedBank, name: str, config: Config) -> Iterator[None]:
-    """In a thread of its own, to all nodes."""
+    """Serve the participant to all nodes from a separate thread."""
     loop = asyncio.new_event_loop()
     worker = Worker(bank, name, [node.client for node in config.nodes], Env.real())
     thread = threading.Thread(target=loop.run_until_complete, args=(worker.run(),))
@@ -67,7 +65,7 @@ def serving(bank: GatedBank, name: str, config: Config) -> Iterator[None]:
         pytest.param(Commit, 1, id="after it"),
     ],
 )
-def test_the_lock_stays_until_the_last_branch_has_heard_the_outcome(
+def test_lock_is_held_until_last_branch_completes(
     cluster: LocalCluster, tmp_path: Path, point: type[Prepare | Commit], paid: int
 ) -> None:
     quick, slow = GatedBank(tmp_path / "a.db"), GatedBank(tmp_path / "b.db")

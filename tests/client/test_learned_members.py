@@ -88,9 +88,7 @@ def start_django(stack: ExitStack) -> subprocess.Popen[str]:
 
 
 @pytest.mark.cluster
-def test_programs_that_were_given_only_the_first_node_survive_its_loss(
-    stack: ExitStack, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_clients_survive_loss_of_seed_node(stack: ExitStack, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     three = certificates.with_tls(write_local_config(tmp_path, 3, "demo"))
     certificates.prepare(three, ["bank"])
     assert raftcoord("certs", "issue", "client:shop").code == 0
@@ -135,9 +133,7 @@ def test_programs_that_were_given_only_the_first_node_survive_its_loss(
 
 @pytest.mark.nightly
 @pytest.mark.cluster
-def test_every_entry_point_reads_the_variables(
-    stack: ExitStack, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_all_entry_points_read_environment(stack: ExitStack, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     config = write_local_config(tmp_path, 1, "demo")
     start(stack, config, "n1", tmp_path / "cluster.yaml")
     with pytest.raises(ConfigError, match="no cluster is configured"):
@@ -167,7 +163,7 @@ def test_every_entry_point_reads_the_variables(
 
 @pytest.mark.nightly
 @pytest.mark.cluster
-def test_local_client_follows_its_node_to_tls_but_not_to_another_cluster(stack: ExitStack, tmp_path: Path) -> None:
+def test_local_client_reloads_tls_but_keeps_cluster_id(stack: ExitStack, tmp_path: Path) -> None:
     client = stack.enter_context(Client.local("local"))
     config = Config.load(tmp_path / "local")
     stack.callback(LocalCluster(config).stop_all)
@@ -217,7 +213,7 @@ def test_worker_with_a_url_waits_for_the_nodes(
     assert "worker ready" in worker.stdout.readline()
 
 
-def test_configured_addresses_take_precedence_and_old_rosters_are_ignored() -> None:
+def test_roster_update_keeps_configured_and_newer_addresses() -> None:
     members = LearnedMembers()
     members.update([0, 5, [["n1", "a:1", True], ["n2", "b:1", True], ["n3", "c:1", True]]], "a")
     members.update([0, 4, [["n4", "d:1", True]]], "a")
@@ -241,7 +237,7 @@ def test_url_has_a_default_port() -> None:
 
 
 @pytest.mark.parametrize("rest", ["", "://", "://a,", "://a:0", "://::1", "://u:secret@a", "://a?x=secret", "s://a"])
-def test_invalid_url_is_refused_without_showing_a_secret(rest: str) -> None:
+def test_invalid_url_error_hides_secret(rest: str) -> None:
     with pytest.raises(ConfigError, match="write raftcoord://") as raised:
         parse_url(f"raftcoord{rest}")
     assert "secret" not in str(raised.value)

@@ -43,7 +43,7 @@ def supervisors() -> list[threading.Thread]:
 
 
 @pytest.mark.slow("it starts a node and a resolver twice")
-def test_a_running_program_restarts_what_has_died_but_not_after_down(directory: Path) -> None:
+def test_supervisor_restarts_after_crash_but_not_after_down(directory: Path) -> None:
     with Client.local(directory, {"orders": f"sqlite:///{directory.parent}/orders.db"}) as client:
         cluster, txid = LocalCluster(Config.load(directory)), TxId.new()
         assert client.decide(txid, Verdict.COMMIT, timeout=20)
@@ -88,7 +88,7 @@ class StandIn:
 
 @pytest.fixture
 def stand_in(directory: Path, monkeypatch: pytest.MonkeyPatch) -> StandIn:
-    """Its node runs."""
+    """Provide a stub cluster with a running node."""
     made = StandIn(directory)
     monkeypatch.setattr(commands, "python", lambda *_: ["sh", str(made.script)])
     made.cluster.start_all()
@@ -97,14 +97,14 @@ def stand_in(directory: Path, monkeypatch: pytest.MonkeyPatch) -> StandIn:
 
 
 def check_later(watching: LocalSupervisor, stand_in: StandIn, now: float = 0.0) -> None:
-    """Check as if no program had started a process for a long time."""
+    """Run a supervisor check with the restart rate limit expired."""
     for path in stand_in.cluster.config.data_dir.glob("*.pid"):
         os.utime(path, (1, 1))
     watching.check(now)
 
 
 @pytest.mark.nightly
-def test_the_pause_between_failed_restarts_grows_and_is_reset(stand_in: StandIn) -> None:
+def test_restart_backoff_grows_and_resets(stand_in: StandIn) -> None:
     watching = LocalSupervisor(stand_in.file)
     stand_in.behave(FAILS)
     stand_in.cluster.kill("n1")
@@ -125,7 +125,7 @@ def test_the_pause_between_failed_restarts_grows_and_is_reset(stand_in: StandIn)
         assert stand_in.cluster.kill("n1")
 
 
-def test_programs_share_the_limit_on_restarts(stand_in: StandIn, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_restart_limit_is_shared_between_programs(stand_in: StandIn, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(supervisor, "PAUSE_S_MIN", 60.0)
     stand_in.behave(FAILS)
     stand_in.cluster.kill("n1")
@@ -137,9 +137,7 @@ def test_programs_share_the_limit_on_restarts(stand_in: StandIn, monkeypatch: py
 
 @pytest.mark.parametrize("command", [("down",), ("node", "stop", "n1")])
 @pytest.mark.parametrize("has_died", [False, True])
-def test_a_stopped_node_stays_down_until_it_is_started(
-    stand_in: StandIn, command: tuple[str, ...], has_died: bool
-) -> None:
+def test_stopped_node_stays_down_until_started(stand_in: StandIn, command: tuple[str, ...], has_died: bool) -> None:
     watching, cluster = LocalSupervisor(stand_in.file), stand_in.cluster
     if has_died:
         cluster.kill("n1")
@@ -154,7 +152,7 @@ def test_a_stopped_node_stays_down_until_it_is_started(
 
 
 @pytest.mark.parametrize("reason", ["paused", "data removed", "directory removed", "closed"])
-def test_some_nodes_are_left_alone(stand_in: StandIn, reason: str) -> None:
+def test_supervisor_skips_ineligible_nodes(stand_in: StandIn, reason: str) -> None:
     watching, cluster = LocalSupervisor(stand_in.file), stand_in.cluster
     watching.check(0.0)
     assert cluster.pause("n1") if reason == "paused" else cluster.kill("n1")
@@ -173,7 +171,7 @@ def test_some_nodes_are_left_alone(stand_in: StandIn, reason: str) -> None:
 
 
 @pytest.mark.parametrize("how", ["kill", "stop"])
-def test_a_command_does_not_wait_for_the_successor_of_a_process(
+def test_stop_does_not_wait_for_replacement_process(
     stand_in: StandIn, monkeypatch: pytest.MonkeyPatch, how: str
 ) -> None:
     process, other, send = stand_in.cluster.process("n1"), stand_in.cluster.process("n1"), os.kill
@@ -188,7 +186,7 @@ def test_a_command_does_not_wait_for_the_successor_of_a_process(
     assert other.is_ours
 
 
-def test_nothing_is_restarted_while_another_program_starts_processes(stand_in: StandIn) -> None:
+def test_restart_is_skipped_during_concurrent_start(stand_in: StandIn) -> None:
     stand_in.cluster.kill("n1")
     with locked_directory(stand_in.file.parent):
         check_later(LocalSupervisor(stand_in.file), stand_in)
@@ -199,7 +197,7 @@ def test_nothing_is_restarted_while_another_program_starts_processes(stand_in: S
     ("release", "is_replaced"),
     [(None, True), ([0, 1, 9, 2**40], True), ("damaged", True), ("earlier build", True), ([0, 100, 0, 0], False)],
 )
-def test_a_resolver_of_an_older_release_is_replaced(stand_in: StandIn, release: object, is_replaced: bool) -> None:
+def test_outdated_resolver_is_replaced(stand_in: StandIn, release: object, is_replaced: bool) -> None:
     cluster = stand_in.cluster
     assert cluster.start_resolver()
     assert not cluster.start_resolver()
@@ -214,7 +212,7 @@ def test_a_resolver_of_an_older_release_is_replaced(stand_in: StandIn, release: 
     assert not stand_in.cluster.start_resolver()
 
 
-def test_an_asynchronous_client_restarts_its_resolver_until_it_is_closed(stand_in: StandIn) -> None:
+def test_async_client_restarts_resolver_until_closed(stand_in: StandIn) -> None:
     client = AsyncClient.local(stand_in.file.parent)
     try:
         assert stand_in.cluster.resolver.kill()
@@ -248,7 +246,7 @@ print("parent", os.waitpid(child, 0)[1], watches())
 """
 
 
-def test_a_fork_leaves_the_parent_watching_and_the_directory_unlocked(stand_in: StandIn) -> None:
+def test_fork_keeps_supervisor_and_leaks_no_lock(stand_in: StandIn) -> None:
     stand_in.cluster.start_resolver()
     command = [sys.executable, "-c", FORKS, str(stand_in.file.parent)]
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
@@ -256,7 +254,7 @@ def test_a_fork_leaves_the_parent_watching_and_the_directory_unlocked(stand_in: 
 
 
 @pytest.mark.parametrize("executable", ["/bin/false", "", None, "system"])
-def test_an_embedded_interpreter_runs_python_with_its_own_module_path(
+def test_embedded_interpreter_passes_on_module_path(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, executable: str | None
 ) -> None:
     (tmp_path / "only_here.py").write_text("import sys; print('raftcoord node x ready:', sys.prefix)")
@@ -271,9 +269,7 @@ def test_an_embedded_interpreter_runs_python_with_its_own_module_path(
     assert process.log_path.read_text() == f"raftcoord node x ready: {sys.prefix}\n"
 
 
-def test_a_program_without_an_interpreter_is_told_to_start_the_node(
-    directory: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_missing_interpreter_error_suggests_up(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in "executable", "prefix", "base_exec_prefix":
         monkeypatch.setattr(sys, name, str(directory / "frozen"))
     with pytest.raises(ConfigError, match=r"sys\.executable .* is not Python.* raftcoord up -d -c"):

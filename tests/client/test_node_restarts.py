@@ -68,7 +68,7 @@ def all_connected(client: Client) -> bool:
 
 
 @pytest.mark.parametrize("how", ["stop", pytest.param("kill", marks=pytest.mark.nightly)])
-def test_a_block_commits_although_every_node_is_restarted(cluster: LocalCluster, tmp_path: Path, how: str) -> None:
+def test_transaction_survives_restart_of_all_nodes(cluster: LocalCluster, tmp_path: Path, how: str) -> None:
     def restart_each_node() -> None:
         try:
             until((tmp_path / "meals.called").exists, seconds=30)

@@ -1,4 +1,4 @@
-"""``if outcome`` asks whether it is committed, and nothing that is not known passes for a no."""
+"""Outcomes are true if committed, and an unknown outcome raises instead of being false."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def answer(state: State) -> Answer:
     return Answer(TXID, state, "", 1, 2)
 
 
-def test_an_outcome_is_true_if_it_is_committed() -> None:
+def test_committed_outcome_is_true() -> None:
     assert Outcome(TXID, True, "", 1, 2)
     assert not Outcome(TXID, False, "sold out", 1, 2, "stock")
     assert answer(State.COMMITTED)
@@ -36,11 +36,11 @@ def test_bool_of_an_unknown_outcome_raises() -> None:
             bool(state)
 
 
-def test_bool_of_a_transaction_that_did_not_start_is_false() -> None:
+def test_unstarted_transaction_is_false() -> None:
     assert not NoOutcome(Unavailable("no node answers"))
 
 
-def test_a_no_is_false() -> None:
+def test_no_vote_is_false() -> None:
     assert Vote.yes()
     assert Vote.read_only()
     assert not Vote.no("sold out")

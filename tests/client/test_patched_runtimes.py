@@ -22,7 +22,7 @@ from raftcoord.rpc.sockets import is_ready
 
 @contextmanager
 def frozen_time() -> Iterator[None]:
-    """As freezegun does it: every module that has one of the functions of ``time`` gets another one."""
+    """Patch the ``time`` functions in every module, as freezegun does."""
     at = time.time() - 365 * 86400
     fakes = {
         time.time: lambda: at,
@@ -40,26 +40,26 @@ def frozen_time() -> Iterator[None]:
         yield
 
 
-def test_a_decision_is_made_while_the_time_is_frozen() -> None:
+def test_decide_works_with_frozen_time() -> None:
     with testing.cluster() as cluster, cluster.client() as client, frozen_time():
         assert time.time() == time.time()
         assert client.decide(TxId.new(), COMMIT, timeout=10).committed
 
 
-def test_a_timeout_ends_while_the_time_is_frozen() -> None:
+def test_timeout_expires_with_frozen_time() -> None:
     (port,) = free_ports(1)
     with frozen_time(), Client.from_addresses([f"127.0.0.1:{port}"]) as client, pytest.raises(Unavailable):
         client.decide(TxId.new(), COMMIT, timeout=0.5)
 
 
-def test_a_client_works_where_eventlet_has_removed_poll(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_client_works_without_select_poll(monkeypatch: pytest.MonkeyPatch) -> None:
     with testing.cluster() as cluster, cluster.client() as client:
         monkeypatch.delattr(select, "poll")
         assert client.decide(TxId.new(), COMMIT, timeout=10).committed
 
 
 @pytest.mark.parametrize("has_poll", [True, False])
-def test_a_socket_is_ready_to_read_when_something_has_come(monkeypatch: pytest.MonkeyPatch, has_poll: bool) -> None:
+def test_is_ready_detects_incoming_data(monkeypatch: pytest.MonkeyPatch, has_poll: bool) -> None:
     if not has_poll:
         monkeypatch.delattr(select, "poll")
     near, far = socket.socketpair()
@@ -71,7 +71,7 @@ def test_a_socket_is_ready_to_read_when_something_has_come(monkeypatch: pytest.M
 
 
 class Traced:
-    """As wrapt.ObjectProxy, in which OpenTelemetry and others wrap a connection."""
+    """A proxy like wrapt.ObjectProxy, which OpenTelemetry uses to wrap connections."""
 
     def __init__(self, wrapped: Any) -> None:
         object.__setattr__(self, "__wrapped__", wrapped)
@@ -87,7 +87,7 @@ class Traced:
         setattr(self.__wrapped__, name, value)
 
 
-def test_a_connection_that_tracing_has_wrapped_is_enlisted(tmp_path: Path) -> None:
+def test_enlist_accepts_traced_connection(tmp_path: Path) -> None:
     files = {name: tmp_path / f"{name}.db" for name in ("ledger", "orders")}
     for file in files.values():
         with closing(sqlite3.connect(file)) as made:

@@ -10,7 +10,7 @@ import raftcoord
 from tests.support.paths import ROOT
 
 
-def test_every_public_name_is_there() -> None:
+def test_all_public_names_exist() -> None:
     for name in raftcoord.__all__:
         assert getattr(raftcoord, name) is not None
     assert set(raftcoord.__all__) <= set(dir(raftcoord))
@@ -18,25 +18,25 @@ def test_every_public_name_is_there() -> None:
     assert raftcoord.ABORT is raftcoord.Verdict.ABORT
 
 
-def test_a_name_that_is_not_there_is_an_attribute_error() -> None:
+def test_unknown_name_raises_attribute_error() -> None:
     with pytest.raises(AttributeError, match="no attribute 'Cilent'"):
         _ = raftcoord.Cilent
 
 
-def test_the_version_is_the_distributions() -> None:
+def test_version_matches_distribution() -> None:
     try:
         assert raftcoord.__version__ == version("raftcoord")
     except PackageNotFoundError:
         assert raftcoord.__version__ == "0+source"
 
 
-def test_help_on_the_synchronous_client_says_what_a_method_does() -> None:
+def test_sync_client_has_its_own_docstrings() -> None:
     assert "seconds (0.001 to 600)" in (raftcoord.Client.submit.__doc__ or "")
     texts = {name: getattr(raftcoord.Client, name).__doc__ or "" for name in dir(raftcoord.Client) if name[0] != "_"}
     assert not [name for name, text in texts.items() if text.startswith("See AsyncClient.") or "await " in text]
 
 
-def test_importing_it_brings_no_sockets_yaml_or_consensus() -> None:
+def test_import_does_not_load_heavy_modules() -> None:
     program = (
         "import sys, raftcoord; raftcoord.TxId.new(); "
         "print(*sorted({'asyncio', 'msgpack', 'yaml', 'pysyncobj', 'sqlite3', 'click'} & set(sys.modules)))"

@@ -1,4 +1,4 @@
-"""The synchronous client: the same names, from any thread, and clear about forks and ends."""
+"""The synchronous client's API, thread safety, and behaviour on fork, signals and close."""
 
 import asyncio
 import inspect
@@ -27,7 +27,7 @@ from tests.support.paths import ROOT
 from tests.support.ports import CLOSED_PORT
 
 
-def test_every_method_has_the_name_and_the_parameters_of_the_asynchronous_one() -> None:
+def test_sync_and_async_signatures_match() -> None:
     def public(cls: type) -> dict[str, inspect.Signature]:
         return {
             name: inspect.signature(getattr(cls, name))
@@ -42,7 +42,7 @@ def test_every_method_has_the_name_and_the_parameters_of_the_asynchronous_one() 
         assert signature.return_annotation.removeprefix("Async") == synchronous[name].return_annotation, name
 
 
-def test_it_serves_many_threads_and_leaves_none() -> None:
+def test_client_is_thread_safe_and_leaks_no_threads() -> None:
     threads = threading.active_count()
     with a_node() as node:
         node.answers["decide"] = committed()
@@ -64,7 +64,7 @@ def test_errors_are_raised_in_the_caller() -> None:
         assert not node.asked
 
 
-def test_a_closed_client_says_so_and_ends_the_calls_of_other_threads() -> None:
+def test_close_fails_pending_and_new_calls() -> None:
     with a_node() as node:
         node.answers["submit"] = SILENCE
         client = Client.from_addresses([node.address])
@@ -81,7 +81,7 @@ def test_a_closed_client_says_so_and_ends_the_calls_of_other_threads() -> None:
             client.status(TxId.new())
 
 
-def test_a_finalizer_may_close_it_in_its_own_thread() -> None:
+def test_finalizer_can_close_from_background_thread() -> None:
     """The garbage collector runs in any thread."""
     with a_node() as node:
         client = Client.from_addresses([node.address])
@@ -94,7 +94,7 @@ def test_a_finalizer_may_close_it_in_its_own_thread() -> None:
         assert not background.thread.is_alive()
 
 
-def test_an_asynchronous_client_can_be_closed_when_its_loop_is_gone() -> None:
+def test_async_client_closes_after_its_loop_ends() -> None:
     with a_node() as node:
         node.answers["decide"] = committed()
         client = AsyncClient.from_addresses([node.address])
@@ -104,7 +104,7 @@ def test_an_asynchronous_client_can_be_closed_when_its_loop_is_gone() -> None:
             asyncio.run(client.status(TxId.new()))
 
 
-def test_an_asynchronous_client_is_not_closed_from_another_loop() -> None:
+def test_async_close_from_other_loop_is_rejected() -> None:
     with a_node() as node, asyncio.Runner() as runner:
         node.answers["decide"] = committed()
         client = AsyncClient.from_addresses([node.address])
@@ -115,7 +115,7 @@ def test_an_asynchronous_client_is_not_closed_from_another_loop() -> None:
         runner.run(client.close())
 
 
-def test_a_fork_makes_it_a_clear_error() -> None:
+def test_use_after_fork_raises() -> None:
     with a_node() as node, Client.from_addresses([node.address]) as client:
         client.nodes()
         pid = forking.fork()
@@ -132,7 +132,7 @@ def test_a_fork_makes_it_a_clear_error() -> None:
         assert "n1" in client.nodes()
 
 
-def test_ctrl_c_ends_the_wait_at_once_and_a_finally_can_still_ask() -> None:
+def test_client_is_usable_after_ctrl_c() -> None:
     program = """
 import sys, raftcoord
 client = raftcoord.Client.from_addresses([sys.argv[1]])
@@ -162,7 +162,7 @@ except KeyboardInterrupt:
         assert (process.returncode, out, err) == (0, "ready\nUNDECIDED\n", "")
 
 
-def test_a_client_that_is_never_closed_does_not_hold_the_process() -> None:
+def test_unclosed_client_does_not_block_exit() -> None:
     program = "import raftcoord; raftcoord.Client.from_addresses(['127.0.0.1:1'])"
     done = subprocess.run(
         [sys.executable, "-c", program], cwd=ROOT, env={**os.environ, "PYTHONPATH": str(ROOT)}, timeout=20, check=False
@@ -170,7 +170,7 @@ def test_a_client_that_is_never_closed_does_not_hold_the_process() -> None:
     assert done.returncode == 0
 
 
-def test_its_own_thread_may_not_use_it() -> None:
+def test_call_from_background_thread_is_rejected() -> None:
     with a_node() as node, Client.from_addresses([node.address]) as client:
 
         async def inside() -> None:
@@ -183,8 +183,8 @@ def test_its_own_thread_may_not_use_it() -> None:
             asyncio.run_coroutine_threadsafe(inside(), loop).result(5)
 
 
-def test_a_program_may_be_called_what_is_no_text(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A file whose name was written in another encoding: its hello could not be sent, and no node was reached."""
+def test_non_utf8_program_name_is_accepted(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A script name in another encoding must not make the hello unencodable."""
     monkeypatch.setattr(sys, "argv", ["/srv/gr\udcf6sse.py"])
     with a_node() as node, Client.from_addresses([node.address]) as client:
         node.answers["decide"] = committed()
@@ -216,7 +216,7 @@ def on_alarm(act: Callable[[], object]) -> Iterator[None]:
         signal.signal(signal.SIGALRM, before)
 
 
-def test_a_signal_handler_may_ask_in_the_midst_of_a_request() -> None:
+def test_signal_handler_can_send_during_request() -> None:
     with a_node() as node, Client.from_addresses([node.address]) as client:
         main = threading.get_ident()
         found = []
@@ -229,7 +229,7 @@ def test_a_signal_handler_may_ask_in_the_midst_of_a_request() -> None:
 
 
 class Collecting:
-    """A lock. Garbage is collected when it is taken for the first time, and ``finalizer`` runs."""
+    """A lock that runs ``finalizer`` on first acquisition, as the garbage collector might."""
 
     def __init__(self, finalizer: Callable[[], object]) -> None:
         self._lock = threading.Lock()
@@ -246,8 +246,8 @@ class Collecting:
 
 
 @pytest.mark.parametrize("where", ["a timer", "a look at a node", "a report"])
-def test_a_finalizer_may_use_it_in_the_midst_of_what_its_own_threads_do(where: str) -> None:
-    """They hold a lock of the connection that everybody needs."""
+def test_finalizer_can_send_from_internal_thread(where: str) -> None:
+    """Internal threads hold the connection lock that every request needs."""
     with a_node() as node, Client.from_addresses([node.address]) as client:
         node.answers["decide"] = committed()
         assert client.decide(TxId.new(), COMMIT).committed
@@ -271,7 +271,7 @@ def test_a_finalizer_may_use_it_in_the_midst_of_what_its_own_threads_do(where: s
         assert decided.get(timeout=10)
 
 
-def test_a_signal_handler_may_close_it_in_the_midst_of_a_request() -> None:
+def test_signal_handler_can_close_during_request() -> None:
     with a_node() as node:
         client = Client.from_addresses([node.address])
         main = threading.get_ident()
@@ -282,7 +282,7 @@ def test_a_signal_handler_may_close_it_in_the_midst_of_a_request() -> None:
             client.submit({"bank-a": []}, timeout=60)
 
 
-def test_a_signal_handler_may_close_it_while_its_thread_is_started() -> None:
+def test_signal_handler_can_close_during_thread_start() -> None:
     program = """
 import signal, sys, raftcoord
 from raftcoord.client.transport.background import BackgroundLoop
@@ -306,7 +306,7 @@ except raftcoord.LocalProtocolError as error:
     assert "this client is closed" in said.stdout, said
 
 
-def test_a_signal_handler_may_use_it_while_its_thread_is_started() -> None:
+def test_signal_handler_can_send_during_thread_start() -> None:
     program = """
 import signal, threading, raftcoord
 
@@ -335,7 +335,7 @@ print(threading.active_count())
     assert said.stdout.split() == ["asked", "asked", "1"], said
 
 
-def test_a_name_that_takes_long_to_look_up_is_waited_for_no_longer_than_the_timeout(
+def test_slow_dns_lookup_respects_timeout(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     found = threading.Event()
@@ -354,7 +354,7 @@ def test_a_name_that_takes_long_to_look_up_is_waited_for_no_longer_than_the_time
         found.set()
 
 
-def test_submit_after_an_idle_connection_closed_is_sent_once_and_not_in_doubt() -> None:
+def test_submit_reconnects_after_idle_disconnect() -> None:
     with a_node() as node, Client.from_addresses([node.address]) as client:
         node.answers["submit"] = committed()
         client.submit({"bank-a": []})

@@ -37,7 +37,7 @@ SHARES = {"tea-shop": 900, "bakery": 5}
 
 @dataclass
 class Order:
-    """``behavior``: "accept", "refuse", "raise" or "wait"."""
+    """A test order. ``behavior`` is "accept", "refuse", "raise" or "wait"."""
 
     key: str
     shares: dict[str, int]
@@ -55,7 +55,7 @@ def sent_order(key: str, behavior: str) -> dict[str, Any]:
 
 
 def plain_order(key: str, behavior: str) -> dict[str, Any]:
-    """The same as a participant without a payload class gets it."""
+    """Return the order as a participant without a payload class receives it."""
     return sent_order(key, behavior) | {"price": "9.050", "customer": str(CUSTOMER), "at": ORDERED_AT.isoformat()}
 
 

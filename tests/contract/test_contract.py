@@ -195,13 +195,13 @@ CASES = [
 
 @pytest.mark.parametrize("block", BLOCKS)
 @pytest.mark.parametrize(("program", "seller"), CASES)
-def test_a_participant_keeps_its_promises_in_a_block(world: World, program: Program, seller: str, block: str) -> None:
+def test_participant_contract_holds_in_each_block_type(world: World, program: Program, seller: str, block: str) -> None:
     sale = Sale(world, block, seller)
     sale.block.run(program(sale))
 
 
 @pytest.mark.slow("the calls must take longer than the time that a dead program gets")
-def test_slow_calls_commit_and_delay_no_other_transaction(world: World, caplog: pytest.LogCaptureFixture) -> None:
+def test_slow_calls_commit_without_blocking_others(world: World, caplog: pytest.LogCaptureFixture) -> None:
     """All combinations wait at the same time."""
     slow = [seller for seller in SELLERS if seller != "sqlite"]
     with_threads = [seller for seller in slow if seller != "interface"]

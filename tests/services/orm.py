@@ -90,7 +90,7 @@ def started() -> Iterator[dict[str, Services]]:
 
 @pytest.fixture
 def services(request: pytest.FixtureRequest, started: dict[str, Services], tmp_path_factory: Any) -> Services:
-    """The parameter is the kind of ``stock``."""
+    """Provide the cluster, parametrized by the database type of ``stock``."""
     kind = getattr(request, "param", "postgresql")
     if kind not in started:
         path, on_server = tmp_path_factory.mktemp("services"), PostgreSqlBank if kind == "postgresql" else MariaDbBank

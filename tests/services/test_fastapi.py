@@ -207,7 +207,7 @@ def test_refusal_before_the_endpoint_aborts(services: Services, stock: Stock) ->
     assert (stock.web.post("/take").status_code, stock.runs, services.spent()) == (403, 0, {})
 
 
-def test_mounted_application_sends_receipts_only_for_its_decorated_endpoints(services: Services, stock: Stock) -> None:
+def test_mounted_app_sends_receipts_only_if_decorated(services: Services, stock: Stock) -> None:
     outer, stock.view = FastAPI(), ending_with(HTTPException(404))
     outer.mount("/v1", stock.app)
     post = Recorded(TestClient(outer).post)
@@ -217,7 +217,7 @@ def test_mounted_application_sends_receipts_only_for_its_decorated_endpoints(ser
 
 
 @pytest.mark.parametrize(("services", "joins"), [("postgresql", True), ("mysql", False)], indirect=["services"])
-def test_writes_of_a_dependency_commit_with_the_caller_or_abort(services: Services, stock: Stock, joins: bool) -> None:
+def test_dependency_writes_join_caller_or_abort(services: Services, stock: Stock, joins: bool) -> None:
     stock.before = spend
     with nullcontext() if joins else pytest.raises(Aborted, match="cannot take part"), services.order() as order:
         order.http("stock", stock.post, "/take")
@@ -290,7 +290,7 @@ def test_background_tasks_run_only_after_the_commit(services: Services, stock: S
     assert (seen, stock.connections, services.spent()) == ([(99, 99, 99)], 0, {"orders": 1, "stock": 11})
 
 
-def test_background_task_of_a_caller_waits_for_a_slow_service(
+def test_caller_background_task_waits_for_slow_service(
     services: Services, stock: Stock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     app, seen = FastAPI(), []
@@ -313,7 +313,7 @@ def test_background_task_of_a_caller_waits_for_a_slow_service(
 
 
 @pytest.mark.parametrize("services", ["mysql", "mariadb"], indirect=True)
-def test_view_that_ignores_a_deadlock_does_not_prepare(services: Services, stock: Stock) -> None:
+def test_view_ignoring_deadlock_does_not_prepare(services: Services, stock: Stock) -> None:
     def view(session: Any) -> None:
         spend(session)
         with closing(services.banks["stock"].connect()) as larger, ThreadPoolExecutor() as pool:
@@ -328,7 +328,7 @@ def test_view_that_ignores_a_deadlock_does_not_prepare(services: Services, stock
     assert (stock.post.result, services.spent()) == ((503, "failed"), {})
 
 
-def test_task_of_the_response_outlives_the_loop_of_a_test_client(services: Services, stock: Stock) -> None:
+def test_response_task_outlives_test_client_loop(services: Services, stock: Stock) -> None:
     seen = []
 
     async def task() -> None:
@@ -343,6 +343,6 @@ def test_task_of_the_response_outlives_the_loop_of_a_test_client(services: Servi
 
 
 @pytest.mark.parametrize("options", [{"attempts": 2}, {"rollback_statuses": [500]}, {"join": "optional"}])
-def test_options_that_cannot_apply_are_refused(options: dict[str, Any]) -> None:
+def test_join_rejects_incompatible_options(options: dict[str, Any]) -> None:
     with pytest.raises(LocalProtocolError, match="join"):
         atomic(**{"join": True, **options})

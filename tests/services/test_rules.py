@@ -95,7 +95,7 @@ def refusal(client: Client, name: str, service: Client, bank: Bank, send: Any = 
     return errors[0], raised.value.cause.retryable
 
 
-def test_service_needs_a_resolver_of_its_own_database(client: Client, start: Start, pg: Bank, other: Bank) -> None:
+def test_service_requires_resolver_for_its_database(client: Client, start: Start, pg: Bank, other: Bank) -> None:
     service = start(name := new_name(), pg)
     text, is_retryable = refusal(client, name, service, pg)
     assert ("no resolver reports" in text, is_retryable) == (True, True)
@@ -106,7 +106,7 @@ def test_service_needs_a_resolver_of_its_own_database(client: Client, start: Sta
     assert other.balance() == 99
 
 
-def test_service_refuses_a_shared_name(client: Client, start: Start, pg: Bank, other: Bank) -> None:
+def test_service_rejects_ambiguous_resource_name(client: Client, start: Start, pg: Bank, other: Bank) -> None:
     start(name := new_name(), other, resolver=True)
     text, is_retryable = refusal(client, name, start(name, pg, resolver=True), pg)
     assert ("different databases" in text, is_retryable) == (True, False)
@@ -161,7 +161,7 @@ def test_response_without_a_receipt_is_not_retried(
     assert seen == [("1", 500)] * sent
 
 
-def test_request_to_a_silent_service_ends_at_the_timeout(client: Client) -> None:
+def test_request_to_silent_service_times_out(client: Client) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server, requests.Session() as http:
         http.trust_env = False
         with pytest.raises(Aborted, match="ReadTimeout"), client.transaction(timeout=2) as tx:
@@ -187,7 +187,7 @@ def test_cancelled_call_aborts(config: Config, start: Start, pg: Bank) -> None:
     assert pg.balance() == 99
 
 
-def test_waiting_hooks_are_limited_and_dropped_with_a_message(
+def test_pending_hooks_are_capped_and_drops_are_logged(
     start: Start, pg: Bank, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(limits, "WAITING_HOOKS_MAX", 1)
@@ -202,7 +202,7 @@ def test_waiting_hooks_are_limited_and_dropped_with_a_message(
 
 
 @pytest.mark.slow("it starts a node of release 0.4.0")
-def test_node_of_an_earlier_release_refuses_before_the_request(tmp_path: Path) -> None:
+def test_http_call_fails_early_on_old_node(tmp_path: Path) -> None:
     old, sent = write_local_config(tmp_path, nodes=1), []
     (tmp_path / "release").mkdir()
     source = unpack("0701c22b", tmp_path / "release", "cli")
@@ -217,7 +217,7 @@ def test_node_of_an_earlier_release_refuses_before_the_request(tmp_path: Path) -
 
 
 @pytest.mark.nightly
-def test_caller_uses_the_key_of_another_node_if_the_service_lacks_one(tmp_path: Path) -> None:
+def test_unknown_ticket_key_is_replaced_from_other_node(tmp_path: Path) -> None:
     def send(headers: dict[str, str]) -> Any:
         ids.append(Ticket.parse(headers[TICKET_HEADER]).key_id)
         return mock("unknown-key" if ids[-1] == ids[0] else "prepared", headers=headers)

@@ -131,7 +131,7 @@ def test_caller_continues_after_each_kind_of_refusal(services: Services, post: R
     "path",
     ["crash", "stream", "mistake/no-receipt", "mistake/no-run", "mistake/twice", "mistake/late-write"],
 )
-def test_errors_and_mistakes_of_the_service_abort(services: Services, post: Recorded, path: str) -> None:
+def test_service_errors_abort_caller(services: Services, post: Recorded, path: str) -> None:
     with pytest.raises(Aborted), services.order() as order, suppress(Aborted):
         order.http("stock", post, f"/{path}")
     assert services.spent() == {}
@@ -139,7 +139,7 @@ def test_errors_and_mistakes_of_the_service_abort(services: Services, post: Reco
 
 
 @pytest.mark.parametrize("owner", ["session", "connection", "unused session"])
-def test_rollback_of_a_savepoint_over_a_call_aborts(services: Services, post: Recorded, owner: str) -> None:
+def test_savepoint_rollback_after_http_call_aborts(services: Services, post: Recorded, owner: str) -> None:
     with services.orders() as order:
         if owner != "unused session":
             spend(order)
@@ -162,7 +162,7 @@ def test_single_postgresql_engine_commits_with_the_service(services: Services, w
     assert services.spent() == {"stock": 1 + writes_first, "points": 1}
 
 
-def test_call_back_to_the_callers_database_is_refused(services: Services) -> None:
+def test_service_cannot_rejoin_caller_database(services: Services) -> None:
     with services.sessions("stock")() as session:
         spend(session)
         with pytest.raises(Aborted, match="cannot take part"):
@@ -205,7 +205,7 @@ def test_async_session_calls_services_concurrently(services: Services, url: str,
     assert services.spent() == ALL
 
 
-def test_header_in_place_of_a_ticket_is_refused(services: Services) -> None:
+def test_raw_header_is_rejected_as_ticket(services: Services) -> None:
     with pytest.raises(LocalProtocolError, match="headers"):
         JoinTicket("1.abc")
     with pytest.raises(LocalProtocolError, match="JoinTicket"):

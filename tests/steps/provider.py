@@ -14,7 +14,7 @@ class CardDeclined(raftcoord.Refused):
 
 
 class Provider:
-    """``hooks``: by the name of a method, a function that runs before it takes effect; ``after``: after that."""
+    """A fake provider. ``hooks`` and ``after`` map method names to callbacks that run before and after the effect."""
 
     def __init__(self) -> None:
         self.charges: dict[str, tuple[str, int]] = {}

@@ -47,7 +47,7 @@ async def test_concurrent_duplicates_charge_once(shop: Shop, driver: Made, provi
 
 
 @SERVER
-async def test_undos_and_tasks_run_in_the_loop_of_the_client(shop: Shop) -> None:
+async def test_undos_and_tasks_run_in_client_loop(shop: Shop) -> None:
     loops = []
 
     async def note(key: str, *_: Any) -> None:

@@ -99,7 +99,7 @@ def test_resolver_counts_a_long_backlog_less_often(shop: Shop) -> None:
 
 @SQLITE
 @pytest.mark.parametrize("step_ms", [0, 1])
-def test_task_is_found_in_the_middle_of_another_backlog(shop: Shop, provider: Provider, step_ms: int) -> None:
+def test_task_is_found_inside_other_function_backlog(shop: Shop, provider: Provider, step_ms: int) -> None:
     fill(shop.store.tasks, "-before", JobState.WAITING, [10_000 - step_ms * each for each in range(2_500)])
     fill(shop.store.tasks, "later", JobState.WAITING, [10_000 + step_ms * each for each in range(600)])
     shop.client.run(lambda tx: tx.after_commit(confirm, 1))
@@ -109,7 +109,7 @@ def test_task_is_found_in_the_middle_of_another_backlog(shop: Shop, provider: Pr
 
 
 @pytest.mark.parametrize("driver", sync_drivers("postgresql", "mariadb"), indirect=True)
-def test_worker_skips_the_tasks_that_another_is_leasing(shop: Shop) -> None:
+def test_worker_skips_tasks_being_leased(shop: Shop) -> None:
     jobs = shop.store.tasks
     fill(jobs, "mail", JobState.WAITING, range(4))
     with closing(jobs._pool.take()[0]) as other:
@@ -119,7 +119,7 @@ def test_worker_skips_the_tasks_that_another_is_leasing(shop: Shop) -> None:
 
 
 @pytest.mark.parametrize("name", ["psycopg", "psycopg2", "pg8000"])
-def test_commit_wakes_another_worker_even_after_a_lost_connection(
+def test_commit_wakes_remote_worker_after_reconnect(
     config: Config, pg: PostgreSqlBank, provider: Provider, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     monkeypatch.setattr(Database, "synchronous_driver", lambda own: next(d for d in own.drivers if d.name == name))
@@ -136,9 +136,7 @@ def test_commit_wakes_another_worker_even_after_a_lost_connection(
 
 
 @SQLITE
-def test_commit_wakes_the_worker_of_its_process(
-    shop: Shop, provider: Provider, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_commit_wakes_in_process_worker(shop: Shop, provider: Provider, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftcoord.steps.worker._POLL_S", 3_600)
     assert shop.store
     client = shop.new_client(worker=True)

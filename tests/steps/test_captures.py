@@ -61,20 +61,20 @@ def schedule(function: Any) -> tuple[str, str]:
     return function.name, function._source
 
 
-def test_hashes_equal_those_of_release_0_4() -> None:
+def test_capture_hashes_match_release_0_4() -> None:
     assert json.loads(define("ann", 2.5)._source) == RELEASED | {"measures": ["settings.timeout"]}
 
 
 @pytest.mark.parametrize(
     ("account", "name", "runs"), [("ann", None, True), ("bob", None, False), ("bob", "bill", True)]
 )
-def test_job_of_release_0_4_follows_the_same_rules(account: str, name: str | None, runs: bool) -> None:
+def test_release_0_4_job_is_matched_by_captured_values(account: str, name: str | None, runs: bool) -> None:
     step = define(account, 30.0, name=name)
     assert STEPS.find("bill", json.dumps(RELEASED)) is (step if runs else None)
 
 
 @pytest.mark.parametrize(("account", "name", "count"), [("ann", None, 1), ("ann", "bill", 0), (0.5, None, 0)])
-def test_unnamed_definition_logs_one_warning_if_its_values_can_hold_jobs(
+def test_unnamed_closure_warns_once(
     account: object, name: str | None, count: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     for _ in range(2):
@@ -83,7 +83,7 @@ def test_unnamed_definition_logs_one_warning_if_its_values_can_hold_jobs(
 
 
 @SQLITE
-def test_added_name_frees_a_pending_refund(shop: Shop) -> None:
+def test_adding_name_unblocks_pending_refund(shop: Shop) -> None:
     step, refunds = define("old key"), list[str]()
     with suppress(Crash):
         shop.client.run(lambda tx: (tx.step(step), throw(Crash)), key="order")
@@ -96,7 +96,7 @@ def test_added_name_frees_a_pending_refund(shop: Shop) -> None:
     assert (shop.run_worker(), refunds) == ([], ["new key"])
 
 
-def test_name_for_each_account_does_not_free_the_jobs_of_another() -> None:
+def test_named_step_skips_jobs_of_other_account() -> None:
     job = schedule(define("ann"))
     for account in ("ann", "bob"):
         restart()
@@ -115,7 +115,7 @@ def test_name_for_each_account_does_not_free_the_jobs_of_another() -> None:
         ((1, 0.5), (2, 0.5), False),
     ],
 )
-def test_floats_times_and_durations_do_not_hold_jobs_of_a_sole_definition(before: Any, after: Any, runs: bool) -> None:
+def test_changed_float_or_time_does_not_block_jobs(before: Any, after: Any, runs: bool) -> None:
     job = schedule(define("ann", before))
     restart()
     step = define("ann", after)
@@ -148,7 +148,7 @@ def create_app(extension: str = "ann", early: str = "", late: str = "", name: st
 
 @pytest.mark.parametrize("calls", [1, 2])
 @pytest.mark.parametrize("difference", [{}, {"early": "bob"}, {"late": "bob"}, {"extension": "bob"}, {"name": None}])
-def test_named_flask_applications_share_jobs_if_only_their_secret_differs(calls: int, difference: Any) -> None:
+def test_flask_secret_key_change_does_not_block_jobs(calls: int, difference: Any) -> None:
     create_app()
     job = schedule(create_app(**difference))
     restart()
@@ -156,7 +156,7 @@ def test_named_flask_applications_share_jobs_if_only_their_secret_differs(calls:
     assert TASKS.find(*job) is (None if difference else tasks[-1])
 
 
-def test_job_of_an_unidentified_definition_runs_by_its_former_name() -> None:
+def test_ambiguous_job_runs_via_former_name() -> None:
     job = schedule([define(secrets.token_hex(), name="bill") for _ in range(2)][-1])
     restart()
     define("ann", name="bill"), define("bob", name="bill")

@@ -94,7 +94,7 @@ def test_sdk_result_works_in_the_view_and_in_the_undo(shop: Shop, kind: type, er
     assert (shop.run_worker(), refunded) == ([], ["ch_1"])
 
 
-def test_extra_fields_reach_the_task_and_count_in_the_fingerprint(shop: Shop) -> None:
+def test_extra_fields_reach_task_and_fingerprint(shop: Shop) -> None:
     paid = []
 
     @raftcoord.task
@@ -111,7 +111,7 @@ def test_extra_fields_reach_the_task_and_count_in_the_fingerprint(shop: Shop) ->
     assert (shop.run_worker(), paid) == ([], [payout("JPY")])
 
 
-def test_jobs_of_a_script_are_run_by_its_next_release_but_not_by_another_program(
+def test_script_jobs_run_only_in_same_program(
     shop: Shop, config: Config, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def run_worker(module: str, source: str) -> tuple[int, list[str]]:

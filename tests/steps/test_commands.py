@@ -22,7 +22,7 @@ from tests.support.until import until
 
 
 @EACH
-def test_failing_undo_is_listed_retried_given_up_and_explained(shop: Shop, provider: Provider, cli: Cli) -> None:
+def test_job_commands_manage_failing_undo(shop: Shop, provider: Provider, cli: Cli) -> None:
     assert cli("job", "ls") == "no undo or task is failing or overdue\n"
     fail_once(provider.hooks, "refund", OSError("status 503"))
     buy(shop, KeyError)
@@ -56,7 +56,7 @@ def test_step_in_its_grace_period_is_shown_and_kept(shop: Shop, provider: Provid
 
 
 @SQLITE
-def test_held_undo_is_repeated_after_a_confirmation(shop: Shop, provider: Provider, cli: Cli) -> None:
+def test_held_undo_is_retried_after_confirmation(shop: Shop, provider: Provider, cli: Cli) -> None:
     fail_once(provider.hooks, "refund", Refused("disputed"))
     buy(shop, KeyError)
     assert "held for an operator" in cli("job", "ls")
@@ -87,7 +87,7 @@ def bank():
 
 
 @pytest.mark.slow("it starts a process")
-def test_worker_runs_tasks_a_relay_a_participant_and_the_resolver(tmp_path: Path) -> None:
+def test_worker_runs_tasks_relay_participant_and_resolver(tmp_path: Path) -> None:
     received: list[Any] = []
 
     class Hook(BaseHTTPRequestHandler):

@@ -39,7 +39,7 @@ def savepoint(tx: Any) -> Any:
 
 @EACH
 @BOTH
-async def test_refused_request_keeps_no_charge_of_its_gather(shop: Shop, provider: Provider, entry: str) -> None:
+async def test_refusal_in_gather_undoes_all_charges(shop: Shop, provider: Provider, entry: str) -> None:
     tasks: list[asyncio.Task[Any]] = []
 
     async def work(tx: Any) -> None:
@@ -69,7 +69,7 @@ async def test_session_runs_steps_and_statements_concurrently(shop: Shop, provid
 
 @SERVER
 @BOTH
-async def test_task_of_a_failed_attempt_cannot_join_the_next(shop: Shop, provider: Provider, entry: str) -> None:
+async def test_asyncio_task_cannot_join_next_attempt(shop: Shop, provider: Provider, entry: str) -> None:
     strays: list[asyncio.Task[Any]] = []
     is_retry = asyncio.Event()
 
@@ -92,7 +92,7 @@ async def test_task_of_a_failed_attempt_cannot_join_the_next(shop: Shop, provide
 
 @SERVER
 @BOTH
-async def test_cancelled_step_is_undone_without_a_repeat(shop: Shop, provider: Provider, entry: str) -> None:
+async def test_cancelled_step_is_undone_without_second_call(shop: Shop, provider: Provider, entry: str) -> None:
     release = threading.Event()
 
     async def work(tx: Any) -> None:
@@ -111,7 +111,7 @@ async def test_cancelled_step_is_undone_without_a_repeat(shop: Shop, provider: P
 @SERVER
 @BOTH
 @pytest.mark.parametrize("is_shared", [True, False])
-async def test_savepoint_takes_back_its_own_work_or_refuses(
+async def test_savepoint_rollback_rejects_concurrent_work(
     shop: Shop, provider: Provider, entry: str, is_shared: bool
 ) -> None:
     is_open, is_paid = asyncio.Event(), asyncio.Event()
@@ -155,7 +155,7 @@ async def test_forgotten_await_prevents_the_commit(shop: Shop, provider: Provide
 
 
 @SERVER
-async def test_step_that_is_cancelled_before_its_start_allows_the_commit(shop: Shop, provider: Provider) -> None:
+async def test_step_cancelled_before_start_allows_commit(shop: Shop, provider: Provider) -> None:
     async with shop.async_client() as client, client.transaction(timeout=60) as tx:
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(tx.step(charge, "visa", 1), 0)
@@ -182,7 +182,7 @@ async def test_mock_of_a_transaction_has_awaitable_methods() -> None:
 
 
 @SERVER
-async def test_unfinished_rollback_of_a_savepoint_prevents_the_commit(shop: Shop, provider: Provider) -> None:
+async def test_unfinished_savepoint_rollback_prevents_commit(shop: Shop, provider: Provider) -> None:
     is_paid, may_fail, has_failed = asyncio.Event(), asyncio.Event(), asyncio.Event()
     strays: list[asyncio.Task[None]] = []
 

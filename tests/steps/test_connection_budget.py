@@ -48,7 +48,7 @@ IDLE = [
 
 
 @pytest.mark.slow("it starts a program for each row")
-def test_idle_connections_after_a_burst(config: Config, postgresql: DatabaseServer) -> None:
+def test_connections_return_to_budget_after_burst(config: Config, postgresql: DatabaseServer) -> None:
     environment = {**program_environment(), "RAFTCOORD_URL": f"raftcoord://{config.nodes[0].client}"}
     with ExitStack() as stack:
         admin = stack.enter_context(closing(drivers.connect(postgresql.url())))
@@ -90,7 +90,7 @@ def test_idle_poll_is_one_statement(shop: Shop, provider: Provider, monkeypatch:
 
 @POSTGRESQL
 @pytest.mark.parametrize(("threads", "running"), [(None, 2), (3, 3)])
-def test_hanging_tasks_are_limited_and_do_not_block_a_refund(
+def test_hung_tasks_are_capped_and_do_not_block_undos(
     shop: Shop, provider: Provider, gate: Gate, threads: int | None, running: int
 ) -> None:
     provider.hooks["mail"] = lambda: gate.hang("")
@@ -112,7 +112,7 @@ def test_invalid_worker_threads_are_refused(shop: Shop) -> None:
 
 
 @POSTGRESQL
-def test_worker_backs_off_while_the_server_refuses(shop: Shop, provider: Provider, postgresql: DatabaseServer) -> None:
+def test_worker_backs_off_on_refused_connections(shop: Shop, provider: Provider, postgresql: DatabaseServer) -> None:
     database, worker = shop.orders.url.rpartition("/")[2], start_worker(shop)
     until(lambda: worker._is_idle)
     with closing(drivers.connect(postgresql.url())) as admin:
@@ -128,7 +128,7 @@ def test_worker_backs_off_while_the_server_refuses(shop: Shop, provider: Provide
 
 @POSTGRESQL
 @pytest.mark.parametrize("is_same_server", [True, False])
-def test_commit_check_needs_a_connection_only_to_another_server(
+def test_commit_check_reuses_connection_on_same_server(
     shop: Shop, postgresql: DatabaseServer, is_same_server: bool
 ) -> None:
     with ExitStack() as stack:
@@ -165,7 +165,7 @@ def overlap(pool: SessionPool, first: Callable[[], object], second: Callable[[],
     ("first", "second", "turn_s", "sessions"),
     [(int, int, 60, 2), (share_sessions, int, 60, 1), (int, share_sessions, 60, 1), (int, share_sessions, 0.01, 2)],
 )
-def test_background_thread_takes_turns_until_its_wait_ends(
+def test_background_thread_waits_before_connecting(
     postgresql: DatabaseServer, monkeypatch: pytest.MonkeyPatch, first: Any, second: Any, turn_s: float, sessions: int
 ) -> None:
     monkeypatch.setattr(pools, "_TURN_S", turn_s)
@@ -186,9 +186,7 @@ def test_threads_share_a_session_if_the_server_is_full(
             SessionPool(lambda: drivers.connect(url), is_file=False).run(str)
 
 
-def test_requests_do_not_overtake_the_worker_if_the_server_is_full(
-    postgresql: DatabaseServer, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_worker_is_not_starved_on_full_server(postgresql: DatabaseServer, monkeypatch: pytest.MonkeyPatch) -> None:
     def connect() -> DriverSession:
         if not free:
             raise ConnectionLost("too many clients")

@@ -34,7 +34,7 @@ def hook() -> Iterator[None]:
 
 
 @EACH
-def test_repeat_undo_and_task_get_the_tenant(shop: Shop, provider: Provider) -> None:
+def test_retried_step_undo_and_task_get_tenant(shop: Shop, provider: Provider) -> None:
     seen: list[str | None] = []
     fail_once(provider.after, "charge", Crash())
     with as_tenant("a"), pytest.raises(Crash):
@@ -82,7 +82,7 @@ def test_required_context_is_refused_without_its_column(shop: Shop, provider: Pr
 
 
 @pytest.mark.parametrize("driver", ["psycopg"], indirect=True)
-def test_job_under_another_search_path_gets_a_warning_without_a_hook(shop: Shop, provider: Provider) -> None:
+def test_changed_search_path_warns_without_hook(shop: Shop, provider: Provider) -> None:
     with shop.client.transaction(timeout=60) as tx:
         shop.spend(tx).execute("SET search_path = tenant")
         tx.after_commit(confirm, 1)

@@ -71,7 +71,7 @@ def effects(shop: Shop, provider: Provider) -> tuple[int, int]:
 
 
 @EACH
-def test_restored_jobs_wait_for_their_release_while_new_jobs_run(
+def test_restored_jobs_are_held_while_new_jobs_run(
     shop: Shop, provider: Provider, caplog: pytest.LogCaptureFixture
 ) -> None:
     leave_jobs(shop)
@@ -111,7 +111,7 @@ def test_retry_neither_reuses_nor_undoes_a_restored_step(shop: Shop, provider: P
 
 
 @POSTGRESQL
-def test_worker_holds_the_jobs_of_a_full_restore_before_they_are_due(shop: Shop, provider: Provider) -> None:
+def test_worker_holds_restored_jobs_before_they_are_due(shop: Shop, provider: Provider) -> None:
     leave_jobs(shop)
     execute(shop.orders.other, *pg_dump(shop, "--clean"))
     with closing(StepWorker(shop.client._settings.home)) as worker:
@@ -124,7 +124,7 @@ def test_worker_holds_the_jobs_of_a_full_restore_before_they_are_due(shop: Shop,
 
 
 @EACH
-def test_rows_of_version_1_are_held_after_a_dump_but_not_after_a_rewrite(
+def test_v1_jobs_are_held_after_dump_but_not_rewrite(
     shop: Shop, provider: Provider, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     leave_jobs(shop)
@@ -147,7 +147,7 @@ def test_rows_of_version_1_are_held_after_a_dump_but_not_after_a_rewrite(
 @SQLITE
 @pytest.mark.parametrize("is_moved", [False, True])
 @pytest.mark.parametrize("stored", ["by this release", "before the migration", "by an old program after the migration"])
-def test_copied_file_holds_its_jobs_and_moved_file_runs_them(
+def test_jobs_are_held_after_file_copy_but_not_move(
     shop: Shop, provider: Provider, tmp_path: Path, is_moved: bool, stored: str
 ) -> None:
     leave_jobs(shop)
@@ -170,9 +170,7 @@ def test_copied_file_holds_its_jobs_and_moved_file_runs_them(
 
 
 @POSTGRESQL
-def test_database_from_a_template_holds_its_jobs_and_renamed_one_runs_them(
-    shop: Shop, provider: Provider, postgresql: DatabaseServer
-) -> None:
+def test_jobs_are_held_after_clone_but_not_rename(shop: Shop, provider: Provider, postgresql: DatabaseServer) -> None:
     original, copy, renamed = new_database(), new_database(), new_database()
     with closing(drivers.connect(postgresql.url())) as admin:
         execute(admin, f"CREATE DATABASE {original}")
@@ -188,7 +186,7 @@ def test_database_from_a_template_holds_its_jobs_and_renamed_one_runs_them(
 
 
 @pytest.mark.usefixtures("postgresql")
-def test_restart_and_failover_hold_nothing(config: Config, other: Bank, provider: Provider) -> None:
+def test_restart_and_failover_do_not_hold_jobs(config: Config, other: Bank, provider: Provider) -> None:
     with (
         primary_and_standby() as pair,
         closing(PostgreSqlBank(pair.primary)) as bank,
@@ -226,7 +224,7 @@ def charge_and_crash(tx: Attempt) -> None:
 
 
 @SQLITE
-def test_variable_holds_the_jobs_of_a_physical_copy(
+def test_raftcoord_copy_variable_holds_copied_jobs(
     shop: Shop, provider: Provider, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     leave_jobs(shop)
@@ -242,7 +240,7 @@ def test_variable_holds_the_jobs_of_a_physical_copy(
 
 
 @SQLITE
-def test_release_in_the_original_does_not_apply_to_a_later_copy(
+def test_released_job_is_held_again_in_later_copy(
     shop: Shop, provider: Provider, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     buy(shop)
@@ -266,7 +264,7 @@ def lose_commit(shop: Shop) -> None:
 
 
 @EACH
-def test_step_that_the_ledger_records_as_committed_is_never_undone(shop: Shop, provider: Provider) -> None:
+def test_step_committed_in_ledger_is_never_undone(shop: Shop, provider: Provider) -> None:
     lose_commit(shop)
     shop.store.steps.update("1 = 1", due_ms=1)
     assert (operate(shop, job_changes.hold), operate(shop)) == (1, 1)
@@ -280,7 +278,7 @@ def test_step_that_the_ledger_records_as_committed_is_never_undone(shop: Shop, p
 
 @EACH
 @pytest.mark.parametrize("is_enlisted_first", [False, True])
-def test_worker_undoes_a_step_that_a_committed_transaction_took_back(
+def test_worker_undoes_rolled_back_step_after_commit(
     shop: Shop, provider: Provider, monkeypatch: pytest.MonkeyPatch, is_enlisted_first: bool
 ) -> None:
     def work(tx: Attempt) -> None:
@@ -301,7 +299,7 @@ def test_worker_undoes_a_step_that_a_committed_transaction_took_back(
 
 @EACH
 @pytest.mark.parametrize("is_lost", [False, True])
-def test_old_step_without_a_claim_is_undone_only_if_its_database_has_the_commit(
+def test_legacy_step_undo_requires_local_commit_record(
     shop: Shop, provider: Provider, monkeypatch: pytest.MonkeyPatch, is_lost: bool
 ) -> None:
     def work(tx: Attempt) -> None:
@@ -339,7 +337,7 @@ def test_undo_waits_until_the_ledger_responds(shop: Shop, provider: Provider) ->
 
 
 @pytest.mark.parametrize("driver", ["pymysql"], indirect=True)
-def test_single_database_that_always_prepares_waits_for_the_ledger(shop: Shop, provider: Provider) -> None:
+def test_undo_waits_for_ledger_if_database_always_prepares(shop: Shop, provider: Provider) -> None:
     lose_commit(shop)
     nowhere = [f"127.0.0.1:{free_ports(1)[0]}"]
     shop.client = shop.enter_context(Client.from_addresses(nowhere, resources={"orders": shop.orders.url}))
@@ -347,7 +345,7 @@ def test_single_database_that_always_prepares_waits_for_the_ledger(shop: Shop, p
 
 
 @SQLITE
-def test_step_is_undone_if_the_ledger_has_no_record_of_its_age(shop: Shop, provider: Provider) -> None:
+def test_step_older_than_ledger_horizon_is_undone(shop: Shop, provider: Provider) -> None:
     buy(shop, Crash)
     old = "0100" + shop.steps()[0].txid[4:]
     shop.store.steps.update("1 = 1", txid=old, owner=old)
@@ -355,7 +353,7 @@ def test_step_is_undone_if_the_ledger_has_no_record_of_its_age(shop: Shop, provi
 
 
 @SQLITE
-def test_restored_jobs_can_be_given_up_before_a_worker_starts(shop: Shop, provider: Provider, cli: Cli) -> None:
+def test_restored_jobs_can_be_given_up_without_worker(shop: Shop, provider: Provider, cli: Cli) -> None:
     leave_jobs(shop)
     restore_rows(shop)
     assert cli("job", "ls").count("restored from a dump") == 2
@@ -365,7 +363,7 @@ def test_restored_jobs_can_be_given_up_before_a_worker_starts(shop: Shop, provid
 
 @SQLITE
 @pytest.mark.usefixtures("cli", "provider")
-def test_worker_command_asks_the_ledger(shop: Shop, tmp_path: Path) -> None:
+def test_worker_command_checks_ledger_before_undo(shop: Shop, tmp_path: Path) -> None:
     lose_commit(shop)
     shop.store.steps.update("1 = 1", due_ms=1)
     command = [sys.executable, "-c", "from raftcoord_cli.entry import main; main()", "worker", "tests.steps.provider"]
@@ -378,9 +376,7 @@ def test_worker_command_asks_the_ledger(shop: Shop, tmp_path: Path) -> None:
 
 
 @SQLITE
-def test_named_copy_holds_the_jobs_that_it_migrates(
-    shop: Shop, provider: Provider, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_labelled_copy_holds_migrated_jobs(shop: Shop, provider: Provider, monkeypatch: pytest.MonkeyPatch) -> None:
     leave_jobs(shop)
     make_old_tables(shop)
     monkeypatch.setenv("RAFTCOORD_COPY", "staging")

@@ -96,7 +96,7 @@ def by_client(account: object) -> Task[...]:
 
 
 @pytest.mark.parametrize("factory", [by_closure, by_default, by_method, by_client, partial(by_closure, name="pay")])
-def test_each_definition_of_a_factory_runs_only_its_own_jobs(factory: Callable[[str], Task[...]]) -> None:
+def test_factory_definition_runs_only_its_own_jobs(factory: Callable[[str], Task[...]]) -> None:
     europe, america = factory("europe"), factory("america")
     assert (found(europe), found(america), functions.TASKS.find("pay", None)) == (europe, america, None)
     functions.TASKS.clear()
@@ -107,7 +107,7 @@ def test_each_definition_of_a_factory_runs_only_its_own_jobs(factory: Callable[[
     assert factory("europe") is found(europe)
 
 
-def test_values_that_the_code_does_not_name_may_change() -> None:
+def test_unreferenced_captured_values_may_change() -> None:
     before = by_method("europe", 1), by_method("america", 2)
     functions.TASKS.clear()
     assert [by_method("europe", 3), by_method("america", 4)] == list(map(found, before))
@@ -121,7 +121,7 @@ def test_captured_values_may_change_under_an_explicit_name(first_name: str | Non
     assert found(before) is after
 
 
-def test_replaced_definition_is_refused_unless_it_is_interchangeable() -> None:
+def test_replaced_definition_must_be_interchangeable() -> None:
     for same in ("europe", object()):
         first, _ = by_closure(same), by_closure(same)
         task_arguments(first, (), {})
@@ -130,7 +130,7 @@ def test_replaced_definition_is_refused_unless_it_is_interchangeable() -> None:
         task_arguments(first, (), {})
 
 
-def test_step_that_was_replaced_with_another_undo_is_refused() -> None:
+def test_step_redefined_with_other_undo_is_rejected() -> None:
     gateway = Gateway("")
 
     def define(account: object) -> Step[..., Any]:
@@ -143,7 +143,7 @@ def test_step_that_was_replaced_with_another_undo_is_refused() -> None:
         step_arguments(europe, (), {})
 
 
-def test_definitions_are_bounded_and_return_when_scheduled(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_evicted_definition_is_restored_when_scheduled(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(captures, "DEFINITIONS_MAX", 2)
     first, *_ = map(by_closure, range(3))
     assert found(first) is None
@@ -182,7 +182,7 @@ def options(source: str, text: str) -> str:
         ({"billing": options(NOTIFY, "name='notify'")}, {"shipping": options(OTHER, "name='notify'")}, True),
     ],
 )
-def test_moved_function_is_found_but_not_that_of_another_program(
+def test_moved_function_is_found_only_in_same_program(
     deploy: Deploy, before: dict[str, str], after: dict[str, str], is_found: bool
 ) -> None:
     old, new = deploy(**before).notify, deploy(**after).notify
@@ -244,9 +244,7 @@ def test_calls_are_compatible_with_the_positional_form(function: Any) -> None:
         ({"billing": RECEIPT.replace("id: str", "total: int = 0") + NOTIFY}, None),
     ],
 )
-def test_moved_class_is_found_unless_it_could_be_another(
-    deploy: Deploy, after: dict[str, str], module: str | None
-) -> None:
+def test_moved_class_is_found_unless_ambiguous(deploy: Deploy, after: dict[str, str], module: str | None) -> None:
     old = deploy(billing=f"from receipts import Receipt\n{NOTIFY}", receipts=RECEIPT)
     stored = task_arguments(old.notify, (old.Receipt("ch_1"),), {})
     new = deploy(**after).notify
@@ -269,7 +267,7 @@ def test_invalid_option_is_refused(given: dict[str, Any]) -> None:
         raftcoord.step(**given)(Gateway("").pay)
 
 
-def test_options_of_a_step() -> None:
+def test_step_options_are_stored() -> None:
     step = raftcoord.step(refused=KeyError, strict_order=True, key_lifetime=float("inf"))(Gateway("").pay)
     assert (step._refusals, step._key_lifetime_ms) == ((raftcoord.Refused, KeyError), 3_153_600_000_000)
     assert list(map(functions.is_strict, (step._source, by_closure("")._source, None))) == [True, False, False]
@@ -301,7 +299,7 @@ def test_file_under_two_import_names_is_one_program(deploy: Deploy, monkeypatch:
     assert worker.notify._load_arguments(stored) == ((worker.Receipt("ch_1"),), {})
 
 
-def test_job_with_a_renamed_parameter_runs_if_both_names_are_accepted(deploy: Deploy) -> None:
+def test_job_survives_parameter_rename_with_alias(deploy: Deploy) -> None:
     old = deploy(billing=NOTIFY).notify
     stored = task_arguments(old, (7,), {})
     deploy(billing=NOTIFY.replace("order", "order_id"))
@@ -310,7 +308,7 @@ def test_job_with_a_renamed_parameter_runs_if_both_names_are_accepted(deploy: De
     assert (why_not(old, stored), new._load_arguments(stored)) == ("", ((), {"order": 7}))
 
 
-def test_replaced_definition_can_be_scheduled_under_its_own_name() -> None:
+def test_replaced_definition_works_with_unique_name() -> None:
     first, newest = by_closure(object()), by_closure(object())
     with pytest.raises(LocalProtocolError, match="Use the newest definition, or pass a different `name`"):
         task_arguments(first, (), {})

@@ -48,7 +48,7 @@ def test_only_late_work_is_overdue(shop: Shop, provider: Provider, owed: OwedWor
 
 @SQLITE
 @pytest.mark.usefixtures("provider")
-def test_a_task_that_hangs_is_overdue(shop: Shop, owed: OwedWork) -> None:
+def test_hung_task_is_overdue(shop: Shop, owed: OwedWork) -> None:
     buy(shop)
     shop.store.tasks.lease_oldest("state = 'waiting'", 100)
     shop.store.tasks.update("1 = 1", f"at_ms = at_ms - {2 * limits.JOB_RUNNING_MS_MAX}")
@@ -56,7 +56,7 @@ def test_a_task_that_hangs_is_overdue(shop: Shop, owed: OwedWork) -> None:
 
 
 @SQLITE
-def test_a_table_that_cannot_be_read_is_reported(shop: Shop, owed: OwedWork, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unreadable_table_is_reported(shop: Shop, owed: OwedWork, monkeypatch: pytest.MonkeyPatch) -> None:
     shop.orders.sql("DROP TABLE rc_tasks")
     assert overdue(owed) == []
     monkeypatch.setattr(limits, "OVERDUE_MS", 0)
@@ -64,7 +64,7 @@ def test_a_table_that_cannot_be_read_is_reported(shop: Shop, owed: OwedWork, mon
 
 
 @EACH
-def test_a_request_is_found_by_its_key_and_by_each_txid(shop: Shop, provider: Provider) -> None:
+def test_request_is_found_by_key_or_txid(shop: Shop, provider: Provider) -> None:
     fail_once(provider.hooks, "refund", OSError("x" * 5000))
     buy(shop, KeyError)
     buy(shop)
@@ -82,7 +82,7 @@ def test_a_request_is_found_by_its_key_and_by_each_txid(shop: Shop, provider: Pr
 
 @SQLITE
 @pytest.mark.usefixtures("provider")
-def test_a_backlog_hides_no_other_function_and_invents_no_undos(
+def test_overdue_report_stays_accurate_with_backlog(
     shop: Shop, owed: OwedWork, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(owed_work, "COUNT_MAX", 1)
@@ -99,7 +99,7 @@ def test_a_backlog_hides_no_other_function_and_invents_no_undos(
 
 
 @pytest.mark.parametrize("driver", ["psycopg"], indirect=True)
-def test_a_locked_outbox_leaves_no_waiting_session(shop: Shop, owed: OwedWork) -> None:
+def test_locked_outbox_leaves_no_blocked_session(shop: Shop, owed: OwedWork) -> None:
     with shop.orders.connect() as migration:
         migration.execute("LOCK raftcoord.rc_outbox")
         owed.check()
@@ -110,7 +110,7 @@ def test_a_locked_outbox_leaves_no_waiting_session(shop: Shop, owed: OwedWork) -
 
 @pytest.mark.parametrize("driver", ["psycopg"], indirect=True)
 @pytest.mark.usefixtures("provider")
-def test_a_long_backlog_is_counted_whole_and_hides_no_other_function(shop: Shop, owed: OwedWork) -> None:
+def test_long_backlog_is_counted_for_every_function(shop: Shop, owed: OwedWork) -> None:
     buy(shop)
     (task,) = shop.store.tasks.select("1 = 1")
     for number, name in enumerate(["backlog"] * 1001 + list("abcdef")):
@@ -121,7 +121,7 @@ def test_a_long_backlog_is_counted_whole_and_hides_no_other_function(shop: Shop,
 
 @EACH
 @pytest.mark.usefixtures("provider")
-def test_a_backlog_that_a_worker_is_trying_needs_no_new_worker(
+def test_backlog_with_active_worker_counts_as_served(
     shop: Shop, owed: OwedWork, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "JOB_PAGE_ROWS", 2)

@@ -26,7 +26,7 @@ def test_home_stays_when_the_resources_are_reordered(shop: Shop) -> None:
 
 
 @SQLITE
-def test_two_homes_need_a_name(shop: Shop, caplog: pytest.LogCaptureFixture) -> None:
+def test_ambiguous_home_requires_explicit_name(shop: Shop, caplog: pytest.LogCaptureFixture) -> None:
     shop.client.run(lambda tx: 1, key="k")
     assert shop.new_client(home="stock").run(lambda tx: 2, key="k") == 2
     assert "remain in 'orders'" in caplog.text
@@ -40,7 +40,7 @@ def test_unknown_home_is_refused(shop: Shop) -> None:
         shop.new_client(home="order")
 
 
-def test_client_without_resources_names_the_fix(config: Config) -> None:
+def test_missing_resources_error_suggests_fix(config: Config) -> None:
     with Client.from_config(config) as client, pytest.raises(ConfigError, match="pass resources="):
         client.run(lambda tx: 1, key="k")
     with pytest.raises(ConfigError, match="pass resources="):
@@ -64,7 +64,7 @@ def test_forked_child_uses_its_own_connections_and_lock(shop: Shop) -> None:
 
 
 @SQLITE
-def test_task_is_taken_back_if_the_home_cannot_be_opened(shop: Shop, provider: Provider) -> None:
+def test_task_is_discarded_if_home_cannot_be_opened(shop: Shop, provider: Provider) -> None:
     path = Path(shop.stock.url.partition(":///")[2])
     client = shop.new_client(resources={"stock": f"{shop.stock.url}-later"})
     with client.transaction() as tx:

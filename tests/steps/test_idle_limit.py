@@ -1,4 +1,4 @@
-"""The servers end the branches of a program that stays silent past its timeout."""
+"""Server-side idle timeouts roll back the branches of a stalled application."""
 
 from __future__ import annotations
 
@@ -35,9 +35,7 @@ def limit_s(connection: Any, kind: str) -> float:
 
 
 @SERVERS
-def test_silent_program_loses_its_key_and_locks_and_gets_a_timeout(
-    shop: Shop, provider: Provider, my: MariaDbBank
-) -> None:
+def test_idle_timeout_releases_key_and_locks(shop: Shop, provider: Provider, my: MariaDbBank) -> None:
     client = shop.new_client(resources={"orders": shop.orders.url, "bank": my.url}, grace=0.1)
     client.run(lambda tx: tx.step(charge, "visa", 1), timeout=60)
 
@@ -63,9 +61,7 @@ def test_silent_program_loses_its_key_and_locks_and_gets_a_timeout(
 @SERVERS
 @pytest.mark.parametrize("own_s", [45, 3600])
 @pytest.mark.parametrize("fails", [False, True])
-def test_limit_is_never_longer_than_the_programs_and_is_restored(
-    shop: Shop, provider: Provider, own_s: int, fails: bool
-) -> None:
+def test_idle_timeout_is_only_lowered_and_is_restored(shop: Shop, provider: Provider, own_s: int, fails: bool) -> None:
     kind = shop.store.database.name
     with closing(shop._driver[1](shop.orders)) as connection:
         connection.cursor().execute(LIMIT_S[kind][0].format(own_s))
@@ -94,9 +90,7 @@ async def test_program_can_still_choose_the_isolation_level(shop: Shop, pg: Post
 
 
 @SQLITE
-def test_step_does_not_disturb_rows_that_another_branch_is_streaming(
-    shop: Shop, provider: Provider, my: MariaDbBank
-) -> None:
+def test_step_does_not_disturb_streaming_branch(shop: Shop, provider: Provider, my: MariaDbBank) -> None:
     client = shop.new_client(resources={"orders": shop.orders.url, "bank": my.url})
     with closing(my.connect()) as connection, client.transaction(timeout=100) as tx:
         cursor = tx.enlist(connection, "bank").cursor(pymysql.cursors.SSCursor)
@@ -108,6 +102,6 @@ def test_step_does_not_disturb_rows_that_another_branch_is_streaming(
 
 
 @SQLITE
-def test_session_that_only_reads_has_no_limit(shop: Shop, my: MariaDbBank) -> None:
+def test_read_only_session_has_no_idle_timeout(shop: Shop, my: MariaDbBank) -> None:
     with sessions_of(shop)(bind=engine_of(my, "stock")) as session:
         assert session.scalar(text("SELECT @@session.wait_timeout = @@global.wait_timeout"))

@@ -65,7 +65,7 @@ def test_concurrent_duplicates_commit_once(shop: Shop) -> None:
 
 
 @EACH
-def test_duplicate_that_is_refused_because_of_the_original_gets_its_result(shop: Shop) -> None:
+def test_refused_duplicate_gets_original_result(shop: Shop) -> None:
     def duplicate(tx: Attempt) -> str:
         shop.new_client().run(lambda tx: "the original", key="k")
         raise CardDeclined("sold out")
@@ -74,7 +74,7 @@ def test_duplicate_that_is_refused_because_of_the_original_gets_its_result(shop:
 
 
 @SERVERS
-def test_duplicate_of_a_long_transaction_is_in_progress(shop: Shop) -> None:
+def test_duplicate_raises_request_in_progress(shop: Shop) -> None:
     def original(tx: Attempt) -> None:
         shop.spend(tx)
         with pytest.raises(RequestInProgress, match="'k' is in progress"):
@@ -85,7 +85,7 @@ def test_duplicate_of_a_long_transaction_is_in_progress(shop: Shop) -> None:
 
 
 @pytest.mark.parametrize("driver", sync_drivers("postgresql"), indirect=True)
-def test_key_restores_the_lock_timeout_of_the_program(shop: Shop, driver: Any) -> None:
+def test_key_insert_restores_lock_timeout(shop: Shop, driver: Any) -> None:
     def buy(tx: Attempt) -> str:
         cursor = tx.enlist(connection, "orders").cursor()
         cursor.execute("SHOW lock_timeout")
@@ -99,9 +99,7 @@ def test_key_restores_the_lock_timeout_of_the_program(shop: Shop, driver: Any) -
 
 @pytest.mark.parametrize("driver", ["psycopg"], indirect=True)
 @pytest.mark.parametrize("has_arrived", [False, True])
-def test_lost_response_to_a_local_commit_is_settled_by_the_key(
-    shop: Shop, has_arrived: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_key_resolves_lost_one_phase_commit(shop: Shop, has_arrived: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     run = ThreadIO.run
 
     async def losing(io: ThreadIO, session: Any, steps: Any) -> Any:
@@ -135,7 +133,7 @@ def test_other_fingerprint_is_refused(shop: Shop) -> None:
 
 
 @SQLITE
-def test_refusal_is_not_stored_not_retried_and_is_the_code_of_the_abort(shop: Shop) -> None:
+def test_refusal_sets_abort_code_and_frees_key(shop: Shop) -> None:
     errors = []
 
     def buy(tx: Attempt) -> None:
@@ -170,7 +168,7 @@ def test_invalid_key_is_refused_before_the_function_runs(shop: Shop, key: Any) -
 
 
 @SQLITE
-def test_result_that_cannot_be_stored_commits_nothing(shop: Shop) -> None:
+def test_unstorable_result_prevents_commit(shop: Shop) -> None:
     with pytest.raises(LocalProtocolError, match="the result of a function with a key"):
         shop.client.run(shop.spend, key="k")
     assert shop.spent == (0, 0)
@@ -229,7 +227,7 @@ def test_scope_or_fingerprint_without_a_key_is_refused(shop: Shop, option: str) 
 
 @SQLITE
 @pytest.mark.parametrize("kind", [ConnectionLost, CardDeclined])
-def test_only_an_unknown_outcome_gets_the_advice_to_repeat(shop: Shop, kind: type[Exception]) -> None:
+def test_retry_hint_appears_only_for_unknown_outcome(shop: Shop, kind: type[Exception]) -> None:
     with pytest.raises(kind) as raised:
         shop.client.run(lambda tx: throw(kind("failed")), key="k", attempts=1, timeout=60)
     assert ("safe to repeat" in str(getattr(raised.value, "__notes__", ""))) is (kind is ConnectionLost)

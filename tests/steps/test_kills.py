@@ -21,7 +21,7 @@ from tests.support.until import until
 @pytest.mark.nightly
 @pytest.mark.parametrize("driver", ["psycopg", "pymysql", "sqlite3"], indirect=True)
 @pytest.mark.parametrize("customer", ["retries", "leaves"])
-def test_books_are_exact_after_a_kill_at_each_point(shop: Shop, tmp_path: Path, customer: str) -> None:
+def test_charges_match_orders_after_kill_at_any_point(shop: Shop, tmp_path: Path, customer: str) -> None:
     def is_settled() -> bool:
         try:
             cluster.settle()

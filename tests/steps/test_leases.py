@@ -40,7 +40,7 @@ def connect(shop: Shop, jobs: Jobs) -> closing[sqlite3.Connection]:
     return closing(sqlite3.connect(file if jobs is shop.store.tasks else journal.path_of(file), timeout=60))
 
 
-def test_lease_that_was_renewed_after_it_was_read_is_not_taken(jobs: Jobs) -> None:
+def test_concurrently_renewed_lease_is_not_stolen(jobs: Jobs) -> None:
     leased = jobs.lease(row(jobs))
     jobs.update("1 = 1", due_ms=1)
     expired = row(jobs)
@@ -48,7 +48,7 @@ def test_lease_that_was_renewed_after_it_was_read_is_not_taken(jobs: Jobs) -> No
     assert (jobs.lease(expired), row(jobs).owner) == (None, leased.owner)
 
 
-def test_lease_is_renewed_and_a_failed_renewal_is_repeated_soon(
+def test_failed_lease_renewal_is_retried_quickly(
     shop: Shop, jobs: Jobs, gate: Gate, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(worker, "_RENEW_S", 3_600)
@@ -65,7 +65,7 @@ def test_lease_is_renewed_and_a_failed_renewal_is_repeated_soon(
 
 
 @pytest.mark.parametrize("deaths", [0, limits.JOB_DEATHS_MAX - 1])
-def test_lease_that_ran_out_under_a_lock_can_still_be_renewed(
+def test_lease_expired_during_table_lock_is_renewable(
     shop: Shop, jobs: Jobs, monkeypatch: pytest.MonkeyPatch, deaths: int
 ) -> None:
     jobs.lease(row(jobs))
@@ -81,7 +81,7 @@ def test_lease_that_ran_out_under_a_lock_can_still_be_renewed(
     assert row(jobs)._replace(due_ms=1) == expired
 
 
-def test_orderly_stop_is_not_a_death(shop: Shop, jobs: Jobs, gate: Gate) -> None:
+def test_graceful_stop_does_not_count_as_crash(shop: Shop, jobs: Jobs, gate: Gate) -> None:
     for count in range(limits.JOB_DEATHS_MAX + 1):
         stopping = start_worker(shop, threads=1)
         until(lambda count=count: len(gate.waiting) > count, "the next try")

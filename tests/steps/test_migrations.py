@@ -72,7 +72,7 @@ def test_concurrent_starts_complete_a_migration(shop: Shop, kept: int) -> None:
 
 @EACH
 @pytest.mark.parametrize("is_prepared", [False, True])
-def test_migration_gives_way_to_a_branch_and_is_repeated(shop: Shop, is_prepared: bool) -> None:
+def test_migration_blocked_by_branch_is_retried(shop: Shop, is_prepared: bool) -> None:
     make_old_tables(shop)
     branch, home = gid.make(CLUSTER, TxId.new(), "orders"), new_home(shop)
     with closing(drivers.connect(shop.orders.url)) as session:
@@ -93,7 +93,7 @@ def test_migration_gives_way_to_a_branch_and_is_repeated(shop: Shop, is_prepared
 
 
 @SERVERS
-def test_program_works_without_the_right_to_migrate_and_logs_the_sql_once(
+def test_denied_migration_logs_sql_once_and_continues(
     shop: Shop, provider: Provider, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     make_old_tables(shop)
@@ -111,7 +111,7 @@ def test_program_works_without_the_right_to_migrate_and_logs_the_sql_once(
 
 
 @SQLITE
-def test_failed_migration_is_not_repeated_at_once(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_migration_backs_off(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     make_old_tables(shop)
     for name in ("MIGRATION_RETRY_MS_MIN", "MIGRATION_RETRY_MS_MAX"):
         monkeypatch.setattr(limits, name, 600_000)
@@ -167,7 +167,7 @@ def test_published_tables_are_not_migrated(shop: Shop, provider: Provider, caplo
 
 
 @POSTGRESQL
-def test_running_program_survives_the_restore_of_an_older_dump(shop: Shop, provider: Provider) -> None:
+def test_client_survives_restore_of_older_schema(shop: Shop, provider: Provider) -> None:
     buy(shop)
     (intent,) = shop.steps()
     shop.orders.sql("DELETE FROM raftcoord.rc_steps")  # a dump restores the claims first

@@ -35,7 +35,7 @@ def fail_refunds(shop: Shop, provider: Provider, *keys: str) -> None:
 
 
 @EACH
-def test_selection_is_counted_held_shown_released_and_given_up(
+def test_job_commands_apply_to_selection(
     shop: Shop, provider: Provider, cli: Cli, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "JOB_PAGE_ROWS", 2)
@@ -69,7 +69,7 @@ def test_give_up_covers_only_the_confirmed_jobs(shop: Shop, cli: Cli, monkeypatc
 
 @SQLITE
 @pytest.mark.parametrize("command", ["retry", "release"])
-def test_task_that_killed_its_workers_runs_again(shop: Shop, provider: Provider, cli: Cli, command: str) -> None:
+def test_task_held_for_crashes_can_be_resumed(shop: Shop, provider: Provider, cli: Cli, command: str) -> None:
     buy(shop)
     tasks = shop.store.tasks
     tasks.update("1 = 1", owner="0" * 16 + "!!", due_ms=0)
@@ -82,7 +82,7 @@ def test_task_that_killed_its_workers_runs_again(shop: Shop, provider: Provider,
 
 
 @SQLITE
-def test_release_repeats_no_undo_whose_key_has_expired(shop: Shop, provider: Provider, cli: Cli) -> None:
+def test_release_does_not_retry_undo_with_expired_key(shop: Shop, provider: Provider, cli: Cli) -> None:
     fail_refunds(shop, provider, "tried")
     buy(shop, Crash)
     shop.store.steps.update("1 = 1", due_ms=0)
@@ -93,7 +93,7 @@ def test_release_repeats_no_undo_whose_key_has_expired(shop: Shop, provider: Pro
 
 
 @SQLITE
-def test_release_keeps_a_recheck_and_skips_a_step_of_unknown_outcome(shop: Shop, cli: Cli) -> None:
+def test_release_keeps_recheck_and_skips_in_doubt_step(shop: Shop, cli: Cli) -> None:
     for state in (JobState.RECHECK, JobState.HELD):
         buy(shop, Crash, key=str(state))
         shop.store.steps.update("state = 'open'", state=state, owner="")
@@ -114,7 +114,7 @@ def test_step_that_can_still_commit_is_not_held(shop: Shop, provider: Provider, 
 
 
 @EACH
-def test_hold_and_give_up_report_a_try_until_it_has_ended(shop: Shop, cli: Cli) -> None:
+def test_hold_and_give_up_report_running_jobs(shop: Shop, cli: Cli) -> None:
     for key in "abcde":
         buy(shop, key=key)
     tasks = shop.store.tasks
@@ -141,7 +141,7 @@ def test_stored_values_are_shown_without_their_classes() -> None:
 
 
 @SQLITE
-def test_undo_that_an_operator_has_held_blocks_a_new_call(shop: Shop, provider: Provider, cli: Cli) -> None:
+def test_held_undo_blocks_new_call(shop: Shop, provider: Provider, cli: Cli) -> None:
     fail_refunds(shop, provider, "a")
     cli("job", "hold", "--all")
     with pytest.raises(Unavailable, match="must be undone"):
@@ -152,7 +152,7 @@ def test_undo_that_an_operator_has_held_blocks_a_new_call(shop: Shop, provider: 
 
 
 @EACH
-def test_late_result_does_not_end_an_operators_hold(shop: Shop, provider: Provider, cli: Cli) -> None:
+def test_late_result_keeps_operator_hold(shop: Shop, provider: Provider, cli: Cli) -> None:
     fail_refunds(shop, provider, "a", "b")
     steps = shop.store.steps
     steps.update("1 = 1", result=None)

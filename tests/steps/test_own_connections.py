@@ -36,7 +36,7 @@ SETTINGS = (
 def test_settings_last_for_one_transaction(
     config: Config, pg: PostgreSqlBank, provider: Provider, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
-    """So a pooler cannot pass them on to other clients."""
+    """Otherwise a pooler could pass the settings on to other clients."""
     monkeypatch.setattr(Database, "synchronous_driver", lambda own: next(d for d in own.drivers if d.name == name))
     for setting in ("default_transaction_isolation = serializable", "synchronous_commit = off"):
         pg.sql(f"ALTER DATABASE {pg.database} SET {setting}")
@@ -56,7 +56,7 @@ def test_settings_last_for_one_transaction(
 
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 @pytest.mark.parametrize("driver", sync_drivers("postgresql", "mariadb"), indirect=True)
-def test_forked_child_does_not_keep_the_sessions_of_a_dead_parent_open(shop: Shop) -> None:
+def test_forked_child_releases_parent_sockets(shop: Shop) -> None:
     store, (reading, writing) = shop.store, os.pipe()
     store.close()
     if (parent := os.fork()) == 0:
@@ -136,7 +136,7 @@ def test_connections_follow_a_switchover(
 
 
 @pytest.mark.parametrize("driver", ["psycopg"], indirect=True)
-def test_idle_worker_leaves_a_server_that_became_read_only(shop: Shop) -> None:
+def test_idle_worker_disconnects_from_read_only_server(shop: Shop) -> None:
     shop.client.run(lambda tx: tx.after_commit(confirm, 1), timeout=30)
     task = shop.store.tasks.select("1 = 1")[0]._replace(branches="orders")
     with closing(Siblings([shop.store.resource])) as siblings:

@@ -67,7 +67,7 @@ async def test_concurrent_steps_are_reused_in_another_order(shop: Shop) -> None:
 
 
 @SQLITE
-def test_later_steps_are_undone_before_a_failed_call_is_repeated(shop: Shop, provider: Provider) -> None:
+def test_later_steps_are_undone_before_step_retry(shop: Shop, provider: Provider) -> None:
     def work(tx: Attempt) -> None:
         with suppress(TimeoutError):
             tx.step(charge, "visa", 500)
@@ -93,7 +93,7 @@ def test_new_call_waits_until_the_old_one_is_undone(shop: Shop, provider: Provid
 
 
 @SQLITE
-def test_strict_step_is_not_called_again_while_its_undo_is_held(shop: Shop) -> None:
+def test_held_undo_blocks_strict_step(shop: Shop) -> None:
     grant = raftcoord.step(name="grant-with-refused-undo", strict_order=True)(grant_access.function)
     grant.undo(lambda key, what: throw(raftcoord.Refused("the account is locked")))
     with pytest.raises(KeyError):
@@ -104,7 +104,7 @@ def test_strict_step_is_not_called_again_while_its_undo_is_held(shop: Shop) -> N
 
 
 @SQLITE
-def test_undo_that_needs_the_callers_thread_runs_between_attempts(shop: Shop, provider: Provider) -> None:
+def test_blocked_undo_runs_between_attempts(shop: Shop, provider: Provider) -> None:
     crash_after(shop, lambda tx: tx.step(charge, "visa", 1))
     caller = threading.current_thread()
     provider.hooks["refund"] = lambda: threading.current_thread() is caller or throw(OSError("wrong thread"))
@@ -113,7 +113,7 @@ def test_undo_that_needs_the_callers_thread_runs_between_attempts(shop: Shop, pr
 
 
 @SQLITE
-def test_step_that_only_ever_failed_does_not_block_the_retry(shop: Shop, provider: Provider) -> None:
+def test_always_failing_step_does_not_block_retry(shop: Shop, provider: Provider) -> None:
     def work(tx: Attempt, what: str) -> None:
         tx.step(grant_access, what)
         tx.step(charge, "visa", 500)
@@ -126,7 +126,7 @@ def test_step_that_only_ever_failed_does_not_block_the_retry(shop: Shop, provide
 
 
 @SQLITE
-def test_web_client_gets_a_new_provider_key_after_a_failed_repeat(shop: Shop, provider: Provider) -> None:
+def test_failed_http_retry_gets_new_provider_key(shop: Shop, provider: Provider) -> None:
     provider.hooks["charge"] = lambda: provider.calls[-1] != provider.calls[0] or throw(Unavailable("a stored 500"))
     with sessions_of(shop)() as session:
         for _ in range(3):
@@ -138,7 +138,7 @@ def test_web_client_gets_a_new_provider_key_after_a_failed_repeat(shop: Shop, pr
 
 
 @SQLITE
-def test_retry_does_not_repeat_a_call_whose_key_has_expired(shop: Shop, provider: Provider) -> None:
+def test_retry_does_not_reuse_expired_provider_key(shop: Shop, provider: Provider) -> None:
     fail_once(provider.after, "charge", Crash())
     crash_after(shop, lambda tx: tx.step(charge, "visa", 500))
     shop.store.steps.update("1 = 1", at_ms=0)
@@ -147,7 +147,7 @@ def test_retry_does_not_repeat_a_call_whose_key_has_expired(shop: Shop, provider
 
 
 @EACH
-def test_request_under_an_expired_key_leaves_the_committed_steps_alone(shop: Shop) -> None:
+def test_expired_key_reuse_keeps_committed_steps(shop: Shop) -> None:
     client = shop.new_client(key_ttl=0.001)
     while len(events) < 2:
         client.run(lambda tx: tx.step(grant_access, "a"), key="k", timeout=60)
@@ -155,7 +155,7 @@ def test_request_under_an_expired_key_leaves_the_committed_steps_alone(shop: Sho
 
 
 @EACH
-def test_step_that_was_taken_back_is_undone_before_its_next_call(shop: Shop) -> None:
+def test_rolled_back_step_is_undone_before_next_call(shop: Shop) -> None:
     with shop.client.transaction(timeout=60) as tx:
         cursor = shop.spend(tx).cursor()
         with suppress(KeyError), tx.savepoint():
@@ -169,7 +169,7 @@ def test_step_that_was_taken_back_is_undone_before_its_next_call(shop: Shop) -> 
 
 
 @SQLITE
-def test_rolled_back_step_is_not_reused_without_the_one_before_it(shop: Shop) -> None:
+def test_rolled_back_step_reuse_requires_predecessor(shop: Shop) -> None:
     with shop.client.transaction(timeout=60) as tx:
         with suppress(KeyError), tx.savepoint():
             tx.step(grant_access, "a"), tx.step(grant_access, "b"), throw(KeyError)
@@ -178,7 +178,7 @@ def test_rolled_back_step_is_not_reused_without_the_one_before_it(shop: Shop) ->
 
 
 @SQLITE
-def test_step_of_an_earlier_attempt_is_not_reused_after_a_rollback_of_the_one_before_it(shop: Shop) -> None:
+def test_predecessor_rollback_prevents_step_reuse(shop: Shop) -> None:
     def retry(tx: Attempt) -> None:
         with suppress(KeyError), tx.savepoint():
             tx.step(grant_access, "a"), throw(KeyError)
@@ -197,7 +197,7 @@ def test_another_step_with_the_same_arguments_is_not_reused(shop: Shop, provider
 
 
 @SQLITE
-def test_wait_for_an_undo_leaves_half_of_the_timeout(shop: Shop) -> None:
+def test_undo_wait_uses_at_most_half_the_timeout(shop: Shop) -> None:
     crash_after(shop, lambda tx: tx.step(grant_access, "a"))
     with mock.patch.object(StepCalls, "_undo_apart", autospec=True, side_effect=StepCalls._undo_apart) as undo:
         shop.client.run(lambda tx: tx.step(grant_access, "b"), key="k", timeout=60)

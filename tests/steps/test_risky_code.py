@@ -21,7 +21,7 @@ from tests.support.until import until
 
 @SQLITE
 @pytest.mark.parametrize("retry", [("k", "amex"), ("new", "visa"), None])
-def test_lookup_that_ignores_the_key_does_not_refund_the_retry(shop: Shop, provider: Provider, retry: Any) -> None:
+def test_lookup_ignoring_key_does_not_refund_retry(shop: Shop, provider: Provider, retry: Any) -> None:
     debit = raftcoord.step(name=f"by-order-{retry and retry[0]}")(charge.function)
     debit.undo(refund)
     debit.lookup(lambda key, card, cents: "charge-1" if provider.paid else None)
@@ -38,7 +38,7 @@ def test_lookup_that_ignores_the_key_does_not_refund_the_retry(shop: Shop, provi
 
 
 @SQLITE
-def test_lookup_is_judged_by_its_results(shop: Shop) -> None:
+def test_lookup_is_trusted_only_if_it_honors_key(shop: Shop) -> None:
     def outcome(name: str, lookup: Any, *, has_arrived: bool) -> tuple[str, int]:
         """The first call times out, and the retry commits. Returns the first call's state and the number of undos."""
         keys, visible, undone = [], {}, []
@@ -71,7 +71,7 @@ def test_lookup_is_judged_by_its_results(shop: Shop) -> None:
 
 
 @SQLITE
-def test_savepoint_refuses_to_take_back_the_step_of_another_thread(shop: Shop, provider: Provider) -> None:
+def test_savepoint_cannot_undo_step_of_other_thread(shop: Shop, provider: Provider) -> None:
     def work(tx: Any) -> None:
         with ThreadPoolExecutor() as pool, suppress(KeyError), tx.savepoint():
             raise KeyError(pool.submit(tx.step, charge, "visa", 950).result())
@@ -83,7 +83,7 @@ def test_savepoint_refuses_to_take_back_the_step_of_another_thread(shop: Shop, p
 
 
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg2", "pg8000", "pymysql", "sqlite3"], indirect=True)
-def test_rollback_inside_the_block_commits_no_key_step_or_task(shop: Shop, provider: Provider) -> None:
+def test_manual_rollback_discards_key_step_and_task(shop: Shop, provider: Provider) -> None:
     def work(tx: Any) -> None:
         connection = shop.spend(tx)
         for sql in ("ROLLBACK", "INSERT OR ROLLBACK INTO accounts SELECT * FROM accounts")[: 1 + bool(shop.store.file)]:
@@ -115,7 +115,7 @@ async def test_later_savepoint_keeps_a_task_that_was_not_awaited(shop: Shop, pro
 
 
 @SQLITE
-def test_asynchronous_task_can_run_an_asynchronous_step_with_a_blocking_client(shop: Shop, provider: Provider) -> None:
+def test_async_task_runs_async_step_with_sync_client(shop: Shop, provider: Provider) -> None:
     @raftcoord.task(name="renews")
     async def renew(key: str) -> None:
         shop.client.run(lambda tx: tx.step(async_charge, "visa", 950), key=key, timeout=60)
@@ -126,7 +126,7 @@ def test_asynchronous_task_can_run_an_asynchronous_step_with_a_blocking_client(s
 
 
 @SQLITE
-def test_strict_step_with_an_unknown_result_blocks_the_next_call(shop: Shop, provider: Provider) -> None:
+def test_strict_step_with_unknown_result_blocks_calls(shop: Shop, provider: Provider) -> None:
     grant = raftcoord.step(name="strict-grant", strict_order=True)(charge.function)
     grant.undo(refund)
     provider.after["charge"] = lambda: throw(OSError)
@@ -142,7 +142,7 @@ def test_strict_step_with_an_unknown_result_blocks_the_next_call(shop: Shop, pro
 
 
 @SQLITE
-def test_undo_that_hangs_in_the_request_delays_the_refund_for_seconds(shop: Shop, provider: Provider) -> None:
+def test_hung_undo_delays_refund_only_briefly(shop: Shop, provider: Provider) -> None:
     hangs, may_end = threading.Event(), threading.Event()
     ship = raftcoord.step(name="hangs-in-request")(lambda key: 1)
     ship.undo(lambda key, label: hangs.is_set() or (hangs.set(), may_end.wait(60)))
@@ -156,7 +156,7 @@ def test_undo_that_hangs_in_the_request_delays_the_refund_for_seconds(shop: Shop
 
 
 @SQLITE
-def test_retries_during_a_short_outage_do_not_postpone_the_refund(shop: Shop, provider: Provider) -> None:
+def test_request_retries_do_not_inflate_undo_backoff(shop: Shop, provider: Provider) -> None:
     provider.hooks["refund"] = lambda: throw(OSError)
     buy(shop, KeyError)
     with pytest.raises(Unavailable):

@@ -1,4 +1,4 @@
-"""The scheduler's pauses, with a virtual clock."""
+"""The scheduler's backoff, tested with a virtual clock."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def scheduler() -> Scheduler:
     return Scheduler(8, lambda *_: None, threading.Event())
 
 
-def test_new_failures_do_not_postpone_the_repeats(scheduler: Scheduler, clock: list[float]) -> None:
+def test_new_failures_do_not_postpone_retries(scheduler: Scheduler, clock: list[float]) -> None:
     lane, repeats = scheduler.lane("task", "mail"), 0
     lane.failures = 100
     for _ in range(40):
@@ -31,7 +31,7 @@ def test_new_failures_do_not_postpone_the_repeats(scheduler: Scheduler, clock: l
     assert repeats == 10
 
 
-def test_last_try_delays_other_suspects_longer_but_not_permanently(scheduler: Scheduler, clock: list[float]) -> None:
+def test_isolated_job_delays_other_jobs_temporarily(scheduler: Scheduler, clock: list[float]) -> None:
     lanes = scheduler.lane("task", "mail"), scheduler.lane("task", "render")
     lanes[1].is_suspect, seen = True, []
     with scheduler.alone():

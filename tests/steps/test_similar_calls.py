@@ -126,14 +126,14 @@ def test_incomplete_definition_does_not_replace_another() -> None:
     assert functions.STEPS.find(*job) is without_lookup
 
 
-def test_classes_with_one_name_are_distinguished_or_refused() -> None:
+def test_same_named_classes_are_not_confused() -> None:
     europe, america, _ = (by_closure(type("Gateway", (), {"__module__": each})) for each in ("eu", "us", "us"))
     assert functions.STEPS.find(*schedule(europe)) is europe
     with pytest.raises(LocalProtocolError, match="cannot distinguish the two"):
         schedule(america)
 
 
-def test_lookup_gets_the_defaults_that_it_lacks() -> None:
+def test_lookup_receives_step_defaults() -> None:
     step = by_undo("")
     for lookup, expected in ((lambda key, amount: amount, 950), (lambda key, amount=1: amount, 1)):
         step.lookup(lookup)
@@ -153,7 +153,7 @@ def define(monkeypatch: pytest.MonkeyPatch) -> Factory:
     return define
 
 
-def test_retry_with_another_class_is_another_call(define: Factory) -> None:
+def test_argument_class_distinguishes_calls(define: Factory) -> None:
     step = by_undo("")
     euros, yen = (define(type, name, (int,), {})(950) for name in ("Euros", "Yen"))
     assert step._is_same_call(dump(([euros], {})), step._dump_arguments((euros,), {}))
@@ -188,7 +188,7 @@ def test_renamed_field_is_reported_and_added_field_is_not(define: Factory, names
 
 
 @pytest.mark.parametrize(("base", "number"), [(IntEnum, 20), (Enum, 20), (Enum, "c")])
-def test_respelled_enum_member_is_restored_by_its_value(define: Factory, base: type, number: object) -> None:
+def test_renamed_enum_member_is_restored_by_value(define: Factory, base: type, number: object) -> None:
     stored = dump(define(base, "State", {"PAID": 1, "CANCELED": number}).CANCELED)
     assert define(base, "State", {"PAID": 1, "CANCELLED": number}).CANCELLED is values.load(stored)
     define(base, "State", {"PAID": 1})
@@ -197,7 +197,7 @@ def test_respelled_enum_member_is_restored_by_its_value(define: Factory, base: t
 
 
 @pytest.mark.parametrize("base", [Enum, IntEnum, IntFlag])
-def test_respelled_member_that_may_be_renumbered_needs_an_alias(define: Factory, base: type) -> None:
+def test_renamed_auto_enum_member_needs_alias(define: Factory, base: type) -> None:
     stored = dump(define(base, "State", "PAID CANCELED").CANCELED)
     define(base, "State", "PAID PAY_OUT CANCELLED")
     with pytest.raises(DoesNotFit, match="OLD = NEW"):
@@ -237,7 +237,7 @@ def test_functions_from_one_def_do_not_share_a_key(shop: Shop) -> None:
 
 
 @SQLITE
-def test_retry_of_a_closure_with_other_values_gets_the_result(shop: Shop, caplog: pytest.LogCaptureFixture) -> None:
+def test_closure_with_new_values_gets_stored_result(shop: Shop, caplog: pytest.LogCaptureFixture) -> None:
     assert [transition(trace)(shop.client, 1) for trace in ("a", "b")] == ["a", "a"]
     assert "did not run" in caplog.text
 

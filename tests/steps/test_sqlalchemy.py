@@ -19,7 +19,7 @@ KINDS = pytest.mark.parametrize("driver", ["psycopg", "pymysql", "pymysql-on-mys
 
 
 @KINDS
-def test_run_commits_once_and_its_retry_takes_over_the_charge(shop: Shop, provider: Provider) -> None:
+def test_session_run_commits_once_and_reuses_charge(shop: Shop, provider: Provider) -> None:
     stock = engine_of(shop.stock, "stock")
 
     def buy(session: Session) -> tuple[str]:
@@ -36,7 +36,7 @@ def test_run_commits_once_and_its_retry_takes_over_the_charge(shop: Shop, provid
 
 
 @KINDS
-def test_step_survives_a_later_savepoint_in_which_the_home_joins(shop: Shop, provider: Provider) -> None:
+def test_step_survives_home_enlisted_in_savepoint(shop: Shop, provider: Provider) -> None:
     with sessions_of(shop).begin() as session:
         session.step(charge, "visa", 1)
         with suppress(KeyError), session.begin_nested():
@@ -106,7 +106,7 @@ def test_step_that_queries_its_session_gets_a_warning(shop: Shop, provider: Prov
 
 
 @pytest.mark.parametrize("driver", ["asyncpg"], indirect=True)
-async def test_txid_can_be_read_first_in_a_program_that_has_endpoints_with_keys(shop: Shop) -> None:
+async def test_session_txid_is_readable_before_first_query(shop: Shop) -> None:
     REQUEST_HAS_KEY.set(True)  # in this task only
     async with shop.async_client() as client, async_sessions_of(shop, client)() as session, session.begin():
         await session.execute(text(SPEND))

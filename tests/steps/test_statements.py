@@ -27,7 +27,7 @@ def order(client: Client, connection: Any, key: str) -> str:
     return client.run(buy, key=key, timeout=30, attempts=1)
 
 
-def test_order_has_no_values_in_its_sql(
+def test_order_statements_use_bind_parameters(
     config: Config, pg: PostgreSqlBank, provider: Provider, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sent, execute = [], drivers.PsycopgSession.execute
@@ -51,9 +51,7 @@ def test_order_has_no_values_in_its_sql(
     assert len(provider.paid) == 12
 
 
-def test_order_leaves_no_prepared_statement_or_setting_in_a_pooler(
-    config: Config, pg: PostgreSqlBank, provider: Provider
-) -> None:
+def test_order_leaves_no_session_state_in_pooler(config: Config, pg: PostgreSqlBank, provider: Provider) -> None:
     left = "SELECT count(*), current_setting('lock_timeout') FROM pg_prepared_statements"
     with closing(Pooler(pg.server)) as pooler:
         until(pooler.answers, "a connection through PgBouncer")

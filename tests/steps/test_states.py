@@ -80,7 +80,7 @@ def job_of(row: str) -> Job:
 
 
 @EACH
-def test_each_transition_changes_exactly_the_rows_of_its_table(shop: Shop) -> None:
+def test_transitions_change_only_expected_rows(shop: Shop) -> None:
     steps = shop.store.steps
     for row in ROWS:
         steps.insert(job_of(row))
@@ -97,7 +97,7 @@ def test_each_transition_changes_exactly_the_rows_of_its_table(shop: Shop) -> No
         assert changed_by(Transition[name], result="01") == {}, name
 
 
-def test_properties_read_the_stored_owners() -> None:
+def test_job_properties_decode_owner_column() -> None:
     for name, rows in {
         "has_lease": f"{LEASED} held/lease",
         "deaths": f"{LEASED} held/lease",
@@ -110,7 +110,7 @@ def test_properties_read_the_stored_owners() -> None:
         assert {row for row in ROWS if getattr(job_of(row), name)} == set(rows.split()), name
 
 
-def test_no_other_module_reads_the_owner_of_a_job() -> None:
+def test_only_states_module_reads_job_owner() -> None:
     package = Path(states.__file__).parents[1]
     paths = [path for each in ("steps/*.py", "admin/job*.py", "client/txn/step*.py") for path in package.glob(each)]
     reads = re.compile(r"(?<!owner=job)(?<!owner=\{job)\.owner\b|\bowner (<>|IN|= ['C])")  # a lease may be compared

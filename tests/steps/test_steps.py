@@ -1,4 +1,4 @@
-"""A step stands if and only if its transaction commits."""
+"""A step's effect is kept if and only if its transaction commits."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def crash_after_charge(shop: Shop, step: Any = charge, key: str = "k", **options
 
 @EACH
 @pytest.mark.parametrize("order", ["step orders stock", "orders step stock", "stock step", "step"])
-def test_committed_step_stands_and_its_arguments_are_erased(shop: Shop, provider: Provider, order: str) -> None:
+def test_commit_keeps_step_and_erases_arguments(shop: Shop, provider: Provider, order: str) -> None:
     def buy(tx: Attempt) -> None:
         for part in order.split():
             assert tx.step(charge, "visa", 500) == "charge-1" if part == "step" else shop.spend(tx, part)
@@ -56,7 +56,7 @@ def test_committed_step_stands_and_its_arguments_are_erased(shop: Shop, provider
 
 
 @EACH
-def test_failed_block_undoes_its_steps_at_once_in_reverse_order(shop: Shop, provider: Provider) -> None:
+def test_abort_undoes_steps_in_reverse_order(shop: Shop, provider: Provider) -> None:
     with pytest.raises(ZeroDivisionError), shop.client.transaction() as tx:  # noqa: PT012
         shop.spend(tx)
         tx.step(charge, "visa", 500)
@@ -68,7 +68,7 @@ def test_failed_block_undoes_its_steps_at_once_in_reverse_order(shop: Shop, prov
 
 
 @EACH
-def test_next_attempt_takes_over_equal_steps_and_the_others_are_undone(shop: Shop, provider: Provider) -> None:
+def test_retry_reuses_equal_steps_and_undoes_others(shop: Shop, provider: Provider) -> None:
     prices = [300, 400]
 
     def buy(tx: Attempt) -> list[str]:
@@ -86,7 +86,7 @@ def test_next_attempt_takes_over_equal_steps_and_the_others_are_undone(shop: Sho
 
 @EACH
 @pytest.mark.parametrize("has_result", [True, False])
-def test_retry_takes_over_the_charge_of_a_dead_program(shop: Shop, provider: Provider, has_result: bool) -> None:
+def test_retry_reuses_charge_after_crash(shop: Shop, provider: Provider, has_result: bool) -> None:
     if not has_result:
         fail_once(provider.after, "charge", Crash())
     crash_after_charge(shop)
@@ -105,7 +105,7 @@ def test_retry_after_the_undo_gets_a_new_charge(shop: Shop, provider: Provider) 
 
 @SERVERS
 @pytest.mark.parametrize("is_cleaned", [False, True])
-def test_undo_between_reading_and_claiming_wins(shop: Shop, provider: Provider, is_cleaned: bool) -> None:
+def test_retry_does_not_reuse_concurrently_undone_step(shop: Shop, provider: Provider, is_cleaned: bool) -> None:
     with pytest.raises(Crash):
         shop.client.run(lambda tx: (tx.step(charge, "visa", 1), tx.step(charge, "visa", 500), throw(Crash)), key="k")
     _, dead = shop.steps()
@@ -123,7 +123,7 @@ def test_undo_between_reading_and_claiming_wins(shop: Shop, provider: Provider, 
 
 @EACH
 @pytest.mark.nightly
-def test_worker_cannot_undo_the_step_of_a_running_transaction(shop: Shop, provider: Provider) -> None:
+def test_worker_cannot_undo_step_of_open_transaction(shop: Shop, provider: Provider) -> None:
     with shop.client.transaction(timeout=60) as tx, ThreadPoolExecutor(1) as thread:
         tx.step(charge, "visa", 500)
         (job,) = shop.steps()
@@ -160,7 +160,7 @@ def test_refused_step_is_not_undone(shop: Shop, provider: Provider) -> None:
 
 @EACH
 @pytest.mark.parametrize("is_repeated", [False, True])
-def test_failed_step_whose_error_is_caught(shop: Shop, provider: Provider, is_repeated: bool) -> None:
+def test_caught_step_failure_is_undone_unless_retried(shop: Shop, provider: Provider, is_repeated: bool) -> None:
     fail_once(provider.after, "charge", TimeoutError())
     with shop.client.transaction() as tx:
         shop.spend(tx)
@@ -173,7 +173,7 @@ def test_failed_step_whose_error_is_caught(shop: Shop, provider: Provider, is_re
 
 
 @SQLITE
-def test_lookup_avoids_a_charge_and_is_repeated_for_a_late_call(shop: Shop, provider: Provider) -> None:
+def test_lookup_is_retried_until_late_call_appears(shop: Shop, provider: Provider) -> None:
     fail_once(provider.hooks, "charge", TimeoutError())
     with pytest.raises(TimeoutError):
         shop.client.run(lambda tx: tx.step(charge_with_lookup, "visa", 500))
@@ -183,7 +183,7 @@ def test_lookup_avoids_a_charge_and_is_repeated_for_a_late_call(shop: Shop, prov
 
 
 @SQLITE
-def test_call_is_not_repeated_after_the_lifetime_of_its_key(shop: Shop, provider: Provider) -> None:
+def test_call_is_not_retried_after_key_lifetime(shop: Shop, provider: Provider) -> None:
     @raftcoord.step(key_lifetime=0.001)
     def forgetful(key: str, card: str, cents: int) -> None:
         provider.calls.append(key)
@@ -198,7 +198,7 @@ def test_call_is_not_repeated_after_the_lifetime_of_its_key(shop: Shop, provider
 
 
 @SQLITE
-def test_failing_undo_holds_back_earlier_ones_until_the_worker_repeats_it(shop: Shop, provider: Provider) -> None:
+def test_failing_undo_delays_earlier_undos(shop: Shop, provider: Provider) -> None:
     fail_once(provider.hooks, "refund", OSError("503"))
     with pytest.raises(KeyError):
         shop.client.run(lambda tx: (tx.step(charge, "visa", 1), tx.step(charge, "visa", 2), {}[0]))
@@ -210,7 +210,7 @@ def test_failing_undo_holds_back_earlier_ones_until_the_worker_repeats_it(shop: 
 
 @SQLITE
 @pytest.mark.slow("it waits for the timeout of the transaction")
-def test_worker_undoes_after_the_grace_period_and_not_before(shop: Shop, provider: Provider) -> None:
+def test_worker_undoes_only_after_grace_period(shop: Shop, provider: Provider) -> None:
     crash_after_charge(shop, key="patient")
     crash_after_charge(shop, key="impatient", undo_after=0.001)
     shop.new_client(worker=True)
@@ -265,7 +265,7 @@ def test_step_after_the_timeout_is_not_called(shop: Shop, provider: Provider) ->
 
 
 @EACH
-def test_connection_to_another_database_than_the_url_is_refused(shop: Shop, provider: Provider) -> None:
+def test_connection_to_wrong_database_is_rejected(shop: Shop, provider: Provider) -> None:
     elsewhere = shop.stock if shop.orders.url.startswith("sqlite") else type(shop.orders)(shop.orders.server)
     if elsewhere is not shop.stock:
         shop.callback(elsewhere.close)
@@ -277,7 +277,7 @@ def test_connection_to_another_database_than_the_url_is_refused(shop: Shop, prov
 
 
 @pytest.mark.parametrize("driver", ["psycopg"], indirect=True)
-def test_repeat_after_in_doubt_gets_the_result_and_settle_runs_the_task(shop: Shop, provider: Provider) -> None:
+def test_retry_after_in_doubt_returns_stored_result(shop: Shop, provider: Provider) -> None:
     def buy(tx: Attempt) -> str:
         shop.spend(tx)
         shop.spend(tx, "stock")
@@ -295,7 +295,7 @@ def test_repeat_after_in_doubt_gets_the_result_and_settle_runs_the_task(shop: Sh
 
 
 @SQLITE
-def test_giving_up_keeps_the_grace_period_of_a_duplicate(
+def test_failed_request_keeps_duplicate_grace_period(
     shop: Shop, provider: Provider, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def buy(tx: Attempt) -> None:
@@ -365,7 +365,7 @@ def test_step_is_not_called_after_another_branch_has_failed(shop: Shop, provider
 
 @SQLITE
 @pytest.mark.filterwarnings("error::RuntimeWarning")
-def test_step_that_only_names_an_enlisted_connection_gets_no_warning(
+def test_step_with_unused_connection_does_not_warn(
     shop: Shop, provider: Provider, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with shop.client.transaction(timeout=60) as tx:

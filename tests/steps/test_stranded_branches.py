@@ -20,7 +20,7 @@ from tests.support.until import until
 
 
 @pytest.mark.parametrize("driver", sync_drivers(), indirect=True)
-def test_undo_that_a_prepared_branch_blocks_is_overdue(shop: Shop, provider: Provider, monkeypatch: Any) -> None:
+def test_undo_blocked_by_prepared_branch_is_overdue(shop: Shop, provider: Provider, monkeypatch: Any) -> None:
     def work(tx: Any) -> None:
         shop.spend(tx)
         tx.step(charge, "card", 500)
@@ -50,7 +50,7 @@ def test_undo_that_a_prepared_branch_blocks_is_overdue(shop: Shop, provider: Pro
 
 
 @pytest.mark.parametrize("driver", ["psycopg"], indirect=True)
-def test_session_stops_waiting_for_a_stranded_row(shop: Shop) -> None:
+def test_session_times_out_on_row_of_stranded_branch(shop: Shop) -> None:
     def limit(session: Session) -> str:
         return str(session.scalar(text("SHOW lock_timeout")))
 

@@ -25,7 +25,7 @@ def link(shop: Shop, tmp_path: Path) -> Path:
     return made
 
 
-def test_all_paths_of_a_file_share_their_steps(shop: Shop, provider: Provider, link: Path) -> None:
+def test_symlinks_share_one_step_journal(shop: Shop, provider: Provider, link: Path) -> None:
     linked = shop.new_client(resources={"orders": f"sqlite:///{link}"})
     linked.run(lambda tx: tx.step(charge, "visa", 5))
     assert (shop.run_worker(), [job.state for job in shop.steps()]) == ([], [JobState.COMMITTED])
@@ -33,7 +33,7 @@ def test_all_paths_of_a_file_share_their_steps(shop: Shop, provider: Provider, l
     assert (shop.run_worker(), provider.paid) == ([], [5])
 
 
-def test_file_next_to_the_link_is_merged_without_a_wrong_refund(shop: Shop, provider: Provider, link: Path) -> None:
+def test_legacy_journal_merge_causes_no_wrong_refund(shop: Shop, provider: Provider, link: Path) -> None:
     def crash(tx: Attempt) -> None:
         tx.step(charge, "visa", 4)
         raise Crash
@@ -57,9 +57,7 @@ def test_file_next_to_the_link_is_merged_without_a_wrong_refund(shop: Shop, prov
     assert (provider.paid, [state for (state,) in found.rows]) == ([1, 2, 3], ["committed", "held", "held", "undone"])
 
 
-def test_claims_without_intents_do_not_hold_up_others(
-    shop: Shop, provider: Provider, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_orphaned_claims_do_not_block_cleanup(shop: Shop, provider: Provider, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "JOB_PAGE_ROWS", 2)
     buy(shop)
     shop.orders.sql("INSERT INTO rc_claims VALUES ('001', 'a'), ('002', 'a')")

@@ -20,7 +20,7 @@ from tests.steps.shop import EACH, SQLITE, Shop, buy
 
 @EACH
 @pytest.mark.parametrize("is_expected", [False, True])
-def test_put_inserts_or_changes_a_row_that_meets_the_conditions(shop: Shop, is_expected: bool) -> None:
+def test_put_inserts_or_conditionally_updates(shop: Shop, is_expected: bool) -> None:
     claims = shop.store.in_branch(tables.CLAIMS)
     with setup.connected(shop.store.resource) as session:
 
@@ -39,9 +39,7 @@ def test_put_inserts_or_changes_a_row_that_meets_the_conditions(shop: Shop, is_e
 
 
 @EACH
-def test_step_is_not_undone_while_its_transaction_holds_the_claim(
-    shop: Shop, provider: Provider, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_claimed_step_is_not_undone(shop: Shop, provider: Provider, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "CLAIM_WAIT_MS", 50)
     option = "?timeout=0.05" if shop.orders.kind == "sqlite" else ""
     shop.client = shop.new_client(resources={"orders": shop.orders.url + option})
@@ -54,7 +52,7 @@ def test_step_is_not_undone_while_its_transaction_holds_the_claim(
 
 
 @EACH
-def test_deleting_an_expired_key_spares_its_successor(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_deleting_expired_key_keeps_replacement(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     store = shop.store
     shop.client.run(lambda tx: "first", key="k")
     shop.orders.sql(f"UPDATE {store.prefix}rc_keys SET due_ms = 1")
@@ -67,7 +65,7 @@ def test_deleting_an_expired_key_spares_its_successor(shop: Shop, monkeypatch: p
 
 
 @EACH
-def test_clean_up_deletes_only_finished_jobs_that_have_expired(shop: Shop) -> None:
+def test_cleanup_deletes_only_expired_finished_jobs(shop: Shop) -> None:
     store, pending = shop.store, {*UNFINISHED, JobState.HELD}
     for jobs in (store.steps, store.tasks):
         for state in JobState:
@@ -78,7 +76,7 @@ def test_clean_up_deletes_only_finished_jobs_that_have_expired(shop: Shop) -> No
 
 
 @pytest.mark.parametrize("driver", sync_drivers("mariadb"), indirect=True)
-def test_clean_up_and_tasks_do_not_wait_for_an_open_transaction(shop: Shop, provider: Provider) -> None:
+def test_open_transaction_does_not_block_worker(shop: Shop, provider: Provider) -> None:
     store = shop.store
 
     def order(tx: Attempt) -> None:
@@ -127,9 +125,7 @@ def test_finished_jobs_are_kept_as_long_as_keys(shop: Shop, monkeypatch: pytest.
 
 @SQLITE
 @pytest.mark.parametrize("failures", [2, 3])
-def test_creation_of_the_tables_is_tried_three_times(
-    shop: Shop, monkeypatch: pytest.MonkeyPatch, failures: int
-) -> None:
+def test_table_creation_is_attempted_three_times(shop: Shop, monkeypatch: pytest.MonkeyPatch, failures: int) -> None:
     resource, create, tries = shop.client._settings.home.resources[0], setup.messages.ensure_tables, []
 
     def collide(session: Any) -> None:

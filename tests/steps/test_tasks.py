@@ -49,7 +49,7 @@ def test_only_committed_tasks_and_messages_remain(shop: Shop, provider: Provider
 
 
 @EACH
-def test_several_workers_run_each_task_once_and_close_waits(shop: Shop, provider: Provider) -> None:
+def test_concurrent_workers_run_each_task_once(shop: Shop, provider: Provider) -> None:
     calls = []
     provider.hooks["mail"] = lambda: calls.append(1)
     clients = [shop.new_client(worker=True) for _ in range(3)]
@@ -63,7 +63,7 @@ def test_several_workers_run_each_task_once_and_close_waits(shop: Shop, provider
 
 
 @SQLITE
-def test_failed_task_is_repeated_with_the_same_key_after_a_pause(shop: Shop, provider: Provider) -> None:
+def test_failed_task_is_retried_with_same_key(shop: Shop, provider: Provider) -> None:
     fail_once(provider.hooks, "mail", OSError("the server is down"))
     shop.client.run(lambda tx: tx.after_commit(confirm, 7))
     (job,) = shop.run_worker()
@@ -74,7 +74,7 @@ def test_failed_task_is_repeated_with_the_same_key_after_a_pause(shop: Shop, pro
 
 
 @SQLITE
-def test_refused_task_is_not_repeated(shop: Shop, provider: Provider) -> None:
+def test_refused_task_is_not_retried(shop: Shop, provider: Provider) -> None:
     fail_once(provider.hooks, "mail", CardDeclined("no such address"))
     shop.client.run(lambda tx: tx.after_commit(confirm, 7))
     assert (shop.run_worker(), provider.mails) == ([], {})
@@ -133,7 +133,7 @@ def test_worker_reports_a_renamed_function_at_its_start(shop: Shop, caplog: pyte
 
 
 @SQLITE
-def test_pause_after_a_failure_doubles_up_to_its_limit(shop: Shop) -> None:
+def test_task_backoff_doubles_up_to_limit(shop: Shop) -> None:
     shop.client.run(lambda tx: tx.after_commit(confirm, 1))
     store = shop.store
     store.tasks.update("1 = 1", at_ms=0)  # a pause is not much longer than the job's age
@@ -146,7 +146,7 @@ def test_pause_after_a_failure_doubles_up_to_its_limit(shop: Shop) -> None:
 
 
 @SQLITE
-def test_worker_renews_a_lease_before_half_of_it_has_passed(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_worker_renews_lease_before_halfway(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     shop.client.run(lambda tx: tx.after_commit(confirm, 1))
     store, monotonic, busy = shop.store, worker.monotonic, worker.StepWorker(shop.client._settings.home)
     monkeypatch.setattr(busy._scheduler, "add", lambda *_: None)  # the task stays leased

@@ -40,7 +40,7 @@ def fail_after_charge(shop: Shop, step: Any = charge) -> None:
 
 
 @EACH
-def test_failing_step_delays_the_refund_for_seconds_and_both_are_listed(shop: Shop, provider: Provider) -> None:
+def test_failing_step_delays_refund_briefly(shop: Shop, provider: Provider) -> None:
     with pytest.raises(KeyError):
         shop.client.run(lambda tx: (tx.step(charge, "visa", 500), tx.step(ship)), timeout=600)
     assert (provider.paid, shop.problems()) == ([500], [("test-charge", "open"), ("undo-ship", "undoing")])
@@ -78,14 +78,14 @@ def test_hanging_undo_does_not_stop_the_earlier_refund(shop: Shop, provider: Pro
 
 
 @SQLITE
-def test_declared_refusal_reaches_the_caller_and_needs_no_undo(shop: Shop, provider: Provider) -> None:
+def test_declared_refusal_propagates_without_undo(shop: Shop, provider: Provider) -> None:
     with pytest.raises(CardError):
         shop.client.run(lambda tx: (tx.step(charge, "visa", 500), tx.step(decline)))
     assert (provider.paid, [job.state for job in shop.steps()]) == ([], ["undone", "refused"])
 
 
 @SQLITE
-def test_refused_undo_stays_listed_and_holds_up_nothing(shop: Shop, provider: Provider) -> None:
+def test_refused_undo_is_held_without_blocking_others(shop: Shop, provider: Provider) -> None:
     fail_once(provider.hooks, "refund", Refused("already cancelled"))
     with pytest.raises(KeyError):
         shop.client.run(lambda tx: (tx.step(charge, "visa", 1), tx.step(charge, "visa", 2), throw(KeyError)))
@@ -97,7 +97,7 @@ def test_refused_undo_stays_listed_and_holds_up_nothing(shop: Shop, provider: Pr
 
 
 @EACH
-def test_undo_that_fails_after_its_effect_is_repeated_with_the_same_key(shop: Shop, provider: Provider) -> None:
+def test_failed_undo_is_retried_with_same_key(shop: Shop, provider: Provider) -> None:
     fail_once(provider.after, "refund", TimeoutError())
     fail_after_charge(shop)
     assert (shop.run_worker(), provider.refunds) == ([], {f"{provider.calls[0]}-undo": "charge-1"})
@@ -105,9 +105,7 @@ def test_undo_that_fails_after_its_effect_is_repeated_with_the_same_key(shop: Sh
 
 @SQLITE
 @pytest.mark.parametrize("has_time", [True, False])
-def test_only_an_operator_repeats_an_undo_after_its_key_has_expired(
-    shop: Shop, provider: Provider, has_time: bool
-) -> None:
+def test_undo_with_expired_key_needs_operator(shop: Shop, provider: Provider, has_time: bool) -> None:
     tries: list[None] = []
     provider.after["refund"] = lambda: (tries.append(None), throw(OSError("500")))
     fail_after_charge(shop)
@@ -124,7 +122,7 @@ def test_only_an_operator_repeats_an_undo_after_its_key_has_expired(
 
 
 @SQLITE
-def test_lifetime_of_the_undo_key_counts_from_its_first_use(shop: Shop, provider: Provider) -> None:
+def test_undo_key_lifetime_starts_at_first_use(shop: Shop, provider: Provider) -> None:
     with pytest.raises(Crash):
         shop.client.run(lambda tx: (tx.step(charge, "visa", 500), throw(Crash)))
     fail_once(provider.hooks, "refund", OSError("503"))
@@ -134,7 +132,7 @@ def test_lifetime_of_the_undo_key_counts_from_its_first_use(shop: Shop, provider
 
 
 @SQLITE
-def test_refused_repeat_is_listed_and_tried_again(shop: Shop, provider: Provider) -> None:
+def test_refused_step_replay_is_reported_and_retried(shop: Shop, provider: Provider) -> None:
     def lose_response() -> None:
         provider.after.clear()
         fail_once(provider.hooks, "charge", CardDeclined("429"))
@@ -149,7 +147,7 @@ def test_refused_repeat_is_listed_and_tried_again(shop: Shop, provider: Provider
 
 
 @SQLITE
-def test_refused_retry_does_not_write_off_the_first_charge(shop: Shop, provider: Provider) -> None:
+def test_refused_retry_still_refunds_first_charge(shop: Shop, provider: Provider) -> None:
     for hooks, error in ((provider.after, Crash()), (provider.hooks, CardDeclined("429"))):
         fail_once(hooks, "charge", error)
         with pytest.raises(type(error)):
@@ -159,7 +157,7 @@ def test_refused_retry_does_not_write_off_the_first_charge(shop: Shop, provider:
 
 @SQLITE
 @pytest.mark.parametrize("appears", [True, False])
-def test_empty_lookup_is_repeated_for_the_lifetime_of_the_key(shop: Shop, provider: Provider, appears: bool) -> None:
+def test_empty_lookup_is_retried_until_key_expires(shop: Shop, provider: Provider, appears: bool) -> None:
     fail_once(provider.hooks, "charge", TimeoutError())
     fail_after_charge(shop, charge_with_lookup)
     for seconds, pause_s in ((200, 100), (23 * HOUR_S - 1000, HOUR_S)):
@@ -184,7 +182,7 @@ def test_times_come_from_the_database(shop: Shop, provider: Provider, monkeypatc
 
 
 @SQLITE
-def test_forced_repeat_of_an_expired_call_stays_listed(shop: Shop, provider: Provider) -> None:
+def test_forced_retry_with_expired_key_stays_held(shop: Shop, provider: Provider) -> None:
     fail_once(provider.after, "charge", Crash())
     with pytest.raises(Crash):
         fail_after_charge(shop)
@@ -205,7 +203,7 @@ def test_undo_does_not_start_after_the_job_was_given_up(shop: Shop, provider: Pr
 
 
 @SQLITE
-def test_operator_can_end_the_pause_of_a_lookup(shop: Shop, provider: Provider) -> None:
+def test_operator_retry_skips_lookup_backoff(shop: Shop, provider: Provider) -> None:
     fail_once(provider.hooks, "charge", TimeoutError())
     fail_after_charge(shop, charge_with_lookup)
     assert Homes([shop.store], {}).retry(provider.calls) == 1
@@ -218,7 +216,7 @@ def crash_after_two_charges(shop: Shop) -> None:
 
 
 @SQLITE
-def test_refund_does_not_wait_for_the_second_try_of_a_later_undo(shop: Shop, provider: Provider) -> None:
+def test_refund_does_not_wait_for_retry_of_later_undo(shop: Shop, provider: Provider) -> None:
     crash_after_two_charges(shop)
     fail_once(provider.hooks, "refund", OSError("503"))
     shop.pass_time(HOUR_S)
@@ -228,7 +226,7 @@ def test_refund_does_not_wait_for_the_second_try_of_a_later_undo(shop: Shop, pro
 
 
 @SQLITE
-def test_later_step_without_a_function_does_not_stop_the_refund(shop: Shop, provider: Provider) -> None:
+def test_unregistered_later_step_does_not_block_refund(shop: Shop, provider: Provider) -> None:
     crash_after_two_charges(shop)
     shop.store.steps.update("number = 2", name="removed")
     shop.pass_time(HOUR_S)

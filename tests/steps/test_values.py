@@ -134,7 +134,7 @@ def test_lost_type_is_logged_once_and_kept_for_the_caller(value: object, caplog:
     assert [type(value).__name__ in each for each in caplog.messages] == [True]
 
 
-def test_sdk_object_keeps_attribute_access_and_its_key_is_not_stored() -> None:
+def test_sdk_object_is_stored_without_api_key() -> None:
     response: Any = Response(refunds=[Response(id="re_1")])
     stored = dump(response)
     values.copy_of(response, stored).refunds.clear()
@@ -165,7 +165,7 @@ def test_typed_payload_keeps_its_extra_fields() -> None:
         (time(9, tzinfo=BERLIN), time(9, tzinfo=ZoneInfo("Asia/Tokyo")), ["time", "09:00:00"]),
     ],
 )
-def test_fingerprints_cover_all_data_and_include_the_released_one(one: object, other: object, released: object) -> None:
+def test_fingerprints_include_current_and_legacy_hash(one: object, other: object, released: object) -> None:
     new, old = values.fingerprints(one)
     assert new not in values.fingerprints(other)
     assert old == values.digest(msgpack.packb(released).hex())
@@ -186,7 +186,7 @@ def test_encoding_stops_at_the_limit(width: int, depth: int) -> None:
             encode(value)
 
 
-def test_value_that_fits_only_without_class_names_is_stored(caplog: pytest.LogCaptureFixture) -> None:
+def test_oversized_value_drops_class_names(caplog: pytest.LogCaptureFixture) -> None:
     assert values.load(dump([SafeString("a")] * 5000)) == ["a"] * 5000
     assert "stored as their built-in base types" in caplog.text
     with pytest.raises(LocalProtocolError, match="at most 65536"):
@@ -194,7 +194,7 @@ def test_value_that_fits_only_without_class_names_is_stored(caplog: pytest.LogCa
 
 
 @pytest.mark.parametrize("snapshot", [["instance", "threading:Thread", {}], ["enum", "builtins:list", ""], ["new", 1]])
-def test_row_cannot_create_other_objects(snapshot: object) -> None:
+def test_stored_value_cannot_create_arbitrary_objects(snapshot: object) -> None:
     with pytest.raises(DoesNotFit):
         values.load(msgpack.packb(snapshot).hex())
 

@@ -31,7 +31,7 @@ def test_charge_that_ends_after_the_timeout_is_reused(shop: Shop, provider: Prov
 
 @SQLITE
 @pytest.mark.parametrize(("attempts", "expected"), [(1, 1), (9, 2)])
-def test_slow_function_is_repeated_at_most_once(shop: Shop, provider: Provider, attempts: int, expected: int) -> None:
+def test_slow_function_is_retried_at_most_once(shop: Shop, provider: Provider, attempts: int, expected: int) -> None:
     results = []
 
     def buy(tx: Attempt) -> None:

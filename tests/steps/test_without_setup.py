@@ -78,7 +78,7 @@ def data(tmp_path: Path) -> Iterator[Path]:
         LocalCluster(Config.load(path)).stop_all()
 
 
-def test_shop_runs_twice_with_one_order_and_mails_before_it_exits(data: Path) -> None:
+def test_local_shop_orders_once_and_mails_before_exit(data: Path) -> None:
     here = data.parent
     for name, sql in (("orders", "CREATE TABLE orders (charge)"), ("stock", "CREATE TABLE items AS SELECT 5 amount")):
         with closing(sqlite3.connect(here / f"{name}.db")) as connection:
@@ -103,7 +103,7 @@ def stock_server() -> Iterator[DatabaseServer]:
         server.stop()
 
 
-def test_stock_postgresql_commits_alone_and_can_be_read(
+def test_default_postgresql_config_supports_one_database(
     stock_server: DatabaseServer, data: Path, provider: Provider
 ) -> None:
     bank, file = PostgreSqlBank(stock_server, marks=False), SqliteBank(data.parent / "file.db")
@@ -136,7 +136,7 @@ def test_stock_postgresql_commits_alone_and_can_be_read(
 
 
 @pytest.mark.nightly
-def test_user_without_the_right_gets_sql_that_works(data: Path, postgresql: DatabaseServer) -> None:
+def test_missing_privilege_error_contains_working_sql(data: Path, postgresql: DatabaseServer) -> None:
     bank = PostgreSqlBank(postgresql, marks=False)
     user = f"user_{bank.database}"
     bank.sql(f"CREATE ROLE {user} LOGIN")

@@ -42,7 +42,7 @@ def test_hanging_tasks_stop_neither_refunds_nor_other_tasks(shop: Shop, provider
 
 
 @SQLITE
-def test_hanging_undos_do_not_stop_the_other_undos_of_their_requests(
+def test_hung_undo_does_not_block_sibling_undos(
     shop: Shop, provider: Provider, gate: Gate, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ship = raftcoord.step(name="ship-hangs")(lambda key: "label")
@@ -58,7 +58,7 @@ def test_hanging_undos_do_not_stop_the_other_undos_of_their_requests(
 
 
 @EACH
-def test_several_workers_undo_each_step_once_and_in_reverse_order(shop: Shop) -> None:
+def test_workers_undo_each_step_once_in_reverse_order(shop: Shop) -> None:
     undone: dict[int, list[str]] = {order: [] for order in range(12)}
     steps = [raftcoord.step(name=f"ordered-{name}")(lambda key, order: order) for name in "ab"]
     steps[0].undo(lambda key, order: undone[order].append("a"))
@@ -74,7 +74,7 @@ def test_several_workers_undo_each_step_once_and_in_reverse_order(shop: Shop) ->
 
 
 @SQLITE
-def test_tasks_that_were_leased_ahead_go_to_another_worker(shop: Shop, provider: Provider, gate: Gate) -> None:
+def test_prefetched_tasks_move_to_another_worker(shop: Shop, provider: Provider, gate: Gate) -> None:
     provider.hooks["mail"] = lambda: len(provider.mails) == 60 and not gate.waiting and gate.hang("")
     schedule(shop, confirm, *range(400))
     start_worker(shop, threads=1)
@@ -86,9 +86,7 @@ def test_tasks_that_were_leased_ahead_go_to_another_worker(shop: Shop, provider:
 
 @SQLITE
 @pytest.mark.parametrize("is_retried", [False, True])
-def test_failing_function_pauses_its_repeats_but_not_its_new_jobs(
-    shop: Shop, provider: Provider, is_retried: bool
-) -> None:
+def test_function_backoff_does_not_delay_new_jobs(shop: Shop, provider: Provider, is_retried: bool) -> None:
     calls: list[float] = []
 
     @raftcoord.task(name="fails-for-old-orders")
@@ -114,7 +112,7 @@ def test_failing_function_pauses_its_repeats_but_not_its_new_jobs(
 @SQLITE
 @pytest.mark.parametrize("chore", ["settle_claims", "delete_expired"])
 @pytest.mark.parametrize("hangs", [False, True])
-def test_failing_clean_up_stops_no_job(
+def test_cleanup_failure_does_not_block_jobs(
     shop: Shop, provider: Provider, gate: Gate, monkeypatch: pytest.MonkeyPatch, chore: str, hangs: bool
 ) -> None:
     if not hangs:
@@ -131,7 +129,7 @@ def test_failing_clean_up_stops_no_job(
 
 @SQLITE
 @pytest.mark.parametrize("method", ["mail", "refund"])
-def test_failures_are_logged_with_a_traceback_and_as_errors_once_they_repeat(
+def test_repeated_failures_are_logged_as_errors(
     shop: Shop, provider: Provider, caplog: pytest.LogCaptureFixture, method: str
 ) -> None:
     provider.hooks[method] = lambda: throw(OSError("down"))
@@ -143,7 +141,7 @@ def test_failures_are_logged_with_a_traceback_and_as_errors_once_they_repeat(
 
 
 @SQLITE
-def test_stopping_worker_starts_no_job_that_it_would_cut_off(shop: Shop, provider: Provider, gate: Gate) -> None:
+def test_shutdown_skips_jobs_that_cannot_finish(shop: Shop, provider: Provider, gate: Gate) -> None:
     provider.hooks["mail"] = lambda: gate.hang("")
     schedule(shop, confirm, 1, 2)
     worker = start_worker(shop, threads=1)
@@ -156,7 +154,7 @@ def test_stopping_worker_starts_no_job_that_it_would_cut_off(shop: Shop, provide
 
 @SQLITE
 @pytest.mark.parametrize("found", [None, "charge-1"])
-def test_hold_during_a_lookup_ends_the_try(shop: Shop, found: str | None) -> None:
+def test_hold_during_lookup_releases_lease(shop: Shop, found: str | None) -> None:
     debit = raftcoord.step(name=f"held-in-lookup-{found}")(lambda key: throw(OSError))
     debit.undo(lambda key, result: throw(AssertionError))
     debit.lookup(lambda key: (hold(Page(shop.store, shop.store.steps, [key]), Changes()), found)[1])
@@ -166,7 +164,7 @@ def test_hold_during_a_lookup_ends_the_try(shop: Shop, found: str | None) -> Non
 
 
 @SQLITE
-def test_step_that_begins_while_the_worker_waits_for_a_claim_is_undone_first(
+def test_step_added_during_claim_wait_is_undone_first(
     shop: Shop, provider: Provider, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def attempt(*amounts: int) -> None:
@@ -215,9 +213,7 @@ with raftcoord.Client.from_config("cluster.yaml", resources={"orders": sys.argv[
 
 @SQLITE
 @pytest.mark.slow("starts up to twelve programs")
-def test_jobs_that_kill_their_process_are_held_and_their_neighbour_finishes(
-    shop: Shop, config: Config, tmp_path: Path
-) -> None:
+def test_crashing_jobs_are_held_while_others_finish(shop: Shop, config: Config, tmp_path: Path) -> None:
     (tmp_path / "cluster.yaml").write_text(config.to_yaml())
     (tmp_path / "app.py").write_text(DYING)
     command = [sys.executable, "app.py", shop.orders.url]

@@ -1,6 +1,6 @@
-"""Reports that branches have committed. They are sent in the background, and no transaction waits for them.
+"""Batches commit acknowledgements and sends them in the background.
 
-If a report is lost, the ledger keeps the transaction open, and the resolver finds by its mark that it has committed.
+If an acknowledgement is lost, the transaction stays open in the ledger until the resolver finds the branch's marker.
 """
 
 from __future__ import annotations
@@ -23,33 +23,31 @@ from raftcoord.limits import BRANCHES_SETTLED_MAX
 from raftcoord.types import TxId
 
 GATHER_S: Final = 0.1
-"""How long the first report of a batch waits for others (s)."""
+"""How long to collect acknowledgements before sending a batch (s)."""
 
 _GATHER_S_MAX: Final = 0.5
 _WANTED: Final = 32
-"""A client that commits steadily waits up to _GATHER_S_MAX for this many reports, because each batch costs the nodes a
-log entry.
-"""
+"""The target batch size. A busy client waits up to _GATHER_S_MAX to reach it, because each batch costs a log entry."""
 
 CLOSE_S: Final = 1.0
-"""How long closing a client waits for its reports (s)."""
+"""How long ``close`` waits for pending acknowledgements (s)."""
 
 IDLE_S: Final = 1.0
-"""How long the thread waits for more reports before it ends (s). To start one takes as long as half a request."""
+"""How long the idle sender thread waits before exiting (s). Starting a thread costs about half a request."""
 
 _AT_ONCE: Final = 8
-"""Batches that an asynchronous client sends before it waits for the answers."""
+"""The maximum number of batches that an asynchronous client has in flight."""
 
 Batch = dict[TxId, tuple[str, ...]]
-"""The committed branches of each transaction."""
+"""Committed branch names, keyed by txid."""
 
 _Queue = deque[tuple[TxId, tuple[str, ...]]]
 
 
 async def send(executor: RequestExecutor, batch: Batch, seconds: float) -> None:
-    """Report ``batch`` within ``seconds``. Raises RaftcoordError if no node confirms it.
+    """Send ``batch`` within ``seconds``. Raises RaftcoordError if no node confirms it.
 
-    If a node refuses the batch, the reports are sent one by one: one may be wrong, or the node may be of release 0.2.
+    A rejected batch is resent one entry at a time, because one entry may be invalid or the node may run release 0.2.
     """
     until = monotonic() + seconds
     if len(batch) > 1:
@@ -78,14 +76,14 @@ def _fill(batch: Batch, queue: _Queue) -> Batch:
 
 
 def next_gather_s(count: int, gather_s: float) -> float:
-    """How long the next batch gathers, if ``count`` reports arrived in the last ``gather_s``."""
+    """Return the next batching delay, given that ``count`` acknowledgements arrived in the last ``gather_s``."""
     return GATHER_S if count < 2 else max(GATHER_S, min(gather_s * _WANTED / count, _GATHER_S_MAX))
 
 
 class AsyncAckBatcher:
-    """The reports of one asynchronous client.
+    """Batches an AsyncClient's acknowledgements.
 
-    ``add`` may be called in any thread, the other methods in its event loop.
+    ``add`` is thread-safe. The other methods must run in the client's event loop.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, complete: Callable[[Batch], Coroutine[Any, Any, None]]) -> None:
@@ -101,12 +99,12 @@ class AsyncAckBatcher:
     def add(self, txid: TxId, branches: tuple[str, ...]) -> None:
         """Report that ``branches`` have committed."""
         self._gathered.append((txid, branches))
-        if not self._due:  # set false before the queue is checked, so that nothing is left in it
+        if not self._due:  # the flag is cleared before the queue is checked, so no entry is missed
             self._due = True
             self._loop.call_soon_threadsafe(self._wait)
 
     async def close(self) -> None:
-        """Send the remaining reports now, for at most CLOSE_S."""
+        """Flush the pending acknowledgements, waiting at most CLOSE_S."""
         self._closing = True
         if self._timer is not None:
             self._timer.cancel()
@@ -123,7 +121,7 @@ class AsyncAckBatcher:
         self._timer = self._loop.call_later(self._gather_s, self._report)
 
     def _report(self) -> asyncio.Task[None] | None:
-        """Start the task that sends reports, unless it runs."""
+        """Start the sender task unless it is already running."""
         if (self._reporting is None or self._reporting.done()) and not self._closed:
             self._reporting = self._loop.create_task(self._report_all(), name="complete")
             self._reporting.add_done_callback(self._reported)
@@ -134,7 +132,7 @@ class AsyncAckBatcher:
         while self._gathered:
             batches = [_fill({}, self._gathered) for _ in range(_AT_ONCE)]
             await asyncio.gather(*(self._report_batch(each) for each in batches if each))
-            if not batches[1] and not self._closing:  # no backlog, so let the next reports gather
+            if not batches[1] and not self._closing:  # no backlog, so wait for the next batch to fill
                 return
 
     async def _report_batch(self, batch: Batch) -> None:
@@ -149,7 +147,7 @@ class AsyncAckBatcher:
 
 
 class AckBatcher:
-    """The reports of one synchronous client, which a thread sends. Any thread may call its methods.
+    """Batches a Client's acknowledgements and sends them from a background thread. It is thread-safe.
 
     No method waits for a lock, because a signal handler may close the client. ``report(batch, seconds)`` sends a batch.
     """
@@ -158,7 +156,7 @@ class AckBatcher:
         self._report = report
         self._gathered: _Queue = deque()
         self._unconfirmed: Batch = {}
-        self._sending = threading.Lock()  # held by the thread that sends them
+        self._sending = threading.Lock()  # held by the sender thread
         self._open = threading.Lock()  # held until ``close``
         self._open.acquire()
         self._thread: threading.Thread | None = None
@@ -171,24 +169,24 @@ class AckBatcher:
             self._thread = spawn(lambda: self._send_until_idle(asker), "raftcoord complete")
 
     def close(self) -> None:
-        """Send the remaining reports now, for at most CLOSE_S. Call it once."""
+        """Flush the pending acknowledgements, waiting at most CLOSE_S. Call this only once."""
         self._open.release()
         until = monotonic() + CLOSE_S
         while (left := until - monotonic()) > 0:
             batch = _fill({}, self._gathered)
-            if not batch:  # repeat the thread's request, which ends when the connections are closed
+            if not batch:  # resend the thread's batch, because closing the connections will abort its request
                 batch, self._unconfirmed = dict(self._unconfirmed), {}
             if not batch:
                 return
             self._report(batch, max(left - PATIENCE_S, 0.001))
 
     def join(self) -> None:
-        """Wait for the end of the thread. The connections must be closed."""
+        """Wait for the sender thread to exit. Close the connections first."""
         if self._thread is not None:
             self._thread.join(CLOSE_S)
 
     def _send_until_idle(self, asker: int) -> None:
-        """Send the reports, until there are none for IDLE_S. ``asker``: the thread that called ``add``."""
+        """Send batches until the queue has been empty for IDLE_S. ``asker`` is the thread that called ``add``."""
         is_inline = threading.get_ident() == asker  # no thread could be started, and the program waits
         gather_s, idle_s = (0.0, 0.0) if is_inline else (GATHER_S, IDLE_S)
         while self._gathered and self._sending.acquire(blocking=False):

@@ -16,7 +16,7 @@ from raftcoord.rpc.connection import Connection
 
 
 class AsyncLink(Link):
-    """It is also the handler of its connection."""
+    """An asyncio Link, which also acts as its connection's Handler."""
 
     def __init__(
         self,
@@ -32,7 +32,6 @@ class AsyncLink(Link):
     async def put(
         self, conn: Connection, method: str, params: tuple[Any, ...], until: float, mute_s: float = MUTE_S
     ) -> Any:
-        """See Link."""
         exchange = self._deadlines.exchange(conn, until, mute_s)
         try:
             conn.call(method, params, exchange)
@@ -43,7 +42,6 @@ class AsyncLink(Link):
             self._deadlines.discard(exchange)
 
     async def dial(self, until: float) -> None:
-        """See Link."""
         if self.conn is not None or self.closed:
             return
         loop = asyncio.get_running_loop()
@@ -92,13 +90,12 @@ class AsyncLink(Link):
         """Nothing to do before the hello."""
 
     def on_hello(self, conn: Connection, role: str, details: dict[str, Any]) -> dict[str, Any]:
-        """Only the dialing end sends a hello."""
+        """Reject the hello, because only the connecting side sends one."""
         raise codes.unknown_method("hello")
 
     def on_request(self, conn: Connection, request_id: int, method: str, params: list[Any]) -> None:
-        """Nodes send no requests to clients."""
+        """Reject the request, because nodes do not send requests to clients."""
         raise codes.unknown_method(method)
 
     def on_closed(self, conn: Connection, reason: str) -> None:
-        """Part of Handler."""
         self.ended(conn, reason)

@@ -21,9 +21,9 @@ _T = TypeVar("_T")
 
 
 class BackgroundLoop:
-    """``run`` may be called in any thread except ``thread``, which would wait for itself.
+    """An event loop in a lazily started thread.
 
-    ``on_close``: runs in the loop before it ends.
+    Calling ``run`` from that thread would deadlock. ``on_close`` runs in the loop before it stops.
     """
 
     def __init__(self, on_close: Callable[[], Coroutine[Any, Any, None]]) -> None:
@@ -34,7 +34,7 @@ class BackgroundLoop:
         self.thread: threading.Thread | None = None
 
     def run(self, call: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
-        """Run one call in the thread and wait for it here."""
+        """Run ``call`` in the background loop, and wait for its result."""
         future = self.begin(call)
         try:
             return future.result()
@@ -43,8 +43,8 @@ class BackgroundLoop:
             raise
 
     def begin(self, call: Callable[[], Coroutine[Any, Any, _T]]) -> Future[_T]:
-        """Run one call in the thread."""
-        return holding(self._lock, partial(self._begin, call))  # so that ``close`` ends all calls that began before it
+        """Schedule ``call`` in the background loop, and return its future."""
+        return holding(self._lock, partial(self._begin, call))  # so that ``close`` sees every earlier call
 
     def _begin(self, call: Callable[[], Coroutine[Any, Any, _T]]) -> Future[_T]:
         loop = None if self._closed else self._started()
@@ -53,10 +53,10 @@ class BackgroundLoop:
         return asyncio.run_coroutine_threadsafe(call(), loop)
 
     def close(self) -> None:
-        """End the calls that are open, and the thread."""
+        """Terminate the pending calls, and stop the thread."""
         holding(self._lock, partial(setattr, self, "_closed", True))
         if sys.is_finalizing():
-            return  # the interpreter has stopped the thread, so it would never end
+            return  # the interpreter has frozen the thread, so a join would hang
         loop = self.loop
         if self.thread is None or loop is None:
             return
@@ -68,7 +68,7 @@ class BackgroundLoop:
         self.thread.join()
 
     def _started(self) -> asyncio.AbstractEventLoop | None:
-        """The loop, started if needed; None if the client was closed in the meantime."""
+        """Return the loop, starting it if necessary, or None if the client was closed concurrently."""
         if self.loop is None:
             loop = loops.unfrozen()
             thread = threading.Thread(target=_serve, args=(loop,), name="raftcoord client", daemon=True)

@@ -29,7 +29,7 @@ _T = TypeVar("_T")
 
 
 class BlockingLink(Link):
-    """Its coroutines block instead of suspending: see runtime.py."""
+    """A Link whose coroutines block instead of suspending; see runtime.py."""
 
     def __init__(
         self,
@@ -44,7 +44,6 @@ class BlockingLink(Link):
     async def put(
         self, conn: SharedConnection, method: str, params: tuple[Any, ...], until: float, mute_s: float = MUTE_S
     ) -> Any:
-        """See Link."""
         reply = conn.wait(conn.put(method, params), until, mute_s)
         self.silent = reply is SILENT
         if conn.closed:
@@ -52,13 +51,12 @@ class BlockingLink(Link):
         return reply
 
     async def dial(self, until: float) -> None:
-        """See Link."""
         dialed = holding(self._lock, self._begin_dial)
         if dialed is not None:
             dialed.wait(max(0.0, until - monotonic()))
 
     def _begin_dial(self) -> threading.Event | None:
-        """An event for the end of the attempt. None: no attempt is needed."""
+        """Start connecting, and return an event that signals completion. Return None if no attempt is needed."""
         if self.conn is not None or self.closed:
             return None
         if self._dialed is None or self._dialed.is_set():
@@ -68,12 +66,11 @@ class BlockingLink(Link):
         return self._dialed
 
     async def open(self, until: float, *, any_cluster: bool = False) -> Any:
-        """See Link."""
         self.notice()
         return await super().open(until, any_cluster=any_cluster)
 
     def notice(self) -> None:
-        """Find out without a round trip whether the connection is still open."""
+        """Detect a closed connection without a round trip."""
         if self.conn is not None:
             self.conn.notice()
 
@@ -120,7 +117,7 @@ def add_link(
 
 
 def spawn(work: Callable[[], None], name: str) -> threading.Thread | None:
-    """Run ``work`` in a new thread; in this one if the interpreter is ending and starts no more threads."""
+    """Run ``work`` in a new thread, or inline if the interpreter is shutting down and cannot start one."""
     thread = threading.Thread(target=work, name=name, daemon=True)
     try:
         thread.start()
@@ -131,7 +128,7 @@ def spawn(work: Callable[[], None], name: str) -> threading.Thread | None:
 
 
 class ThreadRuntime:
-    """See Runtime. Its coroutines block, and so end in their first step. ``mark_busy``: see ThreadRequests."""
+    """A Runtime whose coroutines block instead of suspending. See ThreadRequests for ``mark_busy``."""
 
     def __init__(self, mark_busy: Callable[[Callable[[], Any]], Any] = call) -> None:
         self.time = monotonic
@@ -140,7 +137,7 @@ class ThreadRuntime:
         self._open.acquire()
 
     def close(self) -> None:
-        """End all pauses, now and later."""
+        """Wake all sleepers, and make later sleeps return immediately."""
         with suppress(RuntimeError):
             self._open.release()
 
@@ -151,12 +148,12 @@ class ThreadRuntime:
     def call_later(self, seconds: float, work: Callable[[], Coroutine[Any, Any, None]]) -> Timer:
         timer = threading.Timer(seconds, lambda: self._mark_busy(lambda: run_now(work())))
         timer.daemon = True
-        with suppress(RuntimeError):  # the interpreter ends and makes no more threads
+        with suppress(RuntimeError):  # threads cannot start during interpreter shutdown
             timer.start()
         return timer
 
     async def gather_until(self, each: Sequence[Coroutine[Any, Any, _T]], is_enough: Callable[[_T], bool]) -> list[_T]:
-        """Each runs in a thread. Those that are not waited for end at their own deadlines."""
+        """Run each coroutine in its own thread. Unfinished coroutines keep running until their own deadlines."""
         ended: SimpleQueue[tuple[_T | None, BaseException | None]] = SimpleQueue()
 
         def run(one: Coroutine[Any, Any, _T]) -> None:

@@ -21,14 +21,15 @@ Request = Callable[[RequestExecutor], Coroutine[Any, Any, _T]]
 
 
 def bounded(seconds: float) -> float:
-    """``seconds``, moved into the range of valid timeouts."""
+    """Clamp ``seconds`` to the range of valid timeouts."""
     return min(max(seconds, limits.TIMEOUT_MS_MIN / 1000), limits.TIMEOUT_MS_MAX / 1000)
 
 
 class ClusterRequests(ABC):
-    """The methods are documented at AsyncClient. ``seconds`` is the time that the caller has left, and may be negative.
+    """Sends requests to the cluster. See AsyncClient for the methods.
 
-    Ctrl-C or a cancellation can end any request. Whether a node has carried it out is then unknown.
+    ``seconds`` is the caller's remaining time, which may be negative. A request that is interrupted by Ctrl-C or a
+    cancellation may or may not have taken effect.
     """
 
     @abstractmethod
@@ -48,7 +49,7 @@ class ClusterRequests(ABC):
         grace: float,
         **why: Any,
     ) -> Coroutine[Any, Any, Outcome]:
-        """``why``: the ``cause``, ``branch`` and ``code`` of an abort."""
+        """Propose an outcome. For an abort, ``why`` holds the ``cause``, ``branch`` and ``code``."""
         timeout = bounded(seconds)
         return self.send(lambda executor: executor.decide(txid, verdict, branches, reason, timeout, grace, **why))
 

@@ -1,7 +1,7 @@
-"""The calls that wait for an answer, with one timer for all of them. A timer for each would cost as much as the call.
+"""Times out pending calls with one shared timer, because a timer per call would cost as much as the call.
 
-A call without an answer ends as SILENT: at most SWEEP_S after its deadline, or earlier if its node does not answer
-pings (rpc/keepalive.py).
+A call without a response fails with SILENT at most SWEEP_S after its deadline, or earlier if the node stops responding
+to pings (rpc/keepalive.py).
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ ATTEMPTS: Final = 5
 """The default number of attempts of ``client.run``."""
 
 GRACE_S: Final = limits.GRACE_MS_DEFAULT / 1000
-"""How long after its timeout the outcome of a transaction is still requested by default (s)."""
+"""The default time for which the client keeps requesting an outcome after the transaction's timeout (s)."""
 
 SWEEP_S: Final = 0.01
 _LISTEN_S: Final = 0.1
@@ -30,9 +30,9 @@ _LISTEN_S: Final = 0.1
 
 
 class Exchange:
-    """One call: it is the ``on_reply`` of Connection.call, and ``future`` gets the result, or an RpcError as a value.
+    """A pending call, used as the ``on_reply`` callback of ``Connection.call``.
 
-    ``conn``: where it was sent, at ``began``. ``mute_s``: how long that node may be mute.
+    ``future`` resolves to the result or to an RpcError. ``mute_s`` is how long the node may be unresponsive.
     """
 
     __slots__ = ("_deadlines", "began", "conn", "deadline", "future", "mute_s")
@@ -54,24 +54,24 @@ class Exchange:
         self._deadlines = deadlines
 
     def __call__(self, error: RpcError | None, result: Any) -> None:
-        """The answer has arrived."""
+        """Resolve the future with the response."""
         self._deadlines.discard(self)
         if not self.future.done():
             self.future.set_result(result if error is None else error)
 
 
 class Deadlines:
-    """The exchanges that wait, and the timer for the earliest deadline among them."""
+    """The pending calls, with a timer for the earliest deadline."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
-        self._waiting: dict[Exchange, None] = {}  # in the order in which they were made
+        self._waiting: dict[Exchange, None] = {}  # in creation order
         self._timer: asyncio.TimerHandle | None = None
         self._due = math.inf
         self._listener: asyncio.TimerHandle | None = None
 
     def exchange(self, conn: Connection, deadline: float, mute_s: float) -> Exchange:
-        """A new exchange over ``conn`` that ends at ``deadline`` (loop.time())."""
+        """Register a call on ``conn`` that times out at ``deadline``, measured by ``loop.time()``."""
         loop = self._loop
         exchange = Exchange(loop.create_future(), conn, loop.time(), deadline, mute_s, self)
         self._waiting[exchange] = None
@@ -82,11 +82,11 @@ class Deadlines:
         return exchange
 
     def discard(self, exchange: Exchange) -> None:
-        """It is answered."""
+        """Stop tracking a finished call."""
         self._waiting.pop(exchange, None)
 
     def close(self) -> None:
-        """End all of them now."""
+        """Fail all pending calls with SILENT."""
         if self._timer is not None:
             self._timer.cancel()
         if self._listener is not None:
@@ -107,7 +107,7 @@ class Deadlines:
             self._arm(max(min(exchange.deadline for exchange in self._waiting), now + SWEEP_S))
 
     def _listen(self) -> None:
-        """Ping the nodes that are quiet, and end the calls of those that do not answer pings."""
+        """Ping quiet nodes, and fail the calls to nodes that do not respond."""
         now = self._loop.time()
         mute = []
         for exchange in self._waiting:
@@ -128,4 +128,4 @@ class Deadlines:
 
 
 def _heard(_error: RpcError | None, _result: Any) -> None:
-    """The connection has already noted the time of the answer."""
+    """Ignore a ping response. The connection has already recorded its arrival time."""

@@ -40,21 +40,21 @@ from raftcoord.types import State, TxId
 PAUSE_S_MIN: Final = 0.02
 PAUSE_S_MAX: Final = 0.25
 SHARE_S_MIN: Final = 0.5
-"""The minimum time for one try, if the caller's timeout allows it (s)."""
+"""The minimum time for one attempt, if the caller's timeout allows it (s)."""
 
 FIRST_S: Final = 2.5
-"""How long to retry if a node names a step for the operator. A node that was just started needs about a second."""
+"""How long to retry when a node reports that operator action is needed (s). Startup takes about a second."""
 
 PATIENCE_S: Final = limits.CLIENT_PATIENCE_MS / 1000
 _MUTE_SUBMIT_S: Final = limits.CLIENT_MUTE_SUBMIT_MS / 1000
 _REQUEST_S_MAX: Final = limits.TIMEOUT_MS_MAX / 1000
-"""A node refuses requests with a longer timeout. A timeout and its grace may be longer together."""
+"""The longest timeout that a node accepts (s). A timeout plus its grace period may exceed it."""
 
 
 class Call(Generic[A]):
     """An encoded request.
 
-    ``txid``: the transaction that is in doubt if the fate of the request is unknown; None if it decides nothing.
+    ``txid`` is the transaction that is in doubt if the response is lost, or None if the request decides nothing.
     """
 
     __slots__ = ("_digest_at", "_params", "_timeout_at", "method", "mute_s", "operation", "txid")
@@ -69,7 +69,7 @@ class Call(Generic[A]):
         self._digest_at = operation.names.index("digest") if "digest" in operation.names else None
 
     def params(self, duration_s: float, version: int) -> tuple[Any, ...]:
-        """The parameters for a node that reads ``version``, with ``duration_s`` as its timeout."""
+        """Return the parameters for a node that supports ``version``, with a timeout of ``duration_s``."""
         at, params = self._timeout_at, self._params
         if version < DIGESTS and self._digest_at is not None:
             if len(params) > self._digest_at + 1:
@@ -85,7 +85,7 @@ class Call(Generic[A]):
         return (*params[:at], milliseconds(duration_s), *params[at + 1 :])
 
     def read(self, result: Any) -> A:
-        """The decoded answer. Raises InDoubt if it cannot be decoded and the txid may have been decided."""
+        """Decode the response. Raises InDoubt if it is malformed and the transaction may have been decided."""
         try:
             return self.operation.answer.read(result)
         except UnreadableAnswer as error:
@@ -95,24 +95,24 @@ class Call(Generic[A]):
 
 
 def even_share(remaining: float, left: int) -> float:
-    """Seconds of ``remaining`` for one try if ``left`` nodes are left to try."""
+    """Return the timeout for one attempt, dividing ``remaining`` seconds among ``left`` nodes."""
     return max(0.0, min(remaining, max(SHARE_S_MIN, remaining / left)))
 
 
 def share_of(call: Call[Any], remaining: float, left: int) -> float:
-    """Seconds that a node gets for ``call``. A submit gets all of them, because it is not retried."""
+    """Return one node's timeout for ``call``. A call that cannot be retried gets all the remaining time."""
     share = even_share(remaining, left) if call.operation.repeatable else max(0.0, remaining)
     return min(share, _REQUEST_S_MAX)
 
 
 def reason_of(failure: RpcError) -> str:
-    """The reason in ``failure`` without its advice, which may not apply after other tries."""
+    """Return the reason in ``failure`` without its advice, which may not apply after further attempts."""
     why = failure.detail.get("why")
     return why if failure.code == codes.IN_DOUBT and isinstance(why, str) and why else failure.message
 
 
 class FateUnknown(RaftcoordError):
-    """A request that must not be repeated may have been carried out. ``link``: the node that received it."""
+    """A non-idempotent request was sent over ``link`` and may have taken effect."""
 
     def __init__(self, link: Link, failure: RpcError) -> None:
         super().__init__(reason_of(failure))
@@ -121,7 +121,7 @@ class FateUnknown(RaftcoordError):
 
 
 class Failover:
-    """Tries one call at all nodes in rounds until ``deadline``. ``last``: the node to try last."""
+    """Retries a call across all nodes until ``deadline``. The link ``last`` is tried last."""
 
     def __init__(
         self, call: Call[Any], nodes: Nodes, deadline: float, grace: float = 0.0, last: Link | None = None
@@ -138,11 +138,11 @@ class Failover:
         self._began = self._time()
         self._why: dict[str, str] = {}
         self._doubts: dict[str, str] = {}
-        """By node: why the result of a try there is not known, or why the node could not be reached."""
+        """Why each node was unreachable or gave an unknown result, keyed by node."""
         self._overloaded: set[str] = set()
         self._future: set[str] = set()
         self.fate_unknown = False
-        """Whether a node may have carried out one of the tries."""
+        """Whether any attempt may have taken effect."""
         self._overloads = 0
         self._pauses = 0
         self._must_pause = False
@@ -152,15 +152,15 @@ class Failover:
         return self._untouched_until + (self._grace if self.fate_unknown else 0.0)
 
     def touched(self, link: Link, why: str) -> None:
-        """The node at ``link`` may have carried out the request, so the call cannot end as Unavailable."""
+        """Record that the request may have taken effect at ``link``, so that the call cannot raise Unavailable."""
         self.fate_unknown = True
         self._why[str(link)] = self._doubts[str(link)] = why
 
     async def run(self) -> tuple[Link, Any]:
-        """The link that answered, and the result. Otherwise raises the error that is certain, or FateUnknown."""
+        """Return the responding link and its result. Raises the final error, or FateUnknown."""
         position = -1
         for tried in itertools.count():
-            self._links += [link for link in self._nodes.links if link not in self._links]  # members learned since
+            self._links += [link for link in self._nodes.links if link not in self._links]  # newly found members
             position = (position + 1) % len(self._links)
             if self._must_pause or (tried and position == 0):
                 await self._pause()
@@ -174,10 +174,7 @@ class Failover:
         raise self._failure()
 
     def judge(self, link: Link, failure: RpcError) -> None:
-        """Evaluate a failed try.
-
-        Returns if another try is allowed. Otherwise raises the error that is certain, or FateUnknown.
-        """
+        """Record a failed attempt. If no retry is allowed, raise the final error or FateUnknown."""
         if failure.detail.get(codes.FINAL) is True and not self.fate_unknown:
             raise codes.to_error(failure)
         name = str(link)
@@ -205,7 +202,7 @@ class Failover:
                 self._unknown(link, failure)
 
     def check_known(self, result: Any) -> None:
-        """Raise InDoubt if a decide that may have been carried out is answered with FORGOTTEN."""
+        """Raise InDoubt if a retried ``decide`` returns FORGOTTEN, because an earlier attempt may have succeeded."""
         if self._call.operation is DECIDE and type(result) is list and result[:1] == [State.FORGOTTEN]:
             assert self._call.txid is not None
             raise InDoubt(
@@ -215,7 +212,7 @@ class Failover:
             )
 
     async def _try(self, link: Link, left: int) -> Any:
-        """One try. ``left``: links left in this round, which share the remaining time."""
+        """Make one attempt. The ``left`` links that remain in this round share the remaining time."""
         now = self._time()
         opened_by = now + even_share(self._deadline - now, left)
         conn = await link.open(opened_by, any_cluster=self._call.operation.any_cluster)
@@ -245,7 +242,7 @@ class Failover:
             self.touched(link, reason_of(failure))
 
     async def _pause(self) -> None:
-        """A growing pause with jitter, so that many clients do not retry at the same moment."""
+        """Sleep with exponential backoff and jitter, so that clients do not all retry at once."""
         self._must_pause = False
         pause = backoff(self._pauses, PAUSE_S_MIN, PAUSE_S_MAX) * (0.5 + self._rng.random() / 2)
         self._pauses += 1
@@ -260,10 +257,10 @@ class Failover:
                 if is_closed
                 else ("no node reported the outcome in time")
             )
-            # Refusals are left out, because their "nothing was attempted" is not true of the transaction.
+            # Omit rejections: their "nothing was attempted" does not hold for the transaction as a whole.
             hint = "" if is_closed else f"; {self._advice() or '`raftcoord status` shows which nodes are down'}"
             return InDoubt(self._call.txid, f"{ended} ({_listed(self._doubts)}){hint}")
-        # An operator's request may have been carried out, and so may an earlier request with this txid.
+        # An operator request, or an earlier request with this txid, may have taken effect.
         sure = "" if self._call.txid is None else ", and nothing was changed by this request"
         if is_closed:
             return Unavailable(f"this client was closed before a node responded{sure} ({each}); create a new client")

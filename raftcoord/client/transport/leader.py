@@ -1,8 +1,8 @@
-"""Sends new requests to the leader, or to all nodes in turn while the leader is overloaded.
+"""Routes new requests to the leader, or round-robin while the leader is overloaded.
 
-The nodes report the leader (api/leader.py). The client switches to it a moment later, after it has answered a request.
-Until then, or if the client cannot reach the leader, another node serves it. One more node stays connected, to report
-the next leader if this one fails. Requests that were already sent stay where they are.
+Nodes report the leader (api/leader.py), and the client switches after a short delay and a successful probe. Until then,
+or if the leader is unreachable, the client uses another node. It keeps a second connection open to detect the next
+leader. Requests in flight are not moved.
 
 The synchronous client reads these reports before it sends a request.
 """
@@ -28,14 +28,14 @@ ANY: Final = "any"
 
 
 def is_following(prefer: object) -> bool:
-    """Whether ``prefer`` is LEADER. Raises LocalProtocolError if it is neither LEADER nor ANY."""
+    """Return whether ``prefer`` is LEADER. Raises LocalProtocolError if it is neither LEADER nor ANY."""
     if prefer not in (LEADER, ANY):
         raise LocalProtocolError(f"prefer must be {LEADER!r} or {ANY!r}, got {prefer!r:.60}")
     return prefer == LEADER
 
 
 class LeaderTracker:
-    """Follows the leader for one client. Any thread may call its methods."""
+    """Tracks the leader for one client. It is thread-safe."""
 
     def __init__(self, nodes: Nodes) -> None:
         self._nodes = nodes
@@ -48,7 +48,7 @@ class LeaderTracker:
         nodes.on_change = self.reconsider
 
     def leader_reported(self, link: Link, report: object) -> None:
-        """The node at ``link`` has reported a leader. An invalid report is ignored."""
+        """Handle a leader hint from ``link``. Invalid hints are ignored."""
         hint = read_hint(report)
         if hint is None or hint.leader is None:
             return
@@ -64,7 +64,7 @@ class LeaderTracker:
 
     def reconsider(self) -> None:
         """Schedule a switch to the leader, if one is needed. The delay is shortest for a new leader."""
-        if self._closed:  # by a signal handler, for example, which must not wait for another thread
+        if self._closed:  # the caller may be a signal handler, which must not wait for the lock
             return
         holding(self._changing, self._schedule)
 
@@ -75,12 +75,12 @@ class LeaderTracker:
             self._attempts += 1
 
     def close(self) -> None:
-        """Stop."""
+        """Stop tracking the leader."""
         self._closed = True
         self._cancel_timer()
 
     def _turn_to(self, leader: Leader, link: Link) -> None:
-        """There is a new leader. Use ``link`` until it is reached, because the previous leader may have failed."""
+        """Record a new leader. Use ``link`` until the switch, because the previous leader may have failed."""
         if self._leader is not None and link.ready is not None:
             self._nodes.is_round_robin, self._nodes.in_use = False, link
         self._leader = leader
@@ -88,7 +88,7 @@ class LeaderTracker:
         self._cancel_timer()
 
     def _take(self, link: Link) -> None:
-        """The leader has just answered: send new requests there, or to all nodes in turn."""
+        """Route new requests to the leader at ``link``, or round-robin if it is overloaded."""
         self._nodes.is_round_robin, self._nodes.in_use = link.is_full, link
 
     @property
@@ -103,8 +103,9 @@ class LeaderTracker:
         return not self._missing(leading)
 
     def _missing(self, leading: Link) -> list[Link]:
-        """Other nodes to connect to: all if requests go to all nodes, otherwise any one, which would report
-        a new leader.
+        """Return the followers to connect to.
+
+        Round-robin needs all followers. Otherwise any one is enough to report a leader change.
         """
         others = [link for link in self._nodes.links if link is not leading]
         missing = [link for link in others if link.ready is None]
@@ -141,7 +142,7 @@ class LeaderTracker:
                 break
 
     async def _reach(self, leader: Leader) -> Link | None:
-        """The link to the leader. If only its address was given, its name is known after connecting."""
+        """Return the leader's link if it responds. Unnamed links must connect first to get their node name."""
         for link in self._nodes.links:
             conn = await self._open(link) if link.node in (leader.name, "") else None
             if conn is not None and link.node == leader.name:

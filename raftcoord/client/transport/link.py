@@ -28,24 +28,27 @@ NOT_TRIED: Final = "not tried"
 CONNECT_S_MAX = 1.0
 MUTE_S: Final = limits.CLIENT_MUTE_MS / 1000
 SUSPECT_S = 2.0
-"""How long a node that did not answer is tried after all others (s)."""
+"""How long an unresponsive node stays last in the failover order (s)."""
 
 
 class LeaderListener(Protocol):
-    """Receives what the nodes report about the leader."""
+    """Receives leader hints from the nodes."""
 
     def leader_reported(self, link: Link, report: object) -> None:
-        """The node at ``link`` has reported a leader."""
+        """Handle a leader hint from ``link``."""
 
     def reconsider(self) -> None:
-        """A connection was lost, or the members have changed."""
+        """Re-evaluate the routing after a lost connection or a membership change."""
 
 
 class Link(ABC):
-    """``conn``: the open connection. ``ready``: the same, once the node is known to belong to our cluster.
+    """A client's connection state for one node.
 
-    ``why``: the reason if there is no connection. ``closed``: the client is closed. A connection has ``closed`` and
-    ``close(reason)``.
+    Attributes:
+        conn: The open connection, which provides ``closed`` and ``close(reason)``.
+        ready: The same connection, once the node's cluster id is verified.
+        why: The reason why there is no connection.
+        closed: Whether the client is closed.
     """
 
     def __init__(
@@ -59,7 +62,7 @@ class Link(ABC):
         self._keyring = keyring = settings.keyring
         self._client_name = settings.name
         self.tls: Final = None if keyring is None else keyring.dialer(endpoint.node)
-        """Starts a TLS session with the node; None: plain text."""
+        """The TLS dialer for this node, or None for plain text."""
         self.node = endpoint.node
         self.conn: Any = None
         self.ready: Any = None
@@ -67,27 +70,25 @@ class Link(ABC):
         self.why = NOT_TRIED
         self.suspect_until = 0.0
         self.silent = False
-        """Whether it did not answer the last request."""
+        """Whether the last request got no response."""
         self.is_full = False
-        """Whether its node leads and is overloaded."""
+        """Whether the node is the leader and is overloaded."""
         self.clocks = settings.env.clocks
         self._listener = listener
         self._early: tuple[Any, list[Any]] | None = None
-        """A connection, and a notification that arrived before ``greeted``."""
+        """A leader notification that arrived before the handshake finished, with its connection."""
         self.lost_until_ms = 0
-        """Transactions with an older txid are refused, because the cluster was recovered (admin/backup/). 0:
-        it never was.
-        """
+        """The recovery cutoff (admin/backup/), or 0 if the cluster was never recovered. Older txids are rejected."""
         self.version = OLDEST
-        """The newest cluster version that its node supports."""
-        self._clock: tuple[float, int, int] | None = None  # the time of its hello, and its clock and horizon in it (ms)
+        """The newest cluster version that the node supports."""
+        self._clock: tuple[float, int, int] | None = None  # local time (s), node clock (ms), horizon (ms)
         self._is_unfounded = False  # whether ``why`` comes from a node that has no cluster yet
         self._cluster = settings.cluster
         self._settings = settings
         self._early_roster: tuple[Any, object] | None = None
-        """A connection, and a roster that arrived before its node was known to belong to our cluster."""
+        """A roster that arrived before the node's cluster id was verified, with its connection."""
         self._offer: tuple[Any, dict[str, Any], float] | None = None
-        """The arguments of ``greeted``, while the client has not chosen its cluster."""
+        """A handshake that is deferred until the client has chosen its cluster."""
         self.choose_cluster: Callable[[], Callable[[float], Awaitable[None]] | None] = lambda: None
         """A weak reference to the function that asks the client's other addresses for their cluster id."""
 
@@ -99,7 +100,7 @@ class Link(ABC):
 
     @property
     def offered_members(self) -> int:
-        """The number of members in that hello, or the largest possible number if it lists none."""
+        """The member count in the deferred hello, or MEMBERS_MAX if it has no roster."""
         match self._offer:
             case (_, {"roster": [_, _, list(rows), *_]}, _):
                 return len(rows)
@@ -115,7 +116,7 @@ class Link(ABC):
         return str(self.endpoint)
 
     def introduction(self) -> dict[str, Any]:
-        """The details in the hello of a client."""
+        """Return the contents of the client's hello message."""
         hello = {
             "name": self._client_name,
             "cluster": self._cluster.id,
@@ -128,7 +129,7 @@ class Link(ABC):
         return hello if self._keyring is None else hello | self._keyring.introduction
 
     def greeted(self, conn: Any, hello: dict[str, Any], now: float) -> None:
-        """The node has answered the hello on ``conn``. Raises ConfigError if it is another node than expected."""
+        """Process the node's hello response. Raises ConfigError if the node or cluster is not the expected one."""
         node = hello.get("node")
         if self.endpoint.node and node != self.endpoint.node:
             raise ConfigError(
@@ -175,7 +176,7 @@ class Link(ABC):
             self._listener.reconsider()
 
     def on_notify(self, conn: Any, method: str, params: list[Any]) -> None:
-        """A notification about the leader or the members. No other is expected."""
+        """Handle a leader or roster notification, and reject any other."""
         if method == ROSTER:
             self._roster_reported(conn, params)
             return
@@ -187,7 +188,7 @@ class Link(ABC):
             self._listener.leader_reported(self, params)
 
     def ended(self, conn: Any, why: str) -> None:
-        """``conn`` is closed. The next request dials again."""
+        """Record that ``conn`` has closed. The next request reconnects."""
         if conn is self.conn:
             self.conn = self.ready = None
             self.why = why
@@ -199,7 +200,7 @@ class Link(ABC):
         self.lost_until_ms = lost_until_ms if type(lost_until_ms) is int else 0
 
     def learn_clock(self, status: dict[str, Any], now: float) -> None:
-        """Remember the clock and the horizon that its node has just reported."""
+        """Store the clock and horizon from a node's status."""
         match status:
             case {"wall_ms": int(wall_ms), "horizon_ms": int(horizon_ms)}:
                 self._clock = now, wall_ms, horizon_ms
@@ -207,7 +208,7 @@ class Link(ABC):
                 self._clock = None
 
     def accepts_txid(self, txid: TxId, now: float) -> bool:
-        """Whether the node would accept the txid, by its clock and its horizon at the hello."""
+        """Return whether the node would accept ``txid``, extrapolating from its last reported clock and horizon."""
         if self._clock is None:
             return False
         at, wall_ms, horizon_ms = self._clock
@@ -216,7 +217,7 @@ class Link(ABC):
         return max(earliest_ms, self.lost_until_ms) <= txid.ms <= wall_ms + passed_ms + self.clocks.future_ms_max
 
     def suspect(self, now: float, why: str) -> None:
-        """Remember that it did not answer."""
+        """Mark the node as unresponsive for SUSPECT_S."""
         self.suspect_until = now + SUSPECT_S
         self.why = why
 
@@ -232,15 +233,15 @@ class Link(ABC):
         """Connect by ``until``. Sets ``conn``, or ``why`` if that fails."""
 
     async def open(self, until: float, *, any_cluster: bool = False) -> Any:
-        """The connection. Connects by ``until`` if there is none. Returns None if that fails, and sets ``why``.
+        """Return the connection, connecting by ``until`` if necessary. On failure, set ``why`` and return None.
 
-        ``any_cluster``: accept a node whose cluster has no id yet.
+        If ``any_cluster`` is true, a node whose cluster has no id yet is accepted.
         """
         if self.conn is None:
             await self.dial(until)
             if self.conn is None and self._settings.reload is not None:
                 self._settings.reload(self._settings)
-            # the reason of an earlier try is more useful than that of an unfinished one
+            # An earlier attempt's error is more informative than a timeout, so keep it.
             if self.conn is None and self.why == NOT_TRIED:
                 self.why = (
                     "the host name has not been resolved yet; check this machine's name server"
@@ -276,10 +277,8 @@ class Link(ABC):
             self._offer = None
 
     def _learn_cluster(self, conn: Any, reply: Any) -> None:
-        """Evaluate the answer to NODE, which was sent because the hello had no cluster id."""
-        if (
-            reply is SILENT and self._is_unfounded
-        ):  # the reason of an earlier try is more useful than that of an unfinished one
+        """Verify the cluster id in a NODE response, for a node whose hello had none."""
+        if reply is SILENT and self._is_unfounded:  # keep the earlier error, which is more informative than a timeout
             return
         if isinstance(reply, RpcError) or not isinstance(reply, dict):
             self.why = reply.message if isinstance(reply, RpcError) else "the node did not report a cluster id"
@@ -291,7 +290,7 @@ class Link(ABC):
             conn.close(self.why)
             return
         if reply["cluster"] and self.conn is conn:
-            self._learn_lost(reply)  # the node had no ledger when it said hello, so its horizon was wrong, too
+            self._learn_lost(reply)  # the node had no ledger at the handshake, so its horizon was wrong too
             self._clock = None
             self._set_ready(conn)
         else:
@@ -299,7 +298,7 @@ class Link(ABC):
 
 
 def of_no_cluster(status: dict[str, Any]) -> str:
-    """Why the node does not know the id of its cluster: it waits to be added, or the nodes have not all met yet."""
+    """Explain why a node has no cluster id: it has not been added yet, or the cluster has not formed."""
     peers = status.get("peers")
     links = (
         {sanitize(name): link for name, link in peers.items() if isinstance(link, dict)}

@@ -23,7 +23,7 @@ _T = TypeVar("_T")
 
 
 class LoopRequests(ClusterRequests):
-    """Runs requests in an event loop. ``loop``: None before the first request, and after ``close``."""
+    """Runs requests in an event loop. ``loop`` is None before the first request and after ``close``."""
 
     acks: AsyncAckBatcher
     _runtime: _LoopRuntime
@@ -42,7 +42,7 @@ class LoopRequests(ClusterRequests):
         return await request(self.executor())
 
     def executor(self) -> RequestExecutor:
-        """The executor for requests in the running loop. Raises the errors of ``bind``."""
+        """Bind the client to the running loop, and return the executor."""
         self.bind()
         return self._executor
 
@@ -72,7 +72,7 @@ class LoopRequests(ClusterRequests):
         return link
 
     def time(self) -> float:
-        """The clock of the loop (s); 0 without a loop."""
+        """Return the loop's time in seconds, or 0 if no loop is bound."""
         return 0.0 if self.loop is None else self.loop.time()
 
     def complete_later(self, txid: TxId, branches: tuple[str, ...]) -> None:
@@ -83,7 +83,7 @@ class LoopRequests(ClusterRequests):
         await send(self.executor(), batch, TIMEOUT_S)
 
     async def close(self) -> None:
-        """Close the connections. Open requests end at once."""
+        """Close the connections. Pending requests fail immediately."""
         self._is_closed = self.nodes.is_closed = True
         if self.loop is None:
             return
@@ -98,7 +98,7 @@ class LoopRequests(ClusterRequests):
 
 
 class _LoopRuntime:
-    """See Runtime."""
+    """A Runtime backed by an asyncio event loop."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.time = loop.time

@@ -1,4 +1,4 @@
-"""The nodes of one client: a link to each, and which of them is in use."""
+"""A client's links to the nodes, and the selection of the active link."""
 
 from __future__ import annotations
 
@@ -21,15 +21,18 @@ SILENT_S: Final = 3.0
 
 
 def _ignore_change() -> None:
-    """The ``on_change`` of a client that does not follow the leader."""
+    """Do nothing. This is the ``on_change`` callback for clients that do not follow the leader."""
 
 
 class Nodes:
-    """``in_use``: the link that gets new requests. ``is_closed``: no further links are created.
+    """A client's links to all known nodes.
 
-    ``failing``: whether the last request that was tried at several nodes found none. ``is_round_robin``: whether each
-    new request goes to the next node. ``on_change``: called after a request was answered by another node than the one
-    in use. ``runtime``: the client's.
+    Attributes:
+        in_use: The link that receives new requests.
+        is_closed: Whether the client is closed, so that no more links are created.
+        failing: Whether the last failover found no working node.
+        is_round_robin: Whether each new request goes to the next node.
+        on_change: Called when a node other than ``in_use`` has served a request.
     """
 
     in_use: Link
@@ -60,18 +63,18 @@ class Nodes:
         self._follow_members()
 
     def name_of(self, link: Link) -> str:
-        """The name of its node, even if that is down; its address if the name is not known."""
+        """Return the node's name, even if it is down, or its address if the name is unknown."""
         return link.node or self._settings.learned.name_at(link.endpoint) or str(link)
 
     @property
     def links(self) -> Sequence[Link]:
-        """One for each configured address, and then one for each other member. Empty before ``begin``."""
+        """The links to configured addresses, followed by those to discovered members. Empty before ``begin``."""
         if self._stamp is not self._settings.learned.stamp and self._links and not self.is_closed:
             holding(self._changing, self._follow_members)
         return self._links
 
     def _follow_members(self) -> None:
-        """A link that is dropped here stays open, because requests may still wait for its answers."""
+        """Rebuild the link list from the roster. Dropped links stay open, because requests may be pending on them."""
         settings = self._settings
         stamp = settings.learned.stamp
         configured = [self._link(each) for each in settings.endpoints if not settings.learned.has_left(each.node)]
@@ -90,12 +93,12 @@ class Nodes:
         if key not in self._created:
             link = self._created[key] = self._new_link(endpoint)
             link.choose_cluster = weakref.WeakMethod(self._choose_cluster)
-            if self.is_closed:  # by another thread, which may have missed this link
+            if self.is_closed:  # another thread closed the client, and may have missed this link
                 link.closed = True
         return self._created[key]
 
     async def _choose_cluster(self, until: float) -> None:
-        """Set the cluster id to the one that a majority of the addresses reports, or else to the only one.
+        """Adopt the cluster id that a majority of the addresses report, or else the only id reported.
 
         If neither exists, the connections are closed, and the next attempt asks again.
         """
@@ -126,14 +129,14 @@ class Nodes:
                 )
 
     def use(self, link: Link) -> None:
-        """``link`` has just answered: use it."""
+        """Make ``link`` the active link after a successful request."""
         self.failing = False
         if link is not self.in_use:
             self.in_use = link
             self.on_change()
 
     def next_round_robin(self, now: float) -> Link:
-        """Switch to the next node that is connected and answers, and return it."""
+        """Switch to the next connected and responsive node, and return its link."""
         links, in_use = self.links, self.in_use
         at = links.index(in_use) + 1 if in_use in links else 0
         for link in (*links[at:], *links[:at]):
@@ -143,17 +146,15 @@ class Nodes:
         return self.in_use
 
     def lost_until_ms(self) -> int:
-        """The time (Unix, ms) before which a recovery of the cluster may have lost decisions; 0 if no node
-        reports one.
-        """
+        """Return the Unix time (ms) before which a cluster recovery may have lost decisions, or 0."""
         return max((link.lost_until_ms for link in self.links), default=0)
 
     def named(self, node_name: str) -> Link | None:
-        """The link to the node of that name, which is learned from its hello."""
+        """Return the link to the named node, or None. A name may be unknown until the handshake."""
         return next((link for link in self.links if link.node == node_name), None)
 
     def in_order(self, last: Link | None) -> list[Link]:
-        """The links in the order of trying: the one in use first, the silent ones late, ``last`` at the end."""
+        """Return the links in failover order: the active link first, unresponsive links later, ``last`` at the end."""
         now = self.runtime.time()
         links = list(self.links)
         self.rng.shuffle(links)

@@ -1,7 +1,7 @@
-"""Checks before the first branch of a transaction whether a node could decide it now.
+"""Checks that the cluster can decide a transaction before its first branch begins.
 
-A refusal here comes before anything is changed or locked. If the connection in use is healthy, the check needs no round
-trip. Clocks are compared here, and not after a branch was prepared. The nodes may still fail a moment later.
+Outages and clock skew are thus detected before anything is changed or locked. The check needs no round trip if the
+active connection is healthy. The nodes may still fail afterwards.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _PAUSE_S: Final = 0.1
 
 
 def admitted(nodes: Nodes, txid: TxId) -> str:
-    """The id of the cluster if the node in use seems healthy and would accept ``txid``; otherwise ""."""
+    """Return the cluster id if the active node looks healthy and would accept ``txid``, or else ""."""
     if nodes.links and not nodes.failing:
         link = nodes.in_use
         if link.ready is not None and not link.silent and link.accepts_txid(txid, nodes.runtime.time()):
@@ -32,7 +32,7 @@ def admitted(nodes: Nodes, txid: TxId) -> str:
 
 
 async def admit(nodes: Nodes, txid: TxId, timeout: float) -> str:
-    """The id of the cluster. Raises Unavailable, FutureTxid or ForgottenTxid if ``txid`` could not be decided now."""
+    """Return the cluster id. Raises Unavailable, FutureTxid or ForgottenTxid if ``txid`` cannot be decided now."""
     if cluster_id := admitted(nodes, txid):
         return cluster_id
     deadline = nodes.runtime.time() + min(timeout, REACH_S)
@@ -47,14 +47,14 @@ async def admit(nodes: Nodes, txid: TxId, timeout: float) -> str:
         if any(link.closed for link in nodes.links):
             raise Unavailable("this client was closed before the transaction started; create a new client")
         if nodes.runtime.time() + _PAUSE_S >= deadline:
-            # The last round may have had no time for an answer.
+            # Prefer the previous round's errors, because the deadline may have cut the last round short.
             raise _unavailable(earlier or refusals, nodes.advice())
         earlier = refusals
         await nodes.runtime.sleep(_PAUSE_S)
 
 
 async def _probe_all(nodes: Nodes, txid: TxId, deadline: float) -> list[RaftcoordError]:
-    """Ask all nodes, and use the first one that serves. Returns the errors if none does, otherwise []."""
+    """Probe all nodes, and switch to the first that is ready. Return [] on success, or else the errors."""
     probes = [_probe(link, txid, deadline, nodes.runtime) for link in nodes.links]
     found = await nodes.runtime.gather_until(probes, lambda each: isinstance(each, Link))
     if isinstance(found[-1], Link):
@@ -64,7 +64,7 @@ async def _probe_all(nodes: Nodes, txid: TxId, deadline: float) -> list[Raftcoor
 
 
 async def _probe(link: Link, txid: TxId, deadline: float, runtime: Runtime) -> Link | RaftcoordError:
-    """The link if its node could have the transaction decided, otherwise the error."""
+    """Return ``link`` if its node is ready to decide ``txid``, or else the error."""
     conn = await link.open(deadline)
     if conn is None:
         return Unavailable(f"{link}: {link.why}")
@@ -94,7 +94,7 @@ async def _probe(link: Link, txid: TxId, deadline: float, runtime: Runtime) -> L
 
 
 def _too_early(link: Link, txid: TxId, wall_ms: int) -> RaftcoordError:
-    """Why nothing can begin under it in a cluster that was recovered."""
+    """Return the error for a txid that predates the cluster's recovery cutoff."""
     if wall_ms < link.lost_until_ms:
         left_s = (link.lost_until_ms - wall_ms) // 1000 + 1
         return Unavailable(f"{link}: the cluster was just recovered and will accept new transactions in {left_s} s")
@@ -108,7 +108,7 @@ def _too_early(link: Link, txid: TxId, wall_ms: int) -> RaftcoordError:
 
 
 async def _is_forgotten(link: Link, conn: Any, txid: TxId, deadline: float) -> bool:
-    """Whether the horizon has passed it: a node may lag, and show the horizon of before it was lowered."""
+    """Confirm that ``txid`` has expired. A lagging node may report a horizon that has since been lowered."""
     status = await link.put(conn, STATUS.method, STATUS.encode(TxidRequest(txid)), deadline)
     return type(status) is list and status[:1] == [State.FORGOTTEN]
 

@@ -1,4 +1,4 @@
-"""The requests of both clients: the node for each, the meaning of its answer, and the exception if there is none.
+"""Request routing, response handling and error mapping for both clients.
 
 The methods are documented at AsyncClient. Arguments are checked before the first await. A returned outcome is recorded
 in the ledger, and an exception says whether anything may have happened (errors.py).
@@ -37,12 +37,12 @@ from raftcoord.telemetry import tracing
 from raftcoord.types import Answer, Outcome, Payload, State, TxId, TxnStatus, Verdict
 
 _FOUNDED: Final = replace(operations.NODE, any_cluster=False)
-"""Repeated until a node knows the id of its cluster."""
+"""A NODE request that is retried until a node has a cluster id."""
 
 _ASK_S: Final = 1.0
 """Extra time to read the outcome of a txid that was submitted before (s)."""
 _PAUSE_ASK_S: Final = 0.1
-"""How long to wait for the nodes if a reader needs a pause of the commits, which takes about as long (s)."""
+"""The timeout for ``pause_commits`` (s). The pause itself lasts about as long."""
 _OLDER: Final = "the transaction is older than the retention period"
 
 
@@ -53,7 +53,7 @@ RECOVERED: Final = (
 
 
 class RequestExecutor:
-    """``new_txid``: creates a txid for a submit without one."""
+    """Sends requests with failover. ``new_txid`` generates a txid if the caller of ``submit`` supplies none."""
 
     def __init__(self, nodes: Nodes, new_txid: Callable[[], TxId]) -> None:
         self._nodes = nodes
@@ -69,7 +69,7 @@ class RequestExecutor:
         operation: Operation[Any, TxnStatus] = operations.SUBMIT,
         locks: SubmittedLocks | None = None,
     ) -> Outcome:
-        """``operation``: SUBMIT, or SAGA with its steps as ``payloads``."""
+        """Submit a transaction, or a saga if ``operation`` is SAGA."""
         seconds = fields.seconds(timeout)
         checked = self._new_txid() if txid is None else fields.txid(txid)
         request = operation.given(checked, payloads, fields.milliseconds(seconds), wait)
@@ -85,9 +85,7 @@ class RequestExecutor:
                 except TxidUsed:
                     status = await self._submitted_before(operation, request, deadline + grace)
             except FateUnknown as lost:
-                if txid is None and codes.is_decision_lost(
-                    lost.failure
-                ):  # it is new, so no decision for it can be lost
+                if txid is None and codes.is_decision_lost(lost.failure):  # a new txid cannot have a lost decision
                     raise Unavailable(RECOVERED) from None
                 return await self._settle(checked, request.digest, lost, deadline + grace)
             if status.state is State.FORGOTTEN:  # from a node of an earlier release: it may have been committed before
@@ -95,22 +93,19 @@ class RequestExecutor:
             return _outcome(checked, status)
 
     async def _submitted_before(self, operation: Operation[Any, TxnStatus], request: Any, until: float) -> TxnStatus:
-        """The outcome of a txid that was submitted before, and may still be running.
-
-        TxidUsed if the payloads differ.
-        """
+        """Wait for the outcome of an earlier submit with the same txid. Raises TxidUsed if the payloads differ."""
         txid: TxId = request.txid
         try:
             left = max(until - self._nodes.runtime.time(), limits.TIMEOUT_MS_MIN / 1000)
             answer = await self.outcome(txid, min(left, limits.TIMEOUT_MS_MAX / 1000))
         except (Unavailable, Overloaded):
-            answer = None  # this request did nothing, and the earlier one may have
+            answer = None  # this request had no effect, but the earlier submit may commit
         if answer is None or answer.state is State.UNDECIDED:
             raise InDoubt(txid, "the transaction was already submitted, and its outcome is not known yet")
         return await self._if_same(operation, request, until + _ASK_S)
 
     async def _if_same(self, operation: Operation[Any, TxnStatus], request: Any, until: float) -> TxnStatus:
-        """The recorded outcome. TxidUsed if the payloads differ.
+        """Resubmit to fetch the recorded outcome. Raises TxidUsed if the payloads differ.
 
         The txid is decided, so a node answers this submit from its ledger and runs nothing.
         """
@@ -142,7 +137,7 @@ class RequestExecutor:
             except (Unavailable, Overloaded):
                 if status is None:
                     raise
-                break  # it was undecided in the last answer
+                break  # report the last known state, UNDECIDED
         return as_answer(checked, status)
 
     async def decide(
@@ -176,10 +171,10 @@ class RequestExecutor:
             raise
 
     async def pause_commits(self, reader: str, branches: tuple[str, ...]) -> None:
-        """Ask every connected node, because any of them may receive a decision. All readers ask in the same order.
+        """Pause commits on every reachable node, because any node may receive a decision.
 
-        The answers do not matter: the reader takes new snapshots and compares them. Earlier releases ignore
-        this request.
+        All readers contact the nodes in the same order. Responses are ignored, because the reader verifies its
+        snapshots anyway. Earlier releases ignore this request.
         """
         request = operations.PAUSE_COMMITS.given(reader, branches)
         until = self._nodes.runtime.time() + _PAUSE_ASK_S
@@ -189,7 +184,7 @@ class RequestExecutor:
                 await link.put(conn, operations.PAUSE_COMMITS.method, operations.PAUSE_COMMITS.encode(request), until)
 
     async def _reach(self, link: Link, until: float) -> Any:
-        """Its connection. After a failed attempt it is not dialed again for a while."""
+        """Return the link's connection, or None. After a failure, reconnecting is suspended for a while."""
         now = self._nodes.runtime.time()
         if link.ready is None and link.suspect_until <= now and await link.open(until) is None:
             link.suspect(now, link.why)
@@ -231,7 +226,7 @@ class RequestExecutor:
         return None
 
     async def ask_at(self, link: Link, deadline: float, operation: Operation[R, A], *args: Any) -> A:
-        """Send it to one node, without a retry."""
+        """Send an operation to one node, without retrying."""
         call = Call(operation, operation.given(*args))
         conn = await link.open(deadline, any_cluster=operation.any_cluster)
         if conn is None:
@@ -248,9 +243,9 @@ class RequestExecutor:
         return operation.answer.read(reply)
 
     async def _answer(self, operation: Operation[R, A], request: R, deadline: float, grace: float = 0.0) -> A:
-        """The answer to ``request``.
+        """Send ``request``, and return the decoded response.
 
-        Handles the common case itself: an open connection, and an answer at the first try.
+        The fast path, a successful first attempt on an open connection, creates no Failover.
         """
         nodes = self._nodes
         call = Call(operation, request)
@@ -285,7 +280,7 @@ class RequestExecutor:
         return result
 
     async def _settle(self, txid: TxId, digest: str, lost: FateUnknown, deadline: float) -> Outcome:
-        """Resolve a submit whose fate is unknown, at the other nodes first. TxidUsed if the payloads differ."""
+        """Resolve a submit whose response was lost, trying other nodes first. Raises TxidUsed if payloads differ."""
         call = Call(operations.RESOLVE, operations.ResolveRequest(txid, limits.TIMEOUT_MS_MAX, digest))
         failover = Failover(call, self._nodes, deadline, last=lost.link)
         failover.touched(lost.link, str(lost))
@@ -300,9 +295,9 @@ class RequestExecutor:
 
 
 def _in_doubt(request: Any, lost: FateUnknown) -> InDoubt:
-    """The error for a request that may have been carried out.
+    """Return the InDoubt error for a request that may have taken effect.
 
-    VoteMissing: the node has answered a call, without a vote.
+    The error is a VoteMissing if the node responded to a call without a vote.
     """
     reported = codes.to_error(lost.failure)
     if not isinstance(reported, InDoubt):
@@ -319,14 +314,14 @@ def _unknown(txid: TxId, forgotten: TxnStatus) -> InDoubt:
 
 
 def as_answer(txid: TxId, status: TxnStatus) -> Answer:
-    """The status of ``txid`` as a program gets it."""
+    """Convert a wire status to the public Answer type."""
     return Answer(
         txid, status.state, status.reason, status.term, status.index, status.branch or None, status.cause, status.code
     )
 
 
 def _outcome(txid: TxId, status: TxnStatus) -> Outcome:
-    """The outcome of a settled transaction. Raises ForgottenTxid if it is neither COMMITTED nor ABORTED."""
+    """Convert a final status to an Outcome. Raises ForgottenTxid if the state is FORGOTTEN."""
     if status.state is State.FORGOTTEN:
         raise ForgottenTxid(
             f"txid {txid} is older than the retention period: nothing was recorded, and any earlier outcome is no "

@@ -1,7 +1,7 @@
-"""How the rules of both clients run.
+"""The runtime abstraction that lets both clients share one implementation.
 
-They are written once, as coroutines. In the asynchronous client an ``await`` suspends. In the synchronous client it
-blocks, so that a coroutine ends in its first step.
+The client logic is written as coroutines. In AsyncClient, an ``await`` suspends. In Client it blocks, so each coroutine
+finishes without yielding.
 """
 
 from __future__ import annotations
@@ -16,33 +16,30 @@ _T = TypeVar("_T")
 
 
 class Timer(Protocol):
-    """Scheduled work."""
+    """A handle for scheduled work."""
 
     def cancel(self) -> None:
-        """Do not start it."""
+        """Cancel the work if it has not started."""
 
 
 class Runtime(Protocol):
-    """An event loop, or the threads of the callers."""
+    """Timing and concurrency primitives, backed by an event loop or by threads."""
 
     def time(self) -> float:
-        """Seconds, monotonic."""
+        """Return the monotonic time in seconds."""
 
     async def sleep(self, seconds: float) -> None:
-        """Wait."""
+        """Suspend or block the caller for ``seconds``."""
 
     def call_later(self, seconds: float, work: Callable[[], Coroutine[Any, Any, None]]) -> Timer:
-        """Run ``work`` after that time, in the background."""
+        """Run ``work`` in the background after ``seconds``."""
 
     async def gather_until(self, each: Sequence[Coroutine[Any, Any, _T]], is_enough: Callable[[_T], bool]) -> list[_T]:
-        """Run all concurrently.
-
-        Returns the results in the order in which they end, up to the first that ``is_enough``.
-        """
+        """Run coroutines concurrently, and return results in completion order until one satisfies ``is_enough``."""
 
 
 def run_now(work: Coroutine[Any, Any, _T]) -> _T:
-    """The result of a coroutine that blocks wherever it awaits, and so ends in its first step."""
+    """Run a coroutine that never suspends, and return its result."""
     try:
         work.send(None)
     except StopIteration as ended:
@@ -51,10 +48,10 @@ def run_now(work: Coroutine[Any, Any, _T]) -> _T:
 
 
 class OneProcess:
-    """An object that a forked child must leave alone, because it shares its parent's sockets.
+    """A base class for objects that a forked child must not use, because it shares its parent's sockets.
 
-    A child also leaves the blocks of its parent, by an exception, as it exits, or when it collects garbage. If it then
-    sent anything to a database or a node, that would arrive in the parent's transaction.
+    A child can exit an inherited ``with`` block through an exception, process exit or garbage collection. Anything that
+    it sent at that point would affect the parent's transaction.
     """
 
     def __init__(self) -> None:

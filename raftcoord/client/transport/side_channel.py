@@ -38,16 +38,16 @@ _IDLE_TICKS: Final = 8
 
 
 class _Period(NamedTuple):
-    """The time in which a transaction gets heartbeats."""
+    """The interval during which heartbeats are sent for a transaction."""
 
     start: float
     end: float
 
 
 class SideChannel:
-    """The background requests of one client. Any thread may call its methods. Those that ask a question block.
+    """Sends a client's background requests. It is thread-safe, and methods that wait for a response block.
 
-    ``loop_nodes``: the connections of the event loop. Only a simulation uses them, because it has no threads.
+    The simulator has no threads, so it uses the event loop's connections in ``loop_nodes`` instead.
     """
 
     def __init__(self, settings: ClientSettings, loop_nodes: Nodes) -> None:
@@ -64,31 +64,31 @@ class SideChannel:
 
     @property
     def is_busy(self) -> bool:
-        """Whether a request of ``send`` is unfinished."""
+        """Whether a request started by ``send`` is still pending."""
         return bool(self._requests)
 
     def close(self) -> None:
-        """Close the connections, and end the threads."""
+        """Close the connections, and stop the threads."""
         self._own_nodes.is_closed = True
         for link in self._links:
             link.close()
         self._runtime.close()
 
     def start_heartbeats(self, txid: TxId, seconds: float) -> None:
-        """Report that the program of ``txid`` is alive, until ``stop_heartbeats`` or for ``seconds``."""
+        """Send heartbeats for ``txid`` until ``stop_heartbeats`` is called or ``seconds`` have passed."""
         now = self._nodes.runtime.time()
         self._periods.setdefault(txid, _Period(now + _EVERY_S, now + seconds))
         if not self._beating.locked():
             self._nodes.runtime.call_later(0, self._beat)
 
     def stop_heartbeats(self, txid: TxId) -> None:
-        """The transaction has ended, or is left to the resolver."""
+        """Stop the heartbeats for a transaction that has finished or was left to the resolver."""
         self._periods.pop(txid, None)
 
     def send(self, request: Request[object]) -> None:
-        """Run ``request`` in the background.
+        """Run ``request`` in the background, on a best-effort basis.
 
-        If it fails, or too many are open, the reservations end at their timeout.
+        If it fails or too many requests are pending, the reservations that it would release expire at their timeout.
         """
         if len(self._requests) >= limits.BACKGROUND_REQUESTS_MAX:
             return
@@ -104,11 +104,11 @@ class SideChannel:
         self._nodes.runtime.call_later(0, run)
 
     def state(self, txid: str, seconds: float) -> State:
-        """The state of a transaction, for the threads that undo steps."""
+        """Return the state of a transaction, for the threads that undo steps."""
         return run_now(self._executor.status(txid, seconds)).state
 
     def outstanding(self, txid: str, seconds: float) -> list[str] | None:
-        """The branches of a committed transaction that have not committed yet. None if the node is behind."""
+        """Return the branches that have yet to apply a COMMIT, or None if the node is lagging."""
         row = self.ask(SHOW, txid, seconds=seconds)
         if row is not None and row["state"] is not State.UNDECIDED:
             return list(row["outstanding"])
@@ -120,7 +120,7 @@ class SideChannel:
         return run_now(self._executor.ask(operation, args, seconds))
 
     def ask_until(self, operation: Operation[Any, A], is_enough: Callable[[A], bool], seconds: float) -> None:
-        """Ask all nodes, and wait until an answer is enough. Late answers still reach ``is_enough``."""
+        """Query all nodes until a response satisfies ``is_enough``, which also receives late responses."""
         deadline, is_done = self._runtime.time() + seconds, threading.Event()
 
         async def ask(link: Link) -> None:
@@ -130,7 +130,7 @@ class SideChannel:
 
         asked: list[Link] = []
         while not is_done.is_set() and (links := [each for each in self._nodes.links if each not in asked]):
-            asked += links  # their answers can name more members
+            asked += links  # the responses may reveal more members
             run_now(self._runtime.gather_until(list(map(ask, links)), lambda _: is_done.is_set()))
 
     async def _beat(self) -> None:
@@ -155,7 +155,7 @@ class SideChannel:
                         runtime.call_later(0, partial(self._report, link, due))
 
     def _due(self, now: float) -> list[TxId]:
-        """The transactions to report. Those that have reached their timeout are dropped."""
+        """Return the transactions that need a heartbeat, and drop those that have timed out."""
         due = []
         for txid, period in self._periods.copy().items():
             if period.end <= now:

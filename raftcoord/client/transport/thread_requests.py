@@ -58,7 +58,7 @@ class ThreadRequests(ClusterRequests):
         return self._execute(request)
 
     def is_forked(self) -> bool:
-        """Whether the caller is a fork of the process that opened the connections."""
+        """Return whether the caller is a fork of the process that opened the connections."""
         return os.getpid() != self._pid
 
     def check_usable(self) -> None:
@@ -86,7 +86,7 @@ class ThreadRequests(ClusterRequests):
         self._acks.close()
 
     def close(self) -> None:
-        """Close the connections. Open requests of other threads end at once."""
+        """Close the connections. Other threads' pending requests fail immediately."""
         self.nodes.is_closed = True
         if self._leader_tracker is not None:
             self._leader_tracker.close()
@@ -106,9 +106,9 @@ class ThreadRequests(ClusterRequests):
             self._busy.discard(me)
 
     def _mark_busy(self, work: Callable[[], _T]) -> _T:
-        """Run ``work``, which uses the shared connections, and record that this thread does."""
+        """Run ``work`` with this thread marked as using the shared connections."""
         me = threading.get_ident()
-        if me in self._busy:  # no thread could be started, so this one does its work
+        if me in self._busy:  # running inline, because no thread could be started
             return work()
         try:
             self._busy.add(me)
@@ -117,9 +117,9 @@ class ThreadRequests(ClusterRequests):
             self._busy.discard(me)
 
     def _poll(self) -> None:
-        """Read what the node in use has sent, and from time to time the others: one may report a new leader.
+        """Read pending notifications, which may report a new leader.
 
-        While requests go to all nodes in turn, all are read each time.
+        The active link is polled every time, and the others periodically. In round-robin mode, all links are active.
         """
         now = monotonic()
         is_due = now >= self._poll_at or self.nodes.is_round_robin

@@ -34,10 +34,7 @@ class AbortReason(NamedTuple):
 
 
 def explained(error: BaseException | None) -> AbortReason:
-    """The reason to record for a block that ends with ``error``.
-
-    None: the application rolled it back without an exception.
-    """
+    """Return the abort reason to record for ``error``, which is None for an explicit rollback."""
     found = _explained(error)
     text = found.reason[: limits.REASON_LENGTH_MAX].encode(errors="replace").decode()
     return found._replace(reason=text or _BY_THE_APPLICATION)
@@ -60,5 +57,5 @@ def _explained(error: BaseException | None) -> AbortReason:
             return AbortReason(str(error), AbortCause.LOCKED)
         case Unavailable() | Overloaded():
             return AbortReason(str(error), AbortCause.UNAVAILABLE)
-    # Only the class: the message may contain customers' data, and every observer of the cluster can read the ledger.
+    # Record only the class name. The message may contain customer data, and any observer can read the ledger.
     return AbortReason(f"{_BY_THE_APPLICATION}: {type(error).__name__}", transient_cause(error) or AbortCause.OTHER)

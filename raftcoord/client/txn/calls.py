@@ -1,13 +1,12 @@
-"""The participants that a program calls inside its own transaction (``tx.call``).
+"""Implements ``tx.call``, which calls participants from a client-coordinated transaction.
 
-A participant that has voted yes is prepared, and waits for the outcome. Every proposed outcome names the participants
-that may be prepared, and the nodes deliver it to them. If it is unknown whether a participant has prepared, the
-transaction can only be aborted.
+A participant that votes yes is prepared, and waits for the outcome. Each proposal lists the participants that may be
+prepared, and the nodes deliver the outcome to them. If a vote is unknown, the transaction must abort.
 
-The nodes do not know the other participants that hold a reservation, so the program has these released:
+The client must release any prepared participants that the decision does not list:
 
-    a savepoint has taken the call back      at once, with ``take_back``. No COMMIT will name the participant
-    another ABORT was recorded first         at the end of the block, with ``finish``
+- After a savepoint rollback, it sends ``take_back`` immediately. No COMMIT will list the participant.
+- If another ABORT was recorded first, it sends ``finish`` at the end of the block.
 """
 
 from __future__ import annotations
@@ -49,9 +48,9 @@ _REPEAT_PAUSE_S: Final = 0.02
 
 
 class Calls:
-    """The calls of one transaction.
+    """A transaction's participant calls.
 
-    ``prepared``: participants that have voted yes. ``unsure``: those that may be prepared.
+    ``prepared`` lists the participants that voted yes, and ``unsure`` those whose vote is unknown.
     """
 
     def __init__(
@@ -67,33 +66,33 @@ class Calls:
         self.prepared: list[str] = []
         self.unsure: list[str] = []
         self.is_closed = False
-        """The block has ended. A call can no longer be taken back, because a COMMIT may name it."""
+        """Whether the block has ended. Calls can no longer be rolled back, because a COMMIT may include them."""
         self.are_named = False
-        """The recorded decision is the proposed one, so the nodes deliver it to ``names``."""
+        """Whether this client's proposal was recorded, so that the nodes deliver it to ``names``."""
         self._started: list[str] = []
-        """The participant of each call, in the order of their starts."""
+        """The called participants, in call order."""
         self._taken_back: list[str] = []
         self._finished: set[str] = set()
 
     def __bool__(self) -> bool:
-        """Whether a participant may be prepared."""
+        """Return whether a participant may be prepared."""
         return bool(self.prepared or self.unsure)
 
     @property
     def names(self) -> tuple[str, ...]:
-        """The participants that may be prepared, without those that were taken back."""
+        """The participants that may be prepared, excluding rolled-back calls."""
         return (*self.prepared, *self.unsure)
 
     def unfinished(self) -> tuple[str, ...]:
-        """The participants that may still hold a reservation."""
+        """Return the participants that may still hold a reservation."""
         return tuple(name for name in dict.fromkeys((*self.names, *self._taken_back)) if name not in self._finished)
 
     def unknown_to_nodes(self) -> tuple[str, ...]:
-        """Those of ``unfinished`` to which no node delivers an outcome by itself."""
+        """Return the unfinished participants that will not receive the outcome automatically."""
         return tuple(name for name in self.unfinished() if not self.are_named or name in self._taken_back)
 
     def note_unfinished(self) -> None:
-        """Allow only a rollback if a call has no vote: it was interrupted, or another task still waits for it."""
+        """Mark the transaction rollback-only if a call was interrupted or is still waiting for its vote."""
         if self.unsure:
             name = self.unsure[0]
             reason = (
@@ -103,9 +102,9 @@ class Calls:
             self._abort(reason, name, AbortCause.NO_ANSWER)
 
     def _abort(self, reason: str, branch: str | None, cause: AbortCause, code: str | None = None) -> Aborted:
-        """Allow only a rollback, and return the exception to raise.
+        """Mark the transaction rollback-only, and return the exception to raise.
 
-        The stored exception is another one, because a raised one keeps its frames alive.
+        A separate instance is stored, because a raised exception keeps its frames alive.
         """
         self._rollback_only.set(Aborted(self._txid, reason, branch, cause, code))
         return Aborted(self._txid, reason, branch, cause, code)
@@ -113,7 +112,7 @@ class Calls:
     # -- calling --------------------------------------------------------------------------------------------------
 
     async def call(self, participant: str, payload: Payload, timeout: float | None, left: float) -> Payload:
-        """See Transaction.call. ``left``: seconds until the timeout of the transaction."""
+        """Implement ``Transaction.call``. ``left`` is the transaction's remaining time in seconds."""
         name = checked_name(participant, "participant")
         if name in self.called:
             raise LocalProtocolError(
@@ -136,9 +135,9 @@ class Calls:
             reason = f"{error.why}; the participant may have prepared, so this transaction can only be aborted"
             raise self._abort(reason, name, cause) from None
         except RaftcoordError as error:
-            self.unsure.remove(name)  # it was not asked
+            self.unsure.remove(name)  # the request never reached the participant
             self.called.discard(name)
-            if isinstance(error, NotYet):  # which `run` would not repeat
+            if isinstance(error, NotYet):  # `run` would not retry NotYet
                 raise ParticipantUnavailable(str(error), self._txid, name, AbortCause.NOT_CONNECTED) from None
             if isinstance(error, TxidUsed):
                 raise await self._aborted_elsewhere(error) from None
@@ -154,9 +153,9 @@ class Calls:
         raise ParticipantUnavailable(message, self._txid, name, vote.cause, vote.code)
 
     async def _vote(self, name: str, payload: Payload, patience_s: float, left: float) -> Vote:
-        """The participant's vote.
+        """Request the participant's vote.
 
-        If the node is lost, another one asks again: a prepared participant repeats its yes.
+        If the node fails, retry through another node. A prepared participant repeats its yes vote.
         """
         io, began = self._io, self._io.time()
         lost: list[str] = []
@@ -184,7 +183,7 @@ class Calls:
                 return vote
 
     async def _aborted_elsewhere(self, used: TxidUsed) -> Aborted:
-        """The exception for a txid that has a decision.
+        """Return the exception for a transaction that was decided elsewhere.
 
         Only this block can propose COMMIT, so the decision is ABORT.
         """
@@ -202,7 +201,7 @@ class Calls:
     # -- releasing ------------------------------------------------------------------------------------------------
 
     def mark(self) -> Callable[[], None]:
-        """A function that undoes the calls that start from here on. It does not block.
+        """Return a non-blocking function that rolls back all calls started after this point.
 
         A call that is already running stays in the transaction, whenever its vote arrives.
         """
@@ -231,7 +230,7 @@ class Calls:
         self._finished.update(names)
 
     async def finish(self, names: tuple[str, ...], seconds: float) -> None:
-        """Wait until these participants have carried out the outcome. An undecided transaction is aborted.
+        """Wait until these participants have applied the outcome. An undecided transaction is aborted.
 
         Raises LocalProtocolError if the node runs a release without this request, and another RaftcoordError after
         ``seconds``.

@@ -1,6 +1,4 @@
-"""The common part of Transaction and AsyncTransaction, and a warning for calls inside a block that do not
-belong to it.
-"""
+"""The base class of Transaction and AsyncTransaction, and the warning for accidentally nested transactions."""
 
 from __future__ import annotations
 
@@ -31,9 +29,9 @@ if TYPE_CHECKING:
 _T = TypeVar("_T")
 
 _block: Final[ContextVar[ref[TransactionBlock] | None]] = ContextVar("raftcoord_open_block", default=None)
-"""The block that the current thread or task is in.
+"""The transaction block of the current thread or task.
 
-A task that was started inside a block keeps it, even after its end.
+A task started inside a block keeps this value even after the block ends.
 """
 
 
@@ -51,7 +49,7 @@ class TransactionBlock:
         self._steps: StepCalls | None = None
         self._resolves_doubt = False
         self._defers_undo = False
-        """An integration calls ``_undo`` itself, after its framework has left the transaction."""
+        """Whether an integration calls ``_undo`` itself after its framework has left the transaction."""
         self._must_undo = False
         self.before_work: Callable[[], None] | None = None
         """For integrations with their own savepoints: called before each step, task and message."""
@@ -160,7 +158,7 @@ class TransactionBlock:
             await self._coordinator.fence(branch, lock)
 
     async def _commit(self) -> None:
-        """A doubt is resolved here, so that a framework ends its own transaction with the real outcome."""
+        """Commit, resolving an in-doubt result if requested so that the framework sees the real outcome."""
         try:
             await self._coordinator.commit()
         except InDoubt as doubt:
@@ -169,7 +167,7 @@ class TransactionBlock:
             await self._coordinator.resolve(doubt)
 
     async def _end(self, is_ok: bool, error: BaseException | None) -> None:
-        """Commit or roll back a transaction that uses the home. A block without a Request also undoes its steps."""
+        """Commit or roll back a transaction that uses the home database. Without a Request, also undo its steps."""
         home = self._home_branch()
         request, failure = home.request, error
         try:
@@ -184,12 +182,12 @@ class TransactionBlock:
         finally:
             home.release()
             self._must_undo = self._request is None and request.must_undo(failure)
-            del failure  # its traceback has this frame
+            del failure  # break the reference cycle through the traceback
             if not self._defers_undo:
                 await self._undo()
 
     async def _undo(self) -> None:
-        """Undo the steps that the end of the block has left, once."""
+        """Undo the block's uncommitted steps. Later calls do nothing."""
         if self._must_undo:
             self._must_undo, request = False, self._home_branch().request
             await request.call(request.undo)
@@ -205,13 +203,13 @@ class TransactionBlock:
         self._entered = True
 
     def _open(self) -> None:
-        """From here to ``_leave`` the current thread or task is inside the block."""
+        """Make this the current block of the thread or task until ``_leave`` is called."""
         self._token = _block.set(ref(self))
 
     def _leave(self) -> None:
         token, self._token = self._token, None
         if token is not None:
-            with suppress(ValueError):  # a framework leaves it in another context, where it was not set
+            with suppress(ValueError):  # a framework may exit the block in a different context
                 _block.reset(token)
 
     def _check_open(self) -> None:
@@ -221,7 +219,7 @@ class TransactionBlock:
         self._operations.check()
 
     def _check_enlistment(self, connection: Any, branch: object) -> Branch:
-        """The checked name of the branch."""
+        """Check that the connection can be enlisted, and return the validated branch name."""
         if not self._entered:
             raise LocalProtocolError(
                 "the transaction's block has not been entered; call tx.enlist() inside the block of `with "

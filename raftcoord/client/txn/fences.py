@@ -16,19 +16,19 @@ _TAKEN_BACK: Final = "the fence was rolled back or interrupted; call fence() bef
 
 
 class Fences:
-    """The fences that one transaction has passed, or was about to pass."""
+    """Tracks the fencing checks that a transaction has started."""
 
     def __init__(self, io: BlockIO, txid: TxId, rollback_only: RollbackOnly) -> None:
         self._io = io
         self._txid = txid
         self._rollback_only = rollback_only
         self._tokens: dict[Enlisted, dict[str, int]] = {}
-        """By branch: the token of each lock."""
+        """The fencing tokens, keyed by branch and lock name."""
         self._schemas: dict[Enlisted, str] = {}
-        """By branch: the schema of the fence table."""
+        """The fence table's schema, keyed by branch."""
 
     async def pass_fence(self, branch: Enlisted, lock: str, token: int) -> None:
-        """Pass the fence of one lock, once per transaction. Raises LockLost, or one of BRANCH_ERRORS."""
+        """Check and store a lock's fencing token, once per transaction. Raises LockLost or one of BRANCH_ERRORS."""
         passed = self._tokens.setdefault(branch, {})
         if lock in passed:
             if passed[lock] != token:
@@ -46,10 +46,9 @@ class Fences:
             )
 
     async def verify(self) -> None:
-        """Before the commit: make the transaction rollback-only if a fence was undone.
+        """Make the transaction rollback-only if a fence was rolled back. Call this before the commit.
 
-        A rollback to a savepoint, including a framework's, undoes the fences passed since. A later holder may then have
-        passed.
+        A savepoint rollback, including a framework's, removes later fences. A newer lock holder may then have written.
         """
         for branch, tokens in self._tokens.items():
             session = branch.session

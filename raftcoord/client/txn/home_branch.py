@@ -1,12 +1,12 @@
-"""The rows of one transaction in the home database: its key, the claims of its steps, its tasks and its messages.
+"""Writes a transaction's key, step claims, tasks and messages to the home database.
 
-raftcoord/steps/__init__.py describes the protocol. The rows are written as soon as the program's connection to the home
-is enlisted, so that every savepoint on that connection undoes them. Other savepoints take them back: they are then
-cancelled before the prepare. The branch never queries the keys, claims or tasks, because SERIALIZABLE transactions
-would then conflict with each other's rows.
+raftcoord/steps/__init__.py describes the protocol. Rows are written as soon as the application enlists the home
+database, so that any savepoint on that connection covers them. Rows rolled back by other savepoints are cancelled
+before the prepare. The branch never queries keys, claims or tasks, because that would cause conflicts between
+SERIALIZABLE transactions.
 
-A step and the commit need the home. If the program has not enlisted it, raftcoord enlists its own connection. If the
-program enlists the home after that, raftcoord's branch is rolled back, and the rows are written again in the new one.
+Steps and the commit need the home database, so raftcoord enlists its own connection if the application has not. If the
+application enlists it later, raftcoord rolls back its own branch and rewrites the rows in the new one.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ _SAMPLE_EVERY: Final = 251
 
 @dataclass(eq=False)
 class Row:
-    """``is_written``: it was inserted into the present branch."""
+    """A row for the home database. ``is_written`` is true once it is inserted in the current branch."""
 
     operation: Operation
     is_written: bool = False
@@ -60,7 +60,7 @@ class Row:
 
     @contextmanager
     def taken_back_on_error(self) -> Iterator[None]:
-        """The program may catch the error and commit."""
+        """Mark the row as rolled back on error, because the application may catch the error and commit."""
         try:
             yield
         except BaseException:
@@ -70,7 +70,7 @@ class Row:
 
 @dataclass(eq=False, kw_only=True)
 class Claim(Row):
-    """``owner`` differs for each claim, so that a rollback to a savepoint cannot bring back an older one unnoticed."""
+    """A claim on a step. ``owner`` is unique, so an older claim restored by a savepoint rollback is detected."""
 
     step_id: str
     owner: str
@@ -91,7 +91,7 @@ class _Message(Row):
 
 
 class HomeBranch:
-    """The HomeHooks of ``coordinator``. Callers of the coroutines must have the turn, except for ``write_now``."""
+    """Implements HomeHooks. All coroutines except ``write_now`` require the caller to hold the connection lock."""
 
     def __init__(self, coordinator: ClientCoordinator, services: ClientServices, request: Request) -> None:
         self._coordinator = weakref.proxy(coordinator)  # a cycle would keep the connections of a dropped block open
@@ -103,7 +103,7 @@ class HomeBranch:
         self.claims: dict[str, Claim] = {}
         """The newest claim of each step."""
         self._branch: Enlisted | None = None
-        """The home's branch, once it is verified and has the key."""
+        """The home database's branch, set once it is verified and the key is written."""
         self._own: tuple[DriverSession, Enlisted] | None = None
         self._result = values.dump(None, "", 1)
         self._outbox: list[str] | None = None
@@ -122,14 +122,14 @@ class HomeBranch:
         return self._branch if self.request.has_tasks else None
 
     def store_result(self, result: Any) -> Any:
-        """Keep ``result`` for the key's row. Returns it as a repeat of the request will get it."""
+        """Serialize ``result`` for the key row, and return it as a replayed request would receive it."""
         self._result = values.dump(result, "the result of a function with a key", limits.REQUEST_RESULT_BYTES_MAX)
         return values.load(self._result)
 
     # -- tasks and messages -------------------------------------------------------------------------------------------
 
     def new_job(self, function: Step[..., Any] | Task[...], arguments: str, saved: str | None, state: JobState) -> Job:
-        """A row without its times, which need the database's clock."""
+        """Create a job row. Its timestamps are set later from the database's clock."""
         job = Job(str(TxId.new()), *self.request.id, function.name, arguments, state, "", self._txid, 0, 0, 0, None)
         return job._replace(owner=first_owner(state, self._txid), source=function._source, context=saved)
 
@@ -173,7 +173,7 @@ class HomeBranch:
         return row
 
     async def write_now(self, row: Row) -> None:
-        """Write ``row`` now if the home is enlisted, and otherwise when it is."""
+        """Write ``row`` if the home database is enlisted. Otherwise it is written on enlistment."""
         if self._operations.is_closed:  # the row shares the outcome of the transaction
             return
         with row.taken_back_on_error():
@@ -186,7 +186,7 @@ class HomeBranch:
                     )
 
     async def flush(self, rows: list[Row] | None = None) -> None:
-        """Write ``rows``, by default all, if the home is enlisted."""
+        """Write ``rows`` (default: all) if the home database is enlisted."""
         if self._rows and self._coordinator.branch_named((await self._open()).resource.name) is not None:
             await self.join()
             await self._write(self.branch, self._rows if rows is None else rows)
@@ -194,7 +194,7 @@ class HomeBranch:
     # -- claims -------------------------------------------------------------------------------------------------------
 
     async def claim(self, step_id: str) -> Claim | None:
-        """None if the step is claimed: by an undo, by a committed transaction, or earlier in this one."""
+        """Claim a step. Return None if an undo, a committed transaction or this transaction already claimed it."""
         claims, older = self._store.in_branch(tables.CLAIMS), self.claims.get(step_id)
         row = {"id": step_id, "owner": f"{self._txid}-{len(self._rows)}"}
         if older is not None and older.is_taken_back:
@@ -212,12 +212,12 @@ class HomeBranch:
         return claim
 
     async def claim_for_undo(self, step_id: str) -> bool:
-        """Keep other transactions from claiming the step. False: it has a claim already."""
+        """Claim a step for its undo, blocking other transactions. Return False if it is already claimed."""
         row = {"id": step_id, "owner": UNDO}
         return bool(await self._coordinator.run_in(self.branch, self._store.in_branch(tables.CLAIMS).insert_new(row)))
 
     async def find_removed_claims(self) -> None:
-        """Take back the newest claims, as far as the program's own ROLLBACK TO has removed them."""
+        """Mark the claims that the application's own ROLLBACK TO removed as rolled back."""
         for row in reversed(self._rows):
             if isinstance(row, Claim) and not row.is_taken_back:
                 if not await self.claim_for_undo(row.step_id):
@@ -225,7 +225,7 @@ class HomeBranch:
                 row.take_back()
 
     async def _is_kept(self, claim: Claim) -> bool:
-        """Whether the commit keeps the step. Otherwise its claim becomes that of an undo."""
+        """Return whether the step commits with the transaction. If not, claim it for its undo."""
         if claim.is_first and not claim.is_taken_back:
             return not await self.claim_for_undo(claim.step_id)
         kept = {} if claim.is_taken_back else {"owner": claim.owner}
@@ -236,7 +236,7 @@ class HomeBranch:
     # -- the branch ---------------------------------------------------------------------------------------------------
 
     async def before_enlist(self, name: str) -> None:
-        """Give up raftcoord's own branch if the program enlists the home."""
+        """Discard raftcoord's internal branch if the application is enlisting the home database."""
         if self._own is not None and self._own[1].gid.branch == name:
             self._branch = None
             for row in self._rows:
@@ -255,7 +255,7 @@ class HomeBranch:
         request, coordinator = self.request, self._coordinator
         if any(not (claim.is_received or claim.is_taken_back) for claim in self.claims.values()):
             raise coordinator.aborted("a step was still running in another thread at the end of the block")
-        # A step that was taken back needs its claim too, or its commit would seem to be lost: see steps/restores.py.
+        # A rolled-back step also needs its claim, or the commit would appear to be lost; see steps/restores.py.
         if not (request.has_key or self.claims) and all(row.is_taken_back and not row.is_written for row in self._rows):
             return
         store = await self.join()
@@ -268,11 +268,11 @@ class HomeBranch:
         with_key = next((each for each in claims if request.has_key and each.is_first and not each.is_taken_back), None)
         request.kept_steps = {each.step_id for each in claims if each is not with_key and await self._is_kept(each)}
         request.has_tasks = any(isinstance(row, _Task) for row in self._rows)
-        if request.has_key:  # a savepoint of a framework may have removed its row
+        if request.has_key:  # a framework's savepoint may have removed the key row
             self._note_key(is_ours=await coordinator.run_in(branch, self._put_result(store, with_key)))
 
     def _put_result(self, store: Store, claim: Claim | None) -> SqlProgram[bool]:
-        """Returns whether the key belongs to this transaction. It also checks ``claim``, as ``_is_kept`` does."""
+        """Store the result, and return whether this transaction owns the key. Also check if ``claim`` is kept."""
         request, keys = self.request, store.in_branch(tables.KEYS)
         key, result = request.key_row(store, self._result)._asdict(), {"result": self._result}
         writing = keys.put(key, tuple(request.id.columns()), result, if_equal={"txid": self._txid}, is_expected=True)
@@ -285,7 +285,7 @@ class HomeBranch:
         return is_ours
 
     def release(self) -> None:
-        """Give back raftcoord's own connection, after its branch has ended."""
+        """Return raftcoord's internal connection to the pool after its branch has ended."""
         own, self._own, store = self._own, None, self.request.home.opened
         if own is not None and own[1].ended and store is not None:
             store.branches.give_back(own[0])
@@ -302,7 +302,7 @@ class HomeBranch:
 
     @property
     def branch(self) -> Enlisted:
-        """The home's branch, after ``join``."""
+        """The home database's branch. Call ``join`` first."""
         assert self._branch is not None
         return self._branch
 
@@ -312,7 +312,7 @@ class HomeBranch:
             return await self.request.call(function, *args)
 
     async def join(self) -> Store:
-        """Set up the home's branch. raftcoord enlists its own connection if the program has not."""
+        """Set up the home branch, enlisting an internal connection if the application has not enlisted one."""
         store = await self._open()
         if self._branch is None:
             if (branch := self._coordinator.branch_named(store.resource.name)) is not None:
@@ -377,7 +377,7 @@ class HomeBranch:
             raise self._fatal(self.request.in_progress())
 
     async def _write(self, branch: Enlisted, rows: Iterable[Row]) -> None:
-        """Insert those of ``rows`` that the branch does not have yet."""
+        """Insert the given rows unless they are already written or rolled back."""
         for row in rows:
             if not row.is_taken_back and not row.is_written:
                 if isinstance(row, _Task):
@@ -388,7 +388,7 @@ class HomeBranch:
                     await self._check_claim(self._store, row, is_new=is_new)
 
     async def _check_claim(self, store: Store, claim: Claim, *, is_new: bool) -> None:
-        """While raftcoord's own branch was replaced, nothing held the claim."""
+        """Abort if the step was undone while the internal branch was being replaced and no claim was held."""
         try:
             intent = await self.outside(store.steps.get, claim.step_id) if is_new else None
         except BaseException:
@@ -423,7 +423,7 @@ class HomeBranch:
         return True
 
     def _correct(self, row: Row) -> SqlProgram[None]:
-        """Cancel a written row that was taken back, and add the databases that were enlisted after a task."""
+        """Cancel a written row that was rolled back, or update a task with the databases enlisted after it."""
         if isinstance(row, _Message) and row.is_taken_back:
             yield from row.message.delete(self._store.database, self._outbox or [])
         elif isinstance(row, _Task):

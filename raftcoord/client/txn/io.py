@@ -1,9 +1,9 @@
-"""The database I/O of a transaction block or a snapshot: statements with a time limit, and pauses.
+"""Time-limited database I/O for transactions and snapshots.
 
-coordinator.py and snapshots.py are written once, as coroutines over ``BlockIO``. ``ThreadIO`` blocks in each method, so
-its coroutines end in their first step (``run_now``). ``LoopIO`` suspends.
+coordinator.py and snapshots.py are written as coroutines over ``BlockIO``. ``ThreadIO`` blocks instead of suspending,
+so ``run_now`` can run them. ``LoopIO`` suspends.
 
-Ctrl-C or a cancellation can end any method. Whether the database has carried out the statement is then unknown.
+If Ctrl-C or a cancellation interrupts a method, the statement may or may not have run.
 """
 
 from __future__ import annotations
@@ -26,30 +26,28 @@ from raftcoord.databases.timeouts import LoopWait, StatementWatchdog
 _T = TypeVar("_T")
 
 BRANCH_ERRORS: Final = (CannotPrepare, BranchEnded, SqlError, ConnectionLost)
-"""The errors with which a protocol ends if the database refuses or does not answer."""
+"""The errors that a SQL program raises if the database rejects it or does not respond."""
 
 _ANSWER_S_MIN: Final = 0.25
-"""Seconds that a database has for its answer even after the time of the block is over: the answer may be
-there already.
-"""
+"""The minimum statement timeout (s). It applies even after the deadline, since a response may already be waiting."""
 
 
 class BlockIO(OneProcess, abc.ABC):
-    """The I/O of one block. ``session`` is always that of an enlisted connection."""
+    """The database I/O for one block. Each ``session`` argument wraps an enlisted connection."""
 
     time: Callable[[], float]
     """A monotonic clock (s)."""
     answer_by = math.inf
-    """Until when databases may answer, by ``time``."""
+    """The deadline for database responses, measured by ``time``."""
 
     def time_limit_s(self) -> float:
-        """How long one database may take to answer now (s)."""
+        """Return the current statement timeout in seconds."""
         left_s = self.answer_by - self.time()
         return left_s if left_s > _ANSWER_S_MIN else _ANSWER_S_MIN  # faster than max
 
     @abc.abstractmethod
     async def check_fit(self, session: Any) -> None:
-        """See BaseSession.check_fit. One driver asks its server."""
+        """Check that the connection can be enlisted. Depending on the driver, this may query the server."""
 
     @abc.abstractmethod
     async def enter(self, session: Any) -> None:
@@ -57,18 +55,15 @@ class BlockIO(OneProcess, abc.ABC):
 
     @abc.abstractmethod
     async def run(self, session: Any, steps: SqlProgram[_T]) -> _T:
-        """Run a protocol on the connection and return its result.
-
-        Raises one of BRANCH_ERRORS, or what the protocol raises.
-        """
+        """Run a SQL program and return its result. Raises one of BRANCH_ERRORS, or the program's own exception."""
 
     @abc.abstractmethod
     async def start(self, session: Any, steps: SqlProgram[Any]) -> None:
-        """Send the first statement of a protocol without waiting for the answer. Only if the session ``overlaps``."""
+        """Send a SQL program's first statement without waiting for the response. Requires ``session.overlaps``."""
 
     @abc.abstractmethod
     async def finish(self, session: Any) -> Any:
-        """Complete the protocol that was started on the connection, and return its result."""
+        """Finish the SQL program begun by ``start``, and return its result."""
 
     @abc.abstractmethod
     async def restore(self, session: Any) -> None:
@@ -76,7 +71,7 @@ class BlockIO(OneProcess, abc.ABC):
 
     @abc.abstractmethod
     async def close(self, session: Any) -> None:
-        """Close the connection, whatever it is doing."""
+        """Close the connection, even if a statement is running."""
 
     async def clean(self, session: Any) -> None:
         """Return the connection to the state in which it was enlisted, or close it if that fails.
@@ -99,8 +94,8 @@ class BlockIO(OneProcess, abc.ABC):
         try:
             while left:
                 try:
-                    # Two loops, because a signal handler can run as a loop turns back, outside of the ``try``
-                    # in its body.
+                    # The loops are nested because a signal handler can run between iterations, outside a ``try`` in the
+                    # loop body.
                     while True:
                         if not left:
                             break
@@ -119,15 +114,15 @@ class BlockIO(OneProcess, abc.ABC):
             if first is not None:
                 raise first
         finally:
-            del first  # its traceback has this frame, and the frame would keep the caller's connections alive
+            del first  # a cycle through the traceback would keep the caller's connections alive
 
     @abc.abstractmethod
     async def sleep(self, seconds: float) -> None:
-        """Sleep."""
+        """Suspend or block the caller for ``seconds``."""
 
 
 class ThreadIO(BlockIO):
-    """For synchronous connections: each method blocks the caller's thread."""
+    """Blocking I/O for synchronous connections."""
 
     time = staticmethod(monotonic)
 
@@ -135,7 +130,7 @@ class ThreadIO(BlockIO):
         super().__init__()
         self._watchdog = StatementWatchdog()
         self._driven: list[Any] = []
-        """Several coroutines can be running, in the greenlets of SQLAlchemy."""
+        """The running coroutines. With SQLAlchemy's greenlets, there can be several."""
 
     def drive(self, work: Coroutine[Any, Any, _T]) -> _T:
         """Run a coroutine over this I/O, and return its result."""
@@ -168,7 +163,7 @@ class ThreadIO(BlockIO):
             return result
 
     async def start(self, session: Any, steps: SqlProgram[Any]) -> None:
-        # The driver first reads what the block has left unread.
+        # This can block, because the driver first drains any unread results.
         with self._watchdog.within(session, self.time_limit_s()):
             session.start(steps)
 
@@ -180,7 +175,7 @@ class ThreadIO(BlockIO):
         self._call(session, session.clean)
 
     async def close(self, session: Any) -> None:
-        self._watchdog.forget(session)  # another connection may get the number of its socket
+        self._watchdog.forget(session)  # its file descriptor may be reused
         session.close()
 
     async def sleep(self, seconds: float) -> None:
@@ -188,7 +183,7 @@ class ThreadIO(BlockIO):
 
 
 class LoopIO(BlockIO):
-    """For asynchronous connections, and those of sqlite3, which block the event loop."""
+    """I/O for asynchronous connections. It also accepts sqlite3 connections, which block the event loop."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -197,7 +192,7 @@ class LoopIO(BlockIO):
         self._call_later = loop.call_later
         self._started: dict[BaseSession, asyncio.Task[Any]] = {}
         self._hung_up: set[BaseSession] = set()
-        """Sessions whose connection was closed because the answer took too long, even if it has arrived since."""
+        """Sessions that were disconnected after a timeout, even if the response arrived later."""
 
     async def drive(self, work: Coroutine[Any, Any, _T]) -> _T:
         """Await a coroutine over this I/O."""
@@ -256,5 +251,5 @@ class LoopIO(BlockIO):
 
 
 async def _awaited(session: Any, result: Any) -> Any:
-    """The result of a session's method, which is a coroutine if the session is asynchronous."""
+    """Return a session method's result, awaiting it if the session is asynchronous."""
     return await result if isinstance(session, AsyncDriverSession) else result

@@ -26,13 +26,13 @@ from raftcoord.types import TicketState, TxId
 
 @dataclass
 class LockOwner:
-    """A thread or task. The locks that it holds while it waits for another one can be part of a deadlock."""
+    """Identifies a thread or task for deadlock detection."""
 
     number: int
 
 
 class HeldLocks(Protocol):
-    """A Lock, or the locks of a transaction: the argument of ``fence``."""
+    """The argument type of ``fence``: a Lock or a transaction's locks."""
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -44,7 +44,7 @@ class HeldLocks(Protocol):
 
 
 def names_of(held: HeldLocks) -> tuple[str, ...]:
-    """The names of the locks. Raises LocalProtocolError if ``held`` is not a lock."""
+    """Return the names of the locks. Raises LocalProtocolError if ``held`` is not a lock."""
     if not hasattr(held, "names"):
         raise LocalProtocolError(
             f"{repr(held)[:80]} is not a lock; pass the object from `with client.lock(...) as lock`"
@@ -53,26 +53,26 @@ def names_of(held: HeldLocks) -> tuple[str, ...]:
 
 
 class TransactionLocks:
-    """The locks ``names`` for one transaction of ``program``.
+    """The locks held by one transaction.
 
-    ``flow``: the thread or task of the transaction. ``new_number``: makes a number for a flow.
+    ``flow`` is the thread or task that runs the transaction, and ``new_number`` generates flow ids.
     """
 
     def __init__(self, names: Iterable[str], program: str, flow: LockOwner, new_number: Callable[[], int]) -> None:
         self.names: Final = lock_names(names)
         self.token = 0
-        """See Lock.token; 0: they are not held yet."""
+        """The fencing token, or 0 until the locks are acquired."""
         self._program = program
         self._flow = flow
         self._new_number = new_number
 
     def forget(self) -> None:
-        """The transaction may still hold them, and this flow no longer waits for its end."""
+        """Give the flow a new id, so that locks the transaction may still hold do not cause a false deadlock."""
         self._flow.number = self._new_number()
 
     @contextmanager
     def submitted(self) -> Iterator[SubmittedLocks]:
-        """The locks for a submit request. If its outcome is unknown, forget them."""
+        """Yield the locks for a submit request, and call ``forget`` if its outcome is unknown."""
         try:
             yield SubmittedLocks(self.names, self._program, self._flow.number)
         except BaseException as error:
@@ -81,10 +81,7 @@ class TransactionLocks:
             raise
 
     async def take(self, requests: ClusterRequests, txid: TxId, left: Callable[[], float]) -> None:
-        """Take them for a transaction that this program decides.
-
-        Raises NotLocked if they are not free in the time ``left``.
-        """
+        """Acquire the locks for a client-coordinated transaction. Raises NotLocked once ``left()`` reaches zero."""
         ttl_ms = min(milliseconds(max(left(), 0.0)) + limits.LOCK_TTL_MS_MIN, limits.LOCK_TTL_MS_MAX)
         lease, flow, called = str(txid), self._flow.number, ", ".join(self.names)
         args = (lease, self._new_number(), self.names, False, self._program, flow, ttl_ms, False, True)

@@ -44,15 +44,15 @@ class Operation:
 
     owner: object
     follows: int
-    """``Operations.last_step`` at its start."""
+    """The value of ``Operations.last_step`` when the operation started."""
     is_whole_task: bool = False
-    """Its task runs no other code, as for an argument of ``asyncio.gather``."""
+    """Whether the operation is its task's only work, as with an argument to ``asyncio.gather``."""
     has_failed: bool = False
 
 
 @dataclass(eq=False)
 class Scope:
-    """A block or savepoint. The task that enters it is inside, and so are the tasks that it starts there."""
+    """A transaction block or savepoint. It contains the task that enters it, and any tasks started inside it."""
 
     owner: object
     is_rolled_back: bool = False
@@ -68,11 +68,11 @@ class Scope:
 _scopes: Final[ContextVar[tuple[Scope, ...]]] = ContextVar("raftcoord_scopes", default=())
 _operation: Final[ContextVar[Operation | None]] = ContextVar("raftcoord_operation", default=None)
 _step: Final[ContextVar[tuple[object, str] | None]] = ContextVar("raftcoord_step", default=None)
-"""While the function of a step runs: the owner of its operations, and its name."""
+"""The owner token and name of the step function that is currently running."""
 
 
 class Turn:
-    """A reentrant lock on the connections, for threads or for tasks. ``in_loop`` and ``wait``: see ClientServices."""
+    """A reentrant lock on a transaction's connections, for threads or tasks. See ClientServices for the arguments."""
 
     def __init__(self, in_loop: bool, wait: Callable[[Coroutine[Any, Any, Any]], Any] | None) -> None:
         self._lock: Any = asyncio.Lock() if in_loop else threading.RLock()
@@ -84,12 +84,12 @@ class Turn:
 
     @property
     def is_foreign(self) -> bool:
-        """Whether another task or thread has it."""
+        """Whether another task or thread holds the lock."""
         return bool(self._depth) and self._holder != self._caller()
 
     @property
     def is_own(self) -> bool:
-        """Whether the caller has it."""
+        """Whether the caller holds the lock."""
         return bool(self._depth) and self._holder == self._caller()
 
     def _caller(self) -> object:
@@ -122,7 +122,7 @@ class Turn:
 
 
 class Operations:
-    """The operations of one transaction. ``owner``: a token that successive transactions of one session share."""
+    """Tracks a transaction's operations. ``owner`` is a token shared by a session's successive transactions."""
 
     def __init__(self, turn: Turn, owner: object = None) -> None:
         self.turn = turn
@@ -132,14 +132,14 @@ class Operations:
         self.last_step = 0
         """The highest number among the steps that have returned or raised."""
         self.around_thread: Callable[[], AbstractContextManager[None]] = nullcontext
-        """Surrounds the application's code in a temporary thread, so that a framework can close its connections."""
+        """Wraps application code in a temporary thread, so that a framework can close the thread's connections."""
         self._unfinished: dict[Coroutine[Any, Any, Any], str] = {}
         self.savepoints: list[Scope] = []
         self._mistake = ""
         self._still_running = ""
 
     def track(self, name: str, work: Callable[[], Awaitable[_T]]) -> Coroutine[Any, Any, _T]:
-        """Return a coroutine for ``work``, which must end before the commit. ``name``: such as "tx.step"."""
+        """Return a coroutine for ``work`` that must finish before the commit. ``name`` is a label such as "tx.step"."""
 
         async def running() -> _T:
             task = current_task()
@@ -163,18 +163,18 @@ class Operations:
         return made
 
     def current(self) -> Operation:
-        """The operation that the caller runs in. A synchronous caller gets a new one."""
+        """Return the current operation, or a new one for a synchronous caller."""
         found = _operation.get()
         return found if found is not None and found.owner is self.owner else Operation(self.owner, self.last_step)
 
     def check(self, *, is_work: bool = True) -> None:
-        """Raise LocalProtocolError if the caller cannot continue. ``is_work``: it may use the connections next."""
+        """Raise LocalProtocolError if the caller cannot continue. Pass ``is_work`` if it may use the connections."""
         if self.is_closed or self._mistake:
             raise LocalProtocolError(ENDED if self.is_closed else self._mistake)
         self.check_scopes(is_work=is_work)
 
     def check_scopes(self, *, is_work: bool = True) -> None:
-        """The part of ``check`` that also applies to the application's own statements."""
+        """Check the caller's savepoint scopes. Unlike ``check``, this also applies to the application's own SQL."""
         scopes = _scopes.get()
         if scopes and any(each.is_rolled_back and each.owner is self.owner for each in scopes):
             raise LocalProtocolError(ENDED)
@@ -193,7 +193,7 @@ class Operations:
             self._mistake = _SHARED_SAVEPOINT
 
     def close(self) -> None:
-        """The application's code has ended. No operation starts from now on."""
+        """Reject new operations, and record any that are unfinished."""
         if self.is_closed:
             return
         self.is_closed, unfinished, self._unfinished = True, self._unfinished, {}
@@ -207,19 +207,19 @@ class Operations:
             self._still_running = "the rollback of a savepoint"
 
     def abandon(self) -> None:
-        """``close``, and prevent the commit."""
+        """Reject new operations, and prevent the commit."""
         self.close()
         self.is_abandoned, self._mistake = True, "this transaction has failed; roll it back. Nothing was committed"
 
     async def finish(self) -> None:
-        """``close``, and wait until no other task uses the connections."""
+        """Reject new operations, and wait until no other task is using the connections."""
         self.close()
         if self.turn.is_foreign:
             async with self.turn:
                 pass
 
     def check_finished(self, aborted: Callable[[str], RaftcoordError]) -> None:
-        """``close``, and raise an error if the transaction must not commit. ``aborted``: creates it from a reason."""
+        """Reject new operations, and raise if the transaction must not commit. ``aborted`` builds the exception."""
         self.close()
         if self._mistake:
             raise LocalProtocolError(self._mistake)
@@ -228,7 +228,7 @@ class Operations:
 
     @contextmanager
     def in_step(self, name: str) -> Iterator[None]:
-        """Surrounds the function of a step."""
+        """Mark the current context as running a step function."""
         token = _step.set((self.owner, name))
         try:
             yield
@@ -236,7 +236,7 @@ class Operations:
             _step.reset(token)
 
     def warn_in_step(self) -> None:
-        """The caller uses the transaction. Warn if it is the function of a step."""
+        """Warn if a step function is using its own transaction."""
         if (found := _step.get()) is not None and found[0] is self.owner:
             warnings.warn(
                 f"the step {found[1]} uses the database connection of its own transaction. This is unsafe for two "
@@ -250,7 +250,7 @@ class Operations:
 
 
 def tracked(subject: str) -> Callable[[_Method], _Method]:
-    """Decorate an asynchronous method of an object with ``_operations``. ``subject``: that object in messages."""
+    """Track an async method in its object's ``_operations``. ``subject`` names the object in error messages."""
 
     def decorate(method: _Method) -> _Method:
         name = f"{subject}.{method.__name__}"
@@ -270,5 +270,5 @@ def tracked(subject: str) -> Callable[[_Method], _Method]:
 
 
 def current_task() -> asyncio.Task[Any] | None:
-    """The running task, or None outside of an event loop."""
+    """Return the running task, or None outside of an event loop."""
     return None if asyncio._get_running_loop() is None else asyncio.current_task()

@@ -17,7 +17,7 @@ from raftcoord.databases.timeouts import shut_down
 
 
 def for_caller(session: DriverSession, services: ClientServices) -> BaseSession:
-    """``session`` in a form that does not block the caller's event loop while it waits for a key.
+    """Wrap ``session`` so that waiting for a key does not block the caller's event loop.
 
     SQLite does not wait in its statements, so it needs no thread.
     """

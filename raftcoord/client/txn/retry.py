@@ -1,4 +1,4 @@
-"""The request runner of every entry point: calls a function in a transaction, and again if nothing was committed.
+"""The retry loop shared by all entry points. It runs a function in a transaction until the transaction commits.
 
 The end of the transaction decides whether the function is repeated:
 
@@ -63,7 +63,7 @@ _T = TypeVar("_T")
 
 
 class RetryPolicy:
-    """Decides whether to repeat a function, and when. It allows at most ``count`` attempts."""
+    """Decides whether and when to retry, allowing at most ``count`` attempts."""
 
     def __init__(self, count: int, rng: random.Random) -> None:
         if type(count) is not int or count < 1:
@@ -74,9 +74,9 @@ class RetryPolicy:
         self._rng = rng
 
     def pause_after(self, error: Exception, *, has_key: bool = False, is_late: bool = False) -> float | None:
-        """Seconds until the next attempt, after one that was not committed; None: do not repeat it.
+        """Return the backoff in seconds after a failed attempt, or None to stop retrying.
 
-        ``is_late``: it has passed its timeout, and has steps that another attempt can reuse.
+        ``is_late`` means that the attempt timed out but has steps that a retry can reuse.
         """
         self._failures += 1
         if isinstance(error, TookTooLong) and is_late and not self._was_late:
@@ -91,7 +91,7 @@ class RetryPolicy:
 
 
 def is_retryable(error: Exception, *, has_key: bool = False) -> bool:
-    """Whether another attempt is safe and can succeed. With a key, it is also safe if a commit may have happened."""
+    """Return whether a retry is safe and may succeed. A key makes it safe even if the commit may have happened."""
     if isinstance(error, TookTooLong | Refused):
         return False
     if isinstance(error, ConnectionLost):
@@ -105,7 +105,7 @@ def is_retryable(error: Exception, *, has_key: bool = False) -> bool:
 
 @contextmanager
 def giving_back(branch: str) -> Iterator[None]:
-    """Log an exception instead of raising it: the transaction has ended, and its result stands."""
+    """Log and suppress errors from returning a connection to its pool, since the outcome is already final."""
     try:
         yield
     except Exception as error:
@@ -148,7 +148,7 @@ class Attempt(Transaction):
 
 
 def work_done(tx: TransactionBlock, result: _T) -> _T:
-    """Prepare the commit after the function has returned. Returns ``result`` as a repeat gets it."""
+    """Store the function's result and check the deadline. Return the result as a replay would receive it."""
     stored = tx.store_result(_carried_out(result))
     tx._coordinator.check_in_time()
     tx._resolves_doubt = True
@@ -156,7 +156,7 @@ def work_done(tx: TransactionBlock, result: _T) -> _T:
 
 
 def _carried_out(result: _T) -> _T:
-    """``result``. Raises LocalProtocolError if it is a generator, because then the work has not run."""
+    """Return ``result``. Raises LocalProtocolError for a generator, whose body has not run yet."""
     if isgenerator(result) or isasyncgen(result):
         raise LocalProtocolError(
             "the function returns a generator, which would run after the transaction; return a list instead"
@@ -183,7 +183,7 @@ def run(client: BlockClient, work: Work[_T], attempts: int, timeout: float, wait
 def run_request(
     request: Request, once: Callable[[], _T], policy: RetryPolicy, last: Callable[[], TransactionBlock | None]
 ) -> _T:
-    """``_run_request`` for a caller that blocks."""
+    """Run ``_run_request`` synchronously."""
 
     async def attempt() -> _T:
         try:
@@ -208,10 +208,10 @@ async def _run_request(
     last: Callable[[], TransactionBlock | None],
     pause: Callable[[float], object],
 ) -> _T:
-    """Return the stored result of ``request``, or else call ``once`` until it commits. Then undo the other steps.
+    """Return the stored result, or call ``once`` until it commits. Then undo any uncommitted steps.
 
-    ``once``: runs one transaction for the request. ``last``: returns that transaction, whose participants are released
-    before the next attempt.
+    ``once`` runs one attempt. ``last`` returns that attempt's transaction, whose participants are released before the
+    next attempt.
     """
     try:
         while True:
@@ -241,9 +241,10 @@ async def _run_request(
 async def _what_follows(
     request: Request, raised: Exception, policy: RetryPolicy, tx: TransactionBlock | None
 ) -> StoredResult | float | None:
-    """After a failed attempt: the result if the request is committed anyway, or the seconds until the next attempt.
+    """Decide how to continue after a failed attempt.
 
-    None: the caller raises ``raised``. An error that replaces it is raised here.
+    Return the stored result if the request committed anyway, the backoff in seconds to retry, or None if the caller
+    should re-raise. If another error supersedes ``raised``, raise that error.
     """
     error, stored = await _after_failure(request, raised)
     if stored is not None:
@@ -260,18 +261,18 @@ async def _what_follows(
             raise error from raised
         return pause_s
     finally:
-        del error  # its traceback has this frame, which would keep the connections alive
+        del error  # a cycle through the traceback would keep the connections alive
 
 
 def _is_late(request: Request, tx: TransactionBlock | None) -> bool:
-    """See ``RetryPolicy.pause_after``. A step that alone takes longer than the timeout needs another timeout."""
+    """Return whether the attempt timed out with reusable steps, none of which exceeded the timeout by itself."""
     if tx is None or not request.open_steps:
         return False
     return tx._coordinator.left() <= 0 and tx._coordinator.longest_step_s < tx._coordinator.timeout
 
 
 async def _after_failure(request: Request, error: Exception) -> tuple[Exception, StoredResult | None]:
-    """The error that counts for a failed attempt, and the result if the request is committed after all."""
+    """Return the error to report for a failed attempt, and the stored result if the request committed anyway."""
     if not request.has_key:
         return error, None
     if isinstance(error, InDoubt | ConnectionLost):
@@ -288,7 +289,7 @@ async def _after_failure(request: Request, error: Exception) -> tuple[Exception,
 
 
 def _is_repeated(request: Request, error: Exception) -> bool:
-    """Whether a web client is told to repeat the request. The steps then wait for their grace period."""
+    """Return whether the web client is expected to retry. If so, undos wait for their grace period."""
     # After a slow step, the retry gets its stored result at once.
     can_pass = isinstance(error, TookTooLong) or is_retryable(error, has_key=True)
     return request.is_http and request.has_key and can_pass
@@ -332,7 +333,7 @@ class AsyncAttempt(AsyncTransaction):
 
 
 def started(work: Callable[[Any], Awaitable[_T]], attempt: object) -> Awaitable[_T]:
-    """The awaitable of ``work``.
+    """Call ``work``, and check that it returns an awaitable.
 
     A plain function cannot have awaited ``tx.enlist`` or ``tx.call``, so it must not commit.
     """

@@ -9,21 +9,21 @@ from raftcoord.errors import RaftcoordError
 
 
 class Failure(NamedTuple):
-    """Why a transaction must be rolled back. ``branch``: the database that failed, if one did."""
+    """The reason why a transaction must roll back, and the branch that failed, if any."""
 
     branch: Enlisted | None
     error: RaftcoordError
 
 
 class RollbackOnly:
-    """Savepoints, fences and calls set it, and the commit checks it. The first failure is the one that is reported."""
+    """A transaction's rollback-only flag, set by savepoints, fences and calls. It keeps the first failure."""
 
     def __init__(self) -> None:
         self._first: Failure | None = None
         self._unfinished: list[RaftcoordError] = []
 
     def set(self, error: RaftcoordError, branch: Enlisted | None = None) -> None:
-        """Allow only a rollback from now on."""
+        """Mark the transaction rollback-only."""
         self._first = self._first or Failure(branch, error)
 
     def begin(self, error: RaftcoordError) -> None:
@@ -31,9 +31,9 @@ class RollbackOnly:
         self._unfinished.append(error)
 
     def end(self, error: RaftcoordError) -> None:
-        """The work of ``begin(error)`` is finished."""
+        """End the section started by ``begin(error)``."""
         self._unfinished.remove(error)
 
     def failure(self, *, is_final: bool = True) -> Failure | None:
-        """Why the transaction cannot be committed; None if it can. ``is_final``: no other task continues its work."""
+        """Return the failure that prevents the commit, or None. Unfinished work counts only if ``is_final``."""
         return Failure(None, self._unfinished[0]) if self._unfinished and is_final else self._first

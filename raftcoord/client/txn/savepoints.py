@@ -15,7 +15,7 @@ from raftcoord.errors import AbortCause
 _INTERRUPTED: Final = CannotPrepare(
     "a savepoint operation was interrupted, so the branches may be inconsistent", AbortCause.OTHER
 )
-"""Never raised: the coordinator creates the exception from it."""
+"""A template for the coordinator's exception. This instance is never raised."""
 
 
 class Savepoints:
@@ -32,17 +32,17 @@ class Savepoints:
         mark: Callable[[], Callable[[], None]],
         rollback_only: RollbackOnly,
     ) -> None:
-        """``branches``: a list that grows. ``mark``: ClientCoordinator.mark."""
+        """``branches`` is the coordinator's live list, and ``mark`` is ``ClientCoordinator.mark``."""
         self._io = io
         self._branches = branches
         self._mark = WeakMethod(mark)  # a reference cycle would keep the connections of a dropped transaction open
         self._rollback_only = rollback_only
         self._open: dict[str, Callable[[], None]] = {}
-        """By name: what takes back the calls of participants since then."""
+        """The rollback callbacks of the open savepoints, keyed by name."""
         self._count = 0
 
     async def set(self) -> str:
-        """Set one more, and return its name."""
+        """Create a savepoint in every branch, and return its name."""
         self._count += 1
         name = f"raftcoord_savepoint_{self._count}"
         await self._execute(f"SAVEPOINT {name}")
@@ -52,12 +52,12 @@ class Savepoints:
         return name
 
     async def release(self, name: str) -> None:
-        """Keep the work since then."""
+        """Release the savepoint, keeping its work."""
         self._close(name)
         await self._execute(f"RELEASE SAVEPOINT {name}")
 
     async def rollback_to(self, name: str) -> None:
-        """Undo the work since then."""
+        """Roll back to the savepoint, and release it."""
         self._rollback_only.begin(
             _INTERRUPTED
         )  # Ctrl-C may come after the calls are undone and before the branches are
@@ -73,17 +73,17 @@ class Savepoints:
         return bool(self._open)
 
     def catch_up(self) -> SqlProgram[None]:
-        """Sets the open savepoints in a branch that has just begun."""
+        """Return a SQL program that creates the open savepoints in a new branch."""
         return _statements(*(f"SAVEPOINT {name}" for name in self._open))
 
     def _close(self, name: str) -> None:
-        """Forget it, and those that were set after it."""
+        """Remove the savepoint and all later ones from the stack."""
         names = list(self._open)
         for inner in names[names.index(name) :] if name in names else ():
             del self._open[inner]
 
     async def _execute(self, *statements: str) -> None:
-        """In every branch, even if one refuses."""
+        """Execute the statements in every branch, even if one branch fails."""
         self._rollback_only.begin(_INTERRUPTED)
         for branch in self._branches:
             try:

@@ -1,4 +1,4 @@
-"""What a transaction or a snapshot uses of its client. Nothing else in this package refers to a client."""
+"""The client interface used by transactions and snapshots. Nothing else in this package refers to a client."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ Decide = Callable[..., Coroutine[Any, Any, Outcome]]
 
 
 class ClientServices(NamedTuple):
-    """``complete_later``: reports in the background that branches have committed."""
+    """The client facilities that a transaction uses. ``complete_later`` queues a commit acknowledgement."""
 
     settings: ClientSettings
     requests: ClusterRequests
@@ -48,7 +48,7 @@ class BlockClient(Protocol):
 
 
 def deciding(client: Any, original: object, requests: ClusterRequests) -> Decide:
-    """``requests.decide``, which goes through ``client.decide`` while the program has replaced ``original``.
+    """Return a function that calls ``client.decide`` if it is overridden, or else ``requests.decide``.
 
     Programs override that method, for example to test a crash at the decision, and expect it to see every block.
     """

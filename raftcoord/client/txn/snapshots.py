@@ -42,25 +42,22 @@ from raftcoord.types import Branch, State, TxId, checked_branch
 _T = TypeVar("_T")
 
 _CHECK_S: Final = 5.0
-"""How long the databases have at the end to confirm that the snapshots were valid (s)."""
+"""The timeout for validating the snapshots at the end of the block (s)."""
 _PAUSE_S_MIN: Final = 0.001
 _PAUSE_S_MAX: Final = 0.1
-"""Pause before the next try (s), if the same transaction was in the way twice.
-
-After a different one the next try follows at once.
-"""
+"""The maximum backoff when one transaction invalidates successive attempts (s). Other retries are immediate."""
 
 _TRIES_ALONE: Final = 8
-"""After this number of tries the nodes are asked to pause the commits.
+"""The number of attempts before the client asks the nodes to pause commits.
 
-If every second try succeeds, one read in 256 needs that.
+If half of all attempts succeed, one read in 256 needs a pause.
 """
 
 
 class SnapshotCoordinator:
-    """The snapshots of ``sessions``. ``timeout``: seconds from now.
+    """Takes consistent snapshots across ``sessions`` within ``timeout`` seconds.
 
-    ``lost_until_ms``: the nodes may have lost decisions that were made before then.
+    ``lost_until_ms`` returns the time before which a recovery may have lost decisions.
     """
 
     def __init__(
@@ -81,20 +78,20 @@ class SnapshotCoordinator:
         self._lost_until_ms = lost_until_ms
 
     def left(self) -> float:
-        """Seconds until the timeout."""
+        """Return the seconds remaining until the timeout."""
         return self._deadline - self._io.time()
 
     async def begin(self) -> None:
-        """Take snapshots until they agree. Raises Unavailable if they do not within the timeout."""
+        """Take snapshots until they are consistent. Raises Unavailable on timeout."""
         self._cluster = await self._requests.cluster_id(self.left())
-        # Check all before any can be rolled back: the program may have a transaction open there.
+        # Check every connection first, so that cleanup cannot roll back an application's open transaction.
         for session in self._sessions:
             await self._io.check_fit(session)
             session.taken_back()
         await self._ending(self._agree())
 
     async def end(self) -> None:
-        """The block ended without an exception.
+        """Validate and release the snapshots after the block succeeds.
 
         Raises LocalProtocolError if the block has ended a snapshot itself, Unavailable if a later commit was
         visible in one.
@@ -103,7 +100,7 @@ class SnapshotCoordinator:
         await self._ending(self._finish())
 
     async def abandon(self) -> None:
-        """The block ended with an exception."""
+        """Release the snapshots after the block raised an exception."""
         await self._ending(self._clean())
 
     async def _ending(self, work: Coroutine[Any, Any, None]) -> None:
@@ -140,14 +137,14 @@ class SnapshotCoordinator:
                 )
             if torn == torn_before:
                 await self._io.sleep(pause)
-            elif tries >= _TRIES_ALONE:  # while it is the same one, to hold others back is of no use
+            elif tries >= _TRIES_ALONE:  # a pause would not help against one stuck transaction
                 await self._requests.pause_commits(reader, self._names)
             torn_before = torn
 
     async def _take(self) -> tuple[TxId | None, str]:
-        """Take a snapshot of each.
+        """Take a snapshot of each database.
 
-        Returns a transaction that only some of them show, and the reason to try again; "": none.
+        Return a partially visible transaction and the reason to retry, or (None, "") if the snapshots are consistent.
         """
         open_before: WatchPage = await self._in_flight(None)
         wanted = await self._lost() if self._lost_until_ms() else {}
@@ -178,10 +175,10 @@ class SnapshotCoordinator:
             raise _no_snapshot(session, error) from None
 
     async def _lost(self) -> dict[TxId, set[str]]:
-        """The prepared branches whose decisions may be lost, by transaction."""
+        """Return the prepared branches whose decisions may be lost, keyed by txid."""
         found: dict[TxId, set[str]] = {}
         for session in self._sessions:
-            await self._see(session)  # refused if a transaction is open there that the driver does not know of
+            await self._see(session)  # fails if the server has an open transaction that the driver missed
             await self._io.clean(session)
             for each in await self._run(session, session.dialect.list_prepared(self._cluster)):
                 if each.here and each.gid.branch == session.branch and each.gid.txid.ms < self._lost_until_ms():
@@ -242,9 +239,7 @@ def _no_snapshot(session: BaseSession, error: RaftcoordError) -> RaftcoordError:
 
 
 def checked(connections: Mapping[str, Any], resources: frozenset[str]) -> dict[Branch, Any]:
-    """``connections`` by the names of resources. Raises LocalProtocolError or ConfigError for what cannot
-    be compared.
-    """
+    """Validate a snapshot's connections and resource names. Raises LocalProtocolError or ConfigError."""
     if len(connections) < 2:
         raise LocalProtocolError(
             "a snapshot needs at least two databases, passed by resource name, as in snapshot(billing=conn1, "

@@ -45,7 +45,7 @@ _POLL_S: Final = 0.05
 
 
 class _Call(NamedTuple):
-    """The arguments of ``tx.step``. ``stored``: as they are stored."""
+    """The arguments of ``tx.step``. ``stored`` is their serialized form."""
 
     step: Step[..., Any]
     args: tuple[Any, ...]
@@ -55,7 +55,7 @@ class _Call(NamedTuple):
 
 
 class StepCalls:
-    """The steps of the transaction that has the rows ``home``."""
+    """Runs a transaction's steps, and records them through ``home``."""
 
     def __init__(self, coordinator: ClientCoordinator, home: HomeBranch) -> None:
         self._coordinator = weakref.proxy(coordinator)  # a call in a thread must not keep the connections open
@@ -171,7 +171,7 @@ class StepCalls:
     def _is_same(self, intent: Job, call: _Call) -> bool:
         if intent.state is not JobState.OPEN or intent.arguments is None:
             return False
-        if intent.origin == ANY_ORIGIN:  # the original of a copy may have undone it
+        if intent.origin == ANY_ORIGIN:  # in a copied database, the original may have undone the step
             return False
         if context.required_values(intent.context) != context.required_values(call.context):
             return False
@@ -180,7 +180,7 @@ class StepCalls:
         return is_same_function and call.step._is_same_call(intent.arguments, call.stored)
 
     def _is_next(self, intent: Job) -> bool:
-        """Whether the steps before ``intent`` are the same as at its call."""
+        """Return whether the same steps precede ``intent`` as when it was first called."""
         claims, own = self._home.claims, self._own.values()
         if any(each.name == intent.name and intent.came_after(each) for each in self._taken_back()):
             return False
@@ -192,7 +192,7 @@ class StepCalls:
         return not intent.follows or any(each.number == intent.follows for each in own)
 
     def _take_over(self, store: Store, found: Job, step: Step[..., Any]) -> Job | None:
-        """Restart the grace period of the request's steps. Returns the intent, unless it cannot be used any more."""
+        """Restart the grace period of the request's steps. Return the intent, or None if it cannot be reused."""
         due_ms = self._due_ms(store)
         store.steps.take_over(found, self._txid, due_ms, legacy.settled_ms(step._key_lifetime_ms, due_ms))
         intent = store.steps.get(found.id)
@@ -229,7 +229,7 @@ class StepCalls:
         return claim, intent
 
     def _check_has_time(self, store: Store, step: Step[..., Any]) -> None:
-        """After a long wait, abort while there is nothing to undo. A retry may have to wait just as long."""
+        """Abort before the first step if a long wait has left too little time, since nothing needs undoing yet."""
         coordinator, left_s = self._coordinator, self._coordinator.left()
         if not self._own and left_s < coordinator.timeout / 2 and left_s < (least_s := store.durations.least_s(step)):
             reason = (
@@ -240,19 +240,19 @@ class StepCalls:
             coordinator.check_can_commit()
 
     def _due_ms(self, store: Store) -> int:
-        """When a worker may undo a step: a grace period after the timeout of this transaction."""
+        """Return when a worker may undo a step: the transaction's deadline plus the grace period."""
         left_ms: int = round(max(0.0, self._coordinator.left()) * 1000)
         return store.now_ms() + left_ms + self._request.home.undo_after_ms
 
     # -- undoing before a new call ------------------------------------------------------------------------------------
 
     def _taken_back(self) -> list[Job]:
-        """This transaction's steps that are to be undone."""
+        """Return this transaction's rolled-back steps that still need an undo."""
         claims, open_steps = self._home.claims, self._request.open_steps
         return [each for each in self._own.values() if claims[each.id].is_taken_back and each.id in open_steps]
 
     async def _superseded_by(self, step: Step[..., Any]) -> list[Job]:
-        """This transaction's calls of ``step`` that were taken back, and the later steps that were."""
+        """Return the rolled-back calls of ``step``, and any later steps that were also rolled back."""
         own, known = list(self._own.values()), self._request.known
         related = [each.number for each in own if each.name == step.name or known[each.id].step._is_strict]
         if not related and not step._is_strict:
@@ -296,7 +296,7 @@ class StepCalls:
             )
 
     def _undo_apart(self, store: Store, ids: list[str], wait_s: float) -> list[Job]:
-        """Returns the steps that may still have an effect after ``wait_s``. The undos continue in the background."""
+        """Undo steps in a background thread. Return those that may still be in effect after ``wait_s``."""
         request, around, until = self._request, self._operations.around_thread, monotonic() + wait_s
         # A key can expire before a worker has noted the commit of its steps.
         chosen = set(ids) - store.committed_steps(ids)
@@ -317,7 +317,7 @@ class StepCalls:
             left = [job for job in store.steps.unfinished_of(request.id) if job.id in chosen and _may_have_effect(job)]
             if monotonic() >= until or not any(job.is_leased(store.now_ms()) for job in left):
                 return left
-            threading.Event().wait(_POLL_S)  # a worker has it
+            threading.Event().wait(_POLL_S)  # a worker holds the lease
 
     # -- calling ------------------------------------------------------------------------------------------------------
 
@@ -332,7 +332,7 @@ class StepCalls:
         sending = partial(self._send, store, call, claim, intent)
         if inspect.iscoroutinefunction(step.function):
             return await sending(request.call)
-        # All in one thread, which stores the result even if the caller is cancelled.
+        # Call and store in one thread, so that the result is stored even if the caller is cancelled.
         return await request.call(lambda: run_now(sending(_call_here)))
 
     async def _send(
@@ -352,7 +352,7 @@ class StepCalls:
                 with self._operations.in_step(step.name):
                     result = await run(step.function, intent.id, *call.args, **call.kwargs)
             except step._refusals as refusal:
-                if is_first:  # a refused repeat shows nothing about the first call
+                if is_first:  # a refused retry does not prove that the first call failed
                     await run(self._record_refusal, store, intent, refusal)
                 raise
             if hook := failure_points.hook:
@@ -368,7 +368,7 @@ class StepCalls:
             ended.set()
 
     def _record_refusal(self, store: Store, intent: Job, refusal: BaseException) -> None:
-        """If this fails, or a retry or a worker has the step by now, its result stays unknown."""
+        """Mark the step as refused. On failure, or if a retry or worker has taken over, its result stays unknown."""
         untouched = store.steps.untouched_since([intent.id], [self._txid])
         with suppress(SqlError, ConnectionLost):
             if store.steps.apply(Transition.REFUSE, untouched, last_error=error_text(refusal)):
@@ -376,12 +376,12 @@ class StepCalls:
 
 
 def _is_held_undo(job: Job) -> bool:
-    """Whether ``job`` is held, and its undo must still precede a new call."""
+    """Return whether ``job`` is held, and its undo must still precede a new call."""
     return job.is_paused or (job.needs_operator and is_strict(job.source))
 
 
 def _may_have_effect(job: Job) -> bool:
-    """Whether a new call should wait for the undo of ``job``."""
+    """Return whether a new call should wait for the undo of ``job``."""
     is_owed = job.state in (JobState.OPEN, JobState.UNDOING) or _is_held_undo(job)
     return is_owed and (is_strict(job.source) or not job.has_only_failed)
 

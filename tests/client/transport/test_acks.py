@@ -1,4 +1,4 @@
-"""Completions go to the nodes many at a time, from any thread, and none is forgotten."""
+"""Commit acknowledgements from any thread are batched, and none is lost."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.support import memory
 
 
 class Node:
-    """Takes completions, ``awaited`` of them; ``open``: the batches without an answer."""
+    """A fake node that expects ``awaited`` acknowledgements. ``open`` counts the batches in flight."""
 
     def __init__(self, awaited: int = 1) -> None:
         self.all_taken = asyncio.Event()
@@ -66,7 +66,7 @@ def test_acks_from_many_threads_are_batched() -> None:
     run(scene())
 
 
-def test_closing_reports_what_has_gathered_and_leaves_no_task() -> None:
+def test_close_flushes_acks_and_leaks_no_task() -> None:
     async def scene() -> None:
         node, txid = Node(), TxId.new()
         completing = AsyncAckBatcher(asyncio.get_running_loop(), node.complete)
@@ -78,7 +78,7 @@ def test_closing_reports_what_has_gathered_and_leaves_no_task() -> None:
     run(scene())
 
 
-def test_closing_does_not_wait_for_a_node_that_is_silent() -> None:
+def test_close_does_not_wait_for_silent_node() -> None:
     async def scene() -> None:
         node = Node()
         node.answers.clear()
@@ -128,5 +128,5 @@ def test_ack_added_after_a_batch_is_sent_too() -> None:
     run(scene())
 
 
-def test_only_a_client_with_a_moderate_rate_gathers_longer() -> None:
+def test_batch_delay_grows_only_at_moderate_rates() -> None:
     assert [next_gather_s(count, 0.5) for count in (0, 1, 10, 64, 5000)] == [0.1, 0.1, 0.5, 0.25, 0.1]

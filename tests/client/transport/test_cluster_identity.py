@@ -1,4 +1,4 @@
-"""Two clusters of one name on one machine: whoever belongs to the one does not reach the other without a word."""
+"""Connecting to a different cluster with the same name fails with an explanation."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.support.until import until
 
 @pytest.fixture(scope="module")
 def clusters(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[LocalCluster, LocalCluster]]:
-    """Two of one name: the first has run and is stopped, and the second runs on the addresses of the first."""
+    """Provide two clusters with the same name. The first is stopped, and the second reuses its addresses."""
     first = LocalCluster(write_local_config(tmp_path_factory.mktemp("first"), nodes=1))
     first.start_all()
     first.start_participant("bank-a", first.config.data_dir / "a.db")  # it has joined, so the cluster is founded
@@ -50,7 +50,7 @@ def ids(clusters: tuple[LocalCluster, LocalCluster]) -> tuple[str, str]:
     return founded_in([first.config.node("n1").data_dir])[0], running
 
 
-def test_a_client_of_the_other_cluster_says_both_ids(clusters: tuple[LocalCluster, LocalCluster]) -> None:
+def test_wrong_cluster_error_shows_both_ids(clusters: tuple[LocalCluster, LocalCluster]) -> None:
     first, _ = clusters
     stored, running = ids(clusters)
     assert stored
@@ -62,7 +62,7 @@ def test_a_client_of_the_other_cluster_says_both_ids(clusters: tuple[LocalCluste
     assert "two clusters are called 'demo'" in str(refused.value)
 
 
-def test_status_says_it_and_so_does_the_nodes_log(clusters: tuple[LocalCluster, LocalCluster]) -> None:
+def test_status_and_node_log_report_wrong_cluster(clusters: tuple[LocalCluster, LocalCluster]) -> None:
     first, second = clusters
     stored, running = ids(clusters)
     command = [
@@ -81,7 +81,7 @@ def test_status_says_it_and_so_does_the_nodes_log(clusters: tuple[LocalCluster, 
     assert f"it belongs to the cluster with the id '{stored}', and this node to '{running}'" in log
 
 
-def test_participant_of_the_other_cluster_exits_and_leaves_its_name_free(
+def test_participant_of_wrong_cluster_exits_unregistered(
     clusters: tuple[LocalCluster, LocalCluster],
 ) -> None:
     first, second = clusters
@@ -110,9 +110,7 @@ def test_invalid_node_db_gives_no_cluster_id(tmp_path: Path) -> None:
     assert founded_in(tmp_path / name for name in ("n0", "n1", "n2", "n3")) == ("", Path())
 
 
-def test_reading_which_cluster_it_is_leaves_no_file(
-    clusters: tuple[LocalCluster, LocalCluster], tmp_path: Path
-) -> None:
+def test_reading_cluster_id_creates_no_files(clusters: tuple[LocalCluster, LocalCluster], tmp_path: Path) -> None:
     copy = tmp_path / "n1"
     shutil.copytree(clusters[0].config.node("n1").data_dir, copy)
     before = sorted(path.name for path in copy.iterdir())
@@ -122,7 +120,7 @@ def test_reading_which_cluster_it_is_leaves_no_file(
 
 @pytest.mark.slow("it starts three nodes")
 @pytest.mark.parametrize("is_async", [False, True])
-def test_a_client_does_not_choose_between_two_clusters_by_chance(
+def test_client_rejects_ambiguous_cluster_addresses(
     clusters: tuple[LocalCluster, LocalCluster], tmp_path: Path, is_async: bool
 ) -> None:
     async def ask(addresses: list[str]) -> str:

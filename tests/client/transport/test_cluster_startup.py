@@ -1,4 +1,4 @@
-"""A cluster that is not founded yet is waited for."""
+"""The client waits for a new cluster to form."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import asyncio
 from tests.client.scripted_node import CLUSTER, client_of, cluster
 
 
-def test_the_clusters_id_is_waited_for_until_it_is_founded() -> None:
+def test_cluster_id_waits_for_bootstrap() -> None:
     async def run() -> None:
         async with cluster(1) as (node,), client_of([node]) as client:
             node.cluster = ""

@@ -14,7 +14,7 @@ from tests.client.scripted_node import HANG_UP, ClientOf, cluster, committed, in
 
 
 @pytest.mark.parametrize("method", ["decide", "submit"])
-def test_a_refusal_after_a_lost_answer_is_not_quoted(client_of: ClientOf, method: str) -> None:
+def test_in_doubt_message_omits_later_rejection(client_of: ClientOf, method: str) -> None:
     answer = in_turn(HANG_UP, to_rpc(Unavailable(NEVER_HANDED_OVER)))
 
     async def scene() -> None:
@@ -33,7 +33,7 @@ def test_a_refusal_after_a_lost_answer_is_not_quoted(client_of: ClientOf, method
     asyncio.run(scene())
 
 
-def test_a_refusal_to_compare_the_payloads_of_a_decided_txid_is_not_quoted(client_of: ClientOf) -> None:
+def test_in_doubt_message_omits_payload_check_error(client_of: ClientOf) -> None:
     txid = TxId.new()
     submit = in_turn(to_rpc(TxidUsed("it is running", txid)), to_rpc(Unavailable(NEVER_HANDED_OVER)))
 

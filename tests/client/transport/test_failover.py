@@ -1,4 +1,4 @@
-"""What a client returns stands; what it raises says truly what is known. Against nodes that follow a script."""
+"""Failover against scripted nodes: results are final, and exceptions state whether a request may have run."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -55,7 +55,7 @@ Script = Callable[[list[ScriptedNode]], Awaitable[None]]
 
 @pytest.fixture(autouse=True)
 def quick(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The same rules with less waiting, where the time is real."""
+    """Shorten the delays for tests that use the real clock."""
     if "asynchronous" in request.node.name:
         return
     monkeypatch.setattr(failover, "PAUSE_S_MIN", 0.001)
@@ -86,7 +86,7 @@ async def caught(call: Awaitable[object]) -> RaftcoordError:
 # -- the common case --------------------------------------------------------------------------------------------------
 
 
-def test_submit_returns_what_stands(client_of: ClientOf) -> None:
+def test_submit_returns_recorded_outcome(client_of: ClientOf) -> None:
     async def script(nodes: list[ScriptedNode]) -> None:
         n1 = nodes[0]
         n1.answers["submit"] = in_turn(committed(4, 9), aborted("too poor", "bank-a"))
@@ -108,7 +108,7 @@ def test_submit_returns_what_stands(client_of: ClientOf) -> None:
     on_cluster(script)
 
 
-def test_status_resolve_decide_and_complete_say_what_the_node_says(client_of: ClientOf) -> None:
+def test_basic_requests_return_node_response(client_of: ClientOf) -> None:
     async def script(nodes: list[ScriptedNode]) -> None:
         n1, txid = nodes[0], TxId.new()
         n1.answers |= {
@@ -136,7 +136,7 @@ def test_status_resolve_decide_and_complete_say_what_the_node_says(client_of: Cl
     on_cluster(script)
 
 
-def test_one_connection_is_used_as_long_as_it_serves(client_of: ClientOf) -> None:
+def test_healthy_connection_is_reused(client_of: ClientOf) -> None:
     async def script(nodes: list[ScriptedNode]) -> None:
         all_answer(nodes, "decide", committed())
         async with client_of(nodes) as client:
@@ -162,9 +162,7 @@ def test_clients_spread_over_the_nodes(client_of: ClientOf) -> None:
 
 
 @pytest.mark.parametrize("first", [HANG_UP, IN_DOUBT, SILENCE, RpcError("internal", "bug"), RpcError("new_code", "?")])
-def test_a_submit_whose_fate_is_unknown_is_resolved_elsewhere_and_not_repeated(
-    client_of: ClientOf, first: object
-) -> None:
+def test_lost_submit_is_resolved_not_resent(client_of: ClientOf, first: object) -> None:
     async def script(nodes: list[ScriptedNode]) -> None:
         n1, *others = nodes
         n1.answers["submit"] = first
@@ -178,10 +176,8 @@ def test_a_submit_whose_fate_is_unknown_is_resolved_elsewhere_and_not_repeated(
     on_cluster(script)
 
 
-def test_nor_is_one_with_a_txid_that_the_caller_chose(client_of: ClientOf) -> None:
-    """A cluster without digests, in the middle of an upgrade, would call the txid used, and its caller
-    would pay again.
-    """
+def test_lost_submit_with_own_txid_is_not_resent(client_of: ClientOf) -> None:
+    """During an upgrade, a cluster without digests would raise TxidUsed, and the caller might pay again."""
 
     async def script(nodes: list[ScriptedNode]) -> None:
         n1, *others = nodes
@@ -195,7 +191,7 @@ def test_nor_is_one_with_a_txid_that_the_caller_chose(client_of: ClientOf) -> No
     on_cluster(script)
 
 
-def test_an_abort_by_our_own_resolve_says_so(client_of: ClientOf) -> None:
+def test_abort_reason_mentions_failover_resolve(client_of: ClientOf) -> None:
     async def script(nodes: list[ScriptedNode]) -> None:
         n1, *others = nodes
         n1.answers["submit"] = HANG_UP
@@ -209,7 +205,7 @@ def test_an_abort_by_our_own_resolve_says_so(client_of: ClientOf) -> None:
     on_cluster(script)
 
 
-def test_a_lost_node_that_is_the_only_one_is_asked_again(client_of: ClientOf) -> None:
+def test_only_node_is_retried_after_disconnect(client_of: ClientOf) -> None:
     async def script(nodes: list[ScriptedNode]) -> None:
         nodes[0].answers |= {"submit": HANG_UP, "resolve": in_turn(UNAVAILABLE, HANG_UP, committed())}
         async with client_of(nodes) as client:
@@ -219,7 +215,7 @@ def test_a_lost_node_that_is_the_only_one_is_asked_again(client_of: ClientOf) ->
 
 
 @pytest.mark.parametrize("later", [UNAVAILABLE, OVERLOADED, BAD, HANG_UP, IN_DOUBT, SILENCE, [2, "", "", 1, 1], "?"])
-def test_a_submit_that_nobody_can_tell_is_in_doubt_and_never_definite(client_of: ClientOf, later: object) -> None:
+def test_unresolvable_submit_raises_in_doubt(client_of: ClientOf, later: object) -> None:
     async def script(nodes: list[ScriptedNode]) -> None:
         n1 = nodes[0]
         n1.answers["submit"] = HANG_UP
@@ -235,7 +231,7 @@ def test_a_submit_that_nobody_can_tell_is_in_doubt_and_never_definite(client_of:
     on_cluster(script)
 
 
-def test_a_submit_is_in_doubt_when_every_node_goes_down_behind_it(client_of: ClientOf) -> None:
+def test_submit_is_in_doubt_if_all_nodes_fail(client_of: ClientOf) -> None:
     async def script(nodes: list[ScriptedNode]) -> None:
         n1 = nodes[0]
         n1.answers["submit"] = SILENCE
@@ -249,7 +245,7 @@ def test_a_submit_is_in_doubt_when_every_node_goes_down_behind_it(client_of: Cli
     on_cluster(script)
 
 
-def test_a_resolved_submit_older_than_the_horizon_is_in_doubt(client_of: ClientOf) -> None:
+def test_forgotten_submit_raises_in_doubt(client_of: ClientOf) -> None:
     async def script(nodes: list[ScriptedNode]) -> None:
         n1, *others = nodes
         n1.answers["submit"] = HANG_UP
@@ -264,7 +260,7 @@ def test_a_resolved_submit_older_than_the_horizon_is_in_doubt(client_of: ClientO
 
 
 @pytest.mark.parametrize("method", ["submit", "decide"])
-def test_unavailable_is_tried_at_another_node(client_of: ClientOf, method: str) -> None:
+def test_unavailable_node_triggers_failover(client_of: ClientOf, method: str) -> None:
     async def script(nodes: list[ScriptedNode]) -> None:
         n1, *others = nodes
         n1.answers[method] = UNAVAILABLE
@@ -278,7 +274,7 @@ def test_unavailable_is_tried_at_another_node(client_of: ClientOf, method: str) 
     on_cluster(script)
 
 
-def test_a_leader_that_is_elected_meanwhile_serves_the_request(client_of: ClientOf) -> None:
+def test_request_succeeds_after_election(client_of: ClientOf) -> None:
     async def script(nodes: list[ScriptedNode]) -> None:
         all_answer(nodes, "submit", in_turn(*[UNAVAILABLE] * 4, committed()))
         async with client_of(nodes) as client:
@@ -287,7 +283,7 @@ def test_a_leader_that_is_elected_meanwhile_serves_the_request(client_of: Client
     on_cluster(script)
 
 
-def test_a_node_that_is_down_is_passed_over(client_of: ClientOf) -> None:
+def test_down_node_is_skipped(client_of: ClientOf) -> None:
     async def script(nodes: list[ScriptedNode]) -> None:
         n1, *others = nodes
         all_answer(others, "submit", committed())
@@ -298,7 +294,7 @@ def test_a_node_that_is_down_is_passed_over(client_of: ClientOf) -> None:
     on_cluster(script)
 
 
-def test_all_down_is_unavailable_and_names_each_node_and_why(client_of: ClientOf) -> None:
+def test_unavailable_error_lists_each_node(client_of: ClientOf) -> None:
     async def script(nodes: list[ScriptedNode]) -> None:
         addresses = [node.address for node in nodes]
         async with client_of(nodes) as client:
@@ -313,7 +309,7 @@ def test_all_down_is_unavailable_and_names_each_node_and_why(client_of: ClientOf
     on_cluster(script)
 
 
-def test_a_node_that_comes_back_is_found_again(client_of: ClientOf) -> None:
+def test_client_reconnects_to_restarted_node(client_of: ClientOf) -> None:
     async def script(nodes: list[ScriptedNode]) -> None:
         (n1,) = nodes
         n1.answers["decide"] = committed()
@@ -330,7 +326,7 @@ def test_a_node_that_comes_back_is_found_again(client_of: ClientOf) -> None:
     on_cluster(script, 1)
 
 
-def test_a_node_that_has_hung_up_meanwhile_is_dialed_again_and_leaves_no_doubt(client_of: ClientOf) -> None:
+def test_idle_disconnect_does_not_cause_in_doubt(client_of: ClientOf) -> None:
     async def script(nodes: list[ScriptedNode]) -> None:
         n1, n2 = nodes
         n1.answers["decide"] = in_turn(committed(), UNAVAILABLE)
@@ -349,7 +345,7 @@ def test_a_node_that_has_hung_up_meanwhile_is_dialed_again_and_leaves_no_doubt(c
     on_cluster(script, 2)
 
 
-def test_overloaded_is_tried_a_few_times_and_then_raised(client_of: ClientOf) -> None:
+def test_overloaded_is_raised_after_retries(client_of: ClientOf) -> None:
     async def script(nodes: list[ScriptedNode]) -> None:
         all_answer(nodes, "submit", OVERLOADED)
         async with client_of(nodes) as client:
@@ -365,7 +361,7 @@ def test_overloaded_is_tried_a_few_times_and_then_raised(client_of: ClientOf) ->
 
 
 def as_a_node(operation: operations.Operation[Any, Any], *answers: Any) -> Callable[[str, list[Any]], Any]:
-    """``answers`` in turn, to what a node would not refuse as wrong."""
+    """Return ``answers`` in order, but only for valid requests."""
     step = in_turn(*answers)
 
     def answer(method: str, params: list[Any]) -> Any:
@@ -378,7 +374,7 @@ def as_a_node(operation: operations.Operation[Any, Any], *answers: Any) -> Calla
     return answer
 
 
-def test_the_longest_timeout_and_the_grace_after_it_are_no_wrong_input(client_of: ClientOf) -> None:
+def test_max_timeout_plus_grace_is_accepted(client_of: ClientOf) -> None:
     longest_s = limits.TIMEOUT_MS_MAX / 1000
 
     async def script(nodes: list[ScriptedNode]) -> None:
@@ -398,7 +394,7 @@ def test_the_longest_timeout_and_the_grace_after_it_are_no_wrong_input(client_of
     on_cluster(script, 1)
 
 
-def test_a_refusal_is_the_callers_to_hear(client_of: ClientOf) -> None:
+def test_rejected_request_raises_without_failover(client_of: ClientOf) -> None:
     async def script(nodes: list[ScriptedNode]) -> None:
         all_answer(nodes, "submit", in_turn(BAD, USED))
         async with client_of(nodes, nodes[0]) as client:
@@ -416,7 +412,7 @@ def test_a_refusal_is_the_callers_to_hear(client_of: ClientOf) -> None:
 
 @pytest.mark.parametrize("first", [HANG_UP, IN_DOUBT, SILENCE, RpcError("internal", "bug")])
 @pytest.mark.parametrize("method", ["status", "resolve", "decide"])
-def test_a_repeatable_request_goes_on_at_another_node(client_of: ClientOf, method: str, first: object) -> None:
+def test_idempotent_request_fails_over(client_of: ClientOf, method: str, first: object) -> None:
     async def script(nodes: list[ScriptedNode]) -> None:
         n1, *others = nodes
         n1.answers[method] = first
@@ -437,7 +433,7 @@ def test_a_repeatable_request_goes_on_at_another_node(client_of: ClientOf, metho
 
 
 @pytest.mark.parametrize("later", [UNAVAILABLE, OVERLOADED, BAD, HANG_UP, SILENCE])
-def test_a_decide_that_may_have_been_heard_is_never_called_definite(client_of: ClientOf, later: object) -> None:
+def test_decide_with_lost_response_raises_in_doubt(client_of: ClientOf, later: object) -> None:
     async def script(nodes: list[ScriptedNode]) -> None:
         n1, *others = nodes
         n1.answers["decide"] = in_turn(IN_DOUBT, later)
@@ -451,7 +447,7 @@ def test_a_decide_that_may_have_been_heard_is_never_called_definite(client_of: C
     on_cluster(script)
 
 
-def test_a_decide_that_was_never_heard_is_unavailable(client_of: ClientOf, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_undelivered_decide_raises_unavailable(client_of: ClientOf, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         failover, "PAUSE_S_MIN", 2.0
     )  # each node is asked once: no question is on its way at the deadline
@@ -464,7 +460,7 @@ def test_a_decide_that_was_never_heard_is_unavailable(client_of: ClientOf, monke
     on_cluster(script)
 
 
-def test_a_decide_with_other_branches_is_refused_also_after_a_lost_try(client_of: ClientOf) -> None:
+def test_branch_mismatch_is_raised_after_failover(client_of: ClientOf) -> None:
     async def script(nodes: list[ScriptedNode]) -> None:
         n1, *others = nodes
         n1.answers["decide"] = HANG_UP
@@ -476,8 +472,8 @@ def test_a_decide_with_other_branches_is_refused_also_after_a_lost_try(client_of
 
 
 @pytest.mark.parametrize("first", [HANG_UP, to_rpc(NotKnown())])
-def test_a_lock_is_not_broken_twice(first: object) -> None:
-    """The second time it would be taken from the next program, which has just got it by the first."""
+def test_break_lock_is_not_retried(first: object) -> None:
+    """A retry would take the lock from the holder that acquired it after the first request."""
 
     async def script(nodes: list[ScriptedNode]) -> None:
         all_answer(nodes, "break_lock", True)
@@ -491,7 +487,7 @@ def test_a_lock_is_not_broken_twice(first: object) -> None:
     on_cluster(script)
 
 
-def test_a_status_that_nobody_answers_is_unavailable(client_of: ClientOf) -> None:
+def test_status_without_response_raises_unavailable(client_of: ClientOf) -> None:
     async def script(nodes: list[ScriptedNode]) -> None:
         all_answer(nodes, "status", HANG_UP)
         async with client_of(nodes) as client:
@@ -500,7 +496,7 @@ def test_a_status_that_nobody_answers_is_unavailable(client_of: ClientOf) -> Non
     on_cluster(script)
 
 
-def test_a_silent_node_is_left_for_one_that_speaks(client_of: ClientOf) -> None:
+def test_silent_node_triggers_failover(client_of: ClientOf) -> None:
     async def script(nodes: list[ScriptedNode]) -> None:
         n1, *others = nodes
         n1.answers["decide"] = SILENCE
@@ -516,7 +512,7 @@ def test_a_silent_node_is_left_for_one_that_speaks(client_of: ClientOf) -> None:
 # -- forgotten, and answers that cannot be read -----------------------------------------------------------------------
 
 
-def test_forgotten_is_an_answer_and_not_an_outcome(client_of: ClientOf) -> None:
+def test_forgotten_is_never_returned_as_outcome(client_of: ClientOf) -> None:
     async def script(nodes: list[ScriptedNode]) -> None:
         forgotten = [int(State.FORGOTTEN), "", "", 2, 5]
         for method in ("status", "resolve", "decide", "submit"):
@@ -549,7 +545,7 @@ UNREADABLE = [
 
 
 @pytest.mark.parametrize("answer", UNREADABLE, ids=repr)
-def test_an_answer_that_cannot_be_read_is_never_an_outcome(client_of: ClientOf, answer: object) -> None:
+def test_malformed_response_raises(client_of: ClientOf, answer: object) -> None:
     async def script(nodes: list[ScriptedNode]) -> None:
         for method in ("status", "resolve", "decide", "submit"):
             all_answer(nodes, method, answer)
@@ -566,8 +562,8 @@ def test_an_answer_that_cannot_be_read_is_never_an_outcome(client_of: ClientOf, 
 # -- one cluster only -------------------------------------------------------------------------------------------------
 
 
-def test_a_node_of_another_cluster_is_never_asked(client_of: ClientOf) -> None:
-    """It would presume abort for what our cluster has committed."""
+def test_node_of_other_cluster_is_never_used(client_of: ClientOf) -> None:
+    """That node would presume an abort for a transaction that our cluster committed."""
 
     async def script(nodes: list[ScriptedNode]) -> None:
         ours, foreign, _ = nodes
@@ -584,9 +580,7 @@ def test_a_node_of_another_cluster_is_never_asked(client_of: ClientOf) -> None:
     on_cluster(script)
 
 
-def test_not_yet_is_reported_early_with_only_its_own_message(
-    client_of: ClientOf, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_not_yet_is_raised_early_with_node_message(client_of: ClientOf, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(failover, "FIRST_S", 0.05)
     first = to_rpc(NotYet("the leader is not connected to a new node n4; start it"))
 
@@ -602,7 +596,7 @@ def test_not_yet_is_reported_early_with_only_its_own_message(
     on_cluster(script)
 
 
-def test_a_node_that_was_just_started_gets_its_moment(client_of: ClientOf) -> None:
+def test_add_node_waits_for_node_startup(client_of: ClientOf) -> None:
     first = to_rpc(NotYet("the leader is not connected to a new node n4; start it"))
 
     async def script(nodes: list[ScriptedNode]) -> None:
@@ -614,7 +608,7 @@ def test_a_node_that_was_just_started_gets_its_moment(client_of: ClientOf) -> No
     on_cluster(script, 1)
 
 
-def test_a_node_without_a_cluster_id_is_asked_for_it_first(client_of: ClientOf) -> None:
+def test_cluster_id_is_verified_before_first_request(client_of: ClientOf) -> None:
     async def script(nodes: list[ScriptedNode]) -> None:
         (n1,) = nodes
         n1.cluster = ""
@@ -632,7 +626,7 @@ def test_a_node_without_a_cluster_id_is_asked_for_it_first(client_of: ClientOf) 
     on_cluster(script, 1)
 
 
-def test_a_node_of_another_name_or_cluster_name_is_refused() -> None:
+def test_wrong_node_or_cluster_name_is_rejected() -> None:
     async def script(nodes: list[ScriptedNode]) -> None:
         (n1,) = nodes
         for endpoint, cluster_name, says in (
@@ -650,7 +644,7 @@ def test_a_node_of_another_name_or_cluster_name_is_refused() -> None:
 # -- the end of a client ----------------------------------------------------------------------------------------------
 
 
-def test_closing_ends_open_calls_truly_and_leaves_no_task(client_of: ClientOf) -> None:
+def test_close_fails_pending_calls_and_leaks_no_task(client_of: ClientOf) -> None:
     async def script(nodes: list[ScriptedNode]) -> None:
         n1 = nodes[0]
         for method in ("submit", "decide", "status"):
@@ -672,7 +666,7 @@ def test_closing_ends_open_calls_truly_and_leaves_no_task(client_of: ClientOf) -
     on_cluster(script)
 
 
-def test_a_close_that_is_cancelled_leaves_no_task_and_renews_no_lock() -> None:
+def test_cancelled_close_stops_tasks_and_renewals() -> None:
     async def script(nodes: list[ScriptedNode]) -> None:
         n1 = nodes[0]
         for node in nodes:
@@ -694,7 +688,7 @@ def test_a_close_that_is_cancelled_leaves_no_task_and_renews_no_lock() -> None:
     on_cluster(script)
 
 
-def test_a_cancelled_call_leaves_the_client_usable() -> None:
+def test_client_is_usable_after_cancelled_call() -> None:
     async def script(nodes: list[ScriptedNode]) -> None:
         n1 = nodes[0]
         n1.answers["decide"] = in_turn(SILENCE, committed())
@@ -710,7 +704,7 @@ def test_a_cancelled_call_leaves_the_client_usable() -> None:
     on_cluster(script)
 
 
-def test_a_client_belongs_to_one_event_loop() -> None:
+def test_client_is_bound_to_one_event_loop() -> None:
     client = AsyncClient.from_addresses([f"127.0.0.1:{CLOSED_PORT}"])
 
     async def use() -> RaftcoordError:
@@ -725,7 +719,7 @@ def test_a_client_belongs_to_one_event_loop() -> None:
 # -- looking ----------------------------------------------------------------------------------------------------------
 
 
-def test_nodes_shows_each_node_or_why_not() -> None:
+def test_nodes_returns_status_or_error_per_node() -> None:
     async def script(nodes: list[ScriptedNode]) -> None:
         async with asynchronous_client_of(nodes) as client:
             await nodes[2].stop()
@@ -741,7 +735,7 @@ def test_nodes_shows_each_node_or_why_not() -> None:
     on_cluster(script)
 
 
-def test_transactions_and_show_give_rows() -> None:
+def test_transactions_and_show_return_rows() -> None:
     async def script(nodes: list[ScriptedNode]) -> None:
         txid = TxId.new()
         row = {"txid": raw(txid), "state": 1, "branches": ["a"], "outstanding": [], "term": 1, "index": 2}
@@ -761,7 +755,7 @@ def test_transactions_and_show_give_rows() -> None:
     on_cluster(script)
 
 
-def test_a_lost_answer_to_raise_version_is_not_reported_as_nothing_done() -> None:
+def test_lost_raise_version_reports_unknown_result() -> None:
     async def script(nodes: list[ScriptedNode]) -> None:
         nodes[0].answers["node"] = {**nodes[0].info(), "role": "leader", "term": 1}
         nodes[0].answers["raise_version"] = HANG_UP

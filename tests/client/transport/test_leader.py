@@ -1,7 +1,4 @@
-"""New requests go to the leader while it has room, and to all nodes when it has none.
-
-Against nodes that follow a script.
-"""
+"""Requests go to the leader, or round-robin while it is overloaded. The nodes are scripted."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -24,16 +21,14 @@ Script = Callable[[list[ScriptedNode]], Awaitable[None]]
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The same rules with less waiting."""
+    """Shorten the delays before the client switches to the leader."""
     monkeypatch.setattr(limits, "FOLLOW_MS", 1)
     monkeypatch.setattr(limits, "FOLLOW_MS_MAX", 4)
     monkeypatch.setattr(following, "CONNECT_S_MAX", 0.05)
 
 
 def on_cluster(script: Script, leader: str = "n2") -> None:
-    """Three nodes that decide, and say that ``leader`` leads in term 1; "": that say nothing, as those of an
-    earlier release.
-    """
+    """Run three nodes that report ``leader`` for term 1. If it is empty, they send no hints, like older nodes."""
 
     async def main() -> None:
         async with cluster() as nodes:
@@ -46,7 +41,7 @@ def on_cluster(script: Script, leader: str = "n2") -> None:
 
 
 async def decide(client: AsyncClient, nodes: list[ScriptedNode], times: int = 1) -> list[str]:
-    """Which nodes were asked for so many decisions, one after the other."""
+    """Send sequential decide requests, and return the node that served each."""
     asked = []
     for _ in range(times):
         before = [node.methods.count("decide") for node in nodes]
@@ -63,7 +58,7 @@ async def follows(client: AsyncClient, nodes: list[ScriptedNode], leader: str) -
     assert await decide(client, nodes, 5) == [leader] * 5
 
 
-def test_a_client_that_began_at_a_follower_goes_to_the_leader(client_of: ClientOf) -> None:
+def test_client_switches_from_follower_to_leader(client_of: ClientOf) -> None:
     async def script(nodes: list[ScriptedNode]) -> None:
         async with client_of(nodes, nodes[0]) as client:
             assert await decide(client, nodes) == ["n1"]
@@ -72,7 +67,7 @@ def test_a_client_that_began_at_a_follower_goes_to_the_leader(client_of: ClientO
     on_cluster(script)
 
 
-def test_a_request_under_way_stays_where_it_is(client_of: ClientOf) -> None:
+def test_request_in_flight_is_not_rerouted(client_of: ClientOf) -> None:
     async def script(nodes: list[ScriptedNode]) -> None:
         n1, n2, n3 = nodes
         n1.answers["submit"] = SILENCE
@@ -88,7 +83,7 @@ def test_a_request_under_way_stays_where_it_is(client_of: ClientOf) -> None:
     on_cluster(script)
 
 
-def test_the_next_leader_is_followed_though_the_last_one_is_silent_and_connected(client_of: ClientOf) -> None:
+def test_client_follows_new_leader_if_old_one_hangs(client_of: ClientOf) -> None:
     async def script(nodes: list[ScriptedNode]) -> None:
         n1, n2, n3 = nodes
         async with client_of(nodes, n2) as client:
@@ -107,8 +102,8 @@ def test_the_next_leader_is_followed_though_the_last_one_is_silent_and_connected
     on_cluster(script)
 
 
-def test_leader_hint_that_arrives_with_the_hello_reply_is_handled() -> None:
-    """A node says once who leads, so that its client would stay at one that leads no more."""
+def test_leader_hint_during_handshake_is_handled() -> None:
+    """Each hint is sent once, so dropping it would leave the client on a former leader."""
     heard: list[object] = []
 
     class Listener:
@@ -116,7 +111,7 @@ def test_leader_hint_that_arrives_with_the_hello_reply_is_handled() -> None:
             heard.append(said)
 
         def reconsider(self) -> None:
-            """Nothing was lost."""
+            """Ignore routing changes."""
 
     settings = AsyncClient([NodeAddress("n1", 1)], cluster_id="0" * 16)._settings
     link = AsyncLink(NodeAddress("n1", 1), settings, Listener(), None)  # type: ignore[arg-type]
@@ -140,7 +135,7 @@ def test_hint_from_a_deposed_leader_is_ignored(client_of: ClientOf) -> None:
     on_cluster(script)
 
 
-def test_requests_are_spread_over_all_nodes_while_the_leader_is_overloaded(client_of: ClientOf) -> None:
+def test_overloaded_leader_triggers_round_robin(client_of: ClientOf) -> None:
     async def script(nodes: list[ScriptedNode]) -> None:
         n2 = nodes[1]
         async with client_of(nodes, nodes[0]) as client:
@@ -156,10 +151,8 @@ def test_requests_are_spread_over_all_nodes_while_the_leader_is_overloaded(clien
     on_cluster(script)
 
 
-def test_while_requests_are_dealt_none_goes_to_a_node_that_has_hung_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A submit that may have arrived there is not sent again, so its transaction would be aborted or in doubt
-    for nothing.
-    """
+def test_round_robin_skips_disconnected_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A submit is never resent, so using a closed connection would cause a needless abort or InDoubt."""
     monkeypatch.setattr(thread_requests, "_POLL_S", 3600.0)
 
     async def script(nodes: list[ScriptedNode]) -> None:
@@ -182,7 +175,7 @@ def test_while_requests_are_dealt_none_goes_to_a_node_that_has_hung_up(monkeypat
     on_cluster(script)
 
 
-def test_a_client_that_is_told_nothing_stays_where_it_is(client_of: ClientOf) -> None:
+def test_client_keeps_node_without_leader_hints(client_of: ClientOf) -> None:
     async def script(nodes: list[ScriptedNode]) -> None:
         async with client_of(nodes, nodes[0]) as client:
             await client.nodes()  # every node has said hello
@@ -221,7 +214,7 @@ def test_uses_follower_when_leader_unreachable(client_of: ClientOf) -> None:
     on_cluster(script)
 
 
-def test_a_leader_that_takes_connections_and_does_not_answer_is_not_followed(client_of: ClientOf) -> None:
+def test_unresponsive_leader_is_not_used(client_of: ClientOf) -> None:
     async def script(nodes: list[ScriptedNode]) -> None:
         n1, n2, _ = nodes
         n2.answers["node"] = SILENCE
@@ -247,6 +240,6 @@ def test_prefer_any_keeps_the_first_node_and_gets_no_hints(client_of: ClientOf) 
 
 @pytest.mark.parametrize("prefer", ["Leader", "", None, 1, ["leader"]])
 @pytest.mark.parametrize("make", [AsyncClient.from_addresses, Client.from_addresses])
-def test_another_preference_is_refused(make: Callable[..., object], prefer: object) -> None:
+def test_invalid_prefer_is_rejected(make: Callable[..., object], prefer: object) -> None:
     with pytest.raises(LocalProtocolError, match="must be 'leader' or 'any'"):
         make(["127.0.0.1:1"], prefer=prefer)

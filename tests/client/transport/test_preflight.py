@@ -1,4 +1,4 @@
-"""What is refused before a transaction begins: by clocks, by nodes that are silent, down, or without a leader."""
+"""Preflight checks for clock skew, unresponsive nodes and a missing leader."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class Clocked(ScriptedNode):
-    """A node that says what time it is. ``ahead_ms``: of this machine's clock."""
+    """A node that reports its clock, which is ``ahead_ms`` ahead of the local clock."""
 
     def __init__(self, name: str) -> None:
         super().__init__(name)
@@ -74,7 +74,7 @@ def on_nodes(client_of: ClientOf) -> OnNodes:
     return play
 
 
-def test_a_healthy_node_admits_without_being_asked(on_nodes: OnNodes) -> None:
+def test_admit_needs_no_round_trip_when_healthy(on_nodes: OnNodes) -> None:
     async def script(nodes: list[Clocked], client: AsyncClient) -> None:
         assert await client.admit(TxId.new(), 5) == nodes[0].cluster
         # All nodes were asked at once, and the first answer was enough.
@@ -87,7 +87,7 @@ def test_a_healthy_node_admits_without_being_asked(on_nodes: OnNodes) -> None:
     on_nodes(script)
 
 
-def test_a_program_whose_clock_is_an_hour_ahead_begins_nothing(on_nodes: OnNodes) -> None:
+def test_fast_client_clock_raises_future_txid(on_nodes: OnNodes) -> None:
     async def script(nodes: list[Clocked], client: AsyncClient) -> None:
         for node in nodes:
             node.ahead_ms = -HOUR_MS
@@ -100,7 +100,7 @@ def test_a_program_whose_clock_is_an_hour_ahead_begins_nothing(on_nodes: OnNodes
 @pytest.mark.parametrize(
     "ahead_ms", [limits.ClockBounds.future_ms_max - 2_000, limits.ClockBounds.future_ms_max + 2_000]
 )
-def test_the_clock_is_compared_to_the_bound(on_nodes: OnNodes, ahead_ms: int) -> None:
+def test_clock_skew_limit_is_enforced(on_nodes: OnNodes, ahead_ms: int) -> None:
     async def script(nodes: list[Clocked], client: AsyncClient) -> None:
         txid = TxId.new(time.time_ns() // 1_000_000 + ahead_ms)
         if ahead_ms < limits.ClockBounds.future_ms_max:
@@ -112,7 +112,7 @@ def test_the_clock_is_compared_to_the_bound(on_nodes: OnNodes, ahead_ms: int) ->
     on_nodes(script)
 
 
-def test_a_txid_from_just_before_the_end_of_a_recovery_is_retryable(on_nodes: OnNodes) -> None:
+def test_txid_just_before_recovery_cutoff_is_retryable(on_nodes: OnNodes) -> None:
     async def script(nodes: list[Clocked], client: AsyncClient) -> None:
         now_ms = time.time_ns() // 1_000_000
         for node in nodes:
@@ -123,7 +123,7 @@ def test_a_txid_from_just_before_the_end_of_a_recovery_is_retryable(on_nodes: On
     on_nodes(script)
 
 
-def test_a_node_whose_clock_is_half_an_hour_behind_does_not_stop_a_program(on_nodes: OnNodes) -> None:
+def test_admit_skips_node_with_slow_clock(on_nodes: OnNodes) -> None:
     async def script(nodes: list[Clocked], client: AsyncClient) -> None:
         nodes[0].ahead_ms = -HOUR_MS // 2
         assert await client.admit(TxId.new(), 5)
@@ -139,10 +139,10 @@ def test_a_node_whose_clock_is_half_an_hour_behind_does_not_stop_a_program(on_no
         (-1_000, ForgottenTxid, "clock is 60 s behind"),
     ],
 )
-def test_admit_refuses_a_txid_that_cannot_be_decided_after_a_recovery(
+def test_admit_rejects_txid_before_recovery_cutoff(
     on_nodes: OnNodes, until_ms: int, error: type[Exception], why: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It would be prepared, and wait with its locks for a person."""
+    """The transaction would stay prepared and hold its locks until an operator intervened."""
     monkeypatch.setattr(preflight, "REACH_S", 5.0)
     monkeypatch.setattr(preflight, "_PAUSE_S", 5.0)  # each node is asked once
 
@@ -157,7 +157,7 @@ def test_admit_refuses_a_txid_that_cannot_be_decided_after_a_recovery(
     on_nodes(script)
 
 
-def test_a_new_submit_after_a_recovery_is_not_in_doubt(on_nodes: OnNodes) -> None:
+def test_new_submit_after_recovery_is_not_in_doubt(on_nodes: OnNodes) -> None:
     async def script(nodes: list[Clocked], client: AsyncClient) -> None:
         for node in nodes:
             node.answers["resolve"] = [State.FORGOTTEN, LOST_REASON, "", 1, 1]
@@ -172,7 +172,7 @@ def test_a_new_submit_after_a_recovery_is_not_in_doubt(on_nodes: OnNodes) -> Non
     on_nodes(script)
 
 
-def test_a_decision_that_is_lost_is_not_asked_for_until_the_timeout(on_nodes: OnNodes) -> None:
+def test_lost_decision_raises_without_retry(on_nodes: OnNodes) -> None:
     async def script(nodes: list[Clocked], client: AsyncClient) -> None:
         for node in nodes:
             node.answers["decide"] = RpcError(
@@ -185,7 +185,7 @@ def test_a_decision_that_is_lost_is_not_asked_for_until_the_timeout(on_nodes: On
     on_nodes(script)
 
 
-def test_a_program_whose_clock_is_behind_the_horizon_begins_nothing(on_nodes: OnNodes) -> None:
+def test_admit_rejects_txid_before_horizon(on_nodes: OnNodes) -> None:
     async def script(nodes: list[Clocked], client: AsyncClient) -> None:
         for node in nodes:
             node.horizon_ms = time.time_ns() // 1_000_000 - HOUR_MS
@@ -202,7 +202,7 @@ def test_a_program_whose_clock_is_behind_the_horizon_begins_nothing(on_nodes: On
 
 
 @pytest.mark.parametrize("how", ["down", "silent", "without a leader"])
-def test_nothing_begins_while_no_node_could_decide_it(on_nodes: OnNodes, how: str) -> None:
+def test_admit_fails_without_ready_node(on_nodes: OnNodes, how: str) -> None:
     async def script(nodes: list[Clocked], client: AsyncClient) -> None:
         for node in nodes:
             node.leader = None
@@ -218,7 +218,7 @@ def test_nothing_begins_while_no_node_could_decide_it(on_nodes: OnNodes, how: st
 
 
 @pytest.mark.parametrize("how", [SILENCE, HANG_UP], ids=["silent", "hangs up"])
-def test_after_a_decision_that_nobody_answered_the_next_program_asks_first(on_nodes: OnNodes, how: object) -> None:
+def test_admit_probes_nodes_after_failed_decide(on_nodes: OnNodes, how: object) -> None:
     async def script(nodes: list[Clocked], client: AsyncClient) -> None:
         assert await client.admit(TxId.new(), 5)
         for node in nodes:
@@ -236,7 +236,7 @@ def test_after_a_decision_that_nobody_answered_the_next_program_asks_first(on_no
     on_nodes(script)
 
 
-def test_a_leader_that_is_elected_meanwhile_is_waited_for(on_nodes: OnNodes) -> None:
+def test_admit_waits_for_election(on_nodes: OnNodes) -> None:
     async def script(nodes: list[Clocked], client: AsyncClient) -> None:
         for node in nodes:
             node.leader = None
@@ -254,7 +254,7 @@ def test_a_leader_that_is_elected_meanwhile_is_waited_for(on_nodes: OnNodes) -> 
 
 
 @pytest.mark.parametrize("method", ["submit", "decide", "resolve"])
-def test_one_node_by_whose_clock_it_is_the_future_is_passed_over(on_nodes: OnNodes, method: str) -> None:
+def test_future_txid_from_one_node_triggers_failover(on_nodes: OnNodes, method: str) -> None:
     async def script(nodes: list[Clocked], client: AsyncClient) -> None:
         nodes[0].answers[method] = FUTURE
         for node in nodes[1:]:
@@ -269,7 +269,7 @@ def test_one_node_by_whose_clock_it_is_the_future_is_passed_over(on_nodes: OnNod
     on_nodes(script)
 
 
-def test_a_majority_by_whose_clocks_it_is_the_future_is_believed_at_once(on_nodes: OnNodes) -> None:
+def test_future_txid_from_majority_is_not_retried(on_nodes: OnNodes) -> None:
     async def script(nodes: list[Clocked], client: AsyncClient) -> None:
         for node in nodes[:2]:
             node.answers["decide"] = FUTURE
@@ -280,7 +280,7 @@ def test_a_majority_by_whose_clocks_it_is_the_future_is_believed_at_once(on_node
     on_nodes(script)
 
 
-def test_a_clock_refuses_nothing_for_certain_once_it_may_have_been_decided(on_nodes: OnNodes) -> None:
+def test_clock_error_after_lost_response_is_in_doubt(on_nodes: OnNodes) -> None:
     async def script(nodes: list[Clocked], client: AsyncClient) -> None:
         nodes[0].answers["decide"] = HANG_UP
         for node in nodes[1:]:
@@ -294,7 +294,7 @@ def test_a_clock_refuses_nothing_for_certain_once_it_may_have_been_decided(on_no
 # -- time -------------------------------------------------------------------------------------------------------------
 
 
-def test_unavailable_is_raised_at_the_timeout_and_in_doubt_after_the_grace(on_nodes: OnNodes) -> None:
+def test_grace_applies_only_to_in_doubt_requests(on_nodes: OnNodes) -> None:
     async def script(nodes: list[Clocked], client: AsyncClient) -> None:
         with took(0.3, 0.4), pytest.raises(Unavailable):
             await client.decide(TxId.new(), COMMIT, ["a"], timeout=0.3)
@@ -306,7 +306,7 @@ def test_unavailable_is_raised_at_the_timeout_and_in_doubt_after_the_grace(on_no
     on_nodes(script, grace=0.5)
 
 
-def test_an_outcome_that_comes_within_the_grace_is_learned(on_nodes: OnNodes) -> None:
+def test_outcome_within_grace_is_returned(on_nodes: OnNodes) -> None:
     async def script(nodes: list[Clocked], client: AsyncClient) -> None:
         now = asyncio.get_running_loop().time
         began = now()
@@ -325,9 +325,7 @@ def test_an_outcome_that_comes_within_the_grace_is_learned(on_nodes: OnNodes) ->
 
 
 @pytest.mark.parametrize(("code", "error"), [("unavailable", Unavailable), ("overloaded", Overloaded)])
-def test_a_refused_repetition_does_not_speak_for_the_first_request(
-    on_nodes: OnNodes, code: str, error: type[Exception]
-) -> None:
+def test_retry_error_describes_only_that_request(on_nodes: OnNodes, code: str, error: type[Exception]) -> None:
     """These calls are made after InDoubt, when the first request may still commit."""
 
     async def script(nodes: list[Clocked], client: AsyncClient) -> None:
@@ -344,7 +342,7 @@ def test_a_refused_repetition_does_not_speak_for_the_first_request(
 
 
 @pytest.mark.parametrize(("code", "error"), [("unavailable", Unavailable), ("overloaded", Overloaded)])
-def test_a_refused_request_without_a_txid_makes_no_claim(on_nodes: OnNodes, code: str, error: type[Exception]) -> None:
+def test_error_without_txid_omits_nothing_changed(on_nodes: OnNodes, code: str, error: type[Exception]) -> None:
     async def script(nodes: list[Clocked], client: AsyncClient) -> None:
         for node in nodes:
             node.answers["damages"] = RpcError(code, "not now")
@@ -355,7 +353,7 @@ def test_a_refused_request_without_a_txid_makes_no_claim(on_nodes: OnNodes, code
     on_nodes(script)
 
 
-def test_overload_that_lasts_until_the_timeout_is_called_overload(on_nodes: OnNodes) -> None:
+def test_persistent_overload_raises_overloaded(on_nodes: OnNodes) -> None:
     async def script(nodes: list[Clocked], client: AsyncClient) -> None:
         for node in nodes:
             node.answers["decide"] = RpcError("overloaded", "65536 proposals are open at this node")
@@ -365,7 +363,7 @@ def test_overload_that_lasts_until_the_timeout_is_called_overload(on_nodes: OnNo
     on_nodes(script)
 
 
-def test_an_abort_does_not_carry_the_advice_for_what_is_in_doubt(on_nodes: OnNodes) -> None:
+def test_abort_reason_omits_in_doubt_advice(on_nodes: OnNodes) -> None:
     async def script(nodes: list[Clocked], client: AsyncClient) -> None:
         txid = TxId.new()
         why = "the proposal was handed over, and no majority confirmed it in time"
@@ -384,9 +382,7 @@ def test_an_abort_does_not_carry_the_advice_for_what_is_in_doubt(on_nodes: OnNod
     on_nodes(script)
 
 
-def test_the_error_names_the_cause_even_if_the_last_round_runs_out_of_time(
-    on_nodes: OnNodes, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_admit_error_keeps_cause_after_probe_timeout(on_nodes: OnNodes, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(preflight, "REACH_S", 1.5)
 
     async def script(nodes: list[Clocked], client: AsyncClient) -> None:
@@ -399,7 +395,7 @@ def test_the_error_names_the_cause_even_if_the_last_round_runs_out_of_time(
     on_nodes(script)
 
 
-def test_a_closed_client_blames_no_node(on_nodes: OnNodes, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_admit_reports_closed_client(on_nodes: OnNodes, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(preflight, "REACH_S", 5.0)
 
     async def script(nodes: list[Clocked], client: AsyncClient) -> None:
@@ -414,10 +410,8 @@ def test_a_closed_client_blames_no_node(on_nodes: OnNodes, monkeypatch: pytest.M
     on_nodes(script)
 
 
-def test_a_client_learns_of_the_recovery_from_a_node_that_got_the_ledger_later(
-    on_nodes: OnNodes, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """It was connected before the node was added to the recovered cluster. The hello said nothing of the lost time."""
+def test_client_gets_recovery_cutoff_from_late_node(on_nodes: OnNodes, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The client connected before the node joined the recovered cluster, so the hello had no cutoff."""
     monkeypatch.setattr(preflight, "REACH_S", 1.5)
 
     async def script(nodes: list[Clocked], client: AsyncClient) -> None:

@@ -18,7 +18,7 @@ FAR_S = 30.0
 
 @pytest.fixture(autouse=True)
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """No thread reports anything by itself."""
+    """Keep the background thread from sending acknowledgements."""
     monkeypatch.setattr(acks, "GATHER_S", FAR_S)
     monkeypatch.setattr(acks, "CLOSE_S", FAR_S)
 
@@ -29,7 +29,7 @@ def reported(node: ScriptedNode) -> list[bytes]:
 
 
 def heard(node: ScriptedNode, awaited: int, answer: Any = True) -> Callable[[], bool]:
-    """Let ``node`` answer reports; waits until it has heard so many."""
+    """Make ``node`` accept acknowledgements, and return a function that waits for the expected number."""
     all_heard = threading.Event()
 
     def step(method: str, params: list[Any]) -> Any:
@@ -47,7 +47,7 @@ def report_and_close(node: ScriptedNode, txids: list[TxId]) -> None:
             client._requests.complete_later(txid, ("a", "b"))
 
 
-def test_batches_stay_within_the_limit_of_a_request() -> None:
+def test_ack_batches_respect_request_limit() -> None:
     txids = [TxId.new() for _ in range(600)]
     with a_node() as node:
         heard(node, len(txids))
@@ -55,7 +55,7 @@ def test_batches_stay_within_the_limit_of_a_request() -> None:
         assert (node.methods, reported(node)) == (["complete_many"] * 3, list(map(raw, txids)))
 
 
-def test_if_no_request_comes_it_is_reported_all_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_idle_client_still_sends_acks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(acks, "GATHER_S", 0.001)
     with a_node() as node, Client.from_addresses([node.address]) as client:
         all_heard = heard(node, 3)
@@ -64,7 +64,7 @@ def test_if_no_request_comes_it_is_reported_all_the_same(monkeypatch: pytest.Mon
         assert all_heard()
 
 
-def test_where_no_thread_can_be_made_the_program_does_not_wait_for_more_to_report(
+def test_acks_are_sent_inline_without_threads(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def no_thread(work: Callable[[], None], name: str) -> None:
@@ -80,7 +80,7 @@ def test_where_no_thread_can_be_made_the_program_does_not_wait_for_more_to_repor
         assert len(reported(node)) == 1
 
 
-def test_closing_reports_what_is_left_and_waits_for_the_answers() -> None:
+def test_close_flushes_pending_acks() -> None:
     with a_node() as node:
         heard(node, 3)
         with Client.from_addresses([node.address]) as client:
@@ -90,7 +90,7 @@ def test_closing_reports_what_is_left_and_waits_for_the_answers() -> None:
         assert len(reported(node)) == 3
 
 
-def test_closing_does_not_wait_for_a_node_that_is_silent(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_close_does_not_wait_for_silent_node(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(acks, "CLOSE_S", 0.1)
     with a_node() as node:
         heard(node, 1, SILENCE)
@@ -119,7 +119,7 @@ def test_unconfirmed_batch_is_sent_again(first: object) -> None:
         assert node.methods == ["complete_many"] * 2
 
 
-def test_reports_of_a_refused_batch_are_sent_alone_and_once() -> None:
+def test_rejected_batch_is_resent_individually() -> None:
     with a_node() as node:
         heard(node, 4, RpcError("bad_request", "unknown method, or no such branch"))
         report_and_close(node, [TxId.new(), TxId.new()])

@@ -1,4 +1,4 @@
-"""A node whose machine has vanished, or whose process stands still, says nothing more and closes nothing."""
+"""Failover from a node that stops responding without closing its connections."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -12,11 +12,11 @@ from tests.client.scripted_node import SILENCE, ClientOf, ScriptedNode, aborted,
 from tests.support.until import async_until
 
 LONG_S = 30.0
-"""No test would wait for it."""
+"""A timeout that must never expire in a test."""
 
 
 class Vanishing(ScriptedNode):
-    """From its first request on it neither reads nor writes, if ``vanishes``."""
+    """A node that stops reading and writing at its first request if ``vanishes`` is set."""
 
     vanishes = False
 
@@ -42,7 +42,7 @@ def vanishing(node: ScriptedNode) -> None:
     node.vanishes = True
 
 
-def test_a_decision_goes_on_at_another_node(client_of: ClientOf) -> None:
+def test_decide_fails_over_from_hung_node(client_of: ClientOf) -> None:
     async def script(nodes: list[ScriptedNode]) -> None:
         vanishing(nodes[0])
         for node in nodes:
@@ -54,7 +54,7 @@ def test_a_decision_goes_on_at_another_node(client_of: ClientOf) -> None:
     on_cluster(script)
 
 
-def test_the_outcome_of_a_submit_is_asked_of_the_others(client_of: ClientOf) -> None:
+def test_submit_to_hung_node_is_resolved_elsewhere(client_of: ClientOf) -> None:
     async def script(nodes: list[ScriptedNode]) -> None:
         vanishing(nodes[0])
         for node in nodes:
@@ -66,7 +66,7 @@ def test_the_outcome_of_a_submit_is_asked_of_the_others(client_of: ClientOf) -> 
     on_cluster(script)
 
 
-def test_a_node_that_takes_long_and_is_there_is_waited_for(client_of: ClientOf) -> None:
+def test_client_waits_for_slow_but_live_node(client_of: ClientOf) -> None:
     async def script(nodes: list[ScriptedNode]) -> None:
         n1 = nodes[0]
         n1.answers["decide"] = SILENCE
@@ -83,7 +83,7 @@ def test_a_node_that_takes_long_and_is_there_is_waited_for(client_of: ClientOf) 
     on_cluster(script)
 
 
-def test_keepalive_does_not_blame_the_node_for_a_pause_of_the_client() -> None:
+def test_keepalive_ignores_client_stall() -> None:
     keepalive = Keepalive()
     assert not keepalive.is_quiet(100.1, 100.0, 99.0)
     assert keepalive.is_quiet(109.0, 100.0, 99.0)
@@ -97,7 +97,7 @@ def test_keepalive_does_not_blame_the_node_for_a_pause_of_the_client() -> None:
     assert keepalive.is_quiet(110.6, 100.0, 109.5)
 
 
-def test_with_too_many_open_requests_to_ask_nobody_is_mute(client_of: ClientOf) -> None:
+def test_unsent_ping_does_not_trigger_failover(client_of: ClientOf) -> None:
     async def script(nodes: list[ScriptedNode]) -> None:
         n1 = nodes[0]
         n1.answers["decide"] = SILENCE

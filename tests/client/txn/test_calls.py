@@ -29,7 +29,7 @@ PATIENCE_S = 120
 
 
 class Warehouse(DatabaseStep):
-    """It ships parcels, numbered from 1. A call waits while ``may_answer`` is cleared."""
+    """A participant that ships parcels, numbered from 1. Calls block until ``may_answer`` is set."""
 
     schema = ("CREATE TABLE IF NOT EXISTS parcels (number INTEGER PRIMARY KEY, item TEXT)",)
 
@@ -60,7 +60,7 @@ class Shop:
         self.warehouse = Warehouse("warehouse", f"sqlite:///{self.parcels}")
 
     def books(self) -> tuple[list[Any], list[Any]]:
-        """The orders and the parcels."""
+        """Return the committed orders and parcels."""
         with closing(sqlite3.connect(self.orders)) as orders, closing(sqlite3.connect(self.parcels)) as parcels:
             return (
                 orders.execute("SELECT item, parcel FROM orders").fetchall(),
@@ -89,7 +89,7 @@ def client(cluster: OneNodeCluster) -> Client:
 
 
 def order(client: Client, shop: Shop, item: str = "tea", then: Callable[[Any], None] = lambda tx: None) -> Any:
-    """As a web handler does it."""
+    """Place an order, as a web handler would."""
     with closing(sqlite3.connect(shop.orders)) as connection, client.transaction(timeout=PATIENCE_S) as tx:
         orders = tx.enlist(connection, "orders")
         parcel = tx.call("warehouse", {"item": item})
@@ -98,14 +98,14 @@ def order(client: Client, shop: Shop, item: str = "tea", then: Callable[[Any], N
     return tx
 
 
-def test_an_order_and_its_parcel_are_committed_together(client: Client, shop: Shop) -> None:
+def test_call_commits_with_database(client: Client, shop: Shop) -> None:
     tx = order(client, shop)
     assert tx.outcome.committed
     assert shop.books() == ([("tea", 1)], [("tea", 1)])
     until(lambda: not client.show(tx.txid)["outstanding"], "the warehouse has the outcome", 5)  # type: ignore[index]
 
 
-def test_if_the_block_fails_the_parcel_is_taken_back(client: Client, shop: Shop) -> None:
+def test_exception_rolls_back_call(client: Client, shop: Shop) -> None:
     def fail(tx: Any) -> None:
         raise ValueError("the card was refused")
 
@@ -114,7 +114,7 @@ def test_if_the_block_fails_the_parcel_is_taken_back(client: Client, shop: Shop)
     until(lambda: shop.books() == ([], []), "the parcel is taken back", 5)
 
 
-def test_after_a_no_the_block_may_go_on(client: Client, shop: Shop) -> None:
+def test_transaction_continues_after_declined_call(client: Client, shop: Shop) -> None:
     with closing(sqlite3.connect(shop.orders)) as connection, client.transaction(timeout=PATIENCE_S) as tx:
         orders = tx.enlist(connection, "orders")
         with pytest.raises(Declined, match="coffee is sold out") as declined:
@@ -124,8 +124,8 @@ def test_after_a_no_the_block_may_go_on(client: Client, shop: Shop) -> None:
     assert shop.books() == ([("coffee", None)], [])
 
 
-def test_a_participant_that_is_not_there_was_not_asked(client: Client, shop: Shop) -> None:
-    """And leaves the block time for another one."""
+def test_call_to_absent_participant_raises_unavailable(client: Client, shop: Shop) -> None:
+    """The call fails early enough for the transaction to call another participant."""
     with client.transaction(timeout=30) as tx:
         with pytest.raises(Unavailable, match="participant 'courier' is not connected"):
             tx.call("courier", {})
@@ -133,7 +133,7 @@ def test_a_participant_that_is_not_there_was_not_asked(client: Client, shop: Sho
     until(lambda: shop.books() == ([], [("tea", 1)]))
 
 
-def test_without_an_answer_the_transaction_can_only_be_aborted(client: Client, shop: Shop) -> None:
+def test_missing_vote_forces_abort(client: Client, shop: Shop) -> None:
     shop.warehouse.may_answer.clear()
 
     def call(tx: Transaction, timeout: float) -> None:
@@ -152,9 +152,7 @@ def test_without_an_answer_the_transaction_can_only_be_aborted(client: Client, s
     until(lambda: len(shop.warehouse.prepared()) == 0 and shop.books() == ([], []), "the late parcel is taken back", 10)
 
 
-def test_after_a_call_that_was_cancelled_the_transaction_can_only_be_aborted(
-    cluster: OneNodeCluster, shop: Shop
-) -> None:
+def test_cancelled_call_forces_abort(cluster: OneNodeCluster, shop: Shop) -> None:
     shop.warehouse.may_answer.clear()
 
     async def give_up_early() -> None:
@@ -170,7 +168,7 @@ def test_after_a_call_that_was_cancelled_the_transaction_can_only_be_aborted(
     until(lambda: len(shop.warehouse.prepared()) == 0 and shop.books() == ([], []), "the late parcel is taken back", 10)
 
 
-def test_a_call_that_ends_after_its_savepoint_was_undone_is_not_committed(cluster: OneNodeCluster, shop: Shop) -> None:
+def test_savepoint_rollback_during_call_forces_abort(cluster: OneNodeCluster, shop: Shop) -> None:
     shop.warehouse.may_answer.clear()
 
     async def undo_early() -> None:
@@ -188,8 +186,8 @@ def test_a_call_that_ends_after_its_savepoint_was_undone_is_not_committed(cluste
     until(lambda: len(shop.warehouse.prepared()) == 0 and shop.books() == ([], []), "the parcel is taken back", 10)
 
 
-def test_a_participant_waits_for_the_outcome_no_longer_than_the_block_may_last(client: Client, shop: Shop) -> None:
-    """As after the death of the program: nobody proposes an outcome, so the participant asks for it."""
+def test_participant_resolves_at_transaction_timeout(client: Client, shop: Shop) -> None:
+    """As after a client crash, no outcome is proposed, so the participant resolves the transaction."""
 
     def linger(timeout: float) -> None:
         with ExitStack() as block:
@@ -203,7 +201,7 @@ def test_a_participant_waits_for_the_outcome_no_longer_than_the_block_may_last(c
     until(lambda: shop.books() == ([], []), seconds=5)
 
 
-def test_a_participant_that_restarts_during_the_block_does_not_abort_it(
+def test_transaction_survives_participant_restart(
     cluster: OneNodeCluster, client: Client, shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(worker, "RESTORED_GRACE_S", 0.0)
@@ -217,7 +215,7 @@ def test_a_participant_that_restarts_during_the_block_does_not_abort_it(
     until(lambda: shop.books() == ([], [("tea", 1)]), seconds=5)
 
 
-def test_a_savepoint_that_is_undone_takes_its_call_back(client: Client, shop: Shop) -> None:
+def test_savepoint_rollback_undoes_call(client: Client, shop: Shop) -> None:
     with closing(sqlite3.connect(shop.orders)) as connection, client.transaction(timeout=PATIENCE_S) as tx:
         orders = tx.enlist(connection, "orders")
         with suppress(ValueError), tx.savepoint():
@@ -229,7 +227,7 @@ def test_a_savepoint_that_is_undone_takes_its_call_back(client: Client, shop: Sh
     until(lambda: shop.books() == ([("nothing", None)], []), "the parcel is taken back", 10)
 
 
-def test_a_function_that_is_repeated_calls_again(client: Client, shop: Shop) -> None:
+def test_retry_calls_participant_again(client: Client, shop: Shop) -> None:
     tries = []
 
     def work(tx: Any) -> Any:
@@ -245,7 +243,7 @@ def test_a_function_that_is_repeated_calls_again(client: Client, shop: Shop) -> 
 
 @pytest.mark.parametrize("end", ["commit", "rollback", "close"])
 @pytest.mark.parametrize("order", ["call alone", "call first", "call last"])
-def test_a_session_of_sqlalchemy_calls_too(client: Client, shop: Shop, order: str, end: str) -> None:
+def test_sqlalchemy_session_calls_participant(client: Client, shop: Shop, order: str, end: str) -> None:
     engine = attach(create_engine(f"sqlite:///{shop.orders}"), "orders")
     with Session(engine, client=client, timeout=PATIENCE_S) as session:
         if order == "call last":
@@ -264,7 +262,7 @@ def test_a_session_of_sqlalchemy_calls_too(client: Client, shop: Shop, order: st
     until(lambda: shop.books() == ([] if order == "call alone" else rows, rows), f"after {end}", 5)
 
 
-def test_a_savepoint_of_the_package_transaction_takes_its_call_back(client: Client, shop: Shop) -> None:
+def test_zope_savepoint_rollback_undoes_call(client: Client, shop: Shop) -> None:
     manager = pytest.importorskip("transaction").TransactionManager()
     from raftcoord.integrations import zope
 
@@ -294,14 +292,14 @@ def test_a_savepoint_of_the_package_transaction_takes_its_call_back(client: Clie
         (lambda tx: tx.call("warehouse", {"item": "tea"}, timeout="2"), "timeout must be a number"),
     ],
 )
-def test_a_wrong_call_says_what_to_do(client: Client, shop: Shop, wrong: Callable[[Any], Any], what: str) -> None:
+def test_invalid_call_error_suggests_fix(client: Client, shop: Shop, wrong: Callable[[Any], Any], what: str) -> None:
     with pytest.raises(LocalProtocolError, match=what), client.transaction(timeout=PATIENCE_S) as tx:
         wrong(tx)
     until(lambda: shop.books() == ([], []), seconds=5)
 
 
-def test_a_connection_cannot_have_the_name_of_a_called_participant(cluster: OneNodeCluster, shop: Shop) -> None:
-    """A client that has only addresses does not know which names are those of databases."""
+def test_enlist_rejects_name_of_called_participant(cluster: OneNodeCluster, shop: Shop) -> None:
+    """A client created from addresses has no resource list to check the name against."""
 
     def work(tx: Transaction) -> None:
         tx.call("warehouse", {"item": "tea"})
@@ -316,7 +314,7 @@ def test_a_connection_cannot_have_the_name_of_a_called_participant(cluster: OneN
         work(tx)
 
 
-def test_outside_of_a_block_there_is_no_call(client: Client) -> None:
+def test_call_outside_block_is_rejected(client: Client) -> None:
     with pytest.raises(LocalProtocolError, match="inside the block"):
         client.transaction().call("warehouse", {})
 
@@ -331,7 +329,7 @@ def test_async_client_calls_a_participant(cluster: OneNodeCluster, shop: Shop) -
     assert shop.books() == ([], [("tea", 1)])
 
 
-def test_a_participant_gets_the_token_of_the_locks(client: Client, shop: Shop) -> None:
+def test_participant_receives_fencing_token(client: Client, shop: Shop) -> None:
     class Seen(Warehouse):
         def do(self, connection: Any, payload: Any) -> Any:
             return payload

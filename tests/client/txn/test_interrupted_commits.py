@@ -1,6 +1,4 @@
-"""Ctrl-C and cancellation at every step of a commit: the exception goes on and says what stands, and every
-connection ends.
-"""
+"""Ctrl-C or cancellation at any commit step propagates with an accurate note, and releases every connection."""
 
 from __future__ import annotations
 
@@ -35,7 +33,7 @@ CLIENT = Path(raftcoord.client.__file__).parent
 
 
 def points() -> Iterator[Any]:
-    """Each step of each course that a commit can take."""
+    """List every step of every commit path."""
     courses: dict[str, tuple[str, dict[str, Any]]] = {
         "committed": ("abc", {}),
         "alone": ("a", {}),
@@ -64,7 +62,7 @@ def points() -> Iterator[Any]:
 @pytest.mark.parametrize("behind", [False, True], ids=["before", "behind"])
 @pytest.mark.parametrize("kind", [KeyboardInterrupt, asyncio.CancelledError, SystemExit])
 @pytest.mark.parametrize(("names", "options", "at"), list(points()))
-def test_an_interruption_goes_on_with_a_note_and_every_connection_ends_once(
+def test_interrupt_adds_note_and_releases_connections(
     names: str, options: dict[str, Any], at: int, kind: type[BaseException], behind: bool
 ) -> None:
     course = Course(names, at=at, behind=behind, **options)
@@ -81,7 +79,7 @@ def test_an_interruption_goes_on_with_a_note_and_every_connection_ends_once(
 @pytest.mark.parametrize("kind", [KeyboardInterrupt, asyncio.CancelledError])
 @pytest.mark.parametrize("closing", [1, 2, 4])
 @pytest.mark.parametrize(("names", "options", "at"), list(points()))
-def test_second_interrupt_during_close_closes_all_connections_and_keeps_the_note(
+def test_second_interrupt_still_closes_connections(
     names: str, options: dict[str, Any], at: int, closing: int, kind: type[BaseException]
 ) -> None:
     course = Course(names, at=at, closing=closing, **options)
@@ -95,7 +93,7 @@ def test_second_interrupt_during_close_closes_all_connections_and_keeps_the_note
 
 
 @pytest.mark.parametrize("times", [1, 2, 4])
-def test_interrupted_while_it_is_rolled_back_all_are_closed_and_the_note_says_so(times: int) -> None:
+def test_interrupted_rollback_closes_connections(times: int) -> None:
     course = Course("abc", at=1, closing=times)
     with pytest.raises(KeyboardInterrupt) as raised:
         course.drive(course.coordinator.abandon(), KeyboardInterrupt())
@@ -105,7 +103,7 @@ def test_interrupted_while_it_is_rolled_back_all_are_closed_and_the_note_says_so
 
 
 def truth(course: Course) -> str:
-    """The only statement that is true after the steps that were done."""
+    """Return the note that matches the completed steps."""
     proposed = [step for step in course.done if step.kind == "decide" and step.what]
     interrupted = course.broken[0]
     if course.is_local:
@@ -121,8 +119,8 @@ def truth(course: Course) -> str:
     return "it is committed" if outcome is not None and outcome.committed else "aborted;"
 
 
-def test_the_courses_have_every_kind_of_step() -> None:
-    """So that none is missing above. Enlisting has a test on real databases."""
+def test_scenarios_cover_all_commit_steps() -> None:
+    """Enlistment is tested separately, on real databases."""
     kinds = set()
     for parameters in points():
         names, options, at = parameters.values
@@ -136,8 +134,8 @@ def test_the_courses_have_every_kind_of_step() -> None:
 @pytest.mark.parametrize(
     "options", [{}, {"overlap": "ab"}, {"reading": "a"}, {"refused": True}, {"decided": False}], ids=str
 )
-def test_ctrl_c_at_any_line_ends_every_connection_and_its_note_is_true(options: dict[str, Any]) -> None:
-    """Signal handlers run between two lines as well, and not only while a database or a node is waited for."""
+def test_ctrl_c_at_any_line_leaves_accurate_note(options: dict[str, Any]) -> None:
+    """Signal handlers can run between any two lines, not only during I/O."""
     line = 0
     while True:
         line += 1
@@ -164,7 +162,7 @@ def test_ctrl_c_at_any_line_ends_every_connection_and_its_note_is_true(options: 
 
 
 def check_note(course: Course, note: str) -> None:
-    """Whether it is true of what was done until now."""
+    """Return whether the note matches the completed steps."""
     is_proposed = any(step.kind == "decide" and step.what for step in course.done)
     is_committed = any(
         step.what == "commit_one_phase" and step.session.branch not in course.reading for step in course.done
@@ -183,9 +181,9 @@ def check_note(course: Course, note: str) -> None:
 
 
 class InterruptAtLine:
-    """Raises KeyboardInterrupt before the ``left``-th line of the client.
+    """Raises KeyboardInterrupt before the ``left``-th executed line of client code.
 
-    ``function``: where that was; "": there were fewer.
+    ``function`` is the interrupted function, or "" if fewer lines ran.
     """
 
     def __init__(self, left: int) -> None:
@@ -223,14 +221,14 @@ class Refusing(Course):
 
 
 @pytest.mark.parametrize("error", [FutureTxid("a clock"), ForgottenTxid("a clock"), Unavailable("x"), Overloaded("x")])
-def test_a_definite_refusal_of_the_decision_is_an_abort_and_rolls_back(error: RaftcoordError) -> None:
+def test_rejected_decision_rolls_back(error: RaftcoordError) -> None:
     course = Refusing(error)
     with pytest.raises(Aborted, match="no node accepted the decision"):
         course.drive(course.coordinator.commit())
     assert [step.session for step in course.done if step.what == "rollback"] == course.sessions
 
 
-def test_a_refusal_that_is_not_definite_touches_nothing() -> None:
+def test_uncertain_decision_leaves_branches_prepared() -> None:
     course = Refusing(LocalProtocolError("a COMMIT with other branches stands"))
     with pytest.raises(InDoubt):
         course.drive(course.coordinator.commit())
@@ -238,7 +236,7 @@ def test_a_refusal_that_is_not_definite_touches_nothing() -> None:
     assert all(course.endings(session) == ["close"] for session in course.sessions)
 
 
-def test_each_step_of_a_commit_is_given_to_the_observers() -> None:
+def test_observers_receive_each_commit_event() -> None:
     course, seen = Course("ab"), list[Any]()
     course.events.attach(seen.append)
     course.drive(course.coordinator.commit())
@@ -262,8 +260,8 @@ class LocksRefused(ScriptedIO):
         raise KeyboardInterrupt
 
 
-def test_two_interrupts_while_taking_locks_cause_no_later_self_deadlock() -> None:
-    """Whether the locks are free is not known, so the thread continues under another number."""
+def test_interrupted_locking_causes_no_self_deadlock() -> None:
+    """The locks may still be held, so the thread must get a new flow id."""
     flow, io = LockOwner(1), LocksRefused()
     locks = TransactionLocks(["order"], "shop", flow, lambda: 2)
     with pytest.raises(KeyboardInterrupt):
@@ -272,7 +270,7 @@ def test_two_interrupts_while_taking_locks_cause_no_later_self_deadlock() -> Non
     assert flow.number == 2
 
 
-def test_ctrl_c_between_calls_and_branches_of_a_savepoint_ends_the_transaction(
+def test_interrupted_savepoint_rollback_forces_abort(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def interrupted() -> None:

@@ -1,4 +1,4 @@
-"""A transaction that is aborted because time ran out names the branch in whose prepare it did."""
+"""A timeout during the prepare phase is attributed to the slow branch."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ NAMES = ("ledger", "orders", "audit")
 
 
 class Slow(ScriptedIO):
-    """``seconds`` pass in the prepare of the branch ``slow``."""
+    """Advances the clock by ``seconds`` while the branch ``slow`` prepares."""
 
     slow, seconds = "", 0.0
 
@@ -27,9 +27,7 @@ class Slow(ScriptedIO):
 
 
 def commit(*, slow: str, seconds: float, before: float = 0.0, overlap: bool = False) -> None:
-    """A commit over NAMES with 10 s, of which ``before`` pass in the block, and ``seconds`` in the prepare
-    of ``slow``.
-    """
+    """Commit with a 10 s timeout, spending ``before`` in the block and ``seconds`` preparing ``slow``."""
     io = Slow()
     io.slow, io.seconds = slow, seconds
     coordinator = ClientCoordinator(io, io.services, 10.0)
@@ -41,13 +39,13 @@ def commit(*, slow: str, seconds: float, before: float = 0.0, overlap: bool = Fa
 
 @pytest.mark.parametrize("overlap", [False, True])
 @pytest.mark.parametrize("slow", NAMES)
-def test_the_branch_that_took_the_time_is_named_and_not_the_next(slow: str, overlap: bool) -> None:
+def test_timeout_names_slow_branch(slow: str, overlap: bool) -> None:
     with pytest.raises(Aborted, match="the timeout of 10 s expired") as raised:
         commit(slow=slow, seconds=10.0, overlap=overlap)
     assert raised.value.branch == slow
 
 
-def test_no_branch_is_named_for_what_the_block_has_spent() -> None:
+def test_timeout_before_prepare_names_no_branch() -> None:
     with pytest.raises(Aborted, match="the timeout of 10 s expired") as raised:
         commit(slow="", seconds=0.0, before=10.0)
     assert raised.value.branch is None

@@ -8,7 +8,7 @@ from typing import Any
 from raftcoord import Outcome, Verdict, testing
 
 
-def test_decide_that_is_replaced_inside_a_block_gets_its_decision() -> None:
+def test_decide_patched_inside_block_is_used() -> None:
     seen = []
     with testing.cluster() as cluster:
         client = cluster.client()

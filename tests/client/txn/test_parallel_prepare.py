@@ -1,6 +1,4 @@
-"""Branches are prepared, and committed, all at once where their drivers can: who is told when, and who
-is waited for.
-"""
+"""Branches prepare and commit concurrently if their drivers support it."""
 
 from __future__ import annotations
 
@@ -15,7 +13,7 @@ from tests.client.scripted_io import Course, Step
 
 
 class Spoken(Course):
-    """``said``: what was said to whom, in order. ``failing``: what the prepare of a branch ends with."""
+    """Records the statements in ``said``. ``failing`` maps branches to their prepare errors."""
 
     def __init__(
         self, names: str, overlap: str, freezing: str = "", failing: dict[str, Exception] | None = None
@@ -47,7 +45,7 @@ class Spoken(Course):
         return super().answer(step)
 
 
-def test_all_are_told_before_anybody_is_waited_for() -> None:
+def test_statements_are_sent_before_awaiting_responses() -> None:
     course = Spoken("ab", overlap="ab")
     course.drive(course.coordinator.commit())
     assert course.said == [
@@ -58,7 +56,7 @@ def test_all_are_told_before_anybody_is_waited_for() -> None:
     ]
 
 
-def test_blocking_branch_overlaps_others_and_sqlite_prepares_last_commits_first() -> None:
+def test_sqlite_prepares_last_and_commits_first() -> None:
     course = Spoken("fab", overlap="a", freezing="f")
     course.drive(course.coordinator.commit())
     assert course.said == [
@@ -69,14 +67,14 @@ def test_blocking_branch_overlaps_others_and_sqlite_prepares_last_commits_first(
     ]
 
 
-def test_one_alone_is_not_started_but_run() -> None:
+def test_single_branch_is_not_pipelined() -> None:
     course = Course("a", read=True, overlap="a")
     course.drive(course.coordinator.commit())
     assert [step.kind for step in course.done] == ["run", "decide", "run", "restore", "complete_later"]
 
 
 @pytest.mark.parametrize("error", [CannotPrepare("it cannot be"), ConnectionLost("it has gone")])
-def test_failed_prepare_is_blamed_and_the_others_finish_before_rollback(error: Exception) -> None:
+def test_pending_prepares_finish_before_rollback(error: Exception) -> None:
     course = Spoken("abcf", overlap="abc", freezing="f", failing={"b": error, "c": CannotPrepare("neither can this")})
     with pytest.raises(Aborted, match=str(error)) as raised:
         course.drive(course.coordinator.commit())

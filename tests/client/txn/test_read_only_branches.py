@@ -1,4 +1,4 @@
-"""Branches that have only read: who is asked, who is prepared, and when they end."""
+"""Read-only branches are detected, skip the prepare, and commit last."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from tests.client.scripted_io import Course, Step
 
 
 class Connection:
-    """Of a pool: it serves one transaction after the other."""
+    """A pooled connection that is reused across transactions."""
 
 
 class Asked(Course):
-    """What was said, in order. ``pool``: the connections."""
+    """A commit that records its statements, using the connections in ``pool``."""
 
     def __init__(
         self, names: str, pool: dict[str, Connection], reading: str = "", *, read: bool = False, in_two_phases: str = ""
@@ -39,21 +39,21 @@ def fresh() -> dict[str, Connection]:
     return {name: Connection() for name in "abc"}
 
 
-def test_reader_ends_after_the_only_writer_without_a_decision() -> None:
+def test_single_writer_with_reader_needs_no_decision() -> None:
     course = Asked("ab", fresh(), reading="a")
     assert course.said == ["has_only_read a", "has_only_read b", "commit_one_phase b", "commit_one_phase a"]
     assert course.coordinator.outcome is None
     assert course.coordinator.txid is None
 
 
-def test_reader_is_not_prepared_and_ends_after_the_writers_commit() -> None:
+def test_reader_skips_prepare_and_commits_last() -> None:
     course = Asked("abc", fresh(), reading="a")
     assert course.said[3:] == [
         *("prepare b", "prepare c", "commit_prepared_here b", "commit_prepared_here c", "commit_one_phase a")
     ]
 
 
-def test_a_txid_that_was_read_is_decided_over_the_only_writer_or_over_none() -> None:
+def test_reading_txid_forces_recorded_decision() -> None:
     for reading, said in (("a", ["prepare b", "commit_prepared_here b", "commit_one_phase a"]), ("ab", [])):
         course = Asked("ab", fresh(), reading=reading, read=True)
         assert course.said[2:] == (said or ["commit_one_phase a", "commit_one_phase b"])
@@ -61,14 +61,14 @@ def test_a_txid_that_was_read_is_decided_over_the_only_writer_or_over_none() -> 
 
 
 @pytest.mark.parametrize(("names", "reading"), [("b", ""), ("ab", "a")])
-def test_a_database_that_can_lose_a_commit_in_one_phase_never_commits_alone(names: str, reading: str) -> None:
+def test_unsafe_one_phase_database_always_prepares(names: str, reading: str) -> None:
     course = Asked(names, fresh(), reading=reading, in_two_phases="b")
     assert [said for said in course.said if said.endswith(" b")][-2:] == ["prepare b", "commit_prepared_here b"]
     assert course.coordinator.outcome is not None
     assert course.coordinator.txid == course.coordinator.outcome.txid
 
 
-def test_writers_are_checked_occasionally_and_readers_every_time() -> None:
+def test_read_only_check_is_sampled_for_writers() -> None:
     pool = fresh()
     assert [Asked("ab", pool).questions for _ in range(ASK_EVERY + 1)] == [2, *[0] * (ASK_EVERY - 1), 2]
     pool = fresh()

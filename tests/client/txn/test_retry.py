@@ -1,4 +1,4 @@
-"""client.run(): work is repeated when nothing of it has happened, and never when it may have."""
+"""``client.run`` retries only when the previous attempt is certain not to have committed."""
 
 from __future__ import annotations
 
@@ -33,9 +33,9 @@ SERVING = {"node": "n1", "cluster": CLUSTER, "cluster_name": "demo", "leader": "
 
 
 class Program:
-    """Work on a new SQLite file in each attempt, as for each attempt there is one in which nothing is locked.
+    """A work function that uses a new SQLite file per attempt, to avoid leftover locks.
 
-    ``fails``: what it raises, attempt by attempt. ``txids``: of the attempts so far. ``leaves``: called after the
+    ``fails`` lists the exception for each attempt, and ``txids`` records the attempts. ``leaves`` is called after each
     transaction.
     """
 
@@ -46,12 +46,12 @@ class Program:
         self.leaves: Callable[[], object] = lambda: None
 
     def __call__(self, tx: Any) -> str:
-        """For Client.run."""
+        """Run one attempt for ``Client.run``."""
         self._add(tx, tx.borrow(self.connection(), "bank"))
         return f"attempt {len(self.txids)}"
 
     async def awaited(self, tx: Any) -> str:
-        """For AsyncClient.run."""
+        """Run one attempt for ``AsyncClient.run``."""
         self._add(tx, await tx.borrow(self.async_connection(), "bank"))
         return f"attempt {len(self.txids)}"
 
@@ -91,10 +91,10 @@ def run(
     bare: bool = False,
     **options: Any,
 ) -> Any:
-    """What ``client.run`` returns, at a node that ``scene`` has told what to answer.
+    """Return the result of ``client.run`` against a node scripted by ``scene``.
 
-    ``timeout``: of each attempt; TIMEOUT_S where the node is silent. ``decorated``: by the decorator.
-    ``bare``: without its options.
+    ``timeout`` applies per attempt; use TIMEOUT_S for a silent node. ``decorated`` uses ``@transactional`` instead, and
+    ``bare`` omits its options.
     """
 
     async def play() -> Any:
@@ -112,7 +112,7 @@ def run(
 
 
 def first(program: Program, answer: object, later: object) -> Callable[[str, list[Any]], object]:
-    """``answer`` about the first transaction, ``later`` about those that follow."""
+    """Respond with ``answer`` for the first transaction, and with ``later`` for the rest."""
     return lambda method, params: answer if params[0] == bytes(program.txids[0] or b"") else later
 
 
@@ -120,7 +120,7 @@ def healthy(node: ScriptedNode) -> None:
     pass
 
 
-def test_work_that_was_aborted_is_done_again_under_a_new_txid(client_of: ClientOf, tmp_path: Path) -> None:
+def test_abort_is_retried_with_new_txid(client_of: ClientOf, tmp_path: Path) -> None:
     program = Program(tmp_path)
 
     def scene(node: ScriptedNode) -> None:
@@ -137,7 +137,7 @@ class SlowProgram(Program):
         tx._coordinator._deadline = tx._io.time()
 
 
-def test_a_function_that_takes_longer_than_its_timeout_is_not_repeated(client_of: ClientOf, tmp_path: Path) -> None:
+def test_slow_function_is_not_retried(client_of: ClientOf, tmp_path: Path) -> None:
     program = SlowProgram(tmp_path)
     with pytest.raises(Aborted, match="pass a longer timeout") as raised:
         run(client_of, program, healthy)
@@ -153,7 +153,7 @@ def test_run_retries_errors_that_changed_nothing(client_of: ClientOf, tmp_path: 
     assert (program.balance(1), program.balance(2)) == (100, 110)
 
 
-def test_a_doubt_that_is_resolved_as_committed_is_success_and_not_repeated(client_of: ClientOf, tmp_path: Path) -> None:
+def test_in_doubt_resolved_as_commit_is_not_retried(client_of: ClientOf, tmp_path: Path) -> None:
     program = Program(tmp_path)
 
     def scene(node: ScriptedNode) -> None:
@@ -162,7 +162,7 @@ def test_a_doubt_that_is_resolved_as_committed_is_success_and_not_repeated(clien
     assert run(client_of, program, scene, timeout=TIMEOUT_S) == "attempt 1"
 
 
-def test_a_doubt_that_is_resolved_as_aborted_is_repeated(client_of: ClientOf, tmp_path: Path) -> None:
+def test_in_doubt_resolved_as_abort_is_retried(client_of: ClientOf, tmp_path: Path) -> None:
     program = Program(tmp_path)
 
     def scene(node: ScriptedNode) -> None:
@@ -172,9 +172,7 @@ def test_a_doubt_that_is_resolved_as_aborted_is_repeated(client_of: ClientOf, tm
 
 
 @pytest.mark.parametrize("answer", [None, [3, "", "", 3, 7]], ids=["no node answers", "forgotten"])
-def test_a_doubt_that_nobody_settles_is_the_callers_and_not_repeated(
-    client_of: ClientOf, tmp_path: Path, answer: object
-) -> None:
+def test_unresolved_in_doubt_is_raised(client_of: ClientOf, tmp_path: Path, answer: object) -> None:
     program = Program(tmp_path)
 
     def scene(node: ScriptedNode) -> None:
@@ -185,7 +183,7 @@ def test_a_doubt_that_nobody_settles_is_the_callers_and_not_repeated(
     assert [raised.value.txid] == program.txids
 
 
-def test_a_doubt_about_another_transaction_is_not_settled_for_it(client_of: ClientOf, tmp_path: Path) -> None:
+def test_in_doubt_of_other_transaction_propagates(client_of: ClientOf, tmp_path: Path) -> None:
     other = InDoubt(TxId.new(), "of a submit inside the function")
     program = Program(tmp_path, other)
 
@@ -203,7 +201,7 @@ def test_a_doubt_about_another_transaction_is_not_settled_for_it(client_of: Clie
     [ZeroDivisionError(), LocalProtocolError("it has committed"), NotYet("first this"), sqlite3.IntegrityError("no")],
     ids=lambda error: type(error).__name__,
 )
-def test_every_other_error_of_the_function_ends_it(client_of: ClientOf, tmp_path: Path, error: Exception) -> None:
+def test_other_exceptions_are_not_retried(client_of: ClientOf, tmp_path: Path, error: Exception) -> None:
     program = Program(tmp_path, error)
     with pytest.raises(type(error)) as raised:
         run(client_of, program, healthy)
@@ -211,7 +209,7 @@ def test_every_other_error_of_the_function_ends_it(client_of: ClientOf, tmp_path
     assert (len(program.txids), program.balance(1)) == (1, 100)
 
 
-def test_a_connection_that_cannot_be_given_back_hides_no_outcome(
+def test_pool_release_error_does_not_hide_outcome(
     client_of: ClientOf, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     program = Program(tmp_path)
@@ -227,7 +225,7 @@ def test_a_connection_that_cannot_be_given_back_hides_no_outcome(
     assert caplog.text.count("could not be returned to its pool") == 2
 
 
-def test_a_borrowed_connection_is_given_back_after_the_decision(client_of: ClientOf, tmp_path: Path) -> None:
+def test_borrowed_connection_is_returned_after_decision(client_of: ClientOf, tmp_path: Path) -> None:
     program, heard = Program(tmp_path), []
     program.leaves = lambda: heard.append("given back")
 
@@ -238,7 +236,7 @@ def test_a_borrowed_connection_is_given_back_after_the_decision(client_of: Clien
     assert heard == ["decide", "given back"]
 
 
-def test_the_last_error_is_raised_after_the_last_attempt(client_of: ClientOf, tmp_path: Path) -> None:
+def test_last_error_is_raised_when_attempts_run_out(client_of: ClientOf, tmp_path: Path) -> None:
     program = Program(tmp_path)
 
     def scene(node: ScriptedNode) -> None:
@@ -251,7 +249,7 @@ def test_the_last_error_is_raised_after_the_last_attempt(client_of: ClientOf, tm
     assert len(program.txids) == 2
 
 
-def test_a_decorated_function_is_called_with_a_client_and_repeated_as_well(client_of: ClientOf, tmp_path: Path) -> None:
+def test_transactional_function_is_retried(client_of: ClientOf, tmp_path: Path) -> None:
     assert run(client_of, Program(tmp_path, Unavailable("no node")), healthy, decorated=True) == "attempt 2"
     (tmp_path / "again").mkdir()
     with pytest.raises(Unavailable) as raised:
@@ -259,22 +257,20 @@ def test_a_decorated_function_is_called_with_a_client_and_repeated_as_well(clien
     assert raised.value.__notes__ == ["given up after 2 attempts"]
 
 
-def test_the_decorator_needs_no_parentheses(client_of: ClientOf, tmp_path: Path) -> None:
+def test_transactional_works_without_parentheses(client_of: ClientOf, tmp_path: Path) -> None:
     assert run(client_of, Program(tmp_path), healthy, decorated=True, bare=True) == "attempt 1"
 
 
 @pytest.mark.parametrize("attempts", [0, -1, 1.5, True, "3"])
-def test_fewer_than_one_attempt_is_refused_before_anything_is_done(
-    client_of: ClientOf, tmp_path: Path, attempts: object
-) -> None:
+def test_invalid_attempts_is_rejected(client_of: ClientOf, tmp_path: Path, attempts: object) -> None:
     program = Program(tmp_path)
     with pytest.raises(LocalProtocolError, match=f"attempts must be an integer of at least 1, got {attempts!r}"):
         run(client_of, program, healthy, attempts=attempts)
     assert not program.txids
 
 
-def test_a_file_that_another_writer_has_is_tried_again(client_of: ClientOf, tmp_path: Path) -> None:
-    """By the code that sqlite3 gives: this is a connection that is not enlisted."""
+def test_sqlite_busy_error_is_retried(client_of: ClientOf, tmp_path: Path) -> None:
+    """The error is recognized by its sqlite3 code, because the connection is not enlisted."""
     file = tmp_path / "other.db"
     with closing(sqlite3.connect(file, isolation_level=None)) as writer:
         writer.execute("BEGIN IMMEDIATE")
@@ -301,7 +297,7 @@ def lazy(tx: object) -> Iterator[int]:
         (lambda tx: lazy(tx), "return a list"),
     ],
 )
-def test_a_function_that_has_not_begun_is_not_taken_for_done(work: Callable[[Any], Any], what_to_do: str) -> None:
+def test_function_whose_body_did_not_run_is_rejected(work: Callable[[Any], Any], what_to_do: str) -> None:
     with (
         Client.from_addresses([f"127.0.0.1:{CLOSED_PORT}"]) as client,
         pytest.raises(LocalProtocolError, match=what_to_do),
@@ -309,7 +305,7 @@ def test_a_function_that_has_not_begun_is_not_taken_for_done(work: Callable[[Any
         client.run(work)
 
 
-def test_an_error_about_a_decorated_function_has_its_name() -> None:
+def test_error_names_decorated_function() -> None:
     @transactional
     async def buy(tx: Any) -> None:
         pass

@@ -30,19 +30,19 @@ def blocking(client: Client, *, inside: bool) -> Any:
     return outcome or client.submit({"warehouse": 1})
 
 
-def test_submit_inside_a_block_warns_at_the_line_of_the_program(client_of: ClientOf) -> None:
+def test_submit_inside_block_warns_at_call_site(client_of: ClientOf) -> None:
     with pytest.warns(RuntimeWarning, match="committed even if the block is rolled back") as warned:
         assert asyncio.run(played(client_of, inside=True))
     assert warned[0].filename == __file__
 
 
-def test_after_the_block_it_does_not(client_of: ClientOf) -> None:
+def test_submit_after_block_does_not_warn(client_of: ClientOf) -> None:
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         assert asyncio.run(played(client_of, inside=False))
 
 
-def test_a_block_inside_another_one_warns(client_of: ClientOf) -> None:
+def test_nested_transaction_warns(client_of: ClientOf) -> None:
     """A function with its own block is called inside a block. If the outer one fails, the inner one stays committed."""
 
     async def nest() -> None:
@@ -59,7 +59,7 @@ def test_a_block_inside_another_one_warns(client_of: ClientOf) -> None:
     assert [each.filename for each in warned] == [__file__]
 
 
-def test_a_task_that_outlives_the_block_in_which_it_was_started_does_not() -> None:
+def test_task_outliving_block_does_not_warn() -> None:
     async def outlive() -> None:
         async with AsyncClient.from_addresses(["127.0.0.1:1"]) as client:  # an empty block asks no node
             ended = asyncio.Event()

@@ -1,4 +1,4 @@
-"""A living program keeps its transaction until its timeout, and releases what it gives up at once.
+"""Heartbeats protect a live transaction until its timeout, and rolled-back calls are released immediately.
 
 The timeouts are long, so a reservation that is only released at its timeout fails the test.
 """
@@ -33,7 +33,7 @@ LONG_S = 120
 
 
 class Seats(Participant):
-    """Seats in memory. ``finishing_s``: how long commit and abort take."""
+    """An in-memory seat participant whose commit and abort take ``finishing_s``."""
 
     def __init__(self) -> None:
         self.held: dict[TxId, str] = {}
@@ -121,7 +121,7 @@ def stall(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[object], None]]
 
 
 @pytest.mark.slow("the program stalls for longer than the resolver waits")
-def test_the_resolver_leaves_a_block_whose_event_loop_is_blocked(
+def test_heartbeats_continue_while_event_loop_blocks(
     cluster: OneNodeCluster, directory: Path, stall: Callable[[object], None]
 ) -> None:
     async def main() -> Any:
@@ -163,7 +163,7 @@ def test_heartbeats_end_at_the_timeout(client: Client, seats: Seats) -> None:
     assert with_shortest_timeout(outlive).cause is AbortCause.TIMEOUT
 
 
-def test_a_call_after_an_abort_by_another_raises_aborted(cluster: OneNodeCluster, client: Client, seats: Seats) -> None:
+def test_call_after_external_abort_raises_aborted(cluster: OneNodeCluster, client: Client, seats: Seats) -> None:
     def book(tx: Any) -> None:
         attempts.append(tx.txid)
         if len(attempts) == 1:
@@ -179,7 +179,7 @@ def test_a_call_after_an_abort_by_another_raises_aborted(cluster: OneNodeCluster
 # -- releasing ----------------------------------------------------------------------------------------------------
 
 
-def test_a_savepoint_releases_its_call_before_the_block_ends(client: Client, seats: Seats) -> None:
+def test_savepoint_rollback_releases_call_immediately(client: Client, seats: Seats) -> None:
     with client.transaction(timeout=LONG_S) as tx:
         with suppress(KeyError), tx.savepoint():
             tx.call("seats", "A1")
@@ -189,7 +189,7 @@ def test_a_savepoint_releases_its_call_before_the_block_ends(client: Client, sea
     assert seats.sold == []
 
 
-def test_a_committed_call_cannot_be_taken_back(client: Client, seats: Seats) -> None:
+def test_committed_call_cannot_be_rolled_back(client: Client, seats: Seats) -> None:
     seats.finishing_s = 0.1
     with client.transaction(timeout=LONG_S) as tx:
         take_back = tx.mark_calls()
@@ -202,7 +202,7 @@ def test_a_committed_call_cannot_be_taken_back(client: Client, seats: Seats) -> 
 
 @pytest.mark.parametrize("error", [None, KeyError])
 @pytest.mark.parametrize("first", ["resolve", "decide"])
-def test_an_abort_by_another_releases_the_call(client: Client, seats: Seats, first: str, error: Any) -> None:
+def test_external_abort_releases_call(client: Client, seats: Seats, first: str, error: Any) -> None:
     with suppress(Aborted, KeyError), client.transaction(timeout=LONG_S) as tx:
         tx.call("seats", "A1")
         assert not (client.resolve(tx.txid) if first == "resolve" else client.decide(tx.txid, Verdict.ABORT))
@@ -211,7 +211,7 @@ def test_an_abort_by_another_releases_the_call(client: Client, seats: Seats, fir
     until(lambda: not seats.held, "the seat is free", 10)
 
 
-def test_a_cancel_scope_releases_calls_and_locks(cluster: OneNodeCluster, client: Client, seats: Seats) -> None:
+def test_cancel_scope_releases_calls_and_locks(cluster: OneNodeCluster, client: Client, seats: Seats) -> None:
     async def main() -> TxId | None:
         async with cluster.async_client() as own:
             with anyio.CancelScope() as scope:
@@ -226,7 +226,7 @@ def test_a_cancel_scope_releases_calls_and_locks(cluster: OneNodeCluster, client
     assert client.status(txid).reason == "rolled back by the application: CancelledError"
 
 
-def test_calls_are_released_when_the_nodes_are_back(cluster: OneNodeCluster, client: Client, seats: Seats) -> None:
+def test_calls_are_released_after_cluster_outage(cluster: OneNodeCluster, client: Client, seats: Seats) -> None:
     outage = cluster.unreachable()
     with suppress(KeyError), client.transaction(timeout=LONG_S) as tx:
         tx.call("seats", "A1")
@@ -237,7 +237,7 @@ def test_calls_are_released_when_the_nodes_are_back(cluster: OneNodeCluster, cli
 
 
 @pytest.mark.parametrize("aborted_by_another", [False, True])
-def test_run_waits_until_its_last_attempt_is_released(client: Client, seats: Seats, aborted_by_another: bool) -> None:
+def test_retry_waits_for_release_of_previous_calls(client: Client, seats: Seats, aborted_by_another: bool) -> None:
     def book(tx: Any) -> None:
         seen.append(dict(seats.held))
         tx.call("seats", "A1")
@@ -252,7 +252,7 @@ def test_run_waits_until_its_last_attempt_is_released(client: Client, seats: Sea
     assert (seen, seats.sold) == ([{}, {}], ["A1"])
 
 
-def test_wait_completed_returns_after_the_participant(client: Client, seats: Seats) -> None:
+def test_wait_completed_waits_for_participant(client: Client, seats: Seats) -> None:
     seats.finishing_s = 0.1
     with client.transaction(timeout=LONG_S, wait="completed") as tx:
         tx.call("seats", "A1")
@@ -265,7 +265,7 @@ def test_wait_completed_returns_after_the_participant(client: Client, seats: Sea
         client.transaction(wait="complete")
 
 
-def test_wait_completed_ends_at_the_timeout_with_a_warning(
+def test_wait_completed_warns_on_timeout(
     client: Client, seats: Seats, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     may_commit, commit = threading.Event(), seats.commit
@@ -286,7 +286,7 @@ def test_wait_completed_ends_at_the_timeout_with_a_warning(
     assert any(record.name == "raftcoord.client" and "seats" in record.getMessage() for record in caplog.records)
 
 
-def test_a_declined_call_leaves_nothing_to_release(client: Client, seats: Seats) -> None:
+def test_declined_call_needs_no_release(client: Client, seats: Seats) -> None:
     seats.sold.append("A1")
     with pytest.raises(Declined), client.transaction(timeout=LONG_S) as tx:
         tx.call("seats", "A1")

@@ -1,6 +1,4 @@
-"""Transactions that hold locks: nobody else has them until every branch is complete, whoever decides it and
-whoever dies.
-"""
+"""A transaction's locks are held until every branch completes, regardless of the coordinator or crashes."""
 
 from __future__ import annotations
 
@@ -57,13 +55,13 @@ def client(cluster: OneNodeCluster, bank: GatedBank) -> Iterator[Client]:
 
 
 def elsewhere(work: Callable[[], Any]) -> Any:
-    """What it returns or raises in another thread."""
+    """Run the function in another thread, and return its result or exception."""
     with ThreadPoolExecutor(1) as pool:
         return pool.submit(work).result()
 
 
-def test_one_follows_the_other_in_the_same_thread(client: Client) -> None:
-    """Which does not wait for itself while the one before is being completed."""
+def test_sequential_submits_can_reuse_lock(client: Client) -> None:
+    """The thread must not deadlock with its previous transaction while that is still completing."""
     for _ in range(5):
         assert client.submit({"bank": ADD}, locks=["order", "other"])
     with client.lock("order", timeout=5):
@@ -83,7 +81,7 @@ def test_lock_is_held_until_the_participant_has_committed(client: Client, bank: 
         assert outcome.txid not in bank.prepared()
 
 
-def test_a_holder_from_before_it_is_refused_by_the_fences_that_it_has_passed(client: Client) -> None:
+def test_fence_rejects_earlier_lock_holder(client: Client) -> None:
     def fence(token: Any) -> Any:
         return {"op": "fence", "key": "order", "token": token}
 
@@ -97,7 +95,7 @@ def test_a_holder_from_before_it_is_refused_by_the_fences_that_it_has_passed(cli
     assert "is not an integer" in client.submit(ours).reason
 
 
-def test_a_lock_that_is_not_free_aborts_it_and_names_the_holder(client: Client) -> None:
+def test_lock_timeout_aborts_and_names_holder(client: Client) -> None:
     with client.lock("order"):
         outcome = elsewhere(lambda: client.submit({"bank": ADD}, locks=["order"], timeout=0.4))
         assert not outcome.committed
@@ -106,7 +104,7 @@ def test_a_lock_that_is_not_free_aborts_it_and_names_the_holder(client: Client) 
 
 
 @pytest.mark.parametrize("shared", [False, True])
-def test_lock_held_by_the_same_thread_is_an_immediate_deadlock(client: Client, shared: bool) -> None:
+def test_self_deadlock_is_detected_immediately(client: Client, shared: bool) -> None:
     with client.lock("order", shared=shared):
         outcome = client.submit({"bank": ADD}, locks=["order"], timeout=60)
         assert "deadlock over order" in outcome.reason
@@ -115,8 +113,8 @@ def test_lock_held_by_the_same_thread_is_an_immediate_deadlock(client: Client, s
             pass
 
 
-def test_programs_and_transactions_find_their_deadlocks_together(client: Client) -> None:
-    """One thread holds a and submits under b, which the other one holds, who wants a."""
+def test_deadlock_between_lock_and_submit_is_detected(client: Client) -> None:
+    """One thread holds a and submits with lock b. The other holds b and waits for a."""
     both = threading.Barrier(2)
 
     def submits() -> str:
@@ -138,14 +136,14 @@ def test_programs_and_transactions_find_their_deadlocks_together(client: Client)
         assert sorted("deadlock detected" in each.result() for each in told) == [False, True]
 
 
-def test_an_absent_participant_keeps_no_lock(client: Client) -> None:
+def test_absent_participant_does_not_retain_lock(client: Client) -> None:
     outcome = client.submit({"bank": ADD, "nobody": 1}, locks=["order"], timeout=1)
     assert "'nobody' is not connected" in outcome.reason
     with client.lock("order", timeout=20):
         pass
 
 
-def test_a_lock_is_broken_and_the_transaction_that_holds_it_is_aborted(client: Client) -> None:
+def test_break_lock_aborts_holding_transaction(client: Client) -> None:
     aborted = pytest.raises(Aborted, match="its lock 'order' was broken by ann: she waits")
     with aborted, client.transaction(locks=["order"], timeout=120) as tx:
         client.break_lock("order", "ann", "she waits")
@@ -158,7 +156,7 @@ def test_a_lock_is_broken_and_the_transaction_that_holds_it_is_aborted(client: C
             client.break_lock("order", "ann", "again")
 
 
-def test_a_lock_is_broken_that_waits_for_a_participant(client: Client, bank: GatedBank) -> None:
+def test_break_lock_keeps_committed_outcome(client: Client, bank: GatedBank) -> None:
     bank.gates[Commit].clear()
     outcome = client.submit({"bank": ADD}, locks=["order"])
     client.break_lock("order", "ann", "the bank is away")
@@ -167,7 +165,7 @@ def test_a_lock_is_broken_that_waits_for_a_participant(client: Client, bank: Gat
     bank.gates[Commit].set()
 
 
-def test_each_of_many_has_its_own_locks(client: Client) -> None:
+def test_submit_many_takes_locks_per_item(client: Client) -> None:
     txid = TxId.new()
     many: Any = [(txid, {"bank": ADD}, ["order"]), (None, {"bank": ADD}, ["order"]), {"bank": ADD}]
     first, *others = client.submit_many(many)
@@ -176,7 +174,7 @@ def test_each_of_many_has_its_own_locks(client: Client) -> None:
     assert all(others)
 
 
-def test_one_of_many_that_wants_what_its_own_thread_holds_is_aborted_at_once(client: Client) -> None:
+def test_submit_many_detects_deadlock_with_own_thread(client: Client) -> None:
     done = client.submit({"bank": ADD}, txid=TxId.new(), locks=["order"])
     many: Any = [
         (name, {"bank": ADD}, [lock]) for name, lock in ((None, "order"), (None, "other"), (done.txid, "order"))
@@ -190,9 +188,7 @@ def test_one_of_many_that_wants_what_its_own_thread_holds_is_aborted_at_once(cli
     assert all(client.submit_many(many))
 
 
-def test_one_of_many_that_wants_what_its_own_task_holds_is_aborted_at_once(
-    cluster: OneNodeCluster, bank: GatedBank
-) -> None:
+def test_submit_many_detects_deadlock_with_own_task(cluster: OneNodeCluster, bank: GatedBank) -> None:
     async def reasons() -> list[str]:
         async with AsyncClient.from_config(cluster.config) as client, client.lock("order"):
             many: Any = [(None, {"bank": ADD}, ["order"])] * 2
@@ -201,14 +197,14 @@ def test_one_of_many_that_wants_what_its_own_task_holds_is_aborted_at_once(
     assert ["deadlock over order" in reason for reason in asyncio.run(reasons())] == [True, True]
 
 
-def test_a_node_that_knows_no_locks_is_asked_nothing() -> None:
+def test_locks_are_not_sent_to_old_node() -> None:
     given = operations.SUBMIT.given(TxId.new(), {"a": 1}, 1000, "decided")
     assert len(Call(operations.SUBMIT, given).params(1.0, 3)) == 4
     with pytest.raises(Unavailable, match="support locks, so nothing was attempted"):
         Call(operations.SUBMIT, given._replace(locks=("a",))).params(1.0, 3)
 
 
-def test_json_names_locks_as_python_does() -> None:
+def test_json_request_validates_lock_names() -> None:
     given = {"txid": str(TxId.new()), "payloads": {"a": 1}, "locks": ["b", "a"]}
     assert request_of(operations.SUBMIT, given).locks == ("a", "b")
     with pytest.raises(LocalProtocolError, match="named twice"):
@@ -225,7 +221,7 @@ def test_older_holder_takes_the_lock_if_both_use_wound(client: Client) -> None:
             later.release()
 
 
-def test_wrong_names_are_refused_before_anything_is_sent(client: Client) -> None:
+def test_invalid_lock_names_are_rejected(client: Client) -> None:
     for wrong in ("order", ["a", "a"], [""], [1]):
         with pytest.raises(LocalProtocolError):
             client.submit({"bank": ADD}, locks=wrong)  # type: ignore[arg-type]
@@ -233,8 +229,8 @@ def test_wrong_names_are_refused_before_anything_is_sent(client: Client) -> None
             client.transaction(locks=wrong)  # type: ignore[arg-type]
 
 
-def test_a_resolved_one_frees_its_locks_when_all_have_heard_of_it(client: Client, bank: GatedBank) -> None:
-    """Whoever aborts it need not know whom it has asked."""
+def test_external_abort_frees_locks_after_delivery(client: Client, bank: GatedBank) -> None:
+    """The client that aborts the transaction does not need to list its participants."""
     txid = TxId.new()
     with client.lock("gate"):
         with ThreadPoolExecutor(1) as pool:

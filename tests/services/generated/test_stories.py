@@ -16,7 +16,7 @@ _ON_SQLITE = ("tree", "abort", "duplicate-without-writes", "duplicate-after-comm
 @pytest.mark.cluster
 @pytest.mark.slow("plays about 40 stories")
 @pytest.mark.parametrize("database", ["postgresql", "sqlite", *nightly("mariadb"), *nightly("mysql")])
-def test_databases_have_exactly_the_work_of_committed_calls(database: str, request: pytest.FixtureRequest) -> None:
+def test_databases_contain_exactly_the_committed_work(database: str, request: pytest.FixtureRequest) -> None:
     command = [sys.executable, "-m", "tests.services.generated", database]
     if database == "sqlite":
         command += ["--count", "2", "--examples", *_ON_SQLITE]

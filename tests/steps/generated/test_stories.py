@@ -13,7 +13,7 @@ from tests.support.paths import ROOT, program_environment
 
 @pytest.mark.slow("plays up to 90 stories")
 @pytest.mark.parametrize("database", ["postgresql", "mariadb", "sqlite", *nightly("mysql")])
-def test_each_effect_is_committed_undone_once_or_listed(database: str, request: pytest.FixtureRequest) -> None:
+def test_each_effect_is_committed_undone_or_reported(database: str, request: pytest.FixtureRequest) -> None:
     command = [sys.executable, "-m", "tests.steps.generated", database]
     if database in ("mariadb", "sqlite"):  # all examples, and one story for each entry point; scripts/nightly has more
         command += ["--count", "1"]

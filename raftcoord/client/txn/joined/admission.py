@@ -20,14 +20,14 @@ from raftcoord.errors import ConfigError, Unavailable
 
 _REPORT_S: Final = limits.REPORT_EVERY_MS / 1000
 _WAIT_S: Final = 1.5 * _REPORT_S
-"""A resolver or node that has just started has no report yet (s)."""
+"""How long to wait for the first report after a resolver or node starts (s)."""
 _POLL_S: Final = 0.1
 _READ_AGAIN_S: Final = 60.0
 """How often the join flag is checked, because a restore can remove it (s)."""
 
 
 class Admission:
-    """The checks for one resource of a service. Any thread may call its methods. Raises ConfigError."""
+    """Checks that a service's database has a resolver. It is thread-safe, and raises ConfigError if misconfigured."""
 
     def __init__(self, owner: Owner, resources: Sequence[ResourceConfig], side_channel: SideChannel) -> None:
         if owner.name == "default":
@@ -53,7 +53,7 @@ class Admission:
         return monotonic() < self._valid_until
 
     def check(self, seconds: float) -> None:
-        """Raise Unavailable if the database has no resolver, and ConfigError if another one has its name. It blocks."""
+        """Block until a resolver reports the database, or raise Unavailable. A name conflict raises ConfigError."""
         until = monotonic() + seconds
         while not self._is_served():
             if monotonic() + _POLL_S >= min(until, self._missing_since + _WAIT_S):
@@ -65,7 +65,7 @@ class Admission:
             sleep(_POLL_S)
 
     def check_identity(self, identity: str) -> None:
-        """Raise ConfigError unless a connection with this identity leads to the resource's URL. It blocks."""
+        """Raise ConfigError unless ``identity`` matches the database at the resource's URL. This method blocks."""
         with self._checking:
             if identity != self.identity:  # the server may have restarted
                 self._read()
@@ -97,7 +97,7 @@ class Admission:
             return False
 
     def _reports(self) -> list[Any]:
-        """The recent reports that identify their database, from the first node that has any."""
+        """Return the recent reports that identify their database, from the first node that has any."""
         found: list[Any] = []
 
         def store(node: Any) -> bool:

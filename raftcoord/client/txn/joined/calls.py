@@ -40,7 +40,7 @@ _UNFINISHED: Final = "the request to this service was interrupted or is still ru
 
 @dataclass(eq=False)
 class ServiceCall:
-    """``state``: None until the call has ended. ``branches``: those of its receipt."""
+    """One ``tx.http`` call. ``state`` is None while it is running, and ``branches`` comes from the receipt."""
 
     ticket: Ticket
     state: ReceiptState | None = None
@@ -59,9 +59,9 @@ class ServiceCalls:
         self._calls: list[ServiceCall] = []
         self._is_closed = False
         self.forbids_retry = False
-        """Another attempt would fail too, or could repeat work that a view has committed alone."""
+        """Whether a retry would fail again, or could repeat work that a view committed independently."""
         self.are_finished = False
-        """The services have carried out the outcome."""
+        """Whether the services have applied the outcome."""
 
     @property
     def prepared(self) -> tuple[str, ...]:
@@ -75,12 +75,12 @@ class ServiceCalls:
         return {name for call in calls for name in (call.ticket.resource, *call.branches)}
 
     def check_unused(self, name: str) -> None:
-        """For other kinds of branches. A duplicate of a declined request can still prepare under its name."""
+        """Reject a branch name that a service has used. Even a declined request's duplicate can still prepare."""
         if any(name in (call.ticket.resource, *call.branches) for call in self._calls):
             raise LocalProtocolError(f"the name {name!r} is already used for a service in this transaction")
 
     async def begin(self, service: str, others: Collection[str], left: Callable[[], float]) -> ServiceCall:
-        """Create the ticket for one request. ``others``: the names of the transaction's other branches."""
+        """Create the ticket for one request. ``others`` names the transaction's other branches."""
         name, shared = checked_branch(service), shared_by(self._services)
         shared.hooks.check_room()
         key_id, key = await shared.keys.signing(self._services.requests, left())
@@ -101,7 +101,7 @@ class ServiceCalls:
         return call
 
     def end(self, call: ServiceCall, response: Any) -> None:
-        """Judge the response. Raises Declined or Aborted unless the service has prepared."""
+        """Process the response's receipt. Raises Declined or Aborted unless the service prepared."""
         status, headers = getattr(response, "status_code", None), getattr(response, "headers", None)
         if not isinstance(status, int) or not hasattr(headers, "get"):
             got = type(response).__name__
@@ -134,7 +134,7 @@ class ServiceCalls:
         self._succeed(call, receipt.state)
 
     def end_with(self, call: ServiceCall, error: Exception) -> RaftcoordError:
-        """The exception for a function that raised ``error``, perhaps through ``raise_for_status``."""
+        """Return the exception to raise when the HTTP client raised ``error``, for example in ``raise_for_status``."""
         if (response := getattr(error, "response", None)) is not None:
             try:
                 self.end(call, response)
@@ -149,15 +149,15 @@ class ServiceCalls:
             call.state = state
 
     def _fail(self, call: ServiceCall, reason: str, cause: AbortCause = AbortCause.REFUSED) -> Aborted:
-        """Allow only a rollback. The stored exception is another one, because a raised one keeps its frames alive."""
-        if not cause.retryable:  # `|=` could overwrite the True of another thread
+        """Mark the transaction rollback-only. Return a separate exception, since raising it keeps frames alive."""
+        if not cause.retryable:  # `|=` could overwrite another thread's True
             self.forbids_retry = True
         self._rollback_only.set(Aborted(self._txid, reason, call.ticket.resource, cause))
         call.state = ReceiptState.FAILED
         return Aborted(self._txid, reason, call.ticket.resource, cause)
 
     def mark(self) -> Callable[[], None]:
-        """A function for the rollback to a savepoint that is set now. Prepared work cannot be left out of a commit."""
+        """Return a savepoint rollback callback. It aborts the transaction if a service may have prepared since."""
         position = len(self._calls)
 
         def roll_back() -> None:
@@ -170,7 +170,7 @@ class ServiceCalls:
         return roll_back
 
     def close(self, others: Collection[str]) -> None:
-        """The block has ended. Allow only a rollback unless a COMMIT can name exactly the work of its calls."""
+        """Stop accepting calls. Force a rollback if a call is unfinished or its branches are invalid."""
         with self._lock:
             self._is_closed = True
         names = [*others, *self.prepared]
@@ -183,7 +183,7 @@ class ServiceCalls:
                 self._fail(call, f"a transaction with services can have at most {limits.TICKET_NAMES_MAX} branches")
 
     async def finish(self, seconds: float) -> None:
-        """After the decision: have the resolvers carry it out now, and wait for them."""
+        """Have the resolvers apply the decision immediately, and wait for them."""
         names, until, failures = self.prepared, self._io.time() + max(seconds, _FINISH_S), 0
         while names and not self.are_finished:
             if self._io.time() >= until:
@@ -201,7 +201,7 @@ class ServiceCalls:
             failures += 1
 
     def finish_later(self) -> None:
-        """The same in the background. An undecided transaction is aborted. The sweeps finish what this misses."""
+        """Finish the branches in the background, aborting if undecided. Resolver sweeps are the fallback."""
         txid, names = self._txid, tuple(self.taken)
 
         async def finish(executor: RequestExecutor) -> None:

@@ -1,4 +1,4 @@
-"""Runs a request's hooks once every branch of its transaction has committed. They are only in memory."""
+"""Runs a request's hooks once every branch has committed. Hooks are not persisted."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from raftcoord.errors import Overloaded, RaftcoordError
 from raftcoord.types import State, TxId
 
 Hook = Callable[[bool | None], object]
-"""Receives True after the commit, False if the request's work is rolled back, and None if it is dropped."""
+"""A callback that receives True after a commit, False after a rollback, or None if the hook is dropped."""
 
 _log: Final = logging.getLogger("raftcoord.client")
 
@@ -31,7 +31,7 @@ _PAUSE_S_MIN: Final = 0.02
 _PAUSE_S_MAX: Final = 2.0
 _ANSWER_S: Final = 1.0
 _DRAIN_S: Final = 3.0
-"""How long a client that closes waits for its hooks (s)."""
+"""How long ``close`` waits for pending hooks (s)."""
 
 
 @dataclass
@@ -42,7 +42,7 @@ class _Waiting:
 
 
 class WaitingHooks:
-    """Any thread may call its methods. Its own threads exist only while there are hooks."""
+    """A thread-safe queue of hooks awaiting their outcomes. Its threads run only while hooks are pending."""
 
     def __init__(self, side_channel: SideChannel) -> None:
         self._side_channel = side_channel
@@ -54,7 +54,7 @@ class WaitingHooks:
         self._pid = os.getpid()
 
     def check_room(self) -> None:
-        """Raise Overloaded before a transaction that may add hooks, so that none is dropped for lack of room."""
+        """Raise Overloaded if the queue is full. Checking before a transaction avoids dropping its hooks later."""
         if len(self._waiting) + len(self._ready) >= limits.WAITING_HOOKS_MAX:
             raise Overloaded(
                 f"the hooks of {limits.WAITING_HOOKS_MAX} transactions are waiting in this process. Nothing was done; "
@@ -76,7 +76,7 @@ class WaitingHooks:
             return self._changed.wait_for(lambda: not (self._waiting or self._ready or self._runners), seconds)
 
     def close(self) -> None:
-        """Give the hooks a moment, and drop the rest."""
+        """Wait briefly for pending hooks, then drop the rest."""
         atexit.unregister(self.close)
         self._is_registered = False
         if os.getpid() == self._pid and not self.wait(_DRAIN_S):

@@ -1,4 +1,4 @@
-"""One request to a joined service: the check of its ticket, and the choice of its receipt."""
+"""Verifies the ticket of a request to a joined service, and builds its receipt."""
 
 from __future__ import annotations
 
@@ -26,7 +26,10 @@ class InvalidTicket(Refused):
 
 
 class Join:
-    """``header``: the request's ticket, or None. Call ``verify``, pass it to the Request, and send ``headers``."""
+    """The state of a joined request. ``header`` is its ticket, or None.
+
+    Call ``verify``, attach this object to the Request, and add ``headers`` to the response.
+    """
 
     def __init__(self, header: str | None) -> None:
         self._ticket = Ticket.parse(header)
@@ -36,23 +39,23 @@ class Join:
         self.branches: tuple[str, ...] = ()
         """The branches that the request has prepared, including those of nested calls."""
         self._is_done = False
-        """The request has prepared, or has found the stored response of its key."""
+        """Whether the request has prepared or found a stored response for its key."""
         self._error: Exception | None = None
-        """Why it is not done."""
+        """The exception that failed the request."""
         self._view_error: Exception | None = None
-        """The exception with which the view itself ended."""
+        """The exception raised by the view itself."""
         self.is_doomed = False
-        """Its transaction could not have committed, whatever the view returned."""
+        """Whether the transaction was unable to commit regardless of the view's result."""
 
     @property
     def ticket(self) -> Ticket:
-        """Raises InvalidTicket."""
+        """The parsed ticket. Raises InvalidTicket if it is missing or malformed."""
         if self._ticket is None:
             raise refuse(f"the header {TICKET_HEADER} is missing or malformed; call this endpoint with tx.http")
         return self._ticket
 
     async def verify(self, services: ClientServices, resources: Collection[str]) -> None:
-        """Raise InvalidTicket, Unavailable or Overloaded. ``resources``: those of the service."""
+        """Verify the ticket for a service with ``resources``. Raises InvalidTicket, Unavailable or Overloaded."""
         ticket, shared = self.ticket, shared_by(services)
         if ticket.has_expired(wall_ms()):
             raise refuse("the ticket has expired; check the clocks of the caller and the service")
@@ -68,7 +71,7 @@ class Join:
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        """Surround the whole request, from ``verify`` to the end of its transaction."""
+        """Record the result of the whole request, from ``verify`` to the end of its transaction."""
         try:
             yield
         except Exception as error:
@@ -78,7 +81,7 @@ class Join:
 
     @contextmanager
     def in_view(self) -> Iterator[None]:
-        """Surround the application's code. Only an exception from here can decline the request."""
+        """Record an exception from the application's code. Only such an exception can decline the request."""
         try:
             yield
         except Exception as error:
@@ -86,7 +89,7 @@ class Join:
             raise
 
     def headers(self, status: int) -> dict[str, str]:
-        """The headers for the final response, which has this status."""
+        """Return the receipt headers for a final response with this HTTP status."""
         call_id, state = NO_CALL if self._ticket is None else self._ticket.call_id, self._state(status)
         unsure = () if self.nested is None else sorted(self.nested.taken)[: limits.TICKET_NAMES_MAX]
         receipt = Receipt(call_id, state, self.branches if state is ReceiptState.PREPARED else tuple(unsure))
@@ -116,11 +119,11 @@ class Join:
 
 
 def is_temporary(status: int) -> bool:
-    """Whether a request that got this status may succeed in a new transaction."""
+    """Return whether a request that got this status may succeed in a new transaction."""
     return status >= 500 or status in (408, 429)
 
 
 def refuse(reason: str) -> InvalidTicket:
-    """Log the reason, because the caller's exception refers to this log."""
+    """Return an InvalidTicket and log the reason, because the caller's error refers to the service's log."""
     _log.warning("a request did not join its caller's transaction: %s", reason)
     return InvalidTicket(reason)

@@ -16,12 +16,12 @@ from raftcoord.errors import ConfigError, LocalProtocolError
 _SIGNING_S: Final = 300.0
 """How long a caller signs with one key. Its node accepts the key for at least an hour more (s)."""
 _FETCH_PAUSE_S: Final = 0.2
-"""Invented key ids must not flood the nodes (s)."""
+"""The minimum interval between key fetches, so that forged key ids cannot flood the nodes (s)."""
 _ANSWER_S: Final = 1.0
 
 
 class TicketKeys:
-    """Any thread may call its methods."""
+    """A thread-safe cache of ticket signing keys."""
 
     def __init__(self, side_channel: SideChannel) -> None:
         self._side_channel = side_channel
@@ -29,11 +29,11 @@ class TicketKeys:
         self._unknown_id = ""
         self._signing_until = self._fetched_at = -math.inf
         self._valid: dict[str, tuple[str, float]] = {}
-        """By id: the key, and when it expires."""
+        """(key, expiry time) pairs, keyed by key id."""
         self._fetching = threading.Lock()
 
     async def signing(self, requests: ClusterRequests, seconds: float) -> tuple[str, str]:
-        """The id and the key for a new ticket. Raises ConfigError or Unavailable."""
+        """Return the id and the key for a new ticket. Raises ConfigError or Unavailable."""
         if monotonic() >= self._signing_until:
             try:
                 found = await requests.ask(operations.TICKET_KEY, seconds=seconds)
@@ -50,7 +50,7 @@ class TicketKeys:
         return self._signing
 
     def forget_signing(self, key_id: str = "") -> None:
-        """A service did not find the key, because its node has stopped or restarted, or it cannot reach that node."""
+        """Discard a signing key that a service could not fetch, because its node is down, restarted or unreachable."""
         self._unknown_id, self._signing_until = key_id, -math.inf
 
     def known(self, key_id: str) -> str | None:
@@ -58,7 +58,7 @@ class TicketKeys:
         return key if monotonic() < expires_at else None
 
     def fetch(self, key_id: str) -> str | None:
-        """Ask all nodes for their keys, unless another thread does so first. It blocks."""
+        """Fetch the keys from all nodes, unless another thread just did. This method blocks."""
 
         def store(answer: Any) -> bool:
             now = monotonic()

@@ -10,11 +10,11 @@ from raftcoord.api.tickets import TICKET_HEADER, Ticket
 from raftcoord.errors import LocalProtocolError
 
 _REDIRECT_OPTIONS: Final = {"requests": "allow_redirects", "httpx": "follow_redirects", "httpx2": "follow_redirects"}
-"""By package. A redirect would hide the receipt, and pass the ticket on."""
+"""Each HTTP library's redirect option. Following a redirect would hide the receipt and leak the ticket."""
 
 
 class Sending:
-    """The call ``send(*args, **options)``. Raises LocalProtocolError."""
+    """A deferred call of ``send(*args, **options)``. Raises LocalProtocolError if ``send`` is not callable."""
 
     def __init__(self, send: Callable[..., Any], args: tuple[Any, ...], options: Mapping[str, Any]) -> None:
         if not callable(send):
@@ -38,7 +38,7 @@ class Sending:
 
 
 class _Secret(str):
-    """Error reports often show local variables."""
+    """A string with a redacted repr, because error reports often include local variables."""
 
     __slots__ = ()
 

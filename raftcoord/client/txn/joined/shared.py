@@ -1,4 +1,4 @@
-"""The state that a client's joined calls and requests share. It is created at the first of them."""
+"""The state shared by a client's joined calls and requests, created on first use."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class Shared:
         self.hooks = WaitingHooks(services.side_channel)
 
     def admission(self, owner: Owner) -> Admission:
-        """Raises ConfigError."""
+        """Return the cached resolver check for ``owner``. Raises ConfigError."""
         known = self._admissions
         return known.get(owner) or known.setdefault(owner, Admission(owner, self._resources, self._side_channel))
 
