@@ -1,1 +1,1 @@
-"""Raft: PySyncObj, driven from outside and corrected. The only importer of pysyncobj."""
+"""Raft consensus, built on a patched, externally driven PySyncObj. No other package imports pysyncobj."""

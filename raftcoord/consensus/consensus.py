@@ -1,8 +1,8 @@
-"""A node's part in the replicated cluster: its group, its connections to the peers, and its membership.
+"""A node's consensus layer: its Raft group, peer connections and membership.
 
-Every proposal is answered once, no later than its deadline. The same applies to changes of the members. If an error
-cannot be handled, the node halts: ``on_halt`` is called once, and the node sends no more messages, votes or answers.
-host.py has the loop.
+Every proposal is answered once, no later than its deadline. The same applies to membership changes. If an error cannot
+be handled, the node halts: ``on_halt`` is called once, and the node sends no more messages, votes or responses. host.py
+has the loop.
 """
 
 from __future__ import annotations
@@ -51,11 +51,11 @@ from raftcoord.types import NodeName
 
 
 class Position(NamedTuple):
-    """The state of a node in its group, for ``raftcoord status``.
+    """A node's Raft state, for ``raftcoord status``.
 
-    ``role``: leader, follower or candidate; or waiting, learner or removed, if the node has no vote (identity.py).
-    ``leader``: the node to which a proposal could be handed now, or None. ``log_first`` and ``log_last``: the first and
-    last index in the log here, committed or not.
+    ``role`` is leader, follower or candidate for a voter, and otherwise waiting, learner or removed (identity.py).
+    ``leader`` is the currently reachable leader, or None. ``log_first`` and ``log_last`` are the bounds of the local
+    log, including uncommitted entries.
     """
 
     role: str
@@ -73,11 +73,11 @@ _LOOK_S: Final = 0.002
 
 
 class Consensus:
-    """A node's part in the cluster.
+    """Runs Raft for one node.
 
-    ``on_halt(error)`` is called once if the node must stop. The error is meant for the operator. ``keyring``: the
-    node's certificates, or None if nodes communicate in plain text. ``known``: the members of a cluster that exists.
-    A node without data then dials them instead of the nodes in cluster.yaml, and does not found a cluster.
+    ``on_halt(error)`` is called once if the node must stop, with an error meant for the operator. ``keyring`` holds the
+    node's certificates, or is None without TLS. ``known`` lists the members of an existing cluster: a node without data
+    then dials them instead of the nodes in cluster.yaml, and does not found a cluster.
     """
 
     def __init__(
@@ -140,24 +140,24 @@ class Consensus:
         )
         self._copy_sender = SnapshotSender(db, self._directory, name, self._peers, bounds)
         self._copy_installer = SnapshotInstaller(db, self._directory, name, lambda: self._group, self._copied)
-        self._unread_bytes = 0  # of entries that arrived since the last step, while the disk was busy
+        self._unread_bytes = 0  # size of the entries queued since the last step, while the disk was busy
         self._reported_leader: tuple[int | None, int] = (
             None,
             0,
         )  # the leader and its term, as last reported to the listeners
         self.on_leader_change: list[Callable[[], None]] = []
-        """Called when this node sees another leader, or another term of the same one."""
+        """Callbacks for a change of leader or term."""
         self.on_bound: list[Callable[[], None]] = []
-        """Called when the ledger has bound the name of a participant to other data."""
+        """Callbacks for a change of participant bindings in the ledger."""
         self.on_members_change: list[Callable[[], None]] = []
-        """Called when a change of the members is applied, and when a member reports other addresses."""
+        """Callbacks for an applied membership change or a member's new addresses."""
         self._announced: object = None
         self._advertised = self._identities.advertised
         self._bound: object = self.ledger.participants
         self._dialed: Members | None = None
-        """The members that another node reported, when this node last updated its connections."""
+        """The peer-reported membership as of the last connection update."""
 
-    # -- doing ----------------------------------------------------------------------------------------------------
+    # -- operations -----------------------------------------------------------------------------------------------
 
     def _group_of(self, stored: Stored) -> Group:
         now, rng = self._loop.time(), self._env.rng
@@ -173,11 +173,11 @@ class Consensus:
         )
 
     def check_proven(self) -> None:
-        """Close the connections of nodes whose certificate is no longer valid. They will dial again."""
+        """Close the connections of nodes whose certificate is no longer valid. They will reconnect."""
         self._peers.check_proven()
 
     async def start(self) -> None:
-        """Listen for the peers, dial them, and take part.
+        """Open the peer port, dial the peers and start Raft.
 
         Raises ConfigError if the port is not available, or if cluster.yaml does not name the members that are stored.
         """
@@ -217,11 +217,11 @@ class Consensus:
         return self._identities.file_is_old
 
     def addresses_of(self, member: Member) -> MemberAddresses:
-        """The current addresses of a member, as far as they are known here."""
+        """Return the current addresses of a member, as far as they are known here."""
         return self._identities.addresses_of(member)
 
     async def leave(self, patience_s: float) -> None:
-        """Hand leadership over so that no election is needed, and wait for the answers to open proposals.
+        """Transfer leadership so that no election is needed, and wait for the responses to open proposals.
 
         Returns after at most ``patience_s``, and at once if this node is not the leader and has no open
         proposals or unstored changes.
@@ -241,7 +241,7 @@ class Consensus:
             await asyncio.sleep(_LOOK_S)
 
     async def stop(self) -> None:
-        """Stop taking part, answer all open proposals, and wait for a running sync."""
+        """Stop Raft, fail all pending proposals, and wait for any sync in progress."""
         was_running = self._host.running
         self._host.stop()
         await self._copy_sender.stop()
@@ -258,9 +258,9 @@ class Consensus:
     def propose(self, command: Command, deadline: float, done: Done) -> None:
         """Propose a command. ``done`` is called once.
 
-        It gets the result from the ledger, Unavailable (nothing was attempted) or NotKnown. ``deadline``: loop time
-        (s). Raises Overloaded or Unavailable if nothing was attempted. This includes commands that some member could
-        not read.
+        ``done`` receives the result from the ledger, Unavailable (nothing was attempted) or NotKnown. ``deadline`` is
+        loop time (s). Raises Overloaded or Unavailable if nothing was attempted. This includes commands that some
+        member could not read.
         """
         if not self._host.running:
             self._must_run()
@@ -277,7 +277,7 @@ class Consensus:
         deadline: float,
         done: Callable[[Sequence[DecideResult] | RaftcoordError], None],
     ) -> None:
-        """As ``propose``, for decisions without a digest whose fields are within their limits."""
+        """Propose a batch of decisions. They must be validated and have no digest. See ``propose``."""
         self._must_run()
         self._group.proposals.propose_together(commands, encode_decisions(commands), deadline, cast("AllDone", done))
         if self.events.decisions_wanted:
@@ -295,10 +295,10 @@ class Consensus:
         self._host.wake()
 
     def change_members(self, step: str, name: NodeName, deadline: float, done: MembersDone) -> None:
-        """Make the change ``step`` ("add", "remove" or "replace") for the node ``name``, on the leader only.
+        """Add, remove or replace the node ``name``, as given by ``step``. Only the leader accepts this.
 
         ``done`` is called once: with the new members when they are committed, with LocalProtocolError or Unavailable if
-        nothing was attempted, or with NotKnown. ``deadline``: loop time (s).
+        nothing was attempted, or with NotKnown. ``deadline`` is loop time (s).
         """
         self._must_run()
         self._membership.ask(MembershipRequest(step, name, deadline, done))
@@ -318,7 +318,7 @@ class Consensus:
     # -- events of the peers --------------------------------------------------------------------------------------
 
     def on_message(self, node: int, message: Message) -> None:
-        """Queue a message of a peer for the next turn. Its format is already checked."""
+        """Queue a validated peer message for the next host iteration."""
         if self._host.busy and not self._may_wait(message):
             return
         group = self._group
@@ -327,8 +327,9 @@ class Consensus:
             self.events.tell(MessageReceived(node, message))
 
     def _may_wait(self, message: Message) -> bool:
-        """Whether a message may be queued while the disk is busy. A disk that hangs must not fill the memory. Raft
-        tolerates lost messages.
+        """Return whether a message may be queued while the disk is busy.
+
+        A disk that hangs must not fill the memory. Raft tolerates lost messages.
         """
         if message["type"] == "append_entries":
             self._unread_bytes += size_of(message)
@@ -342,7 +343,7 @@ class Consensus:
     def _receive(self, group: Group, node: int, message: Message, now: float) -> None:
         if (
             group is not self._group
-        ):  # it was replaced; the sender's id came from cluster.yaml, and another node may have it now
+        ):  # stale group: the sender's id came from cluster.yaml and may now belong to another node
             return
         try:
             group.receive(node, message, now)
@@ -350,25 +351,25 @@ class Consensus:
             self._peers.hang_up(node, str(error))
 
     def on_link(self, node: int, up: bool) -> None:
-        """The connection over which we send to that peer came up or went down. Queued in order with the messages."""
+        """Queue a state change of the outbound connection to ``node``, in order with the messages."""
         group = self._group
         self._host.enqueue(lambda now: group.connected(node, now) if up else group.disconnected(node, now))
         if self.events.wanted:
             self.events.tell(LinkChanged(node, up))
 
     def on_round_trip(self, node: int, round_trip_s: float) -> None:
-        """The round-trip time to that peer was measured."""
+        """Pass a measured round-trip time to the engine."""
         group = self._group
         self._host.enqueue(lambda now: group.raft.measured(node, round_trip_s))
 
     def on_copy(self, node: int, step: str, params: list[Any], reply: Callable[[Any], None]) -> None:
-        """Process a step of a copy of the ledger that the leader sends. See ``SnapshotInstaller.receive``."""
+        """Handle a snapshot transfer request from the leader. See ``SnapshotInstaller.receive``."""
         self._copy_installer.receive(node, step, params, reply)
         if self._copy_installer.is_due:
             self._host.wake()
 
     def on_refused(self, error: RaftcoordError) -> None:
-        """A peer rejected our hello, or could not be reached. Halt if the cluster was recovered without this node."""
+        """Handle a failed dial: halt if the cluster was recovered without this node."""
         if isinstance(error, Superseded) and self._host.running:
             self._host.halt(error)
 
@@ -381,11 +382,11 @@ class Consensus:
 
     @property
     def has_work(self) -> bool:
-        """Whether a turn would do something here."""
+        """Whether a membership request, snapshot or identity update is pending."""
         return self._membership.has_work or self._copy_installer.is_due or self._identities.has_news
 
     def disk_job(self) -> DiskJob | None:
-        """Store identities and members before they are used (identity.py), or install a copy of the ledger."""
+        """Return the next disk job, if any: store identities or members before use, or install a snapshot."""
         if identities := self._identities.unsaved:
             peers = {str(name): identity for name, identity in identities.items()}
             return self._store(Write(peers=peers), lambda: self._identities_stored(identities))
@@ -397,12 +398,12 @@ class Consensus:
         return self._copy_installer.disk_job()
 
     def before_step(self, now: float) -> None:
-        """Process the changes of the members."""
+        """Process the membership changes."""
         self._unread_bytes = 0
         self._membership.turn(now)
 
     def applied(self) -> None:
-        """Notify the listeners of changes, and start a copy of the ledger for each peer that needs one."""
+        """Notify the listeners of changes, and start a snapshot for each peer that needs one."""
         group = self._group
         bound = group.ledger.participants
         if bound is not self._bound:
@@ -425,11 +426,11 @@ class Consensus:
         self._copy_sender.serve(group.raft.behind, term if group.raft.is_leader else None)
 
     def expire(self, now: float) -> None:
-        """Answer overdue changes of the members during a sync that hangs."""
+        """Fail membership requests that time out during a stalled sync."""
         self._membership.expire(now)
 
     def halted(self, error: BaseException) -> None:
-        """Answer all open requests and report the error."""
+        """Fail all open requests and report the error."""
         log.critical("%s: halted: %s", self._name, error, exc_info=not isinstance(error, RaftcoordError))
         self._answer_all(Unavailable("this node has halted; ask another one"))
         self._on_halt(
@@ -437,7 +438,7 @@ class Consensus:
         )
 
     def _answer_all(self, error: Unavailable) -> None:
-        """Answer ``error`` if the request was never attempted, otherwise NotKnown."""
+        """Fail all pending requests: with ``error`` if never attempted, otherwise with NotKnown."""
         self._group.fail_all(error)
         self._membership.refuse_all(error)
 
@@ -470,7 +471,7 @@ class Consensus:
         log.info("%s: has connected to every other node, and takes part", self._name)
 
     def _restart_group(self) -> None:
-        """Replace the group that waited for its members. This node knows them now, and with them its own id."""
+        """Replace the placeholder group now that the membership, and therefore this node's id, is known."""
         stored = self._db.load()
         waiting, self._group = self._group, self._group_of(stored)
         members = self._group.members
@@ -494,8 +495,7 @@ class Consensus:
             self._peers.follow_members()
         if members is self._identities.members and applied is self._identities.applied:
             if self._identities.reported is not self._dialed:
-                # A new member may lead, and this node needs a connection to it to answer. It is not in this
-                # node's log yet.
+                # The leader may be a new member that is not in the local log yet. Replying to it requires a connection.
                 self._dialed = self._identities.reported
                 self._peers.follow_members()
             return
@@ -540,7 +540,7 @@ class Consensus:
         return self._group.applied_term
 
     def position(self) -> Position:
-        """See Position."""
+        """Return this node's current Raft state."""
         group, log = self._group, self._group.log
         return Position(
             self._role,
@@ -553,7 +553,7 @@ class Consensus:
         )
 
     def applied_entry(self, index: int) -> tuple[int, Sequence[Command]] | None:
-        """The term and the commands of an applied entry, or None if it is compacted."""
+        """Return the term and the commands of an applied entry, or None if it is compacted."""
         group = self._group
         if not group.log.first_index < index <= group.applied_index:
             return None
@@ -572,17 +572,11 @@ class Consensus:
 
     @property
     def members(self) -> Members | None:
-        """The latest set of members in the log here, committed or not, or None if there is none."""
+        """The latest membership in the log here, committed or not, or None if there is none."""
         return self._group.members
 
     def peers_status(self) -> dict[NodeName, dict[str, Any]]:
-        """The state of each peer.
-
-        ``up``: whether the connection to it is up; ``why``: if not, the reason. ``match``: on the leader, the index up
-        to which its log is known to match. ``voter``: whether it has a vote. ``awaited``: this node does not take part
-        before it has met that peer. ``expelled``: that peer rejects this node because it is not a member. ``refused``:
-        the identity (hex) that was last rejected under that name, or "".
-        """
+        """Return each peer's status. ``ReplicatedLedger.peers_status`` (node/replication.py) describes the keys."""
         raft, members = self._group.raft, self.members
         awaited, rejected_by = self._identities.waiting_for, self._peers.rejected_by
         told: dict[NodeName, dict[str, Any]] = {}
@@ -601,14 +595,14 @@ class Consensus:
         return told
 
     def releases(self) -> dict[NodeName, NodeRelease | None]:
-        """The release that each other member runs, or None if it has not reported one since this node started."""
+        """Return each peer's release, or None if it has not reported one since this node started."""
         members = () if self.members is None else self.members.members
         own = self._identities.own
         return {each.name: self._peers.release_of(each.identity) for each in members if each.identity != own}
 
     def clock_offsets(self) -> dict[NodeName, int | None]:
-        """How far the clock of each other voter is ahead of ours (ms), or None without a measurement within an election
-        timeout.
+        """Return how far the clock of each other voter is ahead of ours (ms), or None without a measurement within an
+        election timeout.
         """
         members, heard, own = self.members, self._peers.clock_offsets(), self._identities.name
         voters = [] if members is None else [member.name for member in members.members if member.voter]

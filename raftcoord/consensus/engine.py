@@ -32,7 +32,7 @@ NO_OP: Final = b"\x01"
 """The entry that a leader appends at the beginning of its term."""
 
 MEMBERS: Final = b"\x02"
-"""The first byte of an entry with a set of members."""
+"""The first byte of an entry with a membership."""
 
 NUMBER_MAX: Final = (1 << 63) - 1
 """The largest term or index: the limit of the INTEGER columns in node.db."""
@@ -42,7 +42,7 @@ Message = dict[str, Any]
 
 
 class EngineTiming(NamedTuple):
-    """Times in seconds. Each election timeout is a random value from ``election_min`` to ``election_max``."""
+    """Raft timing, in seconds. Each election timeout is a random value from ``election_min`` to ``election_max``."""
 
     heartbeat: float
     election_min: float
@@ -59,10 +59,10 @@ class StoredLog(NamedTuple):
 
 
 class CurrentMembers(NamedTuple):
-    """The latest set of members in the log. It applies as soon as it is appended, as Raft requires.
+    """The latest membership in the log. As Raft requires, it takes effect as soon as it is appended.
 
-    ``at``: the index of its entry. ``members`` is None if the node knows no members; then it does not take part (hazard
-    H16). ``from_peer``: another node reported this set, and this node's own log has never contained one.
+    ``at`` is the index of its entry. ``members`` is None if the membership is unknown, and the node then does not
+    participate (hazard H16). ``from_peer`` means that a peer reported it and the local log has never contained one.
     """
 
     members: Members | None
@@ -71,9 +71,9 @@ class CurrentMembers(NamedTuple):
 
 
 class NewEntries(NamedTuple):
-    """The entries of a message that the log does not have yet, in order.
+    """The entries in a message that are missing from the log, in order.
 
-    ``fits``: whether the log has the entry that precedes the message. If not, the engine will reject all of them.
+    ``fits`` is false if the log lacks the preceding entry, in which case the engine rejects them all.
     """
 
     entries: Sequence[Entry]
@@ -84,11 +84,11 @@ NO_NEW_ENTRIES: Final = NewEntries((), False)
 
 
 class Ready(NamedTuple):
-    """What the caller must do after a step, in this order. The first two may happen at the same time.
+    """The work that the caller must do after a step, in this order. The first two items may overlap.
 
-    ``at_once``: send these messages, as (peer, message).
-    ``write``: store the log, the term and the vote, and wait for the sync; None: there is nothing to store.
-    ``after_sync``: send these messages, which show what ``write`` stores.
+    1. Send the (peer, message) pairs in ``at_once``.
+    2. Store and sync ``write`` (log, term and vote), unless it is None.
+    3. Send the messages in ``after_sync``, which depend on ``write`` being durable.
     """
 
     at_once: list[tuple[int, Message]]
@@ -116,18 +116,18 @@ class Log(Protocol):
         """Whether there are changes to store."""
 
     def term_at(self, index: int) -> int | None:
-        """The term of the entry at ``index``, or None if the log does not have it."""
+        """Return the term of the entry at ``index``, or None if the log does not have it."""
 
     def between(self, after: int, upto: int) -> Sequence[Entry]:
-        """The entries with after < index <= upto."""
+        """Return the entries with after < index <= upto."""
 
 
 class Engine(Protocol):
-    """The engine of a group on one node."""
+    """The Raft engine of one node."""
 
     @property
     def log(self) -> Log:
-        """The log."""
+        """The Raft log."""
 
     @property
     def id(self) -> int:
@@ -135,11 +135,11 @@ class Engine(Protocol):
 
     @property
     def role(self) -> str:
-        """ "leader", "follower" or "candidate"."""
+        """The Raft role: "leader", "follower" or "candidate"."""
 
     @property
     def is_leader(self) -> bool:
-        """Whether this node is the leader, as far as it knows."""
+        """Whether this node considers itself the leader."""
 
     @property
     def leader(self) -> int | None:
@@ -163,9 +163,7 @@ class Engine(Protocol):
 
     @property
     def admitted(self) -> bool:
-        """Whether this node takes part, which requires that it knows the members. Otherwise it ignores messages and
-        starts no election (H16).
-        """
+        """Whether this node has a membership. Without one it ignores messages and starts no election (H16)."""
 
     @property
     def voters(self) -> frozenset[int]:
@@ -185,7 +183,7 @@ class Engine(Protocol):
 
     @property
     def may_change_members(self) -> bool:
-        """Whether a new set of members may be proposed here.
+        """Whether a new membership may be proposed here.
 
         This node must be the leader, must have committed an entry in its term, and must have committed the last change.
         Without the second condition, two successive leaders could each make a change that the other does not know
@@ -194,29 +192,29 @@ class Engine(Protocol):
 
     @property
     def behind(self) -> set[int]:
-        """The peers that need entries which are compacted here, and therefore a copy of the ledger. The caller removes
-        those that it serves.
-        """
+        """The peers that need a snapshot because their next entries are compacted. The caller removes served peers."""
 
     @property
     def due_at(self) -> float:
-        """When the next step is needed if no message arrives (s, as ``now``): for a heartbeat, an election or entries
-        that wait. If a step has passed that time, or at infinity, regular steps are enough.
+        """The monotonic time (s) at which a heartbeat, an election or deferred entries next require a step.
+
+        Periodic steps are enough if this time is infinite or precedes the last step.
         """
 
     def answering(self, now: float) -> frozenset[int]:
-        """On the leader: the peers that responded within the last election timeout. A connected peer may still hang."""
+        """Return the peers that responded within the last election timeout (leader only). Connected peers may hang."""
 
     def match_index(self, node: int) -> int:
-        """On the leader: the index up to which the log of that peer, on its disk, is known to match."""
+        """Return the highest index known to be durably replicated on ``node`` (leader only)."""
 
     def patience_s(self, node: int) -> float:
-        """How long a node may need for its part in an exchange (s): the shortest election timeout, or several round
-        trips if it is further away than a majority.
+        """Return the response timeout for ``node`` (s).
+
+        This is the minimum election timeout, or several round trips for a node that is further away than a majority.
         """
 
     def measured(self, node: int, round_trip_s: float) -> None:
-        """The round-trip time to that peer."""
+        """Record the round-trip time to ``node``."""
 
     def follow(self, in_force: CurrentMembers) -> None:
         """Use these members from now on."""
@@ -225,54 +223,51 @@ class Engine(Protocol):
         """Delay the first election by a random time, because all nodes of a new cluster start at the same moment."""
 
     def resign(self, now: float, told: Collection[int]) -> bool:
-        """Hand leadership over to a voter among ``told`` that has the complete log. Only the peers in ``told`` are
-        notified.
+        """Transfer leadership to an up-to-date voter among ``told``. Only those peers are notified.
 
         Returns False if there is no such voter yet, or if this node is not the leader.
         """
 
     def connected(self, node: int, now: float) -> None:
-        """The connection to that peer is up. The engine sends again what was in flight before."""
+        """Record that the connection to ``node`` is up, and resend the entries that were in flight."""
 
     def disconnected(self, node: int, now: float) -> None:
-        """The connection to that peer is down."""
+        """Record that the connection to ``node`` is down."""
 
     def new_entries(self, message: Message) -> NewEntries:
-        """The entries in ``message`` that ``receive`` would append. The caller checks them first, and drops the message
-        if one is invalid.
+        """Return the entries in ``message`` that ``receive`` would append.
+
+        The caller checks them first, and drops the message if one is invalid.
         """
 
     def receive(self, sender: int, message: Message, now: float) -> None:
         """Process a message. Raises RemoteProtocolError, and changes nothing, if its numbers are impossible."""
 
     def propose(self, data: bytes, forwarded_by: int | None = None) -> int:
-        """Append an entry, on the leader only, and return its index. The next step sends it. ``forwarded_by``: the peer
-        that forwarded it, if any.
+        """Append an entry, on the leader only, and return its index.
+
+        The next step sends it. ``forwarded_by`` is the peer that forwarded it, if any.
         """
 
     def step(self, now: float, congested: Collection[int]) -> Ready:
-        """Run timers, commit, and return what to store and send. ``congested``: the peers that should get no entries
-        now.
-        """
+        """Run timers, commit, and return what to store and send. Peers in ``congested`` are sent no entries."""
 
     def synced(self, index: int) -> None:
-        """The log is on disk up to ``index``."""
+        """Record that the log is durable up to ``index``."""
 
     def take_committed(self) -> list[Entry]:
-        """The entries that were committed since the last call, in order. Each one is returned once."""
+        """Return the entries that were committed since the last call, in order. Each one is returned once."""
 
     def compact(self, applied_index: int, *, has_room: Callable[[], bool]) -> int | None:
         """Drop entries that are far enough below ``applied_index``. Returns the new first index, or None if nothing was
         dropped.
 
-        ``has_room``: whether the disk has room for entries that are kept only for a peer that is getting a copy of the
-        ledger.
+        ``has_room`` indicates whether the disk has room for entries that are kept only for a peer that is getting a
+        snapshot.
         """
 
     def installed(self, index: int, term: int) -> None:
-        """A copy of the ledger up to (index, term) has replaced the log. The caller then calls ``follow`` with its
-        members.
-        """
+        """Reset the log to an installed snapshot at (index, term). The caller then passes its members to ``follow``."""
 
 
 def check_term(term: int, ours: int) -> None:

@@ -1,4 +1,4 @@
-"""What the entries of the log contain: commands and sets of members.
+"""Decodes log entries, which contain either commands or a membership.
 
 An entry that cannot be applied would halt every node that has it in its log, at every start. So a follower decodes new
 entries before it appends them. If one is invalid, the follower closes the connection and appends nothing. Decoded
@@ -21,16 +21,14 @@ from raftcoord.errors import Halt, RemoteProtocolError, check
 from raftcoord.storage.records import Entry
 
 KEPT_MAX: Final = 4_096
-"""The number of decoded entries to keep: more than are ever in flight. A node that is further behind decodes the others
-again.
-"""
+"""Size of the decoded-entry cache. It exceeds the entries in flight; a lagging node decodes the rest again."""
 
 _COLUMNS_FROM: Final = 6
 """From this number of commands on, checking them column by column is faster than one by one."""
 
 
 class DecodedEntry(NamedTuple):
-    """An entry of the log and its commands. ``batch``: the proposals in it, if they are this node's."""
+    """A log entry with its decoded commands. ``batch`` is set if this node proposed the entry."""
 
     data: bytes
     commands: Sequence[Command]
@@ -38,9 +36,9 @@ class DecodedEntry(NamedTuple):
 
 
 def acceptable(entry: bytes, horizon_ms_max: int = limits.TIME_MS_MAX) -> Sequence[Command]:
-    """The commands of an entry that a peer forwarded. Raises RemoteProtocolError if it must not be appended.
+    """Return the commands of an entry that a peer forwarded. Raises RemoteProtocolError if it must not be appended.
 
-    ``horizon_ms_max``: the latest time to which the horizon may move.
+    ``horizon_ms_max`` is the latest time to which the horizon may move.
     """
     return _commands(_open(entry), horizon_ms_max)
 
@@ -49,7 +47,7 @@ def decode_received(data: bytes, own: Proposals, horizon_ms_max: int) -> Decoded
     """Decode an entry from the leader. Returns None if it has no commands. Raises RemoteProtocolError if it must not be
     appended.
 
-    ``own``: this node's proposals.
+    ``own`` holds this node's proposals.
     """
     if data == NO_OP or data[:1] == MEMBERS:  # ``DecodedEntries.open`` checks the members
         return None
@@ -58,7 +56,7 @@ def decode_received(data: bytes, own: Proposals, horizon_ms_max: int) -> Decoded
     entry = data[1:]
     sealed = _open(entry)
     batch = own.batch_of(sealed)
-    if batch is None:  # from another node, or a repeated one of ours that is already answered
+    if batch is None:  # proposed by another node, or a duplicate of a completed local proposal
         return DecodedEntry(data, _commands(sealed, horizon_ms_max), None)
     if batch.entry != entry:
         _refuse("a different entry with the name of one that this node proposed")
@@ -78,12 +76,12 @@ def decode_logged(data: bytes, own: Proposals) -> DecodedEntry:
 
 
 def commands_in(data: bytes) -> Sequence[Command]:
-    """The commands of an applied entry. Entries of other kinds have none."""
+    """Return the commands of an applied entry. Entries of other kinds have none."""
     return open_entry(data[1:]).commands() if data[:1] == REGULAR else ()
 
 
 class DecodedEntries:
-    """The decoded entries of ``log``, by index, from their arrival until they are applied."""
+    """The decoded entries of ``log``, keyed by index, from their arrival until they are applied."""
 
     def __init__(self, log: Log) -> None:
         self._log = log
@@ -96,10 +94,10 @@ class DecodedEntries:
         horizon_ms_max: int,
         members_before: Callable[[int], Members | None],
     ) -> list[tuple[int, int, Members]]:
-        """Decode the new entries of a message. Returns the sets of members among them as (index, term, set).
+        """Decode the new entries of a message. Returns the memberships among them as (index, term, set).
 
-        ``members_before(index)``: the members before that entry, if they are known. Raises RemoteProtocolError as
-        ``decode_received`` does.
+        ``members_before(index)`` returns the members before that entry, if they are known. Raises RemoteProtocolError
+        as ``decode_received`` does.
         """
         sets: list[tuple[int, int, Members]] = []
         before = members_before(new_entries.entries[0][1]) if new_entries.fits else None
@@ -113,7 +111,7 @@ class DecodedEntries:
         return sets
 
     def put(self, index: int, entry: DecodedEntry) -> None:
-        """Keep ``entry`` for ``index``. The log has it there, or will have it unless the engine rejects the message."""
+        """Cache ``entry`` for ``index``, where the log has it or will have it unless the message is rejected."""
         if len(self._opened) >= KEPT_MAX:  # entries that were rejected or truncated are never taken
             self._opened = {at: kept for at, kept in self._opened.items() if self._is_in_log(at, kept)}
         if len(self._opened) < KEPT_MAX:
@@ -123,7 +121,7 @@ class DecodedEntries:
         return self._log.term_at(index) is not None and self._log.between(index - 1, index)[0][0] is kept.data
 
     def take(self, index: int, data: bytes) -> DecodedEntry | None:
-        """Remove and return the entry at ``index``, if it was kept and ``data`` is still what the log has there."""
+        """Remove and return the cached entry at ``index``, provided that it still matches ``data``."""
         kept = self._opened.pop(index, None)
         return kept if kept is not None and kept.data is data else None
 
@@ -141,10 +139,7 @@ def _open(entry: bytes) -> Sealed:
 
 
 def _next_members(data: bytes, before: Members | None) -> Members:
-    """The set of members in an entry.
-
-    ``before``: the set that precedes it by one step, or None if that is not known.
-    """
+    """Decode a membership entry, and check that it directly follows ``before``, if that is known."""
     members = decode(data[1:])
     if members is None:
         _refuse("a set of members that this version cannot read")
@@ -174,12 +169,13 @@ def _refuse(what: str) -> NoReturn:
 
 
 class MembersInLog:
-    """The sets of members in the log of a group: the current one, and those before it.
+    """The current and earlier memberships in the log.
 
-    ``members``: the set before ``entries``, which follow ``applied_index``. ``from_peer``: see CurrentMembers.
+    ``members`` is the membership at ``applied_index``, and ``entries`` is the log after that index. For ``from_peer``,
+    see CurrentMembers.
 
-    A set applies as soon as its entry is appended, and no longer when the entry is truncated (Ongaro's dissertation,
-    chapter 4). The engine does not read entries: the group passes it the latest set after each change.
+    A membership takes effect when its entry is appended, and is reverted if the entry is truncated (Ongaro's
+    dissertation, chapter 4). The engine does not read entries, so the group passes it the latest one after each change.
     """
 
     def __init__(
@@ -194,41 +190,41 @@ class MembersInLog:
     def _oldest(self, in_force: CurrentMembers) -> None:
         self._sets = [(0, in_force)]
         self.newest = in_force
-        """The set for the engine to use."""
+        """The membership that the engine must use."""
 
     @property
     def in_order(self) -> list[CurrentMembers]:
-        """All sets, the latest one last."""
+        """All memberships, oldest first."""
         return [each for _, each in self._sets]
 
     def before(self, index: int) -> Members | None:
-        """The members before the entry ``index``, or None if the log does not show them."""
+        """Return the members before the entry ``index``, or None if the log does not show them."""
         found = next((each for _, each in reversed(self._sets) if each.at < index), None)
         return None if found is None or found.from_peer else found.members
 
     def add(self, index: int, term: int, members: Members) -> None:
-        """Add the set in the entry at (index, term)."""
+        """Add the membership from the entry at (index, term)."""
         self.newest = CurrentMembers(members, index)
         self._sets.append((term, self.newest))
 
     def truncated(self, log: Log) -> None:
-        """Drop the sets whose entries ``log`` no longer has. The oldest set is applied and always stays."""
+        """Drop the memberships that were truncated from ``log``. The oldest one is applied and always stays."""
         while len(self._sets) > 1 and log.term_at(self.newest.at) != self._sets[-1][0]:
             self._sets.pop()
             self.newest = self._sets[-1][1]
 
     def compacted(self, applied_index: int) -> None:
-        """Drop the sets that were replaced at or before ``applied_index``."""
+        """Drop the memberships that were superseded at or before ``applied_index``."""
         while len(self._sets) > 1 and self._sets[1][1].at <= applied_index:
             del self._sets[0]
 
     def reset(self, members: Members | None, index: int) -> None:
-        """A copy of the ledger up to ``index``, with these members, has replaced the log."""
+        """Restart from the membership of a snapshot installed at ``index``."""
         self._oldest(CurrentMembers(members, index))
 
 
 def members_in(data: bytes) -> Members:
-    """The set of members in an entry. Raises Halt if this release cannot read it."""
+    """Return the membership in an entry. Raises Halt if this release cannot read it."""
     members = decode(data[1:])
     if members is None:
         raise Halt(

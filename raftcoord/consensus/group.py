@@ -13,7 +13,7 @@ The caller (host.py or the simulator) repeats these steps:
     ledger_write(now)              returns what to store of the ledger, in a commit that needs no sync; then
                                    call ``stored``
 
-``apply`` calls the ``done`` callbacks. So an answer is given only when a majority has the entry on disk.
+``apply`` calls the ``done`` callbacks. So a response is given only when a majority has the entry on disk.
 
 The proposals that gather between two steps become one entry (proposals.py). The leader appends it, which may be this
 node or another, and this node answers the proposals when it applies that entry.
@@ -62,8 +62,9 @@ STORE_DELAY: Final = 0.5
 """How long applied decisions may wait before they are stored in the ledger (s). The log on disk has them already."""
 
 STORE_SOON: Final = 0.05
-"""The same while a listing waits for them, and for the other tables (s). A node that restarts without a quorum applies
-nothing, and has only the cluster id and the members that it has stored.
+"""The shorter storage delay (s), used while a listing is waiting and for tables other than decisions.
+
+A node that restarts without a quorum applies nothing, so it has only the cluster id and members that it stored.
 """
 
 STORE_DECISIONS: Final = 512
@@ -73,10 +74,10 @@ many times.
 
 
 class Start(NamedTuple):
-    """The state from which a group starts.
+    """The initial state of a group.
 
-    ``applied``: (index, term) of the last entry in ``ledger``. ``members``: the members at that point; ``from_peer``:
-    another node reported them.
+    ``applied`` is the (index, term) of the last entry in ``ledger``, and ``members`` the membership at that point.
+    ``from_peer`` means that another node reported this membership.
     """
 
     ledger: Ledger
@@ -86,31 +87,32 @@ class Start(NamedTuple):
 
 
 def log_of(stored: Stored) -> StoredLog:
-    """The log from ``stored``."""
+    """Return the log from ``stored``."""
     return StoredLog(stored.log, stored.term, stored.vote, stored.applied_index)
 
 
 def start_of(stored: Stored) -> Start:
-    """The group's initial state from ``stored``. The members that another node reported are used only if the ledger has
-    none.
+    """Return the group's initial state from ``stored``.
+
+    The members that another node reported are used only if the ledger has none.
     """
     applied = (stored.applied_index, stored.applied_term)
     return Start(ledger_of(stored), applied, stored.members or stored.joined, from_peer=stored.members is None)
 
 
 def ledger_of(stored: Stored) -> Ledger:
-    """The ledger from ``stored``. It reads from disk what it does not keep in memory."""
+    """Return the ledger from ``stored``. It reads from disk what it does not keep in memory."""
     return Ledger(stored.tables)
 
 
 class Group:
     """The replicated state of one node. The module's docstring describes how to drive it.
 
-    ``boot``: a random number of 63 bits, different after each start. ``horizon_ms_max`` returns the latest time to
-    which a peer may move the horizon at the moment. ``has_room``: whether the disk has room for more log than this node
-    itself needs.
+    ``boot`` is a random number of 63 bits, different after each start. ``horizon_ms_max`` returns the latest time to
+    which a peer may move the horizon at the moment. ``has_room`` indicates whether the disk has room for more log than
+    this node itself needs.
 
-    A group whose log has no members does not take part (hazard H16).
+    A group whose log has no members does not participate (hazard H16).
     """
 
     def __init__(
@@ -130,13 +132,13 @@ class Group:
         self.applied_index, self.applied_term = start.applied
         after = engine.log.between(self.applied_index, engine.log.last_index)
         self._sets = MembersInLog(start.members, self.applied_index, after, from_peer=start.from_peer)
-        for in_force in self._sets.in_order:  # if this node is not in the latest set, an earlier one has its id
+        for in_force in self._sets.in_order:  # if this node is not in the latest membership, an earlier one has its id
             engine.follow(in_force)
         self._leaving: Collection[int] = ()
         self._leaving_until = math.inf
         self._changing: tuple[int, int, float, MembersDone] | None = None  # (index, term, deadline, done)
         self.proposals = Proposals(bounds.proposals_max)
-        self._links: dict[int, int] = {}  # a number for each connection, by peer: a new connection gets a new one
+        self._links: dict[int, int] = {}  # connection generation, keyed by peer; changes on every reconnect
         self._generation = 0
         self._forwarded: list[tuple[int, bytes, Sequence[Command]]] = []
         self._decoded = DecodedEntries(self.log)
@@ -154,11 +156,11 @@ class Group:
         """This node's id, or 0 until its log has the entry that adds it."""
         return self.raft.id
 
-    # -- asking ---------------------------------------------------------------------------------------------------
+    # -- state ----------------------------------------------------------------------------------------------------
 
     @property
     def members(self) -> Members | None:
-        """The latest set of members in the log, committed or not, or None if there is none."""
+        """The latest membership in the log, committed or not, or None if there is none."""
         return self._sets.newest.members
 
     @property
@@ -177,7 +179,7 @@ class Group:
 
     @property
     def is_at_rest(self) -> bool:
-        """Whether nothing here waits for the time: there is a leader, and no request, entry or change is open."""
+        """Whether the group is idle: a leader is known, and no proposal, urgent write or change is pending."""
         is_urgent = self._unstored and self._store_delay < STORE_DELAY
         return not (self.proposals.open or is_urgent or self._leaving or self._changing) and (
             self.raft.leader is not None
@@ -199,7 +201,7 @@ class Group:
         self.proposals.barrier(deadline, done)
 
     def change_members(self, members: Members, deadline: float, done: MembersDone) -> None:
-        """Propose the next set of members, on the leader only.
+        """Propose the next membership, on the leader only.
 
         ``done`` gets the set when it is committed. It gets NotKnown at ``deadline``, or if the entry may be lost.
         Raises Unavailable if nothing was proposed.
@@ -216,23 +218,22 @@ class Group:
         self._changing = (index, term, deadline, done)
 
     def leave(self, told: Collection[int], until: float = math.inf) -> None:
-        """Hand leadership over to one of ``told`` that has the complete log. Until that succeeds, this node appends
-        nothing more.
+        """Start transferring leadership to an up-to-date peer in ``told``, and stop appending entries.
 
-        ``until``: when to give up and continue as the leader (s, as ``now``).
+        If the transfer has not succeeded by the monotonic time ``until`` (s), this node continues as the leader.
         """
         self._leaving, self._leaving_until = told, until
 
     # -- links and messages ---------------------------------------------------------------------------------------
 
     def connected(self, node: int, now: float) -> None:
-        """The connection to that peer is up."""
+        """Record that the connection to ``node`` is up."""
         self._generation += 1
         self._links[node] = self._generation
         self.raft.connected(node, now)
 
     def disconnected(self, node: int, now: float) -> None:
-        """The connection to that peer is down."""
+        """Record that the connection to ``node`` is down."""
         self._links.pop(node, None)
         self.raft.disconnected(node, now)
 
@@ -268,9 +269,9 @@ class Group:
     # -- the step -------------------------------------------------------------------------------------------------
 
     def step(self, now: float, congested: Collection[int] = ()) -> Ready:
-        """Do everything that other nodes or clients wait for. The module's docstring says what the caller must do next.
+        """Append or forward proposals and step the engine. The module docstring lists what the caller must do next.
 
-        ``congested``: peers with so much unsent data that they should get no more entries now.
+        ``congested`` holds peers with so much unsent data that they should get no more entries now.
         """
         if now >= self._leaving_until:
             self._leaving = ()
@@ -292,17 +293,16 @@ class Group:
         self.expire(now)
 
     def expire(self, now: float) -> None:
-        """Answer overdue requests (H14). The caller also does this during a sync, which can hang as long as the disk
-        does.
-        """
+        """Fail timed-out requests (H14). This is also called during a sync, because the disk may stall."""
         if self._changing is not None and self._changing[2] <= now:
             self._changed(NotKnown())
         if self.proposals.earliest <= now:
             self.proposals.expire(now)
 
     def ledger_write(self, now: float) -> Write | None:
-        """The changes of the ledger that are due to be stored, or None. They need no sync, because the log on disk has
-        them.
+        """Return the ledger changes that are due to be stored, or None.
+
+        They need no sync, because the log on disk has them.
         """
         if not self._ledger_is_due(now):
             return None
@@ -323,7 +323,7 @@ class Group:
         return self.applied_index
 
     def stored(self, write: Write, now: float) -> None:
-        """``write`` is on disk."""
+        """Record that ``write`` has been stored."""
         if write.append:  # otherwise the whole log was on disk before
             self.raft.synced(write.append[-1].index)
         if write.applied is None:
@@ -335,21 +335,21 @@ class Group:
 
     @property
     def stored_index(self) -> int:
-        """The index up to which the ledger on disk is applied. A copy of the ledger begins there."""
+        """The index up to which the ledger on disk is applied. A snapshot begins there."""
         return self._stored_index
 
     def needs_copy(self, index: int, term: int) -> bool:
-        """Whether to install a copy of the ledger up to (index, term).
+        """Return whether a snapshot at (index, term) should be installed.
 
-        Not if that index is applied here. Also not if the log has that entry: this node may have acknowledged later
-        ones, and they would be lost (Raft section 7).
+        It is skipped if that index is already applied. It is also skipped if the log has that entry, because later,
+        possibly acknowledged entries would be lost (Raft section 7).
         """
         return index > self.applied_index and self.log.term_at(index) != term
 
     def installed(self, ledger: Ledger, index: int, term: int) -> None:
-        """A copy of the ledger up to (index, term) has replaced the stored one.
+        """Switch to the ledger from a snapshot installed at (index, term).
 
-        Forwarded proposals are proposed again, because the copy may already include the entries that would have
+        Forwarded proposals are proposed again, because the snapshot may already include the entries that would have
         answered them.
         """
         check(self.needs_copy(index, term), "a copy of the ledger replaced what was applied or acknowledged")
@@ -367,12 +367,12 @@ class Group:
         self.proposals.take_over(waiting.proposals)
 
     def fail_all(self, error: Unavailable) -> None:
-        """Answer all open requests when this group stops: ``error`` if no leader got them, otherwise NotKnown."""
+        """Fail all pending requests: with ``error`` if they were never sent to a leader, otherwise with NotKnown."""
         self._changed(NotKnown())
         self.proposals.fail_all(error)
 
     def ledger_is_overdue(self, now: float) -> bool:
-        """Whether the ledger must be stored before the next step, because the disk was never idle."""
+        """Return whether the ledger must be written before the next step, because the disk was never idle."""
         return self._ledger_is_due(now, patience=8)
 
     def _ledger_is_due(self, now: float, patience: int = 1) -> bool:
@@ -383,7 +383,7 @@ class Group:
         )
 
     def _place(self) -> list[tuple[int, Message]]:
-        """Hand every batch to the current leader, unless that leader already got it over this connection."""
+        """Send each batch to the current leader, unless it was already sent over this connection."""
         leader = self.reachable_leader
         if leader is None or (self._leaving and self.raft.is_leader):
             return []
@@ -399,11 +399,11 @@ class Group:
 
     def _append_forwarded(self) -> None:
         if self.raft.is_leader:
-            if self._leaving:  # if no other node takes over, this one appends them later
+            if self._leaving:  # if the leadership transfer fails, the entries are appended later
                 return
             for forwarded_by, entry, commands in self._forwarded:
                 self._append(entry, commands, None, forwarded_by)
-        self._forwarded.clear()  # the next leader gets them from the peers that sent them
+        self._forwarded.clear()  # the peers resend their entries to the next leader
 
     def _append(self, entry: bytes, commands: Sequence[Command], batch: Batch | None, forwarded_by: int | None) -> None:
         data = REGULAR + entry

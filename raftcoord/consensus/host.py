@@ -4,9 +4,9 @@
     sync    store the changes with one write and one fsync
     flush   send votes and acknowledgements, which must wait for the sync. Entries for followers may be sent before it
 
-Messages and proposals that arrive during a sync wait for the next turn. So they share one sync (group commit), without
-a timer. A small write to a fast disk runs in the event loop, because handing it to a thread and back would take as long
-again.
+Messages and proposals that arrive during a sync wait for the next iteration. So they share one sync (group commit),
+without a timer. A small write to a fast disk runs in the event loop, because handing it to a thread and back would take
+as long again.
 
 An error that cannot be handled halts the node: its owner is notified once, and the loop ends. A failed sync is never
 repeated, because it is unknown which part of the data is on disk.
@@ -28,17 +28,17 @@ from raftcoord.telemetry.events import Applied, Applying, Observers, Sending, Sy
 _NEVER: Final = float("inf")
 
 _REST_BEATS: Final = 8
-"""After how many beats a group that waits for nothing takes a turn."""
+"""The number of ticks between iterations while the group is idle."""
 
 _TIMER_S: Final = 0.0005
-"""The event loop rounds timers to milliseconds. This much later (s), they are never early."""
+"""Slack added to timers (s), so that the event loop's millisecond rounding never fires them early."""
 
 _SMALL_BYTES: Final = 64 << 10
-"""The limit for a small write: about 1,000 decisions. A disk needs hardly longer for them than for one."""
+"""Maximum size of a write that may run in the event loop: about 1,000 decisions, which sync almost as fast as one."""
 
 
 class DiskJob(NamedTuple):
-    """Work on the disk that must be done before the next turn.
+    """Work on the disk that must be done before the next iteration.
 
     ``done(result, error)`` is called in the event loop, unless the host has stopped. If it raises, the host halts.
     """
@@ -63,10 +63,10 @@ class HostOwner(Protocol):
 
     @property
     def has_work(self) -> bool:
-        """Whether a turn would do something for the owner."""
+        """Whether the owner has work for the next iteration."""
 
     def disk_job(self) -> DiskJob | None:
-        """The next job that must be on disk before anything else happens, or None."""
+        """Return the next job that must be on disk before anything else happens, or None."""
 
     def before_step(self, now: float) -> None:
         """Called after the messages were processed, before the group steps."""
@@ -78,15 +78,16 @@ class HostOwner(Protocol):
         """Called after the group has applied what is committed."""
 
     def expire(self, now: float) -> None:
-        """Called during a long sync: answer overdue requests."""
+        """Fail timed-out requests. Called during a long sync."""
 
     def halted(self, error: BaseException) -> None:
         """Called once, when an error has ended the loop."""
 
 
 class Host:
-    """Drives ``group``. ``write`` stores a Write and returns when it is on disk. ``beat_s``: the time between turns
-    when nothing arrives but something waits for the time, such as a deadline.
+    """Drives ``group`` from the event loop.
+
+    ``write`` stores a Write durably. ``beat_s`` is the tick interval while no input arrives but a deadline is pending.
     """
 
     def __init__(
@@ -136,18 +137,18 @@ class Host:
         self._runner.close()
 
     def enqueue(self, event: Callable[[float], None]) -> None:
-        """Call ``event(now)`` in the next turn. Events run in the order of these calls."""
+        """Call ``event(now)`` in the next iteration. Events run in the order of these calls."""
         self._inbox.append(event)
         self.wake()
 
     def wake(self) -> None:
-        """Take a turn soon, because there is something to do."""
+        """Schedule an iteration as soon as possible."""
         if not self._scheduled and not self.busy and self.running:
             self._scheduled = True
             self._loop.call_soon(self._turn)
 
     def beat(self) -> None:
-        """Take a turn if it is time for one. During a write, only keep the deadlines, because the group cannot step."""
+        """Schedule an iteration if one is due. During a write the group cannot step, so only enforce deadlines."""
         self._timer = None
         now = self._loop.time()
         if self.busy:
@@ -158,7 +159,7 @@ class Host:
                 self.halt(error)
         elif now >= self._next_turn_at:
             self.wake()
-        if not self._scheduled:  # otherwise the turn sets the timer
+        if not self._scheduled:  # otherwise the iteration sets the timer
             self._set_timer(now)
 
     def halt(self, error: BaseException) -> None:
@@ -168,7 +169,7 @@ class Host:
             self._owner.halted(error)
 
     def _set_timer(self, now: float) -> None:
-        """Have ``beat`` called when the next turn is due. A timer that is set for an earlier time stays."""
+        """Schedule ``beat`` for the next due iteration, unless an earlier timer is already set."""
         if not self.running:
             return
         at = now + self._beat_s if self.busy else self._next_turn_at
@@ -180,7 +181,7 @@ class Host:
 
     @property
     def _next_turn_at(self) -> float:
-        """When to take a turn if nothing arrives."""
+        """The time of the next iteration if no input arrives."""
         beats = _REST_BEATS if self.group.is_at_rest else 1
         regular_at, due_at = self._stepped_at + beats * self._beat_s, self.group.raft.due_at
         return due_at if self._stepped_at < due_at < regular_at else regular_at
@@ -301,7 +302,7 @@ class Host:
             self.halt(caught)
 
     def _store_ledger(self, now: float) -> None:
-        """Store the changes of the ledger that are due. This happens when no client and no peer waits for the disk."""
+        """Store the ledger changes that are due. This happens when no client and no peer waits for the disk."""
         write = self.group.ledger_write(now)
         if write is not None:
             self._write_elsewhere(partial(self._write, write), partial(self.group.stored, write))

@@ -15,20 +15,22 @@ Before a node knows the members, it has only cluster.yaml:
     joining         A peer reports a later set than the founding one, with this node's identity in it. If this node is a
                     voter in it, the set must also be later than the confirmed one.
 
-Why two founding sets never elect two leaders. A node uses its founding set only after all nodes in it have met this
-node, with the same names. So all nodes that take part in the founding have the same names and ids, whatever their files
-say. A node that is wiped before it met all others never took part. A node that is wiped later is rejected by all
-others, because they have its former identity on disk. Until the first leader has replicated its set (epoch 2), nodes
-can disagree about identities, and two successive leaders could do so. So a voter of the confirmed set takes part only
-when it has met all others itself, and a later set is created only when the confirmed one is committed.
+Why two founding memberships never elect two leaders. A node uses its founding membership only after all nodes in it
+have met this node, with the same names. So all nodes that take part in the founding have the same names and ids,
+whatever their files say. A node that is wiped before it met all others never took part. A node that is wiped later is
+rejected by all others, because they have its former identity on disk. Until the first leader has replicated its set
+(epoch 2), nodes can disagree about identities, and two successive leaders could do so. So a voter of the confirmed set
+takes part only when it has met all others itself, and a later membership is created only when the confirmed one is
+committed.
 
 Why joining is safe. A set that another node reports may not be committed. So the new node answers vote requests and
 accepts entries, but does not start an election before its own log contains the members. It begins as a learner, so it
 counts for no majority before a leader has seen that it has all entries.
 
-Once a node knows the members, it identifies a peer by its identity, in the latest set of its own log or in the latest
-set that a member has reported. It rejects others. It remembers nodes that are not in its log, rejected or not, so that
-they can be added or can replace a member (membership.py): the set with their identity may never have been committed.
+Once a node knows the members, it identifies a peer by its identity, in the latest membership of its own log or in the
+latest membership that a member has reported. It rejects others. It remembers nodes that are not in its log, rejected or
+not, so that they can be added or can replace a member (membership.py): the set with their identity may never have been
+committed.
 
 This module has no I/O. The caller stores ``unsaved`` in a synced commit of its own.
 """
@@ -46,10 +48,10 @@ from raftcoord.storage.node_db import Stored
 from raftcoord.types import NodeName, checked_name, is_identity
 
 NON_MEMBER_S: Final = 5.0
-"""How long a node without a connection counts as present (s). It dials again after a second at most."""
+"""How long a disconnected non-member still counts as present (s). A running node redials within a second."""
 
 CONFIRMED: Final = 2
-"""The epoch of the set in which the first leader confirms the founding members."""
+"""The epoch at which the first leader confirms the founding members."""
 
 
 class PlaceInFile(NamedTuple):
@@ -69,7 +71,7 @@ class NonMember(NamedTuple):
 
 
 class MemberAddresses(NamedTuple):
-    """The addresses of a member. ``is_confirmed``: the member itself has reported them since this node started."""
+    """The addresses of a member. ``is_confirmed`` is true if it has reported them since this node started."""
 
     peer: str
     client: str
@@ -77,10 +79,7 @@ class MemberAddresses(NamedTuple):
 
 
 class Introduction(NamedTuple):
-    """What a node reports about itself in a hello.
-
-    ``knows``: the identity that it has on disk for the receiver, or "".
-    """
+    """A node's self-description in a hello. ``knows`` is the receiver's identity as stored by the sender, or ""."""
 
     name: NodeName
     identity: str
@@ -92,7 +91,7 @@ class Introduction(NamedTuple):
 
 
 def parse_introduction(details: Mapping[str, Any]) -> Introduction:
-    """The introduction in a hello. Raises ConfigError if a field is missing or malformed."""
+    """Return the introduction in a hello. Raises ConfigError if a field is missing or malformed."""
     name, identity, knows = (details.get(key) for key in ("node", "identity", "knows"))
     names, addresses, rows = (details.get(key) for key in ("nodes", "addresses", "members"))
     checked = NodeName(checked_name(name, "node"))
@@ -122,11 +121,11 @@ def _is_texts(value: object, most: int, length: int) -> bool:
 
 
 def not_taken_over(stored: Stored, own: NodeName, file: Iterable[NodeName]) -> str:
-    """Why a node with data from before members were stored must not found a cluster with these nodes, or "" if it may.
+    """Return an error message if cluster.yaml conflicts with data that predates stored memberships, otherwise "".
 
-    Its votes and acknowledgements were counted over the nodes of that time. It had met each of them before it took
-    part, so it knows their names. With other nodes, a majority could form that lacks acknowledged entries. ``file``:
-    the nodes in cluster.yaml.
+    The node's votes and acknowledgements were counted against the membership of that time, which it can reconstruct
+    from its stored peers. If ``file`` (the nodes in cluster.yaml) differs, a majority could form that lacks
+    acknowledged entries.
     """
     took_part = stored.term > 0 or stored.applied_term > 0 or stored.log[-1].term > 0
     then = {own, *stored.peers, *stored.enrolled}
@@ -140,13 +139,17 @@ def not_taken_over(stored: Stored, own: NodeName, file: Iterable[NodeName]) -> s
 
 
 class Identities:
-    """The identities that one node knows, and the peers that it has met since it started.
+    """The identities known to one node, and the peers that it has met since it started.
 
-    ``own``, ``name``: this node's identity (32 hex digits) and name. ``file``: the nodes in its cluster.yaml, including
-    itself. ``known``: the identities in its node.db. ``members``: the latest set in its log, or the one that it joined
-    with; None if there is none. ``joined``: the set that it joined with, whatever its log has reached since.
-    ``on_change``: called when something must be stored, or when another peer was met. ``may_found``: False if the
-    cluster is known to exist, so that nodes which have all lost their data do not found a second one.
+    Args:
+        own: This node's identity (32 hex digits).
+        name: This node's name.
+        file: The nodes in cluster.yaml, including this one.
+        known: The identities stored in node.db.
+        members: The latest membership in the log, else the one that the node joined with, else None.
+        joined: The membership that the node joined with, regardless of later log entries.
+        on_change: Called when there is data to store, or a new peer was met.
+        may_found: False if the cluster is known to exist, so that wiped nodes do not found a second one.
     """
 
     def __init__(
@@ -171,16 +174,16 @@ class Identities:
         self._unsaved: dict[NodeName, str] = {}
         self._non_members: dict[NodeName, tuple[float, NonMember]] = {}
         self.advertised: Mapping[str, MemberAddresses] = {}
-        """The addresses in each member's latest hello, by identity. A change replaces the whole mapping."""
+        """The addresses in each member's latest hello, keyed by identity. A change replaces the whole mapping."""
         self._now = now
         self._met: set[NodeName] = set()
         self._on_change = on_change
         self.members = members
-        """The latest set in the log, or None before the founding."""
+        """The latest membership in the log, or None before the founding."""
         self.applied: Members | None = None
-        """The latest set that is applied here."""
+        """The latest membership that is applied here."""
         self.reported: Members | None = None
-        """A later set than ``members``: another member reported it, or it was in the log before a truncation."""
+        """A membership newer than ``members``, reported by a peer or truncated from the log."""
         self._keep_later(joined)
 
     # -- taking part ----------------------------------------------------------------------------------------------
@@ -192,9 +195,7 @@ class Identities:
 
     @property
     def founding(self) -> Members | None:
-        """The founding set, if this node may create it now. Raises ConfigError if there are more nodes than a cluster
-        can have.
-        """
+        """The initial membership, if this node may create it now. Raises ConfigError if there are too many nodes."""
         if self.members is not None or self._met < self._others or self._unsaved:
             return None
         all_known = {**self._known, self.name: self.own}
@@ -204,17 +205,17 @@ class Identities:
 
     @property
     def invitation(self) -> Members | None:
-        """The set with which this node joins, if it is not stored yet."""
+        """The membership that this node joins with, until it is stored."""
         return self.reported if self.members is None else None
 
     @property
     def has_news(self) -> bool:
-        """Whether something must be stored, or this node may begin to take part."""
+        """Whether there is data to store, or this node can now found the cluster."""
         return bool(self._unsaved) or self.invitation is not None or (self.members is None and not self.waiting_for)
 
     @property
     def contradiction(self) -> str:
-        """Why this node must not start: its cluster.yaml was edited in order to change the members. "" if it may."""
+        """An error message that blocks startup if cluster.yaml was edited to change the members, otherwise ""."""
         newest = self.reported or self.members
         if newest is None or set(newest.names) == set(self._file) or self.file_is_old:
             return ""
@@ -233,10 +234,10 @@ class Identities:
         return newest is not None and names != newest.names and bool(newest.past)
 
     def follow(self, members: Members, applied: Members | None = None) -> None:
-        """Use ``members``, the latest set in the log. It may be an older one while this node catches up.
+        """Use ``members``, the latest membership in the log. It may be an older one while this node catches up.
 
-        ``applied``: the latest set that is applied here. A node that is being removed stays connected until its removal
-        is committed. It may be the leader, which needs the acknowledgements.
+        ``applied`` is the latest membership that is applied here. A node that is being removed stays connected until
+        its removal is committed. It may be the leader, which needs the acknowledgements.
         """
         before, reported = self.members, self.reported
         self.members, self.reported, self.applied = members, None, applied
@@ -252,7 +253,7 @@ class Identities:
             self.reported = members
 
     def meet(self, name: NodeName) -> None:
-        """Note that this node and that peer have each other's identity on disk, as their hellos showed."""
+        """Record that this node and ``name`` have confirmed storing each other's identity."""
         if name not in self._met:
             self._met.add(name)
             self._on_change()
@@ -260,9 +261,9 @@ class Identities:
     # -- identities -----------------------------------------------------------------------------------------------
 
     def introduction(self, to: NodeName, identity: str = "") -> dict[str, Any]:
-        """The fields of a hello to the peer ``to``.
+        """Return the fields of a hello to the peer ``to``.
 
-        ``identity``: that of the peer, if it has sent its hello already.
+        ``identity`` is the peer's identity, if it has sent its hello already.
         """
         names = self._file if self.members is None else self.members.names
         place = self._file[self.name]
@@ -287,7 +288,7 @@ class Identities:
         }
 
     def addresses_of(self, member: Member) -> MemberAddresses:
-        """The addresses from its latest hello, or else from cluster.yaml, or else those with which it joined."""
+        """Return a member's addresses from its latest hello, else from cluster.yaml, else from when it joined."""
         place = self._file.get(member.name, member)
         known = MemberAddresses(place.peer, place.client, member.identity == self.own)
         return self.advertised.get(member.identity, known)
@@ -301,16 +302,16 @@ class Identities:
             self._on_change()
 
     def id_of(self, name: NodeName, identity: str) -> int | None:
-        """The id of the peer with this name and identity, or None if it is not a member."""
+        """Return the id of the peer with this name and identity, or None if it is not a member."""
         if self.members is None:
             return self._file[name].id if self._known_identity(name) == identity else None
         member = self._member(identity)
         return None if member is None or member.name != name else member.id
 
     def known(self, name: NodeName, identity: str = "") -> str:
-        """The identity of that peer that is on disk here, or "". Only this may be reported to the peer.
+        """Return the peer's durably stored identity, or "". Only this may be reported to the peer.
 
-        ``identity``: the one that the peer reports, if it has sent its hello.
+        ``identity`` is the one that the peer reports, if it has sent its hello.
         """
         if self.members is not None:
             if identity and self.id_of(name, identity) is not None:
@@ -320,15 +321,16 @@ class Identities:
         return "" if name in self._unsaved else self._known.get(name, "")
 
     def refused(self, name: str) -> NonMember | None:
-        """The node that was rejected under this name in the last seconds. A node that still runs tries again every
-        second.
+        """Return the node that was rejected under this name in the last seconds.
+
+        A node that still runs retries every second.
         """
         non_member = self.non_members().get(NodeName(name))
         return None if non_member is None or self._member(non_member.identity) is not None else non_member
 
     def non_members(self, linked: Collection[str] = ()) -> dict[NodeName, NonMember]:
-        """The nodes that are present but in no set of this node's log, by name. ``linked``: the identities of the
-        connected peers.
+        """Return the running nodes that the local log does not list as members, keyed by name. ``linked`` holds the
+        identities of the connected peers.
         """
         since = self._now() - NON_MEMBER_S
         return {name: one for name, (at, one) in self._non_members.items() if at >= since or one.identity in linked}
@@ -388,9 +390,7 @@ class Identities:
             )
 
     def _accept_reported_members(self, said: Introduction) -> bool:
-        """Store a later set of members from ``said``. Returns False if there is none, or if its sender is not entitled
-        to report it.
-        """
+        """Adopt a newer membership from a hello if the peer may report it. Returns whether it was adopted."""
         newest = self.reported or self.members
         later = said.members is not None and newest is not None and said.members.epoch > newest.epoch
         if not later or said.members is None or said.members.with_identity(said.identity) is None:
@@ -402,8 +402,8 @@ class Identities:
         return True
 
     def know_each_other(self, said: Introduction, told: str) -> bool:
-        """Whether both ends have each other's identity on disk and have said so. ``told``: the identity that we
-        reported to the peer.
+        """Return whether both nodes have stored and confirmed each other's identity. ``told`` is the peer's identity as
+        we reported it.
         """
         return told == said.identity == self.known(said.name, said.identity) and said.knows == self.own
 
@@ -427,9 +427,7 @@ class Identities:
                 yield from members.members
 
     def _member(self, identity: str) -> Member | None:
-        """The member with this identity. Later sets go first, because an id in this node's log may never have been
-        committed.
-        """
+        """Return the member with ``identity``. Newer memberships take precedence: a local id may be uncommitted."""
         sets = (self.reported, self.members, self.applied)
         return next((member for each in sets if each is not None if (member := each.with_identity(identity))), None)
 
@@ -441,7 +439,7 @@ class Identities:
         return dict(self._unsaved)
 
     def saved(self, stored: Mapping[NodeName, str]) -> None:
-        """These identities are on disk."""
+        """Record that these identities have been stored."""
         for name, identity in stored.items():
             self._known[name] = identity
             if self._unsaved.get(name) == identity:

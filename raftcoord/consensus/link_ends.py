@@ -20,13 +20,11 @@ if TYPE_CHECKING:
 
 ROLE: Final = "peer"
 ALIVE: Final = "alive"
-"""The only request of the accepting end: whether the dialing node still responds."""
+"""A liveness probe, which is the only request that the accepting end sends."""
 
 
 class Inbound:
-    """A connection that a peer dialed. It carries the peer's Raft messages, and its requests that send a copy of the
-    ledger.
-    """
+    """A connection that a peer dialed. It carries the peer's Raft messages and snapshot transfers."""
 
     def __init__(self, peers: Peers) -> None:
         self._peers = peers
@@ -41,10 +39,10 @@ class Inbound:
         self._conn: Connection | None = None
 
     def on_open(self, conn: Connection) -> None:
-        """Part of Handler. Nothing happens before the hello."""
+        """Do nothing until the hello arrives."""
 
     def on_hello(self, conn: Connection, role: str, details: dict[str, Any]) -> dict[str, Any]:
-        """Part of Handler. Accepts only nodes of this cluster."""
+        """Accept the hello only from a node of this cluster."""
         if role != ROLE:
             raise ConfigError(f"this is the peer port, which is for nodes; a {role[:20]} uses the client port")
         if conn.is_secured:
@@ -64,7 +62,7 @@ class Inbound:
             self._conn.fault(why)
 
     async def answers(self, within_s: float) -> bool:
-        """Whether the dialing node responds within that time."""
+        """Probe the dialing node, and return whether it responds within ``within_s``."""
         if self._conn is None:
             return False
         try:
@@ -80,14 +78,14 @@ class Inbound:
             self._conn.close(why)
 
     def on_request(self, conn: Connection, request_id: int, method: str, params: list[Any]) -> None:
-        """Part of Handler. The requests are the steps of a copy of the ledger."""
+        """Handle a snapshot transfer request."""
         self._must_be_heard()
         if method not in ("copy_begin", "copy_chunk", "copy_end"):
             raise RemoteProtocolError(f"the request {method[:60]!r} on the peer port")
         self._peers.copy_step(self, method, params, lambda ok: None if conn.closed else conn.reply(request_id, ok))
 
     def on_notify(self, conn: Connection, method: str, params: list[Any]) -> None:
-        """Part of Handler. The notifications are Raft messages."""
+        """Handle a batch of Raft messages."""
         self._must_be_heard()
         match method, params:
             case "raft", [list(rows), int(wall_ms)] if type(wall_ms) is int and abs(wall_ms) <= limits.TIME_MS_MAX:
@@ -96,7 +94,7 @@ class Inbound:
                 raise RemoteProtocolError(f"a malformed notification {method[:60]!r} on the peer port")
 
     def on_closed(self, conn: Connection, reason: str) -> None:
-        """Part of Handler."""
+        """Implement ``Handler.on_closed``."""
         self._peers.inbound_closed(self)
 
     def _must_be_heard(self) -> None:
@@ -115,24 +113,24 @@ def _check_proven(conn: Connection, name: object) -> None:
 
 
 class Outbound:
-    """A connection that this node dialed. The other end only responds."""
+    """A connection that this node dialed. The peer only responds."""
 
     def on_open(self, conn: Connection) -> None:
-        """Part of Handler. The dialer sends the hello."""
+        """Do nothing, because the dialer sends the hello."""
 
     def on_hello(self, conn: Connection, role: str, details: dict[str, Any]) -> dict[str, Any]:
-        """Part of Handler. The accepting end sends no hello."""
+        """Reject the hello, because only the dialing end may send one."""
         raise RemoteProtocolError("a hello from the accepting end")
 
     def on_request(self, conn: Connection, request_id: int, method: str, params: list[Any]) -> None:
-        """Part of Handler. ``ALIVE`` is the only request that the accepting end may send."""
+        """Reply to ``ALIVE``, the only request that the accepting end may send."""
         if method != ALIVE:
             raise RemoteProtocolError("a request from the accepting end")
         conn.reply(request_id, True)
 
     def on_notify(self, conn: Connection, method: str, params: list[Any]) -> None:
-        """Part of Handler. The accepting end sends no notifications."""
+        """Reject the notification, because the accepting end must not send any."""
         raise RemoteProtocolError("a notification from the accepting end")
 
     def on_closed(self, conn: Connection, reason: str) -> None:
-        """Part of Handler. The dialer reports the end of the connection."""
+        """Do nothing, because the dialer reports the disconnect."""

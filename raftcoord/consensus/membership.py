@@ -1,10 +1,10 @@
-"""Changes of the members, one at a time: those that an operator requests, and those that a leader makes by itself.
+"""Membership changes, made one at a time at an operator's request or by the leader itself.
 
 A change adds or removes one voter at most (core/tables/members.py says why). No change is made if afterwards a majority
 of the voters would not respond to the leader, because the cluster would stop.
 
 Every request is answered once, even if the node stops, halts or waits for its disk before it processes the request. In
-that case nothing was attempted, and the answer says so.
+that case nothing was attempted, and the response says so.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ from raftcoord.types import NodeName
 
 
 class LeaderView(NamedTuple):
-    """The nodes that the leader is connected to.
+    """The leader's view of its connections.
 
-    ``linked``: the ids of the connected peers. ``answering``: those of them that respond. ``non_members``: connected
-    nodes that are not members, by name.
+    ``linked`` has the ids of the connected peers, and ``answering`` the responsive subset. ``non_members`` has the
+    connected non-members, keyed by name.
     """
 
     own_id: int
@@ -36,7 +36,7 @@ class LeaderView(NamedTuple):
 
 
 def planned(step: str, name: NodeName, members: Members, seen: LeaderView) -> Members:
-    """The members after ``step`` ("add", "remove" or "replace") of the node ``name``.
+    """Return the members after ``step`` ("add", "remove" or "replace") of the node ``name``.
 
     Returns ``members`` itself if that is already done. Raises LocalProtocolError if the step makes no sense, and
     Unavailable if it is not possible yet.
@@ -65,7 +65,7 @@ def _added(name: NodeName, members: Members, seen: LeaderView) -> Members:
     if non_member is not None and not member.voter and member.id not in seen.linked:
         return members.replaced(
             name, *non_member
-        )  # its data was deleted again before it could vote, so no vote depends on it
+        )  # the learner was wiped again before it became a voter, so no vote depends on its data
     if non_member is not None:
         raise LocalProtocolError(
             f"node {name} is a member with other data than the node that was started under its name; if the data of "
@@ -77,7 +77,7 @@ def _added(name: NodeName, members: Members, seen: LeaderView) -> Members:
 def _replaced(name: NodeName, members: Members, seen: LeaderView) -> Members:
     member = members.named(name)
     if member is None:
-        return members.removed(name)  # raises the error that there is none
+        return members.removed(name)  # raises the error for an unknown member
     if member.id in seen.linked and not member.voter:
         return members  # the new node, which has not caught up yet
     if member.id == seen.own_id or member.id in seen.linked:
@@ -112,7 +112,7 @@ def _with_a_majority(after: Members, step: str, name: NodeName, seen: LeaderView
 
 
 def not_leading(name: NodeName, leader: NodeName | None) -> Unavailable:
-    """The error if this node is asked for a change and is not the leader."""
+    """Return the error for a membership request sent to a node that is not the leader."""
     if leader is not None:
         return Unavailable(f"node {name} is not the leader; ask node {leader}")
     return Unavailable(
@@ -128,13 +128,14 @@ class LearnerProgress:
     """
 
     def __init__(self, patience: Callable[[int], float]) -> None:
-        """``patience(node)``: see ``Engine.patience_s``."""
+        """``patience(node)`` returns the time limit for a round; see ``Engine.patience_s``."""
         self._patience = patience
         self._round: tuple[int, int, float] | None = None  # (learner, goal, begin)
 
     def is_done(self, learner: Member, match: Callable[[int], int], last_index: int, now: float) -> bool:
-        """Whether the learner may vote now. ``match`` returns the index up to which a node has the log. ``now`` is in
-        seconds.
+        """Return whether the learner may vote now.
+
+        ``match`` returns the index up to which a node has the log. ``now`` is in seconds.
         """
         if self._round is None or self._round[0] != learner.id:
             self._round = (learner.id, last_index, now)
@@ -149,7 +150,7 @@ OWN_CHANGE_S: Final = 5.0
 """How long a leader waits for its own change before it may propose it again (s)."""
 
 RESIGNATION: Final = 4
-"""The cluster version from which on nodes understand a leader that hands leadership over."""
+"""The first cluster version that supports leadership transfer."""
 
 _NO_TURN: Final = (
     "this node waits for its disk, and the members were not changed; look at raftcoord status and try again"
@@ -157,7 +158,7 @@ _NO_TURN: Final = (
 
 
 class MembershipRequest(NamedTuple):
-    """A change that an operator requests. ``deadline``: loop time (s)."""
+    """A change that an operator requests. ``deadline`` is loop time (s)."""
 
     step: str
     name: NodeName
@@ -190,11 +191,11 @@ class MembershipChanges:
 
     @property
     def has_work(self) -> bool:
-        """Whether a request waits for the next turn."""
+        """Whether a request waits for the next iteration."""
         return bool(self._asked)
 
     def ask(self, asked: MembershipRequest) -> None:
-        """Process this request in the next turn."""
+        """Process this request in the next iteration."""
         self._asked.append(asked)
 
     def turn(self, now: float) -> None:
@@ -205,11 +206,11 @@ class MembershipChanges:
         self._propose_own_change(now)
 
     def expire(self, now: float) -> None:
-        """Answer the requests whose deadline has passed."""
+        """Fail the requests whose deadline has passed."""
         self._refuse(now, Unavailable(_NO_TURN))
 
     def refuse_all(self, error: Unavailable) -> None:
-        """Answer all waiting requests with ``error``."""
+        """Fail all waiting requests with ``error``."""
         self._refuse(math.inf, error)
 
     def _refuse(self, until: float, error: Unavailable) -> None:
@@ -228,7 +229,7 @@ class MembershipChanges:
             if members.epoch < CONFIRMED:
                 raise Unavailable("the founding of this cluster is not confirmed yet; try again in a moment")
             non_members = self._identities.non_members(self._peers.linked)
-            linked = frozenset(self._peers.up)  # a node that has just ended still counts as answering
+            linked = frozenset(self._peers.up)  # a node that has just disconnected would still count as responsive
             seen = LeaderView(group.node, linked, linked & group.raft.answering(now), non_members)
             after = planned(asked.step, asked.name, members, seen)
             if after is members:
@@ -249,7 +250,7 @@ class MembershipChanges:
             asked.done(error)
 
     def _propose_own_change(self, now: float) -> None:
-        """As the leader, confirm the founding members, and let a learner vote that has caught up."""
+        """On the leader, confirm the founding members or promote a learner that has caught up."""
         group = self._group()
         members, raft = group.members, group.raft
         if members is None or (members.epoch >= CONFIRMED and members.learner is None) or not raft.may_change_members:

@@ -7,8 +7,8 @@ loses everything in flight.
 In its hello, a peer reports its identity and the members that it knows (identity.py). It must be a member of the same
 cluster, with the identity that this node has for it. If not, it is rejected with a reason on which its operator can
 act. Each end also reports which identity it has on disk for the other. Until both have the right one, they exchange no
-messages, and the dialing node hangs up and tries again. The hello must name the identity, because the dialing node does
-not know yet which node will answer.
+messages, and the dialing node hangs up and retries. The hello must name the identity, because the dialing node does not
+know yet which node will answer.
 
 These nodes are rejected too:
 
@@ -51,27 +51,27 @@ from raftcoord.types import NodeName
 
 
 class Clocks:
-    """The clocks of the peers, as measured by their messages.
+    """Tracks the peers' clocks from the timestamps in their messages.
 
-    ``now``: loop time (s). ``wall_ms``: this node's clock. ``silence_s``: how long a measurement is valid.
+    ``now`` returns loop time (s), and ``wall_ms`` the local wall clock. A measurement expires after ``silence_s``.
     """
 
     def __init__(self, now: Callable[[], float], wall_ms: Callable[[], int], silence_s: float) -> None:
         self._now = now
         self._wall_ms = wall_ms
         self._silence_s = silence_s
-        self._heard: dict[NodeName, tuple[float, int]] = {}  # (loop time, what the clock showed in ms)
+        self._heard: dict[NodeName, tuple[float, int]] = {}  # (loop time, peer's wall clock in ms)
 
     def record(self, name: NodeName, at: float, showed_ms: int) -> None:
-        """At the loop time ``at``, the clock of that peer showed ``showed_ms``."""
+        """Record that the peer's clock read ``showed_ms`` at loop time ``at``."""
         self._heard[name] = (at, showed_ms)
 
     def forget(self, name: NodeName) -> None:
-        """The connection to that peer is down."""
+        """Discard the measurement of a disconnected peer."""
         self._heard.pop(name, None)
 
     def offset_ms(self, name: NodeName) -> int | None:
-        """How far that peer's clock is ahead of ours (ms), or None without a valid measurement.
+        """Return how far the peer's clock is ahead of ours (ms), or None without a valid measurement.
 
         The time since the measurement is added to what the clock showed. So if our own clock is set to another time,
         all offsets change. A delayed message makes the peer's clock look late by the delay. If that clock was set back
@@ -86,12 +86,13 @@ if TYPE_CHECKING:
     from raftcoord.consensus.consensus import Consensus
 
 LINK_SILENT_MS_MIN: Final = 1_000
-"""How long the machine of another node may acknowledge nothing (ms) before the link to it counts as down. The limit is
-three election timeouts if that is longer. A node that is down does not take part in comparing clocks, and messages to
-it would only queue up.
+"""Minimum TCP timeout for peer links (ms): without acknowledgements for this long, a link counts as down.
+
+The limit is three election timeouts if that is longer. A node that is down does not participate in comparing clocks,
+and messages to it would only queue up.
 """
 PEER_CONNECTIONS_MAX: Final = 64
-"""Connections on the port for nodes. Each of the six other nodes has one, and may have a few that are half closed."""
+"""Connection limit of the peer port: one for each of up to six peers, plus room for half-closed connections."""
 
 
 log: Final = logging.getLogger("raftcoord.consensus")
@@ -103,8 +104,8 @@ GROUP_BYTES = 256 << 10
 class Peers:
     """The connections of one node.
 
-    ``boot``: a random number, different after each start. ``ledger`` returns the current ledger. ``keyring``: this
-    node's certificates, or None for plain text.
+    ``boot`` is a random number, different after each start. ``ledger`` returns the current ledger. ``keyring`` holds
+    this node's certificates, or None for plain text.
     """
 
     def __init__(
@@ -126,12 +127,12 @@ class Peers:
         self._ledger = ledger
         self._identities = identities
         self._boot = boot
-        self._reported_identity: dict[NodeName, str] = {}  # the identity that our hello to that peer reports for it
+        self._reported_identity: dict[NodeName, str] = {}  # each peer's identity, as sent in our hello
         self._up: dict[int, NodeName] = {}  # the ids of the peers whose link is up
-        self._identity: dict[NodeName, str] = {}  # of the peers whose link is up
+        self._identity: dict[NodeName, str] = {}  # identities of the connected peers
         self._inbound: dict[Inbound, None] = {}  # a dict keeps the order of arrival, so that simulations are repeatable
         self._logged_reason: dict[NodeName, str] = {}  # the reason for rejecting a peer that was logged last
-        self._releases: dict[str, NodeRelease] = {}  # the release that each node reported last, by identity
+        self._releases: dict[str, NodeRelease] = {}  # the release that each node reported last, keyed by identity
         self._loop = asyncio.get_running_loop()
         self._silence_s = config.timing.election_ms_max / 1000
         self._clocks = Clocks(self._loop.time, lambda: self._env.wall_ms(), self._silence_s)
@@ -140,7 +141,7 @@ class Peers:
         self._bounds = ConnectionBounds(connections_max=PEER_CONNECTIONS_MAX, silent_ms_max=silent_ms)
         self._dialers: dict[NodeName, Dialer] = {}
         self._found_at: dict[NodeName, str] = {}  # the address of each dialer
-        self._round_trip_s: dict[NodeName, float] = {}  # as measured last
+        self._round_trip_s: dict[NodeName, float] = {}  # latest measurement per peer
         self._working: dict[asyncio.Task[None], None] = {}
         self._started = False
 
@@ -150,11 +151,11 @@ class Peers:
         return bool(self._dialers)
 
     def round_trip_s(self, node: int) -> float:
-        """The round-trip time to that connected peer (s), or 0 if it was not measured yet."""
+        """Return the round-trip time to that connected peer (s), or 0 if it was not measured yet."""
         return self._round_trip_s.get(self._up[node], 0.0)
 
     def name_of(self, node: int) -> NodeName:
-        """The name of the node with this id, for messages."""
+        """Return the name of the node with this id, for messages."""
         for members in (self._identities.members, self._identities.reported):
             member = None if members is None else members.with_id(node)
             if member is not None:
@@ -273,17 +274,19 @@ class Peers:
         return full
 
     def connection(self, node: int) -> Connection | None:
-        """The connection over which we send to that peer, if it is up."""
+        """Return the connection over which we send to the peer, if it is up."""
         name = self._up.get(node)
         dialer = None if name is None else self._dialers.get(name)
         return None if dialer is None else dialer.conn
 
     def clock_offsets(self) -> dict[NodeName, int | None]:
-        """How far each peer's clock is ahead of ours (ms), or None without a measurement within an election timeout."""
+        """Return how far each peer's clock is ahead of ours (ms), or None without a measurement within an election
+        timeout.
+        """
         return {name: self._clocks.offset_ms(name) for name in self._dialers}
 
     def links(self) -> dict[NodeName, str]:
-        """For each peer, "" if its connection is up, otherwise the reason."""
+        """Return why each peer is disconnected, or "" for a connected peer."""
         return {
             name: "" if name in self._identity else dialer.last_error or "waiting for the answer to the hello"
             for name, dialer in self._dialers.items()
@@ -295,7 +298,7 @@ class Peers:
         return [name for name, dialer in self._dialers.items() if dialer.is_no_member]
 
     def check_proven(self) -> None:
-        """Close the connections of nodes whose certificate is no longer valid. They will dial again."""
+        """Close the connections of nodes whose certificate is no longer valid. They will reconnect."""
         accepted = () if self._server is None else tuple(self._server.connections)
         for conn in (*accepted, *(dialer.conn for dialer in self._dialers.values())):
             if conn is not None and conn.proof is not None and self._keyring is not None:
@@ -305,7 +308,7 @@ class Peers:
                     conn.close(str(error))
 
     def hang_up(self, node: int, why: str) -> None:
-        """Close the connections on which that peer sends, and log ``why``, because a message was invalid."""
+        """Close the connections on which the peer sends, and log ``why``, because a message was invalid."""
         for inbound in tuple(self._inbound):
             if self._identities.id_of(inbound.name, inbound.identity) == node:
                 inbound.fault(why)
@@ -340,7 +343,7 @@ class Peers:
         )
 
     def introduce(self, to: NodeName, identity: str = "") -> dict[str, Any]:
-        """The fields of a hello to the peer ``to``."""
+        """Return the fields of a hello to the peer ``to``."""
         own = {
             "boot": self._boot,
             "lost_until_ms": self._ledger().lost_until_ms,
@@ -358,7 +361,7 @@ class Peers:
         return details
 
     def identify(self, details: dict[str, Any]) -> Introduction:
-        """The introduction in a peer's hello. Raises ConfigError if the peer is rejected."""
+        """Return the introduction in a peer's hello. Raises ConfigError if the peer is rejected."""
         try:
             said = parse_introduction(details)
         except LocalProtocolError as error:
@@ -395,13 +398,13 @@ class Peers:
             )
 
     def release_of(self, identity: str) -> NodeRelease | None:
-        """The release that the node with this identity runs, or None if it has not reported one since this node
+        """Return the release that the node with this identity runs, or None if it has not reported one since this node
         started.
         """
         return self._releases.get(identity)
 
     def supporting(self, version: int) -> frozenset[int]:
-        """The ids of the connected peers whose release understands what cluster version ``version`` introduced."""
+        """Return the ids of the connected peers whose release supports the cluster ``version``."""
         releases = {number: self._releases[self._identity[name]] for number, name in self._up.items()}
         return frozenset(number for number, release in releases.items() if release.newest >= version)
 
@@ -426,7 +429,7 @@ class Peers:
                 )
         self._inbound[inbound] = None
         inbound.boot = boot
-        told = self._identities.known(said.name, said.identity)  # the answer will report this
+        told = self._identities.known(said.name, said.identity)  # the response will report this
         may_send = self._identities.know_each_other(said, told)
         if may_send:
             self._identities.meet(said.name)
@@ -452,11 +455,11 @@ class Peers:
         del self._working[task]
 
     def inbound_closed(self, inbound: Inbound) -> None:
-        """A connection that a peer dialed has ended."""
+        """Stop tracking a closed inbound connection."""
         self._inbound.pop(inbound, None)
 
     def _answered(self, name: NodeName, conn: Connection, hello: dict[str, Any]) -> None:
-        if name not in self._dialers:  # it has just been ended
+        if name not in self._dialers:  # its dialer was just stopped
             conn.close("it is no longer a member")
             return
         try:
@@ -494,7 +497,7 @@ class Peers:
             self._listener.on_link(number, False)
 
     def receive(self, inbound: Inbound, rows: list[Any], wall_ms: int) -> None:
-        """Pass the messages of a peer on, in order. Raises RemoteProtocolError if one is malformed."""
+        """Decode a peer's messages and dispatch them in order. Raises RemoteProtocolError if one is malformed."""
         messages = [wire.decode(row) for row in rows]
         node = self._identities.id_of(inbound.name, inbound.identity)
         if node is None:
@@ -502,7 +505,7 @@ class Peers:
             return
         for message in messages:
             self._listener.on_message(node, message)
-        # Only regular messages measure the clock.
+        # Only heartbeat messages are used to measure the clock.
         if any(map(wire.is_heartbeat, messages)):
             at = self._loop.time()
             self._listener.after_messages(lambda: self._record_clock(inbound, at, wall_ms))
@@ -513,7 +516,7 @@ class Peers:
             self._clocks.record(inbound.name, at, wall_ms)
 
     def copy_step(self, inbound: Inbound, step: str, params: list[Any], reply: Callable[[Any], None]) -> None:
-        """Pass a step of a copy of the ledger on."""
+        """Forward a snapshot transfer request to the consensus layer."""
         node = self._identities.id_of(inbound.name, inbound.identity)
         if node is None:
             raise Unavailable("the sender is not a member")

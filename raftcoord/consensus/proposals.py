@@ -1,11 +1,11 @@
-"""The proposals of one node that have no answer yet.
+"""The pending proposals of one node.
 
-Everything that is proposed between two steps gathers in a batch. When a leader is known, a batch becomes one entry,
-named (origin, boot, seq). Commands are idempotent, so an entry whose fate is not known is handed to the next leader
-again. The exception is a command that was proposed for one term only.
+Proposals made between two steps are batched. Once a leader is known, each batch becomes one entry, identified by
+(origin, boot, seq). Commands are idempotent, so an entry with an unknown result is resent to the next leader, unless it
+was proposed for one term only.
 
-Each proposal gets exactly one answer: the results of its commands or, at its deadline, an error that says whether it
-was handed to a leader (hazard H14): Unavailable if not, NotKnown if it may have been.
+Each proposal completes exactly once, with its results or with an error at its deadline (hazard H14). The error is
+Unavailable if the proposal was never sent to a leader, and NotKnown if it may have been.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ NEVER_HANDED_OVER: Final = (
 
 
 class Proposal(NamedTuple):
-    """Commands that were proposed together, and as MessagePack.
+    """Commands proposed together, with their MessagePack encoding.
 
     ``done`` gets their results, or one error for all of them.
     """
@@ -45,7 +45,7 @@ class Proposal(NamedTuple):
 
 @dataclass(slots=True)
 class Batch:
-    """Proposals that share an entry. ``count`` and ``size``: of their commands, and of these in bytes."""
+    """Proposals that share a log entry. ``count`` is the number of commands, and ``size`` their total bytes."""
 
     proposals: list[Proposal] = field(default_factory=list)
     barriers: list[tuple[float, BarrierDone]] = field(default_factory=list)
@@ -53,24 +53,22 @@ class Batch:
     size: int = 0
     deadline: float = NEVER
     proposer: tuple[int, int] = (0, 0)
-    """(origin, boot) in the name of the entry."""
+    """The (origin, boot) part of the entry's identifier."""
     seq: int = 0
     entry: bytes = b""
     commands: list[Command] = field(default_factory=list)
-    """Set, as ``proposer``, ``seq`` and ``entry``, when the batch becomes an entry."""
+    """Set when the batch is sealed into an entry, as are ``proposer``, ``seq`` and ``entry``."""
     only_term: int | None = None
     """If set, only the leader of that term gets the batch."""
 
     def has_room(self, count: int, size: int) -> bool:
-        """Whether that many commands, of ``size`` bytes, belong into this entry. One proposal always does."""
+        """Return whether ``count`` more commands of ``size`` bytes fit. An empty batch accepts any proposal."""
         return not self.count or (
             self.count + count <= limits.ENTRY_COMMANDS_MAX and self.size + size <= limits.ENTRY_BYTES_MAX
         )
 
     def drop_late(self, now: float) -> list[Callable[[RaftcoordError], None]]:
-        """Before the batch is handed over: remove overdue proposals with their commands. Returns the callbacks to
-        answer.
-        """
+        """Remove timed-out proposals from an unsent batch, and return their callbacks."""
         late: list[Callable[[RaftcoordError], None]] = [each.done for each in self.proposals if each.deadline <= now]
         late += [done for at, done in self.barriers if at <= now]
         self.proposals = [each for each in self.proposals if each.deadline > now]
@@ -81,9 +79,7 @@ class Batch:
         return late
 
     def answer_late(self, now: float) -> list[Callable[[RaftcoordError], None]]:
-        """After the batch is handed over: mark overdue proposals as answered. Returns their callbacks. The entry may
-        still be applied.
-        """
+        """Detach and return the callbacks of timed-out proposals in a sent batch. The entry may still be applied."""
         late: list[Callable[[RaftcoordError], None]] = [each.done for each in self.proposals if each.deadline <= now]
         late += [done for at, done in self.barriers if at <= now]
         self.proposals = [
@@ -99,13 +95,13 @@ class Batch:
 
 
 def _answered(_: object) -> None:
-    """The callback of a proposal that got NotKnown at its deadline."""
+    """Ignore the result of a proposal that has already timed out with NotKnown."""
 
 
 class Proposals:
-    """The open proposals of a node.
+    """The pending proposals of a node.
 
-    ``gathering``: batches that no leader has. ``flying``: batches that were handed to one, by sequence number.
+    ``gathering`` holds the batches not yet sent to a leader, and ``flying`` the sent ones, keyed by sequence number.
     """
 
     def __init__(self, open_max: int) -> None:
@@ -113,17 +109,17 @@ class Proposals:
         self.gathering: list[Batch] = []
         self.flying: dict[int, Batch] = {}
         self.open = 0
-        """The number of commands and barriers without an answer."""
+        """The number of pending commands and barriers."""
         self._seq = 0
-        self._unplaced: list[Batch] = []  # sealed since all batches were last handed over
-        self._placed_all: tuple[int, int, int] = (0, 0, 0)  # (leader, term, number of the connection) at that time
+        self._unplaced: list[Batch] = []  # sealed, but not yet sent to the leader
+        self._placed_all: tuple[int, int, int] = (0, 0, 0)  # (leader, term, link generation) of the last send
         self.earliest = NEVER
-        """No deadline is earlier than this time."""
+        """A lower bound on all pending deadlines."""
 
     def propose(self, command: Command, deadline: float, done: Done, only_term: int | None = None) -> None:
         """Propose a command. ``done`` gets the result from the ledger, Unavailable, or NotKnown at ``deadline`` (s).
 
-        ``only_term``: hand the command to no leader of another term.
+        With ``only_term``, the command is sent only to the leader of that term.
 
         Raises Overloaded if too many proposals are open. Raises LocalProtocolError for a command that the other nodes
         would reject: if this node had it in its log, they could not replicate that log any more. In both cases nothing
@@ -140,7 +136,7 @@ class Proposals:
     def propose_together(
         self, commands: Sequence[Command], encoded: bytes, deadline: float, done: AllDone, only_term: int | None = None
     ) -> None:
-        """Propose commands that are within their bounds, and fit into one entry; otherwise as ``propose``."""
+        """Like ``propose``, for validated commands that fit into one entry."""
         batch = self._room_for(len(commands), len(encoded), only_term)
         batch.proposals.append(Proposal(commands, encoded, deadline, done))
         batch.count += len(commands)
@@ -170,9 +166,7 @@ class Proposals:
     # -- handing over ---------------------------------------------------------------------------------------------
 
     def seal(self, origin: int, boot: int) -> None:
-        """Turn each gathered batch into an entry, because a leader is known now. ``origin`` and ``boot`` are part of
-        its name.
-        """
+        """Encode each unsent batch as an entry identified by ``origin`` and ``boot``. Called once a leader is known."""
         for batch in self.gathering:
             self._seq += 1
             batch.proposer, batch.seq = (origin, boot), self._seq
@@ -184,17 +178,17 @@ class Proposals:
         self.gathering.clear()
 
     def hand_over(self, place: tuple[int, int, int]) -> list[Batch]:
-        """The batches that the leader of ``place`` (leader, term, link generation) does not have."""
+        """Return the batches that the leader of ``place`` (leader, term, link generation) does not have."""
         batches = self._unplaced if place == self._placed_all else list(self.flying.values())
         self._placed_all, self._unplaced = place, []
         return [batch for batch in batches if batch.only_term in (None, place[1])] if batches else batches
 
     def hand_over_again(self) -> None:
-        """Hand all batches over again, because the entries that would have answered them may be lost or skipped."""
+        """Mark all batches for resending, because their entries may have been lost or skipped."""
         self._placed_all = (0, 0, 0)
 
     def take_over(self, waiting: Proposals) -> None:
-        """Take over the proposals that gathered in ``waiting``, which never handed anything over."""
+        """Adopt the proposals of ``waiting``, which must not have sent any to a leader."""
         check(not waiting.flying, "proposals that were handed over would be proposed under another name")
         self.gathering, waiting.gathering = waiting.gathering, []
         self.open, waiting.open = waiting.open, 0
@@ -203,7 +197,7 @@ class Proposals:
     # -- answering ------------------------------------------------------------------------------------------------
 
     def batch_of(self, entry: Sealed) -> Batch | None:
-        """The batch that waits for ``entry``, or None.
+        """Return the batch that waits for ``entry``, or None.
 
         The node's current id is not compared: a joining node proposes before its log has reached the entry with its id.
         """
@@ -211,9 +205,7 @@ class Proposals:
         return batch if batch is not None and batch.proposer == (entry.origin, entry.boot) else None
 
     def applied(self, batch: Batch, results: Sequence[Result], term: int, index: int) -> None:
-        """The entry of ``batch`` was applied at (term, index): answer its proposals, unless all were
-        answered before.
-        """
+        """Complete the proposals of a batch applied at (term, index), unless they are already complete."""
         if not self._land(batch):
             return
         start = 0
@@ -231,7 +223,7 @@ class Proposals:
         return True
 
     def expire(self, now: float) -> None:
-        """Answer the proposals whose deadline has passed."""
+        """Fail the proposals whose deadline has passed."""
         late: list[tuple[Callable[[RaftcoordError], None], RaftcoordError]] = []
         for batch in self.gathering:
             before = batch.count + len(batch.barriers)
@@ -247,7 +239,7 @@ class Proposals:
             done(error)
 
     def fail_all(self, error: Unavailable) -> None:
-        """Answer all proposals: ``error`` if no leader got them, otherwise NotKnown."""
+        """Fail all proposals: with ``error`` if they were never sent to a leader, otherwise with NotKnown."""
         batches: list[tuple[Batch, RaftcoordError]] = [(batch, NotKnown()) for batch in self.flying.values()]
         batches += [(batch, error) for batch in self.gathering]
         self.flying.clear()

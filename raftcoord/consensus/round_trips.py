@@ -1,7 +1,7 @@
-"""Measures the round-trip time to each peer, so that elections fit the distance between the nodes.
+"""Measures the round-trip time to each peer, so that election timeouts adapt to network latency.
 
-A ping goes out often while a connection is new or an answer was late, and every few seconds otherwise. The shortest of
-the last times counts, because a busy process or a lost packet only makes a ping longer.
+Pings are frequent on a new connection or after a slow response, and otherwise a few seconds apart. The estimate is the
+minimum of the recent samples, because a busy process or a lost packet can only add delay.
 """
 
 from __future__ import annotations
@@ -16,17 +16,17 @@ from raftcoord.rpc.codes import RpcError
 from raftcoord.rpc.connection import PING, Connection
 
 LAST: Final = 5
-"""The number of pings that count."""
+"""The number of recent samples in the estimate."""
 
 _SOON_S: Final = 0.2
 _LATER_S: Final = 5.0
 
 _LATE_S: Final = 0.1
-"""An answer that takes this much longer than the shortest time (s) may mean that the distance has changed."""
+"""A sample that exceeds the minimum by this much (s) suggests that the latency has changed."""
 
 
 class RoundTrips:
-    """Pings ``conn`` until it is closed. ``on_measured`` gets the round-trip time (s) after each answer."""
+    """Pings ``conn`` until it is closed. ``on_measured`` gets the round-trip time (s) after each response."""
 
     def __init__(self, conn: Connection, on_measured: Callable[[float], None]) -> None:
         self._conn = conn

@@ -46,9 +46,7 @@ log: Final = logging.getLogger("raftcoord.consensus")
 
 
 class SnapshotSender:
-    """Sends copies of the ledger from the leader, at most one to each peer at a time. ``name``: this node's name, for
-    the log.
-    """
+    """Sends snapshots from the leader, at most one per peer at a time. ``name`` is used in log messages."""
 
     def __init__(self, db: NodeDb, directory: Path, name: str, peers: Peers, bounds: NodeBounds) -> None:
         self._db = db
@@ -58,14 +56,15 @@ class SnapshotSender:
         self._peers = peers
         self._sending: dict[int, asyncio.Task[None]] = {}
         self._creating = asyncio.Lock()
-        """Only one copy is created at a time, because each first checks how much room the disk has."""
+        """Only one snapshot is created at a time, because each first checks how much room the disk has."""
         self._retry_at: dict[int, float] = {}
-        self._failures: dict[int, int] = {}  # consecutive ones
+        self._failures: dict[int, int] = {}  # consecutive failures, keyed by peer
         self._logged: dict[int, str] = {}  # the reason of the last failure that was logged
 
     def serve(self, behind: set[int], term: int | None) -> None:
-        """Start a copy for each connected peer in ``behind``, and empty the set. ``term`` is None if this node is not
-        the leader.
+        """Start a snapshot for each connected peer in ``behind``, and empty the set.
+
+        ``term`` is None if this node is not the leader.
         """
         if not behind:
             return
@@ -101,9 +100,9 @@ class SnapshotSender:
             del self._sending[node]
 
     async def _send(self, node: int, conn: Connection, term: int) -> int:
-        """Send a copy over ``conn`` and return its index. Raises the error that interrupted it."""
+        """Send a snapshot over ``conn`` and return its index. Raises the error that interrupted it."""
         peer = self._peers.name_of(node)
-        # A new node that replaces another has its name, but not its id. Both may be getting a copy.
+        # A new node that replaces another has its name, but not its id. Both may be getting a snapshot.
         path = self._directory / f"copy-for-{node}.tmp"
         loop = asyncio.get_running_loop()
         try:
@@ -123,7 +122,7 @@ class SnapshotSender:
             path.unlink(missing_ok=True)
 
     def _log_failure(self, node: int, why: str) -> None:
-        """Log the failure once per reason. Numbers in the text do not make another reason."""
+        """Log each failure reason once. Messages that differ only in their numbers count as the same reason."""
         self._failures[node] = self._failures.get(node, 0) + 1
         reason = _NUMBERS.sub("", why)
         if self._logged.get(node) != reason:
@@ -145,7 +144,7 @@ def _check_free_space(directory: Path, size: int) -> None:
 
 
 def space_needed(size: int, node_db: Path) -> int:
-    """The bytes that a copy of ``size`` needs until it is installed.
+    """Return the bytes that a snapshot of ``size`` needs until it is installed.
 
     It is stored in the incoming file and, with its indexes, in node.db-wal and in ``node_db`` at the same time. The
     present size of ``node_db`` is reused.
@@ -159,7 +158,7 @@ def _is_number(value: object) -> bool:
 
 
 class SnapshotReceiver:
-    """The copy that this node is receiving, at most one."""
+    """Receives one snapshot at a time into a temporary file."""
 
     def __init__(self, directory: Path) -> None:
         self._path: Final = directory / "copy-incoming.tmp"
@@ -168,13 +167,14 @@ class SnapshotReceiver:
         self._received = 0
 
     def begin(self, sender: int, params: list[Any], check: Callable[[int, int, int], None]) -> None:
-        """Start a new copy, and drop an unfinished one. ``check(term, index, index_term)`` may raise first; then
-        nothing changes.
+        """Start a new snapshot, and drop an unfinished one.
+
+        ``check(term, index, index_term)`` may raise first; then nothing changes.
         """
         match params:
             case [int(term), int(index), int(index_term), int(size), int(crc)] if all(map(_is_number, params)):
                 check(term, index, index_term)
-                self.drop()  # an unfinished copy: its room is needed now
+                self.drop()  # free the space of any unfinished snapshot
                 _check_free_space(self._path.parent, space_needed(size, self._path.with_name(DB_FILE)))
                 self._path.write_bytes(b"")
                 self._sender, self._received = sender, 0
@@ -196,7 +196,7 @@ class SnapshotReceiver:
         raise RemoteProtocolError("a copy_chunk that is not the next one")
 
     def end(self, sender: int) -> tuple[Path, SnapshotInfo]:
-        """The complete file, and the index, size and checksum that it must have."""
+        """Return the complete file, and the index, size and checksum that it must have."""
         info = self._expect(sender)
         if self._received != info.bytes:
             self.drop()
@@ -222,13 +222,16 @@ class SnapshotReceiver:
     def _expect(self, sender: int) -> SnapshotInfo:
         if self._info is None:
             raise RemoteProtocolError("a step of a copy without copy_begin")
-        if self._sender != sender:  # not its fault: it was the leader until now, or does not know the new leader yet
+        if self._sender != sender:  # not a protocol violation: the sender may be a deposed leader
             raise Unavailable("another node leads now and sends its own copy of the ledger")
         return self._info
 
 
 class SnapshotInstaller:
-    """Receives a copy from the leader, and replaces the ledger of ``group()`` with it. Then it calls ``installed``."""
+    """Receives a snapshot from the leader, and replaces the ledger of ``group()`` with it.
+
+    ``installed`` is called after each installation.
+    """
 
     def __init__(
         self, db: NodeDb, directory: Path, name: str, group: Callable[[], Group], installed: Callable[[], None]
@@ -242,18 +245,19 @@ class SnapshotInstaller:
 
     @property
     def is_due(self) -> bool:
-        """Whether a complete copy waits to be installed."""
+        """Whether a complete snapshot waits to be installed."""
         return self._complete is not None
 
     def receive(self, sender: int, step: str, params: list[Any], reply: Callable[[Any], None]) -> None:
-        """Process a step of a copy, and call ``reply`` once. Raises Unavailable if the sender may try again, else
-        RemoteProtocolError.
+        """Handle a snapshot transfer request, and call ``reply`` once.
+
+        Raises Unavailable if the sender may retry, and RemoteProtocolError for an invalid request.
         """
         group = self._group()
         if not group.raft.admitted:  # H16
             raise Unavailable("this node does not take part yet; raftcoord status shows the nodes that it waits for")
         if step == "copy_begin":
-            if self._complete is not None:  # a second copy would overwrite its file
+            if self._complete is not None:  # a second snapshot would overwrite its file
                 raise Unavailable("this node is installing a copy of the ledger already; send another one later")
             self._incoming.begin(sender, params, self._check)
             reply(True)
@@ -267,11 +271,11 @@ class SnapshotInstaller:
     def _check(self, term: int, index: int, index_term: int) -> None:
         group = self._group()
         check_copy(term, index, index_term, group.raft.term, group.applied_index)
-        if term < group.raft.term:  # creating a copy takes minutes, and the sender may have lost its leadership
+        if term < group.raft.term:  # creating a snapshot takes minutes, and the sender may have lost its leadership
             raise Unavailable("a former leader sent a copy of its ledger; this node waits for one from the new leader")
 
     def disk_job(self) -> DiskJob | None:
-        """The job that installs the received copy, if it is still needed."""
+        """Return the job that installs the received snapshot, if it is still needed."""
         if self._complete is None:
             return None
         info, path, reply = self._complete
@@ -285,7 +289,7 @@ class SnapshotInstaller:
             try:
                 self._db.install(path, info)
             except (CorruptionError, ConfigError) as refusal:
-                if self._db.has_failed:  # node.db is damaged, not the copy
+                if self._db.has_failed:  # node.db is damaged, not the snapshot
                     raise
                 return refusal
             finally:

@@ -34,7 +34,7 @@ class Runner(ABC):
         return sync()
 
     def close(self) -> None:  # noqa: B027 - a runner without a thread has nothing to close
-        """Finish the work that was handed over, and release the thread."""
+        """Finish the queued work, and release the thread."""
 
 
 class SyncThread(Runner):

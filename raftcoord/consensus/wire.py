@@ -38,13 +38,13 @@ _FLAGS: Final = frozenset({"reset", "success", "granted"})
 
 
 def encode(message: Message) -> list[Any]:
-    """The array to pack for ``message``."""
+    """Return the array to pack for ``message``."""
     kind, fields = _FIELDS[message["type"]]
     return [kind, *map(message.__getitem__, fields)]
 
 
 def decode(row: Any) -> Message:
-    """The message in ``row``, an unpacked array. Raises RemoteProtocolError if it is malformed."""
+    """Return the message in ``row``, an unpacked array. Raises RemoteProtocolError if it is malformed."""
     if not isinstance(row, list) or not row or type(row[0]) is not int or row[0] not in _BY_KIND:
         _refuse("a message of an unknown kind")
     name, fields = _BY_KIND[row[0]]
@@ -59,7 +59,7 @@ def decode(row: Any) -> Message:
 
 
 def size_of(message: Message) -> int:
-    """The number of bytes in its entries."""
+    """Return the total size of the entries in ``message``, in bytes."""
     match message["type"]:
         case "append_entries":
             return sum(len(data) for data, _, _ in message["entries"])
@@ -69,7 +69,7 @@ def size_of(message: Message) -> int:
 
 
 def is_heartbeat(message: Message) -> bool:
-    """Whether this is one of the messages that a leader and its followers exchange continuously."""
+    """Return whether this is one of the messages that a leader and its followers exchange continuously."""
     return message["type"] in ("append_entries", "next_node_idx")
 
 

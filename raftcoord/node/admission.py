@@ -52,7 +52,7 @@ class Admission:
         self._env = env
         self._proposed: set[str] = set()
         self._refused: dict[str, dict[str, int]] = {}
-        """By name: the refused identities, and when each was last refused here (ms), newest last."""
+        """When each identity was last refused (ms), oldest first, keyed by participant name."""
         self._unproven: set[str] = set()
         replica.on_bound.append(self._rebound)
 
@@ -60,7 +60,7 @@ class Admission:
         """Return the identity in ``value`` if the participant ``name`` may connect with it.
 
         Raises LocalProtocolError if it may not, and Unavailable while the name is being bound; the participant
-        dials again.
+        reconnects.
         """
         if value is None or value == "":
             self._check_unproven(name)
@@ -123,7 +123,7 @@ class Admission:
             del refused[next(iter(refused))]
 
     def _rebound(self) -> None:
-        """Close the sessions of states that no longer own their name."""
+        """Close the sessions whose identity no longer matches their name's binding."""
         bindings = self._replica.ledger.participants
         for name in self._sessions.names():
             binding = bindings.get(name)
@@ -135,14 +135,14 @@ class Admission:
         self._refused = {name: refused for name, refused in self._refused.items() if name in bindings}
 
     def absent(self) -> list[str]:
-        """Up to ABSENT_SHOWN participants that are bound to a state but not connected here."""
+        """Return up to ABSENT_SHOWN registered participants that are not connected to this node."""
         bindings, connected = self._replica.ledger.participants, self._sessions.is_connected
         return list(islice((name for name in bindings if not connected(name)), ABSENT_SHOWN))
 
     # -- operator commands ----------------------------------------------------------------------------------------
 
     def listed(self) -> list[ParticipantRow]:
-        """Every participant that is bound to a state or connected here."""
+        """Return every participant that is bound to a state or connected here."""
         return [self._row(name) for name in sorted({*self._replica.ledger.participants, *self._sessions.names()})]
 
     def _row(self, name: str) -> ParticipantRow:

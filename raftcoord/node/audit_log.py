@@ -61,13 +61,13 @@ def _raised(_: Any, done: Any, ledger: Ledger) -> str:
 
 
 def _members_changed(asked: Any, done: Any, ledger: Ledger) -> str:
-    """A client that removed the leader, or lost the reply, retries. The same change is logged only once."""
+    """Describe a membership change only once, because clients retry after removing the leader or losing a reply."""
     what = f"members: {asked.step} of node {asked.node} (epoch {done['epoch']})"
     return "" if any(act.what == what for act in ledger[AuditLog].newest()) else what
 
 
 def invitation_text(asked: operations.RecordInvitationRequest, ledger: Ledger) -> str:
-    """The text for a step of an invitation, or "" if an interrupted command has recorded it already."""
+    """Return the text for an invitation's audit entry, or "" if an interrupted command has recorded it already."""
     what = f"members: node {asked.node} {asked.what}"[: limits.REASON_LENGTH_MAX]
     return "" if any(act.what == what for act in ledger[AuditLog].newest()) else what
 
@@ -84,10 +84,10 @@ _ACTS: Final[Mapping[Operation[Any, Any], Callable[[Any, Any, Ledger], str]]] = 
     operations.FORGET_PARTICIPANT: lambda asked, *_: f"participant {asked.name} forgotten",
     operations.BREAK_LOCK: lambda asked, *_: f"lock {asked.name!r} broken",
 }
-"""By operation: makes the text from the request and its result. "" if the request changed nothing."""
+"""Formatters keyed by operation. Each takes the request and its result, and returns "" if nothing changed."""
 
 
 def audit_text_of(operation: Operation[Any, Any]) -> Callable[[Any, Any, Ledger], str] | None:
-    """The function that makes the log text for ``operation``, or None if the operation is not logged."""
+    """Return the function that makes the log text for ``operation``, or None if the operation is not logged."""
     read = _ACTS.get(operation)
     return None if read is None else lambda asked, done, ledger: read(asked, done, ledger)[: limits.REASON_LENGTH_MAX]

@@ -1,4 +1,4 @@
-"""The callers of a node: which branches they may ask for, and under which name their actions are recorded.
+"""Caller authorization: the branches that a caller may access, and the name recorded for its actions.
 
 The table of operations (api/operations.py) defines which role may use which operation.
 """
@@ -17,7 +17,7 @@ from raftcoord.rpc.codes import unknown_method
 from raftcoord.tls.principals import Principal, Role
 
 _NAMES_AN_OPERATOR: Final = re.compile("recorded by |its lock .* was broken by ", re.DOTALL)
-"""The beginnings of reasons that nodes record for an operator's action (core/tables/lost_range.py, locks.py)."""
+"""Prefixes of the reasons that nodes record for an operator's action (core/tables/lost_range.py, locks.py)."""
 
 
 class Caller(Protocol):
@@ -25,15 +25,15 @@ class Caller(Protocol):
 
     @property
     def name(self) -> str:
-        """The only branch that it may ask for, if it is a participant or a resolver; "" for any branch."""
+        """The only branch that a participant or resolver may access; "" if the caller is unrestricted."""
 
     @property
     def principal(self) -> Principal | None:
-        """The proven identity, or None without TLS."""
+        """The authenticated identity, or None without TLS."""
 
     @property
     def who(self) -> str:
-        """A description for logs: the proven identity, or the name that the caller gave itself."""
+        """A description for logs: the authenticated identity, or the name that the caller gave itself."""
 
     @property
     def gone(self) -> bool:
@@ -41,15 +41,15 @@ class Caller(Protocol):
 
     @property
     def unread(self) -> bool:
-        """Whether the caller has stopped reading its answers."""
+        """Whether the caller has stopped reading its responses."""
 
 
 OnAnswer = Callable[[Any], None]
-"""Called once, with the answer or with the exception to report."""
+"""Called once, with the response or with the exception to report."""
 
 
 def refusal(operations: Iterable[Operation[Any, Any]], method: str, principal: Principal) -> LocalProtocolError:
-    """The error for a ``principal`` that may not use ``method``."""
+    """Return the error for a ``principal`` that may not use ``method``."""
     wanted = {role for each in operations for role, name in each.methods.items() if name == method}
     if not wanted:
         return LocalProtocolError(str(unknown_method(method)))
@@ -62,13 +62,13 @@ def refusal(operations: Iterable[Operation[Any, Any]], method: str, principal: P
 
 
 def own_branch(principal: Principal | None) -> str:
-    """The only branch that ``principal`` may ask for; "" for any branch."""
+    """Return the only branch that ``principal`` may access, or "" if it is unrestricted."""
     is_bound = principal is not None and principal.role in (Role.PARTICIPANT, Role.RESOLVER)
     return principal.name if principal is not None and is_bound else ""
 
 
 def check_own(caller: Caller, branch: str) -> None:
-    """Raise LocalProtocolError if ``caller`` may not ask for ``branch``; "" stands for all branches."""
+    """Raise LocalProtocolError if ``caller`` may not access ``branch``; "" stands for all branches."""
     if caller.name and branch != caller.name:
         who = f"participant {caller.name!r}" if caller.principal is None else str(caller.principal)
         asked = f"branch {branch!r}" if branch else "all branches"
@@ -76,26 +76,24 @@ def check_own(caller: Caller, branch: str) -> None:
 
 
 def operator(caller: Caller) -> str:
-    """The name of the operator who sent the request; "" if the caller has not proven to be an operator."""
+    """Return the caller's name if it is an authenticated operator, otherwise ""."""
     principal = caller.principal
     return principal.name if principal is not None and principal.role is Role.OPERATOR else ""
 
 
 def signed(caller: Caller, claimed: str) -> str:
-    """The name to record for an action: the proven one, followed by the given one in brackets if it is different."""
+    """Return the name for the audit log: the authenticated name, plus the claimed one in parentheses if it differs."""
     proven = operator(caller)
     return f"{proven} ({claimed})"[: limits.WHO_LENGTH_MAX] if proven and proven != claimed else claimed
 
 
 def reason_given(caller: Caller, text: str) -> str:
-    """The reason to record for an abort that ``caller`` requested."""
+    """Return the reason to record for an abort that ``caller`` requested."""
     return text if caller.principal is None else own_words(caller.principal, text)
 
 
 def own_words(who: object, text: str) -> str:
-    """``text`` as a reason given by ``who``. If it looks like a reason recorded by a node, it is marked as
-    a quotation.
-    """
+    """Return the reason ``text``, attributed to ``who`` if it could be mistaken for a node's own reason."""
     if is_presumed(text) or _NAMES_AN_OPERATOR.match(text):
         return f"{who} says: {text}"[: limits.REASON_LENGTH_MAX]
     return text

@@ -48,7 +48,7 @@ class CommitPauses:
         self._over: Timer | None = None
 
     def ask(self, request: operations.PauseCommitsRequest, caller: Caller, answer: OnAnswer) -> None:
-        """Answer with the time for which this reader has a pause (ms), or 0 if it has none."""
+        """Start, join or leave a pause. Reply with the reader's remaining pause time (ms), or 0 if it has none."""
         reader, databases = request
         if not databases:
             if self._readers.pop(reader, None) is not None and not self._readers:
@@ -74,14 +74,14 @@ class CommitPauses:
         return 0 < len(self._readers) < self._readers_max and now <= self._began + self._length_s / 2
 
     def propose(self, command: Decide, deadline: float, done: _Done) -> None:
-        """The same as ``ReplicatedLedger.propose``, now or after the pause."""
+        """Call ``ReplicatedLedger.propose``, immediately or after the pause."""
         if self._readers and self._must_wait(command, deadline):
             self._held.append((command, deadline, done))
         else:
             self._replica.propose(command, deadline, done)
 
     def _must_wait(self, command: Decide, deadline: float) -> bool:
-        """Whether to hold back ``command``. False if that would leave it less time than a pause takes."""
+        """Return whether to hold back ``command``. A commit that is close to its deadline is not held."""
         if command.verdict is not Verdict.COMMIT or deadline < self._began + 2 * self._length_s:
             return False
         return any(len(databases.intersection(command.branches)) > 1 for databases in self._readers.values())

@@ -1,8 +1,8 @@
 """Record in the ledger which branches have acknowledged their outcome.
 
-Acknowledgements are proposed in batches (``Complete``), again and again until they are known to be applied. Once all
-branches of a transaction that holds locks have acknowledged, the batch is proposed immediately, because others wait
-for the locks.
+Acknowledgements are proposed in batches (``Complete``), repeatedly until they are known to be applied. Once all
+branches of a transaction that holds locks have acknowledged, the batch is proposed immediately, because others wait for
+the locks.
 
 No request waits for any of this. If an acknowledgement is lost here, the ledger still has the decision as open, so the
 outcome is delivered and acknowledged once more.
@@ -39,7 +39,7 @@ class Completion:
         self._timer: Timer | None = None
         self._proposing = False
         self._is_awaited = False
-        """Whether a transaction that holds locks has all its acknowledgements here."""
+        """Whether a lock-holding transaction is fully acknowledged, so that the batch must be proposed immediately."""
         self._is_urgent = False
 
     @property

@@ -1,6 +1,6 @@
 """The handler of ``decide``: a program proposes an outcome, and receives the one that the ledger recorded.
 
-Nearly all such requests ask for a decision about a new transaction, and many arrive together. ``decide_together``
+Nearly all requests concern a new transaction, and many arrive together. ``decide_together``
 checks them a column at a time, proposes them with one call, and answers them with one write. ``decide`` takes one
 request at a time. It serves all the others: a request that arrives alone, a repeated or an old txid, a reason, a
 malformed request, or a time in which commits are paused. ``Client`` gives every ABORT a reason, so its ABORTs, and the
@@ -47,16 +47,13 @@ from raftcoord.telemetry.events import BlockDecided, Decided
 from raftcoord.types import VERDICTS, State, TxId, TxnStatus, Verdict, first_txid_of, txids_of
 
 _TIMEOUTS_DIFFER_MAX: Final = 0.05
-"""Requests are proposed together if their timeouts differ by no more than this part.
-
-The shortest one counts for all.
-"""
+"""Requests are batched only if their timeouts differ by at most this fraction. The batch uses the shortest."""
 
 _params: Final = itemgetter(3)
 
 
 class DecideHandler:
-    """Answers ``decide``, one request at a time or many together."""
+    """Handles ``decide`` requests, singly or in batches."""
 
     def __init__(
         self,
@@ -86,9 +83,9 @@ class DecideHandler:
         reply: Callable[[Sequence[int], Any], None],
         answer: Callable[[int, Any], None],
     ) -> bool:
-        """Propose the decisions that ``requests`` ask for. False, and nothing was done: they need a closer look.
+        """Propose ``requests`` as one batch. Returns False, without any effect, if they must be handled one by one.
 
-        ``reply(ids, result)`` answers several of them with the same result, ``answer(id, result)`` answers one.
+        ``reply(ids, result)`` sends the same result to several requests, and ``answer(id, result)`` responds to one.
         """
         now_ms = self._env.wall_ms()
         asked = None if self._pauses.is_paused else _new_decisions(requests, now_ms)
@@ -120,7 +117,7 @@ class DecideHandler:
                             "",
                             self._replica.applied_term,
                             self._replica.applied_index,
-                        ),  # as answers.SETTLED
+                        ),  # same layout as answers.SETTLED
                     )
             if self._events.decisions_wanted:
                 for command, result in zip(commands, results, strict=True):
@@ -137,7 +134,7 @@ class DecideHandler:
     def decide(self, request: operations.DecideRequest, caller: Caller, answer: OnAnswer) -> None:
         """Decide one transaction.
 
-        FORGOTTEN is an answer only before anything is proposed. Afterwards the ledger may have recorded the proposal.
+        FORGOTTEN is returned only before anything is proposed. Afterwards the ledger may have recorded the proposal.
 
         A COMMIT with a reason is refused. It would look like one that an operator recorded after a recovery, and every
         prepared branch follows such a COMMIT.
@@ -189,7 +186,7 @@ class DecideHandler:
     def _answer_to(
         self, txid: TxId, verdict: Verdict, branches: tuple[str, ...], result: Result | RaftcoordError
     ) -> TxnStatus | RaftcoordError:
-        """The answer for a program that proposed ``verdict`` and got ``result`` from the ledger."""
+        """Return the response for a program that proposed ``verdict`` and got ``result`` from the ledger."""
         if not isinstance(result, DecideResult):
             return _not_decided(txid, result)
         decision = result.decision
@@ -201,7 +198,7 @@ class DecideHandler:
         return outcome_queries.status_of_decision(decision)
 
     def _recorded(self, decision: Decision | None) -> None:
-        """Count the block, and deliver its outcome to participants connected here. The leader reaches the others."""
+        """Record the block's duration and notify locally connected participants. The leader notifies the rest."""
         if decision is None or not (decision.branches or decision.cause):
             return
         # The txid has the time at which the block began, by the program's clock.
@@ -215,12 +212,12 @@ class DecideHandler:
 
 
 def _not_decided(txid: TxId, result: object) -> RaftcoordError:
-    """The error for a proposal without a result from the ledger."""
+    """Return the error for a proposal without a result from the ledger."""
     return result if isinstance(result, (Unavailable, Overloaded)) else InDoubt(txid, outcome_queries.FATE_UNKNOWN)
 
 
 def _new_decisions(requests: Sequence[frames.Message], now_ms: int) -> tuple[list[Decide], int] | None:
-    """The commands for ``requests``, and their timeout (ms).
+    """Return the commands for ``requests``, and their timeout (ms).
 
     None unless all are valid (api/fields.py) and have no reason.
     """

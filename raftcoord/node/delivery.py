@@ -1,6 +1,6 @@
 """Deliver outcomes to branches.
 
-Each outcome is sent to its branch until the branch acknowledges it: with capped and jittered pauses, and immediately
+Each outcome is sent to its branch until the branch acknowledges it: with capped and jittered backoff, and immediately
 when the participant connects.
 
 If a branch answers that it cannot carry out the outcome, that is damage. It is recorded in the ledger and logged once
@@ -46,7 +46,7 @@ _RECORD_DEADLINE_MS: Final = 5_000
 
 
 class _Outcome:
-    """One outcome for one branch: in flight (``session``), resting (only ``timer``), or ready to send."""
+    """An outcome for one branch. It is in flight (``session`` set), in backoff (only ``timer`` set), or ready."""
 
     __slots__ = (
         "attempt",
@@ -73,7 +73,7 @@ class _Outcome:
 
 
 class Delivery:
-    """The outcomes that this node delivers, by participant."""
+    """The outcomes that this node delivers, keyed by participant."""
 
     def __init__(
         self,
@@ -103,7 +103,7 @@ class Delivery:
         route.add(txid, verdict, on_acknowledged)
 
     def pending(self, branch: str) -> int:
-        """The number of outcomes that ``branch`` has not acknowledged to this node."""
+        """Return the number of outcomes that ``branch`` has not acknowledged to this node."""
         route = self._routes.get(branch)
         return 0 if route is None else len(route.pending)
 
@@ -118,14 +118,14 @@ class Delivery:
         return {name: route.in_flight for name, route in self._routes.items() if route.in_flight and not route.pending}
 
     def holds(self, txid: TxId, branch: str) -> bool:
-        """Whether this node is delivering the outcome of ``txid`` to ``branch``."""
+        """Return whether this node is delivering the outcome of ``txid`` to ``branch``."""
         route = self._routes.get(branch)
         return route is not None and txid in route.pending
 
     def has_room(self, branch: str, *, damaged: bool = False) -> bool:
-        """Whether recovery may hand over more outcomes. Half of the room is kept for transactions of this node.
+        """Return whether recovery may queue more outcomes. Half of the queue is reserved for local transactions.
 
-        Damaged outcomes do not take room from others, because they may never end.
+        Damaged outcomes do not count against the others, because they may never complete.
         """
         route = self._routes.get(branch)
         taken = 0 if route is None else len(route.pending) - (0 if damaged else route.damaged)
@@ -138,7 +138,7 @@ class Delivery:
 
 
 class _Route:
-    """The outcomes for one participant."""
+    """The delivery queue of one participant."""
 
     def __init__(self, delivery: Delivery, name: str) -> None:
         self._delivery = delivery
@@ -148,7 +148,7 @@ class _Route:
         self._ready: deque[_Outcome] = deque()
         self.in_flight = 0
         self.pending: dict[TxId, _Outcome] = {}
-        self.damaged = 0  # among those pending
+        self.damaged = 0  # number of pending outcomes that are damaged
 
     def add(self, txid: TxId, verdict: Verdict, on_acknowledged: OnAcknowledged | None) -> None:
         outcome = self.pending.get(txid)
@@ -194,7 +194,7 @@ class _Route:
         session.endpoint.finish(outcome.txid, outcome.verdict, partial(self._answered, outcome, outcome.attempt))
 
     def _overdue(self, outcome: _Outcome) -> None:
-        """There was no answer in time. Send the outcome to another instance, if there is one."""
+        """Handle a response timeout by sending the outcome to another instance, if there is one."""
         other = self._delivery.sessions.pick(self._name, but=outcome.session)
         if other is None:
             outcome.timer = self._timers.after(self._bounds.delivery_answer_ms, partial(self._overdue, outcome))
@@ -287,14 +287,15 @@ class _Route:
     # -- clean-up -------------------------------------------------------------------------------------------------
 
     def _is_forgotten(self, txid: TxId) -> bool:
-        """Whether ``txid`` is behind the horizon. The branch then belongs to a COMMIT that was completed and forgotten.
+        """Return whether ``txid`` is behind the horizon. The branch then belongs to a COMMIT that was completed and
+        forgotten.
 
         This happens if a program reuses an old txid at a node that lags behind. It is not damage.
         """
         return self._delivery.replica.ledger.state(txid) is State.FORGOTTEN
 
     def _is_acknowledged(self, outcome: _Outcome) -> bool:
-        """Whether the branch has already acknowledged to another node."""
+        """Return whether the branch has already acknowledged to another node."""
         decision = self._delivery.replica.ledger.decision(outcome.txid)
         return decision is not None and self._name in decision.branches and self._name not in decision.outstanding
 

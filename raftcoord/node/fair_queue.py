@@ -1,6 +1,6 @@
 """Share a node fairly between clients, so that one with many requests does not delay the others.
 
-A tenant is a proven identity with all its connections. Without TLS, each connection is a tenant.
+A tenant is an authenticated identity with all its connections. Without TLS, each connection is a tenant.
 
     new work        decide, submit, saga and call. If several tenants have new work, each gets a share: the number of
                     requests that it may have open, twice the average of the others. So tenants with similar demand
@@ -14,7 +14,7 @@ A request that is refused here gets Overloaded, and nothing was done for it.
 
 Decisions of a tenant within its share must cost nothing extra. ``_look`` runs every 50 ms while there is new work,
 counts what each tenant has open, and routes its next request through ``_ask``. There, decisions of a tenant within its
-share are switched back to the plain handlers until the next look. Only the decisions of a greedy tenant are
+share are switched back to the plain handlers until the next rebalance. Only the decisions of a greedy tenant are
 counted one by one.
 """
 
@@ -43,13 +43,13 @@ log: Final = logging.getLogger("raftcoord.node")
 _NEW_WORK: Final = (DECIDE, SUBMIT, SAGA, CALL)
 _LOOK_MS: Final = 50
 _DEMAND_KEPT: Final = 0.9
-"""The part of a tenant's demand that is kept until the next look, because demand varies with every batch."""
+"""Decay factor for a tenant's demand at each rebalance. It smooths the variation between batches."""
 _LOG_S: Final = 60.0
 """The shortest time between two log lines about the same tenant (s)."""
 
 
 class NewWork(NamedTuple):
-    """New work that waits for its turn. ``since`` and ``until`` are loop times; ``kib`` is the size of the request."""
+    """A queued request. ``since`` and ``until`` are loop times, and ``kib`` is the request size."""
 
     handler: OperationHandler
     request: Any
@@ -61,9 +61,9 @@ class NewWork(NamedTuple):
 
 
 class Tenant:
-    """One tenant.
+    """The scheduling state of one tenant.
 
-    ``methods``: the plain request handlers; ``counted``: the same, with new work routed through ``_ask``.
+    ``methods`` has the plain request handlers, and ``counted`` the variants that route new work through ``_ask``.
     """
 
     __slots__ = (
@@ -94,20 +94,20 @@ class Tenant:
         self.in_progress = 0
         """Counted requests that are not answered yet."""
         self.started = 0
-        """Counted requests started since the last look."""
+        """Counted requests started since the last rebalance."""
         self.kib = 0
         """The size of the counted and waiting requests."""
         self.logged_at = float("-inf")
         self.demand = 0.0
-        """The number of requests that it has had open recently."""
+        """The tenant's recent number of open requests."""
         self.share = share
-        """The number of counted requests that it may have open at a time."""
+        """The tenant's limit on concurrent counted requests."""
         self.is_greedy = False
-        """Whether it has so many open requests that its decisions are counted too."""
+        """Whether the tenant has so many open requests that its decisions are counted too."""
 
 
 class FairQueue:
-    """The tenants of one client port. ``resting``: how many open requests only wait for an event and need no work."""
+    """Schedules the tenants of one client port. ``resting`` returns how many open requests merely await an event."""
 
     def __init__(self, timers: TimerQueue, bounds: NodeBounds, resting: Callable[[], int]) -> None:
         self._loop = asyncio.get_running_loop()
@@ -120,7 +120,7 @@ class FairQueue:
         self._is_full = False
 
     def connected(self, conn: Connection, caller: RpcCaller) -> None:
-        """Add a client that has said hello."""
+        """Register a client after its hello."""
         key = caller.principal or conn
         tenant = self._tenants.get(key)
         if tenant is None:
@@ -156,7 +156,7 @@ class FairQueue:
     def _ask(
         self, tenant: Tenant, handler: OperationHandler, request: Any, caller: RpcCaller, answer: OnAnswer
     ) -> None:
-        """Handle new work. A decision comes here only once after each look, unless its tenant is greedy."""
+        """Start or queue a request. Unless the tenant is greedy, only one decision per rebalance takes this path."""
         now = tenant.last_request_at = self._loop.time()
         if self._next_look is None:
             self._next_look = self._timers.after(_LOOK_MS, self._look)
@@ -214,7 +214,7 @@ class FairQueue:
     # -- shares ---------------------------------------------------------------------------------------------------
 
     def _start_waiting(self) -> None:
-        """Start waiting requests. Runs once for all requests that were answered in one pass of the event loop."""
+        """Start waiting requests. Runs once for all requests that were answered in one event loop iteration."""
         self._is_start_due = False
         for tenant in tuple(self._tenants.values()):
             if tenant.waiting:
@@ -257,8 +257,7 @@ class FairQueue:
             is_slowed = tenant.is_greedy and not is_alone
             for conn, caller in tenant.callers.items():
                 caller.methods = tenant.counted
-                # Fewer requests of a greedy tenant are read in one pass of the event loop, so others get their
-                # turn sooner.
+                # Read fewer requests per loop iteration from a greedy tenant, so that other tenants are served sooner.
                 conn.pass_cost_max = bounds.tenant_pass_cost if is_slowed else conn.bounds.pass_cost_max
             if tenant.waiting:
                 if now - tenant.logged_at > _LOG_S:

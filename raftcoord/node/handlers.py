@@ -1,10 +1,10 @@
 """The request handlers of a node: one for each operation of the table (api/operations.py).
 
 The client port (port_rpc.py) and the HTTP port (http/app.py) decode a request, call the handler that ``methods`` has
-for the caller's role, and send the answer. A handler calls ``answer`` once, with a value or a RaftcoordError, or it
+for the caller's role, and send the response. A handler calls ``answer`` once, with a value or a RaftcoordError, or it
 raises the error.
 
-An answer is either a recorded outcome or an error that says whether anything was attempted. Unavailable and Overloaded
+A response is either a recorded outcome or an error that says whether anything was attempted. Unavailable and Overloaded
 mean that nothing was. Invalid input changes nothing.
 """
 
@@ -53,7 +53,7 @@ log: Final = logging.getLogger("raftcoord.node")
 NOT_ATTEMPTED: Final = f"nothing was attempted: {outcome_queries.NOT_THE_LATEST}"
 
 HandleRequest = Callable[[Any, Caller, OnAnswer], None]
-"""Handles one request. An exception that it raises is the answer."""
+"""Handles one request. A raised exception is sent as the response."""
 
 
 class OperationHandler(NamedTuple):
@@ -105,9 +105,9 @@ class RequestHandlers:
         self._all: list[OperationHandler] = []
 
     def add(self, operation: Operation[R, A], function: Callable[[R, Caller, OnAnswer], None]) -> None:
-        """Handle ``operation`` with ``function``, which gets the proven name of the caller as ``who``.
+        """Handle ``operation`` with ``function``, which gets the authenticated name of the caller as ``who``.
 
-        If the operation belongs in the audit log, it is recorded before the answer is sent.
+        If the operation belongs in the audit log, it is recorded before the response is sent.
         """
         text = audit_text_of(operation)
         is_signed = "who" in operation.names
@@ -123,7 +123,7 @@ class RequestHandlers:
         self._all.append(OperationHandler(operation, signed))
 
     def add_local_read(self, operation: Operation[R, A], function: Callable[[R, Caller, OnAnswer], None]) -> None:
-        """As ``add``, for an operation that reads the ledger without a read barrier.
+        """Like ``add``, for an operation that reads the ledger without a read barrier.
 
         Such operations work without a quorum. A removed node refuses them, because its ledger is no longer updated.
         """
@@ -141,7 +141,7 @@ class RequestHandlers:
     def _recording(
         self, text: Callable[[Any, Any, Ledger], str], request: Any, caller: Caller, answer: OnAnswer
     ) -> OnAnswer:
-        """``answer``, but called only after the action is recorded in the audit log."""
+        """Wrap ``answer`` so that the action is written to the audit log before the response is sent."""
 
         def done(result: Any) -> None:
             what = "" if isinstance(result, Exception) else text(request, result, self._replica.ledger)
@@ -163,12 +163,12 @@ class RequestHandlers:
             self._events.tell(Refused(operation.name, error))
 
     def methods(self, role: Role) -> dict[str, OperationHandler]:
-        """The handlers that a caller with this role may use, by the method's name on the wire."""
+        """Return the handlers that a caller with this role may use, by the method's name on the wire."""
         found = ((each.operation.method_for(role), each) for each in self._all)
         return {method: each for method, each in found if method is not None}
 
     def refusal(self, method: str, principal: Principal) -> LocalProtocolError:
-        """The error for a ``principal`` that may not use ``method``."""
+        """Return the error for a ``principal`` that may not use ``method``."""
         return callers.refusal((each.operation for each in self._all), method, principal)
 
     # -- deciding -------------------------------------------------------------------------------------------------
@@ -233,10 +233,7 @@ class RequestHandlers:
     def after_read_barrier(
         self, otherwise: str, act: Callable[[], None], answer: OnAnswer, timeout_ms: int | None = None
     ) -> None:
-        """Call ``act`` once a majority has confirmed that this node is up to date.
-
-        An error that it raises is the answer.
-        """
+        """Call ``act`` once a majority has confirmed that this node is up to date. Errors are passed to ``answer``."""
 
         def confirmed(result: tuple[int, int] | RaftcoordError) -> None:
             if isinstance(result, RaftcoordError):
@@ -358,14 +355,14 @@ class RequestHandlers:
 
         def changed(result: dict[str, Any] | RaftcoordError) -> None:
             if isinstance(result, dict) and self._node not in [member["name"] for member in result["members"]]:
-                # The next leader gives the same answer and records the action. This node can no longer propose.
+                # The next leader gives the same response and records the action. This node can no longer propose.
                 result = self._not_a_member()
             answer(result)
 
         change_members(self._replica, self._node, request.step, request.node, deadline, changed)
 
     def record_invitation(self, request: operations.RecordInvitationRequest, caller: Caller, answer: OnAnswer) -> None:
-        """Unlike other actions, this one fails unless its entry is committed."""
+        """Write an invitation to the audit log. Unlike other audited actions, this fails unless the entry commits."""
         what = invitation_text(request, self._replica.ledger)
         if not what:
             answer(None)
@@ -444,7 +441,10 @@ class RequestHandlers:
         self.listings.ask(caller, listings.when_stored(self._replica.store_soon(), pages), answer)
 
     def list_finished(self, request: operations.EmptyRequest, caller: Caller, answer: OnAnswer) -> None:
-        """Needs a read barrier, because the caller deletes everything that only open transactions need."""
+        """Reply with the time span of finished transactions.
+
+        This needs a read barrier, because the caller then deletes data that open transactions would still need.
+        """
 
         def send_list() -> None:
             self.listings.ask(caller, listings.finished(self._replica.ledger), answer)
@@ -482,7 +482,7 @@ class RequestHandlers:
 
 
 def _mapped(make: Callable[[Any], Any], answer: OnAnswer) -> OnAnswer:
-    """``answer``, but with ``make(value)`` instead of the value. Errors are passed on."""
+    """Wrap ``answer`` to transform results with ``make``. Errors pass through unchanged."""
     return lambda result: answer(result if isinstance(result, Exception) else make(result))
 
 
@@ -516,7 +516,7 @@ def change_members(
 
 
 def _members_status(replica: ReplicatedLedger, members: Members | None) -> dict[str, Any]:
-    """``epoch``, and for each member its ``id``, ``name``, ``voter``, ``identity`` and addresses."""
+    """Return the membership ``epoch``, and each member's ``id``, ``name``, ``voter``, ``identity`` and addresses."""
     if members is None:
         return {"epoch": 0, "members": []}
     found = [(member, replica.addresses_of(member)) for member in members.members]

@@ -22,7 +22,7 @@ _TIMEOUT_S: Final = 4.0
 
 
 def check_node(arguments: Sequence[str]) -> None:
-    """Raise OSError unless the node responds that ``raftcoord node run`` has started with these arguments."""
+    """Probe the node that ``raftcoord node run`` started with ``arguments``. Raises OSError if it does not respond."""
     parser = ArgumentParser()
     parser.add_argument("name", nargs="?")
     parser.add_argument("-c", "--config", default=os.environ.get("RAFTCOORD_CONFIG") or "cluster.yaml")
@@ -43,12 +43,12 @@ def _local(node: NodeConfig, address: Address) -> Address:
 
 
 def _get(url: str) -> None:
-    https = urllib.request.HTTPSHandler(context=ssl._create_unverified_context())  # it sends and trusts nothing
+    https = urllib.request.HTTPSHandler(context=ssl._create_unverified_context())  # the probe sends no secrets
     urllib.request.build_opener(urllib.request.ProxyHandler({}), https).open(url, timeout=_TIMEOUT_S).close()
 
 
 def _running_nodes() -> Iterator[list[str]]:
-    """The arguments of each ``node run`` in this container."""
+    """Yield the arguments of each ``node run`` in this container."""
     for path in Path("/proc").glob("[0-9]*/cmdline"):
         with suppress(OSError):
             _, is_node, arguments = os.fsdecode(path.read_bytes()).partition("\0node\0run\0")

@@ -17,14 +17,14 @@ from raftcoord.node.callers import Caller, OnAnswer
 from raftcoord.types import TxId
 
 HEARTBEATS_HELD_MAX: Final = 100_000
-"""Transactions whose heartbeats a node keeps: about 20 MB."""
+"""Maximum number of transactions whose heartbeats a node tracks (about 20 MB)."""
 
 
 _VALID_S: Final = limits.HEARTBEAT_VALID_MS / 1000
 
 
 class Heartbeats:
-    """The heartbeats that one node has received. ``time``: seconds, monotonic. ``started_ms``: now, as Unix time."""
+    """The heartbeats that one node has received. ``time`` is a monotonic clock (s); ``started_ms`` is Unix time."""
 
     def __init__(self, time: Callable[[], float], started_ms: int) -> None:
         self._time = time
@@ -33,7 +33,7 @@ class Heartbeats:
         self._starting_until = time() + _VALID_S
 
     def take(self, request: HeartbeatRequest, caller: Caller, answer: OnAnswer) -> None:
-        """Handle ``alive``."""
+        """Record the heartbeats in an ``alive`` request."""
         now, valid_until = self._time(), self._valid_until
         for txid in request.txids:
             valid_until[txid] = now + _VALID_S
@@ -43,6 +43,6 @@ class Heartbeats:
         answer(None)
 
     def may_be_alive(self, txid: TxId) -> bool:
-        """Whether the program of ``txid`` is alive, or has not had time to report since this node was restarted."""
+        """Return whether the program of ``txid`` is alive, or has had no time to report since a node restart."""
         now = self._time()
         return now < self._valid_until.get(txid, now) or (now < self._starting_until and txid.ms < self._started_ms)

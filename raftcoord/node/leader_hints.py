@@ -1,6 +1,6 @@
-"""Tell clients which node leads, and whether it is overloaded.
+"""Notifies clients of the current leader and whether it is overloaded.
 
-A decision that is sent to the leader needs one message less each way. If the leader is overloaded, it says so, and its
+A decision that is sent to the leader needs one message less each way. An overloaded leader announces this, and its
 clients spread their requests over all nodes.
 
 Clients that subscribe in their hello get every change within ``load_ms``. Requests cost nothing extra.
@@ -19,9 +19,10 @@ from raftcoord.node.timers import TimerQueue
 from raftcoord.rpc.connection import Connection
 
 LEADER_FULL: Final = 0.8
-"""The share of its time for which a leader's event loop may compute before the leader counts as full. Followers that
-have their own cores then coordinate transactions for it. Where all nodes share a few cores, no leader reaches this
-value, and spreading the load would only add work.
+"""The event loop utilization at which a leader counts as overloaded.
+
+Followers with their own cores then coordinate transactions for it. If all nodes share a few cores, no leader reaches
+this value, and spreading the load would only add work.
 """
 
 
@@ -67,7 +68,7 @@ class LeaderHints:
         timers.after(self._every_ms, self._measure)
 
     def connected(self, conn: Connection, details: dict[str, Any]) -> list[Any]:
-        """Add a client that has said hello. Returns the value for LEADING in the reply."""
+        """Register a client after its hello, and return the LEADING value for the reply."""
         if details.get(FOLLOWS) is True:
             self._subscribers[conn] = None
         return self._hint().write()

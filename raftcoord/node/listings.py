@@ -1,10 +1,10 @@
 """Long listings, read one page at a time so that they do not delay decisions.
 
 The node reads one page, does other work, and then reads a page for the next caller. A caller with too many open
-listings is refused, and a caller that does not read its answers has to wait.
+listings is refused, and a caller that does not read its responses has to wait.
 
-An answer must fit into a frame. If it is cut short, it says so and has at least one row, so that the next request
-gets further.
+A response must fit into a frame. A truncated response is marked as such and has at least one row, so that the next
+request makes progress.
 """
 
 from __future__ import annotations
@@ -32,29 +32,26 @@ LISTING_PAUSE_MS: Final = 1
 
 
 Pages = Generator[None, None, Any]
-"""A listing in progress. It yields after each page, and returns the answer."""
+"""A listing in progress. It yields after each page, and returns the response."""
 
 _UNREAD_PAUSE_MS: Final = 50
 _STORE_TURNS_MAX: Final = 200
 _SEARCHED_PER_TURN: Final = 5_000
-"""How many open decisions are searched for the oldest in one turn. That takes half a millisecond."""
+"""Open decisions scanned per step when searching for the oldest. One step takes half a millisecond."""
 
 
 class StoredDecisions(Protocol):
     """The methods of ``storage.node_db.NodeDb`` that listings.py and retention.py use."""
 
     def decisions(self, state: str | None, limit: int, before: bytes | None) -> list[Decision]:
-        """Newest first. ``state`` is committed, aborted, open or None; ``before`` is a txid."""
+        """Return decisions below the txid ``before``, newest first. ``state`` is committed, aborted, open or None."""
 
     def txid_after(self, above: bytes, count: int) -> bytes | None:
-        """The txid that follows the first ``count`` decisions from ``above`` on, or None."""
+        """Return the txid that follows the first ``count`` decisions from ``above`` on, or None."""
 
 
 class Portion(Generic[T]):
-    """Collects as many rows as fit into one answer.
-
-    ``write`` gives a row as it is sent; ``bytes_max`` limits them all.
-    """
+    """Collects rows until a response reaches ``bytes_max``. ``write`` converts a row to its wire form."""
 
     def __init__(self, write: Callable[[T], Any], bytes_max: int) -> None:
         self.page: Page[T] = Page([], False)
@@ -73,7 +70,7 @@ class Portion(Generic[T]):
 
 
 def row(decision: Decision) -> Row:
-    """A recorded decision as a row."""
+    """Return a recorded decision as a row."""
     status = status_of_decision(decision)
     return {
         "txid": decision.txid,
@@ -92,13 +89,16 @@ def row(decision: Decision) -> Row:
 
 
 def undecided_row(txid: TxId) -> Row:
-    """The row of a transaction without a recorded decision."""
+    """Return the row of a transaction without a recorded decision."""
     empty = {"branches": (), "outstanding": (), "reason": "", "branch": "", "at_ms": 0, "term": 0, "index": 0}
     return {"txid": txid, "state": State.UNDECIDED, "cause": None, "code": None, **empty}
 
 
 def decisions(stored: StoredDecisions, wanted: Listing, bounds: NodeBounds) -> Pages:
-    """The rows of a listing. A decision that changes during the listing may appear in its old or its new form."""
+    """Return the rows of a listing.
+
+    A decision that changes during the listing may appear in its old or its new form.
+    """
     portion: Portion[Row] = Portion(lambda row: row, bounds.listing_bytes_max)
     before: bytes | None = wanted.before
     while True:
@@ -112,7 +112,7 @@ def decisions(stored: StoredDecisions, wanted: Listing, bounds: NodeBounds) -> P
 
 
 def when_stored(is_stored: Callable[[], bool], pages: Pages) -> Pages:
-    """``pages``, once the latest changes are stored. If the disk hangs, they begin without those changes."""
+    """Run ``pages`` once the latest changes are stored. If the disk stalls, run it without those changes."""
     for _ in range(_STORE_TURNS_MAX):
         if is_stored():
             break
@@ -121,7 +121,10 @@ def when_stored(is_stored: Callable[[], bool], pages: Pages) -> Pages:
 
 
 def finished(ledger: Ledger) -> Pages:
-    """The FinishedSpan at the start of the listing. Later decisions are never older than the horizon at that time."""
+    """Return the FinishedSpan at the start of the listing.
+
+    Later decisions are never older than the horizon at that time.
+    """
     damaged = [damage.txid.ms for damage in ledger.damages() if not damage.acknowledged_by]
     since_ms, before_ms, still_open = ledger.lost_until_ms, min([ledger.horizon_ms, *damaged]), ledger.open_decisions()
     while portion := [decision.txid for decision in islice(still_open, _SEARCHED_PER_TURN)]:
@@ -131,13 +134,13 @@ def finished(ledger: Ledger) -> Pages:
 
 
 def at_once(read: Callable[[], Any]) -> Pages:
-    """A listing with a single page."""
+    """Return a listing with a single page."""
     yield from ()
     return read()
 
 
 class Listings:
-    """The open listings of one node, by caller, in the order of their turns."""
+    """Serves the pending listings of one node, round-robin by caller."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
@@ -145,7 +148,7 @@ class Listings:
         self._timer: asyncio.TimerHandle | None = None
 
     def ask(self, caller: Caller, pages: Pages, answer: OnAnswer) -> None:
-        """Answer with the result of ``pages``. Raises Overloaded if this caller has too many open listings."""
+        """Reply with the result of ``pages``. Raises Overloaded if this caller has too many open listings."""
         asked = self._waiting.setdefault(caller, deque())
         if len(asked) >= limits.LISTINGS_WAITING_MAX:
             raise Overloaded(
@@ -185,4 +188,4 @@ class Listings:
             asked.popleft()
             answer(error)
         if asked:
-            self._waiting[caller] = asked  # behind all others
+            self._waiting[caller] = asked  # move to the back of the queue

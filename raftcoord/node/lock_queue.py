@@ -31,7 +31,7 @@ Key = tuple[str, int]
 
 
 class _LockWaiter(NamedTuple):
-    """A caller that waits for a ticket until ``late`` fires. ``is_gone``: whether it has disconnected."""
+    """A caller that waits for a ticket until ``late`` fires. ``is_gone`` indicates whether it has disconnected."""
 
     is_gone: Callable[[], bool]
     answer: OnAnswer
@@ -62,10 +62,10 @@ class LockQueue:
         answer: OnAnswer,
         is_gone: Callable[[], bool] = lambda: False,
     ) -> None:
-        """Take a ticket within ``timeout_ms``. Answer when it no longer waits, or after ``patience_ms``.
+        """Enqueue a lock ticket within ``timeout_ms``. Reply when it stops waiting, or after ``patience_ms``.
 
-        The answer is a LockAnswer or an error. After NotKnown the ticket may have been taken; after other
-        errors it was not.
+        The response is a LockAnswer or an error. After NotKnown the ticket may have been taken; after other errors it
+        was not.
         """
         key, until = (command.lease, command.number), self._timers.time() + patience_ms / 1000
         if self._table.ticket(*key) is not None:
@@ -83,7 +83,7 @@ class LockQueue:
         self._replica.propose(command, self._timers.time() + timeout_ms / 1000, done)
 
     def _refusal(self, command: Acquire) -> LockAnswer | RaftcoordError:
-        """Why the ledger refused the ticket."""
+        """Return why the ledger refused the ticket."""
         if command.branches is not None:
             txid = TxId.parse(command.lease)
             if self._replica.ledger.state(txid) is not State.UNDECIDED:
@@ -98,7 +98,7 @@ class LockQueue:
         return Overloaded(f"{why}; nothing was locked, try again later")
 
     def state_of(self, key: Key) -> LockAnswer:
-        """The state of a ticket, as applied by this node."""
+        """Return the state of a ticket, as applied by this node."""
         ticket = self._table.ticket(*key)
         if ticket is None:
             return LockAnswer(key[1], TicketState.GONE, 0, "its lease was not renewed in time")
@@ -129,7 +129,7 @@ class LockQueue:
                 before.answer(state)
 
     def _end(self, key: Key) -> None:
-        """Answer the caller that waits for this ticket."""
+        """Reply to the caller that waits for this ticket."""
         waiter = self._waiting.pop(key, None)
         if waiter is None:
             return
@@ -141,12 +141,12 @@ class LockQueue:
             waiter.answer(self.state_of(key))
 
     def _observe(self, event: Any) -> None:
-        """Consensus calls this, so it only schedules the check."""
+        """Schedule a check of the waiting tickets. It is deferred because this callback runs inside consensus."""
         if self._due is None and type(event) in (Applied, LedgerCopied) and self._table.settled != []:
             self._due = self._timers.at(self._timers.time(), self._look)
 
     def _look(self) -> None:
-        """Answer the callers whose tickets no longer wait.
+        """Reply to the callers whose tickets have stopped waiting.
 
         ``settled`` is None if a snapshot has replaced the table. Then every ticket is checked.
         """

@@ -79,7 +79,7 @@ class LockHandlers:
         command = Acquire(lease, number, program, ttl_ms, names, shared, flow, now_ms, wounds, branches)
         self._queue.take(
             command,
-            timeout_ms + limits.CLIENT_PATIENCE_MS // 2,  # without waiting, the proposal still needs some time
+            timeout_ms + limits.CLIENT_PATIENCE_MS // 2,  # even a non-blocking request needs time to commit
             min(timeout_ms, self._bounds.watch_ms_max),
             lambda result: answer(_definite(result)),
             lambda: caller.gone,
@@ -144,7 +144,7 @@ def _row(ticket: Ticket, table: LockTable) -> LockRow:
 
 
 def _definite(result: Any) -> Any:
-    """``result``, but Unavailable instead of NotKnown, because lock requests are safe to repeat."""
+    """Convert NotKnown to Unavailable, because lock requests are safe to retry. Other results pass through."""
     if isinstance(result, NotKnown):
         return Unavailable("no majority has confirmed it in time; repeat the request, that is safe")
     return result
@@ -176,11 +176,8 @@ class LeaseExpiry:
         self._term = 0
         self._looked_at = timers.time()
         self._now = 0.0
-        """The seconds counted so far.
-
-        No renewal can arrive while this process is suspended, so that time is left out.
-        """
-        # By lease: the last renewal seen, and when the lease expires.
+        """The lease clock (s). It excludes time in which this process was suspended and could not receive renewals."""
+        # (last renewal seen, expiry time), keyed by lease id.
         self._due: dict[str, tuple[int, float]] = {}
 
     def start(self) -> None:
@@ -218,10 +215,10 @@ class LeaseExpiry:
             self._propose(abort_command(self._replica, txid, OUT_OF_TIME, AbortCause.TIMEOUT, self._env.wall_ms()))
 
     def _propose(self, command: Command) -> None:
-        # If this fails, the next look repeats it.
+        # A failed proposal is retried by the next periodic check.
         try_propose(self._replica, command, self._timers.time() + self._every_ms / 1000, lambda _: None)
 
 
 def _txid_of(lease: Lease) -> TxId | None:
-    """The transaction that owns the lease, or None."""
+    """Return the transaction that owns the lease, or None."""
     return None if lease.branches is None else TxId.parse(lease.id)

@@ -1,4 +1,4 @@
-"""Passes look-ups to the resolvers of the home databases, and their rows back (api/lookups.py). Nothing is stored."""
+"""Relays look-ups to the home databases' resolvers and returns their rows (api/lookups.py). Nothing is stored."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class _LookUp:
 
 
 class LookUps:
-    """The open look-ups of one node. ``resources``: the databases in cluster.yaml."""
+    """The open look-ups of one node. ``resources`` holds the databases in cluster.yaml."""
 
     def __init__(self, timers: TimerQueue, resources: Collection[str]) -> None:
         self._timers = timers

@@ -53,10 +53,9 @@ OPEN_TO_ALL: Final = (
 )
 
 _SWITCH_S: Final = 0.0005
-"""How long a busy thread keeps the interpreter (s).
+"""The interpreter's thread switch interval (s).
 
-With Python's default of 5 ms, the thread that writes node.db would wait ten times longer for its turn than
-a sync takes.
+With Python's default of 5 ms, the thread that writes node.db would wait for the GIL ten times as long as a sync takes.
 """
 
 _CHECK_S: Final = 1.0
@@ -66,7 +65,7 @@ _GC_THRESHOLD: Final = 50_000
 """Allocations between two collections of the youngest generation.
 
 A node keeps hundreds of thousands of decisions and creates few reference cycles. Each collection of an older generation
-would walk all decisions and delay every answer.
+would walk all decisions and delay every response.
 """
 
 
@@ -76,17 +75,17 @@ _MMAP_THRESHOLD: Final = (-3, 128 << 10)
 
 
 _START_US: Final = 60_000_000
-"""The longest time without progress during a start (µs).
+"""The maximum time between progress reports during startup (µs).
 
-Before the first progress, the service manager's own limit applies.
+The service manager's own timeout applies until the first report.
 """
 
 
 class Supervisor:
     """Reports the state of this process to its service manager (sd_notify(3)). Does nothing without one.
 
-    ``address``: the manager's socket, or "". ``watchdog_s``: the manager restarts the process if it is silent for this
-    long; 0 means never.
+    ``address`` is the manager's socket, or "". The manager restarts the process if it is silent for ``watchdog_s``; 0
+    means never.
     """
 
     def __init__(self, address: str, watchdog_s: float = 0.0) -> None:
@@ -96,7 +95,7 @@ class Supervisor:
 
     @classmethod
     def of(cls, environment: Mapping[str, str], pid: int) -> Self:
-        """The service manager that started process ``pid``."""
+        """Return the service manager that started process ``pid``."""
         watched = environment.get("WATCHDOG_PID", str(pid)) == str(pid)
         microseconds = environment.get("WATCHDOG_USEC", "0")
         return cls(
@@ -109,7 +108,7 @@ class Supervisor:
         self._tell(f"STATUS={line}\nEXTEND_TIMEOUT_USEC={_START_US}")
 
     def ready(self, line: str) -> None:
-        """Report that the node is ready, and from now on that its event loop is running."""
+        """Signal readiness and start the watchdog heartbeat."""
         self._tell(f"READY=1\nSTATUS={line}")
         if self._address and self._pause_s:
             self._is_alive()
@@ -138,8 +137,8 @@ class Supervisor:
 class Overrides(NamedTuple):
     """Parts of a node that drills and benchmarks replace.
 
-    ``env``: None for the real one. ``observer``: receives the events of transactions; with ``observes_all`` also those
-    of consensus and of each decision. ``disk``: used by the journal.
+    ``env`` defaults to the real environment. ``observer`` receives transaction events, and with ``observes_all`` also
+    consensus and decision events. ``disk`` performs the journal's I/O.
     """
 
     env: Env | None = None
@@ -171,11 +170,10 @@ def main(argv: list[str], overrides: Overrides = NO_OVERRIDES) -> int:
 
 
 def run(config: Config, name: str, on_ready: Callable[[str], None], overrides: Overrides = NO_OVERRIDES) -> None:
-    """Run node ``name`` in this process until SIGTERM or SIGINT.
+    """Run node ``name`` in this process, blocking until SIGTERM or SIGINT.
 
-    Blocks. ``on_ready`` gets the line that reports it ready.
-
-    Logs to stderr. Raises a RaftcoordError if the node cannot run. A halt ends the process.
+    ``on_ready`` receives the readiness message, and logs go to stderr. Raises RaftcoordError if the node cannot run. A
+    halt ends the process.
     """
     node = config.node(name)
     check_machine(config, node)
@@ -213,7 +211,7 @@ def run(config: Config, name: str, on_ready: Callable[[str], None], overrides: O
 
 
 def _ask_for_members(config: Config, name: str) -> None:
-    """Only a leader that an empty node has dialed can add it, and the members may have changed while it was down."""
+    """Refresh the cached membership, which may be stale. An empty node must dial the current leader to be added."""
     from raftcoord.client.members import refresh
 
     assert config.tls is not None
@@ -280,7 +278,7 @@ async def _serve(
     loop = asyncio.get_running_loop()
     stop_requested = asyncio.Event()
 
-    def reload() -> None:  # runs at an await, when the names below are set
+    def reload() -> None:  # only runs during an await, after the variables below are assigned
         if trust is not None:
             _reload(trust, check_proven)
 
@@ -351,7 +349,7 @@ def _reload(trust: Trust, check_proven: Callable[[], None]) -> None:
 
 
 def http_port(node: Node, config: Config, trust: Trust | None = None) -> HttpPort | None:
-    """The HTTP port of ``node``, already listening, or None if it has none.
+    """Return the HTTP port of ``node``, already listening, or None if it has none.
 
     Raises ConfigError if it cannot be opened.
     """

@@ -56,10 +56,10 @@ _LOOK_S: Final = 0.005
 class Node:
     """The node ``name`` of ``config``. Must be created inside a running event loop.
 
-    ``consensus``: started and stopped by the node. ``stored``: lists the decisions on disk. ``on_halt(error)``: called
-    if the node cannot continue safely; after that, no reply or message may leave it. ``trust``: checks the credentials
-    of callers; None serves all callers. ``past``: stores the history for ``txn why``, and is closed by the node; None
-    keeps it only in memory.
+    ``consensus`` is started and stopped by the node. ``stored`` lists the decisions on disk. ``on_halt(error)`` is
+    called if the node cannot continue safely; after that, no reply or message may leave it. ``trust`` checks the
+    credentials of callers; None serves all callers. ``past`` stores the history for ``txn why``, and is closed by the
+    node; None keeps it only in memory.
     """
 
     def __init__(
@@ -158,7 +158,7 @@ class Node:
         return self.config.client.port if self._server is None else self._server.port
 
     def queues(self) -> dict[str, tuple[int, int]]:
-        """The current length and the limit of each bounded queue."""
+        """Return the current length and the limit of each bounded queue."""
         bounds = self._bounds
         return {
             "transactions": (len(self.transactions.running), bounds.transactions_running_max),
@@ -209,7 +209,7 @@ class Node:
         self._port.leave()
         self._pauses.end()
         end = self._loop.time() + LEAVE_S
-        while self.transactions.has_undecided and self._loop.time() < end:  # noqa: ASYNC110 - many things end it
+        while self.transactions.has_undecided and self._loop.time() < end:  # noqa: ASYNC110 - no single event
             await asyncio.sleep(_LOOK_S)
         await self.consensus.leave(max(0.0, end - self._loop.time()))
 

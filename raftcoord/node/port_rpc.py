@@ -60,9 +60,9 @@ _NOT_SENT: Final = frozenset({codes.UNAVAILABLE, codes.OVERLOADED})
 
 
 class RpcEndpoint:
-    """A participant that has connected. It is busy if it has ``busy_from`` or more requests to answer.
+    """The connection to a participant instance, which counts as busy at ``busy_from`` or more pending requests.
 
-    ``version``: the newest cluster version of its release.
+    ``version`` is the newest cluster version that the participant supports.
     """
 
     __slots__ = ("_busy_from", "_conn", "_version")
@@ -155,7 +155,7 @@ def _version_of(hello: dict[str, Any]) -> int:
 
 
 class RpcCaller:
-    """A caller on a connection. ``methods``: the handlers that it may use; ``principal``: None without TLS."""
+    """A caller on a connection. ``methods`` has the handlers that it may use; ``principal`` is None without TLS."""
 
     __slots__ = ("_claimed_name", "_conn", "methods", "name", "principal", "session", "token", "version")
 
@@ -167,16 +167,16 @@ class RpcCaller:
         session: ParticipantSession | None = None,
         claimed_name: object = "",
     ) -> None:
-        """``claimed_name``: the name that the client gave in its hello."""
+        """``claimed_name`` is the name that the client gave in its hello."""
         self._conn = conn
         self._claimed_name = claimed_name[:_CLAIMED_NAME_LENGTH_MAX] if type(claimed_name) is str else ""
         self.methods = methods
         self.principal = principal
         self.token = ""
-        """The digest of the token that has proven its identity; "" if a certificate has."""
+        """The digest of the caller's token, or "" if it authenticated with a certificate."""
         self.session = session
         self.version = OLDEST
-        """The newest cluster version of its release."""
+        """The newest cluster version that the caller supports."""
         self.name = own_branch(principal) if session is None else session.name
 
     @property
@@ -307,7 +307,7 @@ class ClientPort:
                 "this node does not take part in its cluster yet; `raftcoord status` shows why; try again in a moment"
             )
         if other:
-            # It gets the usual reply. The worker compares the cluster in it with its own, and stops with a message.
+            # Send the usual reply. The worker detects the cluster mismatch in it and stops with an error message.
             log.warning("participant %s is not admitted: %s", name, other)
             conn.context = RpcCaller(conn, {}, principal)
             return
@@ -319,7 +319,7 @@ class ClientPort:
         conn.context = RpcCaller(conn, self._handlers.methods(Role.PARTICIPANT), principal, session)
 
     def on_request(self, conn: Connection, request_id: int, method: str, params: list[Any]) -> None:
-        """Answer the request now or later. A RaftcoordError that is raised is the answer."""
+        """Dispatch a request to its handler. A raised RaftcoordError is sent as the response."""
         caller: RpcCaller = conn.context
         served = caller.methods.get(method)
         if served is None:
@@ -342,7 +342,7 @@ class ClientPort:
         """
         caller: RpcCaller = conn.context
         if caller.methods.get(DECIDE.method) is not self._decide:
-            # The first one passes the fair queue, which may switch the caller back to the plain handler.
+            # The first request goes through the fair queue, which may switch the caller back to the plain handler.
             _, *request = requests.pop(0)
             conn.handle(*request)
         is_plain = caller.methods.get(DECIDE.method) is self._decide and not self._leaving
@@ -355,7 +355,7 @@ class ClientPort:
                 conn.handle(request_id, method, params)
 
     def on_notify(self, conn: Connection, method: str, params: list[Any]) -> None:
-        """Nodes accept no notifications."""
+        """Reject the notification, because the client port accepts none."""
         raise RemoteProtocolError(f"unknown notification {method[:60]!r}")
 
     def on_closed(self, conn: Connection, reason: str) -> None:
@@ -376,12 +376,12 @@ class ClientPort:
             conn.failed(request_id, operation.name, result)
             return
         if type(result) is TxnStatus and conn.context.version < CAUSES:
-            result = result._replace(cause=None, code=None)  # an earlier release refuses the longer answer
+            result = result._replace(cause=None, code=None)  # an earlier release refuses the longer response
         conn.reply(request_id, operation.write(result))
 
 
 def _of_another_cluster(details: dict[str, Any], ours: str, name: str) -> str:
-    """Why a hello with ``details`` is not for this cluster, which has the id ``ours`` and this ``name``; or "".
+    """Return an error message if the hello does not match the cluster id ``ours`` and its ``name``, otherwise "".
 
     Two clusters can have the same name, such as ``demo`` in two directories, but not the same id. A caller that does
     not know the id yet gets it in the reply.

@@ -27,7 +27,7 @@ def check_machine(config: Config, node: NodeConfig) -> None:
 
 
 def why_local_only(node: NodeConfig) -> str:
-    """Why other machines cannot connect to ``node`` although its addresses are host names; "" if they can.
+    """Return why other machines cannot connect to ``node`` although its addresses are host names; "" if they can.
 
     Debian and Ubuntu map the machine's own name to 127.0.1.1 in /etc/hosts.
     """
@@ -46,7 +46,7 @@ def _is_elsewhere(address: Address) -> bool:
 
 
 def _loopback(host: str) -> str:
-    """The loopback address of ``host``, if it has no other addresses; otherwise ""."""
+    """Return the loopback address of ``host``, if it has no other addresses; otherwise ""."""
     try:
         found = {str(each[4][0]) for each in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)}
     except OSError:

@@ -36,14 +36,14 @@ from raftcoord.types import TxId
 log: Final = logging.getLogger("raftcoord.node")
 
 _PURGE_SLACK: Final = 1_024
-"""A branch may have this many parked txids, plus twice those left last time, before completed ones are dropped."""
+"""Completed txids are purged once a branch has parked this many plus twice the number left by the last purge."""
 
 _BRANCHES_A_PIECE: Final = 16
 """How many outstanding branches count as one step. A decision can have up to limits.BRANCHES_MAX."""
 
 
 class Recovery:
-    """The sweeps of one node. They run only while it leads."""
+    """Periodically redelivers open decisions while this node is the leader."""
 
     def __init__(
         self,
@@ -63,10 +63,10 @@ class Recovery:
         self._sweep: Iterator[None] | None = None
         self._parked: dict[str, list[TxId]] = {}
         self._handed: dict[str, deque[tuple[TxId, bool]]] = {}
-        """With each txid: whether delivery had dropped it at the last check. Its acknowledgement may be on the way."""
+        """(txid, missing from delivery at the last check), keyed by branch. An acknowledgement may be in flight."""
         self._purge_at: dict[str, int] = {}
         self._seen = 0
-        """Every open decision up to this log index is parked or handed over."""
+        """Every open decision up to this log index is parked or queued for delivery."""
         self._next_at = 0.0
         self._applied_then = 0
         self._connected: list[str] = []
@@ -116,7 +116,7 @@ class Recovery:
         self._seen = 0
 
     def _sweep_all(self, mark: int) -> None:
-        """Take up the open decisions recorded up to log index ``mark``, and deliver to connected participants."""
+        """Collect the open decisions recorded up to log index ``mark``, and deliver to connected participants."""
         self._next_at = self._timers.time() + self._bounds.redrive_every_ms / 1000
         self._applied_then = self._replica.applied_index
         self._begin(self._take_up(mark))
@@ -184,9 +184,9 @@ class Recovery:
             self._parked.setdefault(branch, []).append(decision.txid)
 
     def _purge(self, name: str) -> Iterator[None]:
-        """Drop decisions that were completed without this node.
+        """Drop parked decisions that were completed elsewhere.
 
-        Those of databases are never delivered, and would pile up.
+        Decisions for databases are never delivered from here, and would otherwise accumulate.
         """
         parked = self._parked[name]
         if len(parked) <= self._purge_at.setdefault(name, 2 * len(parked) + _PURGE_SLACK):
@@ -224,7 +224,7 @@ class Recovery:
             self._purge_at.pop(name, None)
 
     def _look_again(self, name: str) -> None:
-        """Check some of the outcomes handed over. Forget completed ones, and park those that delivery has dropped."""
+        """Recheck a batch of queued outcomes: discard completed ones, and park those that delivery has dropped."""
         handed = self._handed.get(name)
         if handed is None:
             return
@@ -242,7 +242,7 @@ class Recovery:
             del self._handed[name]
 
     def _deliver(self, txid: TxId, name: str) -> bool:
-        """Give the outcome to delivery if there is room. Returns whether there was."""
+        """Queue the outcome for delivery if there is room, and return whether it was queued."""
         decision = self._outstanding(txid, name)
         damaged = self._replica.ledger.damage(txid, name) is not None
         if decision is None or not self._delivery.has_room(name, damaged=damaged):

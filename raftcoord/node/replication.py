@@ -55,21 +55,21 @@ class ReplicatedLedger(Protocol):
         """The number of open proposals and read barriers of this node."""
 
     def position(self) -> Position:
-        """The position of this node in its group. All fields are from the same moment."""
+        """Return a consistent view of this node's Raft state."""
 
     def store_soon(self) -> Callable[[], bool]:
         """Store the applied changes early. Returns a function that tells whether they are stored."""
 
     def applied_entry(self, index: int) -> tuple[int, Sequence[Command]] | None:
-        """The term and the commands of an applied entry, or None if the log no longer has it."""
+        """Return the term and the commands of an applied entry, or None if the log no longer has it."""
 
     @property
     def on_leader_change(self) -> list[Callable[[], None]]:
-        """Called after this node has seen another leader, or the same leader in a new term."""
+        """Callbacks for a change of leader or term."""
 
     @property
     def on_bound(self) -> list[Callable[[], None]]:
-        """Called after the ledger bound a participant's name to another state, or removed the binding."""
+        """Callbacks for a changed or removed participant binding."""
 
     @property
     def events(self) -> Observers:
@@ -82,7 +82,7 @@ class ReplicatedLedger(Protocol):
         """Hand leadership to another node and wait for open proposals, for at most ``patience_s``."""
 
     async def stop(self) -> None:
-        """Leave the cluster. Every open proposal gets an answer."""
+        """Stop consensus, and fail all pending proposals."""
 
     @property
     def members(self) -> Members | None:
@@ -90,10 +90,10 @@ class ReplicatedLedger(Protocol):
 
     @property
     def on_members_change(self) -> list[Callable[[], None]]:
-        """Called when a change of the members is applied, and when a member reports other addresses."""
+        """Callbacks for an applied membership change or a member's new addresses."""
 
     def addresses_of(self, member: Member) -> MemberAddresses:
-        """The current addresses of a member, as far as they are known here."""
+        """Return the current addresses of a member, as far as they are known here."""
 
     def change_members(
         self, step: str, name: NodeName, deadline: float, done: Callable[[Members | RaftcoordError], None]
@@ -105,21 +105,26 @@ class ReplicatedLedger(Protocol):
         """
 
     def peers_status(self) -> Mapping[NodeName, dict[str, Any]]:
-        """The status of each peer.
+        """Return each peer's status, with these keys:
 
-        ``up``, and ``why`` if it is not; ``match``: the last log index that it shares with the leader, known at the
-        leader; ``voter``: whether it counts for a majority; ``awaited``: this node must meet it before it takes part;
-        ``expelled``: it refuses this node, which is not a member; ``refused``: the identity last refused under this
-        name, or "".
+        - ``up``: whether the peer is connected; ``why`` has the reason if it is not.
+        - ``match``: its last replicated log index (leader only).
+        - ``voter``: whether it counts towards a majority.
+        - ``awaited``: whether this node must connect to it before participating.
+        - ``expelled``: whether it rejects this node as a non-member.
+        - ``refused``: the hex identity last rejected under its name, or "".
         """
 
     def releases(self) -> Mapping[NodeName, NodeRelease | None]:
-        """The release that each other member last reported, or None if it has not reported one since this
-        node started.
+        """Return the release that each other member last reported, or None if it has not reported one since this node
+        started.
         """
 
     def clock_offsets(self) -> Mapping[NodeName, int | None]:
-        """How far each peer's clock is ahead (ms), measured within the last election timeout. None if unknown."""
+        """Return how far each peer's clock is ahead (ms), measured within the last election timeout.
+
+        None if unknown.
+        """
 
     def propose(self, command: Command, deadline: float, done: Callable[[Result | RaftcoordError], None]) -> None:
         """Propose ``command``. Raises Overloaded or Unavailable if nothing was attempted.

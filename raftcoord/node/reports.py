@@ -21,7 +21,7 @@ REPORTERS_MAX: Final = 4
 PARTICIPANTS_SHOWN: Final = 20
 
 _NODE: Final = "0" * 32
-"""The reporter of the reports that a node makes itself."""
+"""The reporter id for reports that the node generates itself."""
 
 
 class _Call(NamedTuple):
@@ -31,7 +31,10 @@ class _Call(NamedTuple):
 
 
 def _is_prepared(name: str, txid: TxId, ledger: Ledger, *, is_absent: bool) -> bool:
-    """If the decision does not name a connected participant, that one may be of release 0.2, which does not report."""
+    """Return whether participant ``name`` may still hold a prepared branch of ``txid``.
+
+    A connected participant that the decision does not name is excluded: it may run release 0.2, which sends no reports.
+    """
     decision = ledger.decision(txid)
     if decision is None:
         return ledger.state(txid) is State.UNDECIDED
@@ -42,7 +45,7 @@ class Reports:
     """The reports at one node.
 
     Reports are kept only for a database in cluster.yaml or a connected participant, and at most REPORTERS_MAX for each.
-    So a client can neither fill the memory nor displace the reports of others. ``time``: seconds, monotonic.
+    So a client can neither fill the memory nor displace the reports of others. ``time`` is a monotonic clock (s).
     """
 
     def __init__(self, sessions: Sessions, time: Callable[[], float]) -> None:
@@ -58,12 +61,12 @@ class Reports:
         self._calls.pop(name, None)
 
     def note_call(self, name: str, txid: TxId, held_ms: int) -> None:
-        """The participant may have a prepared branch that the ledger does not show."""
+        """Record a call, which may leave a prepared branch that the ledger does not show."""
         now = self._time()
         self._calls[name].append(_Call(txid, now, now + (held_ms + limits.OVERDUE_MS) / 1000))
 
     def of_silent(self, absent: Collection[str], ledger: Ledger) -> Iterator[dict[str, Any]]:
-        """Reports for participants that are down or frozen, from their last report or from their calls.
+        """Generate reports for participants that are down or frozen, from their last report or their calls.
 
         A participant reports regularly while it has prepared branches.
         """
@@ -101,7 +104,7 @@ class Reports:
         answer(None)
 
     def shown(self) -> list[dict[str, Any]]:
-        """The reports on databases, and those of connected participants that are in trouble."""
+        """Return the reports on databases, and those of connected participants that report a problem."""
         now = self._time()
         databases: list[dict[str, Any]] = []
         participants: list[dict[str, Any]] = []

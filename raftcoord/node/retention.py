@@ -104,7 +104,7 @@ class HorizonAdvancer:
         self._retention_ms = retention_ms
         self._stored = stored
         self._goal_ms = 0
-        """Where the horizon should be by the next minute."""
+        """The horizon target for the current period (ms)."""
         self._next_move: Timer | None = None
         self._bounds: Final = bounds
         timers.after(bounds.retire_every_ms, self._periodic)
@@ -140,7 +140,7 @@ class HorizonAdvancer:
             self._next_move = self._timers.after(self._bounds.retire_pause_ms, self._move)
 
     def _next_ms(self) -> int:
-        """Where the horizon may move now.
+        """Return the next target for the horizon.
 
         After a recovery it does not move until one retention has passed. An operator must be able to record the lost
         outcomes, which is impossible behind the horizon. Their branches would stay prepared permanently.
@@ -153,11 +153,11 @@ class HorizonAdvancer:
         return min(before_ms, ledger.horizon_ms + self._bounds.retire_step_ms_max) if ledger.horizon_ms else before_ms
 
     def _offsets(self) -> list[int | None]:
-        """How far the clock of each node is ahead of this one's (ms). This node is included, with 0."""
+        """Return how far the clock of each node is ahead of this one's (ms). This node is included, with 0."""
         return [0, *self._replica.clock_offsets().values()]
 
     def clock_agrees(self) -> bool:
-        """Whether a majority of the clocks, this node's included, agree within ``ClockBounds.spread_ms_max``."""
+        """Return whether a majority of the clocks, this node's included, agree within ``ClockBounds.spread_ms_max``."""
         offsets = self._offsets()
         agreeing = sum(offset is not None and abs(offset) <= self._env.clocks.spread_ms_max for offset in offsets)
         return agreeing * 2 > len(offsets)

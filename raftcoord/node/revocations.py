@@ -14,7 +14,7 @@ log: Final = logging.getLogger("raftcoord.node")
 
 
 class RevocationHandlers:
-    """``trust``: None without TLS."""
+    """Handles revocation requests. ``trust`` is None without TLS."""
 
     def __init__(self, trust: Trust | None) -> None:
         self._trust = trust

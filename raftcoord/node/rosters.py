@@ -10,7 +10,7 @@ from raftcoord.rpc.connection import Connection
 
 
 class Rosters:
-    """The subscribers of one node."""
+    """Sends roster updates to one node's subscribers."""
 
     def __init__(self, replica: ReplicatedLedger) -> None:
         self._replica = replica
@@ -29,7 +29,7 @@ class Rosters:
         self._sent.pop(conn, None)
 
     def _roster(self) -> list[Any]:
-        """Only committed members are listed, so that an epoch always stands for the same ones."""
+        """Return the roster of committed members, so that an epoch always identifies the same membership."""
         ledger = self._replica.ledger
         if ledger.members is None:
             return []

@@ -22,14 +22,14 @@ log: Final = logging.getLogger("raftcoord.node")
 
 
 class VoteUnknown(NamedTuple):
-    """The branch was asked for its vote, and no vote will come, so it may be prepared. ``why``: a clause."""
+    """A prepare request ended without a vote, so the branch may be prepared. ``why`` is a clause for messages."""
 
     why: str
     cause: AbortCause = AbortCause.CONNECTION_LOST
 
 
 class NotDone(NamedTuple):
-    """The branch has not acknowledged the outcome. ``code``: from rpc/codes.py, or the participant's own."""
+    """The branch has not acknowledged the outcome. ``code`` is from rpc/codes.py or participant-defined."""
 
     code: str
     message: str
@@ -39,7 +39,7 @@ OnVote = Callable[[Vote | VoteUnknown], None]
 """Called once. If the branch was never asked, the vote is a no."""
 
 OnFinished = Callable[[NotDone | None], None]
-"""Called once. None: the branch has carried out the outcome."""
+"""Called once. None means that the branch has applied the outcome."""
 
 
 class Endpoint(Protocol):
@@ -55,20 +55,20 @@ class Endpoint(Protocol):
 
     @property
     def busy(self) -> bool:
-        """Whether it has so many open requests that no new transaction should use it."""
+        """Whether the instance has too many pending requests to take a new transaction."""
 
     @property
     def waiting(self) -> int:
         """The number of open requests."""
 
     def prepare(self, txid: TxId, payload: Payload, timeout_ms: int, voted: OnVote, is_call: bool = False) -> None:
-        """Ask for its vote. Raises LocalProtocolError if the request cannot be sent; then ``voted`` is not called.
+        """Request a vote. Raises LocalProtocolError, without calling ``voted``, if the request cannot be sent.
 
-        ``is_call``: a program coordinates the transaction, so the transaction outlives this node.
+        ``is_call`` means that a program coordinates the transaction, so the transaction outlives this node.
         """
 
     def finish(self, txid: TxId, verdict: Verdict, finished: OnFinished) -> None:
-        """Send it the outcome."""
+        """Send the outcome to the participant."""
 
     def close(self, reason: str) -> None:
         """Close the connection."""
@@ -84,30 +84,33 @@ class ParticipantSession:
         self.instance = instance
         self.endpoint = endpoint
         self.identity = identity
-        """The identity of its state: 32 hex digits, or "" if it has none."""
+        """The identity of the participant's durable state: 32 hex digits, or "" if it has none."""
 
 
 OnConnected = Callable[[ParticipantSession | None], None]
-"""Called once. None: the participant has not connected in time."""
+"""Called once with the session, or with None if the participant did not connect in time."""
 
 
 class Sessions:
-    """The participants connected to this node, by name. ``resources``: the names of the databases in cluster.yaml."""
+    """The participants connected to this node, keyed by name.
+
+    ``resources`` holds the names of the databases in cluster.yaml.
+    """
 
     def __init__(self, timers: TimerQueue, resources: Iterable[str] = ()) -> None:
         self._configured: Final = frozenset(resources)
         self.resources: Final = set(self._configured)
-        """Also the databases that resolvers have named since this node started."""
+        """The configured databases, plus those that resolvers have announced since this node started."""
         self._log = RateLimitedLogger(log, timers.time)
         self._timers = timers
         self._by_name: dict[str, list[ParticipantSession]] = {}
         self._waits: dict[str, dict[Timer, OnConnected]] = {}
-        """By participant, oldest first: the deadline and the callback of each ``when_connected``."""
+        """Deadlines and callbacks of pending ``when_connected`` calls, oldest first, keyed by participant."""
         self.on_connected: list[Callable[[str], None]] = []
         """Called with the participant's name whenever an instance has connected."""
 
     def add(self, name: str, instance: str, endpoint: Endpoint, identity: str = "") -> ParticipantSession:
-        """Add an instance that has said hello. An older session of the same instance is dead, and is closed.
+        """Register an instance after its hello, and close any stale session of the same instance.
 
         The caller must have checked that ``identity`` is bound to the name (admission.py).
         """
@@ -176,13 +179,13 @@ class Sessions:
             )
 
     def add_resources(self, names: Iterable[str]) -> None:
-        """Monitor the databases of an application's resolver, too. This cannot lock a participant out."""
+        """Add the databases of an application's resolver to monitoring. Participants can still use these names."""
         for name in names:
             if len(self.resources) < limits.RESOURCES_MAX:
                 self.resources.add(name)
 
     def is_resource(self, name: str) -> bool:
-        """Whether ``name`` is a database."""
+        """Return whether ``name`` is a database."""
         return name in self.resources
 
     def remove(self, session: ParticipantSession, reason: str) -> None:
@@ -195,7 +198,7 @@ class Sessions:
                 del self._by_name[session.name]
 
     def pick(self, name: str, *, but: ParticipantSession | None = None) -> ParticipantSession | None:
-        """The live session of ``name`` with the fewest open requests, other than ``but``; None if there is none."""
+        """Return the least loaded live session of ``name`` other than ``but``, or None."""
         sessions = self._by_name.get(name)
         if sessions is None:
             return None
@@ -206,13 +209,13 @@ class Sessions:
         return min(live, key=lambda session: session.endpoint.waiting, default=None)
 
     def of(self, name: str) -> list[ParticipantSession]:
-        """The live sessions of ``name``."""
+        """Return the live sessions of ``name``."""
         return [session for session in self._by_name.get(name, ()) if not session.endpoint.gone]
 
     def is_connected(self, name: str) -> bool:
-        """Whether an instance of ``name`` is connected here."""
+        """Return whether an instance of ``name`` is connected here."""
         return name in self._by_name
 
     def names(self) -> list[str]:
-        """The names of the participants connected here, sorted."""
+        """Return the names of the participants connected here, sorted."""
         return sorted(self._by_name)

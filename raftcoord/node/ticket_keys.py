@@ -26,12 +26,12 @@ class _Key:
 
 
 class TicketKeys:
-    """The valid keys of one node: at most two. ``time``: a monotonic clock (s)."""
+    """The valid keys of one node: at most two. ``time`` is a monotonic clock (s)."""
 
     def __init__(self, time: Callable[[], float]) -> None:
         self._time = time
         self._keys: list[_Key] = []
-        """The current one is first."""
+        """The valid keys, newest first."""
 
     def describe(self, request: EmptyRequest, caller: Caller, answer: OnAnswer) -> None:
         now = self._time()

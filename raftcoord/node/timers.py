@@ -13,7 +13,7 @@ from itertools import count
 from typing import Final
 
 _SWEEP_MIN: Final = 1024
-"""Up to this number of cancelled timers stay in the heap, whatever its size."""
+"""The heap is compacted only when it holds more cancelled timers than this."""
 
 
 class Timer:
@@ -40,7 +40,7 @@ class TimerQueue:
         return len(self._heap) - self._cancelled
 
     def time(self) -> float:
-        """The time of the event loop (s)."""
+        """Return the time of the event loop (s)."""
         return self._loop.time()
 
     def at(self, when: float, callback: Callable[[], None]) -> Timer:

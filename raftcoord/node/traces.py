@@ -2,8 +2,8 @@
 
 Each step is kept once per branch, with the time of its first and last occurrence and a count. So a branch that is sent
 its outcome for days takes no more space than others. If there are too many transactions, the oldest is dropped. Open
-ones are spared if there are only a few, because users ask about them most. ``since_ms`` is the time from which on
-nothing was dropped.
+ones are spared if there are only a few, because users ask about them most. ``since_ms`` is the time from which nothing
+was dropped.
 
 If cluster.yaml has ``past_mib``, each step is also written to disk (``TraceHistory``). The disk is searched if the
 start of a transaction is no longer in memory. An event costs only an append to a list; a separate thread writes many
@@ -87,9 +87,7 @@ _Seen = tuple[Any, int, int, int]
 """An event, when it first and last happened (ms), and how often."""
 
 _MERGE_FROM: Final = 64
-"""The number of events of a transaction from which on repeated ones are merged at once, and not only when the
-history is read.
-"""
+"""From this many events per transaction, duplicates are merged on insertion instead of on reading."""
 
 
 def _branch_of(event: Any) -> str:
@@ -107,9 +105,9 @@ def _merged_events(seen: Iterable[_Seen]) -> list[_Seen]:
 
 
 class Traces:
-    """The history of one node. ``traces_max``: how many transactions are kept; 0 for none.
+    """The history of one node. ``traces_max`` is how many transactions are kept; 0 for none.
 
-    ``wall_ms``: the clock of the node. ``past``: the history on disk, or None.
+    ``wall_ms`` is the clock of the node. ``past`` is the history on disk, or None.
     """
 
     def __init__(
@@ -125,7 +123,7 @@ class Traces:
         self._received: events.Received | None = None
         replica.on_leader_change.append(self._leader_changed)
         if traces_max:
-            # Never skipped for being slow: it takes a microsecond, and measuring that would take as long.
+            # Exempt from the slow-observer check: observing takes a microsecond, and timing it would take as long.
             replica.events.attach(self._observe, holds=True, decisions=False, consensus=False)
 
     def recall(self, txid: TxId, then: Callable[[RememberedTrace], None]) -> None:
@@ -137,7 +135,7 @@ class Traces:
             self._past.find(txid, lambda found: then(found.and_then(here) if found else here))
 
     def note_undone(self, txid: TxId, branch: str) -> None:
-        """The branch has carried out an ABORT that no node has delivered."""
+        """Record that ``branch`` applied an ABORT that no node delivered."""
         self._observe(events.Acknowledged(txid, branch))
 
     def _steps(self, txid: TxId) -> list[TraceStep]:
@@ -226,7 +224,7 @@ class RememberedTrace(NamedTuple):
 class TraceHistory:
     """Writes the history to ``db``, and closes it. Must be created in the node's event loop.
 
-    ``wall_ms``: the clock of the node.
+    ``wall_ms`` is the clock of the node.
     """
 
     def __init__(self, db: TraceStore, timers: TimerQueue, wall_ms: Callable[[], int]) -> None:
@@ -238,11 +236,11 @@ class TraceHistory:
         self._bytes = 0
         self._is_writing = False
         self._found: dict[TxId, tuple[float, RememberedTrace]] = {}
-        """By txid: a search result, and until when it can be reused (loop time)."""
+        """Cached search results with their expiry (loop time), keyed by txid."""
         self._next = timers.after(PAST_IDLE_MS, self._write_in_time)
 
     def saw(self, txid: TxId, kind: StepKind, branch: str, at_ms: int, times: int, detail: str) -> None:
-        """Add a step of ``txid`` that has happened ``times`` since the start. Only powers of two are written."""
+        """Record occurrence number ``times`` of a step. It is written only if that number is a power of two."""
         if not times & (times - 1):
             self._gather(txid, (kind.value, branch, at_ms, times, detail), _STEP_BYTES + len(detail))
 

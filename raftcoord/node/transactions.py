@@ -1,10 +1,10 @@
-"""The transactions that this node coordinates. It carries out what core/protocols/two_phase.py and saga.py decide.
+"""Runs the transactions that this node coordinates, using core/protocols/two_phase.py and saga.py.
 
 Every submit is answered once, no later than its timeout, and only with what the ledger answered. The effects of a
 protocol are carried out in order.
 
 Time: votes must arrive before the timeout minus a reserve, which is for the ledger. A participant that is not connected
-gets a moment to connect, because a worker that lost its connection dials again within a second.
+gets a moment to connect, because a worker that lost its connection reconnects within a second.
 
 Locks: if a transaction names locks, they are taken after all participants have connected and before any of them is
 asked for a vote. They are not released here. They are free when the transaction has no outstanding branches in the
@@ -84,9 +84,10 @@ class RequestedLocks(NamedTuple):
 
 
 class Submission(NamedTuple):
-    """A checked submit, with a callback for each kind of answer. ``in_order``: a saga, whose steps are the payloads.
+    """A validated submit request, with a callback for each kind of response.
 
-    ``digest``: see Decide. ``on_refused``: called if nothing was attempted.
+    ``in_order`` marks a saga, whose steps are the payloads. For ``digest``, see Decide. ``on_refused`` is called if
+    nothing was attempted.
     """
 
     txid: TxId
@@ -103,18 +104,18 @@ class Submission(NamedTuple):
 
 
 def coordinator_of(request: Submission) -> Coordinator:
-    """The protocol for ``request``."""
+    """Return the protocol for ``request``."""
     kind = Saga if request.in_order else Coordinator
     return kind(request.payloads, wait_completed=request.wait_completed, digest=request.digest)
 
 
 def connect_wait_s(timeout_ms: int) -> float:
-    """How long a request with this timeout waits for a participant to connect."""
+    """Return how long a request with this timeout waits for a participant to connect."""
     return min(limits.CONNECT_WAIT_MS, timeout_ms // 2) / 1000
 
 
 def checked_vote(branch: str, vote: Vote | VoteUnknown, *, needs_result: bool) -> Vote | VoteUnknown:
-    """The vote of ``branch`` in the form that the node may use and pass on.
+    """Return the vote of ``branch``, sanitized for use and forwarding.
 
     A reason that looks like one recorded by a node is marked as a quotation. If the result is needed and cannot be
     passed on, the vote counts as unknown, because the branch is prepared.
@@ -132,7 +133,7 @@ def checked_vote(branch: str, vote: Vote | VoteUnknown, *, needs_result: bool) -
 
 
 def abort_event(result: DecideResult) -> events.AbortReported | None:
-    """The event for a proposal that was answered with ABORT, else None."""
+    """Return the event for a proposal that was answered with ABORT, else None."""
     decision = result.decision
     if decision is None or decision.verdict is Verdict.COMMIT:
         return None
@@ -197,16 +198,18 @@ class Transactions:
             transaction.await_locks(request.locks)
 
     def note_call(self, txid: TxId, held_ms: int) -> None:
-        """Note that a program has called a participant and will decide ``txid`` within ``held_ms``.
+        """Record that a program has called a participant and will decide ``txid`` within ``held_ms``.
 
-        Old notes are dropped.
+        The oldest records are evicted at the limit.
         """
         self._called[txid] = max(self.timers.time() + held_ms / 1000, self._called.pop(txid, 0.0))
         if len(self._called) > self._running_max:
             del self._called[next(iter(self._called))]
 
     def may_be_decided(self, txid: TxId) -> bool:
-        """Whether ``txid`` may still be decided by this node, or by a program that called a participant through it."""
+        """Return whether ``txid`` may still be decided by this node, or by a program that called a participant through
+        it.
+        """
         return txid in self.running or self._called.get(txid, 0.0) > self.timers.time()
 
     @property
@@ -216,7 +219,7 @@ class Transactions:
 
 
 class RunningTransaction:
-    """One running transaction."""
+    """Drives the commit protocol of one transaction."""
 
     __slots__ = (
         "_began",
@@ -244,7 +247,7 @@ class RunningTransaction:
         self._timers: list[Timer] = []
         self._replied = False
         self._waits_for: Callable[[], str] | None = None
-        """Says what it waits for before it asks for votes; None if it does not wait."""
+        """Returns a description of what blocks the prepare phase. None if the transaction is not blocked."""
         self._results: dict[str, Payload] = {}
         """The results of the finished steps of a saga."""
         self._cancel_waits: list[Callable[[], None]] = []
@@ -310,7 +313,7 @@ class RunningTransaction:
                 self._refuse(answer)
 
     def _refuse(self, error: RaftcoordError) -> None:
-        """Answer with an error. Nothing was attempted, so there is nothing to decide."""
+        """Reply with an error. Nothing was attempted, so there is nothing to decide."""
         request, self._replied = self._request, True
         self._forget()
         request.on_refused(error)
@@ -404,7 +407,7 @@ class RunningTransaction:
             self._feed_later(BranchVoted(branch, Vote.no(str(error))))
 
     def _payload_of_step(self, step: str) -> Payload:
-        """The payload with the results of earlier steps.
+        """Return the payload with the results of earlier steps.
 
         Raises NoSuchResult if the saga has been decided in the meantime.
         """
@@ -467,7 +470,7 @@ class RunningTransaction:
         if not isinstance(result, DecideResult):
             self.feed(ProposalNotKnown())
         elif result.decision is None and self._owner.replica.ledger.in_gap(self._request.txid):
-            # A new node may learn only now that the decision may be lost. Then no branch may be told anything.
+            # A new node may detect only now that the decision may be lost. In that case no outcome may be delivered.
             self.feed(ProposalNotKnown())
         else:
             self.feed(ProposalDecided(result))
@@ -505,7 +508,7 @@ class RunningTransaction:
         self._results = {}
 
     def show(self) -> dict[str, Any]:
-        """The state of the transaction, for ``raftcoord txn show``."""
+        """Return the state of the transaction, for ``raftcoord txn show``."""
         ballots: dict[str, Ballot] = self.coordinator.ballots
         return {
             **({} if self._waits_for is None else {"waits_for": self._waits_for()}),

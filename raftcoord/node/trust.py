@@ -36,7 +36,7 @@ class Trust:
         self._tokens = self._read()
 
     def has_new_files(self) -> bool:
-        """Whether the files have changed. Only a change that the previous call saw too counts, as a copy takes time."""
+        """Return whether the files have changed and were stable since the last call (a copy takes time)."""
         before, self._polled = self._polled, self._stamps()
         return before == self._polled != self._loaded
 
@@ -65,7 +65,7 @@ class Trust:
     def check(self, proof: Proof | None, token: str) -> None:
         """Raise NotTrusted if a caller's credentials are no longer valid.
 
-        ``token``: the digest of its token, without a ``proof``.
+        ``token`` is the digest of the caller's token, and is used only if there is no certificate ``proof``.
         """
         if proof is None:
             self._tokens.check(token, wall_ms() / 1000)
@@ -73,7 +73,7 @@ class Trust:
             self.keyring.check(proof)
 
     def prove(self, principal: Principal | None, token: object) -> Principal:
-        """The identity from the certificate if there is one, otherwise from the ``token``. Raises NotTrusted."""
+        """Return the identity from the certificate if there is one, otherwise from the ``token``. Raises NotTrusted."""
         if principal is not None:
             return principal
         if token is None:

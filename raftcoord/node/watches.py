@@ -1,12 +1,10 @@
-"""The handlers of requests that wait for outcomes: of one transaction (``await``), or of all (``watch``).
+"""Handlers for requests that wait for one transaction's outcome (``await``) or for all outcomes (``watch``).
 
-The log is the queue, and each watcher says how far it has read (api/watches.py). So a node stores nothing for a watcher
-except its waiting request. After entries were applied, the node checks all waiting requests, and then rests before it
-checks them again.
+The log serves as the queue, and each watcher sends its own position (api/watches.py), so a node stores only the pending
+request. After applying entries, the node checks all pending requests, with a cooldown between checks.
 
-A log entry has proposals. The ledger shows which of them became outcomes: such a decision has the index of the entry. A
-watcher gets all outcomes after its index, in order. If the log no longer has all of them, the answer says
-where it begins.
+A log entry contains proposals. Those that became outcomes are the ledger's decisions with that entry's index. A watcher
+receives all outcomes after its index, in order. If some were compacted, the response gives its starting index.
 """
 
 from __future__ import annotations
@@ -34,7 +32,7 @@ from raftcoord.telemetry.events import Applied, LedgerCopied
 from raftcoord.types import State, TxId, TxnStatus
 
 _ROWS_MAX: Final = 1_000
-"""The most outcomes in one answer, unless a single entry has more."""
+"""Maximum outcomes per response, unless a single entry has more."""
 
 
 _EMPTY_UPTO: Final = 1
@@ -61,7 +59,7 @@ class OutcomeWatchers:
         self._timers = timers
         self._bounds: Final = bounds
         self._waiting: dict[int, _Waiter] = {}
-        self._count = 0  # of all waiters so far; the key of the next one
+        self._count = 0  # total waiters so far, used to generate their keys
         self._due: Timer | None = None
         self._rests_until = 0.0
 
@@ -118,9 +116,9 @@ class OutcomeWatchers:
     def _follow(
         self, caller: Caller, prefix: str, deadline: float, answer: OnAnswer, asked_after: int, after: int
     ) -> None:
-        """Answer with the outcomes after index ``after``. If there are none yet, wait.
+        """Reply with the outcomes after index ``after``. If there are none yet, wait.
 
-        ``asked_after``: the index in the request. There are no outcomes between the two.
+        ``asked_after`` is the index in the request. There are no outcomes between the two.
         """
 
         def read(page: Any) -> None:
@@ -138,14 +136,14 @@ class OutcomeWatchers:
             answer(error)
 
     def _pages(self, after: int, prefix: str) -> Pages:
-        """The outcomes after index ``after``, as many as fit into one answer."""
+        """Return the outcomes after index ``after``, as many as fit into one response."""
         replica, bounds = self._replica, self._bounds
         begin = upto = max(after, replica.position().log_first)
         found: list[WatchedOutcome] = []
         size = looked_at = 0
         while upto < replica.applied_index and len(found) < _ROWS_MAX:
             entry = replica.applied_entry(upto + 1)
-            if entry is None:  # dropped from the log; the answer to the next request says so
+            if entry is None:  # compacted; the next response reports the gap
                 break
             outcomes = [each for each in self._outcomes(upto + 1, *entry) if str(each.txid).startswith(prefix)]
             size += len(frames.packer()(outcomes)) if outcomes else 0
@@ -160,7 +158,7 @@ class OutcomeWatchers:
         return WatchPage(after if begin <= _EMPTY_UPTO else begin, upto, found)
 
     def _outcomes(self, index: int, term: int, commands: Sequence[Command]) -> list[WatchedOutcome]:
-        """The outcomes that the log entry at ``index`` made."""
+        """Return the outcomes recorded by the log entry at ``index``."""
         found: dict[TxId, WatchedOutcome] = {}
         ledger = self._replica.ledger
         for command in commands:
@@ -195,7 +193,7 @@ class OutcomeWatchers:
         self._ask(outcome_queries.read_barrier(outcome_queries.NOT_THE_LATEST), confirmed)
 
     def _read(self, caller: Caller, pages: Pages, answer: OnAnswer) -> None:
-        """Read the first page now. Usually there is no other."""
+        """Read the first page immediately, and queue the listing in the rare case that it has more."""
         try:
             next(pages)
         except StopIteration as end:
@@ -209,7 +207,7 @@ class OutcomeWatchers:
                 answer(error)
 
     def _open_among(self, names: frozenset[str]) -> Pages:
-        """The open decisions that may differ between the databases ``names``, as of the start of the listing."""
+        """Return the open decisions that may differ between the databases ``names``, as of the start of the listing."""
         upto, found = self._replica.applied_index, list[WatchedOutcome]()
         for number, decision in enumerate(self._replica.ledger.open_decisions(), 1):
             if not names.isdisjoint(decision.outstanding) and _may_differ(decision, names):
@@ -224,9 +222,9 @@ class OutcomeWatchers:
         return WatchPage(upto, upto, found)
 
     def _made_since(self, after: int, names: frozenset[str]) -> Pages:
-        """The same for all decisions after log index ``after``, up to the start of the listing.
+        """Return the decisions after log index ``after`` that may differ between the databases ``names``.
 
-        If the log no longer has all of them, ``after`` in the answer is different.
+        The range ends at the start of the listing. If part of it was compacted, the response has a different ``after``.
         """
         upto, found, looked_at = self._replica.applied_index, list[WatchedOutcome](), 0
         for index in range(after + 1, upto + 1):
@@ -282,7 +280,7 @@ class OutcomeWatchers:
             waiter.resume()
 
     def _observe(self, event: Any) -> None:
-        """Consensus calls this, so it only schedules the check."""
+        """Schedule a check of the waiting requests. It is deferred because this callback runs inside consensus."""
         if self._due is None and type(event) in (Applied, LedgerCopied):
             self._due = self._timers.at(max(self._timers.time(), self._rests_until), self._look)
 
@@ -310,7 +308,7 @@ def _outcome_of(decision: Decision) -> WatchedOutcome:
 
 
 def _may_differ(outcome: Decision | WatchedOutcome, names: frozenset[str]) -> bool:
-    """Whether one of ``names`` may have carried out the outcome while another has not.
+    """Return whether one of ``names`` may have carried out the outcome while another has not.
 
     A COMMIT with a reason was recorded by an operator. It names only the branches that had not carried it out yet. The
     branches of a forgotten transaction are unknown.

@@ -15,8 +15,8 @@ Ctrl-C can interrupt a thread between any two bytecode instructions. The other t
     loops            are ``while True``: CPython 3.12 and 3.13 do not run a ``finally`` if Ctrl-C comes as another
                      loop turns back
 
-Each request gets one reply: from the other end; ``connection_lost``, if it may have been carried out; or
-``unavailable`` or ``overloaded``, if it was not sent completely. A malformed frame ends the connection, and is logged.
+Each request gets one reply: from the peer; ``connection_lost``, if it may have been carried out; or ``unavailable`` or
+``overloaded``, if it was not sent completely. A malformed frame ends the connection, and is logged.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ from raftcoord.tls.session import MakeSession
 
 _READ_BYTES: Final = 64 << 10
 _REST_BYTES: Final = 1 << 20
-"""Bytes to read at a time. More for the rest of a long frame, which is parsed from its beginning each time."""
+"""Bytes per read. Reads that continue a long frame are larger, because each one parses the frame from its start."""
 
 _LOOK_S: Final = 0.2
 _NOTHING: Final = object()
@@ -66,9 +66,9 @@ class PendingCall:
         self.reply: Any = _NOTHING
         self.is_over = False
         self.woken: threading.Lock | None = None
-        """A lock that the thread waits for.
+        """The lock on which the calling thread sleeps; releasing it wakes the thread.
 
-        It is released to wake the thread. None: the thread reads, or does not wait yet.
+        None if the thread is the reader or has not started waiting.
         """
 
     @property
@@ -76,13 +76,13 @@ class PendingCall:
         return self.reply is not _NOTHING
 
     def answer(self, reply: Any) -> None:
-        """Set the reply, unless there is one, and wake the thread."""
+        """Set the reply if it is not set yet, and wake the waiting thread."""
         if self.reply is _NOTHING:
             self.reply = reply
         self.wake()
 
     def wake(self) -> None:
-        """Wake its thread."""
+        """Wake the thread that is waiting for this call."""
         if self.woken is not None:
             try:
                 self.woken.release()
@@ -91,16 +91,16 @@ class PendingCall:
 
 
 def reject_notification(_conn: SharedConnection, method: str, _params: list[Any]) -> None:
-    """The ``on_notify`` of a caller that expects no notifications."""
+    """Raise RemoteProtocolError. This is the default ``on_notify``, for callers that expect no notifications."""
     raise codes.unknown_method(method)
 
 
 class SharedConnection:
-    """``put`` a request and ``wait`` for it, in any thread. ``dial`` makes one.
+    """A thread-safe connection, created by ``dial``. Queue a request with ``put`` and get its reply with ``wait``.
 
-    ``on_end(conn, reason)``: called once when it closes, in the thread that notices.
-    ``on_notify(conn, method, params)``: called in the thread that reads, and after Ctrl-C perhaps twice for one
-    notification. A RemoteProtocolError in it ends the connection.
+    ``on_end(conn, reason)`` is called once, in the thread that detects the close. ``on_notify(conn, method, params)``
+    is called in the reader thread, and after Ctrl-C possibly twice for one notification. If it raises
+    RemoteProtocolError, the connection is closed.
     """
 
     def __init__(
@@ -140,17 +140,17 @@ class SharedConnection:
         keep_alive(sock, bounds.silent_ms_max)
 
     def __del__(self) -> None:
-        """Here and not in ``close``: while a thread uses the socket, no other connection may get its number."""
+        """Close the socket. Doing so in ``close`` could free a file descriptor that another thread is still using."""
         self._sock.close()
 
     def introduced(self) -> None:
-        """The hello is done, and frames may have their full length."""
+        """Allow full-length frames once the hello handshake is complete."""
         self._heard_bytes_max = self._max_frame_bytes
 
     def put(self, method: str, params: Any) -> PendingCall:
-        """Add a request, which the next ``wait`` of any thread sends.
+        """Queue a request, to be sent by the next ``wait`` in any thread.
 
-        LocalProtocolError if it cannot be written or is too long.
+        Raises LocalProtocolError if the request cannot be encoded or is too long.
         """
         request_id = next(self._ids) % frames.ID_MAX + 1
         made = PendingCall(
@@ -167,9 +167,9 @@ class SharedConnection:
         return made
 
     def wait(self, mine: PendingCall, until: float, mute_s: float = math.inf) -> Any:
-        """The result of the request, or an RpcError. Call it once for each request.
+        """Return the result of the request, or an RpcError. Call it once for each request.
 
-        Returns SILENT at ``until`` (time.monotonic()), or earlier if the other end answers no ping for ``mute_s``
+        Returns SILENT at ``until`` (time.monotonic()), or earlier if the peer answers no ping for ``mute_s``
         (keepalive.py).
         """
         began = now = monotonic()
@@ -193,7 +193,7 @@ class SharedConnection:
         return self._not_sent() if is_lost and self._is_unsent(mine) else reply
 
     def notice(self) -> None:
-        """Read what has arrived while no thread waited: late replies, notifications, or the end of the connection."""
+        """Process input that arrived while no thread was waiting: late replies, notifications or EOF."""
         while not self.closed and self._reader.is_over and is_ready(self._sock, 0):
             self._read_once()
 
@@ -207,11 +207,11 @@ class SharedConnection:
             self._leave(mine)
 
     def close(self, reason: str) -> None:
-        """Close it. Takes no lock, so a signal handler may call it. It may be called again."""
+        """Close the connection. This is idempotent and takes no lock, so a signal handler may call it."""
         is_first, self.closed = not self.closed, True
         if is_first:
             self.why = reason
-        with suppress(OSError):  # the other end has already closed it
+        with suppress(OSError):  # the peer has already closed it
             self._sock.shutdown(socket.SHUT_RDWR)  # this also wakes the reader
         lost = RpcError(codes.CONNECTION_LOST, f"the connection to {self.peername} was lost: {self.why}")
         for waiting in list(self._open.values()):
@@ -220,7 +220,7 @@ class SharedConnection:
             self.on_end(self, reason)
 
     def _is_unresponsive(self, began: float, mute_s: float) -> bool:
-        """Whether the other end answers no pings.
+        """Return whether the peer has stopped responding to pings.
 
         Checks the socket too, because the reader may not have had time to read it.
         """
@@ -231,7 +231,7 @@ class SharedConnection:
             self._pulse.asked_at = now
         return self._pulse.is_mute(now, began, heard_at, mute_s) and not is_ready(self._sock, 0)
 
-    # -- who reads ------------------------------------------------------------------------------------------------
+    # -- choosing the reader --------------------------------------------------------------------------------------
 
     def _wait_once(self, mine: PendingCall, seconds: float) -> None:
         """Read for all threads, or wait while another thread reads."""
@@ -248,7 +248,7 @@ class SharedConnection:
             mine.woken.acquire(timeout=seconds)
 
     def _reads(self, mine: PendingCall) -> bool:
-        """Whether ``mine`` is the reader. It becomes the reader if there is none."""
+        """Make ``mine`` the reader if there is none, and return whether it is the reader."""
         return holding(self._roles, partial(self._choose_reader, mine))
 
     def _choose_reader(self, mine: PendingCall) -> bool:
@@ -261,7 +261,7 @@ class SharedConnection:
         return self._reader is mine
 
     def _leave(self, mine: PendingCall) -> None:
-        """If no thread reads now, wake one that waits."""
+        """Wake a waiting thread to take over reading if there is no reader."""
         holding(self._roles, partial(self._wake_next, mine))
 
     def _wake_next(self, mine: PendingCall) -> None:
@@ -284,7 +284,7 @@ class SharedConnection:
             length = len(frames_)
             sent: list[int] = []
             try:
-                sent.extend(map(self._sock.send, (frames_,)))  # one C call, see the module
+                sent.extend(map(self._sock.send, (frames_,)))  # one C call; see the module docstring
             except BlockingIOError:
                 if sum(map(len, out)) > self._bounds.write_buffer_bytes_max:
                     self._fault("it does not read, and too much output is waiting")
@@ -292,7 +292,7 @@ class SharedConnection:
             except OSError as error:
                 self.close(str(error))
                 return
-            finally:  # no call in here, because Ctrl-C can only interrupt after one
+            finally:  # no function calls here: Ctrl-C can only interrupt after a call
                 if sent:
                     if sent[0] == length:
                         del out[:count]
@@ -300,7 +300,7 @@ class SharedConnection:
                         out[:count] = (frames_[sent[0] :],)
 
     def _is_unsent(self, mine: PendingCall) -> bool:
-        """Whether a request was not sent completely before the connection was closed."""
+        """Return whether a request was not sent completely before the connection was closed."""
         return holding(self._sending, partial(self._waits_whole, mine.frame))
 
     def _waits_whole(self, wanted: bytes) -> bool:
@@ -312,7 +312,7 @@ class SharedConnection:
         return RpcError(codes.UNAVAILABLE, f"the connection to {self.peername} is closed: {self.why}")
 
     def _ping(self) -> None:
-        """Tell the other end that this one still waits."""
+        """Queue a ping, so that the peer does not close the connection as idle."""
         self._ping_at = monotonic() + self._bounds.ping_ms / 1000
         self._out.append(frames.encode((frames.NOTIFICATION, PING, ()), frames.packer(), self._max_frame_bytes))
 
@@ -322,7 +322,7 @@ class SharedConnection:
         if len(heard) == 1:
             size = _REST_BYTES if heard[0] else _READ_BYTES
             try:
-                heard.extend(map(self._sock.recv, (size,)))  # one C call, see the module
+                heard.extend(map(self._sock.recv, (size,)))  # one C call; see the module docstring
             except BlockingIOError:
                 return
             except OSError as error:
@@ -362,7 +362,7 @@ class SharedConnection:
         return int(request_id)
 
     def _fault(self, reason: str) -> None:
-        """The other end has violated the protocol."""
+        """Log a protocol violation by the peer and close the connection."""
         self._log.warning("%s: closed the connection of %s: %s", self._label, self.peername, reason)
         self.close(reason)
 
@@ -379,7 +379,7 @@ def dial(
     on_notify: OnNotify = reject_notification,
     tls: MakeSession | None = None,
 ) -> tuple[SharedConnection, dict[str, Any]]:
-    """As ``rpc.dial.connect``, in the calling thread."""
+    """Connect and send the hello. This is the blocking version of ``rpc.dial.connect``."""
     there = destination(host, port)
     sock: AnySocket | None = None
     try:

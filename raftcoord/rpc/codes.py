@@ -3,9 +3,9 @@
 An error has the same certainty at both ends. If the node knows that nothing was attempted, the caller knows it too; if
 the outcome is in doubt at the node, it is in doubt for the caller. Code never depends on the text of a message.
 
-Two codes are never sent. ``connection_lost``: the connection ended during the call, which may have been executed.
-``silent``: there was no answer in time, and the call may have been executed. If this end creates ``unavailable``, the
-call was not sent.
+Two codes are never sent. ``connection_lost`` means that the connection ended during the call, which may have been
+executed. ``silent`` means that there was no response in time, and the call may have been executed. If this end creates
+``unavailable``, the call was not sent.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from raftcoord.errors import (
 from raftcoord.types import TxId
 
 ERROR_LENGTH_MAX: Final = 2_000
-"""Characters that are kept of an error from the other end of a connection. Errors of raftcoord have a few hundred."""
+"""Maximum length of an error message from a peer. raftcoord's own messages have a few hundred characters."""
 
 
 BAD_REQUEST: Final = "bad_request"
@@ -52,23 +52,23 @@ INTERNAL: Final = "internal"
 
 
 _CLOCK: Final = "clock"
-"""In the detail of ``bad_request``: the request is invalid according to the clock of the node that rejects it."""
+"""Detail key for ``bad_request``: the request is invalid according to the rejecting node's clock."""
 
 _FORGOTTEN: Final = "forgotten"
-"""In the detail of ``bad_request``: the txid is so old that its earlier outcome may be forgotten."""
+"""Detail key for ``bad_request``: the txid is so old that its earlier outcome may be forgotten."""
 
 _FIRST: Final = "first"
-"""In the detail of ``unavailable``: a retry can only succeed after the action that the message names."""
+"""Detail key for ``unavailable``: a retry can only succeed after the action named in the message."""
 FINAL: Final = "final"
-"""In the detail of an error: the client raises it without a retry."""
+"""Detail key that makes the client raise the error without retrying."""
 _NO_MEMBER: Final = "no_member"
-"""In the detail of ``wrong_cluster``: it is the right cluster, but the node that dialed is not a member."""
+"""Detail key for ``wrong_cluster``: the cluster matches, but the dialing node is not a member."""
 _SUPERSEDED: Final = "superseded"
-"""In the detail of ``wrong_cluster``: whether the cluster was recovered without the node that dialed."""
+"""Detail key for ``wrong_cluster``: whether the cluster was recovered without the dialing node."""
 
 
 class RpcError(RaftcoordError):
-    """An error reply as it is sent. ``to_error`` converts it to another exception of raftcoord."""
+    """An error response in its wire form. ``to_error`` converts it to a specific raftcoord exception."""
 
     def __init__(self, code: str, message: str, detail: dict[str, Any] | None = None) -> None:
         super().__init__(message)
@@ -81,7 +81,7 @@ class RpcError(RaftcoordError):
 
 
 SILENT: Final = RpcError("silent", "no answer in time")
-"""The result of a call without an answer in time. It may have been executed."""
+"""The result of a call that timed out. The call may have been executed."""
 
 _CODES: Final[tuple[tuple[type[RaftcoordError], str], ...]] = (
     (LocalProtocolError, BAD_REQUEST),
@@ -129,12 +129,12 @@ def to_rpc(error: RaftcoordError) -> RpcError:
 
 
 def received(code: str, message: str, detail: dict[str, Any]) -> RpcError:
-    """An error reply from the other end. Its texts are cut to a maximum length, because any peer can send them."""
+    """Build an RpcError from a peer's error response, truncating the untrusted code and message."""
     return RpcError(code[: limits.NAME_LENGTH_MAX], message[:ERROR_LENGTH_MAX], detail)
 
 
 def to_error(error: RpcError) -> RaftcoordError:
-    """The exception for an error reply. An RpcError whose code has no exception of its own stays as it is."""
+    """Convert an error response to the exception for its code. Unmapped codes are returned unchanged."""
     if error.code == IN_DOUBT:
         return _in_doubt(error)
     if error.code == TXID_USED and (txid := _txid_of(error)) is not None:
@@ -152,17 +152,20 @@ def to_error(error: RpcError) -> RaftcoordError:
 
 
 def is_clock_error(error: RpcError) -> bool:
-    """Whether the request was rejected because of the node's clock. Another node may accept it."""
+    """Return whether the request was rejected because of the node's clock. Another node may accept it."""
     return error.code == BAD_REQUEST and error.detail.get(_CLOCK) is True
 
 
 def needs_action_first(error: RpcError) -> bool:
-    """Whether a retry is useless before the action that the message names."""
+    """Return whether a retry can succeed only after the action named in the message."""
     return error.code == UNAVAILABLE and error.detail.get(_FIRST) is True
 
 
 def is_decision_lost(error: RpcError) -> bool:
-    """Whether the outcome is in doubt because its decision may be lost. An earlier release sends only the text."""
+    """Return whether the outcome is in doubt because its decision may be lost.
+
+    An earlier release sends only the text.
+    """
     if error.code != IN_DOUBT:
         return False
     return error.detail["code"] == LOST_CODE if "code" in error.detail else error.detail.get("why") == LOST_REASON
@@ -187,5 +190,5 @@ def _in_doubt(error: RpcError) -> RaftcoordError:
 
 
 def unknown_method(method: str) -> RemoteProtocolError:
-    """The error for a handler to raise if it does not know the method."""
+    """Return the error for a handler to raise if it does not know the method."""
     return RemoteProtocolError(f"unknown method {method[:60]!r}; use the same raftcoord release on both ends")

@@ -10,7 +10,7 @@
 There is no task, timer or coroutine per frame, and no retry. This module knows one method, "ping".
 
 Limits apply to the bytes and items of a frame, the work in one iteration of the loop, the unsent bytes, and the open
-requests in each direction. Before the hello is done, frames must be small. If a peer does not read its answers, the
+requests in each direction. Before the hello is done, frames must be small. If a peer does not read its responses, the
 accepting end stops reading its requests. The dialing end always reads, so the two cannot block each other.
 connection_limits.py has the limits for all connections of a port together.
 """
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from raftcoord.rpc.connection_limits import ConnectionLimits
 
 CLOSE_MS_MAX: Final = 1_000
-"""How long a closed connection may take to send its remaining data (ms), such as the error that closes it."""
+"""How long a closing connection may take to flush its remaining data, such as a final error (ms)."""
 
 
 OnReply = Callable[[RpcError | None, Any], None]
@@ -52,18 +52,18 @@ class Handler(Protocol):
     """
 
     def on_open(self, conn: Connection) -> None:
-        """The connection is open. Nothing may be sent yet."""
+        """Called when the connection opens. Nothing may be sent yet."""
 
     def on_hello(self, conn: Connection, role: str, details: dict[str, Any]) -> dict[str, Any]:
-        """Return the details for the answer to the dialer's hello, or raise the RaftcoordError that rejects it.
+        """Return the details for the response to the dialer's hello, or raise the RaftcoordError that rejects it.
 
-        Only called at the accepting end. Messages that this method sends on ``conn`` follow the answer.
+        Only called at the accepting end. Messages that this method sends on ``conn`` follow the response.
         """
 
     def on_request(self, conn: Connection, request_id: int, method: str, params: list[Any]) -> None:
-        """Answer the request once, now or later, with ``conn.reply`` or ``conn.reply_error``.
+        """Reply to the request once, now or later, with ``conn.reply`` or ``conn.reply_error``.
 
-        A RaftcoordError raised here is sent as the answer, but a RemoteProtocolError closes the connection.
+        A RaftcoordError raised here is sent as the response, but a RemoteProtocolError closes the connection.
         """
 
     def on_notify(self, conn: Connection, method: str, params: list[Any]) -> None:
@@ -76,15 +76,15 @@ class Handler(Protocol):
 log: Final = logging.getLogger("raftcoord.rpc")
 
 PING: Final = "ping"
-"""As a notification, it shows that the dialing end is running. As a request, it asks whether the other end is."""
+"""The keepalive method. The dialer sends it as a notification to show liveness, or as a request to probe the peer."""
 
 
 class Connection(asyncio.Protocol):
-    """One end of a connection.
+    """One end of an RPC connection.
 
-    ``label`` names the port or the peer in log lines. ``context`` belongs to the handler. ``on_end`` belongs to the
-    dialer or the server, and is called after the handler's ``on_closed``. ``port``: the limits of the port that
-    accepted the connection, or None at the dialing end.
+    ``label`` names the port or peer in log lines. ``context`` is reserved for the handler. ``on_end`` is set by the
+    dialer or server, and is called after the handler's ``on_closed``. ``port`` holds the limits of the accepting port,
+    and is None at the dialing end.
     """
 
     __slots__ = (
@@ -149,15 +149,13 @@ class Connection(asyncio.Protocol):
         self._log = RateLimitedLogger(log, self._loop.time) if port is None else port.log
         self._ping: asyncio.TimerHandle | None = None
         self.method_together = ""
-        """Requests of this method that arrive together are passed on together, see ``take_together``."""
+        """The method whose requests are dispatched in batches; see ``take_together``."""
         self.greeted = False
-        """Whether the hello is done."""
+        """Whether the hello handshake is complete."""
         self.expendable = False
-        """Whether an idle connection may be closed to make room for another, because the client dials again when it
-        needs to.
-        """
+        """Whether the connection may be evicted when idle, because the client reconnects on demand."""
         self.pass_cost_max = bounds.pass_cost_max
-        """The limit for one iteration of the loop. It is lowered for a client that exceeds its share."""
+        """The work limit per event loop iteration. It is lowered for a client that exceeds its share."""
         self.heard_at = self._loop.time()
         self.keepalive = Keepalive()
         self._transport: asyncio.Transport | None = None
@@ -175,12 +173,12 @@ class Connection(asyncio.Protocol):
 
     @property
     def open_requests(self) -> int:
-        """The number of requests from the other end that are not answered yet."""
+        """The number of requests from the peer that are not answered yet."""
         return len(self._serving)
 
     @property
     def open_calls(self) -> int:
-        """The number of calls that the other end has not answered yet."""
+        """The number of calls that the peer has not answered yet."""
         return len(self._calls)
 
     @property
@@ -195,9 +193,7 @@ class Connection(asyncio.Protocol):
 
     @property
     def principal(self) -> Principal | None:
-        """The other end according to its certificate, or None without one. Raises NotTrusted if the certificate has no
-        valid name.
-        """
+        """The identity in the peer's certificate, or None without one. Raises NotTrusted if its name is invalid."""
         return None if self._tls is None else self._tls.principal
 
     @property
@@ -211,15 +207,15 @@ class Connection(asyncio.Protocol):
         return session
 
     def take_together(self, method: str, on_requests: Callable[[Connection, list[frames.Message]], None]) -> None:
-        """Pass requests of ``method`` to ``on_requests`` if they arrive with other messages. ``Handler.on_request``
-        gets the others.
+        """Register ``on_requests`` as the batch handler for ``method``. A request that arrives alone still goes to
+        ``Handler.on_request``.
 
         ``on_requests`` must answer each request once, now or later. It may raise only RemoteProtocolError.
         """
         self.method_together, self._on_together = method, on_requests
 
     def introduced(self, handler: Handler) -> None:
-        """The hello is done. From now on ``handler`` gets the messages, and frames may have their full length."""
+        """Complete the hello handshake: route messages to ``handler`` and allow full-length frames."""
         self.handler = handler
         self.greeted = True
         self._reader.max_bytes = self._max_frame_bytes
@@ -236,10 +232,10 @@ class Connection(asyncio.Protocol):
     # -- sending --------------------------------------------------------------------------------------------------
 
     def call(self, method: str, params: Any, on_reply: OnReply) -> int:
-        """Send a request. ``on_reply`` gets the answer. Returns the id of the request, or 0 if it was not sent.
+        """Send a request, and return its id, or 0 if it was not sent. ``on_reply`` receives the response.
 
-        ``params``: a list or tuple. Raises LocalProtocolError, without an answer, if it cannot be packed or is too
-        long.
+        ``params`` is a list or tuple. If it cannot be encoded or is too long, LocalProtocolError is raised and
+        ``on_reply`` is not called.
         """
         if self.closed:
             self._refuse(on_reply, codes.UNAVAILABLE, f"the connection to {self.peername} is closed: {self._reason}")
@@ -257,7 +253,7 @@ class Connection(asyncio.Protocol):
         return request_id
 
     def request(self, method: str, params: Any) -> asyncio.Future[Any]:
-        """As ``call``, but returns a future that gets the result or the RpcError."""
+        """Like ``call``, but returns a future that gets the result or the RpcError."""
         future: asyncio.Future[Any] = self._loop.create_future()
 
         def on_reply(error: RpcError | None, result: Any) -> None:
@@ -277,13 +273,13 @@ class Connection(asyncio.Protocol):
             self._send(frames.encode((frames.NOTIFICATION, method, params), self._pack, self._max_frame_bytes))
 
     def notify_now(self, method: str, params: Any) -> None:
-        """``notify`` and ``flush``, without another iteration of the event loop."""
+        """Send a notification immediately instead of in the next event loop iteration."""
         if not self.closed:
             self._out.append(frames.encode((frames.NOTIFICATION, method, params), self._pack, self._max_frame_bytes))
             self.flush()
 
     def reply(self, request_id: int, result: Any) -> None:
-        """Answer a request. Does nothing if the connection is closed."""
+        """Reply to a request. Does nothing if the connection is closed."""
         if self.closed:
             return
         self._served(request_id)
@@ -295,7 +291,7 @@ class Connection(asyncio.Protocol):
         self._send(frame)
 
     def reply_alike(self, request_ids: Sequence[int], result: Any) -> None:
-        """Answer several requests with the same short result. Does nothing if the connection is closed."""
+        """Reply to several requests with the same short result. Does nothing if the connection is closed."""
         if self.closed:
             return
         if not self._serving.issuperset(request_ids):
@@ -304,17 +300,17 @@ class Connection(asyncio.Protocol):
         self._send(frames.responses(request_ids, self._pack(result)))
 
     def reply_error(self, request_id: int, code: str, message: str) -> None:
-        """Answer a request with an error (codes.py). Does nothing if the connection is closed."""
+        """Reply to a request with an error (codes.py). Does nothing if the connection is closed."""
         self.reply_failure(request_id, RpcError(code, message))
 
     def reply_failure(self, request_id: int, error: RaftcoordError) -> None:
-        """Answer a request with ``error``, which determines the code. Does nothing if the connection is closed."""
+        """Reply to a request with ``error``, which determines the code. Does nothing if the connection is closed."""
         if not self.closed:
             self._served(request_id)
             self._send(self._error_frame(request_id, codes.to_rpc(error)))
 
     def greet(self, request_id: int, answer: Callable[[], Any]) -> None:
-        """Answer the hello with the result of ``answer()``. Messages that ``answer`` sends follow the answer."""
+        """Reply to the hello with the result of ``answer()``. Messages sent by that callback follow the reply."""
         ahead, self._out = self._out, []
         try:
             result = answer()
@@ -367,7 +363,7 @@ class Connection(asyncio.Protocol):
     # -- receiving ------------------------------------------------------------------------------------------------
 
     def data_received(self, data: bytes) -> None:
-        """Part of asyncio.Protocol."""
+        """Implement ``asyncio.Protocol.data_received``."""
         if self.closed:
             return
         self.heard_at = self._loop.time()
@@ -415,7 +411,7 @@ class Connection(asyncio.Protocol):
             self.failed(request_id, method, error)
 
     def serve_together(self, requests: list[frames.Message]) -> None:
-        """Pass requests of ``method_together`` on together. Raises RemoteProtocolError if they break the protocol."""
+        """Pass a batch of requests to the batch handler. Raises RemoteProtocolError on a protocol violation."""
         ids = {request[1] for request in requests}
         is_right = len(ids) == len(requests) and self._serving.isdisjoint(ids)
         if not is_right or len(self._serving) + len(ids) > self.bounds.requests_max:
@@ -426,7 +422,7 @@ class Connection(asyncio.Protocol):
         self._on_together(self, requests)
 
     def failed(self, request_id: int, method: str, error: Exception) -> None:
-        """The handler raised ``error`` for this request. Send it as the answer, or report a bug."""
+        """Reply with the ``error`` that the handler raised. Unexpected errors are reported as bugs."""
         expected = isinstance(error, RaftcoordError) and codes.to_rpc(error).code != codes.INTERNAL
         if not expected:
             self._complain(f"the request {method[:60]!r} failed", error)
@@ -444,14 +440,14 @@ class Connection(asyncio.Protocol):
             self._complain("an answer could not be handled", failure)
 
     def _complain(self, what: str, error: Exception) -> None:
-        """Report a bug to the loop's exception handler, which belongs to the process."""
+        """Report a bug to the event loop's exception handler."""
         message = f"{self.label} {self.peername}: {what}"
         self._loop.call_exception_handler({"message": message, "exception": error, "protocol": self})
 
     # -- opening and closing --------------------------------------------------------------------------------------
 
     def close(self, reason: str) -> None:
-        """Send what is waiting, and close. ``on_closed(reason)`` is called in a later iteration of the loop."""
+        """Flush pending output and close. ``on_closed(reason)`` is called in a later loop iteration."""
         if self.closed:
             return
         if not self._finished:
@@ -467,35 +463,35 @@ class Connection(asyncio.Protocol):
                 self._deadline = self._loop.call_later(CLOSE_MS_MAX / 1000, self._transport.abort)
 
     def fault(self, reason: str) -> None:
-        """The other end broke the protocol: log the reason and close."""
+        """Log a protocol violation by the peer and close the connection."""
         if not self.closed:
             self._log.warning("%s: closed the connection of %s: %s", self.label, self.peername, reason)
             self.close(reason)
 
     def give_up(self, reason: str) -> None:
-        """As ``fault``, without sending anything more, because the other end does not read."""
+        """Log ``reason`` and abort the connection, discarding output that the peer is not reading."""
         self.fault(reason)
         if self._transport is not None:
             self._transport.abort()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Part of asyncio.Protocol."""
+        """Implement ``asyncio.Protocol.connection_made``."""
         if self.closed:  # the server was closed after it accepted the connection
             cast("asyncio.Transport", transport).abort()
             return
-        self._transport = cast("asyncio.Transport", transport)  # uvloop's class does not inherit from it
+        self._transport = cast("asyncio.Transport", transport)  # uvloop does not subclass asyncio.Transport
         self.peername = written(self._transport.get_extra_info("peername"))
         self._transport.set_write_buffer_limits(high=self.bounds.write_buffer_pause_bytes)
         keep_alive(self._transport.get_extra_info("socket"), self.bounds.silent_ms_max)
         self.handler.on_open(self)
 
     def eof_received(self) -> None:
-        """Part of asyncio.Protocol."""
+        """Implement ``asyncio.Protocol.eof_received``."""
         if self._reader.held_bytes and not self.intake.behind:
             self.fault(f"cut off inside a frame, after {self._reader.held_bytes} bytes of it")
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Part of asyncio.Protocol."""
+        """Implement ``asyncio.Protocol.connection_lost``."""
         if self._deadline is not None:
             self._deadline.cancel()
         if self._ping is not None:
@@ -506,13 +502,13 @@ class Connection(asyncio.Protocol):
         self._finish()
 
     def pause_writing(self) -> None:
-        """Part of asyncio.Protocol."""
+        """Implement ``asyncio.Protocol.pause_writing``."""
         self.paused = True
         if self._port is not None:
             self._port.is_unread(self)
 
     def resume_writing(self) -> None:
-        """Part of asyncio.Protocol."""
+        """Implement ``asyncio.Protocol.resume_writing``."""
         self.paused = False
         self.intake.resume()
 

@@ -7,7 +7,7 @@
     time      The port closes connections with an incomplete frame, an unread answer or silence that lasts too long. Our
               own clients send pings.
 
-A client that follows the protocol is not affected: its frames take milliseconds to arrive, and it dials again with its
+A client that follows the protocol is not affected: its frames take milliseconds to arrive, and it reconnects with its
 next request if its idle connection was closed.
 """
 
@@ -24,11 +24,11 @@ if TYPE_CHECKING:
     from raftcoord.rpc.connection import Connection
 
 _CANDIDATES: Final = 64
-"""The number of idle connections to look up at a time. Sorting all of them for each new one would cost too much."""
+"""How many eviction candidates to select at a time. Sorting all connections on every accept would be too slow."""
 
 
 class ConnectionLimits:
-    """The limits of one port. ``connections`` belongs to the server."""
+    """Enforces the limits of one port. The server maintains ``connections``."""
 
     def __init__(
         self, connections: dict[Connection, None], rationed: RateLimitedLogger, bounds: ConnectionBounds
@@ -37,35 +37,35 @@ class ConnectionLimits:
         self._bounds = bounds
         self.log = rationed
         self._without_hello: dict[Connection, None] = {}  # connections without a hello, the oldest first
-        self._idle: list[Connection] = []  # candidates to be closed, the one that has been idle longest is the last
+        self._idle: list[Connection] = []  # eviction candidates, longest idle last
         self._incomplete: dict[
             Connection, tuple[int, int]
-        ] = {}  # (bytes, number) of an incomplete frame that counts, the oldest first
+        ] = {}  # (bytes, frame number) of each large partial frame, oldest first
         self._incomplete_bytes = 0
-        self._unread: dict[Connection, float] = {}  # the time since when too many bytes wait, the oldest first
+        self._unread: dict[Connection, float] = {}  # when each write buffer filled up, oldest first
         self._since: dict[
             Connection, tuple[int, float]
-        ] = {}  # (number of the frame, since which sweep a part of it is held)
+        ] = {}  # (frame number, time of the first sweep that found it incomplete)
 
     def accepted(self, conn: Connection) -> None:
-        """A connection was accepted."""
+        """Start tracking a newly accepted connection."""
         self._without_hello[conn] = None
 
     def greeted(self, conn: Connection) -> None:
-        """The hello of this connection is done."""
+        """Record that ``conn`` has completed its hello."""
         self._without_hello.pop(conn, None)
 
     def ended(self, conn: Connection) -> None:
-        """The connection has ended."""
+        """Stop tracking a closed connection."""
         self._without_hello.pop(conn, None)
         self._unread.pop(conn, None)
         self._since.pop(conn, None)
         self.holds(conn, 0)
 
-    # -- places ---------------------------------------------------------------------------------------------------
+    # -- number of connections ------------------------------------------------------------------------------------
 
     def make_room(self) -> bool:
-        """Close the connection that is needed least. Returns False if none may be closed."""
+        """Evict a connection without a hello, or else the longest idle one. Returns False if none qualifies."""
         while self._without_hello:
             conn = next(iter(self._without_hello))
             del self._without_hello[conn]
@@ -97,7 +97,7 @@ class ConnectionLimits:
     # -- bytes ----------------------------------------------------------------------------------------------------
 
     def holds(self, conn: Connection, half: int) -> None:
-        """``conn`` holds ``half`` bytes of an incomplete frame. 0: so few that they do not count."""
+        """Record the size of a partial frame on ``conn`` (0 if negligible), and enforce the port's memory limit."""
         before, number = self._incomplete.get(conn, (0, -1))
         self._incomplete_bytes += half - before
         # The order is by age: a new frame goes to the end, and the same one keeps its place.
@@ -111,7 +111,7 @@ class ConnectionLimits:
             slowest.fault(f"all incomplete frames together have more than {self._bounds.half_frames_bytes_max} bytes")
 
     def is_unread(self, conn: Connection) -> None:
-        """More than ``write_buffer_pause_bytes`` wait for this peer to read them."""
+        """Record that ``conn`` has over ``write_buffer_pause_bytes`` of unsent data, and enforce the port's limit."""
         self._unread.setdefault(conn, asyncio.get_running_loop().time())
         waiting = sum(other.unsent_bytes for other in self._unread)
         if waiting > self._bounds.unsent_bytes_max:
@@ -122,7 +122,7 @@ class ConnectionLimits:
     # -- time -----------------------------------------------------------------------------------------------------
 
     def sweep(self, now: float) -> None:
-        """Close the connections that take too long."""
+        """Close the connections that have timed out."""
         late = now - self._bounds.frame_ms_max / 1000
         for conn, since in tuple(self._unread.items()):
             if not conn.paused:

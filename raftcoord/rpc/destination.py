@@ -27,13 +27,13 @@ from raftcoord._internal import portable
 from raftcoord._internal.env import monotonic
 
 LOOKUP_S_MAX: Final = 10.0
-"""How long an attempt waits for a lookup (s): until the second name server has answered, if the first is down."""
+"""DNS lookup timeout (s). It is long enough for the second name server to respond if the first is down."""
 
 LOOKUP_KNOWN_S_MAX: Final = 1.0
-"""The same if an address of the host has worked before, which is then tried again."""
+"""DNS lookup timeout when a previously working address is available as a fallback (s)."""
 
 LOOKUP_KEPT_S: Final = 30.0
-"""The age from which on the result of a lookup is not used any more (s): the host may have moved."""
+"""How long a lookup result stays valid (s), since the host may move."""
 
 STAGGER_S: Final = 0.25
 """The time between the starts of two attempts (s): the "Connection Attempt Delay" of RFC 8305, section 5."""
@@ -47,7 +47,7 @@ _T = TypeVar("_T")
 
 
 class Destination:
-    """A host and a port, and which of the host's addresses has worked."""
+    """A host and port, with the address that worked most recently."""
 
     def __init__(self, host: str, port: int) -> None:
         self._host = host
@@ -57,33 +57,30 @@ class Destination:
         self._worked: Address | None = None
 
     def worked(self, address: Address) -> None:
-        """The right node answered at ``address``."""
+        """Record that the expected node responded at ``address``."""
         self._worked = address
 
     @property
     def is_looking_up(self) -> bool:
-        """Whether an attempt waits for the name server."""
+        """Whether a DNS lookup is in progress."""
         return self._lookup is not None and not self._lookup.done()
 
     def find(self) -> list[Address]:
-        """The addresses of the host, the one to try first in front. Raises OSError if none is known in time."""
+        """Return the host's addresses, preferred first. Raises OSError if none is resolved in time."""
         if found := self._numeric():
             return found
         lookup, wait_s = self._look_up()
-        with suppress(OSError):  # a TimeoutError is one
+        with suppress(OSError):  # includes TimeoutError
             lookup.result(wait_s)
         return self._found(lookup)
 
     async def find_async(self) -> list[Address]:
-        """As ``find``, without blocking the event loop."""
+        """Like ``find``, without blocking the event loop."""
         lookup = await self.look_up()
         return self._numeric() if lookup is None else self._found(lookup)
 
     async def look_up(self) -> Future[list[Address]] | None:
-        """Wait for the lookup that the next attempt uses, as long as an attempt would.
-
-        None: there is nothing to look up.
-        """
+        """Wait for the next attempt's DNS lookup, up to its timeout. Returns None if the host is an IP address."""
         if self._numeric():
             return None
         lookup, wait_s = self._look_up()
@@ -93,14 +90,14 @@ class Destination:
         return lookup
 
     def _numeric(self) -> list[Address]:
-        """The address, if the host is given by one: there is nothing to look up."""
+        """Return the address if the host is an IP literal, otherwise an empty list."""
         try:
             return _addresses(self._host, self._port, socket.AI_NUMERICHOST)
         except socket.gaierror:
             return []
 
     def _look_up(self) -> tuple[Future[list[Address]], float]:
-        """The lookup, which continues if one has begun, and how long to wait for it (s)."""
+        """Start or reuse a DNS lookup, and return it with its timeout (s)."""
         now = monotonic()
         if self._lookup is None or (self._lookup.done() and now - self._looked_up_at > LOOKUP_KEPT_S):
             self._lookup, self._looked_up_at = _begun(self._host, self._port), now
@@ -122,11 +119,11 @@ class Destination:
 
 @lru_cache(_DESTINATIONS_MAX)
 def destination(host: str, port: int) -> Destination:
-    """The one of this process, so that a new client also knows which address works."""
+    """Return the process-wide Destination, so that new clients reuse the working address."""
     return Destination(host, port)
 
 
-portable.at_fork(after_in_child=destination.cache_clear)  # the child has none of the threads that look up names
+portable.at_fork(after_in_child=destination.cache_clear)  # lookup threads do not survive a fork
 
 
 def _addresses(host: str, port: int, flags: int = 0) -> list[Address]:
@@ -134,7 +131,7 @@ def _addresses(host: str, port: int, flags: int = 0) -> list[Address]:
 
 
 def _begun(host: str, port: int) -> Future[list[Address]]:
-    """Start a lookup in a daemon thread: a process that ends does not wait for it."""
+    """Start a DNS lookup in a daemon thread, so that it cannot block process exit."""
     lookup: Future[list[Address]] = Future()
     lookup.set_running_or_notify_cancel()
 
@@ -156,20 +153,17 @@ class OpenConnection(NamedTuple, Generic[_T]):
     round_trip_s: float
 
     def patience_s(self, timeout: float) -> float:
-        """How long to wait for TLS and the hello, which take ``timeout`` s and up to three round trips."""
+        """Return the timeout for TLS and the hello: ``timeout`` plus three round trips (s)."""
         return timeout + 3 * self.round_trip_s
 
 
 def _starts(addresses: Sequence[Address], timeout: float) -> list[tuple[Address, float]]:
-    """Each address to try, and how long to wait until the next attempt starts, or until all have failed (s)."""
+    """Pair each address with the delay before the next attempt (s). The last address gets the full ``timeout``."""
     return [*((address, STAGGER_S) for address in addresses[:-1]), (addresses[-1], timeout)]
 
 
 def open_socket(addresses: Sequence[Address], timeout: float) -> OpenConnection[socket.socket]:
-    """A socket that is connected to one of ``addresses``.
-
-    Each gets ``timeout`` s or more. Raises OSError if none accepts.
-    """
+    """Connect to one of ``addresses``, allowing each at least ``timeout`` seconds. Raises OSError if all fail."""
     attempts: dict[socket.socket, tuple[Address, float]] = {}
     failure: OSError = TimeoutError()
     try:
@@ -210,7 +204,7 @@ def _connecting(address: Address) -> socket.socket:
 
 
 def _ready(sockets: Iterable[socket.socket], seconds: float) -> list[socket.socket]:
-    """Those whose attempt has ended, as soon as there is one."""
+    """Wait up to ``seconds``, and return the sockets whose connection attempt has finished."""
     with selectors.DefaultSelector() as selector:
         for sock in sockets:
             selector.register(sock, selectors.EVENT_WRITE)
@@ -218,27 +212,27 @@ def _ready(sockets: Iterable[socket.socket], seconds: float) -> list[socket.sock
 
 
 class Early(asyncio.Protocol):
-    """The protocol of a connection until it is known that this one is used. It keeps what arrives."""
+    """A temporary protocol that buffers incoming data until its connection attempt is chosen."""
 
     def __init__(self) -> None:
         self._data: list[bytes] = []
         self._is_over = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Part of asyncio.Protocol."""
-        self.transport = cast("asyncio.Transport", transport)  # uvloop's class does not inherit from it
+        """Implement ``asyncio.Protocol.connection_made``."""
+        self.transport = cast("asyncio.Transport", transport)  # uvloop does not subclass asyncio.Transport
 
     def data_received(self, data: bytes) -> None:
-        """Part of asyncio.Protocol."""
+        """Implement ``asyncio.Protocol.data_received``."""
         self._data.append(data)
 
     def eof_received(self) -> bool:
-        """Part of asyncio.Protocol."""
+        """Implement ``asyncio.Protocol.eof_received``."""
         self._is_over = True
         return True
 
     def hand_over(self, protocol: asyncio.Protocol) -> None:
-        """Let ``protocol`` have the connection. Raises ConnectionResetError if it was lost."""
+        """Transfer the connection to ``protocol``. Raises ConnectionResetError if the connection was lost."""
         if self.transport.is_closing():
             raise ConnectionResetError(errno.ECONNRESET, os.strerror(errno.ECONNRESET))
         self.transport.set_protocol(protocol)
@@ -250,7 +244,7 @@ class Early(asyncio.Protocol):
 
 
 async def open_connection(addresses: Sequence[Address], timeout: float) -> OpenConnection[Early]:
-    """As ``open_socket``, in an event loop."""
+    """Connect to one of ``addresses``. This is the asyncio version of ``open_socket``."""
     loop = asyncio.get_running_loop()
 
     async def attempt(address: Address) -> OpenConnection[Early]:
@@ -273,7 +267,7 @@ async def open_connection(addresses: Sequence[Address], timeout: float) -> OpenC
                         return task.result()
                     failure = error
     finally:
-        for task in attempts:  # no await here: a coroutine that is closed may not wait
+        for task in attempts:  # no await here: a coroutine must not suspend while it is being closed
             task.add_done_callback(_close_unused)
             task.cancel()
     raise failure

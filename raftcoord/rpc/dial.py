@@ -1,7 +1,7 @@
 """The dialing side: ``connect`` dials once, and a ``Dialer`` keeps a connection up.
 
-A connection is usable only after its hello. A dialer tries again without end, with a random delay that grows up to a
-limit. It logs each reason for a failure once. It has one connection at a time, and its task ends with ``stop``.
+A connection is usable only after its hello. A dialer retries indefinitely with capped, jittered backoff, and logs each
+failure reason once. It has one connection at a time, and runs until ``stop``.
 """
 
 from __future__ import annotations
@@ -50,14 +50,14 @@ async def connect(
     bounds: ConnectionBounds = ConnectionBounds(),
     tls: MakeSession | None = None,
 ) -> tuple[Connection, dict[str, Any]]:
-    """Dial once and send the hello. Returns the connection and the details of the answer.
+    """Dial once and send the hello. Returns the connection and the details of the response.
 
-    ``timeout``: seconds for the TCP connection, and again for TLS and the hello, plus three round trips. The lookup of
-    a name has a limit of its own (destination.py). ``on_up`` is called with the same two values, before ``handler``
-    gets any other message. ``tls``: creates a TLS session; None: plain text.
+    ``timeout`` is the number of seconds for the TCP connection, and again for TLS and the hello, plus three round
+    trips. The lookup of a name has a limit of its own (destination.py). ``on_up`` is called with the same two values,
+    before ``handler`` gets any other message. ``tls`` creates a TLS session, and is None for plain text.
 
-    Raises Unavailable if there is no answer in time, NotTrusted if one end rejects the other's certificate, and
-    otherwise the error with which the other end rejected the hello.
+    Raises Unavailable if there is no response in time, NotTrusted if one end rejects the other's certificate, and
+    otherwise the error with which the peer rejected the hello.
     """
     loop = asyncio.get_running_loop()
     answered: asyncio.Future[tuple[Connection, dict[str, Any]]] = loop.create_future()
@@ -101,12 +101,12 @@ async def connect(
 
 
 def not_trusted(host: str, port: int, error: NotTrusted) -> NotTrusted:
-    """The error if one end rejected the other's certificate."""
+    """Return the error for a certificate that either end rejected."""
     return NotTrusted(f"{host}:{port}: {error}")
 
 
 def refusal(host: str, port: int, timeout: float, error: OSError | RpcError) -> RaftcoordError:
-    """The error if dialing ended with ``error``. A TimeoutError means that there was no answer within ``timeout`` s."""
+    """Convert a dial failure to a raftcoord error. ``timeout`` is the limit that a TimeoutError exceeded (s)."""
     if isinstance(error, socket.gaierror):
         why = error.strerror or error
         return Unavailable(
@@ -125,14 +125,12 @@ def refusal(host: str, port: int, timeout: float, error: OSError | RpcError) -> 
 
 
 def briefly(why: str) -> str:
-    """The message of ``refusal`` without the address and the question, for a list of nodes that names each address
-    once.
-    """
+    """Strip the address and the hint from a dial error message, for node lists that already show the address."""
     return _NOT_REACHED.sub(r"\2\3", why)
 
 
 def _why(error: OSError) -> str:
-    """The system's description of ``error``. asyncio's own event loop would repeat the address."""
+    """Return the system's description of ``error``. asyncio's own event loop would repeat the address."""
     if isinstance(error, ConnectionError) and error.errno:
         return os.strerror(error.errno)
     return error.strerror or str(error)
@@ -168,7 +166,7 @@ class Dialer:
         self.last_error = "not tried yet"
         """Why the connection is down, or "" if it is up."""
         self.is_no_member = False
-        """Whether the other end rejected the last hello because this node is not a member of its cluster."""
+        """Whether the peer rejected the last hello because this node is not a member of its cluster."""
         self._host = host
         self._port = port
         self._handler = handler
@@ -185,10 +183,7 @@ class Dialer:
         self._task: asyncio.Task[None] | None = None
         self._ended: asyncio.Future[str] | None = None
         self._logged = ""
-        """The reason that was logged last.
-
-        The end of a connection is not logged here, even if it has the same reason.
-        """
+        """The last logged dial failure. Disconnects are not logged here, even if they have the same reason."""
 
     def start(self) -> None:
         """Start dialing."""
@@ -248,8 +243,9 @@ class Dialer:
         self._on_down(reason)
 
     def _failed(self, reason: str, bug: Exception | None = None, *, refused: bool = False) -> None:
-        """Log the reason, unless it was the last one. ``refused``: the other end will reject this one until its
-        configuration changes.
+        """Log a dial failure unless it repeats the previous one.
+
+        ``refused`` means that the peer will keep rejecting this node until the configuration changes.
         """
         self.last_error = reason
         if self._logged != reason:

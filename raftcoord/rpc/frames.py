@@ -54,10 +54,9 @@ _unpackb: Final = msgpack.unpackb
 
 
 class FrameReader:
-    """Collects bytes and returns messages. After a malformed frame it returns nothing more, because the next frame
-    cannot be found.
+    """An incremental frame parser. It stops at a malformed frame, because the next frame boundary is then unknown.
 
-    ``max_bytes``: the limit for a frame, which may change between two frames. ``items_max``: see ``check_shape``.
+    ``max_bytes`` limits the frame size and may change between frames. For ``items_max``, see ``check_shape``.
     """
 
     __slots__ = ("_at", "_held", "fault", "given", "items_max", "max_bytes")
@@ -66,9 +65,9 @@ class FrameReader:
         self.max_bytes = max_bytes
         self.items_max = items_max
         self.fault = ""
-        """Why the reader has ended, or "". The malformed frame is not kept."""
+        """The parse error that stopped the reader, or "". The malformed frame is discarded."""
         self.given = 0
-        """The number of messages so far."""
+        """The number of messages returned so far."""
         self._held = bytearray()
         self._at = 0  # the position of the next frame in ``_held``
 
@@ -94,12 +93,12 @@ class FrameReader:
         self._held += data
 
     def next(self) -> Message | None:
-        """The next message, or None if it is incomplete or the reader has ended."""
+        """Return the next message, or None if it is incomplete or the reader has ended."""
         messages, _ = self.read(1)
         return messages[0] if messages else None
 
     def read(self, room: int) -> tuple[list[Message], list[int]]:
-        """The next messages and their costs, until the costs reach ``room``.
+        """Return the next messages and their costs, until the costs reach ``room``.
 
         See ``ConnectionBounds.pass_cost_max`` for the cost. Both lists are empty if no message is complete, or after a
         fault.
@@ -128,7 +127,7 @@ class FrameReader:
             cost = 1 + (length >> 10)
             costs.append(cost)
             room -= cost
-        if at == len(held):  # everything was returned
+        if at == len(held):  # the buffer is fully consumed
             held.clear()
             at = 0
         self._at = at
@@ -136,7 +135,7 @@ class FrameReader:
         return messages, costs
 
     def forget(self) -> None:
-        """Free the memory."""
+        """Discard the buffered bytes."""
         self._held.clear()
         self._at = 0
 
@@ -146,7 +145,7 @@ class FrameReader:
 
 
 def decode(body: bytes | bytearray, items_max: int = limits.FRAME_ITEMS_MAX) -> Message:
-    """The message in the body of a frame. Raises RemoteProtocolError if it is malformed."""
+    """Return the message in the body of a frame. Raises RemoteProtocolError if it is malformed."""
     if len(body) > limits.FRAME_NESTING_MAX:
         check_shape(body, items_max)
     try:
@@ -177,8 +176,9 @@ def decode(body: bytes | bytearray, items_max: int = limits.FRAME_ITEMS_MAX) -> 
 
 
 def encode(message: tuple[Any, ...], pack: Callable[[Any], bytes], max_bytes: int) -> bytes:
-    """The frame for ``message``. ``pack`` comes from ``packer()``. Raises LocalProtocolError if it cannot be packed or
-    is too long.
+    """Return the frame for ``message``.
+
+    ``pack`` comes from ``packer()``. Raises LocalProtocolError if it cannot be packed or is too long.
     """
     try:
         body = pack(message)
@@ -194,8 +194,8 @@ def encode(message: tuple[Any, ...], pack: Callable[[Any], bytes], max_bytes: in
 
 
 def responses(request_ids: Iterable[int], result: bytes) -> bytes:
-    """The frames that answer these requests with the same packed result."""
-    head = _HEADER.pack(8 + len(result)) + b"\x94\x01\xce"  # of a response whose id takes four bytes
+    """Return the frames that answer these requests with the same packed result."""
+    head = _HEADER.pack(8 + len(result)) + b"\x94\x01\xce"  # response prefix for a four-byte id
     tail = b"\xc0" + result
     return b"".join([head + _pack_id(request_id) + tail for request_id in request_ids])
 
@@ -211,7 +211,7 @@ _packer: Final = _ThreadPacker()
 
 
 def packer() -> Callable[[Any], bytes]:
-    """The MessagePack packer of this thread."""
+    """Return the MessagePack packer of this thread."""
     return _packer.pack
 
 
@@ -240,7 +240,7 @@ _CONTAINERS: Final = bytes((*range(0x80, 0xA0), 0xDC, 0xDD, 0xDE, 0xDF))  # firs
 
 
 def _plain(first: int) -> int:
-    """The length of an item with this first byte, if that is fixed and the item contains no others; otherwise 0."""
+    """Return the size of a fixed-size scalar with this first byte, or 0 for any other type."""
     if first < 0x80 or first >= 0xE0 or first in (0xC0, 0xC2, 0xC3):
         return 1
     if 0xA0 <= first < 0xC0:
@@ -249,8 +249,8 @@ def _plain(first: int) -> int:
 
 
 _PLAIN: Final = tuple(map(_plain, range(256)))
-_LENGTHS: Final = {0xC4: 1, 0xC5: 2, 0xC6: 4, 0xD9: 1, 0xDA: 2, 0xDB: 4}  # bytes of the length of a bin or str
-_COUNTS: Final = {0xDC: (2, 1), 0xDD: (4, 1), 0xDE: (2, 2), 0xDF: (4, 2)}  # bytes of the count, and items for each
+_LENGTHS: Final = {0xC4: 1, 0xC5: 2, 0xC6: 4, 0xD9: 1, 0xDA: 2, 0xDB: 4}  # width of the length field of a bin or str
+_COUNTS: Final = {0xDC: (2, 1), 0xDD: (4, 1), 0xDE: (2, 2), 0xDF: (4, 2)}  # (width of the count, items per element)
 
 
 def check_shape(body: bytes | bytearray, items_max: int) -> None:

@@ -33,13 +33,13 @@ class HelloReceiver:
         self._timer: asyncio.TimerHandle | None = None
 
     def on_open(self, conn: Connection) -> None:
-        """Part of Handler. Starts the timeout for the hello."""
+        """Start the hello timeout."""
         loop = asyncio.get_running_loop()
         self._timer = loop.call_later(conn.bounds.hello_ms_max / 1000, self._too_late, conn)
         self._handler.on_open(conn)
 
     def on_request(self, conn: Connection, request_id: int, method: str, params: list[Any]) -> None:
-        """Part of Handler. Accepts only a hello."""
+        """Accept a hello, and reject any other request."""
         if method != METHOD:
             raise RemoteProtocolError(f"the request {method[:60]!r} before the hello")
         match params:
@@ -51,15 +51,15 @@ class HelloReceiver:
                 raise RemoteProtocolError("a malformed hello")
 
     def on_hello(self, conn: Connection, role: str, details: dict[str, Any]) -> dict[str, Any]:
-        """Part of Handler."""
+        """Implement ``Handler.on_hello``."""
         return self._handler.on_hello(conn, role, details)
 
     def on_notify(self, conn: Connection, method: str, params: list[Any]) -> None:
-        """Part of Handler. No notification is allowed before the hello."""
+        """Reject the notification, because none is allowed before the hello."""
         raise RemoteProtocolError(f"the notification {method[:60]!r} before the hello")
 
     def on_closed(self, conn: Connection, reason: str) -> None:
-        """Part of Handler. ``handler`` was notified of the opening, so it is notified of the end."""
+        """Cancel the hello timeout and notify the wrapped handler, which has already received ``on_open``."""
         self._stop_waiting()
         self._handler.on_closed(conn, reason)
 
@@ -73,7 +73,7 @@ class HelloReceiver:
         conn.introduced(self._handler)
 
     def _refuse(self, conn: Connection, request_id: int, error: RaftcoordError) -> None:
-        # Not a warning: nodes that come before a new cluster is founded try again in a moment.
+        # Unavailable is not a warning: nodes that connect before a new cluster is founded retry shortly.
         write = self._log.info if isinstance(error, Unavailable) else self._log.warning
         write("%s: refused the hello of %s: %s", conn.label, conn.peername, error)
         conn.reply_failure(request_id, error)
@@ -111,24 +111,24 @@ class HelloSender:
         self._on_refused = on_refused
 
     def on_open(self, conn: Connection) -> None:
-        """Part of Handler. Sends the hello."""
+        """Send the hello."""
         self._handler.on_open(conn)
         conn.call(METHOD, self._hello, lambda error, result: self._answered(conn, error, result))
 
     def on_hello(self, conn: Connection, role: str, details: dict[str, Any]) -> dict[str, Any]:
-        """Part of Handler. The accepting end must not send a hello."""
+        """Reject the hello, because only the dialing end may send one."""
         raise RemoteProtocolError("a hello from the end that was dialed")
 
     def on_request(self, conn: Connection, request_id: int, method: str, params: list[Any]) -> None:
-        """Part of Handler. No request is allowed before the answer to the hello."""
+        """Reject the request, because none is allowed before the hello response."""
         raise RemoteProtocolError(f"the request {method[:60]!r} before the answer to the hello")
 
     def on_notify(self, conn: Connection, method: str, params: list[Any]) -> None:
-        """Part of Handler. No notification is allowed before the answer to the hello."""
+        """Reject the notification, because none is allowed before the hello response."""
         raise RemoteProtocolError(f"the notification {method[:60]!r} before the answer to the hello")
 
     def on_closed(self, conn: Connection, reason: str) -> None:
-        """Part of Handler. ``handler`` was notified of the opening, so it is notified of the end."""
+        """Notify the wrapped handler, which has already received ``on_open``."""
         self._handler.on_closed(conn, reason)
 
     def _answered(self, conn: Connection, error: RpcError | None, result: Any) -> None:
@@ -147,7 +147,10 @@ class HelloSender:
 
 
 def read_answer(result: Any, peername: str) -> dict[str, Any]:
-    """The details in the answer to a hello. Raises RemoteProtocolError if it is malformed or has another version."""
+    """Return the details in the response to a hello.
+
+    Raises RemoteProtocolError if it is malformed or has another version.
+    """
     match result:
         case [int(version), dict(details)] if version == PROTOCOL_VERSION:
             return details

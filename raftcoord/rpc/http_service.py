@@ -37,15 +37,15 @@ from raftcoord.errors import ConfigError
 from raftcoord.rpc.sockets import is_ready
 
 TIME: Final = "Raftcoord-Time"
-"""This header has the Unix time in whole seconds."""
+"""The header that carries the Unix time in whole seconds."""
 SIGNATURE: Final = "Raftcoord-Signature"
-"""This header has the signature in hex digits."""
+"""The header that carries the hex signature."""
 VARIABLE: Final = "RAFTCOORD_PARTICIPANT_SECRET"
 _SECRET_LENGTH_MIN: Final = 16
 _MAKE_SECRET: Final = "generate one with `openssl rand -hex 32`, and configure the service with the same secret"
 
 ANSWER_BYTES_MAX: Final = 8 << 20
-"""Bytes of one answer (8 MiB): a list of 200,000 prepared txids fits."""
+"""Maximum response size (8 MiB), enough for a list of 200,000 prepared txids."""
 CALL_S: Final = 10.0
 """The timeout of a call that has no deadline (s)."""
 
@@ -68,7 +68,7 @@ _NEXT: Final = {
     413: "configure the service to accept request bodies of 1 MiB",
     429: "exempt raftcoord's requests from the service's rate limit",
 }
-"""The next step for each status."""
+"""Advice for error messages, keyed by HTTP status."""
 _OTHERWISE: Final = "check the service's log; the service must return 200 for every valid request"
 _NEXT_FOR_WEBHOOK: Final = {
     **_NEXT,
@@ -82,12 +82,15 @@ _ALIASES: Final = {302: 301, 303: 301, 307: 301, 308: 301}
 
 
 def sign(secret: bytes, method: str, path: str, time_s: int, body: bytes) -> str:
-    """The signature of a request. ``path``: as it is sent, from the first '/' on."""
+    """Return the signature of a request. ``path`` is exactly as sent, starting with '/'."""
     return hmac.digest(secret, f"{method}\n{path}\n{time_s}\n".encode() + body, "sha256").hex()
 
 
 def read_secret(file: Path | None) -> bytes:
-    """The secret in ``file``, or else in RAFTCOORD_PARTICIPANT_SECRET; b"" if there is none. Raises ConfigError."""
+    """Return the secret in ``file``, or else in RAFTCOORD_PARTICIPANT_SECRET; b"" if there is none.
+
+    Raises ConfigError.
+    """
     if file is None:
         secret, where = credential(os.environ.get(VARIABLE, "")).encode(), VARIABLE
     else:
@@ -104,25 +107,25 @@ def read_secret(file: Path | None) -> bytes:
 
 
 class ServiceFailed(ParticipantFailed):
-    """The service gave no valid answer. It may or may not have carried out the request."""
+    """The service gave no valid response. It may or may not have carried out the request."""
 
     was_sent = True
     """False if the service could not be reached, so that it did not get the request."""
     status: int | None = None
     """The HTTP status if the request failed because of it, such as 401."""
     retry_after_s = 0.0
-    """The pause that the service has asked for in Retry-After (s)."""
+    """The delay that the service requested in Retry-After (s)."""
 
 
 class ServiceLate(ServiceFailed):
-    """The service did not answer in time. It may still be working on the request."""
+    """The service did not respond in time. It may still be working on the request."""
 
 
 class Service:
-    """The service at ``url``. Any number of threads can use it; each has its own connection.
+    """A thread-safe HTTP client for the service at ``url``. Each thread has its own connection.
 
-    ``secret`` signs every request, unless it is b"". ``has_query``: the URL can have a query, and only ``post`` can be
-    called. Raises ConfigError for an invalid URL. ``trusted`` also checks that the connection is safe.
+    Requests are signed unless ``secret`` is empty. With ``has_query``, the URL may have a query string, and only
+    ``post`` can be used. Raises ConfigError for an invalid URL. ``trusted`` also checks that the connection is safe.
     """
 
     def __init__(self, url: str, secret: bytes, *, has_query: bool = False) -> None:
@@ -135,7 +138,7 @@ class Service:
         """The URL without its path, which can be a secret: some webhooks have a token there."""
         self._context = ssl.create_default_context() if self.is_tls else None
         self.trouble = ""
-        """Why the last call got no answer, or ""."""
+        """Why the last call got no response, or ""."""
         self._local = threading.local()
         self._connections: set[_ServiceConnection] = set()
         self._closed = False
@@ -145,7 +148,7 @@ class Service:
     ) -> None:
         """POST ``body`` to ``url`` itself. Raises ServiceFailed unless the status is 2xx.
 
-        ``hidden``: secrets that the error must not quote. Error pages often repeat the path or a header.
+        ``hidden`` holds secrets that the error must not quote. Error pages often repeat the path or a header.
         """
         what, path = f"POST to {self.origin}", self._path or "/"
         status, headers_of, answer = self._call(what, "POST", path, body, headers, timeout_s)
@@ -156,7 +159,7 @@ class Service:
     def ask(
         self, method: str, verb: str, question: Mapping[str, Any] | None = None, timeout_s: float = CALL_S
     ) -> dict[str, Any]:
-        """Send a request to ``url``/``verb``, and return the JSON object in the answer. Raises ServiceFailed."""
+        """Send a request to ``url``/``verb``, and return the JSON object in the response. Raises ServiceFailed."""
         what = f"{method} {self.url}/{verb}"
         body = b"" if question is None else json.dumps(question, allow_nan=False).encode()
         headers = {"Accept": "application/json"}
@@ -164,7 +167,7 @@ class Service:
             headers["Content-Type"] = "application/json"
         if question and "txid" in question:
             txid = question["txid"]
-            # With one key for all verbs, a service that caches answers by key would repeat its vote.
+            # With one key for all verbs, a service that caches responses by key would repeat its vote.
             headers["Idempotency-Key"] = txid if verb == "prepare" else f"{txid}-{verb}"
         status, headers_of, answer = self._call(what, method, f"{self._path}/{verb}", body, headers, timeout_s)
         if status != 200:
@@ -174,7 +177,7 @@ class Service:
     def _call(
         self, what: str, method: str, path: str, body: bytes, headers: Mapping[str, str], timeout_s: float
     ) -> tuple[int, http.client.HTTPMessage, bytes]:
-        """Send a signed request, and return the status, headers and body of the answer. Raises ServiceFailed."""
+        """Send a signed request, and return the status, headers and body of the response. Raises ServiceFailed."""
         headers = {"User-Agent": f"raftcoord/{__version__}", **headers}
         if self._secret:
             now_s = int(time.time())
@@ -210,7 +213,7 @@ class Service:
     def _exchange(
         self, method: str, path: str, body: bytes, headers: Mapping[str, str], until: float
     ) -> tuple[int, http.client.HTTPMessage, bytes]:
-        """Send the request on this thread's connection. If the service has closed that, send it on a new one."""
+        """Send the request on this thread's connection, reconnecting if the service has closed it."""
         connection: _ServiceConnection | None = getattr(self._local, "connection", None)
         if connection is not None and connection.has_unread_data():
             self._drop(connection)
@@ -218,7 +221,7 @@ class Service:
             try:
                 return self._send(connection, method, path, body, headers, until)
             except _CLOSED_BY_SERVICE:
-                if self._closed:  # then ``close`` has shut it down, and not the service
+                if self._closed:  # closed by our own ``close``, not by the service
                     raise
         connection = self._local.connection = _ServiceConnection(self.address, self._context, until)
         self._connections.add(connection)
@@ -250,9 +253,9 @@ class Service:
 
 
 def trusted(url: str, secret: bytes, *, allow_remote: bool = False, has_query: bool = False) -> Service:
-    """The service at ``url``. Raises ConfigError if another program could read the requests or answer in its place.
+    """Return a client for ``url``. Raises ConfigError if a third party could read requests or forge responses.
 
-    ``allow_remote``: the setting in cluster.yaml, which permits connections to other machines without TLS.
+    ``allow_remote`` is the setting in cluster.yaml, which permits connections to other machines without TLS.
     """
     service = Service(url, secret, has_query=has_query)
     if not service.address.loopback:
@@ -294,9 +297,7 @@ class _ServiceConnection:
         return response.status, response.headers, answer, response.isclosed() and not response.will_close
 
     def has_unread_data(self) -> bool:
-        """Whether the service has closed the connection or sent a second answer, which the next call would take
-        for its own.
-        """
+        """Return whether EOF or an extra response is pending, which the next call would mistake for its response."""
         return is_ready(self._socket.connected, 0)
 
     def shut_down(self) -> None:
@@ -351,7 +352,7 @@ class _TimedReader(io.RawIOBase):
 
 
 def _parse_url(url: str, has_query: bool) -> tuple[Address, bool, str]:
-    """The address, whether it uses TLS, and the path with the query."""
+    """Return the address, whether it uses TLS, and the path with the query."""
     # There may be a password before an '@', and a webhook may have a token in its path or query.
     shown_url = "the URL" if "@" in url else f"the URL {sanitize(url, _QUOTED_MAX)}"
     wrong = f"{'the webhook URL' if has_query else shown_url} is invalid: {_WRITE}"
@@ -381,7 +382,7 @@ def _parse_url(url: str, has_query: bool) -> tuple[Address, bool, str]:
 def _status_error(
     what: str, status: int, headers: http.client.HTTPMessage, answer: bytes, advice: str, hidden: Collection[str] = ()
 ) -> ServiceFailed:
-    """An error that names the status, the reason or the target of a redirect, and the next step."""
+    """Return an error that names the status, the reason or the target of a redirect, and the next step."""
     target = headers.get("Location")
     quoted = f"to {target}" if target else answer.decode("utf-8", "replace")
     for secret in sorted(hidden, key=len, reverse=True):
@@ -395,14 +396,14 @@ def _status_error(
 
 
 def _escaped_forms(character: str) -> str:
-    """A pattern for ``character`` as it is, after a backslash as in JSON, or percent-encoded one or more times."""
+    """Return a regex for ``character``: literal, JSON-escaped, or percent-encoded one or more times."""
     if character.isalnum():
         return character
     return rf"(?:%(?:25)*(?i:{ord(character):02x})|\\?{re.escape(character)})"
 
 
 def _retry_after_s(headers: http.client.HTTPMessage) -> float:
-    """Retry-After as seconds, or 0. A date is compared with the service's own clock, if the response has it."""
+    """Return Retry-After in seconds, or 0. A date is taken relative to the response's Date header, if any."""
     value = str(headers.get("Retry-After", "")).strip()
     if re.fullmatch(r"[0-9]+(\.[0-9]+)?", value):
         return float(value)

@@ -1,8 +1,8 @@
-"""Processes the messages that a connection receives, with a limit for each iteration of the event loop.
+"""Dispatches a connection's incoming messages, with a work limit per event loop iteration.
 
-Messages are processed in order, each once, until the connection is closed. The rest waits for the loop's next
-iteration, so that other connections get their turn. The accepting end processes nothing from a peer that does not read
-its answers. It takes no more data from the kernel than a frame and one read.
+Each message is processed once, in order, until the connection closes. Messages over the limit are deferred to the next
+iteration, so that other connections are not starved. The accepting end stops processing for a peer that does not read
+its responses, and buffers at most one frame plus one read.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _UNREAD_BYTES_MAX: Final = 64 << 10
 
 
 class Intake:
-    """Connects the transport of ``conn`` with ``conn.receive``."""
+    """Feeds data from the transport of ``conn`` to ``conn.receive``."""
 
     __slots__ = ("_conn", "_is_counted", "_is_paused", "_loop", "_port", "_reader", "_transport", "behind", "cost")
 
@@ -64,12 +64,12 @@ class Intake:
             self._read_more(False)
 
     def resume(self) -> None:
-        """The other end has read its answers."""
+        """Resume processing after the peer has read its pending responses."""
         if self.behind and self._port is not None:
             self._loop.call_soon(self._read)
 
     def forget(self) -> None:
-        """The connection has ended. Free its memory now instead of when it is garbage-collected."""
+        """Free the buffers of a closed connection without waiting for garbage collection."""
         self._reader.forget()
         self._transport = None
 
@@ -96,7 +96,7 @@ class Intake:
                 conn.fault(str(error))
 
     def _hand_over(self, messages: list[Message], costs: list[int]) -> None:
-        """Pass the messages on in order. Requests that the handler takes together are passed on together."""
+        """Dispatch the messages in order, grouping consecutive requests for the batch handler."""
         conn, together = self._conn, list[Message]()
         method = conn.method_together if len(messages) > 1 else ""  # one message is served faster on its own
         self.cost = 1

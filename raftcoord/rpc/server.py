@@ -1,7 +1,7 @@
-"""The accepting side: a port with many connections, and a handler for each.
+"""The accepting side: a listening port with one handler per connection.
 
-Every connection must begin with a hello (hello.py). After ``close``, all connections end. Nobody can block the port for
-others: if all places are taken, a connection without a hello is closed, or an idle one that may be closed
+Every connection must begin with a hello (hello.py), and ``close`` ends them all. No client can monopolize the port: at
+the connection limit, the server evicts a connection that has sent no hello, or an expendable idle one
 (connection_limits.py). There is no thread, task or timer per connection.
 """
 
@@ -29,7 +29,7 @@ EVERYWHERE = ("::", "0.0.0.0")
 """The addresses for ``::``, because asyncio makes a socket for ``::`` accept IPv6 only."""
 
 _SWEEP_S = 1.0
-"""How often to look for connections that take too long (s)."""
+"""The interval between checks for timed-out connections (s)."""
 
 
 class Server:
@@ -58,7 +58,7 @@ class Server:
     def accept(self) -> Connection:
         """Create the protocol for a new connection."""
         handler: Handler
-        if self._listener is None:  # accepted before the close. Not kept: without a transport it would never end
+        if self._listener is None:  # raced with close(); untracked, because without a transport it would never end
             return self._made(_TurnedAway("the node stops", self.log))
         if len(self.connections) >= self._connections_max and not self._limits.make_room():
             why = f"the port is at its limit of {self._connections_max} connections, and all are busy"
@@ -85,7 +85,7 @@ class Server:
             self.port = listener.sockets[0].getsockname()[1]
 
     def close(self, reason: str = "the node stops") -> None:
-        """Stop listening and close every connection, after sending what is waiting."""
+        """Stop listening, then flush and close every connection."""
         if self._listener is not None:
             self._listener.close()
             self._listener = None
@@ -138,7 +138,7 @@ class _TurnedAway:
 
 
 def _affordable(connections_max: int) -> int:
-    """At most half of the files that this process may open. A node has two ports, and needs other files as well."""
+    """Cap the connection limit at half the open-file limit, because a node has two ports and other files."""
     return min(connections_max, max(8, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2))
 
 
@@ -154,7 +154,7 @@ async def listen(
 ) -> Server:
     """Listen on ``host``:``port``, with one handler per connection. Port 0 selects a free port: see ``Server.port``.
 
-    ``label`` names the port in log lines. ``tls``: creates TLS sessions, and the port accepts nothing else. Raises
+    ``label`` names the port in log lines. ``tls`` creates TLS sessions, and the port accepts nothing else. Raises
     ConfigError if the port is not available.
     """
     server = Server(handler_factory, max_frame_bytes, label, bounds)

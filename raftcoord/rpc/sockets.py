@@ -10,7 +10,7 @@ from raftcoord._internal.portable import KEEPIDLE
 
 
 def written(peer: Any) -> str:
-    """The address of the other end as text. ``peer``: as the socket returns it."""
+    """Format a socket's peer address as host:port."""
     if isinstance(peer, tuple) and len(peer) >= 2:
         return f"[{peer[0]}]:{peer[1]}" if ":" in str(peer[0]) else f"{peer[0]}:{peer[1]}"
     return str(peer or "?")
@@ -20,7 +20,7 @@ def keep_alive(sock: Any, silent_ms: int) -> None:
     """Let the kernel end the connection if the other machine acknowledges nothing for about ``silent_ms``.
 
     This covers unacknowledged data, and idle connections, which the kernel probes. The kernel also ends a connection if
-    the program at the other end has read nothing for that long, because it is suspended for example (tcp(7)).
+    the program at the peer has read nothing for that long, because it is suspended for example (tcp(7)).
     """
     if sock is None or not hasattr(socket, KEEPIDLE):
         return
@@ -37,7 +37,7 @@ def keep_alive(sock: Any, silent_ms: int) -> None:
 
 
 def is_ready(sock: Any, seconds: float, *, to_read: bool = True, to_write: bool = False) -> bool:
-    """Whether ``sock`` can be read or written, or has ended, within ``seconds``."""
+    """Return whether ``sock`` can be read or written, or has ended, within ``seconds``."""
     if not hasattr(select, "poll"):  # eventlet removes it; its select() lets other greenlets run
         return any(select.select([sock] if to_read else [], [sock] if to_write else [], [], seconds))
     polled = select.poll()
@@ -46,9 +46,7 @@ def is_ready(sock: Any, seconds: float, *, to_read: bool = True, to_write: bool 
 
 
 def to_bind(host: str, port: int) -> tuple[int, Any]:
-    """The family and address to listen at ``host``: IPv4 if it has such an address. Raises OSError if the host is
-    unknown.
-    """
+    """Return the family and address to bind for ``host``, preferring IPv4. Raises OSError for an unknown host."""
     found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
     family, _, _, _, address = min(found, key=lambda each: each[0] != socket.AF_INET)
     return family, address

@@ -28,13 +28,13 @@ _PORTION_BYTES: Final = 256 << 10
 class TlsSocket:
     """TLS over the connected ``sock``. The constructor performs the handshake, until ``until`` (time.monotonic()).
 
-    It raises NotTrusted, TimeoutError and other OSErrors. ``fault``: the reason if TLS has ended the connection.
+    It raises NotTrusted, TimeoutError and other OSErrors. ``fault`` is the reason if TLS has ended the connection.
     """
 
     def __init__(self, sock: socket.socket, session: TlsSession, until: float) -> None:
         self.fault: NotTrusted | None = None
         self.begun_bytes = 0
-        """How many of the bytes that ``send`` has not counted yet may have arrived."""
+        """Upper bound on the bytes that may have reached the peer before ``send`` reported them as sent."""
         self.fileno: Final = sock.fileno
         self.getpeername: Final = sock.getpeername
         self.setblocking: Final = sock.setblocking
@@ -45,9 +45,9 @@ class TlsSocket:
         self._session = session
         self._lock = threading.Lock()
         self._is_broken = False
-        """Whether bytes may be missing: the rest of an answer could be read as another one."""
+        """Whether bytes may have been lost, so that the tail of a response could be misread as a new one."""
         self._sealed = b""  # records that the kernel has not accepted
-        self._counted = 0  # plain-text bytes in it that ``send`` has not counted yet
+        self._counted = 0  # plaintext bytes in those records that ``send`` has not reported yet
         session.begin()
         try:
             while not session.is_open:
@@ -57,7 +57,7 @@ class TlsSocket:
             raise NotTrusted(CLOSED_IN_HANDSHAKE) from None
 
     def _shake_hands(self) -> None:
-        """Send the next part of the handshake, and process the answer."""
+        """Send the next part of the handshake, and process the response."""
         self._sock.sendall(self._session.take())
         came = self._sock.recv(_PORTION_BYTES)
         if not came:
@@ -68,18 +68,18 @@ class TlsSocket:
             self._sock.sendall(self._session.take())
 
     def send(self, data: bytes) -> int:
-        """As socket.send; see the module."""
+        """Encrypt and send ``data``. The module docstring describes partial sends."""
         try:
             return holding(self._lock, partial(self._send, data))
         except OSError:
             raise
         except BaseException:
-            self._is_broken = True  # first, and without a call, because Ctrl-C may come twice
+            self._is_broken = True  # set before any function call, in case of a second Ctrl-C
             self._break_off()
             raise
 
     def recv(self, size: int) -> bytes:
-        """As socket.recv, but it may return more than ``size`` bytes."""
+        """Like socket.recv, but it may return more than ``size`` bytes."""
         try:
             return holding(self._lock, partial(self._recv, size))
         except OSError:
@@ -88,7 +88,7 @@ class TlsSocket:
             self.fault = error
             raise ConnectionError(str(error)) from None
         except BaseException:
-            self._is_broken = True  # first, and without a call, because Ctrl-C may come twice
+            self._is_broken = True  # set before any function call, in case of a second Ctrl-C
             self._break_off()
             raise
 
@@ -113,7 +113,7 @@ class TlsSocket:
         plain = self._session.receive(came)
         if self._session.has_more:
             self._sealed += self._session.take()
-            with suppress(BlockingIOError):  # the next ``send`` sends it
+            with suppress(BlockingIOError):  # the next ``send`` flushes the rest
                 self._push()
         if not plain and not self._session.is_over:
             raise BlockingIOError
@@ -144,7 +144,7 @@ AnySocket = socket.socket | TlsSocket
 
 
 def fault_of(sock: AnySocket | None) -> NotTrusted | None:
-    """Why TLS ended a failed connection, or None.
+    """Return why TLS ended a failed connection, or None.
 
     In TLS 1.3, the server checks the client's certificate after the client has finished its handshake. If the server
     then resets the connection, the client's next call fails while the alert with the reason is still unread.
@@ -159,7 +159,7 @@ def fault_of(sock: AnySocket | None) -> NotTrusted | None:
 
 
 def secured(sock: socket.socket, session: TlsSession, until: float) -> TlsSocket:
-    """``sock`` with TLS. Closes it if the handshake fails. Raises as TlsSocket."""
+    """Wrap ``sock`` in a TlsSocket. If the handshake fails, close the socket and re-raise."""
     try:
         return TlsSocket(sock, session, until)
     except BaseException:

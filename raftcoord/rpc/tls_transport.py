@@ -1,10 +1,9 @@
-"""TLS for connections of an event loop. It is the transport of the connection, and the protocol of the socket's own
-transport.
+"""TLS for asyncio connections. TlsTransport sits between a connection and its socket transport.
 
 The connection exists from the beginning. So the limits for connections without a hello also apply to those that do not
 finish the handshake. Data that the connection writes before that, such as its hello, is sent after the handshake.
 
-A peer that does not use TLS, or has no valid certificate, causes one line in the log, and gets an answer that it can
+A peer that does not use TLS, or has no valid certificate, causes one line in the log, and gets a response that it can
 read if possible. There is no task, timer or thread.
 """
 
@@ -20,7 +19,7 @@ from raftcoord.tls.session import CLOSED_IN_HANDSHAKE, PlainText, TlsSession
 
 
 class SecuredProtocol(Protocol):
-    """A protocol of asyncio that can use TlsTransport."""
+    """An asyncio protocol that can run over TlsTransport."""
 
     @property
     def closed(self) -> bool:
@@ -45,7 +44,7 @@ class SecuredProtocol(Protocol):
 
 
 def plain_text_refusal(error: NotTrusted) -> bytes:
-    """The error reply in plain text to the first request of our own protocol, the hello."""
+    """Return a plaintext error response to the hello of a peer that does not use TLS."""
     known = codes.to_rpc(ConfigError(str(error)))
     said = (frames.RESPONSE, 1, [known.code, known.message, known.detail], None)
     return frames.encode(said, frames.packer(), frames.ID_MAX)
@@ -54,8 +53,7 @@ def plain_text_refusal(error: NotTrusted) -> bytes:
 class TlsTransport(asyncio.Protocol):
     """The transport of ``conn``, which is not connected yet.
 
-    ``fault``: why the other end was rejected, or None. ``in_plain`` returns the answer for a peer that does not use
-    TLS.
+    ``fault`` is why the peer was rejected, or None. ``in_plain`` returns the response for a peer that does not use TLS.
     """
 
     def __init__(
@@ -78,7 +76,7 @@ class TlsTransport(asyncio.Protocol):
     # -- what the socket's transport calls ------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Part of asyncio.Protocol."""
+        """Implement ``asyncio.Protocol.connection_made``."""
         self._under = cast("asyncio.Transport", transport)
         self._conn.connection_made(cast("asyncio.Transport", self))
         if not self._accepts and not self._under.is_closing():
@@ -86,7 +84,7 @@ class TlsTransport(asyncio.Protocol):
             self._under.write(self._session.take())
 
     def data_received(self, data: bytes) -> None:
-        """Part of asyncio.Protocol."""
+        """Implement ``asyncio.Protocol.data_received``."""
         session, was_open = self._session, self._session.is_open
         if self.fault is not None:
             return
@@ -107,8 +105,9 @@ class TlsTransport(asyncio.Protocol):
             self.close()
 
     def eof_received(self) -> None:
-        """Part of asyncio.Protocol. A killed process sends no TLS alert at its end. An incomplete frame shows that data
-        is missing.
+        """Handle EOF without requiring a TLS alert, which a killed process never sends.
+
+        Truncation is detected as an incomplete frame.
         """
         is_probe = self._accepts and self._session.is_silent  # from a load balancer, for example
         if self._session.is_open or is_probe:
@@ -117,7 +116,7 @@ class TlsTransport(asyncio.Protocol):
             self._give_up(NotTrusted(CLOSED_IN_HANDSHAKE))
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Part of asyncio.Protocol."""
+        """Implement ``asyncio.Protocol.connection_lost``."""
         if not self._session.is_open and self.fault is None and not self._conn.closed:
             self.fault = NotTrusted(CLOSED_IN_HANDSHAKE)
         self._is_over = True
@@ -125,11 +124,11 @@ class TlsTransport(asyncio.Protocol):
         self._session.forget()
 
     def pause_writing(self) -> None:
-        """Part of asyncio.Protocol."""
+        """Implement ``asyncio.Protocol.pause_writing``."""
         self._conn.pause_writing()
 
     def resume_writing(self) -> None:
-        """Part of asyncio.Protocol."""
+        """Implement ``asyncio.Protocol.resume_writing``."""
         self._conn.resume_writing()
 
     def _give_up(self, error: NotTrusted) -> None:
@@ -143,8 +142,8 @@ class TlsTransport(asyncio.Protocol):
     # -- what the connection calls --------------------------------------------------------------------------------
 
     def write(self, data: bytes) -> None:
-        """Part of asyncio.Transport."""
-        if self._is_over:  # the other end has closed, and the connection was not notified yet
+        """Implement ``asyncio.Transport.write``."""
+        if self._is_over:  # the peer has closed, and the connection was not notified yet
             return
         if self._session.is_open:
             self._under.write(self._session.seal(data))
@@ -152,36 +151,36 @@ class TlsTransport(asyncio.Protocol):
             self._waiting.append(data)
 
     def close(self) -> None:
-        """Part of asyncio.Transport."""
+        """Implement ``asyncio.Transport.close``."""
         if self._session.is_open and not self._is_over:
             self._is_over = True
             self._under.write(self._session.end())
         self._under.close()
 
     def abort(self) -> None:
-        """Part of asyncio.Transport."""
+        """Implement ``asyncio.Transport.abort``."""
         self._under.abort()
 
     def is_closing(self) -> bool:
-        """Part of asyncio.Transport."""
+        """Implement ``asyncio.Transport.is_closing``."""
         return self._under.is_closing()
 
     def pause_reading(self) -> None:
-        """Part of asyncio.Transport."""
+        """Implement ``asyncio.Transport.pause_reading``."""
         self._under.pause_reading()
 
     def resume_reading(self) -> None:
-        """Part of asyncio.Transport."""
+        """Implement ``asyncio.Transport.resume_reading``."""
         self._under.resume_reading()
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        """Part of asyncio.Transport."""
+        """Implement ``asyncio.Transport.set_write_buffer_limits``."""
         self._under.set_write_buffer_limits(high=high, low=low)
 
     def get_write_buffer_size(self) -> int:
-        """Part of asyncio.Transport."""
+        """Implement ``asyncio.Transport.get_write_buffer_size``."""
         return self._under.get_write_buffer_size()
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        """Part of asyncio.Transport. "tls" returns the session. Other libraries ask for "sslcontext" to detect TLS."""
+        """Return transport details. "tls" gives the session, as does "sslcontext", by which libraries detect TLS."""
         return self._session if name in ("tls", "sslcontext") else self._under.get_extra_info(name, default)

@@ -1,4 +1,4 @@
-"""A node's data directory: its lock, the free space, the kind of its file system, and the progress of reading it."""
+"""A node's data directory: locking, free space, file system type and startup progress."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ class DirectoryLock:
 
 
 def has_spare_room(directory: Path) -> bool:
-    """Whether the disk of ``directory`` has more free space than the reserve for the log."""
+    """Return whether the disk of ``directory`` has more free space than the reserve for the log."""
     try:
         check_room(directory, 0, "more than the log")
     except StorageError:
@@ -99,7 +99,7 @@ def check_room(directory: Path, bytes_needed: int, what: str) -> None:
 
 
 def kind_of(directory: Path, mounts: Path = Path("/proc/self/mountinfo")) -> str:
-    """The type of the file system that holds ``directory``, as mount(8) names it; "" if unknown (only Linux
+    """Return the type of the file system that holds ``directory``, as mount(8) names it; "" if unknown (only Linux
     reports it).
     """
     try:
@@ -116,9 +116,9 @@ def kind_of(directory: Path, mounts: Path = Path("/proc/self/mountinfo")) -> str
 
 
 class Reading:
-    """The progress of reading a data directory: the part being read, and how many of its ``total`` rows are ``done``.
+    """Progress of reading a data directory: the current phase, with ``done`` out of ``total`` rows (0 if unknown).
 
-    One thread updates it and others may read it. ``total`` 0: unknown.
+    One thread updates it, and other threads may read it.
     """
 
     def __init__(self) -> None:
@@ -127,7 +127,7 @@ class Reading:
         self.total = 0
 
     def begin(self, what: str, total: int = 0) -> None:
-        """Start with the next part."""
+        """Start the next phase."""
         self.what, self.done, self.total = what, 0, total
 
     def __str__(self) -> str:
@@ -135,7 +135,7 @@ class Reading:
 
 
 def is_in_use(directory: Path) -> bool:
-    """Whether a node runs in this data directory."""
+    """Return whether a node runs in this data directory."""
     try:
         DirectoryLock(directory).release()
     except ConfigError:

@@ -1,4 +1,4 @@
-"""Errors of SQLite and the operating system, converted to errors that say what to do.
+"""Converts SQLite and OS errors to actionable raftcoord errors.
 
 Each message names the file, the cause and the next step. The code looks at error codes, not at texts: SQLite's texts
 change between versions, and "disk I/O error" stands for thirty codes.
@@ -32,15 +32,13 @@ _NOT_OUR_BYTES: Final = {
 
 
 def primary_code(error: sqlite3.Error) -> int:
-    """SQLite's primary result code (https://sqlite.org/rescode.html); 0 if the error does not come from
-    SQLite itself.
-    """
+    """Return SQLite's primary result code (https://sqlite.org/rescode.html), or 0 if the error has none."""
     code: int = getattr(error, "sqlite_errorcode", 0)
     return code & 0xFF
 
 
 def corrupt(path: Path, what: str) -> CorruptionError:
-    """The error for a file whose content is damaged, so that the node must not use it."""
+    """Return the error for a file whose content is damaged, so that the node must not use it."""
     return CorruptionError(
         f"{path} is damaged: {what}. Nothing was changed. Move {path.parent} away, start the node again and run "
         f"`raftcoord node replace {path.parent.name}`: it then copies the ledger from the others. If no majority is "
@@ -49,14 +47,14 @@ def corrupt(path: Path, what: str) -> CorruptionError:
 
 
 def bad_snapshot(path: Path, what: str) -> CorruptionError:
-    """The error for a copy of the ledger that cannot be used."""
+    """Return the error for a snapshot that cannot be used."""
     return CorruptionError(
         f"the copy of the ledger in {path} cannot be used: {what}. Nothing was changed; fetch it again"
     )
 
 
 def refused_write(error: sqlite3.Error | OSError, path: Path) -> RaftcoordError:
-    """The error for a failed write or sync: CorruptionError if the file is damaged, else StorageError."""
+    """Return the error for a failed write or sync: CorruptionError if the file is damaged, else StorageError."""
     if isinstance(error, sqlite3.Error) and primary_code(error) in {sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB}:
         return corrupt(path, f"SQLite found it malformed while writing ({error})")
     return StorageError(
@@ -66,9 +64,9 @@ def refused_write(error: sqlite3.Error | OSError, path: Path) -> RaftcoordError:
 
 
 def refused_read(error: sqlite3.Error | UnicodeDecodeError, path: Path) -> RaftcoordError:
-    """The error for a failed read.
+    """Return the error for a failed read.
 
-    UnicodeDecodeError: the sqlite3 module cannot decode messages that quote damaged bytes.
+    The sqlite3 module raises UnicodeDecodeError for messages that quote damaged bytes.
     """
     if isinstance(error, UnicodeDecodeError) or primary_code(error) in _NOT_OUR_BYTES:
         return corrupt(path, f"SQLite cannot read it ({error})")
@@ -76,7 +74,7 @@ def refused_read(error: sqlite3.Error | UnicodeDecodeError, path: Path) -> Raftc
 
 
 def refused_copy(error: sqlite3.Error | OSError, node_db: Path, target: Path) -> RaftcoordError:
-    """The error for a copy of the ledger that could not be made. The node itself is not affected."""
+    """Return the error for a snapshot that could not be made. The node itself is not affected."""
     if isinstance(error, sqlite3.Error) and primary_code(error) in {sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB}:
         return corrupt(node_db, f"SQLite found it malformed while copying it ({error})")
     # To read node.db, SQLite creates a file next to it.

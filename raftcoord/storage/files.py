@@ -9,7 +9,7 @@
     copy-*.tmp   copies of the ledger in progress. The next start deletes leftovers
 
 ``node.db`` gets its name only when it is complete and synced, so a crash while it is created leaves nothing that looks
-like a node. At a start nothing is written until every file has passed its checks.
+like a node. At startup nothing is written until every file has passed its checks.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ DB_FILE: Final = "node.db"
 _COPIES: Final = "copy-*.tmp"
 
 ANCHOR: Final = Entry(b"\x01", 1, 0)
-"""The log of a new node: PySyncObj's no-op, the same on every node. It counts as applied."""
+"""The initial log entry of a new node: PySyncObj's no-op, the same on every node. It counts as applied."""
 
 _META_KEYS: Final = ("identity", "state", *OWN_ROWS, JOINED)
 
@@ -87,7 +87,7 @@ _SIDE_FILES: Final = ("", "-wal", "-shm", "-journal")
 
 
 def has_node(directory: Path) -> bool:
-    """Whether ``directory`` has the data of a node. Raises ConfigError if this user may not read it."""
+    """Return whether ``directory`` has the data of a node. Raises ConfigError if this user may not read it."""
     try:
         return (directory / DB_FILE).exists()
     except PermissionError:
@@ -97,7 +97,10 @@ def has_node(directory: Path) -> bool:
 
 
 def is_new(directory: Path) -> bool:
-    """Whether there has never been a node here. Raises CorruptionError if there was one and its node.db is missing."""
+    """Return whether there has never been a node here.
+
+    Raises CorruptionError if there was one and its node.db is missing.
+    """
     db = directory / DB_FILE
     if db.exists():
         return False
@@ -116,7 +119,7 @@ def is_new(directory: Path) -> bool:
 def create(directory: Path, identity: Identity, disk: JournalDisk) -> None:
     """Create the files of a new node. After a crash at any point, call it again."""
     create_mark(directory)
-    sync_file(directory)  # a journal without a mark looks like the rest of a node whose other files were deleted
+    sync_file(directory)  # a journal without a watermark would look like a node whose other files were deleted
     create_journal(directory, identity.uuid, (0, None), (), disk)
     unfinished = directory / _UNFINISHED
     for side in _SIDE_FILES:
@@ -138,8 +141,9 @@ def create(directory: Path, identity: Identity, disk: JournalDisk) -> None:
 
 
 def owner(directory: Path, *, read_only: bool = False) -> Identity:
-    """The identity in node.db. Raises CorruptionError, or ConfigError for a newer format. ``read_only``: see
-    ``check_data``.
+    """Return the identity stored in node.db. For ``read_only``, see ``check_data``.
+
+    Raises CorruptionError, or ConfigError for a newer format.
     """
     with closing(_open_checked(directory, read_only=read_only)) as examination:
         examination.schema()
@@ -148,13 +152,13 @@ def owner(directory: Path, *, read_only: bool = False) -> Identity:
 
 
 def is_of_earlier_release(directory: Path) -> bool:
-    """Whether node.db predates the journal. The node converts it when it starts. Raises as ``owner`` does."""
+    """Return whether node.db predates the journal. The node converts it when it starts. Raises like ``owner``."""
     with closing(_open_checked(directory)) as examination:
         return examination.schema() < JOURNALED
 
 
 def applied(directory: Path) -> tuple[int, int]:
-    """Term and index of the last entry that node.db has applied. The node may be running. Raises as ``owner`` does."""
+    """Return the term and index of the last applied entry. The node may be running. Raises like ``owner``."""
     with closing(_open_checked(directory)) as examination:
         examination.schema()
         state = examination.meta("state", read_state)
@@ -180,8 +184,9 @@ class EarlierFormat(NamedTuple):
 
 
 class CheckedData(NamedTuple):
-    """The content of a data directory, except for the tables. ``fields``: those of OWN_ROWS; ``joined``: the row
-    JOINED, or None.
+    """The verified content of a data directory, without the tables.
+
+    ``fields`` holds the OWN_ROWS values, and ``joined`` the JOINED row, if any.
     """
 
     state: NodeState
@@ -194,11 +199,10 @@ class CheckedData(NamedTuple):
 def check_data(
     directory: Path, identity: Identity, reading: Reading, pages: Pages = Pages.UNKNOWN, *, read_only: bool = False
 ) -> CheckedData:
-    """Read and check all files. ``reading``: receives the progress. Raises CorruptionError. The caller has locked the
-    directory.
+    """Read and verify all files, reporting progress to ``reading``. Raises CorruptionError.
 
-    ``pages``: if the page checksums match, the structure and the rows of node.db are not examined. ``read_only``:
-    SQLite creates no file in the directory, which may be on a read-only disk.
+    The caller must hold the directory lock. If ``pages`` shows matching page checksums, the structure and rows of
+    node.db are not checked. With ``read_only``, SQLite creates no files, so the disk may be read-only.
     """
     db = directory / DB_FILE
     with closing(_open_checked(directory, read_only=read_only)) as examination:
@@ -245,7 +249,7 @@ def check_data(
 
 
 def _belong_together(db: Path, state: NodeState, pages: Pages) -> bool:
-    """Whether node.db-wal, which holds ``state``, belongs to this node.db. Raises CorruptionError if it
+    """Return whether node.db-wal, which holds ``state``, belongs to this node.db. Raises CorruptionError if it
     certainly does not.
 
     If the process died during a checkpoint, node.db without node.db-wal has pages of different ages, and
@@ -268,7 +272,7 @@ def _belong_together(db: Path, state: NodeState, pages: Pages) -> bool:
 
 
 def journal_of(directory: Path, identity: Identity, state: NodeState) -> tuple[RecoveredJournal, list[Entry]]:
-    """The journal, and the log that follows from it and ``state``."""
+    """Recover the journal, and return it with the log rebuilt from it and ``state``."""
     try:
         found = recover(directory, identity.uuid, state.segment)
         return found, log_of(found, state)
@@ -277,7 +281,7 @@ def journal_of(directory: Path, identity: Identity, state: NodeState) -> tuple[R
 
 
 def log_of(found: RecoveredJournal, state: NodeState) -> list[Entry]:
-    """The log of a node with this journal and state. Raises BrokenJournal."""
+    """Return the log of a node with this journal and state. Raises BrokenJournal."""
     since, index, term = state.base
     return log_after(found.changes, Entry(ANCHOR.data, index, term), since, state.first)
 
@@ -285,7 +289,7 @@ def log_of(found: RecoveredJournal, state: NodeState) -> list[Entry]:
 def upgrade(
     directory: Path, identity: Identity, checked: CheckedData, disk: JournalDisk
 ) -> tuple[CheckedData, RecoveredJournal]:
-    """The checked data and the journal. If node.db predates the journal, this creates one from the log in node.db.
+    """Move the log into a new journal if node.db predates journals. Returns the checked data and the journal.
 
     The journal is complete before one synced transaction makes node.db refer to it. After a crash in between, node.db
     still has the old format and its log, and the next start repeats the conversion. The checkpoint writes the new
@@ -297,7 +301,7 @@ def upgrade(
     anchor, *log = earlier.log
     create_journal(directory, identity.uuid, earlier.hard_state, log, disk)
     with closing(Watermark(directory)) as mark:
-        mark.set(Reach(checked.state.writes, 0))  # it counted log entries, and now counts batches of the journal
+        mark.set(Reach(checked.state.writes, 0))  # the second number changes from a log index to a batch number
         mark.sync()
     sync_file(directory)
     base = LogBase(0, anchor.index, anchor.term)
@@ -321,7 +325,7 @@ def delete_leftovers(directory: Path) -> None:
 
 
 def _open_checked(directory: Path, *, alone: bool = False, read_only: bool = False) -> Examination:
-    """Open node.db after checking its header. ``alone``: without node.db-wal. ``read_only``: see ``check_data``."""
+    """Open node.db after checking its header. ``alone`` ignores node.db-wal; for ``read_only``, see ``check_data``."""
     db, wal = directory / DB_FILE, directory / f"{DB_FILE}-wal"
 
     def refuse(what: str) -> CorruptionError:
@@ -345,7 +349,7 @@ def _mark_of(directory: Path) -> Reach | None:
 
 
 def founded_in(directories: Iterable[Path]) -> tuple[str, Path]:
-    """The first of these data directories that belongs to a cluster, with the cluster's id; ("", Path()) if none does.
+    """Return (cluster id, directory) for the first founded data directory, or ("", Path()).
 
     This is for warnings: it never raises, and it does not disturb a node that is running. It reads node.db without a
     lock and without node.db-wal, so it may miss a cluster that was founded a moment ago.
@@ -358,7 +362,7 @@ def founded_in(directories: Iterable[Path]) -> tuple[str, Path]:
 
 
 def stored_members(directories: Iterable[Path]) -> Members | None:
-    """The latest members in these data directories. It reads them as ``founded_in`` does."""
+    """Return the newest membership in these data directories, reading without locks like ``founded_in``."""
     found = (_peek(each / DB_FILE, "members", partial(read_field, "members")) for each in directories)
     return max(filter(None, found), key=lambda members: members.epoch, default=None)
 

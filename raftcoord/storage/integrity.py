@@ -58,7 +58,7 @@ def _newer(path: Path, found_format: int, known: int) -> ConfigError:
 
 
 class Examination:
-    """The checks of one file. ``refuse``: makes the error for a damaged file."""
+    """Runs the integrity checks on one file. ``refuse`` builds the exception to raise if the file is damaged."""
 
     def __init__(self, path: Path, connection: sqlite3.Connection, application_id: int, refuse: Refuse) -> None:
         self._path = path
@@ -99,7 +99,7 @@ class Examination:
                 raise self._refuse(f"its table meta has a row {key!r}, which raftcoord does not write")
 
     def meta(self, key: str, read: Callable[[bytes], T]) -> T:
-        """The row ``key`` of meta, decoded by ``read``."""
+        """Return the meta row ``key``, decoded by ``read``."""
         rows = self._connection.execute("SELECT value, crc FROM meta WHERE key = ?", (key,)).fetchall()
         try:
             [(value, crc)] = rows
@@ -110,9 +110,9 @@ class Examination:
         raise self._refuse(f"the row '{key}' of its table meta is missing or has a wrong checksum")
 
     def field(self, name: str, epoch: int) -> Any:
-        """The value in the row ``name`` of meta, or None if there is no such row.
+        """Return the value of the meta row ``name``, or None if the row does not exist.
 
-        ``epoch``: the one that the row 'state' names; 0: it names none, or an earlier release wrote it.
+        ``epoch`` is the expected epoch from the 'state' row. It is 0 if none is recorded, as in earlier releases.
         """
         if not epoch and not self._connection.execute("SELECT 1 FROM meta WHERE key = ?", (name,)).fetchall():
             return None
@@ -123,7 +123,7 @@ class Examination:
         return value
 
     def log(self) -> list[Entry]:
-        """The log in a node.db from before JOURNALED. Checks every row, and that none is missing."""
+        """Return the log in a node.db from before JOURNALED. Checks every row, and that none is missing."""
         log: list[Entry] = []
         for index, term, data, crc in self._connection.execute("SELECT idx, term, data, crc FROM log ORDER BY idx"):
             if log and index != log[-1].index + 1:
@@ -172,7 +172,10 @@ class Examination:
 
 
 def _right(holds: Callable[[], object]) -> bool:
-    """Whether a check succeeds. If a value has the wrong type, the check raises, and that counts as a failure."""
+    """Return whether a check succeeds.
+
+    If a value has the wrong type, the check raises, and that counts as a failure.
+    """
     try:
         return bool(holds())
     except UNREADABLE:

@@ -10,7 +10,7 @@ stored later.
 
 A segment is deleted after a synced commit of node.db has recorded that it is no longer needed.
 
-``append`` returns when the data is on disk. Everything that is read at a start is written and synced again, because a
+``append`` returns when the data is on disk. Everything that is read at startup is written and synced again, because a
 process that died may have left it only in memory. After an error the journal must not be used any more, because it is
 unknown what a failed sync has stored.
 """
@@ -38,14 +38,14 @@ UNFINISHED_JOURNAL: Final = "journal.new"
 _TAKEN_OVER_BYTES: Final = 1 << 20
 
 ROOM_TIMES: Final = 4
-"""A segment gets its full length in advance only if the disk has room for this many segments."""
+"""A segment is preallocated only if the disk has room for this many segments."""
 
 HardState = tuple[int, int | None]
 """(term, vote)."""
 
 
 class JournalDisk:
-    """Writes and syncs of the journal."""
+    """Performs the journal's writes and syncs."""
 
     def write(self, descriptor: int, data: bytes, at: int) -> None:
         """Write all of ``data``, starting at byte ``at``."""
@@ -66,7 +66,7 @@ JOURNAL_DISK: Final = JournalDisk()
 
 
 class Change(NamedTuple):
-    """A batch as it was read back. ``number``: see BatchLink."""
+    """A decoded journal batch. ``number`` is its position in the chain; see BatchLink."""
 
     number: int
     truncate_from: int | None
@@ -75,10 +75,7 @@ class Change(NamedTuple):
 
 
 class StoredSegment(NamedTuple):
-    """A segment on disk.
-
-    ``last``: the number of its last batch; ``top``: the highest log index that was written to it.
-    """
+    """A segment on disk, with its last batch number (``last``) and the highest log index written to it (``top``)."""
 
     number: int
     last: int
@@ -86,10 +83,7 @@ class StoredSegment(NamedTuple):
 
 
 class RecoveredJournal(NamedTuple):
-    """The content of a journal.
-
-    ``link``: its last batch; ``end``: the end of that batch in the newest segment (bytes).
-    """
+    """The content of a journal. ``link`` is the last batch, which ends at byte ``end`` of the newest segment."""
 
     hard_state: HardState
     changes: list[Change]
@@ -110,7 +104,7 @@ def recover(directory: Path, owner: bytes, oldest: int) -> RecoveredJournal:
             raise BrokenJournal("it is missing", f"{_PREFIX}{oldest + at}")
         try:
             content = Segment(number, owner).read(path.read_bytes(), link)
-            if not content.bodies:  # the power failed after it was created and before its first batch; it is the newest
+            if not content.bodies:  # the newest segment: power failed before its first batch was written
                 continue
             first = content.last.number - len(content.bodies) + 1
             begun = _hard_state(_unpacked(content.bodies[0]))
@@ -130,12 +124,12 @@ def recover(directory: Path, owner: bytes, oldest: int) -> RecoveredJournal:
 
 
 def has_journal(directory: Path) -> bool:
-    """Whether there is any segment."""
+    """Return whether there is any segment."""
     return bool(_numbers(directory))
 
 
 def _numbers(directory: Path) -> list[int]:
-    """The numbers of the segments in ``directory``, sorted."""
+    """Return the numbers of the segments in ``directory``, sorted."""
     names = (path.name.removeprefix(_PREFIX) for path in directory.glob(f"{_PREFIX}*"))
     return sorted(int(name) for name in names if name.isdecimal() and name == str(int(name)) != "0")
 
@@ -155,7 +149,7 @@ def _hard_state(value: Any) -> HardState:
 
 
 def _batch(truncate_from: int | None, hard_state: HardState | None, rows: Iterable[Entry]) -> tuple[Any, ...]:
-    """A batch as it is packed: an entry is (index, term, data) in the journal."""
+    """Return a batch in its on-disk form, in which each entry is (index, term, data)."""
     return truncate_from, hard_state, [(index, term, data) for data, index, term in rows]
 
 
@@ -168,10 +162,10 @@ def _change(number: int, body: bytes) -> Change:
 
 
 def log_after(changes: Iterable[Change], base: Entry, since: int, first: int) -> list[Entry]:
-    """The log from index ``first`` on, as the batches ``changes`` produce it.
+    """Replay ``changes`` and return the log from index ``first`` on.
 
-    ``base``: the entry with which the log began; ``since``: the number of the last batch before that. Raises
-    BrokenJournal if entries are missing.
+    The log starts with the entry ``base``, and batches up to number ``since`` are skipped. Raises BrokenJournal if
+    entries are missing.
     """
     log = [base]
     for change in changes:
@@ -229,7 +223,7 @@ def _parts(log: Sequence[Entry]) -> Iterator[list[Entry]]:
 
 
 class RaftJournal:
-    """The journal of a running node. ``segment_bytes``: the length of a segment, which its last batch may exceed."""
+    """The journal of a running node. ``segment_bytes`` is the length of a segment, which its last batch may exceed."""
 
     def __init__(
         self, directory: Path, owner: bytes, found: RecoveredJournal, segment_bytes: int, disk: JournalDisk
@@ -268,7 +262,7 @@ class RaftJournal:
 
     @property
     def hard_state(self) -> HardState:
-        """(term, vote), as on disk."""
+        """The term and vote on disk."""
         return self._hard_state
 
     @property
@@ -277,9 +271,7 @@ class RaftJournal:
         return self._link.number
 
     def append(self, truncate_from: int | None, hard_state: HardState | None, rows: Sequence[Entry]) -> None:
-        """Store one batch: truncate the log from ``truncate_from`` on, then append ``rows``; (term, vote)
-        unless None.
-        """
+        """Write and sync one batch: an optional truncation, an optional term and vote, and the new entries ``rows``."""
         if self._end >= self._length:
             self._begin_next()
         body = self._pack(_batch(truncate_from, hard_state, rows))
@@ -330,12 +322,12 @@ class RaftJournal:
     # -- deleting old segments ------------------------------------------------------------------------------------
 
     def oldest(self, first: int, since: int) -> int:
-        """The oldest segment with entries from index ``first`` on that were written after batch ``since``."""
+        """Return the oldest segment with entries from index ``first`` on that were written after batch ``since``."""
         needed = (held.number for held in self._before if held.top >= first and held.last > since)
         return next(needed, self._segment.number)
 
     def forget(self, before: int) -> None:
-        """Delete the segments below ``before``. node.db must have recorded, synced, that they are not needed."""
+        """Delete the segments below ``before``. A synced node.db commit must already have marked them as obsolete."""
         while self._before and self._before[0].number < before:
             self._remove(self._before.pop(0).number)
 

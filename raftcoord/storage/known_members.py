@@ -1,8 +1,8 @@
-"""Which nodes exist, as far as the files on this machine show it.
+"""Cluster membership as recorded in this machine's files.
 
-The members are those of the ledger. In a cluster that has grown by invitations, no cluster.yaml lists them: each file
-has the nodes of the day on which it was written. Nodes and commands therefore keep a copy of the members next to it, in
-``cluster.yaml.members``. That copy remains when the node is down or has lost its data.
+The ledger defines the members. In a cluster grown by invitations, no cluster.yaml lists them all, because each file has
+only the nodes that existed when it was written. Nodes and commands therefore cache the membership in
+``cluster.yaml.members``, which remains available when the node is down or has lost its data.
 """
 
 from __future__ import annotations
@@ -42,26 +42,26 @@ class MemberRecord(NamedTuple):
 
 
 def members_of(config: Config) -> tuple[NodeConfig, ...]:
-    """The members of the cluster, or the nodes in cluster.yaml if this machine has no record of them."""
+    """Return the members of the cluster, or the nodes in cluster.yaml if this machine has no record of them."""
     record = recorded(config)
     rows = record.members if record else rows_of(stored_members(node.data_dir for node in config.nodes))
     return as_nodes(config, rows) or config.nodes
 
 
 def local_nodes(config: Config) -> tuple[NodeConfig, ...]:
-    """The nodes that can run from this directory. A joined node's file also lists nodes of other machines."""
+    """Return the nodes that can run from this directory. A joined node's file also lists nodes of other machines."""
     name = joined_name(config)
     return tuple(node for node in config.nodes if node.name == name) or config.nodes
 
 
 def other_members(config: Config) -> list[NodeConfig]:
-    """The members that do not run from this directory."""
+    """Return the members that do not run from this directory."""
     local = local_nodes(config)
     return [node for node in members_of(config) if node not in local]
 
 
 def joined_name(config: Config) -> str:
-    """The name of the node that ``node join`` has set up in this directory, or ""."""
+    """Return the name of the node that ``node join`` has set up in this directory, or ""."""
     if config.path is not None and config.tls is not None:
         with suppress(OSError, ValueError, IndexError):
             return config.path.with_name(JOINED).read_text(encoding="utf-8").split()[0]
@@ -69,7 +69,7 @@ def joined_name(config: Config) -> str:
 
 
 def is_grown(config: Config) -> bool:
-    """Whether this directory belongs to a cluster whose nodes are invited."""
+    """Return whether this directory belongs to a cluster that adds nodes by invitation."""
     if config.path is None or config.tls is None:
         return False
     listed = [node.name for node in config.nodes]
@@ -77,19 +77,22 @@ def is_grown(config: Config) -> bool:
 
 
 def has_grown_files(config: Config) -> bool:
-    """Whether this directory belongs to a grown cluster, or has its ``leftovers`` next to a new cluster.yaml."""
+    """Return whether this directory belongs to a grown cluster, or has its ``leftovers`` next to a new cluster.yaml."""
     return is_grown(config) or (config.path is not None and config.tls is None and bool(leftovers(config.path)))
 
 
 def leftovers(config_path: Path) -> list[Path]:
-    """The files of a grown cluster next to ``config_path``, which need not exist."""
+    """Return the files of a grown cluster next to ``config_path``, which need not exist."""
     certs, record = config_path.with_name("certs"), record_path(config_path)
     has_joined = _exists(certs) and _exists(config_path.with_name(JOINED))
     return [certs] * (has_joined or _is_of_first_node(certs)) + [record] * _exists(record)
 
 
 def _is_of_first_node(certs: Path, listed: Collection[str] = ()) -> bool:
-    """An operator can issue ``client:local`` too, so look for a trace of an invitation."""
+    """Return whether ``certs`` belongs to a node that has invited others.
+
+    A ``client:local`` certificate is not proof, because an operator can issue one too.
+    """
     if not _exists(certs / LOCAL_CLIENT):
         return False
     with suppress(ConfigError):
@@ -104,12 +107,12 @@ def _exists(path: Path) -> bool:
 
 
 def rows_of(members: Members | None) -> list[MemberRow]:
-    """The members with the addresses with which they joined."""
+    """Return each member's name and the addresses it joined with."""
     return [] if members is None else [(each.name, each.peer, each.client) for each in members.members]
 
 
 def as_nodes(config: Config, rows: Iterable[MemberRow]) -> tuple[NodeConfig, ...]:
-    """The nodes of ``rows``. The addresses in cluster.yaml take precedence, and invalid rows are left out."""
+    """Convert ``rows`` to node configurations. Addresses in cluster.yaml take precedence; invalid rows are skipped."""
     listed = {str(node.name): node for node in config.nodes}
     nodes = []
     for name, peer, client in rows:
@@ -122,12 +125,12 @@ def as_nodes(config: Config, rows: Iterable[MemberRow]) -> tuple[NodeConfig, ...
 
 
 def record_path(config_path: Path) -> Path:
-    """The record of the cluster.yaml ``config_path``. It may not exist."""
+    """Return the path of the membership cache for ``config_path``. The file may not exist."""
     return config_path.with_name(f"{config_path.name}.members")
 
 
 def recorded(config: Config) -> MemberRecord | None:
-    """The record in this directory. None if it is missing or damaged; a running node then writes it again."""
+    """Read the membership cache. Returns None if it is missing or damaged; a running node then rewrites it."""
     if config.path is not None:
         with suppress(OSError, ValueError, KeyError, TypeError, LocalProtocolError):
             found = json.loads(record_path(config.path).read_bytes())
@@ -137,7 +140,7 @@ def recorded(config: Config) -> MemberRecord | None:
 
 
 def remember(config: Config, record: MemberRecord, *, is_recovery: bool = False) -> None:
-    """Store ``record``, unless the stored one is later or from another cluster. A read-only directory gets none."""
+    """Store ``record`` unless the cached one is newer or from another cluster, or the directory is read-only."""
     import fcntl  # clients import this module on Windows too
 
     assert config.path is not None
@@ -147,5 +150,5 @@ def remember(config: Config, record: MemberRecord, *, is_recovery: bool = False)
         if before is None or (
             before.cluster == record.cluster and before.applied <= record.applied and before.members != record.members
         ):
-            # It has no secret, and the node must be able to read one that root has created.
+            # World-readable: the file has no secrets, and the node must be able to read it even if root created it.
             permissions.replace_file(record_path(config.path), json.dumps(record._asdict()) + "\n", 0o644)

@@ -15,9 +15,9 @@ After a failed write the object cannot be used, and the process must end. The ke
 could not write, and a second fsync would report success (the "fsyncgate" of PostgreSQL, 2018). Acknowledged data is
 safe. The failed write may or may not turn out to be stored; it was not acknowledged.
 
-At a start everything is checked before anything is written (files.py): node.db by its page checksums (page_sums.py) or,
-if those do not match, row by row (integrity.py). The mark (watermark.py) detects losses that SQLite would ignore, such
-as a truncated node.db-wal.
+At startup everything is checked before anything is written (files.py): node.db by its page checksums (page_sums.py) or,
+if those do not match, row by row (integrity.py). The watermark (watermark.py) detects losses that SQLite would ignore,
+such as a truncated node.db-wal.
 
 This module does not repair damaged files, does not wait for other processes, and does not write to the directory of
 another node.
@@ -93,11 +93,11 @@ _DEAD: Final = (
 
 
 class Stored(NamedTuple):
-    """The data with which a node starts.
+    """The persistent state that a node loads at startup.
 
-    ``log``: never empty. Its first entry is the newest one that is known only by its index and term. ``tables``: of the
-    ledger, by name. ``peers``: identities (hex) by node name, see NodeState. ``joined``: the members as another node
-    reported them.
+    ``log`` is never empty: it starts with the anchor, of which only the index and term are known. ``tables`` holds the
+    ledger tables and ``peers`` the peers' hex identities (see NodeState), both keyed by name. ``joined`` is the
+    membership reported by another node.
     """
 
     term: int
@@ -135,7 +135,7 @@ class NodeDb:
         bounds: NodeBounds,
         disk: JournalDisk,
     ) -> None:
-        """For ``open``, which has locked and checked the directory. ``parts``: closed by ``close``, the lock last."""
+        """Called by ``open`` on a locked, verified directory. ``close`` unwinds ``parts``, releasing the lock last."""
         self.directory = directory
         self.identity = identity
         self._bounds: Final = bounds
@@ -157,8 +157,8 @@ class NodeDb:
         self._are_synced = True
         """Whether SQLite syncs each commit at present."""
         self._is_counted = False
-        """Whether the last commit of node.db was synced and is in the mark."""
-        self._checkpoint("TRUNCATE")  # removes a torn end of the last run, so that it is never replayed
+        """Whether the last node.db commit was synced and recorded in the watermark."""
+        self._checkpoint("TRUNCATE")  # drops a torn WAL tail from the previous run, so that it is never replayed
         if not sums.are_known:
             sums.make()
         self._parts = parts.pop_all()
@@ -177,7 +177,7 @@ class NodeDb:
     ) -> Self:
         """Open the data directory of ``node`` after checking all of it. Creates it if it is missing.
 
-        ``entropy``: returns random bytes, from which the identity of a new node is made. ``reading``: receives the
+        ``entropy`` returns random bytes, from which the identity of a new node is made. ``reading`` receives the
         progress.
 
         Raises ConfigError (not a directory, not writable, in use, of another node or cluster, of a newer format),
@@ -208,7 +208,10 @@ class NodeDb:
     # -- reading --------------------------------------------------------------------------------------------------
 
     def load(self) -> Stored:
-        """The data that a node needs to start, or to continue after ``install``. Do not call it during a write."""
+        """Return the data that a node needs to start, or to continue after ``install``.
+
+        Do not call it during a write.
+        """
         state, keep = self._state, self._bounds.memory_decisions_max // 2
         term, vote = self._journal.hard_state
         with closing(Reader(self._path)) as reader:
@@ -242,26 +245,27 @@ class NodeDb:
         return self._state.fields[ClusterVersion.name]  # type: ignore[no-any-return]
 
     def _has(self, table: type[Table]) -> bool:
-        """Whether the cluster's version includes that table."""
+        """Return whether ``table`` exists in the cluster's version."""
         return table.rows is None or table.rows.since <= self._version
 
     def _item(self, table: type[Table], key: Any) -> Any:
         return self._reader.item(table, key) if self._has(table) else None
 
     def decision(self, txid: TxId) -> Decision | None:
-        """The stored decision, or None. Raises CorruptionError, or StorageError if the disk cannot be read."""
+        """Return the stored decision, or None. Raises CorruptionError, or StorageError if the disk cannot be read."""
         return self._reader.item(Decisions, txid)  # type: ignore[no-any-return]
 
     def decisions(self, state: str | None, limit: int, before: bytes | None) -> list[Decision]:
-        """The newest ``limit`` decisions whose txid is below ``before``, newest first.
+        """Return the newest ``limit`` decisions whose txid is below ``before``, newest first.
 
-        ``state``: "committed", "aborted", "open" (a branch is outstanding), or None for all. Raises LocalProtocolError
-        for another state or a limit below 1; otherwise as ``decision``. Reads at most about twice ``limit`` rows.
+        ``state`` is "committed", "aborted", "open" (a branch is outstanding), or None for all. Raises
+        LocalProtocolError for another state or a limit below 1; other errors are those of ``decision``. Reads at most
+        about twice ``limit`` rows.
         """
         return self._reader.newest(state, limit, before)
 
     def txid_after(self, above: bytes, count: int) -> bytes | None:
-        """The txid after the first ``count`` rows of decisions from ``above`` on, or None if there are no more."""
+        """Skip ``count`` decision rows, starting at ``above``, and return the next txid, or None."""
         return self._reader.txid_after(above, count)
 
     def snapshot_to(self, path: Path) -> SnapshotInfo:
@@ -304,7 +308,7 @@ class NodeDb:
         return state._replace(segment=self._journal.oldest(state.first, state.base.since))
 
     def _forget(self) -> None:
-        """Delete the segments of the journal that node.db, synced, no longer needs."""
+        """Delete the journal segments that a synced node.db commit has made obsolete."""
         with self._stop_on_error():
             self._journal.forget(self._state.segment)
 
@@ -323,7 +327,7 @@ class NodeDb:
         own_rows = {
             **self._own_rows,
             **there,
-        }  # keep a value that the copy lacks, because an older release made the copy
+        }  # keep values that a snapshot from an older release lacks
         state = self._state._replace(
             base=LogBase(self._journal.last, head.index, head.term),
             first=head.index,
@@ -405,9 +409,7 @@ class NodeDb:
 
     @contextlib.contextmanager
     def _committing(self, state: NodeState, *, synced: bool) -> Iterator[None]:
-        """One transaction with the changes of the block and ``state``. If ``synced``, it is on disk at the end of the
-        block.
-        """
+        """Commit the block's changes and ``state`` in one transaction, which is durable on exit if ``synced``."""
         execute = self._writer.execute
         with self._stop_on_error():
             self._sync_commits(synced)
@@ -447,8 +449,8 @@ class NodeDb:
     def _checkpoint(self, mode: Literal["PASSIVE", "TRUNCATE"]) -> None:
         """Move node.db-wal into node.db, and update the checksums of the moved pages. TRUNCATE empties node.db-wal.
 
-        The mark must cover all moved commits first. Otherwise, if the end of node.db-wal was damaged later, that would
-        not be detected, and SQLite would overwrite newer pages with older ones.
+        The watermark must cover all moved commits first. Otherwise, if the end of node.db-wal was damaged later, that
+        would not be detected, and SQLite would overwrite newer pages with older ones.
         """
         if not self._wal.stat().st_size:
             self._state = self._state._replace(moved=self._state.writes)
@@ -493,7 +495,7 @@ class NodeDb:
 
 
 def _writing(path: Path) -> sqlite3.Connection:
-    """The connection for writing. Fails immediately, not at the first write, if the file is not writable."""
+    """Open the write connection. An unwritable file fails here instead of at the first write."""
     connection = connect(path, "mode=rw")
     try:
         for statement in (

@@ -1,4 +1,4 @@
-"""Checksums of node.db's pages, which make a start fast.
+"""Page checksums for node.db, which speed up startup.
 
 node.db changes only during a checkpoint, when SQLite moves the write-ahead log into it. After that the checksums of the
 moved pages are written to node.sums. If all pages of node.db match, the file is exactly what this node has written, and
@@ -70,21 +70,21 @@ class PageSums:
     """
 
     def __init__(self, path: Path) -> None:
-        """Raises OSError if the file does not exist."""
+        """Open node.db for reading. Raises OSError if it does not exist."""
         self._path = path
         self._sums = path.with_name(SUMS_FILE)
         self._wal = path.with_name(f"{path.name}-wal")
         self._known: array[int] | None = None
-        """One checksum per page, from the first; None: node.db must be examined."""
+        """One checksum per page, in page order, or None if node.db needs a full integrity check."""
         self._moving: dict[int, set[int]] | None = None
-        """Page number -> the checksums of its versions in node.db-wal; None: not read yet."""
+        """Checksums of the page versions in node.db-wal, keyed by page number. None until first read."""
         self._db = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
 
     def close(self) -> None:
         os.close(self._db)
 
     def match(self, reading: Reading) -> Pages:
-        """Compare all of node.db. Changes nothing. ``reading``: receives the progress."""
+        """Compare every page with its checksum, reporting progress to ``reading``. Nothing is modified."""
         count = self._count()
         with contextlib.suppress(OSError, ValueError):  # missing or incomplete
             if count and self._sums.stat().st_size <= count * _SUM_BYTES:
@@ -109,16 +109,14 @@ class PageSums:
         return self._known is not None
 
     def make(self) -> None:
-        """Create all checksums. node.db was examined, and node.db-wal is empty."""
+        """Rebuild all checksums. node.db must have passed its integrity check, and node.db-wal must be empty."""
         self._known = array("I")
         with contextlib.suppress(OSError):
             self._sums.unlink(missing_ok=True)
         self.note(())
 
     def waiting(self) -> list[int]:
-        """The pages in node.db-wal, which the next checkpoint moves. Compares the pages that they replace with their
-        checksums.
-        """
+        """Return the pages that the next checkpoint will overwrite, after verifying their current checksums."""
         if self._known is None:
             return []
         try:
@@ -136,7 +134,7 @@ class PageSums:
         return pages
 
     def note(self, moved: Iterable[int]) -> None:
-        """Update the checksums of the pages ``moved``, and of those by which node.db has grown."""
+        """Update the checksums of the checkpointed pages ``moved`` and of newly appended pages."""
         if self._known is None:
             return
         count, known = self._count(), self._known
@@ -162,7 +160,9 @@ class PageSums:
             self._sums.unlink(missing_ok=True)
 
     def _damaged_in(self, first: int, count: int) -> int | None:
-        """The first of these pages that matches neither its checksum nor a version in node.db-wal; None: all match."""
+        """Return the first of these pages that matches neither its checksum nor a version in node.db-wal, or None if
+        all match.
+        """
         found, known = self._read(first, count), self._known or array("I")
         if found == known[first - 1 : first - 1 + count]:
             return None
@@ -175,7 +175,7 @@ class PageSums:
         return os.fstat(self._db).st_size // PAGE_BYTES
 
     def _read(self, first: int, count: int) -> array[int]:
-        """The checksums of ``count`` pages of node.db, computed from ``first`` on."""
+        """Return the checksums of ``count`` pages of node.db, computed from ``first`` on."""
         data = memoryview(os.pread(self._db, count * PAGE_BYTES, (first - 1) * PAGE_BYTES))
         return array("I", [crc32(data[n * PAGE_BYTES : (n + 1) * PAGE_BYTES], first + n) for n in range(count)])
 
@@ -187,7 +187,7 @@ class PageSums:
         return self._moving
 
     def _frames(self, *, with_content: bool = False) -> Iterator[tuple[int, bytes]]:
-        """The number and, if wanted, the content of each page written to node.db-wal since the last checkpoint."""
+        """Yield the number and, optionally, the content of each page written to the WAL since the last checkpoint."""
         try:
             descriptor = os.open(self._wal, os.O_RDONLY | os.O_CLOEXEC)  # SQLite takes no locks on this file
         except FileNotFoundError:
@@ -206,7 +206,7 @@ class PageSums:
 
 
 def _runs(pages: Sequence[int]) -> Iterator[tuple[int, int]]:
-    """(first page, count) for each run of consecutive pages, with at most _READ_PAGES pages."""
+    """Yield (first page, count) for each run of consecutive pages, up to _READ_PAGES long."""
     start = 0
     for at in range(1, len(pages) + 1):
         if at == len(pages) or pages[at] != pages[at - 1] + 1 or at - start == _READ_PAGES:

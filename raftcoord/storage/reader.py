@@ -1,6 +1,4 @@
-"""Reading rows of an open node.db. Each row is checked with its checksum, and each read includes every write that has
-returned.
-"""
+"""Reads rows from an open node.db. Every row's checksum is verified, and reads see all completed writes."""
 
 from __future__ import annotations
 
@@ -44,7 +42,7 @@ class Reader:
         self._connection.close()
 
     def item(self, table: type[Table], key: Any) -> Any:
-        """The item of ``table`` with this key, or None."""
+        """Return the item of ``table`` with this key, or None."""
         rows, sql = _by_key(table.name)
         found = self._items(rows, sql, rows.key(key))
         if found or rows is not ROWS:
@@ -56,7 +54,7 @@ class Reader:
         return found[0] if found else None
 
     def newest(self, state: str | None, limit: int, before: bytes | None) -> list[Decision]:
-        """The newest ``limit`` decisions in ``state`` with a txid below ``before``; see NodeDb.decisions."""
+        """Return the newest ``limit`` decisions in ``state`` with a txid below ``before``; see NodeDb.decisions."""
         if limit < 1 or (state is not None and state not in _FLAGS_OF):
             raise LocalProtocolError(
                 f"cannot list {limit} decisions in state {state!r}: use a limit of 1 or more, and one of "
@@ -77,8 +75,7 @@ class Reader:
             return self._merged(heapq.merge(*rows, key=itemgetter(0), reverse=True), around, limit, below)
 
     def _merged(self, rows: Iterable[Any], around: Iterable[Decision], limit: int, below: bytes) -> list[Decision]:
-        """The newest ``limit`` decisions below ``below``, from ``rows`` in descending order and the groups
-        ``around`` it.
+        """Merge the descending ``rows`` with ``around``, and return the newest ``limit`` decisions below ``below``.
 
         A key starts with the newest txid of its row. So every decision that is newer than the next key has been read.
         """
@@ -99,9 +96,9 @@ class Reader:
         return bytes(found[0][0][:16]) if found else None
 
     def part(self, table: type[Table], fields: Mapping[str, Any], older: Callable[[Any], Any], keep: int) -> Part:
-        """The initial content of ``table``, with these ``fields``.
+        """Load the initial content of ``table``, with the given ``fields``.
 
-        ``older``: reads one item by its key. ``keep``: for a table with ``Many``, how many of the newest items to read.
+        For a table with ``Many``, ``keep`` is the number of newest items to load, and ``older`` fetches others by key.
         """
         rows = table.rows
         if rows is None:
@@ -114,7 +111,7 @@ class Reader:
         return Part(fields, newest + pinned, floor, older)
 
     def _around(self, txid: bytes, flags: Container[int]) -> list[Decision]:
-        """The decisions in groups with these flags that may include the one of ``txid``."""
+        """Return the decisions from grouped rows that have one of ``flags`` and may contain ``txid``."""
         condition, parameters = groups_around(txid)
         rows = self._rows(f"{_SELECT} {condition}", parameters)
         return [decision for row in rows if row[1] in flags for decision in self._right(ROWS, decisions_in, row)]

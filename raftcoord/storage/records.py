@@ -1,4 +1,4 @@
-"""The rows of meta and their checksums. Each table of the ledger defines its own rows.
+"""Rows of the meta table and their checksums. Each ledger table defines its own rows.
 
 One CRC-32 covers everything that matters in a row, so a change is detected, and so is a row that was moved to another
 key. This detects accidents, not attacks: a program that can write the file can also compute a checksum.
@@ -39,7 +39,7 @@ class Entry(NamedTuple):
 
 
 class Identity(NamedTuple):
-    """The owner of the data. It never changes. ``uuid``: made when the file is created."""
+    """The node that owns a data directory. It never changes, and ``uuid`` is generated when node.db is created."""
 
     cluster_name: str
     node: str
@@ -57,15 +57,19 @@ class LogBase(NamedTuple):
 
 
 class NodeState(NamedTuple):
-    """The row 'state' of meta, which may change with every commit.
+    """The 'state' row of the meta table, which may change with every commit.
 
-    ``writes``: the number of synced commits; ``moved``: the commit up to which everything was moved from node.db-wal to
-    node.db; ``base``: see LogBase; ``first``: the first index of the log; ``segment``: the oldest segment of the
-    journal that is needed; ``batch``: the journal's last batch at that time.
-
-    ``peers``: the identity (hex) of each peer, by name, as this node knows it; ``fields``: those of the ledger's
-    tables. ``epochs``: the epoch of each value that has its own row (OWN_ROWS, JOINED); 0: there is no such row.
-    Without these numbers, a lost row would look like data from a release that had no such rows.
+    Attributes:
+        writes: The number of synced commits.
+        base: See LogBase.
+        first: The first log index.
+        segment: The oldest journal segment that is still needed.
+        batch: The journal's last batch at commit time.
+        peers: Hex identities of the known peers, keyed by name.
+        epochs: The epoch of each value with its own row (OWN_ROWS, JOINED), or 0 if the row is absent. This
+            distinguishes a lost row from data of a release that had no such rows.
+        fields: The fields of the ledger tables.
+        moved: The last commit that was checkpointed from node.db-wal into node.db.
     """
 
     writes: int
@@ -87,7 +91,7 @@ class NodeState(NamedTuple):
 
 
 class SnapshotHead(NamedTuple):
-    """The row 'snapshot' of meta: the cluster, the last applied entry, and the ``fields`` of all tables."""
+    """The meta row 'snapshot': the cluster, the last applied entry, and the ``fields`` of all tables."""
 
     cluster_name: str
     index: int  # type: ignore[assignment]
@@ -104,9 +108,9 @@ FIELDS: Final[Mapping[str, TableField]] = {name: field for table in TABLES for n
 """The fields of all tables."""
 STATE_FIELDS: Final = {name: field for name, field in FIELDS.items() if field.epoch is None}
 OWN_ROWS: Final = {name: field for name, field in FIELDS.items() if field.epoch is not None}
-"""The fields that are in the row 'state' of meta, and those that have a row of their own."""
+"""Fields stored in the 'state' meta row, and fields stored in separate meta rows."""
 JOINED: Final = "joined"
-"""The row of meta with the members that another node reported when this one joined. Its log had none yet."""
+"""The meta row with the membership that a peer reported when this node joined, before its own log had one."""
 
 _META_ROWS: Final = {**OWN_ROWS, JOINED: ClusterMembers.fields["members"]}
 START: Final = {name: field.default for name, field in FIELDS.items()}
@@ -114,17 +118,17 @@ START: Final = {name: field.default for name, field in FIELDS.items()}
 
 
 def log_crc(index: int, term: int, data: bytes) -> int:
-    """The checksum of a log entry."""
+    """Return the checksum of a log entry."""
     return crc32(data, crc32(_LOG_KEY.pack(index, term)))
 
 
 def meta_crc(key: str, value: bytes) -> int:
-    """The checksum of a row of meta."""
+    """Return the checksum of a meta row."""
     return crc32(value, crc32(key.encode()))
 
 
 def _meta_row(key: str, value: object) -> tuple[str, bytes, int]:
-    """(key, value, crc). The value is JSON, because people can read it and Python reads back every integer exactly."""
+    """Return (key, value, crc). The value is JSON, which is human-readable and preserves integers exactly."""
     text = json.dumps(value).encode()
     return key, text, meta_crc(key, text)
 
@@ -162,7 +166,7 @@ def read_state(value: bytes) -> NodeState:
 
 
 def read_hard_state(value: bytes) -> tuple[int, int | None]:
-    """(term, vote) from the row 'state' of a node.db that predates the journal."""
+    """Return (term, vote) from the row 'state' of a node.db that predates the journal."""
     own = json.loads(value)
     return own["term"], own["vote"]
 
@@ -185,19 +189,19 @@ def _flat(value: NodeState | SnapshotHead, known: Mapping[str, TableField]) -> d
 
 
 def _parted(value: bytes, known: Mapping[str, TableField]) -> tuple[dict[str, Any], dict[str, Any]]:
-    """The values that do not belong to tables, and the fields of the tables. Older releases had fewer fields."""
+    """Split a meta row into the node's own values and the table fields, with defaults for missing fields."""
     flat = dict(json.loads(value))
     fields = {name: field.read(flat.pop(name)) if name in flat else field.default for name, field in known.items()}
     return flat, fields
 
 
 def field_row(name: str, value: Any) -> tuple[str, bytes, int]:
-    """The row ``name`` of meta, which is one of OWN_ROWS or JOINED."""
+    """Return the meta row ``name``, which is one of OWN_ROWS or JOINED."""
     return _meta_row(name, _META_ROWS[name].write(value))
 
 
 def read_field(name: str, value: bytes) -> Any:
-    """Decode such a row."""
+    """Decode a row written by ``field_row``."""
     read = _META_ROWS[name].read(json.loads(value))
     if read is None:
         raise ValueError("an empty value, which is never stored")
@@ -205,7 +209,7 @@ def read_field(name: str, value: bytes) -> Any:
 
 
 def epoch_of(name: str, value: Any) -> int:
-    """The epoch of a value with its own row; 0: there is no such row."""
+    """Return the epoch of a value stored in a separate meta row, or 0 if the value needs no row."""
     field = _META_ROWS[name]
     return 0 if field.epoch is None or value == field.default else field.epoch(value)
 

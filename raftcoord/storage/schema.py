@@ -6,7 +6,7 @@ A reader compares the schema of a file with the exact texts here before it trust
     ...   the tables of the ledger (core/tables), each row with a checksum
     log   only before JOURNALED: one row for each log entry, with a checksum over idx, term and data
 
-A snapshot has meta and the tables of the ledger, without their indexes.
+A snapshot has meta and the ledger tables, without their indexes.
 """
 
 from __future__ import annotations
@@ -41,13 +41,12 @@ _LOG: Final = (
 
 
 def stored_tables(form: int = NEWEST) -> dict[str, Rows]:
-    """The tables of the ledger that have rows in a file of this format, by name."""
+    """Return the ledger tables that have rows in a file of this format, keyed by name."""
     return {table.name: table.rows for table in TABLES if table.rows is not None and table.rows.since <= form}
 
 
 def format_of(application_id: int, version: int = NEWEST) -> int:
-    """The format of a file of this kind in a cluster of ``version``. A higher one than that of NEWEST is from a newer
-    release.
+    """Return the file format for this file type and cluster ``version``. Formats above NEWEST's need a newer release.
 
     It is stored as SQLite's user_version. It equals the version, except for snapshots of version JOURNALED, whose
     format did not change.
@@ -56,7 +55,7 @@ def format_of(application_id: int, version: int = NEWEST) -> int:
 
 
 def schema(application_id: int, form: int) -> dict[str, str]:
-    """Name -> the SQL text that SQLite stores for it, in a file of this kind and format."""
+    """Return the CREATE statements for this file type and format, keyed by table or index name."""
     is_node_db = application_id == NODE_DB_ID
     tables = {"meta": _META, "log": _LOG} if is_node_db and form < JOURNALED else {"meta": _META}
     for name, rows in stored_tables(form).items():
@@ -66,12 +65,12 @@ def schema(application_id: int, form: int) -> dict[str, str]:
 
 
 def uri(path: Path, query: str) -> str:
-    """``path`` as a SQLite file URI with the parameters ``query``, such as "mode=ro"."""
+    """Return ``path`` as a SQLite file URI with the parameters ``query``, such as "mode=ro"."""
     return f"{path.absolute().as_uri()}?{query}"
 
 
 def connect(path: Path, query: str, *, wait_s: float = 5.0) -> sqlite3.Connection:
-    """A connection in autocommit mode that any thread may use. ``wait_s``: how long to wait for another program's lock.
+    """Open an autocommit connection that any thread may use, with a busy timeout of ``wait_s``.
 
     Text columns are returned as bytes. A flipped byte then fails our checksum instead of a decoder.
     """
@@ -127,8 +126,8 @@ class BulkInsert:
     Each number of rows needs its own compiled statement, so the numbers are powers of two. NULL rows fill up the last
     statement, which skips them.
 
-    ``verb``: such as "INSERT INTO log"; ``columns``: values in a row; ``rows_max``: rows in one statement, a
-    power of two.
+    ``verb`` is a prefix such as "INSERT INTO log"; ``columns`` is the number of values in a row; ``rows_max`` is the
+    number of rows in one statement, a power of two.
     """
 
     def __init__(self, verb: str, *, columns: int, rows_max: int) -> None:
@@ -152,7 +151,7 @@ class BulkInsert:
             done += size
 
     def _next_size(self, left: int) -> int:
-        """How many rows the next statement has when ``left`` rows remain.
+        """Return how many rows the next statement has when ``left`` rows remain.
 
         A NULL row costs half as much as a full one.
         """

@@ -32,10 +32,7 @@ _SEALED: Final = struct.Struct(">IQIII")
 
 
 class BrokenJournal(ValueError):
-    """The journal does not hold what was written to it.
-
-    ``file``: the name of the file, or a pattern for all of them.
-    """
+    """The journal is corrupt. ``file`` names the affected segment, or is a pattern for all segments."""
 
     def __init__(self, what: str, file: str = "journal-*") -> None:
         super().__init__(what)
@@ -69,7 +66,7 @@ class _Head(NamedTuple):
 
 
 class Segment(NamedTuple):
-    """The identity of a segment. ``number``: from 1; ``owner``: the identity of the node's data."""
+    """Identifies a segment by its ``number`` (from 1) and the identity of the node that owns it."""
 
     number: int
     owner: bytes
@@ -79,7 +76,7 @@ class Segment(NamedTuple):
         return crc32(self.owner + self.number.to_bytes(8, "big"))
 
     def sealed(self, before: BatchLink, body: bytes) -> tuple[bytes, BatchLink]:
-        """The bytes of the batch that follows ``before``, and the link to it."""
+        """Encode the batch that follows ``before``, and return its bytes and its link."""
         link = BatchLink(before.number + 1, crc32(body, self._seed))
         head = _HEAD.pack(len(body), link.number, before.crc, link.crc)
         content = head + crc32(head, self._seed).to_bytes(4, "big") + body
@@ -90,7 +87,7 @@ class Segment(NamedTuple):
         return _MARKER.join(parts) + _MARKER, link
 
     def read(self, raw: bytes, before: BatchLink | None) -> Content:
-        """Decode a segment. ``before``: the last batch of the previous one, None if unknown. Raises BrokenJournal.
+        """Decode a segment. ``before`` is the last batch of the previous one, None if unknown. Raises BrokenJournal.
 
         After the last complete batch there may be a torn one, but nothing else.
         """
@@ -109,8 +106,9 @@ class Segment(NamedTuple):
         return Content(bodies, last or NO_BATCH, at)
 
     def _body(self, written: bytes, head: _Head) -> bytes | None:
-        """The body of a batch, or None if the batch is torn. That includes a file that ends in the last sector of the
-        batch.
+        """Return the body of a batch, or None if the batch is torn.
+
+        That includes a file that ends in the last sector of the batch.
         """
         if len(written) < _sectors(head.length) * SECTOR:
             return None
@@ -123,14 +121,14 @@ class Segment(NamedTuple):
         return None
 
     def _head(self, raw: bytes, at: int) -> _Head | None:
-        """The head of the batch that starts at byte ``at``, or None if there is none."""
+        """Return the head of the batch that starts at byte ``at``, or None if there is none."""
         if len(raw) < at + SECTOR:
             return None
         *head, seal = _SEALED.unpack_from(raw, at)
         return _Head(*head) if crc32(raw[at : at + _HEAD.size], self._seed) == seal else None
 
     def _must_be_the_end(self, raw: bytes, end: int) -> None:
-        """Check that no batch follows the end, and that a torn batch has its head or lacks the whole sector."""
+        """Check that nothing but a torn batch follows ``end``. Its first sector must be valid or entirely unwritten."""
         if raw[end + _ROOM : end + SECTOR] == _MARKER and self._head(raw, end) is None:
             raise BrokenJournal(f"no batch begins at byte {end}, where one was written")
         markers = raw[end + _ROOM :: SECTOR]
@@ -142,7 +140,7 @@ class Segment(NamedTuple):
 
 
 def batch_starts(raw: bytes) -> list[int]:
-    """Where each batch of a segment starts (bytes), without any checks. For tests that damage a batch."""
+    """Return the byte offset of each batch, without validation. Tests use this to damage a batch."""
     starts, at = list[int](), 0
     while at + SECTOR <= len(raw) and raw[at + _ROOM : at + SECTOR] == _MARKER:
         starts.append(at)
@@ -151,5 +149,5 @@ def batch_starts(raw: bytes) -> list[int]:
 
 
 def _sectors(length: int) -> int:
-    """How many sectors a body of ``length`` bytes takes."""
+    """Return how many sectors a body of ``length`` bytes takes."""
     return -(-(_SEALED.size + length) // _ROOM)

@@ -1,4 +1,4 @@
-"""A copy of the ledger, for a node that is too far behind to receive the log.
+"""Ledger snapshots, for nodes that are too far behind to catch up from the log.
 
 ``write_snapshot`` creates one file with the ledger exactly as it was after one log entry, while writes continue.
 ``check_snapshot`` accepts only such a file, complete and of this cluster.
@@ -38,9 +38,7 @@ from raftcoord.storage.schema import PAGE_BYTES, SNAPSHOT_ID, connect, create_ta
 
 _READ_BYTES: Final = 1 << 20
 _LOOK_STEPS: Final = 1 << 18
-"""Instructions of SQLite's virtual machine (for about 20,000 rows) between two checks whether the copy is
-still wanted.
-"""
+"""SQLite VM instructions between cancellation checks (about 20,000 rows)."""
 _META_KEYS: Final = ("snapshot",)
 
 T = TypeVar("T")
@@ -109,9 +107,9 @@ def _meta_of(copy: sqlite3.Connection, node_db: Path, key: str, read: Callable[[
 def check_snapshot(path: Path, info: SnapshotInfo, *, cluster_name: str, cluster: str) -> SnapshotHead:
     """Check all of the snapshot in ``path``, and return its head.
 
-    ``cluster``: the id of the cluster that it must belong to, or "" if unknown. Raises CorruptionError if the file does
-    not match ``info`` or belongs to another cluster, and ConfigError if a newer release wrote it. Older formats are
-    accepted: they lack only data that no log entry before the snapshot can have created.
+    ``cluster`` is the id of the cluster that it must belong to, or "" if unknown. Raises CorruptionError if the file
+    does not match ``info`` or belongs to another cluster, and ConfigError if a newer release wrote it. Older formats
+    are accepted: they lack only data that no log entry before the snapshot can have created.
     """
 
     def refuse(what: str) -> CorruptionError:
@@ -144,8 +142,7 @@ def check_snapshot(path: Path, info: SnapshotInfo, *, cluster_name: str, cluster
 
 
 def edited(path: Path, change: Callable[[SnapshotHead], SnapshotHead]) -> tuple[SnapshotHead, SnapshotInfo]:
-    """Change the head of a valid snapshot before a cluster is founded from it. Returns the new head and what
-    identifies the file.
+    """Rewrite a valid snapshot's header before a cluster is founded from it. Returns the new header and file info.
 
     Raises StorageError if the disk fails.
     """

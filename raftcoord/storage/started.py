@@ -26,12 +26,12 @@ _USE_THE_CLUSTER: Final = (
 
 
 def list_path(config_path: Path) -> Path:
-    """The list of the cluster.yaml ``config_path``. It may not exist."""
+    """Return the path of the started-nodes list for ``config_path``. The file may not exist."""
     return config_path.with_name(f".{config_path.name}.started")
 
 
 def record(config: Config, names: Iterable[str]) -> None:
-    """Add the nodes ``names``, whose data exists. A read-only directory gets no list."""
+    """Record that the nodes ``names`` have data. Does nothing in a read-only directory."""
     if config.path is None or not config.path.is_file():
         return
     missing = _lines(config, names) - _listed(config.path)
@@ -47,7 +47,7 @@ def record(config: Config, names: Iterable[str]) -> None:
 def check_data(config: Config, *, starts_all: bool = False) -> None:
     """Raise ConfigError if no node has data, although the cluster has run from this file.
 
-    ``starts_all``: all nodes start on this machine, so no other machine can have the data.
+    ``starts_all`` means that all nodes start on this machine, so no other machine can have the data.
     """
     if (path := config.path) is None or with_data(config):
         return
@@ -72,7 +72,7 @@ def check_data(config: Config, *, starts_all: bool = False) -> None:
 
 
 def _check_can_rejoin(config: Config, starts_all: bool) -> None:
-    """An empty node of a grown cluster never founds one. It waits for the other members, so there must be some."""
+    """Raise ConfigError if an empty node of a grown cluster has no members to rejoin. It never founds a new cluster."""
     members, others = known_members.members_of(config), known_members.other_members(config)
     if len(members) == len(others) and starts_all:
         url = ",".join(str(node.client) for node in members)
@@ -91,7 +91,7 @@ def check_no_leftovers(config_path: Path) -> None:
 
 
 def leftovers_error(found: Sequence[Path]) -> ConfigError:
-    """The error for a new ledger next to the files ``found``."""
+    """Return the error for a new ledger next to the files ``found``."""
     return ConfigError(
         f"{found[0]} belongs to a cluster with nodes on other machines, and a second ledger must not use it. Nothing "
         f"was changed. {_USE_THE_CLUSTER} To create an unrelated cluster, move {' and '.join(map(str, found))} away"
@@ -99,12 +99,12 @@ def leftovers_error(found: Sequence[Path]) -> ConfigError:
 
 
 def with_data(config: Config) -> list[str]:
-    """The nodes that may have data. A node reports a damaged or unreadable directory itself."""
+    """Return the nodes that may have data. A node reports a damaged or unreadable directory itself."""
     return [node.name for node in config.nodes if not _is_empty(node.data_dir)]
 
 
 def missing_data(config: Config, *to_delete: Path) -> ConfigError:
-    """The error for a cluster without its data. Deleting the files ``to_delete`` allows a new cluster."""
+    """Return the error for a cluster without its data. Deleting the files ``to_delete`` allows a new cluster."""
     if known_members.is_grown(config):
         return ConfigError(
             f"the cluster of {config.path} has run before, but its data is missing from {config.data_dir}. No node was "

@@ -34,12 +34,12 @@ from raftcoord.storage.errors import primary_code
 from raftcoord.storage.schema import PAGE_BYTES, connect
 
 PAST_ROWS_MAX: Final = 250
-"""Rows of past.db that are read for one transaction, which takes 0.1 s.
+"""Maximum rows read from past.db for one transaction, which takes 0.1 s.
 
 A transaction that runs for days has a few dozen.
 """
 UNSEEN_MAX: Final = 64
-"""Gaps in past.db that are reported, the newest. A node that restarts again and again has many."""
+"""Maximum number of history gaps to report; the newest are kept. A node in a restart loop has many."""
 
 
 log: Final = logging.getLogger("raftcoord.storage")
@@ -49,7 +49,7 @@ KEY_BYTES: Final = 16
 
 _FORMAT: Final = 1
 _PAUSE_S: Final = 60.0
-"""After an error, nothing is tried for this time (s): trying does not help against a full disk."""
+"""Backoff after an error (s), because an immediate retry cannot succeed on a full disk."""
 
 _WAL_BYTES: Final = limits.PAST_MIB_MIN << 19
 """Room for the write-ahead log. SQLite empties it at 4 MiB, and one write may add as much again."""
@@ -58,7 +58,7 @@ _LOOK_EVERY: Final = 16
 """Writes between two checks of the free space."""
 
 _FORGETS_MAX: Final = 4
-"""How often one write deletes old rows. If that is not enough, the disk itself is full."""
+"""Maximum rounds of deleting old rows for one write. If that frees too little, the disk itself is full."""
 
 _SCHEMA: Final = (
     "CREATE TABLE seen(id INTEGER PRIMARY KEY, before_ms INTEGER NOT NULL, from_ms INTEGER NOT NULL, until_ms INTEGER "
@@ -66,7 +66,7 @@ _SCHEMA: Final = (
     "CREATE INDEX unseen ON seen(id) WHERE before_ms < from_ms",
     f"PRAGMA user_version={_FORMAT}",
 )
-"""``before_ms``: the end of the previous row."""
+"""The past.db schema. ``before_ms`` is the end time of the previous row."""
 
 _INSERT: Final = "INSERT INTO seen(before_ms, from_ms, until_ms, crc, keys, steps) VALUES(?, ?, ?, ?, ?, ?)"
 _FORGET: Final = "DELETE FROM seen WHERE id <= (SELECT min(id) + (max(id) - min(id)) / 32 FROM seen)"
@@ -85,8 +85,9 @@ class UnseenSpan(NamedTuple):
 
 
 class SeenSteps(NamedTuple):
-    """``steps``: the events, in order; ``since_ms``: older events may have been deleted; ``unseen``: the newest missing
-    periods.
+    """Events found in past.db, in order.
+
+    Events before ``since_ms`` may have been deleted. ``unseen`` lists the most recent gaps.
     """
 
     steps: list[Any]
@@ -97,7 +98,7 @@ class SeenSteps(NamedTuple):
 class TraceStore:
     """The past.db in ``directory``.
 
-    ``now_ms``: when the process started (Unix time, ms). Each call may wait for the disk.
+    ``now_ms`` is when the process started (Unix time, ms). Each call may wait for the disk.
     """
 
     def __init__(self, directory: Path, bytes_max: int, now_ms: int) -> None:
@@ -125,8 +126,8 @@ class TraceStore:
         self._from_ms = until_ms
 
     def find(self, key: bytes) -> SeenSteps | None:
-        """The events under ``key``, from the newest PAST_ROWS_MAX rows that have it; None: the file
-        cannot be read.
+        """Return the events under ``key``, from the newest PAST_ROWS_MAX rows that have it, or None if the file cannot
+        be read.
         """
         found: list[SeenSteps] = []
         self._do(lambda connection: found.append(_read(connection, key, self._before_ms)))
@@ -189,11 +190,11 @@ class TraceStore:
 
 
 class _DamagedTraceStore(Exception):
-    """The file does not hold what was written."""
+    """past.db is corrupt."""
 
 
 def _opened(path: Path, pages_max: int) -> sqlite3.Connection:
-    """A connection to the file, which is created if it is missing."""
+    """Return a connection to the file, which is created if it is missing."""
     permissions.make_file(path)
     connection = connect(path, "mode=rw", wait_s=0)
     try:
@@ -218,7 +219,7 @@ def _opened(path: Path, pages_max: int) -> sqlite3.Connection:
 
 
 def _read(connection: sqlite3.Connection, key: bytes, began_ms: int) -> SeenSteps:
-    """``began_ms``: the start of the record if the file has no rows."""
+    """Read the events for ``key``. If the file has no rows, the history is taken to start at ``began_ms``."""
     steps: list[Any] = []
     for crc, packed in reversed(connection.execute(_FIND, (key, PAST_ROWS_MAX)).fetchall()):
         if crc32(packed) != crc:

@@ -3,12 +3,13 @@
 After a crash, SQLite replays its write-ahead log up to the first frame with a wrong checksum, and ignores the rest. It
 cannot tell a commit that the crash interrupted from a flipped byte, a truncated or deleted node.db-wal, or an old copy
 of node.db. In the same way, a truncated journal looks like a shorter one. Each of these would make a node lose a vote
-or a decision that it has acknowledged. So after each sync the mark records the number of synced commits of node.db, and
-the number of the journal's last batch. At a start both files may be ahead of the mark, but not behind it.
+or a decision that it has acknowledged. So after each sync the watermark records the number of synced commits of
+node.db, and the number of the journal's last batch. At startup both files may be ahead of the watermark, but not behind
+it.
 
-The mark itself is not synced with every write, which would double the cost. It survives the end of the process. After a
-power failure it may be about 30 seconds old, because that is when the kernel writes it. Damage that hides only writes
-younger than that, and coincides with a power failure, is not detected.
+The watermark itself is not synced with every write, which would double the cost. It survives the end of the process.
+After a power failure it may be about 30 seconds old, because that is when the kernel writes it. Damage that hides only
+writes younger than that, and coincides with a power failure, is not detected.
 """
 
 from __future__ import annotations
@@ -38,11 +39,11 @@ class Reach(NamedTuple):
 
 
 NOTHING: Final = Reach(0, 0)
-"""The reach of a node that has acknowledged nothing."""
+"""The watermark of a node that has acknowledged nothing."""
 
 
 def read_mark(directory: Path) -> Reach | None:
-    """The content of the mark, or None if there is no mark. Raises ValueError if it is malformed."""
+    """Return the content of the watermark, or None if there is no watermark. Raises ValueError if it is malformed."""
     try:
         raw = (directory / MARK_FILE).read_bytes()
     except FileNotFoundError:
@@ -60,7 +61,7 @@ def _sealed(reach: Reach) -> bytes:
 
 
 def create_mark(directory: Path) -> None:
-    """Create the mark of a new node, complete before it gets its name. The caller syncs the directory."""
+    """Atomically create the watermark file of a new node. The caller syncs the directory."""
     unfinished = directory / UNFINISHED_MARK
     permissions.make_file(unfinished)
     unfinished.write_bytes(_sealed(NOTHING))
@@ -69,7 +70,7 @@ def create_mark(directory: Path) -> None:
 
 
 class Watermark:
-    """The mark, open for writing. It fits into one sector and is written in place, so it is never half written."""
+    """The watermark, open for writing. It fits into one sector and is written in place, so it is never half written."""
 
     def __init__(self, directory: Path) -> None:
         """Open the existing file."""
@@ -81,7 +82,7 @@ class Watermark:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), MARK_FILE)
 
     def sync(self) -> None:
-        """Sync the mark, so that it survives a power failure."""
+        """Sync the watermark, so that it survives a power failure."""
         portable.sync(self._descriptor)
 
     def close(self) -> None:

@@ -1,4 +1,4 @@
-"""One write to the data directory, and the rules of Raft that it must keep.
+"""A write to the data directory, and the Raft invariants that it must preserve.
 
 A Write that would lose an applied entry, a vote or a term is refused before anything is written, because the code that
 made it has a bug. This module touches no file.
@@ -18,16 +18,18 @@ from raftcoord.storage.records import INDEX_MAX, JOINED, OWN_ROWS, Entry, NodeSt
 
 
 class Write(NamedTuple):
-    """Changes to store, in this order: the log, term and vote in the journal, then the rest in node.db.
-    None: unchanged.
+    """Changes to store: first the log, term and vote in the journal, then the rest in node.db. None means unchanged.
 
-    ``synced`` False: changes of node.db need not be on disk when the write returns. That is allowed for changes of the
-    ledger, which the stored log can reproduce.
-
-    ``truncate_from``: delete the log from this index on (above the applied index); ``append``: entries after the last
-    one; ``hard_state``: (term, vote); ``changes``: of the ledger, up to ``applied`` (index, term); ``drop_log_before``:
-    delete the log below this index (at most the applied index); ``peers``: identities by name; ``joined``: the members
-    as another node reported them.
+    Attributes:
+        truncate_from: Delete the log from this index on. Must be above the applied index.
+        append: Entries to append.
+        hard_state: The term and vote.
+        changes: Ledger changes up to ``applied``.
+        applied: The index and term of the last applied entry.
+        drop_log_before: Delete the log below this index. Must not exceed the applied index.
+        synced: Whether node.db must be synced. Ledger changes need no sync, because the log can reproduce them.
+        peers: Peer identities, keyed by name.
+        joined: The membership reported by another node.
     """
 
     truncate_from: int | None = None
@@ -42,12 +44,12 @@ class Write(NamedTuple):
 
     @property
     def changes_log(self) -> bool:
-        """Whether something goes to the journal."""
+        """Whether this write changes the journal."""
         return bool(self.append) or self.truncate_from is not None or self.hard_state is not None
 
     @property
     def changes_tables(self) -> bool:
-        """Whether something goes to node.db."""
+        """Whether this write changes node.db."""
         return bool(self.changes) or (self.applied, self.drop_log_before, self.peers, self.joined) != (None,) * 4
 
 
@@ -59,7 +61,7 @@ class Extent(NamedTuple):
 
 
 def extent_after(w: Write, extent: Extent, applied_index: int) -> Extent:
-    """The log's extent after ``w``. Raises Halt if ``w`` leaves a gap or deletes entries that must stay."""
+    """Return the log's extent after ``w``. Raises Halt if ``w`` leaves a gap or deletes entries that must stay."""
     first, last = extent
     if w.truncate_from is not None:
         check(w.truncate_from > max(applied_index, first), "an applied log entry would be truncated")
@@ -83,7 +85,7 @@ def check_hard_state(hard_state: HardState | None, old: HardState) -> None:
 
 
 def state_after(w: Write, old: NodeState, extent: Extent) -> NodeState:
-    """The node's state after ``w``. Raises Halt if anything would move back. ``extent``: of the log after ``w``."""
+    """Return the node's state after ``w``, given the resulting log ``extent``. Raises Halt if it would regress."""
     check(w.synced or not (w.peers or w.joined), "an identity would be stored without a sync")
     applied_index, applied_term = w.applied or (old.applied_index, old.applied_term)
     check(
@@ -108,7 +110,7 @@ def state_after(w: Write, old: NodeState, extent: Extent) -> NodeState:
 
 
 def own_rows_in(w: Write) -> dict[str, Any]:
-    """The values that ``w`` stores in their own rows of meta, by row name."""
+    """Return the values that ``w`` stores in their own meta rows, keyed by row name."""
     rows = {JOINED: w.joined} if w.joined is not None else {}
     for change in w.changes.values():
         rows.update({name: value for name, value in _fields_of(change).items() if name in OWN_ROWS})
@@ -116,7 +118,7 @@ def own_rows_in(w: Write) -> dict[str, Any]:
 
 
 def fields_after(changes: Changes, old: Mapping[str, Any]) -> Mapping[str, Any]:
-    """The fields ``old`` after ``changes``."""
+    """Return the fields ``old`` with ``changes`` applied."""
     new = {name: value for change in changes.values() for name, value in _fields_of(change).items() if name in old}
     return {**old, **new} if new else old
 

@@ -25,11 +25,11 @@ from raftcoord.types import NodeName, TxId, Verdict
 from tests.support.until import async_until
 
 PATIENCE_S = 30.0
-"""How long a condition may take on a busy machine; none of them takes it when all is well."""
+"""A timeout that must not expire, even on a busy machine."""
 
 
 def config_in(directory: Path, nodes: int = 3, cluster: str = "test") -> Config:
-    """A cluster whose data lies in ``directory``."""
+    """Return the configuration of a cluster with its data in ``directory``."""
     ports = iter(free_ports(2 * nodes))
     return Config(
         cluster,
@@ -47,7 +47,7 @@ def config_in(directory: Path, nodes: int = 3, cluster: str = "test") -> Config:
 
 
 class HeldRunner(Runner):
-    """A sync that is finished when the test says so. ``held`` True: nothing is synced until ``release``."""
+    """A runner whose syncs the test controls. While ``held`` is true, they wait for ``release``."""
 
     def __init__(self) -> None:
         self.held = False
@@ -55,13 +55,13 @@ class HeldRunner(Runner):
         self._loop = asyncio.get_running_loop()
 
     def run(self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None]) -> None:
-        """Do it now, or keep it."""
+        """Run the work now, or queue it if held."""
         self.waiting.append((work, done))
         if not self.held:
             self.release()
 
     def release(self) -> None:
-        """Do what was kept."""
+        """Run the queued work."""
         waiting, self.waiting = self.waiting, []
         for work, done in waiting:
             try:
@@ -72,7 +72,7 @@ class HeldRunner(Runner):
 
 
 class Cluster:
-    """Nodes n1, n2, ... of one configuration, of which some run."""
+    """Nodes n1, n2, ... that share a configuration and can be started and stopped individually."""
 
     def __init__(self, config: Config, bounds: NodeBounds = NodeBounds()) -> None:
         self.config = config
@@ -87,7 +87,7 @@ class Cluster:
         return [node.name for node in self.config.nodes]
 
     async def start(self, *names: str, runner: Runner | None = None, config: Config | None = None) -> None:
-        """Start these nodes (default: all that do not run) from what lies in their directories."""
+        """Start these nodes (default: all stopped ones) from their data directories."""
         config = config or self.config
         for name in names or [name for name in self.names if name not in self.nodes]:
             db = NodeDb.open(config.node(name).data_dir, cluster_name=config.cluster, node=name, bounds=self.bounds)
@@ -114,19 +114,17 @@ class Cluster:
         await self.start(name)
 
     def link(self, name: str, to: str) -> dict[str, Any]:
-        """What node ``name`` says of its peer ``to``."""
+        """Return the status of peer ``to`` as node ``name`` reports it."""
         return self.nodes[name].peers_status()[NodeName(to)]
 
     async def replace(self, name: str) -> Any:
-        """Have the leader take in the one that it has refused under ``name``; the answer."""
+        """Replace member ``name`` with the rejected node of that name, and return the leader's response."""
         leader = await self.leader_but(name)
         await async_until(lambda: self.link(leader, name)["refused"], f"{leader} to have refused {name}")
         return await self.change("replace", name)
 
     async def change(self, step: str, name: str) -> Any:
-        """What the leader answers to this change of the members, asked again while it says that it cannot
-        be made yet.
-        """
+        """Request a membership change, retrying while it is not yet possible, and return the leader's response."""
         loop = asyncio.get_running_loop()
         end = loop.time() + PATIENCE_S
         while True:
@@ -140,7 +138,7 @@ class Cluster:
             await asyncio.sleep(0.02)
 
     async def leader_but(self, name: str) -> str:
-        """The name of the leader, whom all but ``name`` follow."""
+        """Return the name of the leader, whom all but ``name`` follow."""
 
         def others() -> set[str | None]:
             return {
@@ -151,7 +149,7 @@ class Cluster:
         return str(others().pop())
 
     async def voting(self, *names: str) -> None:
-        """Wait until these are the voters, on every running one of them."""
+        """Wait until every running node among these reports them as the voters."""
 
         def voters(node: Consensus) -> set[str]:
             members = node.members
@@ -174,7 +172,7 @@ class Cluster:
         await self.stop()
 
     async def leader(self) -> str:
-        """The name of the leader that every running node follows."""
+        """Return the name of the leader that every running node follows."""
         await async_until(
             lambda: (
                 len({node.leader for node in self.nodes.values()}) == 1
@@ -187,12 +185,12 @@ class Cluster:
         return name
 
     async def followers(self) -> list[str]:
-        """The names of the others."""
+        """Return the names of the followers."""
         leader = await self.leader()
         return [name for name in self.nodes if name != leader]
 
     def propose(self, name: str, command: Command, wait: float = PATIENCE_S) -> asyncio.Future[Any]:
-        """Propose at that node; the future gets whatever the answer is."""
+        """Propose at the given node, and return a future for the result or error."""
         loop = asyncio.get_running_loop()
         future: asyncio.Future[Any] = loop.create_future()
 
@@ -206,11 +204,11 @@ class Cluster:
     def decide(
         self, name: str, verdict: Verdict = Verdict.COMMIT, txid: TxId | None = None, wait: float = PATIENCE_S
     ) -> asyncio.Future[Any]:
-        """Propose a decision there."""
+        """Propose a decision at the given node."""
         return self.propose(name, Decide(txid or TxId.new(), verdict, ("a",), "", "", 0), wait)
 
     async def decided(self, name: str, verdict: Verdict = Verdict.COMMIT) -> TxId:
-        """Decide there, and wait until that stands."""
+        """Propose a decision at the given node, and wait until it is recorded."""
         txid = TxId.new()
         result = await self.decide(name, verdict, txid)
         assert result.decision.txid == txid
@@ -218,7 +216,7 @@ class Cluster:
         return txid
 
     async def agreed(self) -> None:
-        """Wait until every running node has applied the same."""
+        """Wait until all running nodes have the same applied index."""
         nodes = self.nodes.values()
         await async_until(
             lambda: len({(node.applied_index, node.position().log_last) for node in nodes}) == 1,

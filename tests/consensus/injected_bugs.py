@@ -1,7 +1,7 @@
 """Injected bugs that each restore one defect of PySyncObj 0.3.17. tests/pysyncobj.md lists the defects.
 
-A plant is a context in which the product lacks exactly one correction. test_hazards.py runs each claim with the product
-as it is, and then inside of the plant, where it must fail.
+Each bug is a context manager that removes exactly one correction. test_hazards.py runs each claim once normally, and
+once with its bug injected, where it must fail.
 """
 
 from __future__ import annotations
@@ -35,9 +35,7 @@ SyncObj = library.SyncObj
 
 
 def _check_called_alike(before: Any, instead: Any, name: str) -> None:
-    """What is called as the product calls ``before`` must take that: else the plant fails by itself, and
-    proves nothing.
-    """
+    """Check that a replacement accepts the arguments of ``before``. A mismatch would cause a false failure."""
     if not (inspect.isfunction(before) and inspect.isfunction(instead)):
         return
     positional = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
@@ -52,7 +50,7 @@ def _check_called_alike(before: Any, instead: Any, name: str) -> None:
 
 
 def replacing(*replaced: tuple[Any, str, Any]) -> Plant:
-    """(object, attribute, what stands there instead) ..."""
+    """Patch attributes, given as (object, attribute, replacement) tuples."""
 
     @contextmanager
     def planted() -> Iterator[None]:
@@ -67,13 +65,13 @@ def replacing(*replaced: tuple[Any, str, Any]) -> Plant:
 
 
 def handling(kind: str, instead: Any) -> Plant:
-    """PatchedRaft handles messages of this kind so."""
+    """Replace PatchedRaft's handler for this message type."""
     assert kind in PatchedRaft._HANDLERS
     return lambda: mock.patch.dict(PatchedRaft._HANDLERS, {kind: instead})
 
 
 def both(*plants: Plant) -> Plant:
-    """Parts of one correction, all taken out."""
+    """Combine the bugs that together remove one correction."""
 
     @contextmanager
     def planted() -> Iterator[None]:
@@ -86,7 +84,7 @@ def both(*plants: Plant) -> Plant:
 
 
 def pysyncobj_receives(self: Any, node: Any, message: Any) -> None:
-    """The message goes to PySyncObj as it is."""
+    """Pass the message to PySyncObj unchanged."""
     self._SyncObj__onMessageReceived(node, message)
 
 
@@ -178,7 +176,7 @@ h7_compaction_empties_and_adds_again = replacing((NodeDb, "write", _empty_and_ad
 
 
 def _whatever_is_there(self: Any, written: bytes, head: Any) -> bytes:
-    """The body of a batch, torn or damaged."""
+    """Return the body of a batch, torn or damaged."""
     content = b"".join(written[at : at + segment.SECTOR - 1] for at in range(0, len(written), segment.SECTOR))
     return content[segment._SEALED.size :][: head.length]
 
@@ -207,7 +205,7 @@ _complete = Decisions._complete
 
 
 def h9_a_bad_command_raises() -> AbstractContextManager[Any]:
-    """What a replicated method of one's own does on bad input."""
+    """Fail on bad input, as a custom replicated method would."""
     return mock.patch.dict(Decisions.commands, {2: CommandKind(Complete, _complete_or_raise)})
 
 
@@ -261,7 +259,7 @@ h15_admin_messages_pass = replacing((wire, "decode", lambda row: {"type": row[0]
 
 
 def _believing(self: Any, said: Any) -> None:
-    """What is new is noted, as a cluster needs it to be founded; nobody is refused."""
+    """Record new identities, as founding requires, but reject no peer."""
     with contextlib.suppress(ConfigError, Unavailable):
         _judge(self, said)
     if self.members is None and said.name in self._others:

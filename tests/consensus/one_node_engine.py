@@ -1,4 +1,4 @@
-"""A second engine: one node, which commits at once what its disk has. No Raft, no PySyncObj, no message."""
+"""A single-node engine without Raft or PySyncObj, which commits entries as soon as they are on disk."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class OneNodeLog:
 
 
 class OneNodeEngine:
-    """It leads in term 1 as soon as it knows that it is the only member."""
+    """An engine that becomes the leader of term 1 as soon as it is the only member."""
 
     term, vote, majority, due_at = 1, None, 1, float("inf")
 

@@ -15,7 +15,7 @@ from tests.consensus.world import ANCHOR, Clocked
 
 
 def settle(one: Group, now: float) -> list[Write]:
-    """Tick, sync, flush and apply until nothing is left to do at ``now``; what was stored."""
+    """Tick, sync, flush and apply until the node is idle at ``now``, and return the writes."""
     stores: list[Write] = []
     while True:
         before = len(stores)
@@ -37,7 +37,7 @@ def a_decide(number: int = 0, reason: str = "") -> Decide:
 
 
 def a_node(*entries: Entry, term: int = 1, peers: int = 2) -> Clocked:
-    """A follower with these entries behind the anchor, all on disk; peers 2, 3, ... are connected."""
+    """Return a follower with these entries behind the anchor, all on disk; peers 2, 3, ... are connected."""
     raft = Clocked(StoredLog([ANCHOR, *entries], term, None, 1), random.Random(0), 1 + peers)
     for peer in raft._nodes:
         raft.connected(peer)
@@ -56,13 +56,13 @@ class Node:
             self.raft.connected(peer)
 
     def hear(self, sender: int, kind: str, **fields: Any) -> list[str]:
-        """Take a message, tick, and tell what is said in return."""
+        """Deliver a message, tick, and return the messages sent in response."""
         self.raft.now = self.now
         self.raft.receive(sender, {"type": kind, **fields})
         return self.tick()
 
     def append(self, leader: int, term: int, after: int, after_term: int, *terms: int, commit: int = 1) -> list[str]:
-        """AppendEntries of entries of these terms, behind (``after``, ``after_term``)."""
+        """Deliver an AppendEntries with entries of these terms, following (``after``, ``after_term``)."""
         return self.hear(
             leader,
             "append_entries",
@@ -74,11 +74,11 @@ class Node:
         )
 
     def asked(self, candidate: int, term: int, last: int = 99, last_term: int = 99) -> list[str]:
-        """RequestVote."""
+        """Deliver a RequestVote."""
         return self.hear(candidate, "request_vote", term=term, last_log_index=last, last_log_term=last_term)
 
     def acknowledged(self, follower: int, upto: int) -> list[str]:
-        """The follower holds everything up to this index, on disk."""
+        """Deliver a follower's acknowledgement up to this index."""
         return self.hear(
             follower, "next_node_idx", term=self.raft.term, next_node_idx=upto + 1, reset=False, success=True
         )
@@ -90,7 +90,7 @@ class Node:
         return [line(peer, message) for peer, message in self.raft.take_messages()]
 
     def lead(self) -> Node:
-        """Win an election with the votes of all."""
+        """Win an election unanimously."""
         self.raft._start_election()
         for peer in self.raft._nodes:
             self.raft.receive(peer, {"type": "response_vote", "term": self.raft.term})
@@ -100,7 +100,7 @@ class Node:
         return self
 
     def sync(self) -> None:
-        """Everything that is staged is on disk."""
+        """Mark all staged changes as synced."""
         self.log.take()
         self.log.synced(self.log.last_index)
 

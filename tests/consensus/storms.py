@@ -19,7 +19,7 @@ ONE, OTHER = "01" * 16, "02" * 16
 BRANCHES = ("a", "b", "c")
 
 TINY = NodeBounds(log_tail_entries=6, log_compact_slack=4, append_entries_max=3, appends_per_pass_max=2)
-"""Logs are cut, copies are sent and messages are split all the time."""
+"""Limits small enough to force frequent compaction, snapshots and split messages."""
 
 
 @pytest.fixture(autouse=True)
@@ -29,7 +29,7 @@ def tiny(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class Storm:
-    """Clients that propose at random, and everything that can go wrong."""
+    """Drives random proposals and faults."""
 
     def __init__(self, nodes: int, seed: int) -> None:
         self.world = World(nodes, seed, keep=8, bounds=TINY)
@@ -45,7 +45,7 @@ class Storm:
             self.world.run(self.rng.random() * 0.25, loss=0.002)
 
     def calm(self) -> None:
-        """Everything comes up again; run until all agree and everybody was answered."""
+        """Heal all faults, and run until the nodes agree and every proposal has completed."""
         world = self.world
         world.heal()
         for n in world.hosts:

@@ -9,7 +9,7 @@ from tests.consensus.world import TIMING, Clocked
 
 
 def a_leader(*terms: int, term: int) -> Clocked:
-    """The leader of three in ``term`` whose log has an entry of each of these terms, from index 2 on."""
+    """Return the leader of three in ``term`` whose log has an entry of each of these terms, from index 2 on."""
     node = a_node(*[(b"\x00x", index, at) for index, at in enumerate(terms, 2)], term=term - 1)
     node.connected(2)
     node._start_election()
@@ -25,12 +25,12 @@ def refusal(following: int, term: int) -> dict[str, Any]:
 
 
 def sent_to(node: Clocked, peer: int) -> list[int]:
-    """The index before each piece of the log that goes to that peer now."""
+    """Return the prevLogIdx of each batch of entries sent to the peer."""
     node.tick()
     return [message["prevLogIdx"] for to, message in node.take_messages() if to == peer]
 
 
-def test_a_later_refusal_of_what_was_in_flight_does_not_undo_the_first() -> None:
+def test_later_rejection_does_not_undo_backtracking() -> None:
     """Found by the simulator: each round ended where it had begun, and the follower never caught up."""
     leader = a_leader(1, 1, 1, 1, term=3)
     for following in (
@@ -43,8 +43,8 @@ def test_a_later_refusal_of_what_was_in_flight_does_not_undo_the_first() -> None
     assert min(sent_to(leader, 2)) == 2
 
 
-def test_a_refusal_never_takes_a_leader_forward() -> None:
-    """Found by the simulator: to and fro for ever at the one point where only a copy of the ledger helps."""
+def test_rejection_never_advances_next_index() -> None:
+    """Found by the simulator: nextIndex oscillated indefinitely where a snapshot was needed."""
     leader = a_leader(1, 1, 1, 1, term=3)
     leader.log.deleteEntriesTo(2)
     first = leader.log.first_index
@@ -55,7 +55,7 @@ def test_a_refusal_never_takes_a_leader_forward() -> None:
     assert leader.behind == {2}
 
 
-def test_a_follower_that_installed_a_copy_takes_the_leader_on_from_there() -> None:
+def test_replication_resumes_after_installed_snapshot() -> None:
     follower = a_node((b"\x00x", 2, 1), term=3)
     follower.connected(2)
     follower.installed(9, 1)
@@ -65,8 +65,8 @@ def test_a_follower_that_installed_a_copy_takes_the_leader_on_from_there() -> No
     assert (answer["success"], answer["reset"], answer["next_node_idx"]) == (True, False, 10)
 
 
-def test_entries_that_the_next_leader_replaces_are_not_acknowledged_to_the_last_one() -> None:
-    """Both leaders are heard before the sync, after which the acknowledgements go out."""
+def test_replaced_entries_are_not_acked_to_old_leader() -> None:
+    """Messages from both leaders arrive before the sync that releases the acknowledgements."""
     follower = a_node((b"\x00x", 2, 1), term=3)
     after = {"prevLogIdx": 2, "prevLogTerm": 1, "commit_index": 2}
     for leader, term in ((2, 3), (3, 4)):

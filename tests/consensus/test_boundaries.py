@@ -78,7 +78,7 @@ def elected(members: CurrentMembers) -> PatchedRaft:
 
 
 @MAJORITIES
-def test_election_needs_a_majority_of_the_current_voters(members: CurrentMembers, too_few: list[int]) -> None:
+def test_election_needs_majority_of_current_voters(members: CurrentMembers, too_few: list[int]) -> None:
     raft = overdue(members)
     grant_pre_votes(raft, *too_few)
     assert raft.term == TERM
@@ -90,7 +90,7 @@ def test_election_needs_a_majority_of_the_current_voters(members: CurrentMembers
 
 
 @MAJORITIES
-def test_commit_needs_a_majority_of_the_current_voters(members: CurrentMembers, too_few: list[int]) -> None:
+def test_commit_needs_majority_of_current_voters(members: CurrentMembers, too_few: list[int]) -> None:
     raft = elected(members)
     acknowledge(raft, 3, *too_few)
     assert (raft.commit_index, raft.is_leader) == (1, True)
@@ -98,7 +98,7 @@ def test_commit_needs_a_majority_of_the_current_voters(members: CurrentMembers, 
     assert (raft.commit_index, raft.is_leader) == (3, members is not REMOVED)
 
 
-def test_entry_of_an_earlier_term_commits_only_with_a_current_one() -> None:
+def test_old_term_entry_commits_only_with_current_one() -> None:
     raft = elected(VOTER)
     acknowledge(raft, 2, 2, 3)
     assert raft.commit_index == 1
@@ -106,12 +106,12 @@ def test_entry_of_an_earlier_term_commits_only_with_a_current_one() -> None:
     assert raft.commit_index == 3
 
 
-def test_removed_node_stands_for_election_until_its_removal_commits() -> None:
+def test_removed_node_campaigns_until_removal_commits() -> None:
     assert overdue(REMOVED, committed=1).take_messages()
     assert not overdue(REMOVED, committed=2).take_messages()
 
 
-def test_node_does_not_stand_with_members_that_only_a_peer_reported() -> None:
+def test_node_does_not_campaign_on_reported_membership() -> None:
     assert overdue(VOTER).take_messages()
     assert not overdue(VOTER._replace(from_peer=True)).take_messages()
 
@@ -126,7 +126,7 @@ def test_late_vote_counts_only_in_its_term(term: int, wins: bool) -> None:
 
 
 @pytest.mark.parametrize(("timeouts", "granted"), [(0.99, False), (1.01, True)])
-def test_votes_are_refused_for_one_election_timeout_after_a_heartbeat(timeouts: float, granted: bool) -> None:
+def test_heartbeat_blocks_votes_for_election_timeout(timeouts: float, granted: bool) -> None:
     raft = overdue()
     append(raft, TERM)
     request, now = {"term": TERM + 1, "last_log_term": TERM, "last_log_index": 3}, NOW + timeouts * TIMING.election_min
@@ -137,7 +137,7 @@ def test_votes_are_refused_for_one_election_timeout_after_a_heartbeat(timeouts: 
 
 
 @pytest.mark.parametrize(("term", "expected"), [(TERM - 1, (TERM, 2)), (TERM, (TERM, 2)), (TERM + 1, (TERM + 1, None))])
-def test_snapshot_of_a_newer_term_raises_the_term(term: int, expected: tuple[int, int | None]) -> None:
+def test_snapshot_of_newer_term_raises_term(term: int, expected: tuple[int, int | None]) -> None:
     raft = overdue()
     raft.installed(10, term)
     assert (raft.term, raft.vote) == expected

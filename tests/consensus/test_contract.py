@@ -20,7 +20,7 @@ SOURCE = "\n".join(path.read_text(encoding="utf-8") for path in sorted(ROOM.glob
 
 
 def a_syncobj() -> object:
-    """A bare SyncObj of three nodes, which runs nothing."""
+    """Return a bare SyncObj of three nodes, which runs nothing."""
     settings = library.SyncObjConf(autoTick=False)
     settings.journalFile = []
     with pytest.MonkeyPatch.context() as patch:
@@ -31,7 +31,7 @@ def a_syncobj() -> object:
 
 
 class Journal(list[tuple[bytes, int, int]]):
-    """The least that PySyncObj asks of a journal while it is made."""
+    """The minimal journal that PySyncObj's constructor needs."""
 
     def add(self, command: bytes, idx: int, term: int) -> None:
         self.append((command, idx, term))
@@ -47,29 +47,29 @@ class Journal(list[tuple[bytes, int, int]]):
 
 
 class Ready(library.Transport):  # type: ignore[misc]
-    """A transport that is there."""
+    """A stub transport."""
 
 
-def test_it_is_the_version_whose_source_was_read() -> None:
+def test_pysyncobj_version_is_pinned() -> None:
     assert metadata.version("pysyncobj") == pysyncobj.syncobj.VERSION == library.VERSION
 
 
 @pytest.mark.parametrize("name", library.INTERNALS)
-def test_the_attribute_exists(name: str) -> None:
+def test_private_attribute_exists(name: str) -> None:
     assert name in vars(a_syncobj())
 
 
 @pytest.mark.parametrize("name", library.METHODS)
-def test_the_method_exists(name: str) -> None:
+def test_private_method_exists(name: str) -> None:
     assert callable(getattr(library.SyncObj, name))
 
 
-def test_everything_that_is_used_is_named() -> None:
+def test_all_used_internals_are_listed() -> None:
     used = set(re.findall(r"_SyncObj__\w+", SOURCE))
     assert used - {*library.INTERNALS, *library.METHODS} == set(), "name it in engine.INTERNALS or engine.METHODS"
 
 
-def test_nothing_is_named_that_the_engine_does_not_have_or_nobody_needs() -> None:
+def test_all_listed_internals_are_used() -> None:
     needed_inside = set(re.findall(r"self\.__(\w+)", inspect.getsource(pysyncobj.syncobj)))
     for name in (*library.INTERNALS, *library.METHODS):
         assert name in SOURCE or name.removeprefix("_SyncObj__") in needed_inside
@@ -85,30 +85,30 @@ def test_only_known_settings_are_given() -> None:
     assert [name for name in given if name not in known] == []
 
 
-def test_the_engine_is_a_private_copy() -> None:
-    """What is replaced in it is replaced for nobody else in the process."""
+def test_engine_is_private_copy() -> None:
+    """Its replaced globals do not affect other users of PySyncObj in the process."""
     assert library._module is not pysyncobj.syncobj
     assert pysyncobj.syncobj.pickle.__name__ == "pysyncobj.pickle"
     assert pysyncobj.syncobj.monotonicTime is not library._module.monotonicTime
 
 
-def test_the_engine_has_no_clock_of_its_own() -> None:
+def test_engine_uses_supplied_clock() -> None:
     library.CLOCK.now = 123.0
     assert library._module.monotonicTime() == 123.0
 
 
-def test_the_engine_logs_nothing() -> None:
+def test_engine_logs_nothing() -> None:
     assert library._module.logger.disabled
 
 
-def test_the_kinds_of_entries_are_those_in_every_log_so_far() -> None:
+def test_entry_kind_bytes_are_stable() -> None:
     kinds = (library.KINDS.REGULAR, library.KINDS.NO_OP, library.KINDS.MEMBERSHIP)
     assert tuple(bytes((kind,)) for kind in kinds) == (engine.REGULAR, engine.NO_OP, engine.MEMBERS)
     assert (engine.REGULAR, engine.NO_OP, engine.MEMBERS) == (b"\x00", b"\x01", b"\x02")
 
 
-def test_the_messages_have_the_fields_that_the_wire_carries() -> None:
-    """PySyncObj builds none of them here, but it reads them: each must stand in its source."""
+def test_wire_fields_match_pysyncobj_messages() -> None:
+    """PySyncObj reads these fields, so each must appear in its source."""
     source = inspect.getsource(library.SyncObj)
     for field in ("term", "commit_index", "prevLogIdx", "prevLogTerm", "next_node_idx", "reset", "success"):
         assert f"message['{field}']" in source

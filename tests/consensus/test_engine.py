@@ -1,6 +1,6 @@
-"""The line between a group and its engine: another engine under ``group`` and ``host``.
+"""The Engine interface, tested by running ``group`` and ``host`` on a second engine.
 
-What is above the line knows nothing of PySyncObj, and a process that never opens a cluster does not load it.
+Code above the interface does not depend on PySyncObj, and a process that opens no cluster does not import it.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ ROOM = ROOT / "raftcoord" / "consensus"
 
 
 def a_group_alone(now: float = 0.0) -> Group:
-    """A group whose engine is the other one."""
+    """Return a group that runs on the single-node engine."""
     engine: Engine = OneNodeEngine(identity(1), StoredLog([ANCHOR], 0, None, 1), TIMING, random.Random(1), now)
     return Group(engine, Start(Ledger(), (1, 0), founding(1), from_peer=False), 7, now, NodeBounds())
 
@@ -47,7 +47,7 @@ def a_group_alone(now: float = 0.0) -> Group:
 
 
 @pytest.mark.parametrize("heartbeat_ms", [limits.HEARTBEAT_MS_MIN, 50, 100, limits.HEARTBEAT_MS_MAX])
-def test_every_timing_that_cluster_yaml_may_have_is_one_for_the_engine(heartbeat_ms: int) -> None:
+def test_engine_accepts_every_valid_timing(heartbeat_ms: int) -> None:
     least = limits.ELECTION_HEARTBEATS_MIN * heartbeat_ms
     for shortest, longest in ((least, least + 1), (least, limits.ELECTION_MS_MAX)):
         timing = config.Timing(heartbeat_ms, shortest, longest)
@@ -55,8 +55,8 @@ def test_every_timing_that_cluster_yaml_may_have_is_one_for_the_engine(heartbeat
         PatchedRaft(identity(1), StoredLog([ANCHOR], 0, None, 1), seconds, random.Random(1), 0.0, NodeBounds())
 
 
-def test_the_other_engine_takes_what_a_group_gives() -> None:
-    """PySyncObj's is held to this by mypy, which does not read the tests."""
+def test_stub_engine_implements_engine_protocol() -> None:
+    """mypy checks this for the real engine, but does not cover the tests."""
     asked = {name: each for name, each in vars(Engine).items() if not name.startswith("_") and callable(each)}
     assert {"step", "receive", "propose"} <= asked.keys()
     for name, each in asked.items():
@@ -67,7 +67,7 @@ def test_the_other_engine_takes_what_a_group_gives() -> None:
 # -- group ------------------------------------------------------------------------------------------------------------
 
 
-def test_a_decision_is_answered_when_the_other_engine_has_it_on_disk() -> None:
+def test_stub_engine_commits_decision_after_sync() -> None:
     one, answers = a_group_alone(), []
     one.propose(a_decide(1), 9.0, answers.append)
     one.barrier(9.0, answers.append)
@@ -83,7 +83,7 @@ def test_a_decision_is_answered_when_the_other_engine_has_it_on_disk() -> None:
     assert one.ledger.decision(a_decide(1).txid) is not None
 
 
-def test_members_change_over_the_other_engine() -> None:
+def test_stub_engine_supports_membership_change() -> None:
     one, answers = a_group_alone(), []
     confirmed = founding(1).confirmed()
     one.change_members(confirmed, 9.0, answers.append)
@@ -94,7 +94,7 @@ def test_members_change_over_the_other_engine() -> None:
     assert one.raft.may_change_members
 
 
-def test_a_group_over_the_other_engine_goes_on_where_its_log_ends() -> None:
+def test_stub_engine_resumes_from_stored_log() -> None:
     one = a_group_alone()
     one.propose(a_decide(1), 9.0, lambda _: None)
     one.change_members(founding(1).confirmed(), 9.0, lambda _: None)
@@ -114,7 +114,7 @@ def test_a_group_over_the_other_engine_goes_on_where_its_log_ends() -> None:
 
 
 class Surroundings:
-    """All that a host needs: a disk that counts its commits, links to nobody, and an owner who notes what happens."""
+    """A fake disk, transport and owner for a Host. It counts commits and records callbacks."""
 
     congested: Collection[int] = ()
     has_work = False
@@ -126,16 +126,16 @@ class Surroundings:
         self.disk_jobs: list[DiskJob] = []
 
     def write(self, store: Write) -> None:
-        """Disk."""
+        """Act as the disk."""
         self.commits += store.applied is None
         self.happened.append("sync")
 
     def send(self, messages: list[tuple[int, Message]]) -> None:
-        """Transport."""
+        """Act as the transport."""
         assert messages == []
 
     def disk_job(self) -> DiskJob | None:
-        """Owner."""
+        """Act as the owner."""
         return self.disk_jobs.pop() if self.disk_jobs else None
 
     def before_step(self, now: float) -> None: ...
@@ -164,14 +164,14 @@ def with_a_host(test: Callable[[Host, Surroundings, HeldRunner], Any]) -> None:
 
 
 def decided(host: Host, number: int) -> list[Any]:
-    """Propose a decision; its answer."""
+    """Propose a decision, and return the list that receives its result."""
     answers: list[Any] = []
     host.group.propose(a_decide(number), asyncio.get_running_loop().time() + 30, answers.append)
     host.wake()
     return answers
 
 
-def test_a_group_that_waits_for_nothing_takes_few_turns() -> None:
+def test_idle_group_ticks_less_often() -> None:
     loop = SimLoop(random.Random(1), lambda process, error, message: pytest.fail(f"{message}: {error}"))  # type: ignore[abstract]
     around, turns = Surroundings(), [0]
     around.before_step = lambda now: turns.append(turns.pop() + 1)  # type: ignore[method-assign]
@@ -184,7 +184,7 @@ def test_a_group_that_waits_for_nothing_takes_few_turns() -> None:
     assert 10 <= turns[0] - begun <= 10 / 0.01 / 4
 
 
-def test_a_host_that_was_stopped_before_its_turn_sets_no_timer_any_more() -> None:
+def test_stopped_host_sets_no_timer() -> None:
     loop = SimLoop(random.Random(1), lambda process, error, message: pytest.fail(f"{message}: {error}"))  # type: ignore[abstract]
     around = Surroundings()
 
@@ -210,7 +210,7 @@ def test_simultaneous_proposals_share_one_sync() -> None:
     with_a_host(test)
 
 
-def test_replies_wait_for_the_sync_and_later_proposals_share_the_next() -> None:
+def test_replies_and_later_proposals_wait_for_sync() -> None:
     async def test(host: Host, around: Surroundings, runner: HeldRunner) -> None:
         runner.held = True
         first = decided(host, 1)
@@ -227,7 +227,7 @@ def test_replies_wait_for_the_sync_and_later_proposals_share_the_next() -> None:
     with_a_host(test)
 
 
-def test_a_sync_that_fails_halts_the_host_once() -> None:
+def test_failed_sync_halts_host_once() -> None:
     async def test(host: Host, around: Surroundings, runner: HeldRunner) -> None:
         def fail(store: Write) -> None:
             raise OSError("the disk is gone")
@@ -244,7 +244,7 @@ def test_a_sync_that_fails_halts_the_host_once() -> None:
     with_a_host(test)
 
 
-def test_a_disk_job_comes_before_the_turn() -> None:
+def test_disk_job_runs_before_step() -> None:
     async def test(host: Host, around: Surroundings, runner: HeldRunner) -> None:
         done: list[Any] = []
         around.disk_jobs.append(DiskJob(lambda: "stored", lambda result, error: done.append((result, error))))
@@ -263,12 +263,12 @@ def test_a_disk_job_comes_before_the_turn() -> None:
 # -- the line ---------------------------------------------------------------------------------------------------------
 
 
-def test_only_one_module_knows_the_engine() -> None:
+def test_only_one_module_imports_pysyncobj_engine() -> None:
     knowing = {path.stem for path in ROOM.glob("*.py") if "consensus.pysyncobj" in path.read_text(encoding="utf-8")}
     assert knowing == {"consensus"}
 
 
 @pytest.mark.parametrize("room", ["group", "host"])
-def test_modules_above_the_engine_do_not_load_pysyncobj(room: str) -> None:
+def test_modules_above_engine_do_not_load_pysyncobj(room: str) -> None:
     program = f"import sys, raftcoord.consensus.{room}; sys.exit('pysyncobj' in sys.modules)"
     subprocess.run([sys.executable, "-c", program], check=True)

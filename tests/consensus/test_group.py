@@ -1,4 +1,4 @@
-"""The replica's part: proposals and their answers, what is stored when, and what may be replaced."""
+"""Group: proposals and their results, ledger storage, compaction and snapshots."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ EMPTY = StoredLog([ANCHOR], 0, None, 1)
 
 
 def alone(bounds: NodeBounds = NodeBounds()) -> Group:
-    """A replica that is a whole cluster; it has elected itself."""
+    """Return a single-node group that has elected itself."""
     start = Start(Ledger(), (1, 0), founding(1), from_peer=False)
     one = a_group(1, EMPTY, start, random.Random(1), 0.0, bounds=bounds)
     settle(one, 1.0)
@@ -39,7 +39,7 @@ def alone(bounds: NodeBounds = NodeBounds()) -> Group:
 
 
 def alone_and_stored() -> Group:
-    """The same, just after it stored its ledger."""
+    """Return a single-node group that has just stored its ledger."""
     one = alone()
     one.propose(a_decide(99), 9.0, lambda _: None)
     settle(one, 1.0)
@@ -48,14 +48,14 @@ def alone_and_stored() -> Group:
 
 
 def entries_of(one: Group) -> list[list[Any]]:
-    """The commands of each entry of the log that carries some."""
+    """Return the commands of each entry of the log that carries some."""
     return [list(open_entry(data[1:]).commands()) for data, _, _ in one.log[0:] if data[:1] == engine.REGULAR]
 
 
 # -- batches ----------------------------------------------------------------------------------------------------------
 
 
-def test_proposals_between_two_steps_share_an_entry() -> None:
+def test_proposals_between_two_steps_share_entry() -> None:
     one = alone()
     answers: list[Any] = []
     for i in range(5):
@@ -68,9 +68,7 @@ def test_proposals_between_two_steps_share_an_entry() -> None:
 
 
 @pytest.mark.parametrize(("count", "entries"), [(4, [4]), (5, [4, 1]), (8, [4, 4]), (9, [4, 4, 1])])
-def test_an_entry_holds_so_many_commands_and_not_one_more(
-    count: int, entries: list[int], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_entry_command_limit_is_exact(count: int, entries: list[int], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "ENTRY_COMMANDS_MAX", 4)
     one = alone()
     for i in range(count):
@@ -80,9 +78,7 @@ def test_an_entry_holds_so_many_commands_and_not_one_more(
 
 
 @pytest.mark.parametrize(("more", "entries"), [(0, [2]), (-1, [1, 1])])
-def test_an_entry_holds_so_many_bytes_and_not_one_more(
-    more: int, entries: list[int], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_entry_size_limit_is_exact(more: int, entries: list[int], monkeypatch: pytest.MonkeyPatch) -> None:
     first, second = a_decide(0), a_decide(1, reason="of another length")
     size = len(encode_command(first)) + len(encode_command(second))
     monkeypatch.setattr(limits, "ENTRY_BYTES_MAX", size + more)
@@ -93,7 +89,7 @@ def test_an_entry_holds_so_many_bytes_and_not_one_more(
     assert [len(entry) for entry in entries_of(one)] == entries
 
 
-def test_a_barrier_writes_an_entry_without_commands() -> None:
+def test_barrier_writes_entry_without_commands() -> None:
     one = alone()
     before = one.applied_index
     answers: list[Any] = []
@@ -107,7 +103,7 @@ def test_a_barrier_writes_an_entry_without_commands() -> None:
 # -- too much ---------------------------------------------------------------------------------------------------------
 
 
-def test_so_many_proposals_may_be_open_and_not_one_more() -> None:
+def test_proposal_over_limit_is_overloaded() -> None:
     one = alone(NodeBounds(proposals_max=3))
     for i in range(2):
         one.propose(a_decide(i), 9.0, lambda _: None)
@@ -120,8 +116,8 @@ def test_so_many_proposals_may_be_open_and_not_one_more() -> None:
     one.propose(a_decide(3), 9.0, lambda _: None)
 
 
-def test_every_way_to_be_answered_makes_room_again() -> None:
-    """Applied, late before it was handed over, late after, stopped: the count of open proposals comes back to 0."""
+def test_every_completion_path_frees_proposal_slot() -> None:
+    """The pending count returns to 0 after applying, a timeout before or after sending, and a stop."""
     world = World(3, bounds=NodeBounds(proposals_max=4))
     leader = world.elect()
     follower = next(n for n in world.running if n != leader)
@@ -145,7 +141,7 @@ def test_every_way_to_be_answered_makes_room_again() -> None:
 # -- deadlines --------------------------------------------------------------------------------------------------------
 
 
-def test_without_a_leader_nothing_was_attempted() -> None:
+def test_proposal_without_leader_is_unavailable() -> None:
     world = World(3)
     world.isolate(1)
     txid = world.decide(1, wait=0.2)
@@ -159,7 +155,7 @@ def test_without_a_leader_nothing_was_attempted() -> None:
     assert world.table(1) == {}, "what was called unavailable was proposed later"
 
 
-def test_expired_proposal_leaves_the_rest_of_its_batch_waiting() -> None:
+def test_expired_proposal_does_not_fail_its_batch() -> None:
     world = World(3)
     world.isolate(1)
     late, patient = world.decide(1, wait=0.2), world.decide(1, wait=30.0)
@@ -174,7 +170,7 @@ def test_expired_proposal_leaves_the_rest_of_its_batch_waiting() -> None:
     assert late not in world.table(1)
 
 
-def test_once_handed_over_its_fate_is_not_known() -> None:
+def test_forwarded_proposal_times_out_as_not_known() -> None:
     world = World(3)
     leader = world.elect()
     world.isolate(leader)
@@ -188,8 +184,8 @@ def test_once_handed_over_its_fate_is_not_known() -> None:
     assert txid in world.table(leader), "its batch was proposed again: it may stand, and it does"
 
 
-def test_a_stopping_replica_tells_apart_what_was_attempted() -> None:
-    """Unavailable would be a lie about an entry that a leader already has: it is a licence to try again."""
+def test_stop_distinguishes_sent_from_unsent_proposals() -> None:
+    """Unavailable permits a retry, so it would be wrong for an entry that a leader already has."""
     world = World(3)
     leader = world.elect()
     world.isolate(leader)
@@ -214,7 +210,7 @@ def move_the_horizon(world: World, leader: int, txid: TxId) -> LowerHorizon:
     return LowerHorizon(moved_ms, txid.ms, "anna", 0)
 
 
-def test_a_later_barrier_of_a_follower_does_not_overtake_a_lowered_horizon() -> None:
+def test_follower_barrier_cannot_overtake_lowered_horizon() -> None:
     """If the leader was paused before its step, the barrier can be for a txid above the new horizon."""
     world = World()
     leader, txid = world.elect(), world.txid()
@@ -230,7 +226,7 @@ def test_a_later_barrier_of_a_follower_does_not_overtake_a_lowered_horizon() -> 
 
 
 @pytest.mark.parametrize("shares_a_step", [False, True])
-def test_a_deposed_leader_does_not_hand_over_a_lowered_horizon(shares_a_step: bool) -> None:
+def test_deposed_leader_does_not_forward_lowered_horizon(shares_a_step: bool) -> None:
     """The next leader may have answered FORGOTTEN for txids above that horizon."""
     world = World()
     old, txid = world.elect(), world.txid()
@@ -247,7 +243,7 @@ def test_a_deposed_leader_does_not_hand_over_a_lowered_horizon(shares_a_step: bo
     assert all(isinstance(each.answer, tuple) for each in others), "other proposals are handed over"
 
 
-def test_a_proposal_whose_leader_fell_is_proposed_again_and_answered_once() -> None:
+def test_proposal_is_resent_after_leader_failure() -> None:
     world = World(3, seed=3)
     leader = world.elect()
     asked = next(n for n in world.running if n != leader)
@@ -258,7 +254,7 @@ def test_a_proposal_whose_leader_fell_is_proposed_again_and_answered_once() -> N
     assert world.verdict(txid) is Verdict.COMMIT
 
 
-def test_an_entry_that_is_in_the_log_twice_is_applied_once_with_one_answer() -> None:
+def test_duplicate_entry_completes_proposal_once() -> None:
     world = World(3, seed=5)
     leader = world.elect()
     asked = next(n for n in world.running if n != leader)
@@ -278,8 +274,8 @@ def test_an_entry_that_is_in_the_log_twice_is_applied_once_with_one_answer() -> 
     assert world.table(asked)[txid].index == answer.decision.index  # type: ignore[union-attr]
 
 
-def test_an_entry_of_an_earlier_life_answers_nobody_of_this_one() -> None:
-    """The sequence numbers begin again at each start; the boot number tells the lives apart."""
+def test_entry_from_earlier_boot_completes_no_proposal() -> None:
+    """Sequence numbers restart with each run, so the boot number distinguishes the runs."""
     world = World(3, seed=2)
     leader = world.elect()
     asked = next(n for n in world.running if n != leader)
@@ -295,8 +291,8 @@ def test_an_entry_of_an_earlier_life_answers_nobody_of_this_one() -> None:
     assert world.table(asked)[old].verdict is Verdict.COMMIT
 
 
-def test_an_entry_that_bears_a_borrowed_name_halts() -> None:
-    """Two lives with one boot number: what the log says would be applied as something else."""
+def test_entry_with_colliding_id_halts() -> None:
+    """If two runs shared a boot number, the wrong commands would be applied."""
     one = alone()
     one.raft.propose(engine.REGULAR + encode_entry(one.node, one.boot, 1, [encode_command(a_decide(7))]))
     one.propose(a_decide(8), 9.0, lambda _: None)
@@ -304,7 +300,7 @@ def test_an_entry_that_bears_a_borrowed_name_halts() -> None:
         settle(one, 1.0)
 
 
-def test_a_follower_learns_of_its_proposal_through_the_leader() -> None:
+def test_follower_proposal_commits_through_leader() -> None:
     world = World(5, seed=1)
     leader = world.elect()
     txids = [world.decide(n) for n in world.running for _ in range(3)]
@@ -330,7 +326,7 @@ READABLE = encode_entry(2, 7, 1, [encode_command(a_decide(1))])
     ],
     ids=["empty", "not MessagePack", "newer format", "unknown kind", "bad txid", "bad acknowledgement"],
 )
-def test_an_entry_that_could_not_be_applied_never_reaches_the_log(entry: bytes) -> None:
+def test_invalid_entry_never_reaches_log(entry: bytes) -> None:
     one = alone()
     before = one.log.last_index
     with pytest.raises(RemoteProtocolError, match="a peer sent an entry"):
@@ -339,7 +335,7 @@ def test_an_entry_that_could_not_be_applied_never_reaches_the_log(entry: bytes) 
     assert one.log.last_index == before
 
 
-def test_an_entry_of_a_peer_may_be_so_long_and_not_a_byte_longer(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_forwarded_entry_size_limit_is_exact(monkeypatch: pytest.MonkeyPatch) -> None:
     world = World(3)
     leader = world.elect()
     follower = next(n for n in world.running if n != leader)
@@ -354,7 +350,7 @@ def test_an_entry_of_a_peer_may_be_so_long_and_not_a_byte_longer(monkeypatch: py
         world.replica(leader).receive(follower, {"type": "propose", "entries": [READABLE]}, world.now)
 
 
-def test_a_follower_appends_nothing_that_is_handed_to_it() -> None:
+def test_follower_ignores_forwarded_entries() -> None:
     world = World(3)
     leader = world.elect()
     follower = next(n for n in world.running if n != leader)
@@ -383,7 +379,7 @@ KINDS_WITH_A_TERM = ["append_entries", "next_node_idx", "request_vote", "respons
 
 
 @pytest.mark.parametrize("kind", KINDS_WITH_A_TERM)
-def test_a_term_may_lie_so_far_ahead_and_not_one_further(kind: str) -> None:
+def test_term_jump_limit_is_exact(kind: str) -> None:
     world = World(3)
     leader = world.elect()
     node = next(n for n in world.running if n != leader)
@@ -395,7 +391,7 @@ def test_a_term_may_lie_so_far_ahead_and_not_one_further(kind: str) -> None:
     one.receive(peer, said_by_a_peer(kind, before + limits.TERM_LEAP_MAX), world.now)
 
 
-def test_after_a_peer_has_claimed_the_last_term_the_cluster_decides_as_before() -> None:
+def test_cluster_survives_message_with_maximum_term() -> None:
     world = World(3)
     leader = world.elect()
     for node in world.running:
@@ -467,7 +463,7 @@ def one_of_three(horizon_ms_max: int = 1_000) -> Group:
 
 
 @pytest.mark.parametrize("command", BEYOND, ids=repr)
-def test_a_command_beyond_its_bounds_is_refused_where_it_comes_in(command: Command) -> None:
+def test_out_of_bounds_command_from_peer_is_refused(command: Command) -> None:
     one = one_of_three()
     with pytest.raises(RemoteProtocolError, match="the message was ignored"):
         one.receive(2, appended(a_decide(3), command), 0.0)
@@ -478,8 +474,8 @@ PROPOSED = [each for each in BEYOND if type(each) is not Decide and each.bounds_
 
 
 @pytest.mark.parametrize("command", PROPOSED, ids=repr)
-def test_a_node_proposes_nothing_that_the_others_would_refuse(command: Command) -> None:
-    """In its own log it would stay, and nobody could follow that node any more."""
+def test_out_of_bounds_command_is_not_proposed(command: Command) -> None:
+    """The command would stay in the local log, which no other node could then replicate."""
     one = one_of_three()
     with pytest.raises(LocalProtocolError, match="nothing was attempted"):
         one.propose(command, 1.0, lambda _: None)
@@ -487,13 +483,13 @@ def test_a_node_proposes_nothing_that_the_others_would_refuse(command: Command) 
 
 
 @pytest.mark.parametrize("command", WITHIN, ids=repr)
-def test_a_command_at_its_bounds_is_taken(command: Command) -> None:
+def test_command_at_its_limits_is_accepted(command: Command) -> None:
     one = one_of_three()
     one.receive(2, appended(command), 0.0)
     assert one.log.last_index == 2
 
 
-def test_an_entry_of_a_leader_holds_so_many_commands_and_not_one_more(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_received_entry_command_limit_is_exact(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "ENTRY_COMMANDS_MAX", 2)
     one = one_of_three()
     with pytest.raises(RemoteProtocolError, match="3 commands"):
@@ -502,7 +498,7 @@ def test_an_entry_of_a_leader_holds_so_many_commands_and_not_one_more(monkeypatc
     assert one.log.last_index == 2
 
 
-def test_an_array_of_an_entry_holds_so_many_items_and_not_one_more(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_received_entry_item_limit_is_exact(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "ENTRY_ITEMS_MAX", 7)  # a decision has as many
     one = one_of_three()
     with pytest.raises(RemoteProtocolError, match="cannot be applied"):
@@ -523,7 +519,7 @@ def test_received_entries_are_decoded_once(monkeypatch: pytest.MonkeyPatch) -> N
         assert {txid for txid in txids if world.replica(n).ledger.decision(txid)} == set(txids)
 
 
-def test_entries_beyond_the_cache_limit_are_decoded_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_entries_beyond_cache_limit_are_decoded_again(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(entries, "KEPT_MAX", 0)
     world = World(3)
     txids = [world.decide(world.elect()) for _ in range(3)]
@@ -533,7 +529,7 @@ def test_entries_beyond_the_cache_limit_are_decoded_again(monkeypatch: pytest.Mo
 @pytest.mark.parametrize(
     ("index", "index_term"), [(limits.INDEX_LEAP_MAX + 2, 1), (5, 2)], ids=["an index", "a term beyond the sender's"]
 )
-def test_a_copy_up_to_where_no_log_reaches_is_refused(index: int, index_term: int) -> None:
+def test_snapshot_with_impossible_index_is_refused(index: int, index_term: int) -> None:
     with pytest.raises(RemoteProtocolError, match="which no log reaches"):
         check_copy(1, index, index_term, our_term=0, applied_index=1)
     check_copy(1, limits.INDEX_LEAP_MAX + 1, 1, our_term=0, applied_index=1)
@@ -541,14 +537,14 @@ def test_a_copy_up_to_where_no_log_reaches_is_refused(index: int, index_term: in
         check_copy(limits.TERM_LEAP_MAX + 1, 5, 1, our_term=0, applied_index=1)
 
 
-def test_an_entry_of_an_unknown_kind_halts() -> None:
+def test_entry_of_unknown_kind_halts() -> None:
     one = alone()
     one.raft.propose(b"\x03version")
     with pytest.raises(Halt, match="of a kind this version does not know"):
         settle(one, 1.0)
 
 
-def test_unreadable_member_set_is_refused_and_halts_a_node_that_has_logged_it() -> None:
+def test_unreadable_membership_is_refused_or_halts() -> None:
     one, unreadable = one_of_three(), (engine.MEMBERS + b"membership", 2, 1)
     fields = {"term": 1, "commit_index": 1, "prevLogIdx": 1, "prevLogTerm": 0, "entries": [unreadable]}
     with pytest.raises(RemoteProtocolError, match="a set of members that this version cannot read"):
@@ -562,8 +558,8 @@ def test_unreadable_member_set_is_refused_and_halts_a_node_that_has_logged_it() 
 # -- what is stored, and when -----------------------------------------------------------------------------------------
 
 
-def test_applied_decisions_wait_to_be_stored_and_the_log_does_not() -> None:
-    """The log has them already: a commit of their own each time would cost a second sync."""
+def test_ledger_write_is_deferred_but_log_write_is_not() -> None:
+    """The log already has the decisions, and storing each one immediately would cost a second sync."""
     one = alone_and_stored()
     one.propose(a_decide(), 9.0, lambda _: None)
     stores = settle(one, 1.0)
@@ -579,7 +575,7 @@ def test_applied_decisions_wait_to_be_stored_and_the_log_does_not() -> None:
 
 
 @pytest.mark.parametrize(("count", "stored"), [(4, False), (5, True)])
-def test_so_many_decisions_are_stored_without_waiting(
+def test_full_batch_of_decisions_is_stored_immediately(
     count: int, stored: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(group, "STORE_DECISIONS", 5)
@@ -589,7 +585,7 @@ def test_so_many_decisions_are_stored_without_waiting(
     assert any(store.changes for store in settle(one, 1.0)) is stored
 
 
-def test_the_log_is_cut_only_behind_what_is_stored_in_the_same_commit() -> None:
+def test_compaction_never_passes_stored_ledger() -> None:
     bounds = NodeBounds(log_tail_entries=4, log_compact_slack=2)
     one = alone(bounds)
     cuts = 0
@@ -606,7 +602,7 @@ def test_the_log_is_cut_only_behind_what_is_stored_in_the_same_commit() -> None:
 
 
 @pytest.mark.parametrize("slack", [5, 1000])
-def test_the_log_is_cut_by_its_bytes_as_well(slack: int) -> None:
+def test_log_is_also_compacted_by_size(slack: int) -> None:
     one = alone(NodeBounds(log_tail_bytes=2_000, log_compact_slack=slack))
     for i in range(60):
         one.propose(a_decide(i, reason="x" * 400), 99.0, lambda _: None)
@@ -614,7 +610,7 @@ def test_the_log_is_cut_by_its_bytes_as_well(slack: int) -> None:
     assert len(one.log) < 20
 
 
-def test_a_ledger_that_never_finds_a_quiet_moment_is_overdue_before_long() -> None:
+def test_ledger_write_becomes_overdue_under_load() -> None:
     one = alone_and_stored()
     one.propose(a_decide(), 99.0, lambda _: None)
     ready = one.step(1.0)
@@ -627,7 +623,7 @@ def test_a_ledger_that_never_finds_a_quiet_moment_is_overdue_before_long() -> No
     assert one.ledger_is_overdue(1.0 + 8 * group.STORE_DELAY + 0.001)
 
 
-def test_new_entries_are_acknowledged_before_old_ones_are_applied() -> None:
+def test_new_entries_are_acked_before_old_ones_apply() -> None:
     """A follower syncs and acknowledges new entries without applying the old ones first; but it applies
     before it goes on.
     """
@@ -649,7 +645,7 @@ def test_new_entries_are_acknowledged_before_old_ones_are_applied() -> None:
 # -- copies of the ledger ---------------------------------------------------------------------------------------------
 
 
-def test_a_copy_is_installed_only_where_it_says_something_new() -> None:
+def test_snapshot_is_installed_only_if_newer() -> None:
     one = alone()
     index, term = one.applied_index, one.applied_term
     assert not one.needs_copy(index, term)
@@ -661,8 +657,8 @@ def test_a_copy_is_installed_only_where_it_says_something_new() -> None:
     assert (one.applied_index, one.log.first_index, one.log.last_index) == (index + 1,) * 3
 
 
-def test_a_copy_that_comes_late_does_not_wipe_what_was_acknowledged_since() -> None:
-    """A new leader sent the entries instead, and counts this node for those behind the copy's last (Raft section 7)."""
+def test_late_snapshot_keeps_acknowledged_entries() -> None:
+    """A new leader sent the entries instead, and relies on this node for those after the snapshot (Raft section 7)."""
     world = World(3, seed=1)
     leader = world.elect()
     behind = next(n for n in world.running if n != leader)
@@ -683,7 +679,7 @@ def test_a_copy_that_comes_late_does_not_wipe_what_was_acknowledged_since() -> N
     )
 
 
-def test_proposals_survive_the_installation_of_a_copy() -> None:
+def test_proposals_survive_snapshot_install() -> None:
     world = World(3, seed=4, bounds=NodeBounds(log_tail_entries=2, log_compact_slack=1))
     leader = world.elect()
     behind = next(n for n in world.running if n != leader)
@@ -701,8 +697,8 @@ def test_proposals_survive_the_installation_of_a_copy() -> None:
 
 
 @pytest.mark.parametrize("tail", [{"log_tail_entries": 5}, {"log_tail_bytes": 1_000}], ids=["entries", "bytes"])
-def test_leader_keeps_the_entries_after_a_snapshot_until_it_is_installed(tail: dict[str, int]) -> None:
-    """Else it needs a copy for that as well, and for what is decided meanwhile, for as long as decisions are made."""
+def test_leader_keeps_entries_during_snapshot_transfer(tail: dict[str, int]) -> None:
+    """Otherwise a follower under continuous load would need one snapshot after another."""
     world = World(3, seed=4, bounds=NodeBounds(log_compact_slack=2, **tail))
     leader = world.elect()
     behind = next(n for n in world.running if n != leader)
@@ -725,7 +721,7 @@ def test_leader_keeps_the_entries_after_a_snapshot_until_it_is_installed(tail: d
     assert len(world.replica(leader).log) < 30, "it is cut again"
 
 
-def test_a_peer_that_never_takes_its_copy_does_not_make_the_log_grow_for_ever() -> None:
+def test_stalled_snapshot_transfer_keeps_log_bounded() -> None:
     bounds = NodeBounds(log_tail_entries=5, log_compact_slack=2, log_returning_entries=50, log_cut_entries_max=10)
     world = World(3, seed=4, bounds=bounds)
     leader = world.elect()
@@ -743,7 +739,7 @@ def test_a_peer_that_never_takes_its_copy_does_not_make_the_log_grow_for_ever() 
     assert max(before - after for before, after in pairwise(lengths)) <= 10
 
 
-def test_a_leader_does_not_fill_its_disk_for_a_peer_that_never_takes_its_copy() -> None:
+def test_stalled_snapshot_transfer_does_not_fill_disk() -> None:
     """A node whose disk is full halts, and the next leader would fill its own."""
     world = World(3, seed=4, bounds=NodeBounds(log_tail_entries=5, log_compact_slack=2))
     leader = world.elect()
@@ -761,8 +757,8 @@ def test_a_leader_does_not_fill_its_disk_for_a_peer_that_never_takes_its_copy() 
     assert lengths[-1] < 20
 
 
-def test_a_proposal_whose_entry_came_with_a_copy_is_answered_all_the_same() -> None:
-    """Its entry lies behind the copy and is never applied here: proposed again, it is told what stands."""
+def test_proposal_covered_by_snapshot_completes() -> None:
+    """Its entry is never applied on this node, so it is proposed again and gets the recorded result."""
     world = World(3, seed=4, bounds=NodeBounds(log_tail_entries=2, log_compact_slack=1))
     leader = world.elect()
     behind = next(n for n in world.running if n != leader)
@@ -781,7 +777,7 @@ def test_a_proposal_whose_entry_came_with_a_copy_is_answered_all_the_same() -> N
     assert world.verdict(txid) is Verdict.COMMIT
 
 
-def test_decisions_are_stored_early_for_a_listing() -> None:
+def test_decisions_are_stored_early_for_listing() -> None:
     one = alone_and_stored()
     assert one.store_soon() == one.stored_index
     one.propose(a_decide(), 9.0, lambda _: None)

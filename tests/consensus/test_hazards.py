@@ -40,7 +40,7 @@ from tests.support.until import async_until
 
 
 class Claim(NamedTuple):
-    """``without``: the plant that takes its correction out."""
+    """A property to check. ``without`` is the injected bug that removes its correction."""
 
     run: Callable[[], None]
     without: injected_bugs.Plant
@@ -59,7 +59,7 @@ def claim(hazard: str, *, without: injected_bugs.Plant) -> Callable[[Callable[[]
 
 @contextmanager
 def refused(error: type[Exception], what: str) -> Iterator[None]:
-    """What is in the block must raise ``error``."""
+    """Assert that the block raises ``error``."""
     try:
         yield
     except error:
@@ -71,7 +71,7 @@ def refused(error: type[Exception], what: str) -> Iterator[None]:
 
 @contextmanager
 def surviving(what: str) -> Iterator[None]:
-    """What is in the block must raise nothing."""
+    """Assert that the block does not raise."""
     try:
         yield
     except Exception as error:
@@ -82,7 +82,7 @@ def surviving(what: str) -> Iterator[None]:
 
 
 def a_leader(*entries: Entry, peers: int = 2) -> Clocked:
-    """The leader of term 2 with these entries, its own first one, and nothing in flight."""
+    """Return the leader of term 2 with these entries, its own first one, and nothing in flight."""
     raft = a_node(*entries, peers=peers)
     raft._start_election()
     for peer in sorted(raft.voters - {1})[: raft.majority - 1]:
@@ -93,7 +93,7 @@ def a_leader(*entries: Entry, peers: int = 2) -> Clocked:
 
 
 def append(term: int, previous: tuple[int, int], *entries: Entry, commit: int = 1) -> dict[str, Any]:
-    """AppendEntries; ``previous``: (index, term)."""
+    """Return an AppendEntries message. ``previous`` is (index, term)."""
     return {
         "type": "append_entries",
         "term": term,
@@ -109,7 +109,7 @@ def acknowledgement(term: int, following: int) -> dict[str, Any]:
 
 
 def entries_sent(raft: Clocked, to: int) -> list[int]:
-    """The indexes of the entries that were sent to that peer since the last look."""
+    """Return the indexes of the entries sent to the peer since the last call."""
     sent = [message for peer, message in raft.take_messages() if peer == to and message["type"] == "append_entries"]
     return [index for message in sent for _, index, _ in message["entries"]]
 
@@ -122,7 +122,7 @@ A, B, C = (b"\x01a", 2, 1), (b"\x01b", 3, 1), (b"\x01c", 4, 1)
 
 @claim("H1", without=injected_bugs.h1_every_append_truncates)
 def a_message_without_a_conflict_deletes_nothing() -> None:
-    """It was overtaken, or sent twice: what it holds is here already, and what follows it may be acknowledged."""
+    """A reordered or duplicate message contains known entries, and later ones may already be acknowledged."""
     raft = a_node(A, B, C)
     raft.receive(2, append(1, (1, 0), A))
     raft.receive(2, append(1, (2, 1)))
@@ -165,7 +165,7 @@ def nothing_is_committed_that_the_message_did_not_verify() -> None:
 
 @claim("H4", without=injected_bugs.h4_commit_up_to_the_last_index)
 def a_leader_that_was_cut_off_does_not_acknowledge_what_it_alone_had() -> None:
-    """Seen with PySyncObj: an unreplicated COMMIT is told as success, and becomes an ABORT afterwards."""
+    """Unpatched PySyncObj reports an unreplicated COMMIT as successful, and it later becomes an ABORT."""
     world = World(3, seed=11, bounds=NodeBounds(append_entries_max=1, appends_per_pass_max=1))
     cut_off = world.elect()
     world.isolate(cut_off)
@@ -268,7 +268,7 @@ def nothing_is_acknowledged_that_a_power_cut_could_take_back() -> None:
 
 
 class PhotographingDisk(JournalDisk):
-    """``photograph`` is called after each write: the next moment may be the last one."""
+    """Calls ``photograph`` after each write, to capture every possible crash state."""
 
     def __init__(self) -> None:
         self.photograph: Callable[..., None] = lambda *_: None
@@ -382,7 +382,7 @@ UNKNOWN_KIND = encode_entry(9, 9, 9, [msgpack.packb([99, b"from the future"])])
 
 @claim("H9", without=injected_bugs.h9_an_unknown_command_is_skipped)
 def a_command_of_an_unknown_kind_halts() -> None:
-    """A node that skips it goes on with another state than a newer one that applies it."""
+    """A node that skipped the command would diverge from a newer node that applies it."""
     world = World(1)
     leader = world.elect()
     world.replica(leader).raft.propose(engine.REGULAR + UNKNOWN_KIND)
@@ -650,7 +650,7 @@ def a_peer_is_heard_only_when_its_identity_is_on_disk() -> None:
 
 
 def not_admitted() -> Clocked:
-    """A node that has a log all the same, so that nothing but its not being admitted can keep it silent."""
+    """Return a node that has a log, so that only its missing membership keeps it silent."""
     raft = a_node(A)
     raft.admitted = False
     return raft
@@ -717,11 +717,11 @@ def test_claim_fails_without_its_correction(name: str) -> None:
     print(f"{name}: {str(failure.value).splitlines()[0] if str(failure.value) else 'fails'}")
 
 
-def test_every_hazard_has_a_claim() -> None:
+def test_every_hazard_has_claim() -> None:
     assert {name.partition("-")[0] for name in CLAIMS} == {f"H{number}" for number in range(1, 17)}
 
 
-def test_a_plant_takes_out_what_it_says_and_puts_it_back() -> None:
+def test_injected_bugs_are_reverted_on_exit() -> None:
     before = dict(PatchedRaft._HANDLERS), PatchedRaft._verified, PatchedRaft.admitted
     for _, without in CLAIMS.values():
         with without():

@@ -1,6 +1,4 @@
-"""Tick, sync, flush with everything real but the power cut: three nodes in one process, node.db files,
-loopback sockets.
-"""
+"""The host loop with three in-process nodes, real node.db files and loopback sockets."""
 
 from __future__ import annotations
 
@@ -59,8 +57,8 @@ def run(directory: Path, test: Test, nodes: int = 3, start: bool = True, bounds:
     asyncio.run(within())
 
 
-def test_a_sync_is_done_at_once_although_the_ledger_took_long_to_store() -> None:
-    """Each store of the ledger would send the syncs after it to the thread, where they take longer, and so stay."""
+def test_slow_ledger_write_keeps_syncs_inline() -> None:
+    """Otherwise each ledger write would move later syncs to the thread, where they are slower and would stay."""
 
     async def test() -> None:
         thread = SyncThread("test")
@@ -80,7 +78,7 @@ def test_a_sync_is_done_at_once_although_the_ledger_took_long_to_store() -> None
 
 
 @pytest.mark.parametrize("nodes", [1, 3, 5])
-def test_a_decision_made_anywhere_stands_everywhere(nodes: int, tmp_path: Path) -> None:
+def test_decision_is_replicated_to_all_nodes(nodes: int, tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         leader = await cluster.leader()
         txids = [await cluster.decided(name, verdict) for name in cluster.names for verdict in Verdict]
@@ -101,7 +99,7 @@ def test_a_decision_made_anywhere_stands_everywhere(nodes: int, tmp_path: Path) 
     run(tmp_path, test, nodes)
 
 
-def test_an_observer_sees_the_leader_and_each_decision_on_its_way_to_the_ledger(tmp_path: Path) -> None:
+def test_observer_receives_leader_and_decision_events(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         seen: list[Any] = []
         for node in cluster.nodes.values():
@@ -123,7 +121,7 @@ def test_an_observer_sees_the_leader_and_each_decision_on_its_way_to_the_ledger(
     run(tmp_path, test)
 
 
-def test_racing_verdicts_have_one_answer_everywhere(tmp_path: Path) -> None:
+def test_racing_verdicts_have_one_outcome(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         await cluster.leader()
         for _ in range(10):
@@ -136,7 +134,7 @@ def test_racing_verdicts_have_one_answer_everywhere(tmp_path: Path) -> None:
     run(tmp_path, test)
 
 
-def test_a_barrier_reads_what_was_decided_elsewhere(tmp_path: Path) -> None:
+def test_barrier_sees_decisions_from_other_nodes(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         leader = await cluster.leader()
         loop = asyncio.get_running_loop()
@@ -151,7 +149,7 @@ def test_a_barrier_reads_what_was_decided_elsewhere(tmp_path: Path) -> None:
     run(tmp_path, test)
 
 
-def test_listeners_hear_of_the_leader_and_every_node_of_the_clusters_id(tmp_path: Path) -> None:
+def test_leader_and_cluster_id_reach_all_nodes(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         heard: list[Any] = []
         for name, node in cluster.nodes.items():
@@ -166,7 +164,7 @@ def test_listeners_hear_of_the_leader_and_every_node_of_the_clusters_id(tmp_path
     run(tmp_path, test)
 
 
-def test_node_reports_the_status_of_its_peers(tmp_path: Path) -> None:
+def test_node_reports_status_of_its_peers(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         leader = await cluster.leader()
         await cluster.agreed()
@@ -189,7 +187,7 @@ def test_node_reports_the_status_of_its_peers(tmp_path: Path) -> None:
     run(tmp_path, test)
 
 
-def test_the_clock_of_a_node_that_stands_still_is_not_known_though_its_link_is_up(tmp_path: Path) -> None:
+def test_frozen_peer_has_no_clock_offset(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         leader = await cluster.leader()
         node, (still, other) = cluster.nodes[leader], await cluster.followers()
@@ -206,7 +204,7 @@ def test_the_clock_of_a_node_that_stands_still_is_not_known_though_its_link_is_u
     run(tmp_path, test)
 
 
-def test_a_leader_whose_clock_is_set_agrees_with_nobody_from_that_moment(tmp_path: Path) -> None:
+def test_leader_clock_jump_shifts_all_offsets(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         node = cluster.nodes[await cluster.leader()]
         await async_until(lambda: None not in node.clock_offsets().values(), "both clocks to be heard")
@@ -220,8 +218,8 @@ def test_a_leader_whose_clock_is_set_agrees_with_nobody_from_that_moment(tmp_pat
 # -- the one rule -----------------------------------------------------------------------------------------------------
 
 
-def test_nothing_is_acknowledged_before_the_sync(tmp_path: Path) -> None:
-    """With the followers' syncs withheld, the leader's disk alone has it: that is no majority."""
+def test_nothing_is_acknowledged_before_sync(tmp_path: Path) -> None:
+    """While the followers' syncs are held, only the leader has the entry on disk, which is not a majority."""
 
     async def test(cluster: Cluster) -> None:
         runners = {name: HeldRunner() for name in cluster.names}
@@ -243,7 +241,7 @@ def test_nothing_is_acknowledged_before_the_sync(tmp_path: Path) -> None:
     run(tmp_path, test, start=False)
 
 
-def test_the_leader_counts_itself_only_for_what_it_has_synced(tmp_path: Path) -> None:
+def test_leader_counts_only_its_synced_entries(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         runner = HeldRunner()
         await cluster.start(runner=runner)
@@ -261,7 +259,7 @@ def test_the_leader_counts_itself_only_for_what_it_has_synced(tmp_path: Path) ->
     run(tmp_path, test, nodes=1, start=False)
 
 
-def test_proposals_during_a_sync_share_the_next_one(tmp_path: Path) -> None:
+def test_proposals_during_sync_share_next_one(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         runner = HeldRunner()
         await cluster.start(runner=runner)
@@ -283,7 +281,7 @@ def test_proposals_during_a_sync_share_the_next_one(tmp_path: Path) -> None:
 # -- coming back ------------------------------------------------------------------------------------------------------
 
 
-def test_everything_that_was_answered_is_there_after_all_have_stopped(tmp_path: Path) -> None:
+def test_decisions_survive_full_cluster_restart(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         txids = [await cluster.decided(name) for name in cluster.names for _ in range(3)]
         assert await cluster.propose("n1", Complete(((txids[0], ("a",)),))) == Done(True)
@@ -300,7 +298,7 @@ def test_everything_that_was_answered_is_there_after_all_have_stopped(tmp_path: 
     run(tmp_path, test)
 
 
-def test_a_new_leader_is_found_when_the_leader_stops(tmp_path: Path) -> None:
+def test_new_leader_is_elected_when_leader_stops(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         leader = await cluster.leader()
         txid = await cluster.decided(leader)
@@ -316,7 +314,7 @@ def test_a_new_leader_is_found_when_the_leader_stops(tmp_path: Path) -> None:
     run(tmp_path, test)
 
 
-def test_a_follower_that_is_too_far_behind_gets_a_copy(tmp_path: Path) -> None:
+def test_lagging_follower_receives_snapshot(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         leader = await cluster.leader()
         behind = (await cluster.followers())[0]
@@ -345,7 +343,7 @@ def test_a_follower_that_is_too_far_behind_gets_a_copy(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("short", ["the leader", "the follower"])
-def test_a_copy_for_which_there_is_no_room_is_not_begun_and_said_once(
+def test_snapshot_without_space_is_skipped_and_logged_once(
     short: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     tries: list[str] = []
@@ -381,7 +379,7 @@ def test_a_copy_for_which_there_is_no_room_is_not_begun_and_said_once(
     run(tmp_path, test, bounds=NodeBounds(log_tail_entries=2, log_compact_slack=2, copy_retry_ms_min=1))
 
 
-def test_a_copy_that_breaks_off_is_begun_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interrupted_snapshot_transfer_is_retried(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     attempts: list[Path] = []
     sound = NodeDb.snapshot_to
 
@@ -413,9 +411,7 @@ def test_a_copy_that_breaks_off_is_begun_again(tmp_path: Path, monkeypatch: pyte
 # -- when it must stop ------------------------------------------------------------------------------------------------
 
 
-def test_a_failed_sync_halts_once_and_answers_every_open_proposal(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_failed_sync_halts_and_fails_pending_proposals(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def test(cluster: Cluster) -> None:
         runner = HeldRunner()
         await cluster.start(runner=runner)
@@ -443,7 +439,7 @@ def test_a_failed_sync_halts_once_and_answers_every_open_proposal(
     run(tmp_path, test, nodes=1, start=False)
 
 
-def test_the_others_go_on_without_the_one_that_halted(tmp_path: Path) -> None:
+def test_cluster_continues_after_one_node_halts(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         leader = await cluster.leader()
         await cluster.decided(leader)
@@ -462,8 +458,8 @@ def test_the_others_go_on_without_the_one_that_halted(tmp_path: Path) -> None:
     run(tmp_path, test)
 
 
-def test_a_proposal_is_answered_by_its_deadline_although_the_disk_hangs(tmp_path: Path) -> None:
-    """Found by the simulator: while a sync ran, no deadline was looked at (H14)."""
+def test_proposal_deadline_holds_during_disk_stall(tmp_path: Path) -> None:
+    """Found by the simulator: deadlines were not checked during a sync (H14)."""
 
     async def test(cluster: Cluster) -> None:
         runner = HeldRunner()
@@ -484,8 +480,8 @@ def test_a_proposal_is_answered_by_its_deadline_although_the_disk_hangs(tmp_path
     run(tmp_path, test, nodes=1, start=False)
 
 
-def test_a_disk_that_hangs_does_not_fill_the_memory(tmp_path: Path) -> None:
-    """The leader goes on with the others, and sends this node all that it decides."""
+def test_disk_stall_does_not_exhaust_memory(tmp_path: Path) -> None:
+    """The leader keeps committing with the other nodes, and keeps sending entries to the stalled one."""
 
     def unread(node: Consensus) -> int:
         waiting = [inspect.getclosurevars(event).nonlocals.get("message") for event in node._host._inbox]
@@ -511,7 +507,7 @@ def test_a_disk_that_hangs_does_not_fill_the_memory(tmp_path: Path) -> None:
     run(tmp_path, test, start=False, bounds=NodeBounds(unread_bytes_max=2_000))
 
 
-def test_an_error_that_nobody_foresaw_halts_too(tmp_path: Path) -> None:
+def test_unexpected_error_halts_node(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         await cluster.decided("n1")
 
@@ -528,8 +524,8 @@ def test_an_error_that_nobody_foresaw_halts_too(tmp_path: Path) -> None:
     run(tmp_path, test, nodes=1)
 
 
-def test_an_error_after_the_members_are_stored_halts_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node that lived on would take part in nothing, and nobody would see it."""
+def test_error_after_storing_members_halts_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise the node would keep running without participating, unnoticed."""
 
     def broken(_: Consensus) -> None:
         raise ZeroDivisionError("a bug")
@@ -544,7 +540,7 @@ def test_an_error_after_the_members_are_stored_halts_too(tmp_path: Path, monkeyp
     run(tmp_path, test, nodes=1)
 
 
-def test_stopping_answers_every_proposal_truly(tmp_path: Path) -> None:
+def test_stop_fails_all_pending_proposals(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         await cluster.leader()
         alone = (await cluster.followers())[0]
@@ -567,7 +563,7 @@ def asked_to_remove(cluster: Cluster, node: str, name: str, within_s: float) -> 
 
 
 @pytest.mark.parametrize("end", ["stop", "halt"])
-def test_a_change_of_the_members_that_had_no_turn_is_answered_when_the_node_ends(end: str, tmp_path: Path) -> None:
+def test_stop_fails_queued_membership_change(end: str, tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         leader, follower = await cluster.leader(), (await cluster.followers())[0]
         node = cluster.nodes[leader]
@@ -582,7 +578,7 @@ def test_a_change_of_the_members_that_had_no_turn_is_answered_when_the_node_ends
     run(tmp_path, test)
 
 
-def test_a_change_of_the_members_is_answered_in_time_when_the_disk_hangs(tmp_path: Path) -> None:
+def test_membership_change_times_out_during_disk_stall(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         runner = HeldRunner()
         await cluster.start("n1", runner=runner)
@@ -601,7 +597,7 @@ def test_a_change_of_the_members_is_answered_in_time_when_the_disk_hangs(tmp_pat
 # -- who may come in --------------------------------------------------------------------------------------------------
 
 
-def test_a_node_of_another_cluster_is_refused_and_told_why(tmp_path: Path) -> None:
+def test_node_of_other_cluster_is_refused_with_reason(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         await cluster.leader()
         stranger = (await cluster.followers())[0]
@@ -622,8 +618,8 @@ def test_a_node_of_another_cluster_is_refused_and_told_why(tmp_path: Path) -> No
     run(tmp_path, test)
 
 
-def test_a_node_with_the_data_of_another_founding_is_refused(tmp_path: Path) -> None:
-    """The same cluster.yaml, and a data directory of another cluster's life: its id tells."""
+def test_node_with_other_cluster_id_is_refused(tmp_path: Path) -> None:
+    """cluster.yaml is the same, but the data directory comes from another cluster."""
 
     async def test(cluster: Cluster) -> None:
         leader = await cluster.leader()
@@ -641,7 +637,7 @@ def test_a_node_with_the_data_of_another_founding_is_refused(tmp_path: Path) -> 
     run(tmp_path, test)
 
 
-def test_a_port_in_use_is_said_so(tmp_path: Path) -> None:
+def test_peer_port_in_use_raises_config_error(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         await cluster.start("n1")
         taken = cluster.config.node("n1").peer
@@ -659,8 +655,8 @@ def test_a_port_in_use_is_said_so(tmp_path: Path) -> None:
     run(tmp_path, test, start=False)
 
 
-def test_however_much_is_proposed_again_it_fits_into_frames(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """All that waits at a node goes to the next leader at once: more than one frame may hold, and no reason to halt."""
+def test_resent_proposals_are_split_into_frames(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """All pending proposals go to the next leader at once. Exceeding one frame must not halt the node."""
     # An eighth of the usual: a leader that is busy with too many proposals is deposed.
     monkeypatch.setattr(limits, "PEER_FRAME_BYTES_MAX", 1 << 20)
     monkeypatch.setattr(raft, "APPEND_BYTES_MAX", 1 << 18)
@@ -676,8 +672,8 @@ def test_however_much_is_proposed_again_it_fits_into_frames(tmp_path: Path, monk
     run(tmp_path, test)
 
 
-def test_a_second_copy_does_not_touch_the_one_that_is_being_installed(tmp_path: Path) -> None:
-    """A new leader may begin its own copy meanwhile: it writes into the same file."""
+def test_second_snapshot_does_not_disturb_install(tmp_path: Path) -> None:
+    """A new leader may start its own transfer, which would write to the same file."""
 
     async def test(cluster: Cluster) -> None:
         leader = await cluster.leader()
@@ -711,7 +707,7 @@ def test_a_second_copy_does_not_touch_the_one_that_is_being_installed(tmp_path: 
     run(tmp_path, test, bounds=NodeBounds(log_tail_entries=2, log_compact_slack=2))
 
 
-def test_a_copy_from_a_leader_of_an_older_term_is_refused(tmp_path: Path) -> None:
+def test_snapshot_from_stale_leader_is_refused(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         leader = await cluster.leader()
         follower = (await cluster.followers())[0]
@@ -729,7 +725,7 @@ def test_a_copy_from_a_leader_of_an_older_term_is_refused(tmp_path: Path) -> Non
 
 
 def hand_over_a_copy(cluster: Cluster, receiver: str, sender: str, index: int, answers: list[Any]) -> None:
-    """Three bytes, said to be the ledger up to ``index``."""
+    """Send a three-byte fake snapshot that claims to end at ``index``."""
     node = cluster.nodes[receiver]
     steps: list[tuple[str, list[Any]]] = [
         ("copy_begin", [node.term, index, node.term, 3, 0]),
@@ -740,7 +736,7 @@ def hand_over_a_copy(cluster: Cluster, receiver: str, sender: str, index: int, a
         node.on_copy(cluster.config.node_id(sender), step, params, answers.append)
 
 
-def test_a_copy_that_says_nothing_new_is_dropped(tmp_path: Path) -> None:
+def test_redundant_snapshot_is_dropped(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         leader, follower = await cluster.leader(), (await cluster.followers())[0]
         await cluster.agreed()
@@ -755,7 +751,7 @@ def test_a_copy_that_says_nothing_new_is_dropped(tmp_path: Path) -> None:
     run(tmp_path, test)
 
 
-def test_a_disk_that_fails_while_a_copy_is_installed_halts(tmp_path: Path) -> None:
+def test_disk_error_during_snapshot_install_halts(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         leader, follower = await cluster.leader(), (await cluster.followers())[0]
 
@@ -773,8 +769,8 @@ def test_a_disk_that_fails_while_a_copy_is_installed_halts(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("when", ["while it is written", "when it is read back"])
-def test_a_node_db_that_is_found_damaged_by_a_copy_halts(when: str, tmp_path: Path) -> None:
-    """The copy is sound. To refuse it, and go on, would leave the log in memory beside another one on the disk."""
+def test_corrupt_node_db_during_snapshot_install_halts(when: str, tmp_path: Path) -> None:
+    """The snapshot is valid. Rejecting it and continuing would leave different logs in memory and on disk."""
 
     async def test(cluster: Cluster) -> None:
         leader, follower = await cluster.leader(), (await cluster.followers())[0]
@@ -828,7 +824,7 @@ SOUND_BEGIN = [1 << 20, 9, 1, 10, 0]
         "too short",
     ],
 )
-def test_a_copy_out_of_order_is_refused_and_leaves_nothing(steps: list[tuple[str, list[Any]]], tmp_path: Path) -> None:
+def test_out_of_order_snapshot_transfer_is_refused(steps: list[tuple[str, list[Any]]], tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         leader = await cluster.leader()
         follower = (await cluster.followers())[0]
@@ -847,7 +843,7 @@ def test_a_copy_out_of_order_is_refused_and_leaves_nothing(steps: list[tuple[str
 
 
 async def say_as(cluster: Cluster, sender: str, receiver: str, said: list[Any]) -> bytes:
-    """Say this to ``receiver`` under the identity of ``sender``; what it answers until it hangs up."""
+    """Send data to ``receiver`` with the identity of ``sender``, and return its output until it disconnects."""
     details = cluster.nodes[sender]._peers.introduce(NodeName(receiver))
     address = cluster.config.node(receiver).peer
     reader, writer = await asyncio.open_connection(address.host, address.port)
@@ -885,7 +881,7 @@ def test_malformed_message_closes_only_its_connection(
     run(tmp_path, test)
 
 
-def test_the_clock_that_comes_with_a_message_out_of_order_is_not_believed(tmp_path: Path) -> None:
+def test_clock_in_invalid_message_is_ignored(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         leader, follower = await cluster.leader(), (await cluster.followers())[0]
         believed: list[int] = []
@@ -905,9 +901,7 @@ def test_the_clock_that_comes_with_a_message_out_of_order_is_not_believed(tmp_pa
 
 
 @pytest.mark.parametrize("wall_ms", [limits.TIME_MS_MAX + 1, -limits.TIME_MS_MAX - 1, True], ids=str)
-def test_a_clock_that_shows_no_date_ends_that_connection(
-    wall_ms: int, tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_invalid_timestamp_closes_connection(wall_ms: int, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     async def test(cluster: Cluster) -> None:
         leader, follower = await cluster.leader(), (await cluster.followers())[0]
         await say_as(cluster, leader, follower, [2, "raft", [[], wall_ms]])
@@ -931,9 +925,7 @@ def test_a_clock_that_shows_no_date_ends_that_connection(
         ("peer", {"release": "0.1"}, "does not report which release it runs"),
     ],
 )
-def test_hello_of_a_non_peer_is_refused_with_a_reason(
-    role: str, change: dict[str, Any], why: str, tmp_path: Path
-) -> None:
+def test_hello_of_non_peer_is_refused_with_reason(role: str, change: dict[str, Any], why: str, tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         leader = await cluster.leader()
         follower = (await cluster.followers())[0]
@@ -952,8 +944,8 @@ def test_hello_of_a_non_peer_is_refused_with_a_reason(
     run(tmp_path, test)
 
 
-def test_a_member_that_another_node_has_reported_is_dialed(tmp_path: Path) -> None:
-    """It may be the new leader, which gets no answers otherwise. This node's log does not have it yet."""
+def test_member_reported_by_peer_is_dialed(tmp_path: Path) -> None:
+    """The member is not in the local log yet, but it may be the new leader, which needs this node's responses."""
 
     async def test(cluster: Cluster) -> None:
         node = cluster.nodes[NodeName("n1")]

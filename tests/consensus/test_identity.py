@@ -1,6 +1,4 @@
-"""Who is who: before the founding a name belongs to the identity that was met first under it, afterwards to
-the member's.
-"""
+"""Node identities. Before founding, a name belongs to its first identity; afterwards, to the member's identity."""
 
 from __future__ import annotations
 
@@ -43,7 +41,7 @@ FOUR = CONFIRMED.added(N4, FOURTH, "h4:1", "h4:2")
 
 
 class Known(Identities):
-    """Node n1 of three. ``changes``: how often it said that something changed."""
+    """The identities of n1 in a three-node cluster. ``changes`` counts the ``on_change`` calls."""
 
     def __init__(self, members: Members | None = None, joined: Members | None = None, **known: str) -> None:
         self.changes = 0
@@ -60,14 +58,14 @@ def says(
     members: Members | None = None,
     names: tuple[str, ...] = ("n1", "n2", "n3"),
 ) -> Introduction:
-    """A hello of that node."""
+    """Return a hello of that node."""
     return Introduction(name, identity, knows, names, members, "h9:1", "h9:2")
 
 
 # -- before the founding ----------------------------------------------------------------------------------------------
 
 
-def test_the_first_of_a_name_is_recorded_and_told_only_when_it_is_stored() -> None:
+def test_new_identity_is_confirmed_only_after_storing() -> None:
     one = Known()
     one.check(says(N2, ONE))
     assert (one.unsaved, one.known(N2), one.changes) == ({N2: ONE}, "", 1)
@@ -79,7 +77,7 @@ def test_the_first_of_a_name_is_recorded_and_told_only_when_it_is_stored() -> No
     assert one.changes == 1, "nothing new is to be stored"
 
 
-def test_both_ends_must_know_each_other_and_have_said_so() -> None:
+def test_both_ends_must_confirm_identities() -> None:
     one = Known(n2=ONE)
     assert not one.know_each_other(says(N2, ONE, knows=""), told=ONE)
     assert not one.know_each_other(says(N2, ONE, knows=OTHER), told=ONE)
@@ -88,7 +86,7 @@ def test_both_ends_must_know_each_other_and_have_said_so() -> None:
 
 
 @pytest.mark.parametrize("stored", [False, True])
-def test_another_of_the_same_name_is_refused_before_the_founding(stored: bool) -> None:
+def test_second_identity_for_name_is_refused(stored: bool) -> None:
     one = Known()
     one.check(says(N2, ONE))
     if stored:
@@ -101,7 +99,7 @@ def test_another_of_the_same_name_is_refused_before_the_founding(stored: bool) -
 
 
 @pytest.mark.parametrize("names", [("n1", "n2"), ("n1", "n2", "n3", "n4"), ("n1", "n2", "n4"), ()])
-def test_a_node_that_was_started_for_other_nodes_is_refused(names: tuple[str, ...]) -> None:
+def test_peer_with_different_node_list_is_refused(names: tuple[str, ...]) -> None:
     one = Known()
     with pytest.raises(
         ConfigError, match=r"node n2 was started for the nodes .*, and node n1 for n1, n2, n3; use the same"
@@ -110,7 +108,7 @@ def test_a_node_that_was_started_for_other_nodes_is_refused(names: tuple[str, ..
     assert one.unsaved == {}
 
 
-def test_a_copy_of_the_own_data_is_refused() -> None:
+def test_peer_with_own_identity_is_refused() -> None:
     for one in (Known(), Known(CONFIRMED)):
         with pytest.raises(ConfigError, match="another process uses a copy of the data of node n1"):
             one.check(says(N1, OWN))
@@ -126,7 +124,7 @@ HELLO = {
 }
 
 
-def test_a_hello_says_all_that_a_node_must_say() -> None:
+def test_hello_carries_all_required_fields() -> None:
     assert parse_introduction(HELLO) == Introduction(N2, ONE, "", ("n1", "n2", "n3"), None, "h2:1", "h2:2")
     assert parse_introduction(HELLO | {"members": to_list(FOUR)}).members == FOUR
     assert parse_introduction(Known(FOUR).introduction(N2)).members == FOUR
@@ -148,19 +146,19 @@ def test_a_hello_says_all_that_a_node_must_say() -> None:
         {"addresses": 5},
     ],
 )
-def test_a_hello_that_says_less_is_refused(wrong: dict[str, Any]) -> None:
+def test_incomplete_hello_is_refused(wrong: dict[str, Any]) -> None:
     with pytest.raises(ConfigError, match=r"did not send its identity and the members"):
         parse_introduction(HELLO | wrong)
 
 
 @pytest.mark.parametrize("address", ["", "h", "h:0", "h:99999", "h h:1", "\x1b[2J:1"])
-def test_an_address_that_nobody_could_dial_is_refused(address: str) -> None:
+def test_invalid_peer_address_is_refused(address: str) -> None:
     """It would be replicated, and each node would dial it."""
     with pytest.raises(ConfigError, match=r"is not an address|must have a port"):
         parse_introduction(HELLO | {"addresses": ["h:1", address]})
 
 
-def test_the_cluster_is_founded_by_a_node_that_has_met_everybody() -> None:
+def test_founding_requires_meeting_all_peers() -> None:
     one = Known(n2=ONE, n3=OTHER)
     assert (one.founding, one.waiting_for) == (None, [N2, N3])
     one.meet(N3)
@@ -171,26 +169,26 @@ def test_the_cluster_is_founded_by_a_node_that_has_met_everybody() -> None:
     assert (one.founding, one.waiting_for) == (None, [])
 
 
-def test_a_cluster_cannot_be_created_with_an_even_number_of_nodes() -> None:
+def test_founding_requires_odd_node_count() -> None:
     even = Identities(OWN, N1, {N1: FILE[N1], N2: FILE[N2]}, {"n2": ONE}, None, on_change=lambda: None)
     even.meet(N2)
     with pytest.raises(ConfigError, match="cannot be created with 2 nodes"):
         _ = even.founding
 
 
-def test_a_single_node_founds_its_cluster_at_once() -> None:
+def test_single_node_founds_its_cluster_at_once() -> None:
     alone = Identities(OWN, N1, {N1: FILE[N1]}, {}, None, on_change=lambda: None)
     assert alone.founding == founded({N1: (1, OWN, "h1:1", "h1:2")})
 
 
-def test_a_founding_set_is_nobody_elses_to_give() -> None:
-    """What nodes believe of identities may differ until the first leader has confirmed it."""
+def test_founding_membership_from_peer_is_ignored() -> None:
+    """Nodes may disagree about identities until the first leader confirms the membership."""
     one = Known()
     one.check(says(N2, ONE, members=FOUNDING))
     assert (one.reported, one.invitation, one.unsaved) == (None, None, {N2: ONE})
 
 
-def test_a_node_is_taken_in_by_a_later_set_that_names_its_data() -> None:
+def test_node_joins_membership_that_lists_its_identity() -> None:
     one = Known()
     one.check(says(N2, ONE, members=FOUR))
     assert (one.invitation, one.changes) == (FOUR, 1)
@@ -198,8 +196,8 @@ def test_a_node_is_taken_in_by_a_later_set_that_names_its_data() -> None:
     assert one.invitation is None
 
 
-def test_confirmed_voter_takes_part_only_after_meeting_every_member() -> None:
-    """That set may never be committed, and another one may believe other data under this node's name."""
+def test_confirmed_voter_must_meet_all_members() -> None:
+    """That membership may never commit, and another one may list a different identity for this node."""
     one = Known()
     one.check(says(N2, ONE, members=CONFIRMED))
     assert (one.invitation, one.unsaved) == (None, {N2: ONE})
@@ -208,7 +206,7 @@ def test_confirmed_voter_takes_part_only_after_meeting_every_member() -> None:
     assert one.invitation == as_learner
 
 
-def test_a_node_is_not_taken_in_by_a_set_that_does_not_name_its_data() -> None:
+def test_node_does_not_join_membership_that_omits_it() -> None:
     one = Known()
     with pytest.raises(
         ConfigError, match="node n1 was wiped or replaced: its identity is 00000000, and 0a0a0a0a was expected"
@@ -229,7 +227,7 @@ def _with(old: str, new: str) -> Members:
 # -- after it ---------------------------------------------------------------------------------------------------------
 
 
-def test_a_member_is_who_its_identity_says() -> None:
+def test_members_are_matched_by_identity() -> None:
     one = Known(CONFIRMED)
     one.check(says(N2, ONE))
     assert (one.id_of(N2, ONE), one.id_of(N3, ONE), one.id_of(N2, FOURTH)) == (2, None, None)
@@ -249,7 +247,7 @@ def test_a_member_is_who_its_identity_says() -> None:
     assert (set(one.non_members()), one.id_of(N4, "0a" * 16)) == ({N2}, 4)
 
 
-def test_strangers_are_remembered_up_to_a_bound() -> None:
+def test_tracked_non_members_are_bounded() -> None:
     one = Known(CONFIRMED)
     for number in range(4, 4 + limits.MEMBERS_MAX + 1):
         with pytest.raises(ConfigError):
@@ -258,10 +256,8 @@ def test_strangers_are_remembered_up_to_a_bound() -> None:
     assert N4 not in one.non_members()
 
 
-def test_a_stranger_that_has_gone_is_not_taken_in() -> None:
-    """A node that was wiped a second time was added with the data that it had before, and nobody could be
-    added any more.
-    """
+def test_disconnected_non_member_expires() -> None:
+    """Otherwise a node wiped twice could be added with its previous identity, blocking all further additions."""
     now = [100.0]
     one = Identities(OWN, N1, FILE, {}, CONFIRMED, on_change=lambda: None, now=lambda: now[0])
     with pytest.raises(ConfigError):
@@ -272,8 +268,8 @@ def test_a_stranger_that_has_gone_is_not_taken_in() -> None:
     assert (one.non_members(), one.refused(N4)) == ({}, None)
 
 
-def test_node_named_only_by_an_uncommitted_set_can_still_be_added() -> None:
-    """The set that named the new node was never committed: the leader held it for a member, and nobody could add it."""
+def test_node_from_uncommitted_membership_can_be_added() -> None:
+    """The leader must not treat the node as a member, because the change that listed it never committed."""
     now = [100.0]
     one = Identities(OWN, N1, FILE, {}, CONFIRMED, on_change=lambda: None, now=lambda: now[0])
     one.check(says(N2, ONE, members=CONFIRMED.replaced(N3, FOURTH, "h4:1", "h4:2")))
@@ -285,7 +281,7 @@ def test_node_named_only_by_an_uncommitted_set_can_still_be_added() -> None:
     assert one.non_members(linked={FOURTH}) == {}
 
 
-def test_a_later_set_is_heard_from_a_member_and_from_a_newer_one() -> None:
+def test_newer_membership_is_accepted_from_old_or_new_member() -> None:
     one = Known(CONFIRMED)
     one.check(says(N2, ONE, members=FOUR))
     assert (one.reported, one.id_of(N4, FOURTH), one.changes) == (FOUR, 4, 1)
@@ -294,14 +290,14 @@ def test_a_later_set_is_heard_from_a_member_and_from_a_newer_one() -> None:
     assert (behind.reported, behind.to_dial[N4]) == (FOUR, "h4:1")
 
 
-def test_a_stranger_cannot_talk_itself_in_with_a_set_that_leaves_this_node_out() -> None:
+def test_non_member_cannot_report_membership_without_us() -> None:
     one = Known(CONFIRMED)
     with pytest.raises(ConfigError, match="no member"):
         one.check(says(N4, FOURTH, members=FOUR.removed(N1)))
     assert one.reported is None
 
 
-def test_a_log_that_goes_back_or_catches_up_does_not_forget_what_was_heard() -> None:
+def test_reported_membership_survives_log_changes() -> None:
     one = Known(FOUR)
     one.follow(CONFIRMED)
     assert (one.members, one.reported, one.id_of(N4, FOURTH)) == (CONFIRMED, FOUR, 4)
@@ -311,7 +307,7 @@ def test_a_log_that_goes_back_or_catches_up_does_not_forget_what_was_heard() -> 
     assert learner.id_of(N4, FOURTH) == 4
 
 
-def test_a_file_that_names_others_than_the_members_contradicts_them() -> None:
+def test_config_with_other_nodes_is_reported_as_conflict() -> None:
     assert Known(CONFIRMED).contradiction == ""
     assert Known().contradiction == ""
     one = Known(founded({N1: (1, OWN, "", "")}).confirmed())
@@ -320,13 +316,13 @@ def test_a_file_that_names_others_than_the_members_contradicts_them() -> None:
     )
 
 
-def test_a_file_of_before_the_last_changes_is_old_and_no_contradiction() -> None:
+def test_outdated_config_is_not_a_conflict() -> None:
     one = Known(FOUR.promoted())
     assert (one.contradiction, one.file_is_old) == ("", True)
     assert (Known(CONFIRMED).file_is_old, Known().file_is_old) == (False, False)
 
 
-def test_a_node_that_was_down_during_a_change_hears_that_its_file_is_right() -> None:
+def test_reported_membership_resolves_config_conflict() -> None:
     before = founded({N1: (1, OWN, "", ""), N2: (2, ONE, "", ""), N4: (3, FOURTH, "", "")}).confirmed()
     after = before.removed(N4).added(N3, OTHER, "", "")
     one = Known(before)
@@ -353,7 +349,7 @@ def awaited(cluster: Cluster, name: str) -> set[str]:
     return {peer for peer, link in cluster.nodes[name].peers_status().items() if link["awaited"]}
 
 
-def test_a_new_cluster_opens_when_all_have_met_and_then_any_majority_will_do(tmp_path: Path) -> None:
+def test_founding_needs_all_nodes_then_only_majority(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         await cluster.start("n1", "n2")
         await async_until(lambda: awaited(cluster, "n1") == awaited(cluster, "n2") == {"n3"}, "n1 and n2 to meet")
@@ -371,7 +367,7 @@ def test_a_new_cluster_opens_when_all_have_met_and_then_any_majority_will_do(tmp
     run(tmp_path, test)
 
 
-def test_a_replaced_node_comes_back_and_everything_is_equal(tmp_path: Path) -> None:
+def test_replaced_node_rejoins_and_catches_up(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         await cluster.start()
         leader = await cluster.leader()
@@ -404,7 +400,7 @@ def in_ledger(node: Any) -> tuple[Member, ...]:
     return members.members
 
 
-def test_members_stay_over_restarts_compaction_and_a_copy_of_the_ledger(
+def test_members_survive_restart_compaction_and_snapshot(
     tmp_path: Path,
 ) -> None:
     async def test(cluster: Cluster) -> None:
@@ -437,7 +433,7 @@ def test_members_stay_over_restarts_compaction_and_a_copy_of_the_ledger(
     run(tmp_path, test, nodes=5, bounds=NodeBounds(log_tail_entries=2, log_compact_slack=2))
 
 
-def test_the_old_node_is_refused_when_another_has_its_name(tmp_path: Path) -> None:
+def test_old_node_is_refused_after_replacement(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         await cluster.start()
         leader = await cluster.leader()
@@ -464,7 +460,7 @@ def test_the_old_node_is_refused_when_another_has_its_name(tmp_path: Path) -> No
     run(tmp_path, test)
 
 
-def test_a_node_that_is_removed_is_hung_up_on_at_once(tmp_path: Path) -> None:
+def test_removed_node_is_disconnected_immediately(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         await cluster.start()
         leader = await cluster.leader()
@@ -483,9 +479,7 @@ def test_a_node_that_is_removed_is_hung_up_on_at_once(tmp_path: Path) -> None:
     run(tmp_path, test)
 
 
-def test_the_refusal_stands_in_both_logs_and_the_waiting_is_said_once(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_rejection_is_logged_on_both_nodes(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO")
 
     async def test(cluster: Cluster) -> None:
@@ -511,7 +505,7 @@ def test_the_refusal_stands_in_both_logs_and_the_waiting_is_said_once(
     run(tmp_path, test)
 
 
-def test_two_of_five_that_were_wiped_at_once_come_back_one_after_the_other(tmp_path: Path) -> None:
+def test_two_wiped_nodes_of_five_rejoin_one_at_a_time(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         await cluster.start()
         leader = await cluster.leader()
@@ -529,7 +523,7 @@ def test_two_of_five_that_were_wiped_at_once_come_back_one_after_the_other(tmp_p
     run(tmp_path, test, nodes=5)
 
 
-def test_a_second_process_on_a_copy_of_the_data_is_refused_while_the_first_is_heard(tmp_path: Path) -> None:
+def test_duplicate_process_is_refused_while_first_responds(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         await cluster.start()
         leader = await cluster.leader()
@@ -564,7 +558,7 @@ def at(port: int) -> Address:
     return Address("127.0.0.1", port)
 
 
-def test_an_id_of_a_later_set_goes_before_one_that_was_perhaps_never_committed() -> None:
+def test_id_from_newer_membership_takes_precedence() -> None:
     """n4 was added as 4 and that was lost; then n5 was added as 4, and n4 as 5."""
     fifth = "04" * 16
     phantom = CONFIRMED.added(N4, FOURTH, "h4:1", "h4:2")
@@ -574,8 +568,8 @@ def test_an_id_of_a_later_set_goes_before_one_that_was_perhaps_never_committed()
     assert (one.id_of(N4, FOURTH), one.id_of(NodeName("n5"), fifth)) == (5, 4)
 
 
-def test_peers_whose_ids_move_up_by_one_stay_linked() -> None:
-    """A node that counted them by its file hears that they are members under other ids."""
+def test_renumbered_peers_stay_connected() -> None:
+    """The ids derived from cluster.yaml differ from those in the actual membership."""
     told: list[tuple[int, bool]] = []
     ids = {"n1": 2, "n2": 3}
     peers: Any = SimpleNamespace(

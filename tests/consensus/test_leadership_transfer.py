@@ -1,4 +1,4 @@
-"""A leader that is asked to stop hands its place over, and nobody waits for an election."""
+"""A stopping leader transfers leadership, so that clients do not wait for an election."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.consensus.world import World
 
 @pytest.mark.parametrize("nodes", [3, 5])
 @pytest.mark.parametrize("seed", range(5))
-def test_leaving_leader_is_replaced_at_once_and_every_proposal_is_answered(nodes: int, seed: int) -> None:
+def test_leadership_transfer_completes_all_proposals(nodes: int, seed: int) -> None:
     world = World(nodes, seed)
     before = world.elect()
     world.run(0.2)
@@ -26,7 +26,7 @@ def test_leaving_leader_is_replaced_at_once_and_every_proposal_is_answered(nodes
     assert [world.verdict(txid) for txid in txids] == [Verdict.COMMIT] * 5
 
 
-def test_a_leader_waits_until_another_voter_has_the_whole_log() -> None:
+def test_transfer_waits_for_up_to_date_voter() -> None:
     world = World(3)
     leader = world.elect()
     for n in world.running:
@@ -38,8 +38,8 @@ def test_a_leader_waits_until_another_voter_has_the_whole_log() -> None:
     assert world.replica(leader).raft.is_leader, "nobody has what it has, and nobody has heard"
 
 
-def test_decisions_forwarded_to_a_leader_that_stays_after_all_are_committed() -> None:
-    """The only node that it may hand over to has just gone. The followers do not send their decisions a second time."""
+def test_forwarded_decisions_commit_after_failed_transfer() -> None:
+    """The only eligible successor has just failed, and followers do not resend their decisions."""
     world = World(3)
     leader = world.elect()
     world.run(0.2)
@@ -52,7 +52,7 @@ def test_decisions_forwarded_to_a_leader_that_stays_after_all_are_committed() ->
     assert world.verdict(txid) is Verdict.COMMIT
 
 
-def test_only_the_leader_that_is_followed_can_resign() -> None:
+def test_only_current_leader_can_resign() -> None:
     resignation = {"type": "resignation", "term": 3, "successor": 1}
     node = a_node((b"\x00x", 2, 1), term=3)
     node.connected(2)

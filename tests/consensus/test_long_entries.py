@@ -31,7 +31,7 @@ def accepted(rows: list[Any]) -> list[Any] | None:
 
 
 @pytest.mark.parametrize("field", range(len(USUAL) + 1))
-def test_many_decisions_are_accepted_only_if_each_would_be_alone(field: int) -> None:
+def test_batch_validation_matches_single_validation(field: int) -> None:
     assert 1 < _COLUMNS_FROM <= 20
     usual = accepted([USUAL])
     assert usual is not None

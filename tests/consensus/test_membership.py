@@ -1,4 +1,4 @@
-"""Members change, on real nodes: by one at a time, over restarts, and never by a file."""
+"""Membership changes on real nodes: one at a time, across restarts, and never through cluster.yaml."""
 
 from __future__ import annotations
 
@@ -43,11 +43,11 @@ NEW = NonMember("0a" * 16, "h:1", "h:2")
 
 
 def seen(*linked: int, hung: int = 0, non_members: dict[NodeName, NonMember] | None = None) -> LeaderView:
-    """``hung``: a process that is stopped, to whom the link is still up."""
+    """Return a LeaderView. ``hung`` marks a suspended process whose connection is still up."""
     return LeaderView(1, frozenset(linked), frozenset(linked) - {hung}, non_members or {})
 
 
-def test_a_node_is_added_when_it_has_been_heard_of() -> None:
+def test_add_requires_connected_node() -> None:
     with pytest.raises(
         NotYet, match=r"is not connected to a new node n4.*raftcoord node start n4.*raftcoord node add n4` again"
     ):
@@ -60,7 +60,7 @@ def test_a_node_is_added_when_it_has_been_heard_of() -> None:
         planned("add", N3, THREE, seen(2, non_members={N3: NEW}))
 
 
-def test_learner_emptied_before_promotion_is_added_with_its_new_identity() -> None:
+def test_wiped_learner_is_added_with_new_identity() -> None:
     four, newer = THREE.added(N4, *NEW), NonMember("0b" * 16, "h:1", "h:2")
     again = planned("add", N4, four, seen(2, 3, non_members={N4: newer}))
     assert again.named("n4") == Member(5, N4, newer.identity, False, "h:1", "h:2")
@@ -70,7 +70,7 @@ def test_learner_emptied_before_promotion_is_added_with_its_new_identity() -> No
             planned("add", N3 if members is THREE else N4, members, linked)
 
 
-def test_no_step_leaves_the_leader_without_a_majority() -> None:
+def test_change_must_leave_live_majority() -> None:
     assert planned("remove", N3, THREE, seen(2, 3)).voters == {1, 2}
     with pytest.raises(
         NotYet, match=r"only 1 of 2 voters would be up.*bring these back first: n2.*node remove n3` again"
@@ -84,7 +84,7 @@ def test_no_step_leaves_the_leader_without_a_majority() -> None:
     assert planned("remove", N3, removed, seen(2)) is removed, "again"
 
 
-def test_only_a_node_that_is_gone_is_replaced() -> None:
+def test_only_disconnected_node_can_be_replaced() -> None:
     for name in (N1, N2):
         with pytest.raises(LocalProtocolError, match=f"node {name} is connected and has its data"):
             planned("replace", name, THREE, seen(2, 3, non_members={name: NEW}))
@@ -99,11 +99,8 @@ def test_only_a_node_that_is_gone_is_replaced() -> None:
 
 
 @pytest.mark.parametrize("committed", [False, True])
-def test_a_step_that_was_made_is_done_only_when_it_is_committed(committed: bool) -> None:
-    """A leader was asked to remove itself, twice.
-
-    It said that it was done, its data was deleted, and the others had it still.
-    """
+def test_repeated_change_succeeds_only_after_commit(committed: bool) -> None:
+    """Otherwise an operator could delete the data of a node that the others still count as a member."""
     raft = SimpleNamespace(is_leader=True, may_change_members=committed, answering=lambda now: frozenset({2, 3}))
     group = SimpleNamespace(raft=raft, members=THREE.removed(N1), node=1)
     peers = SimpleNamespace(up=(2, 3), linked=frozenset())
@@ -117,7 +114,7 @@ def test_a_step_that_was_made_is_done_only_when_it_is_committed(committed: bool)
     assert committed or "not committed yet" in str(answers[0])
 
 
-def test_a_learner_votes_after_a_round_that_was_quick_enough() -> None:
+def test_learner_is_promoted_after_fast_round() -> None:
     learner = Member(4, N4, NEW.identity, False, "", "")
     match = {4: 0}
     round_of = LearnerProgress(lambda node: 1.0)
@@ -131,7 +128,7 @@ def test_a_learner_votes_after_a_round_that_was_quick_enough() -> None:
     assert not round_of.is_done(learner._replace(id=5), {5: 1}.__getitem__, 700, 2.1), "another one begins anew"
 
 
-def test_members_change_only_after_the_own_term_and_the_last_step_are_committed() -> None:
+def test_change_waits_for_term_and_previous_change_to_commit() -> None:
     world = World(3)
     leader = world.elect()
     raft, group = world.replica(leader).raft, world.replica(leader)
@@ -150,7 +147,7 @@ def test_members_change_only_after_the_own_term_and_the_last_step_are_committed(
     assert not world.replica(next(n for n in world.running if n != leader)).raft.may_change_members
 
 
-def test_the_only_voter_leads_while_its_learner_is_away() -> None:
+def test_sole_voter_leads_while_learner_is_down() -> None:
     world = World(1)
     raft = world.replica(world.elect()).raft
     added = founding(1).added(N2, NEW.identity, "", "")
@@ -161,7 +158,7 @@ def test_the_only_voter_leads_while_its_learner_is_away() -> None:
     assert world.elect() == 1
 
 
-def test_id_from_an_uncommitted_set_does_not_make_this_node_the_leader() -> None:
+def test_uncommitted_id_does_not_make_node_leader() -> None:
     world = World(3)
     leader = world.elect()
     n = next(n for n in world.running if n != leader)
@@ -175,13 +172,13 @@ def test_id_from_an_uncommitted_set_does_not_make_this_node_the_leader() -> None
 # -- real nodes -------------------------------------------------------------------------------------------------------
 
 ALONE = NodeBounds(ask_members_ms=50)
-"""For a node whose file contradicts its data, and whom no other node can tell of a change."""
+"""Limits for a node whose cluster.yaml conflicts with its data, and to which no peer reports a change."""
 
 Test = Callable[[Cluster], Coroutine[Any, Any, None]]
 
 
 def run(directory: Path, test: Test, nodes: int = 5, bounds: NodeBounds = NodeBounds()) -> None:
-    """``nodes``: how many have an address; the test founds the cluster."""
+    """Run a test with addresses for ``nodes`` nodes. The test itself founds the cluster."""
 
     async def within() -> None:
         async with Cluster(config_in(directory, nodes), bounds) as cluster:
@@ -192,7 +189,7 @@ def run(directory: Path, test: Test, nodes: int = 5, bounds: NodeBounds = NodeBo
 
 
 def only(config: Config, *names: str) -> Config:
-    """The file that names these nodes."""
+    """Return the file that names these nodes."""
     return replace(config, nodes=tuple(node for node in config.nodes if node.name in names))
 
 
@@ -201,7 +198,7 @@ async def found(cluster: Cluster, *names: str) -> None:
     await cluster.leader()
 
 
-def test_from_three_to_five_and_back_under_decisions(tmp_path: Path) -> None:
+def test_cluster_grows_to_five_and_shrinks_under_load(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         await found(cluster, "n1", "n2", "n3")
         txids = [await cluster.decided("n1")]
@@ -235,10 +232,8 @@ def test_from_three_to_five_and_back_under_decisions(tmp_path: Path) -> None:
     run(tmp_path, test)
 
 
-def test_node_that_just_stopped_does_not_count_for_the_majority(tmp_path: Path) -> None:
-    """It was heard within the last election timeout, and the set that remained would have no majority
-    until it is back.
-    """
+def test_just_stopped_node_does_not_count_for_majority(tmp_path: Path) -> None:
+    """It responded within the last election timeout, but the remaining members have no majority without it."""
 
     async def test(cluster: Cluster) -> None:
         await found(cluster, "n1", "n2", "n3")
@@ -259,7 +254,7 @@ def test_node_that_just_stopped_does_not_count_for_the_majority(tmp_path: Path) 
     run(tmp_path, test)
 
 
-def test_a_leader_hands_leadership_over_before_it_is_removed(tmp_path: Path) -> None:
+def test_leader_transfers_leadership_before_removal(tmp_path: Path) -> None:
     """From three voters to two, and to one: the last step is never in the log of the node that is removed."""
 
     async def test(cluster: Cluster) -> None:
@@ -279,7 +274,7 @@ def test_a_leader_hands_leadership_over_before_it_is_removed(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("running", [True, False])
-def test_a_follower_that_was_removed_knows_it(running: bool, tmp_path: Path) -> None:
+def test_removed_follower_reports_removed_role(running: bool, tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         await found(cluster, "n1", "n2", "n3")
         gone = (await cluster.followers())[0]
@@ -294,7 +289,7 @@ def test_a_follower_that_was_removed_knows_it(running: bool, tmp_path: Path) -> 
     run(tmp_path, test, nodes=3)
 
 
-def test_a_node_that_waits_to_be_added_says_so_and_not_that_nothing_was_founded(tmp_path: Path) -> None:
+def test_unadded_node_suggests_node_add(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         await found(cluster, "n1", "n2", "n3")
         await cluster.start("n4", config=only(cluster.config, "n1", "n2", "n3", "n4"))
@@ -308,7 +303,7 @@ def test_a_node_that_waits_to_be_added_says_so_and_not_that_nothing_was_founded(
     run(tmp_path, test)
 
 
-def test_a_node_whose_cluster_is_not_founded_says_whom_it_waits_for(tmp_path: Path) -> None:
+def test_unfounded_cluster_names_awaited_nodes(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         await cluster.start("n1", "n2", config=only(cluster.config, "n1", "n2", "n3"))
         await async_until(lambda: cluster.link("n1", "n2")["up"], "the link")
@@ -319,7 +314,7 @@ def test_a_node_whose_cluster_is_not_founded_says_whom_it_waits_for(tmp_path: Pa
 
 
 @pytest.mark.parametrize("file", [("n1", "n2", "n3"), ("n1", "n2", "n3", "n4")])
-def test_a_file_with_other_nodes_is_refused_and_changes_no_majority(file: tuple[str, ...], tmp_path: Path) -> None:
+def test_edited_node_list_is_refused(file: tuple[str, ...], tmp_path: Path) -> None:
     """Two of five that were restarted with a file of three gave one transaction two outcomes."""
 
     async def test(cluster: Cluster) -> None:
@@ -342,7 +337,7 @@ def test_a_file_with_other_nodes_is_refused_and_changes_no_majority(file: tuple[
     run(tmp_path, test, bounds=ALONE)
 
 
-def test_node_that_missed_a_change_starts_with_the_new_or_the_old_file(tmp_path: Path) -> None:
+def test_stale_node_starts_with_old_or_new_config(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         await found(cluster, "n1", "n2", "n3")
         await cluster.agreed()
@@ -359,7 +354,7 @@ def test_node_that_missed_a_change_starts_with_the_new_or_the_old_file(tmp_path:
     run(tmp_path, test)
 
 
-def test_nodes_with_different_files_do_not_found_a_cluster(tmp_path: Path) -> None:
+def test_nodes_with_different_files_do_not_found_cluster(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         three = only(cluster.config, "n1", "n2", "n3")
         await cluster.start("n1", "n2", config=three)
@@ -370,7 +365,7 @@ def test_nodes_with_different_files_do_not_found_a_cluster(tmp_path: Path) -> No
     run(tmp_path, test)
 
 
-def test_data_from_before_members_were_stored_is_taken_over_when_all_have_met(tmp_path: Path) -> None:
+def test_legacy_data_is_upgraded_when_all_nodes_connect(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         await found(cluster, "n1", "n2", "n3")
         txids = [await cluster.decided("n1") for _ in range(3)]
@@ -395,8 +390,8 @@ def test_data_from_before_members_were_stored_is_taken_over_when_all_have_met(tm
 
 
 @pytest.mark.parametrize("file", [("n1", "n2", "n3", "n4", "n5"), ("n1",)])
-def test_data_from_before_is_not_taken_over_with_a_file_of_other_nodes(file: tuple[str, ...], tmp_path: Path) -> None:
-    """A majority of five of which two are empty, or of one, need not have what a majority of three acknowledged."""
+def test_legacy_data_with_other_node_list_is_refused(file: tuple[str, ...], tmp_path: Path) -> None:
+    """A majority of a different node list may lack entries that a majority of the original three acknowledged."""
 
     async def test(cluster: Cluster) -> None:
         await found(cluster, "n1", "n2", "n3")
@@ -411,7 +406,7 @@ def test_data_from_before_is_not_taken_over_with_a_file_of_other_nodes(file: tup
     run(tmp_path, test)
 
 
-def test_a_node_whose_members_were_lost_does_not_found_a_set_from_its_file(tmp_path: Path) -> None:
+def test_lost_members_row_does_not_refound_cluster(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         await found(cluster, "n1", "n2", "n3")
         await cluster.decided("n1")
@@ -426,7 +421,7 @@ def test_a_node_whose_members_were_lost_does_not_found_a_set_from_its_file(tmp_p
 
 
 def as_before(directory: Path, cluster: str, name: str) -> None:
-    """Make of a node's data what it was before it held members: format 2, with the log, term and vote in node.db."""
+    """Downgrade a node's data to format 2: no stored members, and the log, term and vote in node.db."""
     with closing(NodeDb.open(directory, cluster_name=cluster, node=name)) as db:
         stored, now = db.load(), db._state
     state = json.loads(state_row(now._replace(epochs={**now.epochs, "members": 0}))[1])
@@ -447,8 +442,8 @@ def as_before(directory: Path, cluster: str, name: str) -> None:
         mark.set(Reach(now.writes, stored.log[-1].index))
 
 
-def test_an_empty_node_under_a_members_name_does_not_bring_back_a_majority(tmp_path: Path) -> None:
-    """n3 replaced in the file by an empty n4, and two kills later an acknowledged COMMIT was called ABORTED."""
+def test_empty_node_does_not_restore_majority(tmp_path: Path) -> None:
+    """Otherwise, swapping n3 for an empty n4 in cluster.yaml could turn an acknowledged COMMIT into ABORTED."""
 
     async def test(cluster: Cluster) -> None:
         await found(cluster, "n1", "n2", "n3")

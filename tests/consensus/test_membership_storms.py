@@ -20,19 +20,19 @@ from tests.support.memory_store import Shelf
 __all__ = ["tiny"]
 
 SEEDS = (*range(15), 684, 796)
-"""The last two have found something."""
+"""The last two seeds are regression cases."""
 HOSTS_MAX = 12
 
 
 class GrowingWorld(World):
-    """A world whose hosts come and go. A host is a disk with an identity of its own; its id is what the members say."""
+    """A world whose hosts come and go. Each has its own disk identity, and takes its id from the members."""
 
     def __init__(self, nodes: int, seed: int) -> None:
         self.ids = {identity(n): n for n in range(1, nodes + 1)}
         super().__init__(nodes, seed, keep=8, bounds=TINY)
 
     def new_host(self, joined: Members, number: int) -> None:
-        """An empty disk, which was told these members when it was taken in."""
+        """Add a host with an empty disk that joined with these members."""
         self.hosts[number] = Host(number, Disk(joined=joined))
         self.start(number)
 
@@ -61,7 +61,7 @@ class GrowingWorld(World):
         return max((int(known, 16) for known, at in self.ids.items() if at == number), default=0)
 
     def step(self, n: int) -> None:
-        """As peers.py: a host whose id has become another one is linked under that."""
+        """Step, and relink hosts whose ids have changed, as peers.py does."""
         super().step(n)
         for a, b in [pair for pair in self.queues if pair[0] == n]:
             if self.linked[a, b] != self.id_at(a, b):
@@ -69,7 +69,7 @@ class GrowingWorld(World):
                 self.link(a, b)
 
     def in_force(self) -> Members:
-        """The members that the node which is furthest on has applied.
+        """Return the members that the node which is furthest on has applied.
 
         A new node has applied none before their first change.
         """
@@ -81,7 +81,7 @@ class GrowingWorld(World):
 
 
 class ChangingStorm(Storm):
-    """Operators, and leaders that promote too early."""
+    """A storm with operator requests and premature learner promotions."""
 
     def __init__(self, nodes: int, seed: int) -> None:
         super().__init__(nodes, seed)
@@ -136,7 +136,7 @@ class ChangingStorm(Storm):
         return None
 
     def calm(self) -> None:
-        """Who is no member is switched off; the others come up, agree, and answer."""
+        """Stop the non-members, restart the members, and run until they agree and all proposals have completed."""
         world = self.world
         world.heal()
         for n in world.hosts:
@@ -150,7 +150,7 @@ class ChangingStorm(Storm):
         assert len({world.replica(n).ledger.members for n in world.running}) == 1
 
     def members_settled(self) -> bool:
-        """Whether all members have applied the newest set, and the voters among them agree."""
+        """Return whether all members have applied the newest set, and the voters among them agree."""
         members = self.world.in_force()
         hosts = [int(member.identity, 16) for member in members.members if member.voter]
         return (
@@ -170,19 +170,19 @@ def survive(nodes: int, seed: int, rounds: int = 40) -> ChangingStorm:
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("nodes", [1, 3])
-def test_one_answer_per_transaction_while_the_members_change(nodes: int, seed: int) -> None:
+def test_outcomes_agree_during_membership_changes(nodes: int, seed: int) -> None:
     survive(nodes, seed)
 
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("nodes", [1, 3])
-def test_a_thousand_storms_in_which_the_members_change(nodes: int) -> None:
+def test_thousand_seeds_with_membership_changes(nodes: int) -> None:
     for seed in range(1000):
         survive(nodes, seed)
 
 
-def test_a_cluster_goes_on_whose_leader_was_killed_while_it_removed_itself() -> None:
-    """It alone has the entry, so the other voter is not elected by it: it must lead until the entry is committed."""
+def test_cluster_survives_leader_crash_during_self_removal() -> None:
+    """Only that leader has the entry, so it cannot vote for the other node. It must lead until the entry commits."""
     world = GrowingWorld(3, seed=1)
     leader = world.elect()
     replica = world.replica(leader)
@@ -207,7 +207,7 @@ def test_a_cluster_goes_on_whose_leader_was_killed_while_it_removed_itself() -> 
     world.until(lambda: world.in_force().voters == {follower} and world.leader == follower)
 
 
-def test_the_storms_change_the_members() -> None:
+def test_random_runs_exercise_membership_changes() -> None:
     epochs = [survive(3, seed).world.in_force().epoch for seed in range(6)]
     assert min(epochs) >= 2
     assert max(epochs) > 5
@@ -220,7 +220,7 @@ PLANTS = {
 
 
 @pytest.mark.parametrize("plant", PLANTS)
-def test_a_mistake_is_found_by_the_storms(plant: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_random_runs_detect_membership_bug(plant: str, monkeypatch: pytest.MonkeyPatch) -> None:
     name, what = PLANTS[plant]
     monkeypatch.setattr(Raft, name, property(what))
 
@@ -232,7 +232,7 @@ def test_a_mistake_is_found_by_the_storms(plant: str, monkeypatch: pytest.Monkey
         storms()
 
 
-def test_a_node_answers_what_it_proposed_before_its_log_gave_it_an_id() -> None:
+def test_proposal_made_before_node_has_id_completes() -> None:
     world = GrowingWorld(3, 0)
     leader = world.elect()
     group = world.replica(leader)

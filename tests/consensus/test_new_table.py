@@ -1,10 +1,8 @@
-"""A replicated table is one file, one entry in the list and a model: here one is added, and nothing else of the
-house is touched.
+"""Adding a replicated table takes only one file, one list entry and a model.
 
-It is added to a copy of the source, with which real nodes then run. Before the cluster has its version nothing is
-noted, and node.db stays as an older release reads it. What is noted at one of them is applied everywhere, is stored and
-is there after a restart. It is copied to a node that is too far behind for the log. The model finds a ledger
-that is wrong.
+The test adds a notes table to a copy of the source, and runs real nodes with it. Until the cluster version is raised,
+notes are refused and node.db stays readable by older releases. Afterwards a note is replicated, stored, survives a
+restart, and reaches a lagging node by snapshot. The model detects an incorrect ledger.
 """
 
 from __future__ import annotations
@@ -100,7 +98,7 @@ asyncio.run(main())
 """
 
 
-def test_a_table_is_added_by_one_file_and_one_entry(tmp_path: Path) -> None:
+def test_new_table_needs_one_file_and_one_list_entry(tmp_path: Path) -> None:
     source = tmp_path / "source"
     shutil.copytree(ROOT / "raftcoord", source / "raftcoord")  # with what is compiled
     table = shutil.copy(NEW / "notes.py", source / "raftcoord/core/tables/notes.py")

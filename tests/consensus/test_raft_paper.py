@@ -20,14 +20,14 @@ from tests.consensus.world import TIMING, World
 # -- 5.1 terms --------------------------------------------------------------------------------------------------------
 
 
-def test_a_term_that_only_the_log_has_is_synced_before_it_is_shown_and_has_no_vote() -> None:
-    """A copy of the ledger may come from a leader that the node has not heard yet when it dies."""
+def test_term_from_snapshot_is_persisted_without_vote() -> None:
+    """A node can crash after installing a snapshot, before it has received any other message from that leader."""
     node = Node([4], term=3, vote=2)
     assert (node.raft.term, node.raft.vote) == (4, None)
     assert node.log.take().hard_state == (4, None)
 
 
-def test_a_newer_term_in_any_message_is_adopted() -> None:
+def test_newer_term_in_any_message_is_adopted() -> None:
     """5.1: a server that sees a larger term than its own takes that term."""
     node = Node(term=1)
     node.append(2, 3, 1, 0)
@@ -39,7 +39,7 @@ def test_a_newer_term_in_any_message_is_adopted() -> None:
 
 
 @pytest.mark.parametrize("kind", ["next_node_idx", "pre_vote_reply", "append_entries"])
-def test_a_leader_of_an_older_term_becomes_a_follower(kind: str) -> None:
+def test_leader_of_older_term_becomes_follower(kind: str) -> None:
     """5.1: a candidate or leader whose term is out of date goes back to being a follower at once."""
     node = Node().lead()
     fields: dict[str, Any] = {
@@ -51,7 +51,7 @@ def test_a_leader_of_an_older_term_becomes_a_follower(kind: str) -> None:
     assert (node.raft.role, node.raft.term) == ("follower", 9)
 
 
-def test_a_message_of_an_older_term_changes_nothing_and_is_told_the_term() -> None:
+def test_stale_message_is_rejected_with_current_term() -> None:
     """5.1: a request that carries an older term is rejected; the answer lets its sender find out."""
     node = Node([1], term=4)
     assert node.append(2, 3, 2, 1, 3) == ["to 2: my term is 4"]
@@ -62,7 +62,7 @@ def test_a_message_of_an_older_term_changes_nothing_and_is_told_the_term() -> No
 # -- 5.2 elections ----------------------------------------------------------------------------------------------------
 
 
-def test_one_vote_per_term_to_whoever_asks_first() -> None:
+def test_only_first_candidate_gets_vote_in_term() -> None:
     """5.2: each server votes for at most one candidate in a term."""
     node = Node(term=1)
     assert node.asked(2, 2) == ["to 2: my vote in term 2"]
@@ -70,7 +70,7 @@ def test_one_vote_per_term_to_whoever_asks_first() -> None:
     assert node.asked(3, 3) == ["to 3: my vote in term 3"]
 
 
-def test_the_vote_survives_a_restart() -> None:
+def test_vote_survives_restart() -> None:
     """5.2 with figure 2: the term and the vote are persistent, so that a restart is no second vote."""
     node = Node(term=1)
     node.asked(2, 2)
@@ -80,8 +80,8 @@ def test_the_vote_survives_a_restart() -> None:
     assert Node(term=term, vote=vote).asked(3, 2) == []
 
 
-def test_a_second_vote_in_one_term_halts_rather_than_be_given() -> None:
-    """5.2, asserted where the vote is staged: whatever the cause, two votes of one server never leave it."""
+def test_second_vote_in_one_term_halts() -> None:
+    """5.2: the log asserts this when it stages a vote, so no bug can send two votes in one term."""
     node = Node(term=2, vote=2)
     with pytest.raises(Halt, match="a second vote in term 2"):
         node.log.setCurrentTerm(2, 3)
@@ -89,7 +89,7 @@ def test_a_second_vote_in_one_term_halts_rather_than_be_given() -> None:
         node.log.setCurrentTerm(1, None)
 
 
-def test_a_majority_of_votes_makes_a_leader_and_one_less_does_not() -> None:
+def test_election_requires_majority() -> None:
     """5.2: a candidate wins with the votes of a majority of the full cluster."""
     node = Node(size=5)
     node.raft._start_election()
@@ -102,7 +102,7 @@ def test_a_majority_of_votes_makes_a_leader_and_one_less_does_not() -> None:
     assert said == [f"to {peer}: append term 2 after 1/0: 2/2" for peer in (2, 3, 4, 5)]
 
 
-def test_a_candidate_gives_way_to_the_leader_of_its_term() -> None:
+def test_candidate_follows_leader_of_same_term() -> None:
     """5.2: a candidate that hears from a leader of its own term or a newer one follows it."""
     node = Node()
     node.raft._start_election()
@@ -113,7 +113,7 @@ def test_a_candidate_gives_way_to_the_leader_of_its_term() -> None:
     assert not node.raft.is_leader
 
 
-def test_a_silent_leader_is_replaced_after_an_election_timeout_and_not_before() -> None:
+def test_election_starts_only_after_timeout() -> None:
     """5.2: a follower that hears nothing for an election timeout begins an election (here: asks first, thesis 9.6)."""
     node = Node(term=1)
     node.append(2, 1, 1, 0)
@@ -124,7 +124,7 @@ def test_a_silent_leader_is_replaced_after_an_election_timeout_and_not_before() 
     assert said == ["to 2: request_vote for term 2", "to 3: request_vote for term 2"]
 
 
-def test_election_timeouts_are_drawn_anew() -> None:
+def test_election_timeouts_are_randomized() -> None:
     """5.2: randomized timeouts keep split votes from repeating."""
     node = Node()
     drawn = {node.raft._SyncObj__generateRaftTimeout() for _ in range(100)}
@@ -135,7 +135,7 @@ def test_election_timeouts_are_drawn_anew() -> None:
 # -- 5.3 log replication ----------------------------------------------------------------------------------------------
 
 
-def test_a_leader_never_changes_its_own_log() -> None:
+def test_leader_log_is_append_only() -> None:
     """5.3, leader append-only: a leader appends, and neither overwrites nor deletes."""
     node = Node([1, 1]).lead()
     before = list(node.log[0:])
@@ -147,7 +147,7 @@ def test_a_leader_never_changes_its_own_log() -> None:
         node.append(3, 2, 1, 0, 1)
 
 
-def test_entries_are_taken_only_behind_one_that_agrees() -> None:
+def test_append_requires_matching_previous_entry() -> None:
     """5.3, the consistency check: without an entry of that index and term the new ones are refused."""
     node = Node([1, 1])
     assert node.append(2, 2, 9, 1, 2) == ["to 2: do not have that, begin at 4 in term 2"]
@@ -157,7 +157,7 @@ def test_entries_are_taken_only_behind_one_that_agrees() -> None:
     assert node.terms == [1, 1, 2]
 
 
-def test_a_conflicting_entry_and_all_behind_it_are_replaced() -> None:
+def test_conflict_truncates_following_entries() -> None:
     """5.3: an entry that conflicts with a new one (same index, another term) is deleted with everything
     that follows.
     """
@@ -176,7 +176,7 @@ def test_repeated_append_keeps_matching_entries() -> None:
     assert node.terms == [1, 1, 1]
 
 
-def test_the_leader_goes_back_until_the_logs_agree() -> None:
+def test_leader_backtracks_until_logs_match() -> None:
     """5.3: after a refusal the leader tries again further back, and then brings the follower's log up to its own."""
     node = Node([1, 1, 1]).lead()
     assert node.hear(2, "next_node_idx", term=2, next_node_idx=3, reset=True, success=False) == [
@@ -184,7 +184,7 @@ def test_the_leader_goes_back_until_the_logs_agree() -> None:
     ]
 
 
-def test_an_entry_is_committed_when_a_majority_has_it_on_disk() -> None:
+def test_entry_commits_when_majority_has_synced() -> None:
     """5.3: an entry of the leader's term is committed once a majority of the servers has stored it."""
     node = Node(size=5).lead()
     node.raft.propose(b"\x01x")
@@ -196,7 +196,7 @@ def test_an_entry_is_committed_when_a_majority_has_it_on_disk() -> None:
     assert node.raft.commit_index == 3
 
 
-def test_the_leader_counts_itself_only_for_what_it_has_synced() -> None:
+def test_leader_counts_only_its_synced_entries() -> None:
     """5.3 and 10.2.1 of the thesis: the leader may send before it has written, if it counts itself only afterwards."""
     node = Node().lead()
     node.acknowledged(2, 2)
@@ -209,7 +209,7 @@ def test_the_leader_counts_itself_only_for_what_it_has_synced() -> None:
     assert node.raft.commit_index == 3
 
 
-def test_followers_learn_what_is_committed_up_to_what_they_have_verified() -> None:
+def test_follower_commits_only_verified_entries() -> None:
     """5.3 with figure 2: the commit index of a follower is the leader's, but never beyond the last entry
     just verified.
     """
@@ -222,7 +222,7 @@ def test_followers_learn_what_is_committed_up_to_what_they_have_verified() -> No
     assert node.raft.commit_index == 4
 
 
-def test_everything_is_applied_in_order_and_once() -> None:
+def test_entries_are_applied_once_in_order() -> None:
     """5.3 with figure 2: committed entries are applied in the order of the log."""
     node = Node()
     node.append(2, 1, 1, 0, 1, 1, 1, commit=3)
@@ -240,7 +240,7 @@ def test_everything_is_applied_in_order_and_once() -> None:
     [(4, 2, True), (5, 2, True), (2, 3, True), (3, 2, False), (9, 1, False)],
     ids=["the same", "longer", "newer though shorter", "shorter", "older though longer"],
 )
-def test_only_a_candidate_with_as_complete_a_log_gets_the_vote(last: int, last_term: int, granted: bool) -> None:
+def test_vote_requires_up_to_date_log(last: int, last_term: int, granted: bool) -> None:
     """5.4.1: a vote goes only to a log whose last term is newer, or the same with at least the same length."""
     assert Node([1, 2, 2], term=2).asked(2, 3, last, last_term) == (["to 2: my vote in term 3"] if granted else [])
     node = Node([1, 2, 2], term=2)
@@ -248,7 +248,7 @@ def test_only_a_candidate_with_as_complete_a_log_gets_the_vote(last: int, last_t
     assert said == [f"to 2: {'would' if granted else 'would not'} vote, my term is 2"]
 
 
-def test_entries_of_earlier_terms_are_not_committed_by_counting() -> None:
+def test_old_term_entries_do_not_commit_by_counting() -> None:
     """5.4.2, figure 8: only an entry of the leader's own term is committed by counting; earlier ones come with it."""
     node = Node([1, 1])
     node.raft._start_election()
@@ -264,7 +264,7 @@ def test_entries_of_earlier_terms_are_not_committed_by_counting() -> None:
     assert node.raft.commit_index == 4
 
 
-def test_figure_8() -> None:
+def test_figure_8_old_term_entry_can_be_overwritten() -> None:
     """5.4.2, figure 8: an entry on a majority, of an old term, may still be lost; one that was answered may not."""
     world = World(5, seed=8)
     first = world.elect()
@@ -289,7 +289,7 @@ def test_figure_8() -> None:
     assert {world.replica(n).ledger.state(lonely) for n in world.running} == {State.ABORTED}
 
 
-def test_a_committed_entry_is_never_contradicted() -> None:
+def test_conflict_with_committed_entry_halts() -> None:
     """5.4.3, state machine safety: a message that contradicts what is committed is proof of a bug, and
     stops the node.
     """
@@ -303,7 +303,7 @@ def test_a_committed_entry_is_never_contradicted() -> None:
 # -- 5.5, 7, 8 --------------------------------------------------------------------------------------------------------
 
 
-def test_requests_may_come_twice() -> None:
+def test_duplicate_requests_are_idempotent() -> None:
     """5.5: requests are idempotent, so that a repeated one does no harm."""
     node = Node()
     for _ in range(3):
@@ -312,7 +312,7 @@ def test_requests_may_come_twice() -> None:
     assert (node.terms, node.raft.commit_index) == ([1, 1], 2)
 
 
-def test_a_snapshot_stands_for_the_log_before_it() -> None:
+def test_append_can_follow_snapshot() -> None:
     """7: a snapshot names its last entry by index and term, so that the consistency check of the next one
     still works.
     """
@@ -323,7 +323,7 @@ def test_a_snapshot_stands_for_the_log_before_it() -> None:
     assert (node.log.first_index, node.terms) == (9, [5])
 
 
-def test_leader_follows_after_installing_a_snapshot_of_a_later_term() -> None:
+def test_leader_steps_down_after_newer_term_snapshot() -> None:
     """7, 5.1: what it appended then would be of an older term than the entry before, and make its log look
     less complete.
     """
@@ -333,7 +333,7 @@ def test_leader_follows_after_installing_a_snapshot_of_a_later_term() -> None:
     assert node.log.take().hard_state == (4, None)
 
 
-def test_a_follower_behind_the_log_is_named_and_meanwhile_kept_quiet() -> None:
+def test_follower_awaiting_snapshot_gets_heartbeats() -> None:
     """7: a leader that has discarded what a follower needs sends it a snapshot, and its heartbeats go on."""
     node = Node([1, 1, 1]).lead()
     node.log.deleteEntriesTo(2)
@@ -343,14 +343,14 @@ def test_a_follower_behind_the_log_is_named_and_meanwhile_kept_quiet() -> None:
     assert node.raft.behind == {2}
 
 
-def test_a_new_leader_begins_with_an_entry_of_its_own() -> None:
+def test_new_leader_appends_no_op() -> None:
     """8: a leader commits an empty entry at the start of its term, to learn what is committed."""
     node = Node([1]).lead()
     data, index, term = node.log[-1]
     assert (data, index, term) == (engine.NO_OP, 3, 2)
 
 
-def test_a_read_waits_for_an_entry_of_its_own() -> None:
+def test_deposed_leader_cannot_serve_read() -> None:
     """8: a leader that was deposed unnoticed must not answer a read; a barrier goes through the log."""
     world = World(3, seed=8)
     deposed = world.elect()

@@ -1,4 +1,4 @@
-"""Who gets new entries first, and an election when the leader has hung up. One node, single-stepped."""
+"""The choice of followers for new entries, and elections after the leader disconnects, on a single-stepped node."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ HEARTBEAT = TIMING.heartbeat
 
 
 def leading(size: int = 3) -> Node:
-    """A leader whose first entry all have."""
+    """Return a leader whose first entry is replicated to all followers."""
     node = Node(size=size).lead()
     for peer in range(2, size + 1):
         node.acknowledged(peer, 2)
@@ -22,18 +22,18 @@ def leading(size: int = 3) -> Node:
 
 
 def told(lines: list[str]) -> list[int]:
-    """To whom entries went."""
+    """Return the ids of the peers that were sent entries."""
     return [int(line[3]) for line in lines if not line.endswith(":")]
 
 
 @pytest.mark.parametrize(("size", "first"), [(3, [2]), (5, [2, 3])])
-def test_new_entries_go_to_as_many_as_make_a_majority(size: int, first: list[int]) -> None:
+def test_new_entries_go_to_minimal_majority(size: int, first: list[int]) -> None:
     node = leading(size)
     node.raft.propose(b"\x01x")
     assert told(node.tick()) == first
 
 
-def test_the_others_get_them_with_the_next_heartbeat_in_one_message() -> None:
+def test_other_followers_get_entries_with_heartbeat() -> None:
     node = leading()
     for index in (3, 4):
         node.raft.propose(b"\x01x")
@@ -46,7 +46,7 @@ def test_the_others_get_them_with_the_next_heartbeat_in_one_message() -> None:
     ]
 
 
-def test_a_silent_follower_holds_up_nobody_and_is_asked_last_from_then_on() -> None:
+def test_unresponsive_follower_is_deprioritized() -> None:
     node = leading()
     node.raft.propose(b"\x01x")
     assert told(node.tick()) == [2]
@@ -61,7 +61,7 @@ def test_a_silent_follower_holds_up_nobody_and_is_asked_last_from_then_on() -> N
     assert told(node.tick()) == [3]
 
 
-def test_a_slow_follower_that_makes_the_majority_after_all_is_not_the_silent_one() -> None:
+def test_slow_follower_completing_majority_keeps_priority() -> None:
     """Otherwise one that hangs would be chosen again, and hold up every second entry."""
     node = leading()
     node.raft.propose(b"\x01x")
@@ -77,7 +77,7 @@ def test_a_slow_follower_that_makes_the_majority_after_all_is_not_the_silent_one
         node.acknowledged(3, index)
 
 
-def test_a_follower_that_lacks_many_entries_does_not_wait_for_the_heartbeat() -> None:
+def test_lagging_follower_does_not_wait_for_heartbeat() -> None:
     node = leading()
     first = []
     for index in range(3, 2 * LACK_MAX):
@@ -90,13 +90,13 @@ def test_a_follower_that_lacks_many_entries_does_not_wait_for_the_heartbeat() ->
     assert first[0] - 2 == pytest.approx(LACK_MAX, abs=2)
 
 
-def test_a_follower_that_waits_for_its_own_entry_gets_it_first() -> None:
+def test_forwarding_follower_gets_its_entry_first() -> None:
     node = leading()
     node.raft.propose(b"\x01x", forwarded_by=3)
     assert told(node.tick()) == [3]
 
 
-def test_a_follower_that_is_down_or_can_take_no_more_is_not_waited_for() -> None:
+def test_disconnected_or_congested_follower_is_skipped() -> None:
     node = leading()
     node.raft.disconnected(2)
     node.raft.propose(b"\x01x")
@@ -108,7 +108,7 @@ def test_a_follower_that_is_down_or_can_take_no_more_is_not_waited_for() -> None
     assert [peer for peer, message in node.raft.take_messages() if message["entries"]] == [3]
 
 
-def test_a_heartbeat_in_the_middle_of_a_round_makes_nobody_silent() -> None:
+def test_mid_round_heartbeat_deprioritizes_no_follower() -> None:
     node = leading()
     node.raft.propose(b"\x01x")
     node.tick(HEARTBEAT - 0.0001)
@@ -118,7 +118,7 @@ def test_a_heartbeat_in_the_middle_of_a_round_makes_nobody_silent() -> None:
     assert told(node.tick()) == [2]
 
 
-def test_a_silent_follower_that_hands_over_entries_holds_up_nobody_either() -> None:
+def test_unresponsive_forwarder_does_not_delay_commit() -> None:
     node = leading()
     node.raft.propose(b"\x01x")
     node.tick()
@@ -129,7 +129,7 @@ def test_a_silent_follower_that_hands_over_entries_holds_up_nobody_either() -> N
     assert told(node.tick()) == [2, 3]
 
 
-def test_where_rounds_take_longer_nobody_is_called_silent_so_soon() -> None:
+def test_follower_timeout_adapts_to_round_time() -> None:
     recipients = Recipients(silence_s_max=0.025)
     for index in range(2, 60):
         recipients.look(index * 0.005, index - 1, index, {})
@@ -140,7 +140,7 @@ def test_where_rounds_take_longer_nobody_is_called_silent_so_soon() -> None:
 
 
 def hung_up() -> Node:
-    """It has just heard its leader, node 2, when that closed the link."""
+    """Return a follower whose leader, node 2, disconnected right after a heartbeat."""
     node = Node()
     node.append(2, 1, 1, 0)
     node.raft.disconnected(2)
@@ -150,22 +150,22 @@ def hung_up() -> Node:
 ASKED = {"term": 2, "last_log_index": 9, "last_log_term": 1}
 
 
-def test_a_leader_that_hung_up_is_replaced_within_a_few_heartbeats() -> None:
+def test_leader_disconnect_triggers_early_election() -> None:
     """A process that was killed closes its links. The shortest election timeout is six heartbeats here."""
     node = hung_up()
     assert node.tick(1.5 * HEARTBEAT) == []
     assert "to 3: pre_vote for term 2" in node.tick(3.6 * HEARTBEAT)
 
 
-def test_follower_cut_from_the_leader_grants_pre_votes_after_a_reconnect_delay() -> None:
+def test_pre_vote_is_granted_after_reconnect_delay() -> None:
     node = hung_up()
     assert node.hear(3, "pre_vote", **ASKED) == ["to 3: would not vote, my term is 1"]
     node.now += 2 * HEARTBEAT + 0.001
     assert "to 3: would vote, my term is 1" in node.hear(3, "pre_vote", **ASKED)
 
 
-def test_a_leader_that_lives_stays_it_when_a_link_breaks() -> None:
-    """Its next heartbeat comes over the other link, before anybody stands."""
+def test_live_leader_survives_broken_link() -> None:
+    """Its next heartbeat arrives over the other connection before any node campaigns."""
     node = hung_up()
     node.now += HEARTBEAT
     node.append(2, 1, 1, 0)

@@ -14,7 +14,7 @@ from tests.consensus.single_node import Node
 from tests.consensus.world import TIMING
 
 
-def test_the_nearest_peers_that_complete_a_majority_determine_the_timeout() -> None:
+def test_election_timeout_follows_nearest_majority() -> None:
     raft = Node(size=5).raft
     for peer, round_trip_s in ((2, 0.001), (3, 0.2), (4, 0.3), (5, 0.4)):
         raft.measured(peer, round_trip_s)
@@ -30,7 +30,7 @@ def test_the_nearest_peers_that_complete_a_majority_determine_the_timeout() -> N
     assert raft.patience_s(1) == 10 * TIMING.election_min, "a cluster that hung does not wait for minutes"
 
 
-def test_of_two_nodes_that_ask_for_votes_at_once_one_gives_way() -> None:
+def test_simultaneous_pre_votes_are_tie_broken() -> None:
     """Node 1 asks. With the same log it has the lower id. A more complete log counts more than the id."""
     for more, granted in ((0, False), (1, True)):
         node = Node([1, 1])
@@ -42,7 +42,7 @@ def test_of_two_nodes_that_ask_for_votes_at_once_one_gives_way() -> None:
         assert reply["granted"] is granted
 
 
-def test_a_vote_counts_after_the_election_timeout() -> None:
+def test_vote_counts_after_election_timeout() -> None:
     """The nearest node hangs and its connection stays up, so the timeout is too short for the one that is left."""
     node = Node([1, 1])
     assert any("pre_vote" in said for said in node.tick(2 * TIMING.election_max))
@@ -54,7 +54,7 @@ def test_a_vote_counts_after_the_election_timeout() -> None:
     assert node.raft.term == 2
 
 
-def test_a_late_vote_does_not_count_if_another_node_led_in_that_term() -> None:
+def test_late_vote_is_ignored_after_other_leader() -> None:
     node = Node([1, 1])
     node.raft._start_election()
     node.append(2, 2, 3, 1)
@@ -64,7 +64,7 @@ def test_a_late_vote_does_not_count_if_another_node_led_in_that_term() -> None:
     assert not node.raft.is_leader
 
 
-def test_a_far_leader_leads_as_long_as_no_other_node_can_be_elected() -> None:
+def test_distant_leader_does_not_step_down_early() -> None:
     """Followers whose disks are slow answer late. They wait six round trips before they elect another leader."""
     node = Node().lead()
     for peer in (2, 3):
@@ -89,7 +89,7 @@ class FarNode:
         self.loop.call_later(self.takes_s.pop(0) if self.takes_s else 0.001, on_reply, None, None)
 
 
-def test_a_slow_answer_does_not_count_and_a_new_distance_does() -> None:
+def test_round_trip_estimate_ignores_outliers() -> None:
     loop = SimLoop(random.Random(1), lambda process, error, message: pytest.fail(f"{message}: {error}"))  # type: ignore[abstract]
     conn, measured = FarNode(loop, 1.0, 0.1, 0.1, 0.1, 0.1, 2.0), list[float]()
     loop.call_soon(lambda: RoundTrips(cast("Any", conn), measured.append))
@@ -103,7 +103,7 @@ def test_a_slow_answer_does_not_count_and_a_new_distance_does() -> None:
     assert conn.pings == before
 
 
-def test_a_longer_distance_counts_after_a_few_seconds() -> None:
+def test_latency_increase_is_detected_within_seconds() -> None:
     """Until then, the leader steps down because the answers take too long."""
     loop = SimLoop(random.Random(1), lambda process, error, message: pytest.fail(f"{message}: {error}"))  # type: ignore[abstract]
     conn, measured = FarNode(loop, *[0.01] * LAST, *[0.8] * LAST), list[float]()

@@ -1,4 +1,4 @@
-"""How much of its disk a node needs for a copy of the ledger, and under which names."""
+"""Disk space and temporary file names during snapshot transfer."""
 
 from __future__ import annotations
 
@@ -23,9 +23,7 @@ from tests.storage.sample_data import SMALL, decision, puts, write
 from tests.support.until import async_until
 
 
-def test_an_empty_node_is_asked_for_the_room_that_a_copy_takes_until_it_is_installed(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_space_estimate_covers_snapshot_install(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     sender = NodeDb.open(tmp_path / "n1", cluster_name="c", node="n1", bounds=SMALL)
     sender.write(write(changes=puts(*(decision(n, outstanding=()) for n in range(5_000)))))
     copy = tmp_path / "n2" / "copy-incoming.tmp"
@@ -48,10 +46,8 @@ def test_an_empty_node_is_asked_for_the_room_that_a_copy_takes_until_it_is_insta
     receiver.close()
 
 
-def test_the_room_of_a_copy_that_broke_off_is_there_for_the_next_one(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Else a disk with room for one copy refuses all that follow the first, until the node is started again."""
+def test_interrupted_transfer_frees_its_space(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a disk with room for one snapshot would refuse all later ones until a restart."""
     size = 100_000
     room = space_needed(size, tmp_path / "node.db") + limits.COPY_SPARE_BYTES
     usage = shutil.disk_usage(tmp_path)
@@ -67,8 +63,8 @@ def test_the_room_of_a_copy_that_broke_off_is_there_for_the_next_one(
         incoming.chunk(1, [0, bytes(size // 2)])
 
 
-def test_chunk_from_a_former_leader_is_not_a_protocol_error(tmp_path: Path) -> None:
-    """Otherwise the link to it is cut, and the log speaks of a peer that does not follow the protocol."""
+def test_chunk_from_former_leader_is_not_protocol_error(tmp_path: Path) -> None:
+    """Otherwise the connection would be closed and a protocol violation logged."""
     incoming = SnapshotReceiver(tmp_path)
     for sender in (1, 2):
         incoming.begin(sender, [1, 9, 1, 10, 0], lambda *_: None)
@@ -79,7 +75,7 @@ def test_chunk_from_a_former_leader_is_not_a_protocol_error(tmp_path: Path) -> N
 
 
 class Receiver:
-    """The link to a peer that gets a copy. ``may_end``: set when it may have the rest."""
+    """A fake connection to a snapshot receiver. The transfer blocks until ``may_end`` is set."""
 
     def __init__(self) -> None:
         self.said = 0
@@ -99,7 +95,7 @@ class Receiver:
 
 
 def sending(tmp_path: Path, test: Callable[[NodeDb, SnapshotSender, dict[int, Receiver]], Any]) -> None:
-    """``test`` with a leader that has two peers, 3 and 4, both called n3."""
+    """Run ``test`` with a leader whose peers 3 and 4 are both named n3."""
 
     async def within() -> None:
         with closing(NodeDb.open(tmp_path / "n1", cluster_name="c", node="n1", bounds=SMALL)) as db:
@@ -113,7 +109,7 @@ def sending(tmp_path: Path, test: Callable[[NodeDb, SnapshotSender, dict[int, Re
     asyncio.run(within())
 
 
-def test_a_node_that_was_replaced_does_not_take_the_copy_of_the_new_one_with_it(tmp_path: Path) -> None:
+def test_peers_with_same_name_use_separate_snapshots(tmp_path: Path) -> None:
     async def test(db: NodeDb, outgoing: SnapshotSender, receivers: dict[int, Receiver]) -> None:
         for node, receiver in receivers.items():
             outgoing.serve({node}, 1)
@@ -126,10 +122,8 @@ def test_a_node_that_was_replaced_does_not_take_the_copy_of_the_new_one_with_it(
     sending(tmp_path, test)
 
 
-def test_snapshots_are_made_one_at_a_time_and_each_checks_free_space(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Two at a time would find the same room, and fill the disk of a leader."""
+def test_snapshots_are_created_one_at_a_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Concurrent snapshots would count the same free space and fill the leader's disk."""
     making = threading.Lock()
     make = NodeDb.snapshot_to
 

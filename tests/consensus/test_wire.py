@@ -1,4 +1,4 @@
-"""Messages between nodes: what is well-formed comes through unchanged, and nothing else comes through."""
+"""Peer messages: valid ones round-trip, and all others are rejected."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ nearly = st.builds(lambda kind, rest: [kind, *rest], st.integers(0, 8) | st.bool
 
 
 @given(messages)
-def test_a_message_comes_through_unchanged(message: Message) -> None:
+def test_message_round_trips(message: Message) -> None:
     assert decode(msgpack.unpackb(msgpack.packb(encode(message)))) == message
 
 
@@ -65,7 +65,7 @@ def test_any_input_is_decoded_or_refused(row: Any) -> None:
 
 
 @given(messages, st.data())
-def test_a_field_of_another_type_is_refused(message: Message, data: st.DataObject) -> None:
+def test_field_with_wrong_type_is_refused(message: Message, data: st.DataObject) -> None:
     row = encode(message)
     at = data.draw(st.integers(1, len(row) - 1))
     stranger = data.draw(anything.filter(lambda value: type(value) is not type(row[at])))
@@ -75,18 +75,18 @@ def test_a_field_of_another_type_is_refused(message: Message, data: st.DataObjec
 
 
 @pytest.mark.parametrize("field", [0, NUMBER_MAX])
-def test_a_number_at_its_bound(field: int) -> None:
+def test_number_at_limit_is_accepted(field: int) -> None:
     assert decode([4, field])["term"] == field
 
 
 @pytest.mark.parametrize("field", [-1, NUMBER_MAX + 1, True, 1.0, "1", None])
-def test_a_number_past_its_bound_or_of_another_type(field: Any) -> None:
+def test_invalid_number_is_refused(field: Any) -> None:
     with pytest.raises(RemoteProtocolError, match="response_vote whose term"):
         decode([4, field])
 
 
 @pytest.mark.parametrize("row", [[], [4], [4, 1, 1], [0, 1], [8, 1], [True, 1], [[4], 1], {}, b"", None, (4, 1)])
-def test_another_shape(row: Any) -> None:
+def test_malformed_message_is_refused(row: Any) -> None:
     with pytest.raises(RemoteProtocolError, match="run the same raftcoord release"):
         decode(row)
 
@@ -107,7 +107,7 @@ def test_another_shape(row: Any) -> None:
         b"",
     ],
 )
-def test_a_malformed_entry(entry: Any) -> None:
+def test_malformed_entry_is_refused(entry: Any) -> None:
     with pytest.raises(RemoteProtocolError, match="append_entries"):
         decode([1, 9, 1, 0, 0, [entry]])
 
@@ -124,6 +124,6 @@ def test_a_malformed_entry(entry: Any) -> None:
     ],
     ids=["gap", "twice", "gap later", "older than the previous", "terms fall", "newer than the leader"],
 )
-def test_entries_that_no_leader_would_send(previous: int, previous_term: int, term: int, entries: list[Any]) -> None:
+def test_non_consecutive_entries_are_refused(previous: int, previous_term: int, term: int, entries: list[Any]) -> None:
     with pytest.raises(RemoteProtocolError, match="do not follow each other"):
         decode([1, term, 1, previous, previous_term, entries])

@@ -1,5 +1,6 @@
-"""Storms from a seed: whatever crashes, breaks and races, one answer per transaction, the same ledger everywhere, and
-progress once it is over. A seed that fails here is replayed by its number.
+"""Seeded random faults must leave one outcome per transaction, identical ledgers, and a cluster that makes progress.
+
+A failure can be replayed from its seed.
 """
 
 from __future__ import annotations
@@ -27,25 +28,25 @@ def survive(nodes: int, seed: int, rounds: int = 40) -> World:
 
 @pytest.mark.parametrize("nodes", [3, 5])
 @pytest.mark.parametrize("seed", SEEDS)
-def test_one_answer_and_one_ledger_after_a_storm(seed: int, nodes: int) -> None:
+def test_ledgers_agree_after_random_faults(seed: int, nodes: int) -> None:
     survive(nodes, seed)
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_a_single_node_keeps_its_promises_too(seed: int) -> None:
+def test_single_node_survives_random_faults(seed: int) -> None:
     survive(1, seed)
 
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("nodes", [1, 3, 5])
-def test_a_thousand_storms(nodes: int) -> None:
+def test_thousand_seeds_of_random_faults(nodes: int) -> None:
     for seed in range(1000):
         survive(nodes, seed)
 
 
 @pytest.mark.parametrize("nodes", [3, 5])
-def test_the_storms_reach_what_they_are_for(nodes: int) -> None:
-    """Leaders fall, copies of the ledger are installed, decisions leave memory, proposals race and time out."""
+def test_random_faults_cover_intended_cases(nodes: int) -> None:
+    """The runs must include leader changes, snapshots, evicted decisions, races and timeouts."""
     worlds = [survive(nodes, seed) for seed in range(1000, 1006)]
     assert sum(len(world.leaders) for world in worlds) > 10
     assert sum(world.installs for world in worlds) > 0
@@ -55,7 +56,7 @@ def test_the_storms_reach_what_they_are_for(nodes: int) -> None:
     assert any(world.replica(1).ledger[Decisions].floor for world in worlds)
 
 
-def test_racing_verdicts_have_one_answer_everywhere() -> None:
+def test_racing_verdicts_have_one_outcome() -> None:
     world = World(3, seed=7, bounds=TINY)
     world.elect()
     txids = [world.txid() for _ in range(20)]

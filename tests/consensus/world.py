@@ -43,12 +43,12 @@ Message = dict[str, Any]
 
 
 def founding(nodes: int) -> Members:
-    """The founding set of n1, n2, ...: the replicas have no addresses."""
+    """Return the founding set of n1, n2, ...: the replicas have no addresses."""
     return founded({NodeName(f"n{n}"): (n, identity(n), "", "") for n in range(1, nodes + 1)})
 
 
 def identity(n: int) -> str:
-    """The identity of host ``n``'s disk."""
+    """Return the identity of host ``n``'s disk."""
     return f"{n:032x}"
 
 
@@ -61,7 +61,7 @@ def a_group(
     horizon_ms_max: int = limits.TIME_MS_MAX,
     bounds: NodeBounds = NodeBounds(),
 ) -> Group:
-    """The group on host ``n``, as consensus.py makes it."""
+    """Return the group on host ``n``, as consensus.py makes it."""
     boot = rng.getrandbits(63)
     engine = PatchedRaft(identity(n), stored, TIMING, rng, now, bounds)
     return Group(engine, start, boot, now, bounds, horizon_ms_max=lambda: horizon_ms_max)
@@ -90,7 +90,7 @@ class Clocked(PatchedRaft):
 
 @dataclass
 class Disk:
-    """What survives a crash."""
+    """The state that survives a crash."""
 
     log: list[Entry] = field(default_factory=lambda: [ANCHOR])
     term: int = 0
@@ -100,7 +100,7 @@ class Disk:
     applied: tuple[int, int] = (1, 0)
 
     def write(self, write: Write) -> None:
-        """One commit, in the order that Write and Changes document."""
+        """Apply a write atomically, in the order that Write and Changes document."""
         if write.truncate_from is not None:
             assert write.truncate_from > self.applied[0], "an applied entry is truncated on disk"
             self.log = [entry for entry in self.log if entry.index < write.truncate_from]
@@ -122,23 +122,26 @@ class Disk:
         return StoredLog(list(self.log), self.term, self.vote, self.applied[0])
 
     def copy(self) -> Disk:
-        """The ledger alone, as a copy for another node."""
+        """Return a snapshot of the ledger."""
         return Disk(log=[], tables=self.tables.copy(), applied=self.applied)
 
     def install(self, copy: Disk) -> None:
-        """One commit: the ledger is replaced, and the log by its anchor. Term and vote stay."""
+        """Atomically replace the ledger, and reset the log to its anchor. The term and vote are kept."""
         self.tables, self.applied = copy.tables.copy(), copy.applied
         index, term = copy.applied
         self.log = [Entry(ANCHOR.data, index, term)]
 
     def ledger(self, keep: int) -> Ledger:
-        """What a node starts with: the newest ``keep`` decisions and every open one; older ones are looked up."""
+        """Return the ledger at startup, with the newest ``keep`` decisions and all open ones.
+
+        Older decisions are looked up on demand.
+        """
         return self.tables.ledger(keep)
 
 
 @dataclass
 class Host:
-    """One node: its disk, and its replica while it runs. ``unsynced``: what a step wants stored and was not yet."""
+    """One node: its disk and, while it runs, its replica. ``unsynced`` is the pending write of the last step."""
 
     id: int
     disk: Disk = field(default_factory=Disk)
@@ -148,15 +151,15 @@ class Host:
 
 @dataclass
 class Proposal:
-    """A command that somebody proposed, and the answer that came, if one did."""
+    """A proposed command and its result, if any."""
 
     node: int
     command: Command | None
     reached: int
-    """What was known to be committed when it was made: a barrier must not answer from before that."""
+    """The commit index known when the proposal was made. A barrier must not return an earlier one."""
     answer: Any = None
     lost: bool = False
-    """Its node crashed: nobody is left to be answered."""
+    """Whether the proposing node crashed, so that no result is expected."""
 
 
 class World:
@@ -200,14 +203,14 @@ class World:
             self.link(o, n)
 
     def crash(self, n: int) -> None:
-        """kill -9 and a power cut: what was being stored is stored or not, what was not is gone."""
+        """Simulate a power failure. A write in progress may or may not survive, and unstored data is lost."""
         host = self.hosts[n]
         if host.unsynced is not None and host.unsynced.write is not None and self.rng.random() < 0.5:
             host.disk.write(host.unsynced.write)
         self._end(n)
 
     def stop(self, n: int) -> None:
-        """A clean stop: another node may lead before it, every proposal gets an answer, and nothing more is stored."""
+        """Stop cleanly: possibly transfer leadership, complete every proposal, and store nothing more."""
         self.replica(n).leave(self.running)
         for _ in range(self.rng.randrange(4)):
             self.turns(1)
@@ -230,7 +233,7 @@ class World:
         return [n for n, host in self.hosts.items() if host.replica is not None]
 
     def replica(self, n: int) -> Group:
-        """The replica of a node that runs."""
+        """Return the replica of a node that runs."""
         replica = self.hosts[n].replica
         assert replica is not None
         return replica
@@ -255,7 +258,7 @@ class World:
                 self.replica(a).disconnected(self.linked[a, b], self.now)
 
     def sever(self, a: int, b: int) -> None:
-        """Break it and keep it down."""
+        """Break the link and keep it down."""
         self.cut.add((a, b))
         self.unlink(a, b)
 
@@ -267,7 +270,7 @@ class World:
                 self.sever(o, n)
 
     def heal(self) -> None:
-        """Every link comes up."""
+        """Restore all links."""
         self.cut.clear()
         for a in self.hosts:
             for b in self.hosts:
@@ -275,7 +278,7 @@ class World:
                     self.link(a, b)
 
     def id_at(self, n: int, host: int) -> int:
-        """The id by which ``n`` knows that host. Here, where the members stay, ids are the hosts' numbers."""
+        """Return the id by which ``n`` knows that host. Here, where the members stay, ids are the hosts' numbers."""
         return host
 
     def host_at(self, n: int, number: int) -> int:
@@ -295,7 +298,7 @@ class World:
         self.serve_behind(n)
 
     def finish(self, n: int) -> None:
-        """The sync that the last step wanted is done: flush."""
+        """Complete the last step's sync, and flush."""
         host = self.hosts[n]
         ready, host.unsynced = host.unsynced, None
         if ready is None:
@@ -314,7 +317,7 @@ class World:
         self.finish(n)
 
     def turns(self, count: int = 10) -> None:
-        """Everybody acts and every message arrives at once, ``count`` times, in no time."""
+        """Run ``count`` rounds in which every node steps and every message arrives, without advancing time."""
         for _ in range(count):
             for n in self.running:
                 self.turn(n)
@@ -331,18 +334,18 @@ class World:
                 self.queues[n, host].append(msgpack.packb(wire.encode(message)))
 
     def deliver(self, a: int, b: int) -> None:
-        """Hand the oldest message of a link over."""
+        """Deliver the oldest message on a link."""
         self.finish(b)
         message = wire.decode(msgpack.unpackb(self.queues[a, b].popleft()))
         self.replica(b).receive(self.id_at(b, a), message, self.now)
 
     def deliver_all(self, a: int, b: int) -> None:
-        """Hand everything over that is on this link now."""
+        """Deliver all messages on a link."""
         for _ in range(len(self.queues[a, b])):
             self.deliver(a, b)
 
     def serve_behind(self, n: int) -> None:
-        """Begin to copy the ledger to whoever needs it."""
+        """Start a snapshot transfer to each peer that needs one."""
         raft = self.replica(n).raft
         for peer in (self.host_at(n, behind) for behind in raft.behind):
             if raft.is_leader and (n, peer) in self.queues and (n, peer) not in self.copies:
@@ -350,7 +353,7 @@ class World:
         raft.behind.clear()
 
     def install(self, a: int, b: int) -> None:
-        """A copy has arrived: it is installed in one commit between two turns, or it is not needed."""
+        """Install a received snapshot atomically between two steps, unless it is redundant."""
         copy = self.copies.pop((a, b))
         host, replica = self.hosts[b], self.replica(b)
         self.turn(b)
@@ -386,7 +389,7 @@ class World:
                 self.install(*rng.choice(list(self.copies)))
 
     def shed(self, n: int) -> None:
-        """What Group.stored does when too much is in memory, with this world's bound."""
+        """Evict decisions from memory as Group.stored does, with this world's limit."""
         ledger = self.replica(n).ledger
         if ledger.memory_count > 2 * self.keep and not ledger.changed_count:
             ledger[Decisions].keep_newest(self.keep, self.hosts[n].disk.applied[0])
@@ -407,13 +410,13 @@ class World:
         return max(leading, key=lambda n: self.replica(n).raft.term) if leading else None
 
     def elect(self) -> int:
-        """Run until there is a leader that everybody who can hear it follows, and its first entry is applied."""
+        """Run until all reachable nodes follow one leader, and its first entry is applied."""
         self.until(lambda: self.leader is not None and self.settled(self.running))
         assert self.leader is not None
         return self.leader
 
     def settled(self, nodes: list[int]) -> bool:
-        """Whether these nodes have applied the same, and nothing is on its way."""
+        """Return whether these nodes have applied the same entries and nothing is in flight."""
         replicas = [self.replica(n) for n in nodes]
         return (
             len({(r.applied_index, r.log.last_index, r.raft.term, r.raft.leader) for r in replicas}) == 1
@@ -422,7 +425,7 @@ class World:
         )
 
     def txid(self) -> TxId:
-        """A new txid of this world's time."""
+        """Return a new txid of this world's time."""
         return TxId.new(EPOCH_MS + int(self.now * 1000), self.rng.randbytes(10))
 
     def decide(
@@ -445,7 +448,7 @@ class World:
         return proposal
 
     def barrier(self, n: int, wait: float = 5.0) -> Proposal:
-        """A linearizable read: it must answer with at least what anybody had applied before."""
+        """Start a linearizable read, which must include everything that any node has applied before."""
         proposal = self._proposal(n, None)
 
         def done(result: tuple[int, int] | RaftcoordError) -> None:
@@ -467,19 +470,19 @@ class World:
         proposal.answer = result
 
     def answer(self, txid: TxId) -> Result | RaftcoordError | None:
-        """The first answer to a decision for ``txid``."""
+        """Return the first answer to a decision for ``txid``."""
         answers = [p.answer for p in self.proposals if isinstance(p.command, Decide) and p.command.txid == txid]
         return next((answer for answer in answers if answer is not None), None)
 
     def verdict(self, txid: TxId) -> Verdict | None:
-        """The verdict that stands, as answered."""
+        """Return the recorded verdict that the proposer received."""
         answer = self.answer(txid)
         return answer.decision.verdict if isinstance(answer, DecideResult) and answer.decision is not None else None
 
     # -- promises -------------------------------------------------------------------------------------------------
 
     def check(self, n: int) -> None:
-        """The five properties of figure 3, as far as this node can now contradict them."""
+        """Check the five safety properties of figure 3 for this node."""
         replica, raft, log = self.replica(n), self.replica(n).raft, self.replica(n).log
         assert raft.commit_index <= log.last_index, "committed what is not there"
         if raft.is_leader and raft.term not in self.leaders:
@@ -498,14 +501,14 @@ class World:
             assert known_applied == (term, data), f"node {n} applied another entry at {index} (state machine safety)"
 
     def check_completeness(self, n: int) -> None:
-        """Leader completeness: whatever anybody has applied is in a new leader's log."""
+        """Check leader completeness: a new leader's log has every entry that any node has applied."""
         log = self.replica(n).log
         for index, (term, _) in self.applied.items():
             if index > log.first_index:
                 assert log.term_at(index) == term, f"leader {n} lacks the committed entry {index} (leader completeness)"
 
     def check_is_on_disk(self, n: int, message: Message) -> None:
-        """Votes and acknowledgements show only what survives a crash."""
+        """Check that votes and acknowledgements reflect only durable state."""
         disk, kind = self.hosts[n].disk, message["type"]
         if kind not in ("pre_vote", "propose"):
             assert message["term"] <= disk.term, f"{kind} of a term that is not on disk"
@@ -518,14 +521,14 @@ class World:
             assert on_disk == self.replica(n).log.term_at(index), "acknowledged another entry than is on disk"
 
     def table(self, n: int) -> dict[TxId, Decision]:
-        """Every decision that this node knows, in memory or on its disk."""
+        """Return every decision that this node knows, in memory or on its disk."""
         ledger, disk = self.replica(n).ledger, self.hosts[n].disk
         txids = {*disk.tables.decisions, *(p.command.txid for p in self.proposals if isinstance(p.command, Decide))}
         found = {txid: ledger.decision(txid) for txid in txids}
         return {txid: decision for txid, decision in found.items() if decision is not None}
 
     def check_answers(self) -> None:
-        """Every answer that anybody got agrees with every ledger, and with every other answer."""
+        """Check that all results agree with each other and with every ledger."""
         running = self.running
         tables = {n: self.table(n) for n in running}
         ledgers = {n: self.replica(n).ledger for n in running}

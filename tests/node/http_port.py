@@ -33,7 +33,7 @@ class World(NamedTuple):
     port: HttpPort
 
     def watchers(self) -> int:
-        """The number of requests that wait for an outcome in the node."""
+        """Return the number of requests that wait for an outcome in the node."""
         return self.served.node.queues()["watchers"][0]
 
     async def post(self, operation: str, **given: Any) -> httpx.Response:

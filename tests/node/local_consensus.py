@@ -33,7 +33,7 @@ CLUSTER = "00000000000000aa"
 
 
 def through_the_codec(command: Command) -> Command:
-    """What the other nodes would read."""
+    """Return the command as other nodes would decode it."""
     (read,) = open_entry(encode_entry(1, 1, 1, [encode_command(command)])).commands()
     return read
 
@@ -45,12 +45,12 @@ class Log:
         self.entries: list[tuple[int, Command | None]] = []
         self.term = 1
         self.first = 0
-        """Up to here the log is compacted."""
+        """The index up to which the log is compacted."""
         self.nodes = [LocalConsensus(self, name, founded) for name in names]
         self.leader: LocalConsensus | None = self.nodes[0]
 
     def append(self, command: Command | None) -> int:
-        """A committed entry, applied by every node that is not held back. Its index."""
+        """Commit an entry, apply it on every node that is not held back, and return its index."""
         self.entries.append((self.term, command))
         index = len(self.entries)
         for node in self.nodes:
@@ -58,7 +58,7 @@ class Log:
         return index
 
     def lead(self, leader: LocalConsensus | None) -> None:
-        """Another leader, or none."""
+        """Change the leader, possibly to none."""
         self.leader = leader
         self.term += 1
         for node in self.nodes:
@@ -67,7 +67,7 @@ class Log:
 
 
 class LocalConsensus:
-    """One node's view. ``held``: what it proposes waits until ``release``; ``behind``: it does not apply."""
+    """One node's view of the log. ``held`` delays proposals until ``release``; ``behind`` stops applying."""
 
     def __init__(self, log: Log, name: str, founded: bool) -> None:
         self.log = log
@@ -92,7 +92,7 @@ class LocalConsensus:
         self._answers: dict[int, Callable[[Result | None], None]] = {}
 
     async def start(self) -> None:
-        """Tell the listeners who leads."""
+        """Notify the listeners of the current leader."""
         for listener in self.on_leader_change:
             listener()
 
@@ -223,14 +223,14 @@ class LocalConsensus:
             self.release()
 
     def release(self) -> None:
-        """Commit what waits."""
+        """Commit the held proposals."""
         waiting, self.waiting = self.waiting, []
         for command, appended in waiting:
             appended(len(self.log.entries) + 1)
             self.log.append(command)
 
     def lose(self) -> None:
-        """What waits is never committed: its leader was lost with it."""
+        """Drop the held proposals, as if their leader had failed."""
         self.waiting.clear()
 
     def catch_up(self) -> None:

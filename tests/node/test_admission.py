@@ -1,4 +1,4 @@
-"""One state goes by the name of a participant, whoever comes first, until an operator replaces it."""
+"""A participant name is bound to the first state that connects, until an operator replaces the binding."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ async def refused(bank: Bank, served: Served) -> str:
     return str(caught.value)
 
 
-async def test_the_first_state_is_bound_and_another_is_refused_at_every_node() -> None:
+async def test_first_identity_is_bound_on_all_nodes() -> None:
     async with serving(Log("n1", "n2", "n3")) as nodes:
         await bank("a", ONE).join(*nodes)
         assert [bound(node) for node in nodes] == [ONE] * 3
@@ -53,8 +53,8 @@ async def test_the_first_state_is_bound_and_another_is_refused_at_every_node() -
             assert len(node.node.sessions.of("a")) == 1
 
 
-async def test_two_processes_with_two_files_under_one_name_are_not_both_admitted(tmp_path: Path) -> None:
-    """What split the money: each got some of the branches, and the outcomes of the other's."""
+async def test_two_state_files_cannot_share_one_name(tmp_path: Path) -> None:
+    """Otherwise each would get some of the branches, and outcomes for the other's branches."""
     async with serving(Log("n1", "n2", "n3")) as nodes:
         addresses = [Address("127.0.0.1", node.node.client_port) for node in nodes]
         with (
@@ -76,11 +76,11 @@ async def test_two_processes_with_two_files_under_one_name_are_not_both_admitted
                 await asyncio.gather(*serving_them)
 
 
-test_two_processes_with_two_files_under_one_name_are_not_both_admitted.REAL_TIME = True  # type: ignore[attr-defined]
+test_two_state_files_cannot_share_one_name.REAL_TIME = True  # type: ignore[attr-defined]
 """Each worker reads its file in a thread, for which a virtual clock does not wait."""
 
 
-async def test_instances_that_share_a_state_are_admitted_together() -> None:
+async def test_instances_sharing_state_are_all_admitted() -> None:
     async with serving_one() as served:
         await bank("a", ONE, 1).join(served)
         await bank("a", ONE, 2).join(served)
@@ -88,7 +88,7 @@ async def test_instances_that_share_a_state_are_admitted_together() -> None:
         assert len(served.proposed(Bind)) == 1
 
 
-async def test_two_nodes_at_which_nothing_is_applied_yet_do_not_admit_two() -> None:
+async def test_concurrent_bindings_admit_one_identity() -> None:
     async with serving(Log("n1", "n2")) as (n1, n2):
         for node in (n1, n2):
             node.consensus.held = True
@@ -105,7 +105,7 @@ async def test_two_nodes_at_which_nothing_is_applied_yet_do_not_admit_two() -> N
         assert bound(n1) == bound(n2) == ONE
 
 
-async def test_a_node_that_lags_admits_nobody_whose_name_it_does_not_know() -> None:
+async def test_lagging_node_refuses_unknown_participant() -> None:
     async with serving(Log("n1", "n2")) as (n1, n2):
         n2.consensus.behind = True
         await bank("a", ONE).join(n1)
@@ -118,7 +118,7 @@ async def test_a_node_that_lags_admits_nobody_whose_name_it_does_not_know() -> N
             await joining
 
 
-async def test_without_a_leader_nobody_new_is_admitted_and_what_is_known_is() -> None:
+async def test_only_bound_participants_connect_without_leader() -> None:
     async with serving_one() as served:
         await bank("a", ONE).join(served)
         served.consensus.refusing = Unavailable("no leader")
@@ -131,7 +131,7 @@ async def test_without_a_leader_nobody_new_is_admitted_and_what_is_known_is() ->
 
 
 @pytest.mark.parametrize("given", [None, OTHER])
-async def test_an_operator_replaces_a_state_that_is_lost(given: str | None) -> None:
+async def test_operator_replaces_lost_state(given: str | None) -> None:
     log = Log("n1", "n2")
     async with serving(log) as (n1, n2):
         lost = await bank("a", ONE).join(n1, n2)
@@ -151,7 +151,7 @@ async def test_an_operator_replaces_a_state_that_is_lost(given: str | None) -> N
         assert again["who"] == "ops@example"
 
 
-async def test_a_session_of_the_state_that_is_replaced_ends_at_every_node() -> None:
+async def test_replace_closes_old_sessions_on_all_nodes() -> None:
     async with serving(Log("n1", "n2")) as (n1, n2):
         lost = await bank("a", ONE).join(n2)
         await (await Caller.of(n1)).ask("replace_participant", "a", OTHER, "ops")
@@ -159,7 +159,7 @@ async def test_a_session_of_the_state_that_is_replaced_ends_at_every_node() -> N
         assert lost.conns[0].closed
 
 
-async def test_a_transaction_with_the_replaced_state_gets_no_vote_of_it() -> None:
+async def test_replaced_state_is_not_asked_to_prepare() -> None:
     async with serving_one() as served:
         lost = await bank("a", ONE).join(served)
         served.consensus.log.append(Bind("a", OTHER, ONE, "ops", 1))
@@ -168,7 +168,7 @@ async def test_a_transaction_with_the_replaced_state_gets_no_vote_of_it() -> Non
         assert ("prepare", txid) not in lost.heard
 
 
-async def test_which_state_is_meant_must_be_known() -> None:
+async def test_replace_requires_unambiguous_identity() -> None:
     async with serving_one() as served:
         client = await Caller.of(served)
         assert "no state is bound" in (await client.refused("replace_participant", "a", None, "ops")).message
@@ -188,7 +188,7 @@ async def test_which_state_is_meant_must_be_known() -> None:
         assert (await client.ask("replace_participant", "a", THIRD, "ops"))["identity"] == THIRD
 
 
-async def test_of_two_operators_who_replace_the_same_state_one_hears_what_the_other_did() -> None:
+async def test_concurrent_replace_reports_conflict() -> None:
     async with serving(Log("n1", "n2")) as (n1, n2):
         (await bank("a", ONE).join(n1)).leave()
         for node in (n1, n2):
@@ -207,7 +207,7 @@ async def test_of_two_operators_who_replace_the_same_state_one_hears_what_the_ot
         assert "ops" in str(second)
 
 
-async def test_no_identity_is_taken_only_while_the_name_is_not_bound(caplog: pytest.LogCaptureFixture) -> None:
+async def test_missing_identity_is_accepted_only_while_unbound(caplog: pytest.LogCaptureFixture) -> None:
     async with serving_one() as served:
         old = await bank("a", "").join(served)
         await bank("a", "", 2).join(served)
@@ -220,13 +220,13 @@ async def test_no_identity_is_taken_only_while_the_name_is_not_bound(caplog: pyt
 
 
 @pytest.mark.parametrize("bad", ["x" * 32, "1a", "1A" * 16, 5, b"1a" * 16])
-async def test_a_malformed_identity_is_refused(bad: object) -> None:
+async def test_malformed_identity_is_refused(bad: object) -> None:
     async with serving_one() as served:
         assert "32 hex digits" in await refused(bank("a", bad), served)  # type: ignore[arg-type]
         assert not served.proposed(Bind)
 
 
-async def test_a_name_is_forgotten_and_then_free() -> None:
+async def test_forgotten_name_can_be_bound_again() -> None:
     async with serving_one() as served:
         client = await Caller.of(served)
         first = await bank("a", ONE).join(served)
@@ -239,7 +239,7 @@ async def test_a_name_is_forgotten_and_then_free() -> None:
         assert bound(served) == OTHER
 
 
-async def test_as_many_participants_are_known_as_may_be_and_the_next_is_refused(
+async def test_participant_over_limit_is_refused(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(limits, "PARTICIPANTS_MAX", 2)
@@ -253,7 +253,7 @@ async def test_as_many_participants_are_known_as_may_be_and_the_next_is_refused(
         await bank("c", ONE).join(served)
 
 
-async def test_refused_states_are_remembered_up_to_a_bound() -> None:
+async def test_refused_identity_list_is_bounded() -> None:
     async with serving_one(bounds=NodeBounds(participants_refused_max=2)) as served:
         await bank("a", ONE).join(served)
         for identity in (OTHER, THIRD, "4d" * 16):
@@ -263,13 +263,13 @@ async def test_refused_states_are_remembered_up_to_a_bound() -> None:
         assert (row["name"], row["identity"], row["sessions"]) == ("a", ONE, 1)
 
 
-async def test_the_name_of_a_resource_is_never_bound() -> None:
+async def test_resource_name_is_never_bound() -> None:
     async with serving(Log("n1"), resources=("db",)) as (served,):
         assert "is a resource" in await refused(bank("db", ONE), served)
         assert not served.proposed(Bind)
 
 
-async def test_a_vote_is_asked_of_a_bound_state_as_before() -> None:
+async def test_bound_participant_commits_normally() -> None:
     async with serving_one() as served:
         await bank("a", ONE).join(served)
         client, txid = await Caller.of(served), new_txid()

@@ -22,7 +22,7 @@ serving = partial(world.serving, bounds=SHORT)
 serving_one = partial(world.serving_one, bounds=SHORT)
 
 
-async def test_1_no_such_transaction_is_not_taken_for_success() -> None:
+async def test_1_not_prepared_does_not_count_as_success() -> None:
     async with serving_one() as served:
         await Bank("a", commit=RpcError("not_prepared", "XAER_NOTA: does not exist")).join(served)
         client, txid = await Caller.of(served), new_txid()
@@ -31,7 +31,7 @@ async def test_1_no_such_transaction_is_not_taken_for_success() -> None:
         assert served.consensus.ledger.open_count == 1
 
 
-async def test_2_absence_is_not_read_as_abort_and_no_transaction_has_zero_branches() -> None:
+async def test_2_missing_decision_does_not_mean_abort() -> None:
     async with serving_one() as served:
         client, txid = await Caller.of(served), new_txid()
         assert await client.outcome(txid) is State.UNDECIDED
@@ -39,7 +39,7 @@ async def test_2_absence_is_not_read_as_abort_and_no_transaction_has_zero_branch
         assert served.decision(txid) is None
 
 
-async def test_3_no_command_contradicts_a_decision() -> None:
+async def test_3_no_command_contradicts_decision() -> None:
     async with serving_one() as served:
         client, txid = await Caller.of(served), new_txid()
         await client.decide(txid, Verdict.COMMIT, "a")
@@ -51,8 +51,8 @@ async def test_3_no_command_contradicts_a_decision() -> None:
             assert (await client.ask(method, *params))[0] == State.COMMITTED
 
 
-async def test_4_an_abort_reaches_a_branch_whose_prepare_may_still_be_on_its_way() -> None:
-    """The tombstone itself is the participant's. Here: whoever was asked and has not answered is told."""
+async def test_4_abort_reaches_branch_with_pending_prepare() -> None:
+    """The participant writes the tombstone. The node must send the abort to every branch that has not voted yet."""
     async with serving_one() as served:
         slow, no = await Bank("slow", prepare=SILENCE).join(served), await Bank("no", prepare=NO).join(served)
         client, txid = await Caller.of(served), new_txid()
@@ -64,7 +64,7 @@ async def test_4_an_abort_reaches_a_branch_whose_prepare_may_still_be_on_its_way
         assert no.told(txid) == []
 
 
-async def test_5_a_leader_change_rolls_nothing_back_and_no_error_reads_as_success() -> None:
+async def test_5_leader_change_rolls_nothing_back() -> None:
     log = Log("n1", "n2")
     async with serving(log) as (n1, n2):
         bank, client, txid = await Bank("a", prepare=SILENCE).join(n1, n2), await Caller.of(n1), new_txid()
@@ -78,7 +78,7 @@ async def test_5_a_leader_change_rolls_nothing_back_and_no_error_reads_as_succes
         assert (await answer)[0] == State.COMMITTED
 
 
-async def test_6_a_decision_that_is_finished_is_answered_as_it_was() -> None:
+async def test_6_completed_decision_keeps_its_outcome() -> None:
     async with serving_one() as served:
         await Bank("a").join(served)
         client, txid = await Caller.of(served), new_txid()
@@ -89,8 +89,8 @@ async def test_6_a_decision_that_is_finished_is_answered_as_it_was() -> None:
         assert await client.ask("complete", txid, None) is True
 
 
-async def test_7_a_decided_commit_is_driven_at_once_by_the_next_leader() -> None:
-    """No period of the sweeps passes in this test: ``redrive_every_ms`` is set beyond its end."""
+async def test_7_new_leader_delivers_commit_immediately() -> None:
+    """No periodic sweep runs, because ``redrive_every_ms`` is longer than the test."""
     log = Log("n1", "n2")
     async with serving(log, bounds=replace(SHORT, redrive_every_ms=3_600_000)) as (_, n2):
         bank, txid = await Bank("a").join(n2), new_txid()
@@ -99,7 +99,7 @@ async def test_7_a_decided_commit_is_driven_at_once_by_the_next_leader() -> None
         await bank.hears("commit", txid)
 
 
-async def test_8_the_decision_is_recorded_before_any_branch_is_told() -> None:
+async def test_8_decision_is_recorded_before_delivery() -> None:
     async with serving_one() as served:
         recorded: list[State] = []
 
@@ -114,7 +114,7 @@ async def test_8_the_decision_is_recorded_before_any_branch_is_told() -> None:
         assert recorded == [State.COMMITTED, State.COMMITTED]
 
 
-async def test_9_an_outcome_is_never_inferred_from_which_branches_remain() -> None:
+async def test_9_outcome_is_not_inferred_from_branches() -> None:
     """Both branches are prepared, nothing is decided, and their coordinator has gone: the ledger is asked and
     decides once.
     """

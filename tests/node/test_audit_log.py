@@ -1,4 +1,4 @@
-"""What operators have done is listed under the name of the one who did it, and of nobody who came later."""
+"""The audit log attributes each action to the operator who performed it, not to those who repeat it."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.node.world import Caller, Served, decided, new_txid, serving_one
 
 
 async def did(served: Served, client: Caller, method: str, *params: Any) -> list[tuple[str, str, str]]:
-    """The newest act of an operator after that."""
+    """Send the request, and return the newest audit log entry."""
     served.clock.ms += 1
     await client.ask(method, *params)
     return [(act["who"], act["what"], act["why"]) for act in await client.ask("acts", {"limit": 1})]
@@ -59,8 +59,8 @@ def test_conflicting_outcome_is_not_recorded() -> None:
     assert text(bob, stands, Ledger()) == ""
 
 
-def test_membership_step_is_recorded_once_even_if_its_first_reply_was_lost() -> None:
-    """Who removes the leader hears of it from the next one, for whom it was done before."""
+def test_retried_membership_change_is_recorded_once() -> None:
+    """An operator who removes the leader gets the reply from the next leader, which finds the change already made."""
     text, ledger = audit_text_of(CHANGE_MEMBERS), Ledger({"version": Part({"version": NEWEST})})
     assert text is not None
     asked, done = CHANGE_MEMBERS.given("remove", "n1", "it burnt"), {"epoch": 3}
@@ -71,7 +71,7 @@ def test_membership_step_is_recorded_once_even_if_its_first_reply_was_lost() -> 
     assert text(asked, {"epoch": 5}, ledger)
 
 
-async def test_break_lock_is_not_unavailable_when_only_its_record_fails(
+async def test_break_lock_succeeds_when_audit_entry_fails(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with serving_one() as served:

@@ -1,4 +1,4 @@
-"""An operator breaks a lock: only who held it then loses it, however late that comes into the log."""
+"""Breaking a lock affects only its holders at that time, however late the command commits."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def holder(served: Served) -> str:
 
 
 async def proposed(served: Served, kind: type) -> None:
-    """Commit all that waits before a command of that kind, which waits as well."""
+    """Commit the held proposals that precede a command of this kind, and keep holding that command."""
     consensus = served.consensus
     while not any(isinstance(command, kind) for command, _ in consensus.waiting):
         await async_until(lambda: consensus.waiting)
@@ -36,7 +36,7 @@ async def proposed(served: Served, kind: type) -> None:
             consensus.release()
 
 
-async def test_late_break_spares_the_next_holder_after_a_release() -> None:
+async def test_late_break_spares_next_holder_after_release() -> None:
     async with serving_one() as served:
         client = await Caller.of(served)
         await lock(client, HOLDER, 1)
@@ -53,7 +53,7 @@ async def test_late_break_spares_the_next_holder_after_a_release() -> None:
         assert holder(served) == NEXT
 
 
-async def test_late_break_spares_the_next_holder_after_an_abort() -> None:
+async def test_late_break_spares_next_holder_after_abort() -> None:
     async with serving_one() as served:
         client, txid = await Caller.of(served), new_txid()
         bank = await Bank("bank", prepare=SILENCE, abort=SILENCE).join(served)
@@ -77,7 +77,7 @@ async def test_late_break_spares_the_next_holder_after_an_abort() -> None:
 
 
 @pytest.mark.parametrize("given", ["shared", "wounds"])
-async def test_a_transaction_has_its_locks_alone_and_nobody_takes_them(given: str) -> None:
+async def test_transaction_locks_must_be_exclusive(given: str) -> None:
     async with serving_one() as served:
         error = await (await Caller.of(served)).refused(
             "lock", str(new_txid()), 1, ["job"], given == "shared", "test", 1, 60_000, 1_000, given == "wounds", True
@@ -85,7 +85,7 @@ async def test_a_transaction_has_its_locks_alone_and_nobody_takes_them(given: st
         assert (error.code, "exclusive" in error.message) == ("bad_request", True)
 
 
-async def test_no_transaction_takes_locks_whose_outcome_would_be_kept_for_years() -> None:
+async def test_far_future_txid_cannot_take_locks() -> None:
     async with serving_one() as served:
         late = TxId.new(served.clock.ms + 10 * 365 * 86_400_000, bytes(10))
         client = await Caller.of(served)
@@ -93,8 +93,8 @@ async def test_no_transaction_takes_locks_whose_outcome_would_be_kept_for_years(
         assert "ahead of this node's clock" in error.message
 
 
-async def test_a_breaking_that_nobody_has_confirmed_is_not_called_safe_to_repeat() -> None:
-    """It would take the lock from the next one who holds it."""
+async def test_unconfirmed_break_lock_returns_not_known() -> None:
+    """A retry is unsafe, because it could take the lock from the next holder."""
     async with serving_one(bounds=NodeBounds(ask_ms=100)) as served:
         client = await Caller.of(served)
         await lock(client, HOLDER, 1)

@@ -1,4 +1,4 @@
-"""A branch that never comes back is closed by an operator; if it comes back all the same, it hears COMMIT."""
+"""An operator can close a lost branch. If the branch returns anyway, it still gets its outcome."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.node.world import SILENCE, Bank, Caller, decided, new_txid, serving, 
 from tests.support.until import async_until
 
 
-async def test_a_closed_branch_is_waited_for_no_longer_and_it_is_recorded_by_whom_and_why() -> None:
+async def test_close_completes_branch_and_records_operator() -> None:
     async with serving_one() as served:
         client, txid = await Caller.of(served), decided(served, "a", "gone")
         assert await client.ask("close", [[txid, ["gone"]]], "ops", "the shop was sold") == {"closed": 1}
@@ -32,7 +32,7 @@ async def test_a_closed_branch_is_waited_for_no_longer_and_it_is_recorded_by_who
         assert len(served.proposed(Close)) == 1
 
 
-async def test_a_closed_branch_that_comes_back_hears_commit_for_ever() -> None:
+async def test_closed_branch_still_resolves_to_committed() -> None:
     async with serving_one() as served:
         client, txid = await Caller.of(served), decided(served, "a", "gone")
         await client.ask("complete", txid, ["a"])
@@ -46,7 +46,7 @@ async def test_a_closed_branch_that_comes_back_hears_commit_for_ever() -> None:
         assert await client.outcome(txid) is State.COMMITTED
 
 
-async def test_only_what_is_decided_and_outstanding_is_closed() -> None:
+async def test_only_outstanding_branch_can_be_closed() -> None:
     async with serving_one() as served:
         client = await Caller.of(served)
         commit = decided(served, "a")
@@ -64,7 +64,7 @@ async def test_only_what_is_decided_and_outstanding_is_closed() -> None:
         assert served.proposed(Close) == []
 
 
-async def test_a_closed_branch_of_an_abort_keeps_no_lock_and_still_hears_abort() -> None:
+async def test_closing_aborted_branch_releases_locks() -> None:
     async with serving_one() as served:
         client, txid = await Caller.of(served), new_txid()
         served.consensus.log.append(
@@ -83,7 +83,7 @@ async def test_a_closed_branch_of_an_abort_keeps_no_lock_and_still_hears_abort()
         assert (await back.ask("resolve", txid, "gone", 5000))[0] == State.ABORTED
 
 
-async def test_all_are_closed_or_none() -> None:
+async def test_closing_several_branches_is_atomic() -> None:
     async with serving_one() as served:
         client = await Caller.of(served)
         good, bad = decided(served, "a"), new_txid()
@@ -91,7 +91,7 @@ async def test_all_are_closed_or_none() -> None:
         assert served.decision(good).outstanding == ("a",)  # type: ignore[union-attr]
 
 
-async def test_a_participant_that_is_connected_is_not_lost() -> None:
+async def test_connected_participant_cannot_be_closed() -> None:
     async with serving_one() as served:
         await Bank("a", commit=SILENCE).join(served)
         client, txid = await Caller.of(served), new_txid()
@@ -99,7 +99,7 @@ async def test_a_participant_that_is_connected_is_not_lost() -> None:
         assert "is connected" in (await client.refused("close", [[txid, ["a"]]], "ops", "gone")).message
 
 
-async def test_a_node_that_lags_closes_what_it_did_not_know() -> None:
+async def test_lagging_node_catches_up_before_close() -> None:
     async with serving(Log("n1", "n2")) as (n1, n2):
         n2.consensus.behind = True
         txid = decided(n1, "a")
@@ -111,7 +111,7 @@ async def test_a_node_that_lags_closes_what_it_did_not_know() -> None:
         assert n1.decision(txid).closed[0].who == "ops"  # type: ignore[union-attr]
 
 
-async def test_without_a_majority_nothing_is_closed() -> None:
+async def test_close_requires_majority() -> None:
     async with serving_one() as served:
         client, txid = await Caller.of(served), decided(served, "a")
         served.consensus.refusing = Unavailable("no leader")
@@ -137,13 +137,13 @@ T = new_txid()
         ([[[T, ["a"]]], "ops"], "but 2 were given"),
     ],
 )
-async def test_a_closing_that_says_nothing_is_refused(params: list[Any], says: str) -> None:
+async def test_invalid_close_request_is_refused(params: list[Any], says: str) -> None:
     async with serving_one() as served:
         error = await (await Caller.of(served)).refused("close", *params)
         assert (error.code, says in error.message) == ("bad_request", True), error.message
 
 
-async def test_so_many_are_closed_at_a_time_and_not_one_more() -> None:
+async def test_close_batch_limit_is_exact() -> None:
     async with serving_one() as served:
         client = await Caller.of(served)
         txids = [decided(served, "a") for _ in range(limits.BRANCHES_SETTLED_MAX + 1)]

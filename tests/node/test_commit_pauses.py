@@ -1,4 +1,4 @@
-"""A reader of several databases gets a moment without commits, and a commit never waits for longer than that."""
+"""Commit pauses give a multi-database reader a short window without commits, and delay commits no longer than that."""
 
 from __future__ import annotations
 
@@ -30,15 +30,15 @@ REAL_TIME = True
 READER, ANOTHER = "a1" * 16, "b2" * 16
 NAMES = ["ledger", "orders"]
 LONG = NodeBounds(pause_ms_max=2_000)
-"""Longer than anything here takes that does not wait for the end of a pause."""
+"""Longer than any operation in these tests that is not paused."""
 
 
 async def paused(caller: Caller, reader: str = READER, names: list[str] = NAMES) -> int:
-    """For how long that reader has a pause (ms)."""
+    """Request a pause, and return its remaining time (ms)."""
     return int((await caller.ask("pause_commits", reader, names))["paused_ms"])
 
 
-async def test_a_commit_waits_and_all_else_passes() -> None:
+async def test_pause_delays_only_commits() -> None:
     async with serving_one(bounds=LONG) as served:
         caller, other = await Caller.of(served), await Caller.of(served)
         before = new_txid()
@@ -57,7 +57,7 @@ async def test_a_commit_waits_and_all_else_passes() -> None:
         assert (await commit)[0] == State.COMMITTED
 
 
-async def test_a_pause_ends_by_itself_when_its_reader_is_killed() -> None:
+async def test_pause_expires_after_reader_is_killed() -> None:
     async with serving_one() as served:
         caller, other = await Caller.of(served), await Caller.of(served)
         assert await paused(caller) > 0
@@ -68,7 +68,7 @@ async def test_a_pause_ends_by_itself_when_its_reader_is_killed() -> None:
         assert (await asyncio.wait_for(commit, 10))[0] == State.COMMITTED
 
 
-async def test_resolve_during_a_pause_wins_over_the_paused_commit() -> None:
+async def test_resolve_during_pause_wins_over_paused_commit() -> None:
     async with serving_one(bounds=LONG) as served:
         caller, other = await Caller.of(served), await Caller.of(served)
         assert await paused(caller) > 0
@@ -79,7 +79,7 @@ async def test_resolve_during_a_pause_wins_over_the_paused_commit() -> None:
         assert (await commit)[0] == State.ABORTED
 
 
-async def test_commit_that_cannot_be_proposed_after_the_pause_is_unavailable() -> None:
+async def test_commit_rejected_after_pause_is_unavailable() -> None:
     async with serving_one(bounds=LONG) as served:
         caller = await Caller.of(served)
         assert await paused(caller) > 0
@@ -93,7 +93,7 @@ async def test_commit_that_cannot_be_proposed_after_the_pause_is_unavailable() -
         assert refused.value.code == codes.UNAVAILABLE
 
 
-async def test_a_commit_with_little_time_does_not_wait() -> None:
+async def test_commit_near_deadline_skips_pause() -> None:
     async with serving_one(bounds=LONG) as served:
         caller = await Caller.of(served)
         assert await paused(caller) > 0
@@ -101,7 +101,7 @@ async def test_a_commit_with_little_time_does_not_wait() -> None:
         assert answer[0] == State.COMMITTED
 
 
-async def test_a_node_that_stops_proposes_first_what_it_has_held_back() -> None:
+async def test_stopping_node_proposes_paused_commits() -> None:
     async with serving_one(bounds=LONG) as served:
         caller = await Caller.of(served)
         assert await paused(caller) > 0
@@ -153,7 +153,7 @@ class _Taking:
 
 
 def pauses(bounds: NodeBounds = NodeBounds()) -> tuple[_HandClock, _Taking, Callable[..., int], CommitPauses]:
-    """A clock, what is proposed, ``ask(reader, *databases)`` and what it asks."""
+    """Return a clock, the proposal recorder, an ``ask(reader, *databases)`` function and the CommitPauses."""
     clock, taking = _HandClock(), _Taking()
     made = CommitPauses(cast("ReplicatedLedger", taking), cast("TimerQueue", clock), bounds)
 
@@ -171,7 +171,7 @@ def commit(clock: _HandClock) -> tuple[Decide, float, Any]:
 
 
 @pytest.mark.parametrize("takes_s", [0.01, 0.1, 9.0], ids=["it lets go soon", "later", "never"])
-def test_readers_that_always_ask_get_a_fifth_of_the_time(takes_s: float) -> None:
+def test_pauses_take_at_most_one_fifth_of_time(takes_s: float) -> None:
     clock, taking, ask, made = pauses()
     free = number = 0
     since: dict[str, float] = {}
@@ -191,7 +191,7 @@ def test_readers_that_always_ask_get_a_fifth_of_the_time(takes_s: float) -> None
     assert len(taking.proposed) == number
 
 
-def test_pause_is_shared_in_its_first_half_and_ends_with_its_last_holder() -> None:
+def test_shared_pause_ends_with_last_reader() -> None:
     clock, taking, ask, made = pauses()
     assert ask(READER, *NAMES) == 250
     clock.move(0.124)
@@ -209,7 +209,7 @@ def test_pause_is_shared_in_its_first_half_and_ends_with_its_last_holder() -> No
 
 
 @pytest.mark.parametrize("count", [2, 3])
-def test_as_many_readers_as_the_bound_says_share_a_pause(count: int) -> None:
+def test_readers_per_pause_are_limited(count: int) -> None:
     _, _, ask, _ = pauses(NodeBounds(pause_readers_max=2))
     answers = [ask(f"{number:032x}", *NAMES) for number in range(count)]
     assert [bool(answer) for answer in answers] == [True, True, False][:count]
@@ -239,7 +239,7 @@ async def until_paused(served: Iterable[Served], ask: Callable[[], Awaitable[Non
 
 
 @pytest.mark.parametrize("is_synchronous", [False, True], ids=["asynchronous", "synchronous"])
-async def test_a_client_asks_every_node(is_synchronous: bool) -> None:
+async def test_client_requests_pause_from_every_node(is_synchronous: bool) -> None:
     async with three() as (served, addresses):
         if is_synchronous:
             with Client.from_addresses(addresses) as client:
@@ -254,7 +254,7 @@ async def test_a_client_asks_every_node(is_synchronous: bool) -> None:
         assert [answer[0] for answer in await asyncio.gather(*held)] == [State.COMMITTED] * 3
 
 
-async def test_a_node_that_does_not_answer_keeps_no_reader() -> None:
+async def test_unresponsive_node_does_not_block_reader() -> None:
     async with three() as (served, addresses), AsyncClient.from_addresses(addresses) as client:
         await client.status(new_txid())
         await served[1].node.stop()

@@ -1,4 +1,4 @@
-"""Damage is recorded, listed and acknowledged; it is never hidden, and in nobody else's way."""
+"""Damage is recorded, listed and acknowledged. It is never hidden and does not block other transactions."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def commit_of(served: Served, *branches: str) -> TxId:
 # -- reporting ----------------------------------------------------------------------------------------------------
 
 
-async def test_reported_damage_is_recorded_once_and_the_first_word_stands() -> None:
+async def test_first_damage_report_wins() -> None:
     async with serving_one() as served:
         client, txid = await Caller.of(served), commit_of(served, "ledger")
         assert await client.ask("report_damage", txid, "ledger", "rolled back by hand") is True
@@ -66,7 +66,7 @@ async def test_reported_damage_is_recorded_once_and_the_first_word_stands() -> N
         (["TXID", "ledger"], "but 2 were given"),
     ],
 )
-async def test_a_report_that_says_nothing_is_refused(params: list[Any], says: str) -> None:
+async def test_invalid_report_is_refused(params: list[Any], says: str) -> None:
     async with serving_one() as served:
         client, txid = await Caller.of(served), new_txid()
         error = await client.refused("report_damage", *[txid if value == "TXID" else value for value in params])
@@ -74,7 +74,7 @@ async def test_a_report_that_says_nothing_is_refused(params: list[Any], says: st
         assert served.proposed(Heuristic) == []
 
 
-async def test_a_report_that_is_not_confirmed_says_that_it_may_be_repeated() -> None:
+async def test_unconfirmed_report_is_safe_to_retry() -> None:
     async with serving_one() as served:
         client, txid = await Caller.of(served), commit_of(served, "ledger")
         served.consensus.held = True
@@ -87,8 +87,8 @@ async def test_a_report_that_is_not_confirmed_says_that_it_may_be_repeated() -> 
             await asked
 
 
-async def test_damage_of_what_was_never_decided_or_is_forgotten_is_refused() -> None:
-    """Anybody could fill every node's memory and disk with damage of txids that he made up, for ever."""
+async def test_report_for_undecided_or_forgotten_txid_is_refused() -> None:
+    """Otherwise any client could permanently fill every node's memory and disk with reports for invented txids."""
     async with serving_one() as served:
         client, complete = await Caller.of(served), commit_of(served, "ledger")
         undecided = await client.refused("report_damage", new_txid(), "ledger", "gone")
@@ -102,7 +102,7 @@ async def test_damage_of_what_was_never_decided_or_is_forgotten_is_refused() -> 
         assert served.proposed(Heuristic) == []
 
 
-async def test_damage_of_what_this_node_has_not_applied_yet_is_recorded() -> None:
+async def test_lagging_node_records_damage() -> None:
     async with serving(Log("n1", "n2")) as (n1, n2):
         n2.consensus.behind = True
         txid = commit_of(n1, "ledger")
@@ -114,8 +114,8 @@ async def test_damage_of_what_this_node_has_not_applied_yet_is_recorded() -> Non
         assert n1.consensus.ledger.damage(txid, "ledger") is not None
 
 
-async def test_damage_of_a_forgotten_txid_is_refused_by_a_node_that_has_it_open() -> None:
-    """The marks of it are deleted, so a resolver that this node tells of it finds no trace of its commit."""
+async def test_lagging_node_refuses_report_for_forgotten_txid() -> None:
+    """Its markers are deleted, so a resolver that sees it listed as open finds no evidence of the commit."""
     async with serving(Log("n1", "n2")) as (n1, n2):
         txid = commit_of(n1, "ledger")
         n2.consensus.behind = True
@@ -132,7 +132,7 @@ async def test_damage_of_a_forgotten_txid_is_refused_by_a_node_that_has_it_open(
         assert n1.consensus.ledger.damage(txid, "ledger") is None
 
 
-async def test_damage_of_an_abort_is_recorded_for_any_branch_but_not_for_any_number() -> None:
+async def test_damaged_branches_per_abort_are_limited() -> None:
     async with serving_one() as served:
         client, txid = await Caller.of(served), new_txid()
         await client.decide(txid, Verdict.ABORT)
@@ -142,7 +142,7 @@ async def test_damage_of_an_abort_is_recorded_for_any_branch_but_not_for_any_num
         assert await client.ask("report_damage", txid, "db-0", "again") is True
 
 
-async def test_so_much_damage_is_recorded_and_no_more_until_somebody_looks() -> None:
+async def test_unacknowledged_damages_are_limited() -> None:
     async with serving_one(bounds=replace(SHORT, damages_unseen_max=3, damage_retry_ms=1)) as served:
         bank = await Bank("ledger", commit=NOT_PREPARED).join(served)
         client = await Caller.of(served)
@@ -163,7 +163,7 @@ async def test_so_much_damage_is_recorded_and_no_more_until_somebody_looks() -> 
 # -- listing ------------------------------------------------------------------------------------------------------
 
 
-async def test_unacknowledged_damage_is_listed_first_and_all_is_counted() -> None:
+async def test_unacknowledged_damage_is_listed_first() -> None:
     async with serving_one() as served:
         client = await Caller.of(served)
         txids = [commit_of(served, "ledger") for _ in range(3)]
@@ -182,12 +182,12 @@ async def test_unacknowledged_damage_is_listed_first_and_all_is_counted() -> Non
 @pytest.mark.parametrize(
     "query", [{"limit": 0}, {"limit": limits.DAMAGES_MAX + 1}, {"state": "open"}, [], {"txid": b"x"}]
 )
-async def test_a_listing_that_is_none_is_refused(query: object) -> None:
+async def test_invalid_listing_request_is_refused(query: object) -> None:
     async with serving_one() as served:
         assert (await (await Caller.of(served)).refused("damages", query)).code == "bad_request"
 
 
-async def test_a_listing_at_the_bound_fits_in_a_frame() -> None:
+async def test_largest_listing_fits_in_one_frame() -> None:
     async with serving_one() as served:
         client = await Caller.of(served)
         what = "\N{EURO SIGN}" * limits.REASON_LENGTH_MAX
@@ -199,7 +199,7 @@ async def test_a_listing_at_the_bound_fits_in_a_frame() -> None:
 # -- acknowledging ------------------------------------------------------------------------------------------------
 
 
-async def test_acknowledged_damage_is_not_awaited_and_is_listed_until_the_horizon() -> None:
+async def test_acknowledged_damage_is_listed_until_horizon() -> None:
     async with serving_one() as served:
         bank = await Bank("ledger", commit=NOT_PREPARED).join(served)
         client, txid = await Caller.of(served), new_txid()
@@ -216,7 +216,7 @@ async def test_acknowledged_damage_is_not_awaited_and_is_listed_until_the_horizo
         assert await client.outcome(txid) is State.COMMITTED
 
 
-async def test_the_first_who_acknowledges_stands() -> None:
+async def test_first_acknowledgement_wins() -> None:
     async with serving_one() as served:
         client, txid = await Caller.of(served), commit_of(served, "ledger")
         await client.ask("report_damage", txid, "ledger", "gone")
@@ -225,7 +225,7 @@ async def test_the_first_who_acknowledges_stands() -> None:
         assert served.decision(txid).closed == (Closing("ledger", "ann", SETTLED, served.clock.ms),)  # type: ignore[union-attr]
 
 
-async def test_damage_that_nobody_reported_cannot_be_acknowledged() -> None:
+async def test_unreported_damage_cannot_be_acknowledged() -> None:
     async with serving_one() as served:
         client, txid = await Caller.of(served), commit_of(served, "ledger")
         error = await client.refused("acknowledge", txid, "ledger", "ann")
@@ -235,7 +235,7 @@ async def test_damage_that_nobody_reported_cannot_be_acknowledged() -> None:
 
 
 @pytest.mark.parametrize("who", ["", "  ", "a\nb", "x" * (limits.WHO_LENGTH_MAX + 1), 7, None])
-async def test_acknowledge_requires_a_valid_name(who: object) -> None:
+async def test_acknowledge_requires_valid_name(who: object) -> None:
     async with serving_one() as served:
         client, txid = await Caller.of(served), commit_of(served, "ledger")
         await client.ask("report_damage", txid, "ledger", "gone")
@@ -243,7 +243,7 @@ async def test_acknowledge_requires_a_valid_name(who: object) -> None:
         assert (await client.ask("acknowledge", txid, "ledger", "x" * limits.WHO_LENGTH_MAX))["acknowledged_by"]
 
 
-async def test_partial_acknowledgement_by_an_older_release_is_finished() -> None:
+async def test_partial_ack_from_older_release_is_finished() -> None:
     async with serving_one() as served:
         client, txid = await Caller.of(served), commit_of(served, "ledger")
         await client.ask("report_damage", txid, "ledger", "gone")
@@ -253,7 +253,7 @@ async def test_partial_acknowledgement_by_an_older_release_is_finished() -> None
         assert served.consensus.ledger.open_count == 0
 
 
-async def test_an_acknowledgement_without_a_leader_changes_nothing() -> None:
+async def test_acknowledgement_without_leader_changes_nothing() -> None:
     async with serving_one() as served:
         client, txid = await Caller.of(served), commit_of(served, "ledger")
         await client.ask("report_damage", txid, "ledger", "gone")
@@ -262,7 +262,7 @@ async def test_an_acknowledgement_without_a_leader_changes_nothing() -> None:
         assert await listed(client) == [(txid, "ledger", "")]
 
 
-async def test_all_damage_is_acknowledged_at_once_in_portions(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_acknowledge_all_runs_in_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "BRANCHES_SETTLED_MAX", 2)
     async with serving_one() as served:
         client = await Caller.of(served)
@@ -285,7 +285,7 @@ async def test_all_damage_is_acknowledged_at_once_in_portions(monkeypatch: pytes
 @pytest.mark.parametrize(
     "params", [["a b", 1, "ann"], [None, -1, "ann"], [None, "now", "ann"], [None, 1, ""], [None, 1]]
 )
-async def test_a_bulk_acknowledgement_that_says_nothing_is_refused(params: list[object]) -> None:
+async def test_invalid_acknowledge_all_is_refused(params: list[object]) -> None:
     async with serving_one() as served:
         assert (await (await Caller.of(served)).refused("acknowledge_all", *params)).code == "bad_request"
 
@@ -293,7 +293,7 @@ async def test_a_bulk_acknowledgement_that_says_nothing_is_refused(params: list[
 # -- in nobody's way ----------------------------------------------------------------------------------------------
 
 
-async def test_a_damaged_branch_does_not_keep_the_others_from_completing() -> None:
+async def test_damaged_branch_does_not_block_other_branches() -> None:
     async with serving_one() as served:
         await Bank("ledger", commit=NOT_PREPARED).join(served)
         await Bank("orders").join(served)
@@ -303,7 +303,7 @@ async def test_a_damaged_branch_does_not_keep_the_others_from_completing() -> No
 
 
 async def test_damaged_branches_do_not_block_healthy_deliveries() -> None:
-    """With five thousand damaged branches the leader would otherwise drive that participant's decisions no more."""
+    """Otherwise five thousand damaged branches would stop all deliveries to that participant."""
     log = Log("n1", "n2")
     async with serving(log, bounds=replace(SHORT, deliveries_pending_max=8, redrive_every_ms=5)) as (n1, n2):
         damaged = {commit_of(n1, "ledger") for _ in range(6)}
@@ -319,7 +319,7 @@ async def test_damaged_branches_do_not_block_healthy_deliveries() -> None:
 # -- what may be inferred of a branch that is still prepared ---------------------------------------------------------
 
 
-async def test_a_client_asks_for_any_branch_and_is_told_what_that_branch_has_to_do() -> None:
+async def test_client_can_resolve_any_branch() -> None:
     async with serving_one() as served:
         client, txid = await Caller.of(served), commit_of(served, "ledger")
         assert (await client.ask("resolve_branch", txid, "ledger", 5000))[0] == State.COMMITTED
@@ -329,7 +329,7 @@ async def test_a_client_asks_for_any_branch_and_is_told_what_that_branch_has_to_
         assert await client.outcome(undecided) is State.ABORTED
 
 
-async def test_a_forgotten_branch_is_aborted_only_if_its_own_word_was_the_last() -> None:
+async def test_forgotten_damaged_branch_is_not_presumed_aborted() -> None:
     async with serving_one() as served:
         client = await Caller.of(served)
         sound, damaged = commit_of(served, "ledger"), commit_of(served, "ledger")
@@ -349,7 +349,7 @@ async def test_a_forgotten_branch_is_aborted_only_if_its_own_word_was_the_last()
         assert (state, "by hand" in reason) == (State.FORGOTTEN, True)
 
 
-async def test_a_participant_is_told_the_same_of_its_damaged_branch() -> None:
+async def test_participant_gets_forgotten_for_damaged_branch() -> None:
     async with serving_one() as served:
         bank, client, txid = await Bank("a", commit=SILENCE).join(served), await Caller.of(served), new_txid()
         served.consensus.log.append(Heuristic(txid, "a", "restored from a backup", 0))

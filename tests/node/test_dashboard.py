@@ -1,4 +1,4 @@
-"""The dashboard in a real browser, where there is one."""
+"""The dashboard in a real browser, if one is installed."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ HOSTILE = "<img src=x onerror=document.title='taken'><b id=taken>the account is 
 
 
 @pytest.mark.skipif(CHROMIUM is None, reason="the dashboard is tested in Chromium, and there is none here")
-async def test_it_says_what_needs_somebody_and_shows_every_text_as_text() -> None:
+async def test_dashboard_shows_problems_and_escapes_text() -> None:
     async with served_over_http() as world:
         txid = str(new_txid())
         await world.post("decide", txid=str(new_txid()), verdict="ABORT", reason=HOSTILE)
@@ -33,7 +33,7 @@ async def test_it_says_what_needs_somebody_and_shows_every_text_as_text() -> Non
 
 @pytest.mark.nightly
 @pytest.mark.skipif(CHROMIUM is None, reason="the dashboard is tested in Chromium, and there is none here")
-async def test_it_shows_what_a_participant_has_reported_until_that_is_over() -> None:
+async def test_dashboard_shows_participant_problem_until_cleared() -> None:
     async with served_over_http() as world:
         till = await Bank("till").join(world.served)
         looking = asyncio.create_task(asyncio.to_thread(look_for_trouble, str(world.http.base_url)))
@@ -79,7 +79,7 @@ def look(address: str, txid: str) -> None:
 
 
 def acknowledge(page: Browser) -> None:
-    """As somebody does who has no mouse."""
+    """Operate the page with the keyboard only."""
     page.value(
         "[...document.querySelectorAll('#needs button')].find(each => each.textContent === 'Acknowledge').focus()"
     )

@@ -24,7 +24,7 @@ Request = list[Any]
 
 
 def made(rng: random.Random, known: list[TxId], plain: bool) -> Request:
-    """A request as programs send it. If not all are ``plain``, some repeat a txid, and a few are wrong."""
+    """Return a request as programs send it. If not all are ``plain``, some repeat a txid, and a few are wrong."""
     known.append(new_txid(NOW_MS - rng.randrange(1000)))
     txid: Any = known[-1] if plain or rng.random() < 0.9 else rng.choice(known)
     request: Request = [txid, rng.choice((0, 1, 1, 1)), [], "", 5000]
@@ -55,12 +55,12 @@ def made(rng: random.Random, known: list[TxId], plain: bool) -> Request:
 
 
 def shown(answer: Any) -> tuple[Any, ...]:
-    """What the program learns of it, without the place in the log."""
+    """Return the client-visible part of a response, without the log position."""
     return (answer.code,) if isinstance(answer, RpcError) else tuple(answer[:3])
 
 
 @pytest.mark.parametrize("seed", range(6))
-async def test_together_or_one_at_a_time_the_answers_are_the_same(seed: int) -> None:
+async def test_batched_and_single_decisions_give_same_results(seed: int) -> None:
     rng = random.Random(seed)
     known: list[TxId] = []
     rounds = [[made(rng, known, number % 2 > 0) for _ in range(rng.randrange(1, 40))] for number in range(12)]
@@ -82,7 +82,7 @@ async def test_together_or_one_at_a_time_the_answers_are_the_same(seed: int) -> 
     assert {State.COMMITTED, State.ABORTED} <= {answer[0] for answer in alone}
 
 
-async def test_an_observer_sees_each_decision_and_does_not_change_its_path() -> None:
+async def test_observer_does_not_disable_batching() -> None:
     seen: list[Any] = []
     async with serving_one() as served:
         served.node.events.attach(seen.append)
@@ -96,7 +96,7 @@ async def test_an_observer_sees_each_decision_and_does_not_change_its_path() -> 
     ]
 
 
-async def test_a_request_that_arrives_alone_is_not_checked_by_columns() -> None:
+async def test_single_request_skips_batch_path() -> None:
     async with serving_one() as served:
         caller = await Caller.of(served)
         with mock.patch.object(DecideHandler, "decide_together", return_value=False) as together:
@@ -105,7 +105,7 @@ async def test_a_request_that_arrives_alone_is_not_checked_by_columns() -> None:
     assert not together.called
 
 
-async def test_a_participant_that_the_program_has_called_is_told_of_each_decision() -> None:
+async def test_called_participant_receives_batched_decisions() -> None:
     async with serving_one() as served:
         caller, bank = await Caller.of(served), await Bank("bank").join(served)
         txids = [new_txid() for _ in range(9)]
@@ -116,8 +116,8 @@ async def test_a_participant_that_the_program_has_called_is_told_of_each_decisio
             await bank.hears("commit" if number % 2 else "abort", txid)
 
 
-async def test_a_node_without_room_for_all_takes_as_many_as_it_can() -> None:
-    """They are proposed one at a time then, and only what has no room is refused."""
+async def test_batch_over_proposal_limit_is_partly_accepted() -> None:
+    """The requests are then proposed one at a time, and only the excess is refused."""
     async with serving_one(bounds=NodeBounds(proposals_max=4)) as served:
         caller, consensus = await Caller.of(served), served.consensus
         propose, taken = consensus.propose, []
@@ -138,7 +138,7 @@ async def test_a_node_without_room_for_all_takes_as_many_as_it_can() -> None:
 
 
 @pytest.mark.parametrize("branches", [None, 0, False, "", b"", {}, 0.0])
-async def test_branches_that_are_not_a_list_are_refused_together_too(branches: Any) -> None:
+async def test_batch_refuses_non_list_branches(branches: Any) -> None:
     async with serving_one() as served:
         caller, txid = await Caller.of(served), new_txid()
         sent = [
@@ -150,7 +150,7 @@ async def test_branches_that_are_not_a_list_are_refused_together_too(branches: A
         assert served.decision(txid) is None
 
 
-async def test_a_participant_hears_of_an_abort_whose_branches_the_ledger_adds() -> None:
+async def test_abort_reaches_branches_added_by_ledger() -> None:
     """The program that took the locks has gone. Its transaction may have prepared at the participant."""
     log, txid = Log("n1", "n2"), new_txid()
     async with serving(log) as (_, follower):

@@ -1,4 +1,4 @@
-"""An outcome is told until it is acknowledged, and what is not an acknowledgement is never taken for one."""
+"""An outcome is redelivered until it is acknowledged, and no other response counts as an acknowledgement."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def outstanding(served: Served, txid: TxId) -> tuple[str, ...]:
     return decision.outstanding
 
 
-async def test_a_commit_is_told_again_and_again_until_it_is_acknowledged() -> None:
+async def test_commit_is_retried_until_acknowledged() -> None:
     async with serving_one() as served:
         bank, client, txid = await Bank("a", commit=BROKEN).join(served), await Caller.of(served), new_txid()
         assert (await client.submit(txid, "a"))[0] == State.COMMITTED
@@ -46,7 +46,7 @@ async def test_a_commit_is_told_again_and_again_until_it_is_acknowledged() -> No
         await async_until(lambda: outstanding(served, txid) == ())
 
 
-async def test_an_answer_that_is_not_true_is_no_acknowledgement() -> None:
+async def test_only_true_counts_as_acknowledgement() -> None:
     async with serving_one() as served:
         bank, client, txid = await Bank("a", commit="done").join(served), await Caller.of(served), new_txid()
         await client.submit(txid, "a")
@@ -54,7 +54,7 @@ async def test_an_answer_that_is_not_true_is_no_acknowledgement() -> None:
         assert outstanding(served, txid) == ("a",)
 
 
-async def test_a_participant_that_was_away_is_told_at_once_when_it_connects() -> None:
+async def test_outcome_is_delivered_on_reconnect() -> None:
     async with serving_one(bounds=replace(SHORT, delivery_retry_ms_min=60_000, delivery_retry_ms_max=60_000)) as served:
         bank, client, txid = await Bank("a", commit=BROKEN).join(served), await Caller.of(served), new_txid()
         await client.submit(txid, "a")
@@ -67,7 +67,7 @@ async def test_a_participant_that_was_away_is_told_at_once_when_it_connects() ->
         await async_until(lambda: outstanding(served, txid) == ())
 
 
-async def test_an_outcome_whose_answer_is_lost_with_the_connection_is_told_again() -> None:
+async def test_outcome_is_resent_after_lost_acknowledgement() -> None:
     async with serving_one() as served:
         bank, client, txid = await Bank("a", commit=SILENCE).join(served), await Caller.of(served), new_txid()
         await client.submit(txid, "a")
@@ -78,7 +78,7 @@ async def test_an_outcome_whose_answer_is_lost_with_the_connection_is_told_again
         await async_until(lambda: outstanding(served, txid) == ())
 
 
-async def test_an_instance_that_hangs_does_not_keep_the_outcome_from_another() -> None:
+async def test_delivery_fails_over_from_hung_instance() -> None:
     async with serving_one(bounds=replace(SHORT, delivery_answer_ms=10)) as served:
         hangs, client, txid = await Bank("a", commit=SILENCE).join(served), await Caller.of(served), new_txid()
         await client.submit(txid, "a")
@@ -92,7 +92,7 @@ async def test_an_instance_that_hangs_does_not_keep_the_outcome_from_another() -
         hangs.speak(True)  # too late to matter, and no bug
 
 
-async def test_not_more_than_the_bound_is_in_flight_to_one_participant() -> None:
+async def test_in_flight_deliveries_are_limited() -> None:
     async with serving_one(bounds=replace(SHORT, deliveries_in_flight_max=2)) as served:
         bank = await Bank("a", commit=SILENCE).join(served)
         client = await Caller.of(served)
@@ -108,7 +108,7 @@ async def test_not_more_than_the_bound_is_in_flight_to_one_participant() -> None
         assert [heard[1] for heard in bank.heard if heard[0] == "commit"] == txids
 
 
-async def test_outcomes_beyond_the_bound_are_left_to_the_leader() -> None:
+async def test_outcomes_over_limit_are_left_to_leader() -> None:
     async with serving_one(bounds=replace(SHORT, deliveries_pending_max=2)) as served:
         delivery, txids = served.node.delivery, [new_txid() for _ in range(3)]
         for txid in txids[:2]:
@@ -121,7 +121,7 @@ async def test_outcomes_beyond_the_bound_are_left_to_the_leader() -> None:
         assert {txid for _, txid in bank.heard} == set(txids[1:])
 
 
-async def test_the_same_outcome_is_not_delivered_twice_at_a_time() -> None:
+async def test_concurrent_deliveries_are_deduplicated() -> None:
     async with serving_one() as served:
         bank, txid = await Bank("a", abort=SILENCE).join(served), new_txid()
         for _ in range(3):
@@ -132,7 +132,7 @@ async def test_the_same_outcome_is_not_delivered_twice_at_a_time() -> None:
         assert bank.told(txid) == ["abort"]
 
 
-async def test_delivery_stops_when_another_node_completes_the_branch() -> None:
+async def test_delivery_stops_when_another_node_completes_branch() -> None:
     async with serving(Log("n1", "n2")) as (n1, _):
         bank, client, txid = await Bank("a", commit=BROKEN).join(n1), await Caller.of(n1), new_txid()
         await client.submit(txid, "a")
@@ -144,7 +144,7 @@ async def test_delivery_stops_when_another_node_completes_the_branch() -> None:
 # -- damage -------------------------------------------------------------------------------------------------------
 
 
-async def test_not_prepared_is_damage_and_never_an_acknowledgement(caplog: pytest.LogCaptureFixture) -> None:
+async def test_not_prepared_is_damage_and_never_acknowledgement(caplog: pytest.LogCaptureFixture) -> None:
     """Treating "no such transaction" as success would hide that the other branches committed alone."""
     async with serving_one() as served:
         await Bank("a", commit=NOT_PREPARED).join(served)
@@ -160,7 +160,7 @@ async def test_not_prepared_is_damage_and_never_an_acknowledgement(caplog: pytes
         assert await client.outcome(txid) is State.COMMITTED
 
 
-async def test_damage_is_said_once_recorded_once_and_told_slowly(caplog: pytest.LogCaptureFixture) -> None:
+async def test_damage_is_recorded_once_and_retried_slowly(caplog: pytest.LogCaptureFixture) -> None:
     async with serving_one(bounds=replace(SHORT, damage_retry_ms=2)) as served:
         bank, client, txid = await Bank("a", commit=NOT_PREPARED).join(served), await Caller.of(served), new_txid()
         with caplog.at_level(logging.CRITICAL):
@@ -173,7 +173,7 @@ async def test_damage_is_said_once_recorded_once_and_told_slowly(caplog: pytest.
         await async_until(lambda: outstanding(served, txid) == ())
 
 
-async def test_damage_that_could_not_be_recorded_is_recorded_later() -> None:
+async def test_failed_damage_record_is_retried() -> None:
     async with serving_one(bounds=replace(SHORT, damage_retry_ms=2)) as served:
         bank, client, txid = await Bank("a", commit=SILENCE).join(served), await Caller.of(served), new_txid()
         await client.submit(txid, "a")
@@ -189,7 +189,7 @@ async def test_damage_that_could_not_be_recorded_is_recorded_later() -> None:
         await async_until(lambda: list(served.consensus.ledger.damages()))
 
 
-async def test_an_abort_of_what_the_participant_has_committed_is_damage() -> None:
+async def test_abort_of_committed_branch_is_damage() -> None:
     async with serving_one() as served:
         bank = await Bank("a", prepare=[1, ""], abort=RpcError("already_committed", "it is")).join(served)
         await Bank("b", prepare=[0, "no"]).join(served)
@@ -199,7 +199,7 @@ async def test_an_abort_of_what_the_participant_has_committed_is_damage() -> Non
         assert bank.told(txid) == ["abort"]
 
 
-async def test_an_abort_behind_the_horizon_of_what_was_committed_before_it_is_no_damage(
+async def test_abort_of_forgotten_commit_is_not_damage(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     """Found by the simulator: a txid is used again when its COMMIT is forgotten, at a node that does not
@@ -224,7 +224,7 @@ async def test_an_abort_behind_the_horizon_of_what_was_committed_before_it_is_no
 # -- acknowledgements into the ledger -----------------------------------------------------------------------------
 
 
-async def test_acknowledgements_are_gathered_into_one_command() -> None:
+async def test_acknowledgements_are_batched() -> None:
     async with serving_one(bounds=replace(SHORT, acks_gather_ms=60_000, acks_gathered_max=4)) as served:
         await Bank("a").join(served)
         await Bank("b").join(served)
@@ -238,7 +238,7 @@ async def test_acknowledgements_are_gathered_into_one_command() -> None:
         assert sum(len(branches) for _, branches in made.acks) >= 4
 
 
-async def test_acknowledgements_survive_a_time_without_a_leader(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_acknowledgements_survive_leader_loss(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftcoord.node.completion._RETRY_MS", 2)
     async with serving_one() as served:
         bank, client, txid = await Bank("a", commit=SILENCE).join(served), await Caller.of(served), new_txid()
@@ -274,7 +274,7 @@ async def test_acks_in_doubt_are_proposed_again_with_newer_ones(
         await async_until(lambda: served.consensus.ledger.open_count == 0)
 
 
-async def test_acknowledgements_held_beyond_the_bound_lose_the_oldest() -> None:
+async def test_full_ack_buffer_drops_oldest() -> None:
     async with serving_one(bounds=replace(SHORT, acks_held_max=2, acks_gather_ms=60_000)) as served:
         txids = [new_txid() for _ in range(3)]
         for txid in txids:
@@ -286,7 +286,7 @@ async def test_acknowledgements_held_beyond_the_bound_lose_the_oldest() -> None:
         assert served.node.completion.waiting == 2
 
 
-async def test_an_acknowledgement_that_the_ledger_does_not_wait_for_is_not_proposed() -> None:
+async def test_unneeded_acknowledgement_is_not_proposed() -> None:
     async with serving_one() as served:
         known, unknown = new_txid(), new_txid()
         served.consensus.log.append(Decide(known, Verdict.COMMIT, ("a",), "", "", 0))
@@ -298,7 +298,7 @@ async def test_an_acknowledgement_that_the_ledger_does_not_wait_for_is_not_propo
 # -- sessions -----------------------------------------------------------------------------------------------------
 
 
-async def test_an_instance_that_connects_anew_replaces_its_half_dead_session() -> None:
+async def test_reconnect_replaces_stale_session() -> None:
     async with serving_one() as served:
         bank = await Bank("a").join(served)
         old = bank.conns[0]
@@ -308,7 +308,7 @@ async def test_an_instance_that_connects_anew_replaces_its_half_dead_session() -
         assert (await (await Caller.of(served)).submit(new_txid(), "a"))[0] == State.COMMITTED
 
 
-async def test_of_several_instances_the_one_with_less_to_do_is_asked() -> None:
+async def test_least_loaded_instance_is_picked() -> None:
     async with serving_one() as served:
         busy = await Bank("a", prepare=SILENCE).join(served)
         client = await Caller.of(served)

@@ -1,4 +1,4 @@
-"""A branch is whatever can be asked and told: it need not be a connection."""
+"""Any Endpoint implementation can serve a branch, even without a connection."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.until import async_until
 
 
 class Here:
-    """A branch in this very process."""
+    """An in-process endpoint."""
 
     def __init__(self, vote: Vote, *told: NotDone | None) -> None:
         self.vote = vote
@@ -38,9 +38,7 @@ class Here:
 
 
 @pytest.mark.parametrize(("vote", "outcome"), [(Vote.yes(), Verdict.COMMIT), (Vote.no("sold out"), Verdict.ABORT)])
-async def test_a_branch_that_is_no_connection_votes_and_is_told_until_it_acknowledges(
-    vote: Vote, outcome: Verdict
-) -> None:
+async def test_in_process_endpoint_votes_and_gets_outcome(vote: Vote, outcome: Verdict) -> None:
     async with serving_one(bounds=NodeBounds(delivery_retry_ms_min=1)) as served:
         here, other = Here(vote, NotDone("internal", "not now")), Here(Vote.yes(), NotDone("internal", "not now"))
         for name, endpoint in (("a", here), ("b", other)):
@@ -52,7 +50,7 @@ async def test_a_branch_that_is_no_connection_votes_and_is_told_until_it_acknowl
         assert here.heard.count((txid, outcome)) == (2 if outcome is Verdict.COMMIT else 0)
 
 
-async def test_a_branch_that_is_gone_or_busy_is_not_asked() -> None:
+async def test_closed_or_busy_endpoint_gets_no_prepare() -> None:
     async with serving_one() as served:
         here, client = Here(Vote.yes()), await Caller.of(served)
         served.node.sessions.add("a", "1", here)

@@ -1,4 +1,4 @@
-"""What a node gives its observers: a transaction from its submit to its last acknowledgement."""
+"""The events that observers receive, from a submit to its last acknowledgement."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.node.world import NO, Bank, Caller, new_txid, serving_one
 from tests.support.until import async_until
 
 
-async def test_a_transaction_is_seen_from_its_submit_to_its_last_acknowledgement() -> None:
+async def test_observer_sees_whole_transaction() -> None:
     seen: list[Any] = []
     async with serving_one() as served:
         served.node.events.attach(seen.append)
@@ -34,7 +34,7 @@ async def test_a_transaction_is_seen_from_its_submit_to_its_last_acknowledgement
     ]
 
 
-async def test_a_request_that_is_answered_with_an_error_is_seen() -> None:
+async def test_observer_sees_refused_requests() -> None:
     seen: list[Any] = []
     async with serving_one() as served:
         served.node.events.attach(seen.append)
@@ -46,7 +46,7 @@ async def test_a_request_that_is_answered_with_an_error_is_seen() -> None:
     assert all(isinstance(event.error, LocalProtocolError) for event in refused)
 
 
-async def test_an_observer_that_raises_at_every_event_changes_no_outcome() -> None:
+async def test_failing_observer_does_not_change_outcome() -> None:
     def broken(event: Any) -> None:
         raise ValueError
 
@@ -63,7 +63,7 @@ async def test_an_observer_that_raises_at_every_event_changes_no_outcome() -> No
         assert not served.halted
 
 
-async def test_with_no_observer_no_event_is_made(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_no_events_are_created_without_observer(monkeypatch: pytest.MonkeyPatch) -> None:
     made: list[Any] = []
     for kind in (events.Submitting, events.Asking, events.Voted, events.Decided, events.Delivering):
         monkeypatch.setattr(kind, "__init__", lambda *args: made.append(args))

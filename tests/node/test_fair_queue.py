@@ -1,6 +1,4 @@
-"""One client asks for much beside others that ask for little: these do not wait for it, and outcomes wait for
-no new work.
-"""
+"""A heavy client does not delay light ones, and outcome queries never wait behind new work."""
 
 from __future__ import annotations
 
@@ -23,22 +21,22 @@ from tests.support.until import async_until
 SHARE = 3
 PATIENT_MS = 60_000
 BOUNDS = NodeBounds(tenant_share=SHARE, tenant_pace=0, tenant_active_ms=3_600_000)
-"""Who has asked once has new work for as long as a test lasts."""
+"""With these limits, a tenant stays active for the whole test after one request."""
 
 
 def known(served: Served) -> list[Tenant]:
-    """In the order in which they came."""
+    """Return the tenants in order of arrival."""
     return list(served.node._port._fair_queue._tenants.values())
 
 
 async def sharing(served: Served, greedy: Caller, *others: Caller) -> None:
-    """Both have new work, and the node has noticed it."""
+    """Make both tenants active, and wait until the node has detected it."""
     for each in (greedy, *others):
         await each.decide(new_txid())
     await async_until(lambda: known(served)[0].share == SHARE)
 
 
-async def test_busy_client_gets_its_share_among_others_and_everything_when_alone() -> None:
+async def test_busy_client_is_limited_only_under_contention() -> None:
     async with serving_one(bounds=BOUNDS) as served:
         greedy, polite = await Caller.of(served), await Caller.of(served)
         bank = await Bank("bank", prepare=SILENCE).join(served)
@@ -70,7 +68,7 @@ async def test_clients_with_equal_load_are_not_queued() -> None:
         assert {State(answer[0]) for answer in await asyncio.gather(*asked)} == {State.COMMITTED}
 
 
-async def test_queued_requests_start_in_order_as_others_are_answered() -> None:
+async def test_queued_requests_start_in_order() -> None:
     async with serving_one(bounds=BOUNDS) as served:
         greedy, polite = await Caller.of(served), await Caller.of(served)
         bank = await Bank("bank", prepare=SILENCE).join(served)
@@ -84,7 +82,7 @@ async def test_queued_requests_start_in_order_as_others_are_answered() -> None:
         assert [txid for method, txid in bank.heard if method == "prepare"] == txids
 
 
-async def test_status_resolve_and_complete_do_not_wait_for_new_work() -> None:
+async def test_status_resolve_and_complete_bypass_queue() -> None:
     async with serving_one(bounds=BOUNDS) as served:
         greedy, polite = await Caller.of(served), await Caller.of(served)
         bank = await Bank("bank", prepare=SILENCE).join(served)
@@ -102,7 +100,7 @@ async def test_status_resolve_and_complete_do_not_wait_for_new_work() -> None:
             one.add_done_callback(lambda future: future.exception())
 
 
-async def test_decisions_of_a_greedy_tenant_are_counted_too(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_decisions_of_greedy_tenant_are_counted_too(monkeypatch: pytest.MonkeyPatch) -> None:
     async with serving_one(bounds=BOUNDS) as served:
         greedy, polite = await Caller.of(served), await Caller.of(served)
         await sharing(served, greedy, polite)
@@ -123,7 +121,7 @@ async def refusal_of(asked: asyncio.Future[Any]) -> RpcError:
     return refused.value
 
 
-async def test_request_queued_for_half_its_timeout_is_refused_unstarted() -> None:
+async def test_request_queued_for_half_its_timeout_is_refused() -> None:
     async with serving_one(bounds=BOUNDS) as served:
         greedy, polite = await Caller.of(served), await Caller.of(served)
         bank = await Bank("bank", prepare=SILENCE).join(served)
@@ -150,7 +148,7 @@ async def test_request_queued_for_half_its_timeout_is_refused_unstarted() -> Non
         (NodeBounds(tenant_kib_max=400), "x" * 99_000, "the limit for one client is"),
     ],
 )
-async def test_so_much_may_be_open_and_one_more_is_overloaded(bounds: NodeBounds, payload: str, says: str) -> None:
+async def test_tenant_over_limit_is_overloaded(bounds: NodeBounds, payload: str, says: str) -> None:
     async with serving_one(bounds=bounds) as served:
         client = await Caller.of(served)
         bank = await Bank("bank", prepare=SILENCE).join(served)
@@ -165,7 +163,7 @@ async def test_so_much_may_be_open_and_one_more_is_overloaded(bounds: NodeBounds
         assert State((await client.submit(new_txid(), "bank"))[0]) is State.COMMITTED
 
 
-async def test_one_identity_is_one_tenant_over_all_its_connections(tmp_path: Path) -> None:
+async def test_connections_of_one_identity_share_tenant(tmp_path: Path) -> None:
     from raftcoord.tls.authority import Authority
     from raftcoord.tls.principals import Principal
     from tests.tls.connections import open_as
@@ -185,7 +183,7 @@ async def test_one_identity_is_one_tenant_over_all_its_connections(tmp_path: Pat
         await async_until(lambda: not known(served))
 
 
-async def test_a_node_that_stops_sends_what_waits_to_another_one() -> None:
+async def test_stopping_node_refuses_queued_requests() -> None:
     async with serving_one(bounds=BOUNDS) as served:
         greedy, polite = await Caller.of(served), await Caller.of(served)
         bank = await Bank("bank", prepare=SILENCE).join(served)
@@ -198,7 +196,7 @@ async def test_a_node_that_stops_sends_what_waits_to_another_one() -> None:
         await asyncio.gather(*asked[:-1])
 
 
-async def test_overloaded_node_starts_no_new_work_and_still_reports_outcomes() -> None:
+async def test_overloaded_node_still_reports_outcomes() -> None:
     async with serving_one(bounds=NodeBounds(proposals_max=8)) as served:
         client = await Caller.of(served)
         await Bank("bank", prepare=SILENCE).join(served)
@@ -216,8 +214,8 @@ async def test_overloaded_node_starts_no_new_work_and_still_reports_outcomes() -
             one.add_done_callback(lambda future: future.exception())
 
 
-async def test_lock_waiters_do_not_fill_the_queue() -> None:
-    """Thousands may wait for locks at one node. It began nothing new then, for as long as they waited."""
+async def test_lock_waiters_do_not_fill_queue() -> None:
+    """Thousands of callers may wait for locks at one node, and must not block new work."""
     async with serving_one(bounds=NodeBounds(proposals_max=8)) as served:
         client = await Caller.of(served)
         asked = [client.begin("lock", "a1" * 16, n, ["job"], False, "test", n, 60_000, 20_000) for n in range(1, 8)]

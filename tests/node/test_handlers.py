@@ -16,7 +16,7 @@ from raftcoord.tls.principals import Role
 from tests.node.world import Bank, Caller, new_txid, serving_one
 
 
-async def test_every_operation_is_served_only_to_the_roles_that_may_call_it() -> None:
+async def test_operations_are_restricted_by_role() -> None:
     async with serving_one() as served:
         for role in Role:
             methods = served.node.handlers.methods(role)
@@ -32,7 +32,7 @@ async def test_every_operation_is_served_only_to_the_roles_that_may_call_it() ->
 
 
 class Shouted(NamedTuple):
-    """What the operation of this test takes."""
+    """The request of the test operation."""
 
     text: Annotated[str, fields.WHY]
     times: Annotated[int, fields.up_to(3)] = 1
@@ -51,7 +51,7 @@ def shout(request: Shouted, caller: callers.Caller, answer: callers.OnAnswer) ->
     answer(request.text.upper() * request.times)
 
 
-async def test_an_operation_that_is_added_in_one_place_is_served_by_node_and_client() -> None:
+async def test_new_operation_works_on_node_and_client() -> None:
     async with serving_one() as served:
         served.node.handlers.add(SHOUT, shout)
         async with AsyncClient.from_addresses([f"127.0.0.1:{served.node.client_port}"]) as client:

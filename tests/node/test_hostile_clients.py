@@ -1,4 +1,4 @@
-"""A node as a process, and strangers at its ports: its memory, its log, and the rate of another client while they try.
+"""A node process under hostile traffic: its memory, its log volume and another client's latency stay bounded.
 
 The bounds are far above what is measured (a few MB, ten lines) and far below what it was without them (hundreds of MB,
 thousands of lines, no decision for a minute).
@@ -46,7 +46,7 @@ EMPTY_MAPS = b"\xdc\xff\xff" + b"\x80" * 0xFFFF
 
 
 class Node:
-    """One node that is a whole cluster."""
+    """A single-node cluster."""
 
     def __init__(self, config: Path, peer: int, client: int) -> None:
         self.peer, self.client = peer, client
@@ -59,7 +59,7 @@ class Node:
         assert b"ready" in self.process.stdout.readline()
 
     def memory_mb(self) -> int:
-        """At most so far."""
+        """Return the peak memory use so far."""
         status = Path(f"/proc/{self.process.pid}/status").read_text()
         return int(next(line for line in status.splitlines() if line.startswith("VmHWM")).split()[1]) // 1024
 
@@ -76,7 +76,7 @@ class Node:
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
-    """The same for each stranger: what one leaves behind counts for the next."""
+    """Share one node between all cases, so that leaks accumulate."""
     peer, client = free_ports(2)
     node = Node(write_config(tmp_path_factory.mktemp("node"), peer, client), peer, client)
     yield node
@@ -85,7 +85,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
 
 
 def sent(node: Node, port: int, hello: bool, data: bytes) -> None:
-    """Say it, and wait for the end."""
+    """Send the data, and wait until the connection closes."""
     with node.dial(port, hello) as stranger, contextlib.suppress(OSError):
         stranger.sendall(data)
         while stranger.recv(1 << 20):
@@ -149,11 +149,9 @@ INPUTS = [
 
 @pytest.mark.skipif(sys.platform != "linux", reason="memory is read from /proc")
 @pytest.mark.parametrize("hostile", INPUTS, ids=lambda each: each.__name__)
-def test_a_stranger_takes_little_memory_few_lines_and_nobody_s_time(
-    node: Node, hostile: Callable[[Node], None]
-) -> None:
+def test_hostile_client_has_bounded_impact(node: Node, hostile: Callable[[Node], None]) -> None:
     async def decide() -> float:
-        """Decide while the stranger is at work; the longest pause (s)."""
+        """Make decisions during the hostile traffic, and return the longest stall (s)."""
         async with AsyncClient.from_addresses([f"127.0.0.1:{node.client}"]) as client:
             for _ in range(20):
                 await asyncio.gather(*[client.decide(TxId.new(), Verdict.ABORT, timeout=PATIENCE_S) for _ in range(60)])

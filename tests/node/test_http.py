@@ -1,4 +1,4 @@
-"""The HTTP port: the operations as JSON, health and metrics, and what it does not let in."""
+"""The HTTP port: operations as JSON, health checks, metrics and rejected requests."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ JSON = {"Content-Type": "application/json"}
 SERVED = [operation for operation in OPERATIONS if operation.method_for(Role.OPERATOR)]
 
 
-async def test_an_outcome_is_decided_once_whoever_asks() -> None:
+async def test_transaction_is_decided_once() -> None:
     async with served_over_http() as world:
         txid = new_txid()
         first = await world.post("decide", txid=str(txid), verdict="COMMIT", branches=["a"])
@@ -59,7 +59,7 @@ async def test_an_outcome_is_decided_once_whoever_asks() -> None:
         assert (again.status_code, again.json()["error"]) == (409, "txid_used")
 
 
-async def test_caller_in_another_language_waits_for_a_service() -> None:
+async def test_http_caller_waits_for_joined_service() -> None:
     async with served_over_http() as world:
         world.served.node.sessions.add_resources(["stock"])
         txid, key = str(new_txid()), (await world.post("ticket_key")).json()["key"]
@@ -80,7 +80,7 @@ async def test_caller_in_another_language_waits_for_a_service() -> None:
         assert (await waiting).json() is True
 
 
-async def test_a_transaction_is_run_and_an_abort_is_an_answer() -> None:
+async def test_aborted_submit_returns_200() -> None:
     async with served_over_http() as world:
         await Bank("a").join(world.served)
         await Bank("b", prepare=NO).join(world.served)
@@ -95,8 +95,8 @@ async def test_a_transaction_is_run_and_an_abort_is_an_answer() -> None:
         assert (found["state"], found["branch"], found["cause"], found["code"]) == ("ABORTED", "b", "voted-no", None)
 
 
-async def test_a_txid_that_may_have_run_long_ago_is_not_refused_like_a_mistake() -> None:
-    """Who takes a new txid after any refusal pays twice."""
+async def test_forgotten_txid_returns_410() -> None:
+    """A client that took this for an ordinary refusal would retry with a new txid and pay twice."""
     async with served_over_http() as world:
         await Bank("a").join(world.served)
         txid = new_txid()
@@ -106,7 +106,7 @@ async def test_a_txid_that_may_have_run_long_ago_is_not_refused_like_a_mistake()
             assert (refused.status_code, refused.json()["error"]) == (410, "forgotten")
 
 
-async def test_an_error_says_whether_anything_was_attempted() -> None:
+async def test_error_status_shows_whether_request_was_attempted() -> None:
     async with served_over_http() as world:
         txid = str(new_txid())
         world.served.consensus.refusing = Overloaded("the queue is full; try again")
@@ -118,8 +118,8 @@ async def test_an_error_says_whether_anything_was_attempted() -> None:
         assert (unknown.status_code, unknown.json()["error"], unknown.json()["txid"]) == (504, "in_doubt", txid)
 
 
-async def test_a_node_that_stands_still_decides_nothing_that_was_reported_as_not_attempted() -> None:
-    """Its disk hangs, say, or it was paused: the port, which has a thread of its own, answers before it."""
+async def test_stalled_node_never_runs_refused_request() -> None:
+    """The HTTP port has its own thread, so it can time out while the node is stalled, for example on its disk."""
     async with served_over_http(short_timeouts=True) as world:
         url = str(world.http.base_url.join("/v1/decide"))
         with ThreadPoolExecutor() as callers:
@@ -144,7 +144,7 @@ async def test_a_node_that_stands_still_decides_nothing_that_was_reported_as_not
             )
 
 
-async def test_a_node_that_is_stopped_answers_what_it_was_asked(caplog: pytest.LogCaptureFixture) -> None:
+async def test_stopping_node_responds_to_pending_requests(caplog: pytest.LogCaptureFixture) -> None:
     async with served_over_http() as world:
         txid = str(new_txid())
         reading = asyncio.create_task(world.http.get("/v1/await", params={"txid": txid, "timeout_ms": 20_000}))
@@ -158,8 +158,8 @@ async def test_a_node_that_is_stopped_answers_what_it_was_asked(caplog: pytest.L
     assert not [record for record in caplog.records if record.exc_info]
 
 
-async def test_timed_out_non_idempotent_operation_is_reported_as_not_known(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The first broke the lock, maybe. A second one would take it from the next one who holds it."""
+async def test_non_idempotent_timeout_returns_not_known(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The first request may have broken the lock, and a retry would take it from the next holder."""
     async with served_over_http(short_timeouts=True) as world:
         world.served.consensus.held = True
         monkeypatch.setattr(app, "_ASK_S", 1)  # the node must start the operation within this time
@@ -177,9 +177,7 @@ async def test_timed_out_non_idempotent_operation_is_reported_as_not_known(monke
 
 
 async def test_responses_are_not_cacheable() -> None:
-    """One without an explicit lifetime may be kept (RFC 9111 section 4.2.2): what was undecided would stay so for
-    its readers.
-    """
+    """A response without an explicit lifetime may be cached (RFC 9111 section 4.2.2), and UNDECIDED would go stale."""
     async with served_over_http() as world:
         paths = ("/v1/status?txid=" + str(new_txid()), "/v1/node", "/v1/nothing", "/readyz", "/livez", "/metrics")
         for path in paths:
@@ -214,7 +212,7 @@ async def test_responses_are_not_cacheable() -> None:
         ("act", b'{"what": "kill", "name": "n1"}', 404, "there is no such operation"),  # a held demo alone has it
     ],
 )
-async def test_bad_input_is_one_sentence_and_changes_nothing(
+async def test_bad_input_gets_short_error_and_changes_nothing(
     operation: str, body: bytes, status: int, said: str
 ) -> None:
     async with served_over_http() as world:
@@ -225,20 +223,20 @@ async def test_bad_input_is_one_sentence_and_changes_nothing(
         assert world.served.consensus.proposed == []
 
 
-async def test_a_repeated_name_is_found_among_thousands() -> None:
+async def test_duplicate_key_is_detected_in_large_object() -> None:
     async with served_over_http() as world:
         names = [f"{number:x}" for number in range(9_000)]
         refused = await world.http.get("/v1/node?" + "".join(f"{name}=1&" for name in [*names, names[-1]]))
         assert "appears twice" in refused.json()["message"]
 
 
-async def test_a_whole_number_may_be_written_with_a_fraction_of_zero() -> None:
+async def test_integral_float_is_accepted_as_integer() -> None:
     """JSON has one kind of number, and some programs write 5 as 5.0."""
     async with served_over_http() as world:
         assert (await world.post("txns", limit=5.0)).json()["rows"] == []
 
 
-async def test_a_list_in_a_query_is_given_as_its_items() -> None:
+async def test_query_list_uses_repeated_parameters() -> None:
     async with served_over_http() as world:
         for branches in (["a"], ["a", "b"]):
             found = await world.http.get("/v1/in_flight", params={"branches": branches})
@@ -247,7 +245,7 @@ async def test_a_list_in_a_query_is_given_as_its_items() -> None:
         assert (twice.status_code, "appears twice" in twice.text) == (400, True)
 
 
-async def test_wrong_method_is_refused_with_the_allowed_ones() -> None:
+async def test_wrong_method_returns_405_with_allow_header() -> None:
     async with served_over_http() as world:
         for path, allowed in (("/v1/decide", "POST"), ("/v1/status", "GET, POST")):
             refused = await world.http.request("DELETE", path)
@@ -255,7 +253,7 @@ async def test_wrong_method_is_refused_with_the_allowed_ones() -> None:
 
 
 async def test_cross_origin_requests_are_rejected() -> None:
-    """It can send a form to any address, and bind a name of its own to this machine."""
+    """A web page can post a form to any address, or point its own host name at this machine."""
     async with served_over_http() as world:
         body = json.dumps({"txid": str(new_txid()), "verdict": "COMMIT"})
         form = await world.http.post("/v1/decide", content=body, headers={"Content-Type": "text/plain"})
@@ -286,7 +284,7 @@ async def test_cross_origin_requests_are_rejected() -> None:
         assert world.served.consensus.proposed == []
 
 
-async def test_ready_means_that_the_latest_outcomes_are_known_here() -> None:
+async def test_readyz_requires_up_to_date_node() -> None:
     async with served_over_http() as world:
         assert (await world.http.get("/livez")).status_code == 200
         assert (await world.http.get("/readyz")).status_code == 200
@@ -313,7 +311,7 @@ async def test_every_operation_is_served_and_described() -> None:
                 assert answer.status_code == 200, answer.text
 
 
-async def test_participant_problems_appear_in_the_cluster_view_and_the_metrics() -> None:
+async def test_participant_problems_appear_in_cluster_and_metrics() -> None:
     async with served_over_http() as world:
         till = await Bank("till").join(world.served)
         await till.ask("report", "till", "a" * 32, "disk full", 7_000)
@@ -325,7 +323,7 @@ async def test_participant_problems_appear_in_the_cluster_view_and_the_metrics()
         assert 'raftcoord_branch_problem{branch="till",problem="not_connected"} 0.0' in text
 
 
-async def test_one_node_answers_for_all_of_them() -> None:
+async def test_cluster_endpoint_aggregates_all_nodes() -> None:
     async with served_over_http() as world:
         await Bank("a", prepare=NO).join(world.served)
         txid = new_txid()
@@ -341,7 +339,7 @@ async def test_one_node_answers_for_all_of_them() -> None:
         assert (await world.http.get("/v1/why", params={"txid": "x"})).status_code == 400
 
 
-async def test_waiting_transactions_are_explained_by_branch_and_searchable() -> None:
+async def test_waiting_transactions_are_explained_and_searchable() -> None:
     async with served_over_http() as world:
         decided = []
         for number in range(3):
@@ -359,7 +357,7 @@ async def test_waiting_transactions_are_explained_by_branch_and_searchable() -> 
         assert (await world.http.get("/v1/search", params={"text": "x" * 256})).status_code == 400
 
 
-async def test_the_dashboard_loads_from_this_node_alone() -> None:
+async def test_dashboard_loads_only_local_resources() -> None:
     async with served_over_http() as world:
         page = await world.http.get("/")
         assert page.headers["Content-Type"].startswith("text/html")
@@ -374,7 +372,7 @@ async def test_the_dashboard_loads_from_this_node_alone() -> None:
         assert (await world.http.get("/", headers={"Host": "evil.example"})).status_code == 421
 
 
-async def test_metrics_match_the_transactions_that_ran() -> None:
+async def test_metrics_match_transactions_that_ran() -> None:
     async with served_over_http() as world:
         await Bank("a").join(world.served)
         stuck = await Bank("b", commit=SILENCE).join(world.served)
@@ -404,12 +402,12 @@ async def test_metrics_match_the_transactions_that_ran() -> None:
 
 
 def samples(text: str, name: str) -> dict[str, float]:
-    """The samples of that name, by the value of their only label."""
+    """Return the samples of that name, by the value of their only label."""
     found = re.findall(rf'^{name}{{\w+="(\w+)"}} (.*)$', text, re.MULTILINE)
     return {label: float(value) for label, value in found}
 
 
-async def test_the_abort_of_a_block_has_its_cause_in_answers_and_metrics() -> None:
+async def test_abort_cause_appears_in_response_and_metrics() -> None:
     async with served_over_http() as world:
         world.log.append(RaiseVersion(CAUSES))
         txid, why = str(new_txid()), {"cause": "voted-no", "branch": "card", "code": "declined"}
@@ -423,7 +421,7 @@ async def test_the_abort_of_a_block_has_its_cause_in_answers_and_metrics() -> No
         ] == "bad_request"
 
 
-async def test_a_call_returns_the_result_of_the_participant() -> None:
+async def test_call_returns_participant_result() -> None:
     async with served_over_http() as world:
         await Bank("a", prepare=[1, "", {"id": 7}]).join(world.served)
         given = {"participant": "a", "payload": 1, "held_ms": 60_000, "timeout_ms": 60_000}
@@ -467,7 +465,7 @@ async def test_aborts_are_counted_by_their_cause() -> None:
     }
 
 
-async def test_a_pause_of_the_process_loses_no_count(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_process_stall_loses_no_metric_counts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "OBSERVER_SLOW_MS", 0)  # every event counts as slow, as during a pause
     monkeypatch.setattr(limits, "OBSERVER_REST", 10**9)
     async with served_over_http() as world:
@@ -478,7 +476,7 @@ async def test_a_pause_of_the_process_loses_no_count(monkeypatch: pytest.MonkeyP
     assert samples(text, "raftcoord_aborts_total")["voted_no"] == 3
 
 
-async def test_open_transactions_are_counted_by_their_age_and_queues_with_their_bounds() -> None:
+async def test_metrics_report_open_ages_and_queue_lengths() -> None:
     async with served_over_http() as world:
         stuck = await Bank("a", commit=SILENCE).join(world.served)
         for _ in range(3):
@@ -497,7 +495,7 @@ async def test_open_transactions_are_counted_by_their_age_and_queues_with_their_
     assert most["deliveries"] == NodeBounds().deliveries_pending_max
 
 
-async def test_an_outcome_that_a_branch_cannot_carry_out_is_counted_each_time() -> None:
+async def test_every_postponed_delivery_is_counted() -> None:
     async with served_over_http() as world:
         full, txid = await Bank("a", commit=RpcError("internal", "the disk is full")).join(world.served), new_txid()
         await world.post("submit", txid=str(txid), payloads={"a": 1})
@@ -507,7 +505,7 @@ async def test_an_outcome_that_a_branch_cannot_carry_out_is_counted_each_time() 
     assert float(count) >= 2
 
 
-async def test_participants_beyond_a_bound_are_measured_together(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_participants_over_limit_share_one_label(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "METRICS_PARTICIPANTS_MAX", 2)
     async with served_over_http() as world:
         for name in ("a", "b", "c", "d"):
@@ -518,8 +516,8 @@ async def test_participants_beyond_a_bound_are_measured_together(monkeypatch: py
     assert 'raftcoord_vote_seconds_count{participant="others"} 2.0' in text
 
 
-def test_start_times_drop_the_oldest_when_full(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A transaction that nobody confirmed in time is never told to be decided."""
+def test_start_times_drop_oldest_when_full(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A transaction that is not confirmed in time never produces a Decided event."""
     monkeypatch.setattr(metrics, "BEGUN_MAX", 2)
     begun, now = metrics.StartTimes(lambda: now), 1.0
     for what in "abc":
@@ -556,12 +554,12 @@ async def test_port_in_use_raises_config_error() -> None:
             HttpPort(Address("127.0.0.1", port), world.served.node, ClusterNodes("test", [], {}))
 
 
-def test_the_states_and_verdicts_are_told_by_name() -> None:
+def test_state_and_verdict_names_are_stable() -> None:
     assert [state.name for state in State] == ["ABORTED", "COMMITTED", "UNDECIDED", "FORGOTTEN"]
     assert [verdict.name for verdict in Verdict] == ["ABORT", "COMMIT"]
 
 
-async def test_the_steps_of_a_saga_are_a_list_because_an_object_has_no_order() -> None:
+async def test_saga_steps_must_be_a_list() -> None:
     async with served_over_http() as world:
         refused = await world.post("saga", txid=str(new_txid()), steps={"a": 1, "b": 2})
         assert (refused.status_code, "an object has no order" in refused.json()["message"]) == (400, True)

@@ -59,7 +59,7 @@ async def exchange(world: World, client: socket.socket, *pieces: bytes) -> tuple
 
 
 @pytest.mark.parametrize("split", [0, 20_000, -1])
-async def test_the_header_limit_does_not_depend_on_how_the_request_is_split(split: int) -> None:
+async def test_header_limit_is_independent_of_packet_split(split: int) -> None:
     async with served_over_http() as world:
         with connected(world) as client:
             for excess, expected in ((0, 200), (0, 200), (1, 400)):
@@ -70,7 +70,7 @@ async def test_the_header_limit_does_not_depend_on_how_the_request_is_split(spli
             assert f"{limits.HTTP_HEAD_BYTES_MAX} bytes" in body["message"]
 
 
-async def test_the_body_does_not_count_towards_the_header_limit() -> None:
+async def test_body_does_not_count_towards_header_limit() -> None:
     body = b"{}".ljust(2 * limits.HTTP_HEAD_BYTES_MAX)
     request = post("node", f"Content-Length: {len(body)}", "Cookie: " + "c" * (limits.HTTP_HEAD_BYTES_MAX - 200)) + body
     async with served_over_http() as world:
@@ -91,14 +91,14 @@ async def test_the_body_does_not_count_towards_the_header_limit() -> None:
         pytest.param(post("node", "Transfer-Encoding: chunked", kind="text/csv"), 415, id="invalid after the response"),
     ],
 )
-async def test_a_client_that_is_still_sending_receives_the_refusal(start: bytes, status: int) -> None:
+async def test_client_receives_error_while_still_sending(start: bytes, status: int) -> None:
     async with served_over_http() as world:
         with connected(world) as client:
             received, body = await exchange(world, client, start, b"x" * LARGE)
             assert (received, sorted(body)) == (status, ["error", "message"])
 
 
-async def test_a_refused_client_cannot_keep_its_connection(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_refused_client_cannot_keep_its_connection(monkeypatch: pytest.MonkeyPatch) -> None:
     async with served_over_http() as world:
         with connected(world) as client:
             assert (await exchange(world, client, head_of_size(100)))[0] == 200
@@ -112,7 +112,7 @@ async def test_a_refused_client_cannot_keep_its_connection(monkeypatch: pytest.M
                 await asyncio.to_thread(keep_sending)
 
 
-async def test_a_refused_client_counts_towards_the_connection_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_refused_client_counts_towards_connection_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "HTTP_PATIENCE_MS", 600_000)
     monkeypatch.setattr(limits, "HTTP_CONNECTIONS_MAX", 2)
     async with served_over_http() as world:

@@ -1,6 +1,4 @@
-"""Outcomes over HTTP as server-sent events, and what strangers on this machine can do to the port: nothing that
-others notice.
-"""
+"""Outcomes as server-sent events, and the HTTP port's protection against misbehaving local clients."""
 
 from __future__ import annotations
 
@@ -55,7 +53,7 @@ async def events(response: httpx.Response) -> AsyncIterator[Event]:
 
 
 async def followed(world: World, count: int, last_id: str = "", **query: Any) -> tuple[list[Event], str]:
-    """The first ``count`` events with data, and the id that a browser would remember."""
+    """Return the first ``count`` events with data, and the id that a browser would remember."""
     headers = {**STREAM, **({"Last-Event-ID": last_id} if last_id else {})}
     found: list[Event] = []
     async with world.http.stream("GET", "/v1/watch", params=query, headers=headers) as response:
@@ -70,7 +68,7 @@ async def followed(world: World, count: int, last_id: str = "", **query: Any) ->
     return found, last_id
 
 
-async def test_a_reader_that_comes_back_with_the_last_id_misses_nothing() -> None:
+async def test_stream_resumes_from_last_event_id() -> None:
     async with served_over_http() as world:
         txids = [new_txid() for _ in range(6)]
         for txid in txids:
@@ -89,11 +87,8 @@ def _index(event_id: str) -> int:
     return int(event_id.rpartition("-")[2])
 
 
-async def test_a_reader_that_comes_back_to_another_cluster_is_told_so() -> None:
-    """Another one may have the address by now.
-
-    Its outcomes after the same index would look like those that were missed.
-    """
+async def test_event_id_from_other_cluster_is_refused() -> None:
+    """Another cluster may have taken over the address, and its outcomes would be mistaken for the missed ones."""
     async with served_over_http() as world:
         world.log.append(decided(new_txid()))
         _, last_id = await followed(world, 1, after=0)
@@ -105,14 +100,14 @@ async def test_a_reader_that_comes_back_to_another_cluster_is_told_so() -> None:
         assert (answer.status_code, answer.json()["error"]) == (400, "bad_request")
 
 
-def test_of_several_outcomes_with_one_index_only_the_last_has_the_id() -> None:
+def test_only_last_outcome_per_index_has_event_id() -> None:
     """A reader that is cut off between them gets both again."""
     outcomes = [WatchedOutcome(new_txid(), State.COMMITTED, (), "", "", 1, 1, index) for index in (3, 3, 4)]
     told = written(WatchPosition(2), WatchPage(2, 5, outcomes), "c").split("\n\n")
     assert [event.partition("\n")[0] for event in told] == ["event: outcome", "id: c-3", "id: c-4", "id: c-5", ""]
 
 
-async def test_a_stream_that_fails_says_why_in_an_event_of_its_own_name() -> None:
+async def test_stream_error_is_sent_as_failed_event() -> None:
     """An EventSource has an event "error" already, for lost connections."""
 
     async def ask(_: int) -> WatchPage:
@@ -124,7 +119,7 @@ async def test_a_stream_that_fails_says_why_in_an_event_of_its_own_name() -> Non
     assert told.count("no node leads") == 2
 
 
-async def test_stream_without_an_id_sends_only_new_outcomes() -> None:
+async def test_stream_without_id_sends_only_new_outcomes() -> None:
     async with served_over_http() as world:
         world.log.append(decided(new_txid()))
         async with world.http.stream("GET", "/v1/watch", headers=STREAM) as response:
@@ -135,7 +130,7 @@ async def test_stream_without_an_id_sends_only_new_outcomes() -> None:
             assert (await anext(news)).told["txid"] == str(txid)
 
 
-async def test_await_returns_a_later_outcome() -> None:
+async def test_await_returns_later_outcome() -> None:
     async with served_over_http() as world:
         txid = new_txid()
         waiting = asyncio.create_task(world.http.get("/v1/await", params={"txid": str(txid), "timeout_ms": 60_000}))
@@ -149,14 +144,14 @@ async def test_await_returns_a_later_outcome() -> None:
 @pytest.mark.parametrize(
     ("query", "said"), [({"after": 99}, "beyond the end"), ({"prefix": "x"}, "hex"), ({"x": 1}, "x")]
 )
-async def test_a_wrong_question_is_refused_before_a_stream_begins(query: dict[str, Any], said: str) -> None:
+async def test_invalid_request_is_refused_before_streaming(query: dict[str, Any], said: str) -> None:
     async with served_over_http() as world:
         answer = await world.http.get("/v1/watch", params=query, headers=STREAM)
         assert answer.status_code == 400
         assert said in answer.json()["message"]
 
 
-async def test_streams_leave_room_for_others_and_end_with_the_port(
+async def test_streams_are_limited_and_close_on_shutdown(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(limits, "HTTP_OPERATIONS_MAX", 2)
@@ -178,8 +173,8 @@ async def test_streams_leave_room_for_others_and_end_with_the_port(
     assert not caplog.records  # the server would complain of a stream that it has to cut off
 
 
-async def test_disconnected_client_frees_its_place(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A program whose patience is shorter than its question would otherwise soon have all places."""
+async def test_disconnected_client_frees_its_slot(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a client that disconnects before its requests time out would soon occupy all slots."""
     monkeypatch.setattr(limits, "HTTP_OPERATIONS_MAX", 1)
     async with served_over_http() as world:
         query = {"txid": str(new_txid()), "timeout_ms": 300_000}
@@ -215,7 +210,7 @@ async def test_client_that_does_not_read_is_disconnected(monkeypatch: pytest.Mon
 
 
 async def _probe(world: World) -> bytes:
-    """What a health check gets, which makes a connection each time."""
+    """Run a health check on a new connection, and return the status line."""
     reader, writer = await asyncio.open_connection("127.0.0.1", world.http.base_url.port)
     writer.write(b"GET /livez HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n")
     said = await reader.readline()
@@ -240,7 +235,7 @@ async def test_idle_connections_do_not_block_health_checks(crowd: int) -> None:
             each.close()
 
 
-async def test_a_txid_of_a_megabyte_in_the_path_is_refused() -> None:
+async def test_oversized_url_is_refused() -> None:
     async with served_over_http() as world:
         for path in ("/v1/status?txid=" + "0" * (1 << 20), "/v1/" + "0" * (1 << 20)):
             reader, writer = await asyncio.open_connection("127.0.0.1", world.http.base_url.port)
@@ -250,7 +245,7 @@ async def test_a_txid_of_a_megabyte_in_the_path_is_refused() -> None:
         assert (await world.http.get("/livez")).status_code == 200
 
 
-async def test_an_answer_on_a_connection_that_is_kept_is_not_held_back() -> None:
+async def test_keep_alive_connection_sets_tcp_nodelay() -> None:
     """With Nagle's algorithm its body waits for the reader's delayed acknowledgement of its head: 40 ms each."""
     async with served_over_http() as world:
         await world.http.get("/livez")

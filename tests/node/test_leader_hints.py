@@ -1,4 +1,4 @@
-"""Who leads, and whether it has room: what a node tells its clients."""
+"""Leader hints: how a node notifies clients of the leader and its load."""
 
 import asyncio
 from typing import Any
@@ -15,7 +15,7 @@ from tests.support.until import async_until
 
 
 class Reader(End):
-    """A client that remembers what it was told unasked."""
+    """A client that records its notifications."""
 
     def __init__(self) -> None:
         self.told: list[Any] = []
@@ -25,17 +25,17 @@ class Reader(End):
         self.told.append(params)
 
     async def greeted(self, served: Served, **details: Any) -> Any:
-        """What the hello says of who leads."""
+        """Connect, and return the leader hint from the hello response."""
         _, hello = await dial(served, self, "client", {"name": "reader", **details})
         return hello[LEADING]
 
 
-def test_a_hint_reads_as_it_was_written() -> None:
+def test_hint_round_trips() -> None:
     for hint in (Hint(None), Hint(Leader("n1", 7)), Hint(Leader("n1", 7), is_full=True)):
         assert read_hint(hint.write()) == hint
 
 
-def test_clients_that_asked_for_it_hear_of_the_next_leader_and_others_are_left_alone() -> None:
+def test_only_subscribers_are_notified_of_new_leader() -> None:
     async def main() -> None:
         log = Log("n1", "n2")
         async with serving(log) as (n1, n2):
@@ -53,7 +53,7 @@ def test_clients_that_asked_for_it_hear_of_the_next_leader_and_others_are_left_a
 
 
 @pytest.mark.parametrize("leader", ["n1", "n2"])
-def test_an_overloaded_node_says_so_only_while_it_leads(leader: str) -> None:
+def test_only_leader_reports_overload(leader: str) -> None:
     async def main() -> None:
         log = Log("n1", "n2")
         log.leader = next(node for node in log.nodes if node.name == leader)
@@ -87,7 +87,7 @@ class Busy:
         return self._used_s
 
     async def looked_at(self, times: int) -> None:
-        """Wait until both nodes have measured so often."""
+        """Wait until both nodes have taken the given number of measurements."""
         enough = self._looks + 2 * times
         await async_until(lambda: self._looks >= enough)
 
@@ -96,7 +96,7 @@ class Busy:
 
 
 def after(loads: list[float], nodes: int = 3, quiet: int = 3) -> list[bool]:
-    """Whether it is full after each of these loads."""
+    """Return the overload state after each of these loads."""
     detector, seen = OverloadDetector(quiet), []
     for load in loads:
         detector.add(load, nodes)
@@ -104,19 +104,19 @@ def after(loads: list[float], nodes: int = 3, quiet: int = 3) -> list[bool]:
     return seen
 
 
-def test_it_is_full_from_the_bound_on() -> None:
+def test_overload_starts_at_threshold() -> None:
     assert after([LEADER_FULL - 0.001, LEADER_FULL]) == [False, True]
 
 
-def test_it_has_room_again_only_when_it_was_quiet_for_a_while_without_a_break() -> None:
+def test_overload_ends_after_consecutive_quiet_intervals() -> None:
     quiet = LEADER_FULL / 6 - 0.001
     assert after([1.0, quiet, quiet, 0.5, quiet, quiet, quiet]) == [True] * 6 + [False]
 
 
 @pytest.mark.parametrize("nodes", [2, 3, 5, 7])
 @pytest.mark.parametrize("demand", [LEADER_FULL, 1.0, 3.0])
-def test_it_does_not_flap_while_demand_is_what_it_was(nodes: int, demand: float) -> None:
-    """What is left to a leader when its clients have spread is a share of the demand, and that looks like quiet."""
+def test_overload_does_not_flap_under_constant_demand(nodes: int, demand: float) -> None:
+    """After clients spread out, the leader sees only part of the demand, which must not count as quiet."""
     detector, changes = OverloadDetector(3), 0
     for _ in range(100):
         was = detector.is_overloaded

@@ -1,4 +1,4 @@
-"""The leader ends leases that are not renewed: through the log, and not too early. A new one begins to count anew."""
+"""The leader expires unrenewed leases through the log, and never early. A new leader restarts their timers."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ TTL_S = 2.0
 
 
 class Leader:
-    """A ReplicatedLedger and its TimerQueue, whose time a test moves on. ``proposed``: is not applied by itself."""
+    """A fake ReplicatedLedger and TimerQueue with a manual clock. Commands in ``proposed`` are not applied."""
 
     def __init__(self) -> None:
         self.ledger = Ledger({"version": Part({"version": NEWEST})})
@@ -48,7 +48,7 @@ class Leader:
         self._ring = ring
 
     def passes(self, seconds: float) -> None:
-        """It looks as often as it does."""
+        """Advance the clock, running the periodic checks."""
         for _ in range(round(seconds * 4)):
             self.now += 0.25
             self._ring()
@@ -58,7 +58,7 @@ class Leader:
         self._ring()
 
 
-def test_a_lease_that_is_not_renewed_ends_when_its_time_is_up_and_the_log_says_so() -> None:
+def test_unrenewed_lease_expires_through_log() -> None:
     leader = Leader()
     leader.passes(TTL_S)
     assert not leader.proposed
@@ -69,7 +69,7 @@ def test_a_lease_that_is_not_renewed_ends_when_its_time_is_up_and_the_log_says_s
     assert not len(leader.ledger[LockTable])
 
 
-def test_a_renewal_gives_it_its_full_time() -> None:
+def test_renewal_resets_lease_timer() -> None:
     leader = Leader()
     for _ in range(5):
         leader.passes(TTL_S - 0.25)
@@ -77,7 +77,7 @@ def test_a_renewal_gives_it_its_full_time() -> None:
     assert not leader.proposed
 
 
-def test_a_new_leader_gives_it_its_full_time_and_a_follower_ends_nothing() -> None:
+def test_new_leader_resets_lease_timers() -> None:
     leader = Leader()
     leader.passes(TTL_S - 0.25)
     leader.is_leader = False
@@ -89,8 +89,8 @@ def test_a_new_leader_gives_it_its_full_time_and_a_follower_ends_nothing() -> No
     assert leader.proposed
 
 
-def test_a_transaction_whose_time_is_up_is_aborted_and_its_lease_stays() -> None:
-    """Until those who may have been asked have heard of it. What is decided is left alone."""
+def test_expired_transaction_aborts_but_keeps_lease() -> None:
+    """The lease remains until the participants have received the abort. Decided transactions are not affected."""
     leader, txid = Leader(), TxId.new()
     leader.apply(Acquire(str(txid), 1, "shop", int(TTL_S * 1000), ("b",), False, 1, 0, branches=("bank",)))
     leader.apply(Release(LEASE, (1,)))
@@ -106,7 +106,7 @@ def test_a_transaction_whose_time_is_up_is_aborted_and_its_lease_stays() -> None
     assert not leader.proposed
 
 
-def test_a_transaction_whose_decision_may_be_lost_is_left_to_a_person() -> None:
+def test_possibly_lost_decision_is_not_aborted() -> None:
     leader, txid = Leader(), TxId.new()
     leader.apply(Acquire(str(txid), 1, "shop", int(TTL_S * 1000), ("b",), False, 1, 0, branches=("bank",)))
     leader.apply(Release(LEASE, (1,)))
@@ -117,8 +117,8 @@ def test_a_transaction_whose_decision_may_be_lost_is_left_to_a_person() -> None:
     assert not leader.proposed
 
 
-def test_time_in_which_the_leader_stood_still_does_not_count() -> None:
-    """Renewals have waited for it meanwhile."""
+def test_leader_stall_does_not_expire_leases() -> None:
+    """Renewals were waiting while the leader was suspended."""
     leader = Leader()
     leader.passes(TTL_S / 2)
     leader.stands_still(60)

@@ -1,4 +1,4 @@
-"""Long answers are read a page at a time and in turn, so that nobody who decides waits for somebody who lists."""
+"""Listings are read page by page, round-robin, so that they do not delay decisions."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.support.until import async_until
 
 
 async def filled(served: Served, count: int) -> Caller:
-    """A client, after ``count`` decisions."""
+    """Return a client, after ``count`` decisions."""
     client = await Caller.of(served)
     for _ in range(count):
         await client.decide(new_txid(), Verdict.ABORT)
@@ -31,7 +31,7 @@ async def filled(served: Served, count: int) -> Caller:
 
 
 def pages_read(served: Served, monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """How many rows each page had, as they are read."""
+    """Return how many rows each page had, as they are read."""
     pages: list[int] = []
     sound = served.consensus.decisions
 
@@ -44,7 +44,7 @@ def pages_read(served: Served, monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return pages
 
 
-async def test_a_listing_of_several_pages_is_whole_and_in_order(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_multi_page_listing_is_complete_and_ordered(monkeypatch: pytest.MonkeyPatch) -> None:
     async with serving_one(bounds=NodeBounds(listing_page_rows=3)) as served:
         client = await filled(served, 10)
         pages = pages_read(served, monkeypatch)
@@ -57,7 +57,7 @@ async def test_a_listing_of_several_pages_is_whole_and_in_order(monkeypatch: pyt
         assert len(await client.ask("txns", {"limit": 100})) == 10
 
 
-async def test_decisions_and_short_listings_are_served_between_pages_of_long_ones(
+async def test_long_listings_do_not_block_other_requests(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with serving_one(bounds=NodeBounds(listing_page_rows=1)) as served:
@@ -73,7 +73,7 @@ async def test_decisions_and_short_listings_are_served_between_pages_of_long_one
         assert len(pages) == 401
 
 
-async def test_so_many_listings_of_a_connection_wait_and_one_more_is_overloaded() -> None:
+async def test_listing_over_connection_limit_is_overloaded() -> None:
     async with serving_one(bounds=NodeBounds(listing_page_rows=1)) as served:
         client = await filled(served, 5)
         asked = [client.begin("txns", {"limit": 5}) for _ in range(limits.LISTINGS_WAITING_MAX + 1)]
@@ -84,7 +84,7 @@ async def test_so_many_listings_of_a_connection_wait_and_one_more_is_overloaded(
         assert len(await client.ask("txns", {"limit": 5})) == 5
 
 
-async def test_a_listing_whose_client_has_gone_is_read_no_further(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_listing_stops_when_client_disconnects(monkeypatch: pytest.MonkeyPatch) -> None:
     async with serving_one(bounds=NodeBounds(listing_page_rows=1)) as served:
         client = await filled(served, 100)
         other = await Caller.of(served)
@@ -100,7 +100,7 @@ async def test_a_listing_whose_client_has_gone_is_read_no_further(monkeypatch: p
 # -- what nobody waits for any more ----------------------------------------------------------------------------------
 
 
-async def test_finished_range_ends_before_open_damaged_and_undecided_txids(
+async def test_finished_range_excludes_unfinished_txids(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(listings, "_SEARCHED_PER_TURN", 2)
@@ -120,8 +120,8 @@ async def test_finished_range_ends_before_open_damaged_and_undecided_txids(
         assert await client.ask("finished") == {"since_ms": 0, "before_ms": NOW_MS - 4_000}
 
 
-async def test_a_node_that_lags_tells_nobody_that_an_open_decision_is_finished() -> None:
-    """Marks are deleted by that, without which a branch that was committed passes for damaged."""
+async def test_lagging_node_never_reports_open_txid_as_finished() -> None:
+    """Callers delete markers based on this range, and a committed branch without its marker looks damaged."""
     async with serving(Log("n1", "n2")) as (n1, n2):
         n2.consensus.behind = True
         client, txid = await Caller.of(n2), new_txid(NOW_MS - 9_000)

@@ -1,4 +1,4 @@
-"""Who waits for a lock at a node is answered in time."""
+"""A lock request gets its response before the client's timeout."""
 
 from __future__ import annotations
 
@@ -15,10 +15,7 @@ from raftcoord.types import TicketState
 
 
 class Slow:
-    """A ReplicatedLedger and its TimerQueue, whose time a test moves on.
-
-    What is proposed is applied when the test says so.
-    """
+    """A fake ReplicatedLedger and TimerQueue. The test advances the clock and applies the proposals."""
 
     def __init__(self) -> None:
         self.ledger = Ledger({"version": Part({"version": NEWEST})})
@@ -37,7 +34,7 @@ class Slow:
         self.at(self.now + delay_ms / 1000, ring)
 
     def cancel(self, alarm: Any) -> None:
-        """One that has rung."""
+        """Ignore the cancellation of a timer that has fired."""
 
     def propose(self, command: Acquire, deadline: float, done: Callable[[Any], None]) -> None:
         self.proposed.append((command, done))
@@ -47,8 +44,8 @@ def wanted(lease: str) -> Acquire:
     return Acquire(lease, 1, "worker", 1000, ("a",), False, 1 + len(lease.strip("0")), 0)
 
 
-def test_the_time_that_a_new_leader_takes_is_part_of_the_time_that_a_program_waits() -> None:
-    """Its client gives a node half a second more than that, and then takes it for one that hangs."""
+def test_election_time_counts_towards_lock_timeout() -> None:
+    """The client waits only half a second beyond the timeout before it treats the node as hung."""
     node = Slow()
     node.ledger.apply(wanted("0" * 32), 1, 5)
     answers: list[Any] = []

@@ -1,4 +1,4 @@
-"""Replacing a node when there is nobody left who could agree to it."""
+"""Replacing a node after the majority is lost."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def bereft(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 
 
 @pytest.mark.nightly
-def test_after_the_loss_of_the_majority_no_lost_node_is_called_linked(bereft: LocalCluster) -> None:
+def test_wiped_node_is_not_reported_as_connected(bereft: LocalCluster) -> None:
     with Client.from_addresses([str(bereft.config.node("n3").client)]) as client:
         until(lambda: bool(client.node_info()["peers"]["n2"]["up"]))
         with pytest.raises(Unavailable) as refused:
@@ -41,7 +41,7 @@ def test_after_the_loss_of_the_majority_no_lost_node_is_called_linked(bereft: Lo
     assert "linked" not in str(refused.value)
 
 
-def test_it_says_that_a_majority_is_needed(bereft: LocalCluster) -> None:
+def test_replace_error_explains_missing_majority(bereft: LocalCluster) -> None:
     with Client.from_config(bereft.config) as client:
         until(lambda: bool(client.node_info("n1")["peers"]["n2"]["refused"]))
         with pytest.raises(Unavailable) as refused:

@@ -1,4 +1,4 @@
-"""The way out when the horizon was moved into the future: who may take it, when, and how far."""
+"""Lowering a horizon that was moved into the future: who may do it, when, and how far."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def offsets(served: Served, *ms: int | None) -> None:
     served.consensus.offsets = {NodeName(f"n{at}"): value for at, value in enumerate(ms, 2)}
 
 
-async def test_lowered_horizon_is_beyond_every_clock_and_new_txids_are_accepted() -> None:
+async def test_lowered_horizon_accepts_new_txids() -> None:
     clock = Clock()
     async with serving_one(clock=clock) as served:
         client, before = await Caller.of(served), new_txid()
@@ -67,7 +67,7 @@ async def test_every_clock_must_be_known_and_agree(peers: tuple[int | None, ...]
 
 
 @pytest.mark.parametrize("over_ms", [0, 1])
-async def test_a_horizon_that_is_not_ahead_stays(over_ms: int) -> None:
+async def test_past_horizon_is_not_lowered(over_ms: int) -> None:
     async with serving_one() as served:
         client = await Caller.of(served)
         served.consensus.log.append(AdvanceHorizon(NOW_MS + BEYOND_MS + over_ms))
@@ -86,7 +86,7 @@ async def test_a_horizon_that_is_not_ahead_stays(over_ms: int) -> None:
         (MOVED_MS, "the time given with --after"),
     ],
 )
-async def test_a_refusal_says_why_there_is_nothing_to_lower(horizon_ms: int, why: str) -> None:
+async def test_error_explains_why_horizon_is_not_lowered(horizon_ms: int, why: str) -> None:
     async with serving_one() as served:
         client = await Caller.of(served)
         if horizon_ms:
@@ -94,7 +94,7 @@ async def test_a_refusal_says_why_there_is_nothing_to_lower(horizon_ms: int, why
         assert why in (await client.refused("lower_horizon", "anna", MOVED_MS + 60_000)).message
 
 
-async def test_a_machine_whose_clock_was_ahead_is_taken_into_account() -> None:
+async def test_after_option_covers_fast_client_clock() -> None:
     async with serving_one() as served:
         client, ahead = await Caller.of(served), new_txid(NOW_MS + DAY_MS)
         await client.decide(ahead, Verdict.COMMIT, "a")
@@ -108,7 +108,7 @@ async def test_a_machine_whose_clock_was_ahead_is_taken_into_account() -> None:
 
 
 @pytest.mark.parametrize("moves_again", [False, True])
-async def test_a_second_lowering_needs_the_time_of_the_latest_clock(moves_again: bool) -> None:
+async def test_second_lowering_requires_after_option(moves_again: bool) -> None:
     async with serving_one() as served:
         client, forgotten = await Caller.of(served), new_txid(NOW_MS + DAY_MS)
         served.consensus.log.append(AdvanceHorizon(MOVED_MS))
@@ -120,7 +120,7 @@ async def test_a_second_lowering_needs_the_time_of_the_latest_clock(moves_again:
         assert (await ask(served, client, forgotten.ms))["horizon_ms"] == forgotten.ms + 1
 
 
-async def test_only_the_leader_lowers_it() -> None:
+async def test_only_leader_lowers_horizon() -> None:
     async with serving(Log("n1", "n2")) as (n1, n2):
         n1.consensus.log.append(AdvanceHorizon(MOVED_MS))
         client = await Caller.of(n2)
@@ -139,7 +139,7 @@ async def test_bad_input_lowers_nothing(params: list[Any]) -> None:
         assert served.consensus.ledger.horizon_ms == MOVED_MS
 
 
-async def test_txid_of_the_record_has_the_current_time() -> None:
+async def test_lowering_record_has_current_timestamp() -> None:
     async with serving_one() as served:
         client = await Caller.of(served)
         served.consensus.log.append(AdvanceHorizon(MOVED_MS))

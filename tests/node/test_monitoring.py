@@ -1,4 +1,4 @@
-"""What docs/monitoring/ reads is what a node exports, and every alert has a paragraph that says what to do."""
+"""Every metric used in docs/monitoring/ is exported, and every alert has instructions."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ NAME = re.compile(r"\b(?:raftcoord|process)_\w+")
 
 
 def tally() -> BranchTally:
-    """Of a branch that is a participant's and a resource's at once, and has failed."""
+    """Return the metrics of a failed branch that belongs to both a participant and a resource."""
     made = BranchTally("a", list, lambda: 0)
     made.nodes, made.reachable = (lambda: 1), True
     made.failed("unreachable")
@@ -46,7 +46,7 @@ def tally() -> BranchTally:
 
 
 async def exported() -> tuple[set[str], set[str]]:
-    """The names of all samples, and of all metrics: of a leader that has run and refused something, and of a branch."""
+    """Return all sample names and metric names, from an active leader and from a branch."""
     async with served_over_http() as world:
         world.served.consensus.offsets = {world.log.nodes[1].name: 5}
         world.served.consensus.links = {world.log.nodes[1].name: {"match": 1}}
@@ -70,7 +70,7 @@ def _disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("_disk")
-async def test_every_metric_that_is_read_is_exported() -> None:
+async def test_every_referenced_metric_is_exported() -> None:
     samples, families = await exported()
     rules = yaml.safe_load((MONITORING / "alerts.yml").read_text())["groups"][0]["rules"]
     panels = json.loads((MONITORING / "grafana.json").read_text())["panels"]
@@ -83,14 +83,14 @@ async def test_every_metric_that_is_read_is_exported() -> None:
 
 
 @pytest.mark.usefixtures("_disk")
-async def test_the_first_transaction_in_doubt_is_an_increase() -> None:
+async def test_in_doubt_counter_starts_at_zero() -> None:
     async with served_over_http() as world:
         text = (await world.http.get("/metrics")).text
     for operation in ("submit", "saga", "decide", "resolve"):
         assert f'raftcoord_refused_requests_total{{error="InDoubt",operation="{operation}"}} 0.0' in text
 
 
-def test_every_alert_says_what_to_do() -> None:
+def test_every_alert_has_instructions() -> None:
     rules = yaml.safe_load((MONITORING / "alerts.yml").read_text())["groups"][0]["rules"]
     runbook = (DOCS / "operations" / "monitor.md").read_text().partition("## Alerts")[2]
     rows = re.findall(r"^\| (Raftcoord\w+) \| ([^|]+) \| `([^`]+)` \| ", runbook, re.MULTILINE)
@@ -126,16 +126,16 @@ FIRING = {
     "RaftcoordOverdueWork": 'raftcoord_overdue_oldest_age_seconds{branch="a",work="undos"} 11',
     "RaftcoordLeftAlone": 'raftcoord_left_alone_branches{branch="a"} 1',
 }
-"""What makes each alert go off, and no other: samples, one a minute; 0+1x20 grows by one, 20 times."""
+"""Per-minute samples that fire exactly one alert each. 0+1x20 increases by one, 20 times."""
 
 
-def test_every_alert_has_samples_that_make_it_go_off() -> None:
+def test_every_alert_has_firing_samples() -> None:
     rules = yaml.safe_load((MONITORING / "alerts.yml").read_text())["groups"][0]["rules"]
     assert list(FIRING) == [rule["alert"] for rule in rules]
 
 
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="promtool of Prometheus is not installed")
-def test_each_alert_goes_off_when_it_should(tmp_path: Path) -> None:
+def test_alerts_fire_on_their_samples(tmp_path: Path) -> None:
     tests = []
     for name, samples in FIRING.items():
         words = samples.split()
@@ -160,7 +160,7 @@ def _going_off(name: str) -> dict[str, object]:
     return {"expr": 'count by (alertname) (ALERTS{alertstate="firing"})', "eval_time": "15m", "exp_samples": [expected]}
 
 
-def test_the_dashboard_has_a_place_for_every_panel() -> None:
+def test_dashboard_panels_have_valid_layout() -> None:
     panels = json.loads((MONITORING / "grafana.json").read_text())["panels"]
     taken: set[tuple[int, int]] = set()
     for panel in panels:
@@ -177,7 +177,7 @@ def test_the_dashboard_has_a_place_for_every_panel() -> None:
 
 
 @pytest.mark.usefixtures("_disk")
-async def test_a_block_is_counted_once_in_the_latency() -> None:
+async def test_block_latency_is_recorded_once() -> None:
     async with served_over_http() as world:
         txid = str(TxId.new(new_txid().ms - 6000, bytes(10)))
         for _ in range(2):

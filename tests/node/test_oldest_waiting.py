@@ -1,4 +1,4 @@
-"""What has waited longest is found, however many wait."""
+"""The oldest open transactions are found however many are open."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.node.local_consensus import Log
 from tests.node.world import serving
 
 
-async def test_the_oldest_are_found_where_more_wait_than_fit() -> None:
+async def test_truncated_listing_includes_oldest_transactions() -> None:
     async with (
         serving(Log("n1")) as [served],
         AsyncClient.from_addresses([f"127.0.0.1:{served.node.client_port}"]) as client,

@@ -1,4 +1,4 @@
-"""A listing is answered in as many parts as its bytes need, and a part that was cut short says so."""
+"""Listings are split into pages by size, and a truncated page is marked."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ LARGEST = Decision(
 )
 
 
-async def test_a_thousand_open_rows_of_many_branches_are_listed() -> None:
-    """They exceed a frame together: the resolver, which reads them so, would be blind for ever."""
+async def test_listing_larger_than_frame_is_paged() -> None:
+    """Without paging, the resolver could never read these open decisions."""
     async with serving_one() as served:
         txids = [new_txid() for _ in range(limits.ROWS_MAX)]
         for txid in txids:
@@ -39,7 +39,7 @@ async def test_a_thousand_open_rows_of_many_branches_are_listed() -> None:
         assert 0 < len(first) < limits.ROWS_MAX
 
 
-def test_a_page_takes_so_many_bytes_and_not_one_row_more() -> None:
+def test_page_size_limit_is_exact() -> None:
     each = row(LARGEST)
     fitting = NodeBounds.listing_bytes_max // len(frames.packer()(each))
     page: Portion[Any] = Portion(lambda made: made, NodeBounds.listing_bytes_max)
@@ -51,13 +51,13 @@ def test_a_page_takes_so_many_bytes_and_not_one_row_more() -> None:
     assert not page.add({})
 
 
-def test_the_largest_row_has_the_bytes_that_limits_say_and_a_page_fits_into_a_frame() -> None:
+def test_page_with_largest_row_fits_in_frame() -> None:
     size = len(frames.packer()(row(LARGEST)))
     assert 6_000 < size <= 7_000
     assert NodeBounds.listing_bytes_max + size <= limits.CLIENT_FRAME_BYTES_MAX
 
 
-def test_a_row_that_is_alone_is_answered_whatever_its_size() -> None:
+def test_page_always_accepts_first_row() -> None:
     page: Portion[Any] = Portion(lambda made: made, 1)
     assert page.add({"reason": "x" * 100})
     assert not page.add({"reason": ""})
@@ -67,12 +67,12 @@ def test_a_row_that_is_alone_is_answered_whatever_its_size() -> None:
 @pytest.mark.parametrize(
     "result", [{}, {"rows": []}, {"rows": [], "more": True}, {"more": True}, None, "", {"rows": [1]}]
 )
-def test_a_part_without_rows_is_no_answer(result: object) -> None:
+def test_truncated_page_without_rows_is_invalid(result: object) -> None:
     with pytest.raises(answers.UnreadableAnswer):
         answers.ROWS.read(result)
 
 
-async def test_participants_are_listed_however_many_they_are() -> None:
+async def test_participant_listing_is_paged() -> None:
     async with serving_one(bounds=NodeBounds(listing_bytes_max=200)) as served:
         names = [f"bank-{number}" for number in range(7)]
         for name in names:
@@ -82,7 +82,7 @@ async def test_participants_are_listed_however_many_they_are() -> None:
         assert (await (await Caller.of(served)).ask("participants"))["more"] is True
 
 
-def test_the_largest_damages_of_one_listing_fit_into_a_frame() -> None:
+def test_largest_damage_listing_fits_in_frame() -> None:
     widest = "\N{GRINNING FACE}"
     largest = Damage(new_txid(), NAMES[0], widest * limits.REASON_LENGTH_MAX, 1 << 47, widest * limits.WHO_LENGTH_MAX)
     rows = [largest._asdict()] * limits.DAMAGES_MAX

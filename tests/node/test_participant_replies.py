@@ -1,8 +1,7 @@
-"""Participants that keep their promises, and answer in any way, at any time, and over connections that end.
+"""Correct but unreliable participants: arbitrary replies, delays and disconnects.
 
-Those of the simulator are raftcoord's own, which answer as they should. These fail after they have prepared, say
-nothing, or prepare late, and several programs use the same txid. Whatever comes of it, there is one outcome for all,
-and one transaction at a time has a lock.
+The simulator uses raftcoord's own well-behaved participants. These ones fail after preparing, stay silent or prepare
+late, and several programs reuse one txid. Every transaction must still have one outcome, and every lock one holder.
 """
 
 from __future__ import annotations
@@ -36,7 +35,7 @@ _AFTER = [_FAILED, _HANG_UP, _SILENT, ["nonsense"]]
 
 
 class Books:
-    """What the participants have done. ``locks``: which lock a transaction names that was submitted once."""
+    """Records the participants' actions. ``locks`` has the lock of each transaction that was submitted once."""
 
     def __init__(self) -> None:
         self.branches: dict[tuple[str, TxId], str] = {}
@@ -97,7 +96,7 @@ async def _stay(bank: Bank, served: list[Served]) -> None:
 
 
 class Programs:
-    """What they ask, and what they were told."""
+    """The clients' requests and the responses that they received."""
 
     def __init__(self, books: Books, clients: list[Caller], rng: random.Random) -> None:
         self.told: dict[TxId, set[int]] = defaultdict(set)
@@ -126,7 +125,7 @@ class Programs:
 
 
 async def _trouble(log: Log, rng: random.Random) -> None:
-    """Leaders change, and nodes do not get through for a moment."""
+    """Change leaders and briefly stall nodes."""
     for _ in range(6):
         await asyncio.sleep(rng.random() / 10)
         node = rng.choice(log.nodes)
@@ -144,7 +143,7 @@ async def _trouble(log: Log, rng: random.Random) -> None:
 @pytest.mark.parametrize(
     "seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(3, 100))]
 )
-async def test_outcomes_agree_and_locks_hold_whatever_participants_answer(seed: int) -> None:
+async def test_outcomes_and_locks_survive_erratic_participants(seed: int) -> None:
     rng, log, books = random.Random(seed), Log("n1", "n2"), Books()
     async with serving(log, bounds=_HASTE) as served:
         banks = [Moody(name, number, books, rng) for name in "abcd" for number in range(rng.choice([1, 2]))]

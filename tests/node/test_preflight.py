@@ -1,4 +1,4 @@
-"""What a node refuses to run with, because of the machine that it is started on."""
+"""Machine checks that prevent a node from starting."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def hosts(monkeypatch: pytest.MonkeyPatch, **addresses: str) -> None:
     monkeypatch.setattr(socket, "getaddrinfo", look_up)
 
 
-def test_a_node_whose_name_leads_to_loopback_is_not_started(
+def test_host_name_resolving_to_loopback_is_refused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     hosts(monkeypatch, n1="127.0.1.1", n2="10.0.0.2", n3="10.0.0.3")
@@ -53,7 +53,7 @@ def test_a_node_whose_name_leads_to_loopback_is_not_started(
     assert not (tmp_path / "data").exists()
 
 
-def test_the_doctor_finds_such_a_name_and_has_the_same_fix(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_doctor_reports_loopback_host_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     hosts(monkeypatch, n1="127.0.1.1", n2="10.0.0.2")
     (row,) = asyncio.run(runner.listening(Config.load(written(tmp_path))))
     assert (row.subject, row.fix) == ("node n1", "add 'listen: 0.0.0.0' to node n1 in cluster.yaml")
@@ -82,7 +82,7 @@ def test_other_addresses_are_accepted(
     check_machine(config, config.node("n1"))
 
 
-def test_a_network_file_system_is_refused_unless_cluster_yaml_allows_it(
+def test_network_file_system_requires_opt_in(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(preflight, "kind_of", lambda _: "nfs4")

@@ -33,7 +33,7 @@ def run(*arguments: object) -> subprocess.CompletedProcess[str]:
 
 @contextmanager
 def running(config: Path) -> Iterator[subprocess.Popen[str]]:
-    """A node that has said that it is ready."""
+    """Start a node, and wait until it reports readiness."""
     with subprocess.Popen(
         [sys.executable, "-m", "raftcoord.node", str(config), "n1"],
         stdout=subprocess.PIPE,
@@ -51,7 +51,7 @@ def running(config: Path) -> Iterator[subprocess.Popen[str]]:
             process.communicate()
 
 
-def test_it_says_ready_once_and_stops_cleanly_on_sigterm_and_starts_again(config: Path) -> None:
+def test_node_starts_stops_on_sigterm_and_restarts(config: Path) -> None:
     for _ in range(2):
         with running(config) as process:
             process.send_signal(signal.SIGTERM)
@@ -63,9 +63,7 @@ def test_it_says_ready_once_and_stops_cleanly_on_sigterm_and_starts_again(config
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("name", ["PROMETHEUS_MULTIPROC_DIR", "prometheus_multiproc_dir"])
-def test_a_folder_for_metrics_of_several_workers_is_not_its_concern(
-    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_node_ignores_prometheus_multiproc_dir(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(name, str(tmp_path / "missing"))
     peer, client, http = free_ports(3)
     config = write_config(tmp_path, peer, client)
@@ -74,7 +72,7 @@ def test_a_folder_for_metrics_of_several_workers_is_not_its_concern(
         pass
 
 
-def test_it_may_open_as_many_files_as_the_system_lets_it() -> None:
+def test_node_raises_open_file_limit() -> None:
     code = (
         "import resource as r; from raftcoord.node.main import raise_open_files\n"
         "hard = r.getrlimit(r.RLIMIT_NOFILE)[1]; r.setrlimit(r.RLIMIT_NOFILE, (64, hard))\n"
@@ -84,13 +82,13 @@ def test_it_may_open_as_many_files_as_the_system_lets_it() -> None:
     assert done.stdout == "True\n"
 
 
-def test_without_its_arguments_it_says_how_it_is_used(capsys: pytest.CaptureFixture[str]) -> None:
+def test_missing_arguments_print_usage(capsys: pytest.CaptureFixture[str]) -> None:
     assert main([]) == 2
     assert capsys.readouterr().err == "usage: python -m raftcoord.node CLUSTER_YAML NAME\n"
 
 
 @pytest.mark.parametrize(("name", "said"), [("n7", "n7"), ("n1", "retention")])
-def test_a_wrong_name_or_key_is_one_sentence(
+def test_config_mistake_prints_one_line_error(
     name: str, said: str, config: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     config.write_text(config.read_text() + ("retention: 7\n" if said == "retention" else ""))
@@ -99,7 +97,7 @@ def test_a_wrong_name_or_key_is_one_sentence(
 
 
 @pytest.mark.nightly
-def test_a_port_in_use_is_one_sentence_and_changes_nothing_for_its_owner(tmp_path: Path) -> None:
+def test_port_in_use_prints_one_line_error(tmp_path: Path) -> None:
     with socket.socket() as owner:
         owner.bind(("127.0.0.1", 0))
         owner.listen()
@@ -109,7 +107,7 @@ def test_a_port_in_use_is_one_sentence_and_changes_nothing_for_its_owner(tmp_pat
             assert_one_sentence(run(write_config(tmp_path, peer, client), "n1"), f"{taken} is in use")
 
 
-def test_a_directory_in_use_or_of_another_cluster_is_one_sentence(config: Path) -> None:
+def test_locked_or_foreign_directory_prints_one_line_error(config: Path) -> None:
     with running(config) as process:
         assert_one_sentence(run(config, "n1"), str(process.pid))
         process.send_signal(signal.SIGTERM)
@@ -118,7 +116,7 @@ def test_a_directory_in_use_or_of_another_cluster_is_one_sentence(config: Path) 
     assert_one_sentence(run(config, "n1"), "demo")
 
 
-def test_a_disk_that_refuses_a_write_halts_the_node_with_one_sentence(config: Path) -> None:
+def test_write_error_halts_without_traceback(config: Path) -> None:
     code = (
         "import sys; from raftcoord.errors import StorageError; from raftcoord.storage.node_db import NodeDb\n"
         "from raftcoord.node.main import main\n"
@@ -141,7 +139,7 @@ def assert_one_sentence(done: subprocess.CompletedProcess[str], said: str) -> No
     assert done.stderr.splitlines()[-1].startswith("node n")
 
 
-def test_ports_that_are_open_to_other_machines_are_a_warning_in_the_log(caplog: pytest.LogCaptureFixture) -> None:
+def test_exposed_port_logs_warning(caplog: pytest.LogCaptureFixture) -> None:
     warn_of_open_ports(NodeConfig(NodeName("n1"), Address("127.0.0.1", 1), Address("10.0.0.1", 2), Path("data/n1")))
     (record,) = caplog.records
     assert record.levelname == "WARNING"

@@ -1,4 +1,4 @@
-"""A node that reads for long says how far it is, and says nothing while it makes no progress."""
+"""A slow startup reports its progress, and stays silent while it makes none."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.storage.sample_data import fill, opened
 from tests.support.until import until
 
 
-def test_the_decisions_that_were_read_are_counted(tmp_path: Path) -> None:
+def test_progress_counts_decisions_read(tmp_path: Path) -> None:
     db = opened(tmp_path / "n1")
     fill(db, decisions=60)
     stored = len(db.decisions(None, 1000, None))
@@ -27,7 +27,7 @@ def test_the_decisions_that_were_read_are_counted(tmp_path: Path) -> None:
     assert str(reading) == f"decisions: {stored} of {stored}"
 
 
-def test_progress_is_told_and_standstill_is_not(
+def test_progress_is_reported_only_when_it_changes(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(readiness, "EVERY_S", 0.1)

@@ -25,7 +25,7 @@ def committed(*branches: str) -> Decide:
     return Decide(new_txid(), Verdict.COMMIT, branches, "", "", 0)
 
 
-async def test_a_new_leader_drives_at_once_what_its_predecessor_left_open() -> None:
+async def test_new_leader_delivers_open_decisions_immediately() -> None:
     """Otherwise its locks are held until the next sweep. No sweep runs here: the period is a minute."""
     log = Log("n1", "n2")
     async with serving(log) as (n1, n2):
@@ -38,7 +38,7 @@ async def test_a_new_leader_drives_at_once_what_its_predecessor_left_open() -> N
         await async_until(lambda: n2.consensus.ledger.open_count == 0)
 
 
-async def test_a_new_leader_drives_nothing_before_it_has_applied_what_was_committed() -> None:
+async def test_new_leader_catches_up_before_delivering() -> None:
     log = Log("n1", "n2")
     async with serving(log) as (_, n2):
         bank = await Bank("a").join(n2)
@@ -57,7 +57,7 @@ async def test_a_new_leader_drives_nothing_before_it_has_applied_what_was_commit
 
 
 @pytest.mark.parametrize("how", ["refused", "not known"])
-async def test_a_leader_that_cannot_pass_its_barrier_tries_again(how: str) -> None:
+async def test_failed_barrier_is_retried(how: str) -> None:
     log = Log("n1", "n2")
     async with serving(log, bounds=replace(SHORT, redrive_every_ms=5, ask_ms=10)) as (_, n2):
         bank, made = await Bank("a").join(n2), committed("a")
@@ -71,7 +71,7 @@ async def test_a_leader_that_cannot_pass_its_barrier_tries_again(how: str) -> No
         await bank.hears("commit", made.txid)
 
 
-async def test_participant_that_connects_to_the_leader_gets_all_its_open_decisions() -> None:
+async def test_connecting_participant_gets_its_open_decisions() -> None:
     log = Log("n1")
     async with serving(log) as (n1,):
         await async_until(lambda: n1.node.recovery.leads)
@@ -86,7 +86,7 @@ async def test_participant_that_connects_to_the_leader_gets_all_its_open_decisio
         await async_until(lambda: n1.decision(made[0].txid).outstanding == ("b",))  # type: ignore[union-attr]
 
 
-async def test_a_follower_drives_nothing() -> None:
+async def test_follower_runs_no_recovery() -> None:
     log = Log("n1", "n2")
     async with serving(log) as (n1, n2):
         at_leader, at_follower = Bank("a"), Bank("a")
@@ -97,7 +97,7 @@ async def test_a_follower_drives_nothing() -> None:
         assert at_follower.heard == []
 
 
-async def test_incomplete_decision_is_driven_again_within_two_periods() -> None:
+async def test_open_decision_is_redelivered_within_two_periods() -> None:
     log = Log("n1")
     async with serving(log, bounds=replace(SHORT, redrive_every_ms=10)) as (n1,):
         bank = await Bank("a").join(n1)
@@ -108,7 +108,7 @@ async def test_incomplete_decision_is_driven_again_within_two_periods() -> None:
         await async_until(lambda: n1.consensus.ledger.open_count == 0)
 
 
-async def test_a_decision_younger_than_a_period_is_left_to_its_coordinator() -> None:
+async def test_recent_decision_is_left_to_its_coordinator() -> None:
     log = Log("n1", "n2")
     async with serving(log) as (n1, n2):
         bank, client, txid = await Bank("a", commit=SILENCE).join(n1, n2), await Caller.of(n2), new_txid()
@@ -122,7 +122,7 @@ async def test_a_decision_younger_than_a_period_is_left_to_its_coordinator() -> 
         await bank.hears("commit", txid, times=2)
 
 
-async def test_decision_being_delivered_is_not_driven_twice() -> None:
+async def test_sweep_skips_delivery_in_progress() -> None:
     async with serving_one() as served:
         bank, client, txid = await Bank("a", commit=SILENCE).join(served), await Caller.of(served), new_txid()
         await client.submit(txid, "a")
@@ -133,7 +133,7 @@ async def test_decision_being_delivered_is_not_driven_twice() -> None:
         assert bank.told(txid) == ["commit"]
 
 
-async def test_a_sweep_of_many_open_decisions_goes_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_large_sweep_runs_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     log = Log("n1", "n2")
     async with serving(log, bounds=replace(SHORT, redrive_step=10, redrive_step_ms=60_000)) as (_, n2):
         made = [committed("a") for _ in range(35)]
@@ -153,7 +153,7 @@ async def test_a_sweep_of_many_open_decisions_goes_in_steps(monkeypatch: pytest.
         assert {txid for _, txid in bank.heard} == {command.txid for command in made}
 
 
-async def test_undecided_transactions_are_left_alone_at_a_leader_change() -> None:
+async def test_leader_change_keeps_undecided_transactions() -> None:
     """A leader change must not roll back undecided transactions: their coordinators may still be running."""
     log = Log("n1", "n2")
     async with serving(log) as (n1, n2):
@@ -167,7 +167,7 @@ async def test_undecided_transactions_are_left_alone_at_a_leader_change() -> Non
         await bank.hears("commit", txid)
 
 
-async def test_a_long_backlog_is_driven_in_portions_and_leaves_room_for_what_is_new() -> None:
+async def test_backlog_leaves_room_for_new_deliveries() -> None:
     log = Log("n1", "n2")
     async with serving(log, bounds=replace(SHORT, deliveries_pending_max=8, redrive_every_ms=5)) as (_, n2):
         made = [committed("a") for _ in range(20)]
@@ -212,7 +212,7 @@ async def test_sweep_skips_decisions_of_disconnected_participants(monkeypatch: p
         await async_until(lambda: len(back.heard) == 300)
 
 
-async def test_a_participant_that_connects_is_told_at_once_what_is_younger_than_a_sweep() -> None:
+async def test_connecting_participant_gets_recent_decisions() -> None:
     log = Log("n1")
     async with serving(log) as (n1,):
         await async_until(lambda: n1.node.recovery.leads and n1.node.recovery._sweep is None)
@@ -223,7 +223,7 @@ async def test_a_participant_that_connects_is_told_at_once_what_is_younger_than_
         await bank.hears("commit", made.txid)
 
 
-async def test_decision_dropped_after_handover_is_driven_again() -> None:
+async def test_dropped_delivery_is_retried() -> None:
     """Delivery and the acknowledgements drop the oldest when they hold too much."""
     log = Log("n1")
     async with serving(log, bounds=replace(SHORT, redrive_every_ms=5)) as (n1,):
@@ -238,7 +238,7 @@ async def test_decision_dropped_after_handover_is_driven_again() -> None:
         await async_until(lambda: not n1.node.recovery._parked and not n1.node.recovery._handed)
 
 
-async def test_completed_decisions_are_purged_from_the_parked_ones(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_completed_decisions_are_purged(monkeypatch: pytest.MonkeyPatch) -> None:
     """The branches of databases are completed by clients: no participant of that name ever connects."""
     monkeypatch.setattr("raftcoord.node.recovery._PURGE_SLACK", 10)
     log = Log("n1")
@@ -257,7 +257,7 @@ async def test_completed_decisions_are_purged_from_the_parked_ones(monkeypatch: 
         assert still_open.txid in parked
 
 
-async def test_a_node_that_leads_no_more_holds_nothing() -> None:
+async def test_former_leader_clears_recovery_state() -> None:
     log = Log("n1", "n2")
     async with serving(log, bounds=replace(SHORT, redrive_every_ms=5)) as (n1, n2):
         log.append(committed("gone"))

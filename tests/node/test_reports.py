@@ -1,4 +1,4 @@
-"""What a node keeps of the reports of resolvers and participants."""
+"""How a node stores the reports of resolvers and participants."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ REAL_TIME = True
 
 
 async def reports(served: Served) -> list[tuple[Any, ...]]:
-    """Branch, reporter and trouble of each, as the node shows them."""
+    """Return the branch, reporter and problem of each report in the node's status."""
     status = await (await Caller.of(served)).ask("node")
     return [(each["branch"], each["reporter"][0], each["trouble"]) for each in status["reports"]]
 
 
-async def test_the_last_report_of_each_resolver_is_shown_and_their_number_is_bounded() -> None:
+async def test_status_shows_latest_report_per_resolver() -> None:
     async with serving(Log("n1"), resources=("ledger",)) as (served,):
         caller = await Caller.of(served)
         await caller.ask("report", "ledger", "a" * 32, "it is down")
@@ -34,7 +34,7 @@ async def test_the_last_report_of_each_resolver_is_shown_and_their_number_is_bou
         assert [reporter for _, reporter, _ in await reports(served)] == list("bcdef"[-REPORTERS_MAX:])
 
 
-async def test_a_participant_reports_only_on_itself_and_is_shown_while_it_is_in_trouble() -> None:
+async def test_participant_reports_only_its_own_problems() -> None:
     async with serving(Log("n1")) as (served,):
         bank = await Bank("bank").join(served)
         await bank.ask("report", "bank", "a" * 32, "disk full")
@@ -45,7 +45,7 @@ async def test_a_participant_reports_only_on_itself_and_is_shown_while_it_is_in_
         assert await reports(served) == []
 
 
-async def test_a_look_up_goes_to_the_resolver_and_names_one_that_is_silent(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_look_up_reports_unresponsive_resolver(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lookups, "POLL_MS", 1)
     async with serving(Log("n1"), resources=("orders", "stock")) as (served,):
         operator, resolver = await Caller.of(served), await Caller.of(served)

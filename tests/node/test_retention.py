@@ -1,4 +1,4 @@
-"""What a leader proposes by itself: the cluster's id and the horizon."""
+"""The leader's automatic proposals: the cluster id and the horizon."""
 
 from __future__ import annotations
 
@@ -43,10 +43,8 @@ def offsets(*ms: int | None) -> dict[NodeName, int | None]:
         ([0, None, FAR, None], None),
     ],
 )
-async def test_the_horizon_moves_only_while_a_majority_of_the_clocks_agree(
-    peers: list[int | None], ahead_ms: int | None
-) -> None:
-    """``ahead_ms``: how far ahead of the leader's clock the time is that the horizon follows; None: it stays."""
+async def test_horizon_moves_only_if_most_clocks_agree(peers: list[int | None], ahead_ms: int | None) -> None:
+    """``ahead_ms`` is the offset from the leader's clock that the horizon follows, or None if it must not move."""
     log = Log("n1")
     log.nodes[0].offsets = offsets(*peers)
     async with serving(log, bounds=NodeBounds(retire_every_ms=5)) as (served,):
@@ -59,7 +57,7 @@ async def test_the_horizon_moves_only_while_a_majority_of_the_clocks_agree(
             assert served.proposed(AdvanceHorizon) == []
 
 
-async def test_a_follower_does_not_move_the_horizon() -> None:
+async def test_follower_does_not_move_horizon() -> None:
     async with serving(Log("n1", "n2")) as (n1, n2):
         for one in (n1, n2):
             one.consensus.offsets = offsets(0)
@@ -68,7 +66,7 @@ async def test_a_follower_does_not_move_the_horizon() -> None:
         assert n2.proposed(AdvanceHorizon) == []
 
 
-async def test_a_horizon_that_would_not_advance_is_not_proposed() -> None:
+async def test_unchanged_horizon_is_not_proposed() -> None:
     clock = Clock()
     async with serving_one(clock=clock) as served:
         for _ in range(3):
@@ -81,7 +79,7 @@ async def test_a_horizon_that_would_not_advance_is_not_proposed() -> None:
 
 
 @pytest.mark.parametrize(("late_ms", "moved_ms"), [(0, 0), (1, 1), (STEP, STEP), (STEP + 1, STEP), (1 << 40, STEP)])
-async def test_the_horizon_moves_by_one_step_at_a_time(late_ms: int, moved_ms: int) -> None:
+async def test_horizon_moves_by_one_step_at_time(late_ms: int, moved_ms: int) -> None:
     clock = Clock()
     async with serving_one(clock=clock) as served:
         served.node.retirement._periodic()
@@ -92,11 +90,8 @@ async def test_the_horizon_moves_by_one_step_at_a_time(late_ms: int, moved_ms: i
         await async_until(lambda: served.consensus.ledger.horizon_ms == before_ms + moved_ms)
 
 
-async def test_lost_outcomes_can_be_recorded_for_one_retention_after_recovery() -> None:
-    """It was down for longer than that.
-
-    What is older than the horizon stays prepared, and nobody can record its outcome.
-    """
+async def test_recovery_freezes_horizon_for_one_retention() -> None:
+    """The outage exceeded the retention. Behind the horizon, outcomes cannot be recorded and branches stay prepared."""
     clock, retention_ms = Clock(), limits.RETENTION_MS_DEFAULT
     began_ms, recovered_ms = NOW_MS - 2 * retention_ms, NOW_MS
     async with serving_one(clock=clock) as served:
@@ -111,7 +106,7 @@ async def test_lost_outcomes_can_be_recorded_for_one_retention_after_recovery() 
         await async_until(lambda: served.consensus.ledger.horizon_ms == began_ms + STEP)
 
 
-async def test_many_decisions_are_forgotten_a_few_at_a_time() -> None:
+async def test_decisions_are_forgotten_in_small_batches() -> None:
     """All nodes delete them at once, and none of them sends a heartbeat meanwhile."""
     clock = Clock()
     async with serving_one(clock=clock, bounds=NodeBounds(retire_rows_max=10, retire_pause_ms=1)) as served:
@@ -129,7 +124,7 @@ async def test_many_decisions_are_forgotten_a_few_at_a_time() -> None:
         assert max(sum(low <= ms < high for ms in made) for low, high in itertools.pairwise(moves)) == 10
 
 
-async def test_retention_forgets_finished_decisions_and_keeps_open_ones() -> None:
+async def test_retention_keeps_open_decisions() -> None:
     clock = Clock()
     async with serving_one(clock=clock) as served:
         client, finished, open_ = await Caller.of(served), new_txid(), new_txid()
@@ -145,7 +140,7 @@ async def test_retention_forgets_finished_decisions_and_keeps_open_ones() -> Non
 # -- founding -----------------------------------------------------------------------------------------------------
 
 
-async def test_the_first_leader_founds_the_cluster_once() -> None:
+async def test_first_leader_founds_cluster_once() -> None:
     log = Log("n1", "n2", founded=False)
     async with serving(log) as (n1, n2):
         await async_until(lambda: n1.consensus.ledger.cluster)
@@ -158,8 +153,8 @@ async def test_the_first_leader_founds_the_cluster_once() -> None:
 
 
 @pytest.mark.parametrize("others_run", [release_of("this", Ledger()), EARLIER, None])
-async def test_a_new_cluster_has_the_newest_version_that_all_members_read(others_run: NodeRelease | None) -> None:
-    """A node of the release before halts at the command that raises it."""
+async def test_new_cluster_uses_newest_common_version(others_run: NodeRelease | None) -> None:
+    """A node of the previous release would halt on the command that raises the version."""
     log = Log("n1", "n2", founded=False)
     log.nodes[0].others_run = others_run
     async with serving(log) as (n1, _):
@@ -175,7 +170,7 @@ async def found_late(served: Served) -> str:
 
 
 @pytest.mark.parametrize("how", ["refused", "lost"])
-async def test_founding_is_tried_until_it_succeeds(how: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_founding_is_retried_until_it_succeeds(how: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftcoord.node.retention._FOUND_RETRY_MS", 2)
     monkeypatch.setattr("raftcoord.node.retention._DEADLINE_MS", 10)
     log = Log("n1", founded=False)

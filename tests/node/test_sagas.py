@@ -1,4 +1,4 @@
-"""A saga from end to end: a real node, real frames, a real ledger; only the order of events is the test's."""
+"""End-to-end sagas with a real node, frames and ledger. The test controls only the order of events."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def saga(client: Caller, txid: TxId, steps: dict[str, Any], wait: str = "decided
 
 
 class Stepper(Bank):
-    """Also remembers what it was to do."""
+    """A scripted participant that also records its payload."""
 
     payload: Any = None
 
@@ -37,7 +37,7 @@ async def banks(served: Served, **prepares: Any) -> list[Stepper]:
     return made
 
 
-async def test_each_step_is_begun_after_the_one_before_and_is_given_what_that_returned() -> None:
+async def test_steps_run_in_order_with_earlier_results() -> None:
     async with serving_one() as served:
         a, b, c = await banks(served, a=SILENCE, b=[1, "", {"id": 5}], c=YES)
         client, txid = await Caller.of(served), new_txid()
@@ -53,7 +53,7 @@ async def test_each_step_is_begun_after_the_one_before_and_is_given_what_that_re
         assert not served.node.transactions.running
 
 
-async def test_after_a_no_what_is_done_is_taken_back_from_the_last_to_the_first() -> None:
+async def test_no_vote_undoes_steps_in_reverse_order() -> None:
     async with serving_one() as served:
         a, b, c, d = await banks(served, a=YES, b=YES, c=NO, d=YES)
         b.script["abort"] = SILENCE
@@ -70,7 +70,7 @@ async def test_after_a_no_what_is_done_is_taken_back_from_the_last_to_the_first(
         await async_until(lambda: served.consensus.ledger.open_count == 0)
 
 
-async def test_the_caller_who_waits_is_answered_when_all_is_taken_back() -> None:
+async def test_wait_completed_returns_after_all_undos() -> None:
     async with serving_one() as served:
         a, b, _ = await banks(served, a=YES, b=YES, c=NO)
         client, txid = await Caller.of(served), new_txid()
@@ -78,7 +78,7 @@ async def test_the_caller_who_waits_is_answered_when_all_is_taken_back() -> None
         assert (a.told(txid), b.told(txid)) == (["abort"], ["abort"])
 
 
-async def test_an_undo_that_hangs_keeps_the_others_back_until_the_deadline_alone() -> None:
+async def test_hung_undo_blocks_others_only_until_deadline() -> None:
     async with serving_one() as served:
         a, b, _ = await banks(served, a=YES, b=YES, c=NO)
         b.script["abort"] = SILENCE
@@ -89,7 +89,7 @@ async def test_an_undo_that_hangs_keeps_the_others_back_until_the_deadline_alone
         b.speak(True)
 
 
-async def test_nothing_is_done_for_a_step_whose_participant_is_not_there() -> None:
+async def test_saga_with_missing_participant_does_not_start() -> None:
     async with serving_one() as served:
         (a,) = await banks(served, a=YES)
         client, txid = await Caller.of(served), new_txid()
@@ -99,7 +99,7 @@ async def test_nothing_is_done_for_a_step_whose_participant_is_not_there() -> No
         assert a.heard == []
 
 
-async def test_a_participant_that_dials_again_when_its_turn_has_come_is_waited_for() -> None:
+async def test_step_waits_for_reconnecting_participant() -> None:
     async with serving_one() as served:
         a, b = await banks(served, a=SILENCE, b=YES)
         client, txid = await Caller.of(served), new_txid()
@@ -114,7 +114,7 @@ async def test_a_participant_that_dials_again_when_its_turn_has_come_is_waited_f
         assert (await answer)[0] == State.COMMITTED
 
 
-async def test_a_participant_that_does_not_come_back_for_its_turn_takes_the_saga_back() -> None:
+async def test_saga_aborts_if_participant_does_not_reconnect() -> None:
     async with serving_one() as served:
         a, b = await banks(served, a=SILENCE, b=YES)
         client, txid = await Caller.of(served), new_txid()
@@ -128,7 +128,7 @@ async def test_a_participant_that_does_not_come_back_for_its_turn_takes_the_saga
         await a.hears("abort", txid)
 
 
-async def test_a_saga_that_somebody_has_aborted_goes_no_further() -> None:
+async def test_externally_aborted_saga_runs_no_more_steps() -> None:
     async with serving_one() as served:
         a, b = await banks(served, a=SILENCE, b=YES)
         client, txid = await Caller.of(served), new_txid()
@@ -148,7 +148,7 @@ async def test_a_saga_that_somebody_has_aborted_goes_no_further() -> None:
         ("x" * (limits.RESULT_BYTES_MAX + 1), "return a reference to the content instead"),
     ],
 )
-async def test_a_result_that_cannot_be_used_takes_the_saga_back(result: Any, why: str) -> None:
+async def test_invalid_step_result_aborts_saga(result: Any, why: str) -> None:
     async with serving_one() as served:
         a, b = await banks(served, a=[1, "", result], b=YES)
         client, txid = await Caller.of(served), new_txid()
@@ -175,10 +175,8 @@ def nested(levels: int, inner: Any) -> Any:
     ],
     ids=["items", "bytes", "nesting", "position"],
 )
-async def test_payload_made_too_large_by_results_aborts_only_its_saga(result: Any, payload: Any, why: str) -> None:
-    """The node sent it, and the participant hung up on a frame that nobody may send; or the node packed it
-    for seconds.
-    """
+async def test_oversized_step_payload_aborts_only_its_saga(result: Any, payload: Any, why: str) -> None:
+    """Sending it would make the participant disconnect, and encoding it could block the node for seconds."""
     async with serving_one() as served:
         a, b = await banks(served, a=[1, "", result], b=YES)
         client, txid = await Caller.of(served), new_txid()
@@ -190,14 +188,14 @@ async def test_payload_made_too_large_by_results_aborts_only_its_saga(result: An
         assert not b.conns[0].closed
 
 
-async def test_a_result_is_no_matter_of_other_transactions() -> None:
+async def test_plain_submit_ignores_vote_result() -> None:
     async with serving_one() as served:
         await banks(served, a=[1, "", {"number": 17}])
         client, txid = await Caller.of(served), new_txid()
         assert (await client.submit(txid, "a"))[0] == State.COMMITTED
 
 
-async def test_wrong_steps_are_refused_and_nothing_is_begun() -> None:
+async def test_invalid_steps_are_refused() -> None:
     async with serving_one() as served:
         (a,) = await banks(served, a=YES)
         client = await Caller.of(served)
@@ -207,7 +205,7 @@ async def test_wrong_steps_are_refused_and_nothing_is_begun() -> None:
         assert a.heard == []
 
 
-async def test_why_tells_of_a_step_that_cannot_be_taken_back_whoever_told_it() -> None:
+async def test_why_reports_failing_undo() -> None:
     async with serving_one() as served:
         (a,) = await banks(served, a=SILENCE)
         client, txid = await Caller.of(served), new_txid()

@@ -1,4 +1,4 @@
-"""The client port: what is answered, what is refused, and that what is refused changes nothing."""
+"""The client port: responses and errors. A refused request changes nothing."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ COMMIT, ABORT = int(Verdict.COMMIT), int(Verdict.ABORT)
 # -- decide -------------------------------------------------------------------------------------------------------
 
 
-async def test_decide_answers_what_stands_with_its_term_and_index() -> None:
+async def test_decide_returns_outcome_with_term_and_index() -> None:
     async with serving_one() as served:
         client, txid = await Caller.of(served), new_txid()
         answer = await client.ask("decide", txid, COMMIT, ["pg", "my"], "", 5000)
@@ -40,7 +40,7 @@ async def test_decide_answers_what_stands_with_its_term_and_index() -> None:
         assert decision.at_ms == NOW_MS
 
 
-async def test_the_first_decision_wins_and_every_later_one_is_told_what_stands() -> None:
+async def test_first_decision_wins() -> None:
     async with serving_one() as served:
         client, committed, aborted = await Caller.of(served), new_txid(), new_txid()
         first = await client.decide(committed, Verdict.COMMIT, "pg")
@@ -51,7 +51,7 @@ async def test_the_first_decision_wins_and_every_later_one_is_told_what_stands()
         assert await client.decide(aborted, Verdict.COMMIT, "pg") == first
 
 
-async def test_decide_reads_the_ledgers_answer_and_not_its_own_view() -> None:
+async def test_decide_on_lagging_node_returns_recorded_outcome() -> None:
     async with serving(Log("n1", "n2")) as (n1, n2):
         client, txid = await Caller.of(n1), new_txid()
         n1.consensus.behind = True
@@ -64,7 +64,7 @@ async def test_decide_reads_the_ledgers_answer_and_not_its_own_view() -> None:
 
 
 @pytest.mark.parametrize("known_here", [True, False])
-async def test_a_commit_with_other_branches_is_a_txid_used_twice(known_here: bool) -> None:
+async def test_commit_with_other_branches_is_txid_used(known_here: bool) -> None:
     async with serving_one() as served:
         client, txid = await Caller.of(served), new_txid()
         served.consensus.behind = not known_here
@@ -78,7 +78,7 @@ async def test_a_commit_with_other_branches_is_a_txid_used_twice(known_here: boo
         assert error.detail["stands"][0] == State.COMMITTED
 
 
-async def test_a_decision_older_than_the_horizon_is_forgotten_and_not_recorded() -> None:
+async def test_decide_behind_horizon_returns_forgotten() -> None:
     async with serving_one() as served:
         client, old = await Caller.of(served), new_txid(NOW_MS - 10_000)
         served.consensus.log.append(AdvanceHorizon(NOW_MS - 5_000))
@@ -88,9 +88,7 @@ async def test_a_decision_older_than_the_horizon_is_forgotten_and_not_recorded()
 
 @pytest.mark.parametrize("how", ["decide", "submit"])
 async def test_proposal_forgotten_before_its_reply_is_in_doubt(how: str) -> None:
-    """A proposal is handed over again when its leader is lost: the first time it may have been recorded, done
-    and forgotten.
-    """
+    """A proposal is resent after a leader failure. Its first copy may have been recorded, completed and forgotten."""
     async with serving_one() as served:
         bank, client, txid = await Bank("a").join(served), await Caller.of(served), new_txid()
         served.consensus.held = True
@@ -106,7 +104,7 @@ async def test_proposal_forgotten_before_its_reply_is_in_doubt(how: str) -> None
         assert bank.told(txid) in ([], ["abort"])
 
 
-async def test_decide_at_its_deadline_is_in_doubt_and_carries_the_txid() -> None:
+async def test_decide_timeout_is_in_doubt_with_txid() -> None:
     async with serving_one() as served:
         client, txid = await Caller.of(served), new_txid()
         served.consensus.held = True
@@ -115,7 +113,7 @@ async def test_decide_at_its_deadline_is_in_doubt_and_carries_the_txid() -> None
         assert error.detail["txid"] == txid
 
 
-async def test_decide_that_no_leader_took_is_unavailable() -> None:
+async def test_decide_without_leader_is_unavailable() -> None:
     log = Log("n1")
     async with serving(log) as (served,):
         client = await Caller.of(served)
@@ -134,7 +132,7 @@ async def test_consensus_errors_keep_their_codes(error: RaftcoordError, code: st
             assert (await client.refused(method, *params)).code == code
 
 
-async def test_a_long_reason_is_cut_because_an_abort_must_not_fail() -> None:
+async def test_long_abort_reason_is_truncated() -> None:
     async with serving_one() as served:
         client, txid = await Caller.of(served), new_txid()
         await client.ask("decide", txid, ABORT, [], "x" * (limits.REASON_LENGTH_MAX + 1), 5000)
@@ -143,8 +141,8 @@ async def test_a_long_reason_is_cut_because_an_abort_must_not_fail() -> None:
         assert decision.reason == "x" * limits.REASON_LENGTH_MAX
 
 
-async def test_a_commit_with_a_reason_is_refused() -> None:
-    """After a recovery it passed for a person's, and a branch that it does not name was told to commit."""
+async def test_commit_with_reason_is_refused() -> None:
+    """After a recovery it would look like an operator's COMMIT, which even unnamed branches follow."""
     async with serving_one() as served:
         client, txid = await Caller.of(served), new_txid()
         error = await client.refused("decide", txid, COMMIT, ["pg"], "order 17", 5000)
@@ -155,7 +153,7 @@ async def test_a_commit_with_a_reason_is_refused() -> None:
 # -- status and resolve -------------------------------------------------------------------------------------------
 
 
-async def test_absence_is_never_aborted() -> None:
+async def test_unknown_txid_is_undecided_not_aborted() -> None:
     """A COMMIT may still be on its way, so the answer is UNDECIDED, as of the index of a barrier."""
     async with serving_one() as served:
         client, txid = await Caller.of(served), new_txid()
@@ -166,7 +164,7 @@ async def test_absence_is_never_aborted() -> None:
         assert served.decision(txid) is None
 
 
-async def test_status_of_what_is_applied_here_needs_no_leader() -> None:
+async def test_status_of_applied_decision_needs_no_leader() -> None:
     log = Log("n1")
     async with serving(log) as (served,):
         client, txid = await Caller.of(served), new_txid()
@@ -175,7 +173,7 @@ async def test_status_of_what_is_applied_here_needs_no_leader() -> None:
         assert await client.outcome(txid) is State.COMMITTED
 
 
-async def test_status_passes_a_barrier_before_it_says_undecided() -> None:
+async def test_undecided_status_requires_read_barrier() -> None:
     async with serving(Log("n1", "n2")) as (n1, n2):
         client, txid = await Caller.of(n2), new_txid()
         n2.consensus.behind = True
@@ -187,7 +185,7 @@ async def test_status_passes_a_barrier_before_it_says_undecided() -> None:
         assert (await answer)[0] == State.COMMITTED
 
 
-async def test_status_that_cannot_be_confirmed_is_unavailable_and_not_undecided() -> None:
+async def test_unconfirmed_status_is_unavailable() -> None:
     async with serving_one(bounds=NodeBounds(question_ms=10)) as served:
         client = await Caller.of(served)
         served.consensus.held = True
@@ -195,7 +193,7 @@ async def test_status_that_cannot_be_confirmed_is_unavailable_and_not_undecided(
         served.consensus.lose()
 
 
-async def test_txid_older_than_the_horizon_is_forgotten() -> None:
+async def test_txid_older_than_horizon_is_forgotten() -> None:
     async with serving_one() as served:
         client, old = await Caller.of(served), new_txid(NOW_MS - 10_000)
         await client.decide(old)
@@ -206,7 +204,7 @@ async def test_txid_older_than_the_horizon_is_forgotten() -> None:
             assert answer[4] == served.consensus.applied_index
 
 
-async def test_resolve_ends_what_is_undecided_and_records_it() -> None:
+async def test_resolve_aborts_undecided_transaction() -> None:
     async with serving_one() as served:
         client, txid = await Caller.of(served), new_txid()
         assert (await client.ask("resolve", txid, 5000))[0] == State.ABORTED
@@ -219,7 +217,7 @@ async def test_resolve_ends_what_is_undecided_and_records_it() -> None:
 # -- participants in doubt ----------------------------------------------------------------------------------------
 
 
-async def test_a_branch_is_told_committed_only_if_the_commit_names_it() -> None:
+async def test_branch_commits_only_if_decision_names_it() -> None:
     async with serving_one() as served:
         a, b, txid = await Bank("a").join(served), await Bank("b").join(served), new_txid()
         served.consensus.log.append(Decide(txid, Verdict.COMMIT, ("a",), "", "", 0))
@@ -230,7 +228,7 @@ async def test_a_branch_is_told_committed_only_if_the_commit_names_it() -> None:
             assert "without this branch" in answer[1]
 
 
-async def test_a_branch_in_doubt_is_told_aborted_for_what_is_forgotten() -> None:
+async def test_forgotten_txid_resolves_to_aborted_for_branch() -> None:
     async with serving_one() as served:
         bank, old = await Bank("a").join(served), new_txid(NOW_MS - 10_000)
         served.consensus.log.append(AdvanceHorizon(NOW_MS - 5_000))
@@ -238,13 +236,13 @@ async def test_a_branch_in_doubt_is_told_aborted_for_what_is_forgotten() -> None
         assert (await bank.ask("status", old, "a"))[0] == State.ABORTED
 
 
-async def test_a_branch_is_told_undecided_while_it_is() -> None:
+async def test_branch_status_reports_undecided() -> None:
     async with serving_one() as served:
         bank = await Bank("a").join(served)
         assert (await bank.ask("status", new_txid(), "a"))[0] == State.UNDECIDED
 
 
-async def test_the_node_that_runs_a_transaction_says_so_to_a_branch_that_asks() -> None:
+async def test_branch_status_reports_running_coordinator() -> None:
     async with serving(Log("n1", "n2")) as (n1, n2):
         bank, client, txid = await Bank("a").join(n1), await Caller.of(n1), new_txid()
         await Bank("b", prepare=SILENCE).join(n1)
@@ -256,7 +254,7 @@ async def test_the_node_that_runs_a_transaction_says_so_to_a_branch_that_asks() 
         outcome.cancel()
 
 
-async def test_a_participant_may_ask_for_its_own_branch_only() -> None:
+async def test_participant_can_query_only_its_own_branch() -> None:
     async with serving_one() as served:
         bank, txid = await Bank("a").join(served), new_txid()
         for method, params in [("status", []), ("resolve", [5000])]:
@@ -265,7 +263,7 @@ async def test_a_participant_may_ask_for_its_own_branch_only() -> None:
         assert served.decision(txid) is None
 
 
-async def test_a_participant_may_not_decide() -> None:
+async def test_participant_may_not_decide() -> None:
     async with serving_one() as served:
         bank, txid = await Bank("a").join(served), new_txid()
         with pytest.raises(RaftcoordError, match="unknown method 'decide'"):
@@ -276,7 +274,7 @@ async def test_a_participant_may_not_decide() -> None:
 # -- complete -----------------------------------------------------------------------------------------------------
 
 
-async def test_many_completions_are_one_command_or_none() -> None:
+async def test_complete_many_is_atomic() -> None:
     async with serving_one() as served:
         client, txids = await Caller.of(served), [new_txid(), new_txid()]
         for txid in txids:
@@ -287,7 +285,7 @@ async def test_many_completions_are_one_command_or_none() -> None:
         assert len(served.proposed(Complete)) == 1
 
 
-async def test_complete_names_branches_or_means_all() -> None:
+async def test_complete_defaults_to_all_branches() -> None:
     async with serving_one() as served:
         client, txid = await Caller.of(served), new_txid()
         await client.decide(txid, Verdict.COMMIT, "a", "b", "c")
@@ -299,7 +297,7 @@ async def test_complete_names_branches_or_means_all() -> None:
         assert len(served.proposed(Complete)) == 2
 
 
-async def test_complete_of_what_is_decided_elsewhere_waits_until_it_is_known_here() -> None:
+async def test_complete_on_lagging_node_waits_for_decision() -> None:
     async with serving(Log("n1", "n2")) as (n1, n2):
         client, txid = await Caller.of(n2), new_txid()
         n2.consensus.behind = True
@@ -312,7 +310,7 @@ async def test_complete_of_what_is_decided_elsewhere_waits_until_it_is_known_her
         assert n1.decision(txid).outstanding == ()  # type: ignore[union-attr]
 
 
-async def test_complete_of_what_is_not_decided_or_of_a_strange_branch_is_refused() -> None:
+async def test_complete_refuses_undecided_txid_or_unknown_branch() -> None:
     async with serving_one() as served:
         client, txid = await Caller.of(served), new_txid()
         error = await client.refused("complete", txid, None)
@@ -323,14 +321,14 @@ async def test_complete_of_what_is_not_decided_or_of_a_strange_branch_is_refused
         assert served.proposed(Complete) == []
 
 
-async def test_complete_of_what_is_forgotten_is_done() -> None:
+async def test_complete_of_forgotten_txid_succeeds() -> None:
     async with serving_one() as served:
         client, old = await Caller.of(served), new_txid(NOW_MS - 10_000)
         served.consensus.log.append(AdvanceHorizon(NOW_MS - 5_000))
         assert await client.ask("complete", old, ["a"]) is True
 
 
-async def test_complete_of_unknown_fate_says_that_repeating_is_safe() -> None:
+async def test_in_doubt_complete_is_safe_to_retry() -> None:
     async with serving_one(bounds=NodeBounds(question_ms=10)) as served:
         client, txid = await Caller.of(served), new_txid()
         await client.decide(txid, Verdict.COMMIT, "a")
@@ -340,7 +338,7 @@ async def test_complete_of_unknown_fate_says_that_repeating_is_safe() -> None:
         assert "complete it again, that is safe" in error.message
 
 
-async def test_complete_that_was_not_attempted_is_unavailable() -> None:
+async def test_unattempted_complete_is_unavailable() -> None:
     log = Log("n1")
     async with serving(log, bounds=NodeBounds(question_ms=10)) as (served,):
         client, txid = await Caller.of(served), new_txid()
@@ -357,7 +355,7 @@ FOUNDING = founded({NodeName(f"n{n}"): (n, f"{n:032x}", f"h{n}:1", f"h{n}:2") fo
 
 
 @pytest.mark.parametrize("step", ["add", "remove", "replace"])
-async def test_a_change_of_the_members_is_answered_with_the_members(step: str) -> None:
+async def test_membership_change_returns_new_members(step: str) -> None:
     async with serving(Log("n1", "n2")) as (n1, _):
         client = await Caller.of(n1)
         n1.consensus.changed = FOUNDING
@@ -389,7 +387,7 @@ async def test_a_change_of_the_members_is_answered_with_the_members(step: str) -
         (("add",), "node"),
     ],
 )
-async def test_a_change_of_the_members_that_makes_no_sense_is_not_proposed(params: Any, why: str) -> None:
+async def test_invalid_membership_change_is_not_proposed(params: Any, why: str) -> None:
     async with serving(Log("n1", "n2")) as (n1, _):
         error = await (await Caller.of(n1)).refused("change_members", *params)
         assert error.code == "bad_request"
@@ -405,7 +403,7 @@ async def test_a_change_of_the_members_that_makes_no_sense_is_not_proposed(param
         (NotKnown(), "unavailable", "run `raftcoord node remove n2` again, that is safe"),
     ],
 )
-async def test_a_change_of_the_members_that_was_not_made_says_why(result: Any, code: str, why: str) -> None:
+async def test_failed_membership_change_reports_reason(result: Any, code: str, why: str) -> None:
     async with serving(Log("n1", "n2")) as (n1, _):
         n1.consensus.changed = result
         error = await (await Caller.of(n1)).refused("change_members", "remove", "n2")
@@ -413,8 +411,8 @@ async def test_a_change_of_the_members_that_was_not_made_says_why(result: Any, c
         assert why in error.message
 
 
-async def test_a_leader_that_has_removed_itself_leaves_the_answer_to_the_next() -> None:
-    """It can propose nothing any more, so it cannot record who has done it."""
+async def test_self_removed_leader_returns_unavailable() -> None:
+    """It can no longer propose the audit log entry, so the next leader must respond."""
     async with serving(Log("n1", "n2")) as (n1, _):
         n1.consensus.changed = FOUNDING.confirmed().removed(NodeName("n1"))
         error = await (await Caller.of(n1)).refused("change_members", "remove", "n1")
@@ -422,7 +420,7 @@ async def test_a_leader_that_has_removed_itself_leaves_the_answer_to_the_next() 
         assert n1.proposed(AuditEntry) == []
 
 
-async def test_node_describes_itself() -> None:
+async def test_node_operation_returns_status() -> None:
     async with serving(Log("n1", "n2")) as (n1, n2):
         await Bank("bank-a").join(n1)
         client = await Caller.of(n1)
@@ -443,7 +441,7 @@ async def test_node_describes_itself() -> None:
         assert (await (await Caller.of(n2)).ask("node"))["role"] == "follower"
 
 
-async def test_txns_lists_the_newest_first_and_goes_on_from_where_it_stopped() -> None:
+async def test_txns_pages_newest_first() -> None:
     async with serving_one() as served:
         client, txids = await Caller.of(served), [new_txid() for _ in range(4)]
         for i, txid in enumerate(txids):
@@ -457,7 +455,7 @@ async def test_txns_lists_the_newest_first_and_goes_on_from_where_it_stopped() -
         assert (row["state"], row["reason"], row["term"]) == (State.COMMITTED, "", 1)
 
 
-async def test_show_gives_the_record_or_where_it_runs_or_nothing() -> None:
+async def test_show_returns_decided_running_or_none() -> None:
     async with serving_one() as served:
         bank, client, txid = await Bank("a", prepare=SILENCE).join(served), await Caller.of(served), new_txid()
         assert await client.ask("show", txid) is None
@@ -478,7 +476,7 @@ async def test_show_gives_the_record_or_where_it_runs_or_nothing() -> None:
 # -- hello --------------------------------------------------------------------------------------------------------
 
 
-async def test_a_participant_is_not_admitted_before_the_cluster_is_founded() -> None:
+async def test_participant_is_refused_before_founding() -> None:
     log = Log("n1", founded=False)
     log.nodes[0].held = True
     async with serving(log) as (served,):
@@ -492,7 +490,7 @@ async def test_a_participant_is_not_admitted_before_the_cluster_is_founded() -> 
         assert len((await client.ask("node"))["cluster"]) == 16
 
 
-async def test_participant_named_like_a_resource_is_refused_and_others_are_served() -> None:
+async def test_participant_with_resource_name_is_refused() -> None:
     async with serving(Log("n1"), resources=("ledger",)) as (served,):
         client, bank = await Caller.of(served), await Bank("bank").join(served)
         with pytest.raises(
@@ -504,7 +502,7 @@ async def test_participant_named_like_a_resource_is_refused_and_others_are_serve
         assert bank.conns[0].closed is False
 
 
-async def test_submit_to_a_resource_says_what_to_use_instead_and_attempts_nothing() -> None:
+async def test_submit_to_resource_is_refused_with_hint() -> None:
     async with serving(Log("n1"), resources=("ledger",)) as (served,):
         client, bank, txid = await Caller.of(served), await Bank("bank").join(served), new_txid()
         error = await client.refused("submit", txid, {"bank": "pay", "ledger": "pay"}, 5000, "decided")
@@ -526,14 +524,14 @@ async def test_submit_to_a_resource_says_what_to_use_instead_and_attempts_nothin
         ("peer", {}),
     ],
 )
-async def test_a_hello_that_is_wrong_is_refused_in_words(role: str, details: dict[str, Any]) -> None:
+async def test_invalid_hello_is_refused(role: str, details: dict[str, Any]) -> None:
     async with serving_one() as served:
         with pytest.raises(LocalProtocolError):
             await dial(served, End(), role, details)
         assert served.node.sessions.names() == []
 
 
-async def test_names_and_instances_at_their_bounds_are_admitted() -> None:
+async def test_maximum_length_name_and_instance_are_accepted() -> None:
     async with serving_one() as served:
         name = "x" * limits.NAME_LENGTH_MAX
         await dial(served, End(), "participant", {"name": name, "instance": "y" * 64})
@@ -589,7 +587,7 @@ BAD: dict[str, list[list[Any]]] = {
 
 
 @pytest.mark.parametrize("method", BAD)
-async def test_bad_input_is_a_bad_request_and_changes_nothing(method: str) -> None:
+async def test_bad_input_is_bad_request_and_changes_nothing(method: str) -> None:
     async with serving_one() as served:
         bank, client = await Bank("a").join(served), await Caller.of(served)
         before = served.consensus.applied_index
@@ -621,7 +619,7 @@ async def test_input_at_its_bounds_is_accepted() -> None:
         assert f"{limits.PAYLOAD_BYTES_MAX + 1} bytes" in error.message
 
 
-async def test_a_transaction_older_than_the_horizon_is_not_begun() -> None:
+async def test_submit_behind_horizon_is_refused() -> None:
     async with serving_one() as served:
         bank, client = await Bank("a").join(served), await Caller.of(served)
         served.consensus.log.append(AdvanceHorizon(NOW_MS - 5_000))
@@ -633,8 +631,8 @@ async def test_a_transaction_older_than_the_horizon_is_not_begun() -> None:
 
 
 @pytest.mark.parametrize("method", ["status", "resolve", "submit"])
-async def test_the_horizon_proves_nothing_where_it_cannot_be_confirmed(method: str) -> None:
-    """It may have been lowered, and the transaction be committed since."""
+async def test_unconfirmed_horizon_returns_unavailable(method: str) -> None:
+    """The horizon may have been lowered, and the transaction committed since."""
     async with serving_one(bounds=NodeBounds(question_ms=50)) as served:
         bank, client, old = await Bank("a").join(served), await Caller.of(served), new_txid(NOW_MS - 5_001)
         served.consensus.log.append(AdvanceHorizon(NOW_MS - 5_000))
@@ -645,7 +643,7 @@ async def test_the_horizon_proves_nothing_where_it_cannot_be_confirmed(method: s
         served.consensus.lose()
 
 
-async def test_a_bug_in_one_request_answers_internal_and_disturbs_no_other(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_handler_bug_fails_only_its_request(monkeypatch: pytest.MonkeyPatch) -> None:
     async with serving_one() as served:
         client, other = await Caller.of(served), await Caller.of(served)
         unseen: list[dict[str, Any]] = []
@@ -657,7 +655,7 @@ async def test_a_bug_in_one_request_answers_internal_and_disturbs_no_other(monke
             assert (await caller.decide(new_txid()))[0] == State.COMMITTED
 
 
-async def test_a_bug_in_a_transaction_is_in_doubt_and_disturbs_no_other(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_coordinator_bug_leaves_one_transaction_in_doubt(monkeypatch: pytest.MonkeyPatch) -> None:
     async with serving_one() as served:
         bank, client, txid = await Bank("a").join(served), await Caller.of(served), new_txid()
         with monkeypatch.context() as broken:
@@ -668,7 +666,7 @@ async def test_a_bug_in_a_transaction_is_in_doubt_and_disturbs_no_other(monkeypa
         assert (await client.submit(new_txid(), "a"))[0] == State.COMMITTED
 
 
-async def test_a_broken_invariant_halts_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_broken_invariant_halts_node(monkeypatch: pytest.MonkeyPatch) -> None:
     async with serving_one() as served:
         bank, client = await Bank("a", prepare=SILENCE).join(served), await Caller.of(served)
         answer = client.submit(new_txid(), "a")
@@ -680,7 +678,7 @@ async def test_a_broken_invariant_halts_the_node(monkeypatch: pytest.MonkeyPatch
         await answer
 
 
-async def test_a_notification_ends_its_connection_and_no_other() -> None:
+async def test_notification_closes_only_its_connection() -> None:
     async with serving_one() as served:
         rude, client = await Caller.of(served), await Caller.of(served)
         rude.conn.notify("hurry", [])
@@ -688,7 +686,7 @@ async def test_a_notification_ends_its_connection_and_no_other() -> None:
         assert (await client.decide(new_txid()))[0] == State.COMMITTED
 
 
-async def test_the_clock_of_the_node_is_what_the_future_is_measured_by() -> None:
+async def test_future_txid_check_uses_node_clock() -> None:
     clock = Clock()
     async with serving_one(clock=clock) as served:
         client = await Caller.of(served)
@@ -701,7 +699,7 @@ async def test_the_clock_of_the_node_is_what_the_future_is_measured_by() -> None
 
 
 @pytest.mark.parametrize("method", ["decide", "resolve"])
-async def test_txid_that_may_be_prepared_is_decided_despite_a_wrong_node_clock(method: str) -> None:
+async def test_prepared_txid_is_decided_despite_clock_skew(method: str) -> None:
     clock = Clock()
     async with serving_one(clock=clock) as served:
         client = await Caller.of(served)
@@ -712,7 +710,7 @@ async def test_txid_that_may_be_prepared_is_decided_despite_a_wrong_node_clock(m
 
 
 @pytest.mark.parametrize("method", ["status", "resolve", "decide"])
-async def test_a_node_whose_clock_is_behind_answers_what_is_decided(method: str) -> None:
+async def test_node_with_slow_clock_returns_recorded_outcome(method: str) -> None:
     clock = Clock()
     async with serving_one(clock=clock) as served:
         client, txid = await Caller.of(served), new_txid()

@@ -1,4 +1,4 @@
-"""The participants that are connected to a node: who of them is asked."""
+"""Picking a participant session, and waiting for one to connect."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from raftcoord.rpc.connection import Connection
 
 
 class Handler:
-    """Of connections over which nothing comes in."""
+    """A handler for connections that receive nothing."""
 
     def on_open(self, conn: Connection) -> None: ...
 
@@ -33,8 +33,8 @@ def connected(sessions: Sessions, instance: str) -> ParticipantSession:
     return sessions.add("bank", instance, RpcEndpoint(conn, NodeBounds.prepares_open_max))
 
 
-def test_a_session_that_is_closing_is_not_picked() -> None:
-    """Its end is told in a later pass of the loop: until then it is still in the table."""
+def test_closing_session_is_not_picked() -> None:
+    """The session stays in the table until its close is reported in a later loop iteration."""
 
     async def main() -> None:
         sessions = Sessions(TimerQueue())
@@ -48,7 +48,7 @@ def test_a_session_that_is_closing_is_not_picked() -> None:
     asyncio.run(main())
 
 
-async def test_when_connected_calls_back_at_the_connect_and_only_once() -> None:
+async def test_when_connected_calls_back_once() -> None:
     timers, calls = TimerQueue(), []
     sessions = Sessions(timers)
     sessions.when_connected("bank", timers.time() + 1, calls.append)
@@ -61,7 +61,7 @@ async def test_when_connected_calls_back_at_the_connect_and_only_once() -> None:
     assert (calls, len(timers)) == ([session, session], 0)
 
 
-async def test_when_connected_waits_until_the_deadline_if_the_connection_closes_at_once() -> None:
+async def test_when_connected_ignores_short_lived_connection() -> None:
     timers, calls = TimerQueue(), []
     sessions = Sessions(timers)
     sessions.when_connected("bank", timers.time() + 1, calls.append)

@@ -1,4 +1,4 @@
-"""What systemd hears of a node."""
+"""A node's notifications to systemd."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def manager(tmp_path: Path) -> socket.socket:
     return made
 
 
-def test_a_node_says_that_it_is_ready_alive_and_stopping(
+def test_node_notifies_ready_watchdog_and_stopping(
     tmp_path: Path, manager: socket.socket, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("NOTIFY_SOCKET", str(tmp_path / "notify"))
@@ -40,7 +40,7 @@ def test_a_node_says_that_it_is_ready_alive_and_stopping(
             said = manager.recv(500)
 
 
-def test_a_long_start_is_given_time_for_as_long_as_there_is_progress(
+def test_startup_progress_extends_timeout(
     tmp_path: Path, manager: socket.socket, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(readiness, "EVERY_S", 0.01)
@@ -52,7 +52,7 @@ def test_a_long_start_is_given_time_for_as_long_as_there_is_progress(
             pass
 
 
-async def test_another_process_is_watched_or_none(tmp_path: Path, manager: socket.socket) -> None:
+async def test_watchdog_is_off_unless_set_for_this_process(tmp_path: Path, manager: socket.socket) -> None:
     address = str(tmp_path / "notify")
     with manager:
         for environment in (
@@ -69,8 +69,6 @@ async def test_another_process_is_watched_or_none(tmp_path: Path, manager: socke
     Supervisor("").ready("nobody listens")
 
 
-def test_a_manager_that_is_gone_is_logged_and_disturbs_nothing(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_unreachable_service_manager_is_only_logged(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     Supervisor(str(tmp_path / "gone")).ready("here")
     assert "cannot report 'READY=1'" in caplog.text

@@ -10,7 +10,7 @@ from raftcoord.node.ticket_keys import TicketKeys
 from raftcoord.tls.principals import Role
 
 
-def test_key_is_replaced_after_one_hour_and_expires_after_two() -> None:
+def test_key_rotates_hourly_and_expires_after_two_hours() -> None:
     keys = TicketKeys(iter((0, 3599, 3600, 7200, 20_000)).__next__)
     nobody: Any = None
     answers: list[Any] = []

@@ -10,7 +10,7 @@ from raftcoord.node.timers import TimerQueue
 from tests.support.until import async_until
 
 
-async def test_alarms_ring_in_order_of_their_times_and_then_of_their_making() -> None:
+async def test_timers_fire_by_deadline_then_creation_order() -> None:
     timers, rung = TimerQueue(), []
     now = timers.time()
     for name, when in [("c", 0.003), ("a", 0.001), ("b", 0.002), ("c2", 0.003)]:
@@ -20,7 +20,7 @@ async def test_alarms_ring_in_order_of_their_times_and_then_of_their_making() ->
     assert len(timers) == 0
 
 
-async def test_a_cancelled_alarm_does_not_ring_and_cancelling_again_does_nothing() -> None:
+async def test_cancel_is_effective_and_idempotent() -> None:
     timers, rung = TimerQueue(), []
     first = timers.after(1, lambda: rung.append("first"))
     timers.after(2, lambda: rung.append("second"))
@@ -34,7 +34,7 @@ async def test_a_cancelled_alarm_does_not_ring_and_cancelling_again_does_nothing
     assert len(timers) == 0
 
 
-async def test_an_alarm_may_set_and_cancel_others_when_it_rings() -> None:
+async def test_callback_can_set_and_cancel_timers() -> None:
     timers, rung = TimerQueue(), []
     at = timers.time()
     victim = None
@@ -52,7 +52,7 @@ async def test_an_alarm_may_set_and_cancel_others_when_it_rings() -> None:
     assert len(timers) == 1
 
 
-async def test_an_alarm_that_fails_does_not_silence_the_others() -> None:
+async def test_failing_callback_does_not_block_other_timers() -> None:
     seen: list[dict[str, Any]] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: seen.append(context))
     timers, rung = TimerQueue(), []
@@ -62,7 +62,7 @@ async def test_an_alarm_that_fails_does_not_silence_the_others() -> None:
     assert [type(context["exception"]) for context in seen] == [ZeroDivisionError]
 
 
-async def test_cancelled_alarms_do_not_pile_up() -> None:
+async def test_cancelled_timers_are_purged() -> None:
     timers = TimerQueue()
     made = [timers.after(60_000, lambda: None) for _ in range(4 * module._SWEEP_MIN)]
     for timer in made[1:]:
@@ -71,7 +71,7 @@ async def test_cancelled_alarms_do_not_pile_up() -> None:
     assert len(timers._heap) <= 2 * module._SWEEP_MIN
 
 
-async def test_nothing_rings_after_close() -> None:
+async def test_no_timer_fires_after_close() -> None:
     timers, rung = TimerQueue(), []
     timers.after(0, lambda: rung.append("late"))
     timers.close()

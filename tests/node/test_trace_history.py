@@ -1,4 +1,4 @@
-"""With ``past_mib`` a node still knows after a kill what it saw of transactions."""
+"""With ``past_mib``, a node's transaction history survives a kill."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def texts(why: Why) -> list[str]:
 
 
 @pytest.mark.nightly
-def test_why_reports_submitter_votes_and_decision_after_all_nodes_are_killed(
+def test_why_has_full_history_after_all_nodes_are_killed(
     cluster: LocalCluster,
 ) -> None:
     put = [{"op": "set", "key": "alice", "amount": 10}]
@@ -90,7 +90,7 @@ async def found(past: TraceHistory, txid: TxId) -> RememberedTrace:
     return told  # type: ignore[no-any-return]
 
 
-async def test_repeated_steps_are_written_ever_less_often_and_memory_has_the_latest(
+async def test_repeated_steps_are_written_at_powers_of_two(
     tmp_path: Path,
 ) -> None:
     past = TraceHistory(TraceStore(tmp_path, 16 << 20, NOW_MS), TimerQueue(), lambda: NOW_MS)
@@ -105,9 +105,7 @@ async def test_repeated_steps_are_written_ever_less_often_and_memory_has_the_lat
     past.close()
 
 
-async def test_steps_are_dropped_when_the_disk_lags_and_the_gap_is_recorded(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_slow_disk_drops_steps_and_records_gap(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     clock = itertools.count(NOW_MS)
     past = TraceHistory(TraceStore(tmp_path, 16 << 20, next(clock)), TimerQueue(), lambda: next(clock))
     assert not (await found(past, TXID)).steps
@@ -129,13 +127,13 @@ def why_of(*nodes: Trace) -> Why:
     return explained(TXID, {node.node: node for node in nodes}, None)
 
 
-def test_a_vote_that_was_lost_with_its_node_is_not_called_a_silence() -> None:
+def test_vote_in_history_gap_is_reported_as_unknown() -> None:
     killed = trace("n1", *ASKED, unseen=[(NOW_MS + 5, NOW_MS + 60_000)])
     assert [vote.text() for vote in why_of(killed).votes] == ["yes", "no longer known"]
     assert [vote.text() for vote in why_of(killed._replace(unseen=[])).votes] == ["no answer", "no answer"]
 
 
-def test_a_time_of_which_a_node_knows_nothing_is_named_if_the_transaction_ran_then() -> None:
+def test_why_reports_gap_overlapping_transaction() -> None:
     spans = [(NOW_MS - 9_000, NOW_MS - 8_000), (NOW_MS + 50, NOW_MS + 60_000), (NOW_MS + 70_000, NOW_MS + 80_000)]
     (line,) = why_of(trace("n1", *ASKED, unseen=spans)).unknown
     assert line.startswith("n1 has no history from 2025-06-15 15:06:40.050Z to 2025-06-15 15:07:40.000Z")
@@ -150,7 +148,7 @@ def test_why_reports_missing_trace_after_crash() -> None:
     assert why_of(ran._replace(unseen=[])).unknown[0].startswith("A program ran it over its own connections")
 
 
-def test_why_reports_a_trace_without_its_beginning() -> None:
+def test_why_reports_trace_without_its_beginning() -> None:
     late = trace("n1", step(StepKind.SENT, 9_000, "a"), step(StepKind.ACKNOWLEDGED, 9_001, "a"))
     (line,) = why_of(late._replace(since_ms=NOW_MS + 8_000)).unknown
     assert line.startswith("No reachable node has a record of how it began; their history starts at")

@@ -1,4 +1,4 @@
-"""What a node remembers of recent transactions."""
+"""A node's in-memory history of recent transactions."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ async def kinds(client: Caller, txid: bytes) -> list[str]:
     return [step[0] for step in (await client.ask("trace", txid))["steps"]]
 
 
-async def test_so_many_transactions_are_remembered_and_what_is_open_stays_longest() -> None:
+async def test_trace_eviction_spares_open_transactions() -> None:
     async with serving_one(bounds=replace(BOUNDS, traces_max=3)) as served:
         bank, client = await Bank("a").join(served), await Caller.of(served)
         silent, open_txid = await Bank("b", commit=SILENCE).join(served), new_txid()
@@ -35,7 +35,7 @@ async def test_so_many_transactions_are_remembered_and_what_is_open_stays_longes
         assert (await client.ask("trace", open_txid))["since_ms"] == NOW_MS + 4
 
 
-async def test_a_step_that_is_repeated_takes_no_more_room() -> None:
+async def test_repeated_steps_are_merged() -> None:
     async with serving_one(bounds=replace(BOUNDS, delivery_retry_ms_min=1, delivery_retry_ms_max=1)) as served:
         bank, client = await Bank("a", commit=RpcError("internal", "no")).join(served), await Caller.of(served)
         txid = new_txid()
@@ -46,7 +46,7 @@ async def test_a_step_that_is_repeated_takes_no_more_room() -> None:
         assert list(steps) == ["submitted", "asked", "voted", "decided", "sent", "postponed"]
 
 
-async def test_a_node_that_is_to_remember_nothing_makes_no_events() -> None:
+async def test_disabled_tracing_creates_no_events() -> None:
     async with serving_one(bounds=replace(BOUNDS, traces_max=0)) as served:
         assert not served.node.events.transactions_wanted
         _, client, txid = await Bank("a").join(served), await Caller.of(served), new_txid()

@@ -1,4 +1,4 @@
-"""A submit from end to end: a real node, real frames, a real ledger; only the order of events is the test's."""
+"""End-to-end submits with a real node, frames and ledger. The test controls only the order of events."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.memory_store import fields
 from tests.support.until import async_until
 
 
-async def test_a_transaction_that_all_vote_for_is_committed_delivered_and_completed() -> None:
+async def test_unanimous_yes_commits_and_completes() -> None:
     async with serving_one() as served:
         a, b, client = await Bank("a").join(served), await Bank("b").join(served), await Caller.of(served)
         txid = new_txid()
@@ -35,7 +35,7 @@ async def test_a_transaction_that_all_vote_for_is_committed_delivered_and_comple
         assert not served.node.transactions.running
 
 
-async def test_a_no_aborts_and_only_those_that_may_have_prepared_are_told() -> None:
+async def test_no_vote_aborts_only_possibly_prepared_branches() -> None:
     async with serving_one() as served:
         yes = await Bank("yes").join(served)
         no = await Bank("no", prepare=NO).join(served)
@@ -46,7 +46,7 @@ async def test_a_no_aborts_and_only_those_that_may_have_prepared_are_told() -> N
         assert no.told(txid) == []
 
 
-async def test_a_participant_cannot_give_a_reason_that_names_an_operator() -> None:
+async def test_participant_cannot_forge_operator_reason() -> None:
     async with serving_one() as served:
         client = await Caller.of(served)
         for number, said in enumerate(
@@ -61,7 +61,7 @@ async def test_a_participant_cannot_give_a_reason_that_names_an_operator() -> No
             assert (reason, branch) == (f"participant b{number} says: {said}", f"b{number}")
 
 
-async def test_read_only_branches_are_released_and_the_commit_is_recorded_all_the_same() -> None:
+async def test_read_only_commit_is_recorded_without_delivery() -> None:
     async with serving_one() as served:
         bank = await Bank("a", prepare=READ_ONLY).join(served)
         client, txid = await Caller.of(served), new_txid()
@@ -72,7 +72,7 @@ async def test_read_only_branches_are_released_and_the_commit_is_recorded_all_th
         assert bank.told(txid) == []
 
 
-async def test_a_missing_participant_aborts_with_its_name() -> None:
+async def test_abort_names_missing_participant() -> None:
     async with serving_one() as served:
         bank, client, txid = await Bank("a").join(served), await Caller.of(served), new_txid()
         state, reason, branch, *_ = await client.submit(txid, "a", "nobody", timeout_ms=200)
@@ -81,7 +81,7 @@ async def test_a_missing_participant_aborts_with_its_name() -> None:
         await bank.hears("abort", txid)
 
 
-async def test_a_participant_that_dials_in_shortly_after_is_waited_for() -> None:
+async def test_submit_waits_briefly_for_participant() -> None:
     async with serving_one() as served:
         client, txid = await Caller.of(served), new_txid()
         answer = client.submit(txid, "late")
@@ -90,7 +90,7 @@ async def test_a_participant_that_dials_in_shortly_after_is_waited_for() -> None
         assert (await answer)[0] == State.COMMITTED
 
 
-async def test_a_vote_that_does_not_come_in_time_aborts_before_the_callers_timeout() -> None:
+async def test_missing_vote_aborts_before_client_timeout() -> None:
     async with serving_one() as served:
         bank, client, txid = await Bank("a", prepare=SILENCE).join(served), await Caller.of(served), new_txid()
         state, reason, *_ = await client.submit(txid, "a", timeout_ms=100)
@@ -101,7 +101,7 @@ async def test_a_vote_that_does_not_come_in_time_aborts_before_the_callers_timeo
         assert await client.outcome(txid) is State.ABORTED
 
 
-async def test_participant_lost_while_voting_aborts_and_gets_the_abort_on_return() -> None:
+async def test_participant_lost_during_vote_gets_abort_later() -> None:
     async with serving_one() as served:
         bank, client, txid = await Bank("a", prepare=SILENCE).join(served), await Caller.of(served), new_txid()
         answer = client.submit(txid, "a")
@@ -128,16 +128,14 @@ async def test_participant_lost_while_voting_aborts_and_gets_the_abort_on_return
         (RpcError("unavailable", "not now"), []),
     ],
 )
-async def test_invalid_vote_aborts_and_gets_the_abort_unless_nothing_was_attempted(
-    answer: object, told: list[str]
-) -> None:
+async def test_invalid_vote_aborts(answer: object, told: list[str]) -> None:
     async with serving_one() as served:
         bank, client, txid = await Bank("a", prepare=answer).join(served), await Caller.of(served), new_txid()
         assert (await client.submit(txid, "a", wait="completed"))[0] == State.ABORTED
         assert bank.told(txid) == told
 
 
-async def test_nothing_is_delivered_and_nothing_replied_before_it_stands() -> None:
+async def test_delivery_and_reply_wait_for_recorded_decision() -> None:
     async with serving_one() as served:
         bank, client, txid = await Bank("a").join(served), await Caller.of(served), new_txid()
         served.consensus.held = True
@@ -151,7 +149,7 @@ async def test_nothing_is_delivered_and_nothing_replied_before_it_stands() -> No
         await bank.hears("commit", txid)
 
 
-async def test_late_commit_loses_to_presumed_abort_and_the_participants_are_told_abort() -> None:
+async def test_late_commit_loses_to_presumed_abort() -> None:
     """A stalled coordinator must deliver the recorded outcome, and not the one that it proposed."""
     async with serving(Log("n1", "n2")) as (n1, n2):
         a, b = await Bank("a").join(n1, n2), await Bank("b").join(n1, n2)
@@ -169,7 +167,7 @@ async def test_late_commit_loses_to_presumed_abort_and_the_participants_are_told
             assert "commit" not in bank.told(txid)
 
 
-async def test_resolve_loses_to_a_commit_that_was_first() -> None:
+async def test_resolve_returns_earlier_commit() -> None:
     async with serving(Log("n1", "n2")) as (n1, n2):
         await Bank("a").join(n1)
         client, asker, txid = await Caller.of(n1), await Caller.of(n2), new_txid()
@@ -182,7 +180,7 @@ async def test_resolve_loses_to_a_commit_that_was_first() -> None:
         assert (await answer)[0] == State.COMMITTED
 
 
-async def test_a_proposal_of_unknown_fate_is_in_doubt_and_nothing_is_delivered() -> None:
+async def test_unconfirmed_proposal_is_in_doubt_and_undelivered() -> None:
     async with serving_one() as served:
         bank, client, txid = await Bank("a").join(served), await Caller.of(served), new_txid()
         served.consensus.held = True
@@ -196,7 +194,7 @@ async def test_a_proposal_of_unknown_fate_is_in_doubt_and_nothing_is_delivered()
         assert (await bank.ask("resolve", txid, "a", 5000))[0] == State.ABORTED
 
 
-async def test_commit_that_was_in_doubt_is_driven_by_the_leader() -> None:
+async def test_leader_delivers_in_doubt_commit() -> None:
     async with serving_one(bounds=NodeBounds(redrive_every_ms=20)) as served:
         bank, client, txid = await Bank("a").join(served), await Caller.of(served), new_txid()
         served.consensus.held = True
@@ -208,7 +206,7 @@ async def test_commit_that_was_in_doubt_is_driven_by_the_leader() -> None:
         await async_until(lambda: served.consensus.ledger.open_count == 0)
 
 
-async def test_a_refused_proposal_is_made_again_because_branches_are_prepared() -> None:
+async def test_refused_proposal_is_retried() -> None:
     async with serving_one() as served:
         bank, client, txid = await Bank("a", prepare=SILENCE).join(served), await Caller.of(served), new_txid()
         answer = client.submit(txid, "a")
@@ -222,7 +220,7 @@ async def test_a_refused_proposal_is_made_again_because_branches_are_prepared() 
         assert (await answer)[0] == State.COMMITTED
 
 
-async def test_proposal_refused_until_the_timeout_is_in_doubt() -> None:
+async def test_proposal_refused_until_timeout_is_in_doubt() -> None:
     async with serving_one() as served:
         bank, client, txid = await Bank("a", prepare=SILENCE).join(served), await Caller.of(served), new_txid()
         answer = client.submit(txid, "a", timeout_ms=150)
@@ -234,7 +232,7 @@ async def test_proposal_refused_until_the_timeout_is_in_doubt() -> None:
         assert caught.value.code == "in_doubt"
 
 
-async def test_submit_without_a_leader_is_unavailable_and_nobody_was_asked() -> None:
+async def test_submit_without_leader_is_unavailable() -> None:
     log = Log("n1")
     async with serving(log) as (served,):
         bank, client, txid = await Bank("a").join(served), await Caller.of(served), new_txid()
@@ -245,7 +243,7 @@ async def test_submit_without_a_leader_is_unavailable_and_nobody_was_asked() -> 
         assert bank.heard == []
 
 
-async def test_a_caller_who_waits_for_completion_is_answered_after_the_acknowledgements() -> None:
+async def test_wait_completed_returns_after_acknowledgements() -> None:
     async with serving_one() as served:
         bank, client, txid = await Bank("a", commit=SILENCE).join(served), await Caller.of(served), new_txid()
         answer = client.submit(txid, "a", wait="completed")
@@ -256,7 +254,7 @@ async def test_a_caller_who_waits_for_completion_is_answered_after_the_acknowled
         assert (await answer)[0] == State.COMMITTED
 
 
-async def test_a_caller_who_waits_for_completion_learns_at_the_timeout_what_stands() -> None:
+async def test_wait_completed_returns_outcome_at_timeout() -> None:
     async with serving_one() as served:
         await Bank("a", commit=SILENCE).join(served)
         client, txid = await Caller.of(served), new_txid()
@@ -267,7 +265,7 @@ async def test_a_caller_who_waits_for_completion_learns_at_the_timeout_what_stan
 # -- a txid used twice --------------------------------------------------------------------------------------------
 
 
-async def test_a_txid_that_is_running_here_is_refused() -> None:
+async def test_running_txid_is_refused() -> None:
     async with serving_one() as served:
         bank, client, txid = await Bank("a", prepare=SILENCE).join(served), await Caller.of(served), new_txid()
         first = client.submit(txid, "a")
@@ -278,7 +276,7 @@ async def test_a_txid_that_is_running_here_is_refused() -> None:
         assert bank.heard.count(("prepare", txid)) == 1
 
 
-async def test_a_txid_that_is_decided_is_refused_and_the_error_says_what_stands() -> None:
+async def test_decided_txid_is_refused_with_its_outcome() -> None:
     async with serving_one() as served:
         bank, client, txid = await Bank("a").join(served), await Caller.of(served), new_txid()
         await client.submit(txid, "a")
@@ -289,7 +287,7 @@ async def test_a_txid_that_is_decided_is_refused_and_the_error_says_what_stands(
         assert bank.heard.count(("prepare", txid)) == 1
 
 
-async def test_same_txid_with_other_branches_on_a_second_node_is_txid_used() -> None:
+async def test_txid_reuse_on_second_node_is_detected() -> None:
     async with serving(Log("n1", "n2")) as (n1, n2):
         a, b = await Bank("a").join(n1, n2), await Bank("b").join(n1, n2)
         one, two, txid = await Caller.of(n1), await Caller.of(n2), new_txid()
@@ -313,7 +311,7 @@ async def test_same_txid_with_other_branches_on_a_second_node_is_txid_used() -> 
 # -- bounds -------------------------------------------------------------------------------------------------------
 
 
-async def test_same_txid_with_other_read_only_payloads_on_a_second_node_is_txid_used() -> None:
+async def test_read_only_txid_reuse_on_second_node_is_detected() -> None:
     """The branches of both are the same: none."""
     async with serving(Log("n1", "n2")) as (n1, n2):
         await Bank("a", prepare=READ_ONLY).join(n1, n2)
@@ -331,7 +329,7 @@ async def test_same_txid_with_other_read_only_payloads_on_a_second_node_is_txid_
             await second
 
 
-async def test_transactions_beyond_the_bound_are_refused_before_anybody_is_asked() -> None:
+async def test_submit_over_limit_is_refused_before_prepare() -> None:
     async with serving_one(bounds=NodeBounds(transactions_running_max=2)) as served:
         bank, client = await Bank("a", prepare=SILENCE).join(served), await Caller.of(served)
         running = [client.submit(new_txid(), "a") for _ in range(2)]
@@ -343,7 +341,7 @@ async def test_transactions_beyond_the_bound_are_refused_before_anybody_is_asked
         assert (await client.submit(new_txid(), "a", timeout_ms=100))[0] == State.ABORTED  # there is room again
 
 
-async def test_a_participant_with_too_much_to_answer_is_left_alone() -> None:
+async def test_submit_to_busy_participant_is_overloaded() -> None:
     async with serving_one(bounds=NodeBounds(prepares_open_max=2)) as served:
         bank, other = await Bank("a", prepare=SILENCE).join(served), await Bank("b").join(served)
         client = await Caller.of(served)
@@ -358,7 +356,7 @@ async def test_a_participant_with_too_much_to_answer_is_left_alone() -> None:
         await asyncio.gather(*running)
 
 
-async def test_the_verdict_of_a_client_that_is_gone_is_reached_all_the_same() -> None:
+async def test_transaction_commits_after_client_disconnects() -> None:
     async with serving_one() as served:
         bank, client, txid = await Bank("a", prepare=SILENCE).join(served), await Caller.of(served), new_txid()
         client.submit(txid, "a").add_done_callback(lambda answer: answer.exception())
@@ -371,7 +369,7 @@ async def test_the_verdict_of_a_client_that_is_gone_is_reached_all_the_same() ->
         assert decision.verdict is Verdict.COMMIT
 
 
-def test_no_branch_is_told_abort_if_the_decision_may_be_lost() -> None:
+def test_abort_is_not_delivered_if_decision_may_be_lost() -> None:
     """A node that joins a recovered cluster gets the ledger while it runs a transaction from before the recovery."""
 
     async def test() -> None:

@@ -1,4 +1,4 @@
-"""Who waits for an outcome gets it when it is recorded, at any node, and learns what it has missed."""
+"""Watchers at any node receive outcomes as they are recorded, and are notified of gaps."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ async def watched(bounds: NodeBounds = _BOUNDS) -> AsyncIterator[tuple[Log, list
             yield log, served, client
 
 
-async def test_an_outcome_that_is_waited_for_comes_when_it_is_recorded() -> None:
+async def test_outcome_returns_when_decision_is_recorded() -> None:
     async with watched() as (log, served, client):
         txid = new_txid()
         waiting = asyncio.create_task(client.outcome(txid))
@@ -51,14 +51,14 @@ async def test_an_outcome_that_is_waited_for_comes_when_it_is_recorded() -> None
         await async_until(lambda: not any(one.consensus.events.wanted for one in served))
 
 
-async def test_outcome_timeout_returns_undecided_and_decides_nothing() -> None:
+async def test_outcome_timeout_returns_undecided() -> None:
     async with watched() as (log, _, client):
         before = len(log.entries)
         assert (await client.outcome(new_txid(), timeout=0.7)).state is State.UNDECIDED
         assert all(command is None for _, command in log.entries[before:])
 
 
-async def test_every_outcome_comes_once_and_in_order_whichever_node_answers() -> None:
+async def test_watch_is_ordered_and_complete_across_failover() -> None:
     """A node is lost on the way: the next one has the same log."""
     async with watched() as (log, served, client):
         txids = [new_txid() for _ in range(60)]
@@ -83,7 +83,7 @@ async def test_every_outcome_comes_once_and_in_order_whichever_node_answers() ->
         assert [each.state for each in seen[:2]] == [State.ABORTED, State.COMMITTED]
 
 
-async def test_some_are_followed_by_the_first_digits_of_their_txids() -> None:
+async def test_watch_filters_by_txid_prefix() -> None:
     async with watched() as (log, _, client):
         others, wanted = new_txid(1_700_000_000_000), new_txid()
         log.append(decided(others))
@@ -94,8 +94,8 @@ async def test_some_are_followed_by_the_first_digits_of_their_txids() -> None:
             break
 
 
-async def test_an_outcome_that_a_person_has_recorded_comes_like_the_others() -> None:
-    """Who watched for a transaction whose decision was lost waited for ever."""
+async def test_watch_includes_operator_recorded_outcome() -> None:
+    """Otherwise a watcher of a transaction with a lost decision would wait indefinitely."""
     async with watched() as (log, _, client):
         lost = new_txid(NOW_MS - 1)
         for node in log.nodes:
@@ -123,7 +123,7 @@ async def test_watch_reports_outcomes_missed_after_log_compaction() -> None:
         assert [each.index for each in found[1:] if isinstance(each, WatchedOutcome)] == [4, 5]
 
 
-async def test_watch_reports_a_forgotten_txid_as_forgotten() -> None:
+async def test_watch_reports_forgotten_txid_as_forgotten() -> None:
     async with watched() as (log, _, client):
         txid = new_txid()
         log.append(decided(txid))
@@ -134,7 +134,7 @@ async def test_watch_reports_a_forgotten_txid_as_forgotten() -> None:
             break
 
 
-async def test_watch_interrupted_before_the_first_outcome_names_where_to_resume(
+async def test_interrupted_watch_reports_resume_index(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with watched() as (log, _, client):
@@ -157,7 +157,7 @@ async def test_watch_interrupted_before_the_first_outcome_names_where_to_resume(
         assert (await anext(client.watch(after=begun))).txid == missed  # type: ignore[union-attr]
 
 
-async def test_an_index_of_another_log_is_refused() -> None:
+async def test_index_beyond_log_is_refused() -> None:
     async with watched() as (_, _, client):
         with pytest.raises(LocalProtocolError, match="beyond the end of this cluster's log"):
             await anext(aiter(client.watch(after=1000)))
@@ -166,7 +166,7 @@ async def test_an_index_of_another_log_is_refused() -> None:
                 await anext(aiter(client.watch(prefix)))
 
 
-async def test_a_node_has_so_many_watchers_and_forgets_who_has_gone() -> None:
+async def test_watchers_are_limited_and_freed_on_disconnect() -> None:
     async with watched(NodeBounds(watchers_max=3)) as (log, (served, _), _):
         caller = await Caller.of(served)
         waiting = [caller.begin("await", new_txid(), 20_000) for _ in range(3)]
@@ -180,7 +180,7 @@ async def test_a_node_has_so_many_watchers_and_forgets_who_has_gone() -> None:
         await async_until(lambda: not served.consensus.events.wanted)
 
 
-async def test_an_answer_holds_so_much_and_the_next_one_goes_on() -> None:
+async def test_watch_responses_are_paged() -> None:
     async with watched(NodeBounds(listing_bytes_max=2_000)) as (log, (served, _), _):
         for _ in range(100):
             log.append(decided(new_txid(), Verdict.COMMIT, "a", "b"))

@@ -1,4 +1,4 @@
-"""Why a transaction is as it is: every answer comes from running nodes, with a cause that was made on purpose."""
+"""``why`` explains transactions on running nodes. Each test provokes one cause."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def client_of(nodes: list[Served]) -> AsyncClient:
     return AsyncClient.from_addresses([f"127.0.0.1:{served.node.client_port}" for served in nodes])
 
 
-async def test_a_branch_that_is_not_connected_is_named_with_what_to_do() -> None:
+async def test_why_names_disconnected_branch_with_advice() -> None:
     """Its coordinator died after the decision, and the leader cannot reach the branch either."""
     async with serving(Log("n1", "n2")) as nodes, client_of(nodes) as client:
         bank, txid = await Bank("bank-a", commit=SILENCE).join(*nodes), new_txid()
@@ -43,7 +43,7 @@ async def test_a_branch_that_is_not_connected_is_named_with_what_to_do() -> None
     assert texts.index("COMMITTED is recorded") < texts.index("bank-a gets COMMIT")
 
 
-async def test_it_says_who_has_asked_for_the_transaction_and_a_refused_one_leaves_no_trace() -> None:
+async def test_why_names_submitter_and_omits_refused_submit() -> None:
     async with serving(Log("n1")) as nodes:
         address = f"127.0.0.1:{nodes[0].node.client_port}"
         async with AsyncClient.from_addresses([address], name="billing") as client:
@@ -58,7 +58,7 @@ async def test_it_says_who_has_asked_for_the_transaction_and_a_refused_one_leave
             assert not (await client.why(refused)).timeline
 
 
-async def test_an_abort_by_timeout_names_who_did_not_vote() -> None:
+async def test_why_names_branch_that_timed_out() -> None:
     async with serving(Log("n1")) as nodes, client_of(nodes) as client:
         await Bank("bank-a").join(*nodes)
         await Bank("bank-b", prepare=SILENCE).join(*nodes)
@@ -69,7 +69,7 @@ async def test_an_abort_by_timeout_names_who_did_not_vote() -> None:
     assert "'bank-b' did not vote within" in said(why)
 
 
-async def test_a_lock_conflict_is_the_reason_that_the_participant_gave() -> None:
+async def test_why_shows_participant_lock_conflict() -> None:
     async with serving(Log("n1")) as nodes, client_of(nodes) as client:
         await Bank("bank-a", prepare=[0, "alice is locked by another transaction"]).join(*nodes)
         txid = new_txid()
@@ -79,7 +79,7 @@ async def test_a_lock_conflict_is_the_reason_that_the_participant_gave() -> None
     assert "bank-a votes no: alice is locked by another transaction" in [moment.text for moment in why.timeline]
 
 
-async def test_a_database_that_is_down_is_left_to_its_resolver() -> None:
+async def test_why_points_to_resolver_for_database_branch() -> None:
     async with serving(Log("n1"), resources=("orders",)) as nodes, client_of(nodes) as client:
         txid = new_txid()
         await client.decide(txid, Verdict.COMMIT, ["orders"])
@@ -90,7 +90,7 @@ async def test_a_database_that_is_down_is_left_to_its_resolver() -> None:
     assert why.unknown == ["A program ran it over its own connections; the nodes only recorded the decision."]
 
 
-async def test_why_a_database_waits_is_what_its_resolver_has_reported() -> None:
+async def test_why_includes_resolver_report() -> None:
     async with serving(Log("n1", "n2"), resources=("orders",)) as nodes, client_of(nodes) as client:
         txid = new_txid()
         await client.decide(txid, Verdict.COMMIT, ["orders"])
@@ -102,7 +102,7 @@ async def test_why_a_database_waits_is_what_its_resolver_has_reported() -> None:
     assert known in said(unknown), "its branch may be prepared there"
 
 
-async def test_a_node_that_ran_it_and_has_forgotten_is_not_said_to_have_had_no_part() -> None:
+async def test_why_reports_evicted_trace_as_unknown() -> None:
     """The clock of the program that made the txid is ahead."""
     async with serving(Log("n1"), bounds=NodeBounds(traces_max=1)) as nodes, client_of(nodes) as client:
         await Bank("bank-a").join(*nodes)
@@ -114,7 +114,7 @@ async def test_a_node_that_ran_it_and_has_forgotten_is_not_said_to_have_had_no_p
     assert [line.partition(";")[0] for line in why.unknown] == ["No reachable node has a record of how it ran"]
 
 
-async def test_why_does_not_blame_the_coordinator_for_an_abort_by_resolve() -> None:
+async def test_why_does_not_blame_coordinator_for_resolve() -> None:
     async with serving(Log("n1")) as nodes, client_of(nodes) as client:
         bank, txid = await Bank("bank-a", prepare=SILENCE).join(*nodes), new_txid()
         running = asyncio.ensure_future(client.submit({"bank-a": 1}, txid=txid))
@@ -126,7 +126,7 @@ async def test_why_does_not_blame_the_coordinator_for_an_abort_by_resolve() -> N
     assert said(why).startswith("Aborted at 2025-06-15 15:06:40.000Z in term 1: it was undecided")
 
 
-async def test_a_branch_that_is_connected_to_a_node_that_is_cut_off_need_not_be_started() -> None:
+async def test_why_explains_branch_on_partitioned_node() -> None:
     async with serving(Log("n1", "n2")) as nodes, client_of(nodes) as client:
         nodes[1].consensus.behind = True
         await Bank("bank-a").join(nodes[1])
@@ -137,7 +137,7 @@ async def test_a_branch_that_is_connected_to_a_node_that_is_cut_off_need_not_be_
     assert "Start it" not in said(why)
 
 
-async def test_damage_is_told_with_the_way_out() -> None:
+async def test_why_reports_damage_with_advice() -> None:
     async with serving(Log("n1")) as nodes, client_of(nodes) as client:
         await Bank("bank-a", commit=RpcError("not_prepared", "nothing is prepared")).join(*nodes)
         txid = new_txid()
@@ -148,7 +148,7 @@ async def test_damage_is_told_with_the_way_out() -> None:
     assert f"raftcoord txn acknowledge {txid} bank-a --as" in said(why)
 
 
-async def test_a_branch_that_fails_again_and_again_says_why() -> None:
+async def test_why_shows_repeated_delivery_error() -> None:
     async with serving(Log("n1")) as nodes, client_of(nodes) as client:
         bank, txid = await Bank("bank-a", commit=RpcError("internal", "the disk is full")).join(*nodes), new_txid()
         await client.submit({"bank-a": 1}, txid=txid)
@@ -158,7 +158,7 @@ async def test_a_branch_that_fails_again_and_again_says_why() -> None:
     assert "the disk is full" in said(why)
 
 
-async def test_why_of_an_undecided_txid_names_the_awaited_votes() -> None:
+async def test_why_of_undecided_txid_names_awaited_votes() -> None:
     async with serving(Log("n1", "n2")) as nodes, client_of(nodes) as client:
         bank, txid = await Bank("bank-a", prepare=SILENCE).join(*nodes), new_txid()
         nobody = await client.why(txid)
@@ -172,7 +172,7 @@ async def test_why_of_an_undecided_txid_names_the_awaited_votes() -> None:
         await task
 
 
-async def test_every_branch_is_named_with_what_it_answered_and_why() -> None:
+async def test_why_lists_every_vote_with_reason() -> None:
     async with serving(Log("n1")) as nodes, client_of(nodes) as client:
         await Bank("bank-a").join(*nodes)
         await Bank("bank-b", prepare=SILENCE).join(*nodes)
@@ -193,7 +193,7 @@ async def test_every_branch_is_named_with_what_it_answered_and_why() -> None:
     assert late_votes["bank-e"].startswith("not asked: participant 'bank-e' is not connected to this node: start it")
 
 
-async def test_why_reports_votes_that_the_ledger_lacks_as_not_known() -> None:
+async def test_why_reports_unrecorded_votes_as_unknown() -> None:
     async with serving(Log("n1"), bounds=NodeBounds(traces_max=0)) as nodes, client_of(nodes) as client:
         await Bank("bank-a").join(*nodes)
         await Bank("bank-b", prepare=[0, "sold out"]).join(*nodes)
@@ -209,8 +209,8 @@ async def test_why_reports_votes_that_the_ledger_lacks_as_not_known() -> None:
 # -- what one node alone cannot know -----------------------------------------------------------------------------------
 
 
-def test_an_effect_never_stands_before_its_cause_whatever_the_clocks_say() -> None:
-    """n2's clock is a minute behind; nobody has compared that of n3, which is behind too."""
+def test_timeline_is_causal_despite_clock_skew() -> None:
+    """n2's clock is a minute behind. n3's is behind too, but its offset was never measured."""
     first = trace("n1", step(StepKind.SUBMITTED, 0, detail="a"), step(StepKind.DECIDED, 10), clocks={"n2": -60_000})
     second = trace("n2", step(StepKind.SENT, -59_980, "a", "COMMIT"))
     third = trace("n3", step(StepKind.ACKNOWLEDGED, -5_000, "a"))
@@ -225,7 +225,7 @@ def test_an_effect_never_stands_before_its_cause_whatever_the_clocks_say() -> No
     assert any("n3 was not compared" in line for line in why.unknown)
 
 
-def test_a_new_leader_stands_once_where_it_belongs() -> None:
+def test_timeline_shows_leader_change_once() -> None:
     changes = [Leadership(NOW_MS - 9_999, "n1", 6), Leadership(NOW_MS + 5, "n2", 7), Leadership(NOW_MS + 500, "n3", 8)]
     seen_later = [Leadership(NOW_MS + 6, "n2", 7)]
     first = trace("n1", step(StepKind.SUBMITTED, 0), step(StepKind.DECIDED, 10), leaders=changes)
@@ -233,7 +233,7 @@ def test_a_new_leader_stands_once_where_it_belongs() -> None:
     assert [moment.text for moment in why.timeline if "leads" in moment.text] == ["n2 leads in term 7"]
 
 
-def test_a_node_that_does_not_answer_is_named_and_nothing_is_concluded_from_it() -> None:
+def test_why_names_unreachable_node() -> None:
     away = Unavailable("n2: connection refused")
     why = explained(TXID, {"n1": trace("n1", row=None), "n2": away}, Unavailable("no majority"))
     assert why.state is None
@@ -247,5 +247,5 @@ def test_a_node_that_does_not_answer_is_named_and_nothing_is_concluded_from_it()
     ("ms", "text"),
     [(-5, "0 ms"), (999, "999 ms"), (1_000, "1 s"), (119_999, "119 s"), (120_000, "2 min"), (7_200_000, "2 h")],
 )
-def test_a_span_is_short_and_never_zero_of_a_unit(ms: int, text: str) -> None:
+def test_span_text_is_compact_and_omits_zero_units(ms: int, text: str) -> None:
     assert span_text(ms) == text

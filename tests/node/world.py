@@ -32,7 +32,7 @@ SILENCE = object()
 
 
 class Clock:
-    """A wall clock that stands still."""
+    """A frozen wall clock."""
 
     def __init__(self) -> None:
         self.ms = NOW_MS
@@ -45,7 +45,7 @@ _count = iter(range(1 << 40))
 
 
 def new_txid(ms: int = NOW_MS) -> TxId:
-    """A txid of the clock's time, later than those before."""
+    """Return a txid of the clock's time, later than those before."""
     return TxId.new(ms, next(_count).to_bytes(10, "big"))
 
 
@@ -91,9 +91,10 @@ async def serving(
     busy_s: Callable[[], float] = lambda: 0.0,
     certificates: Path | None = None,
 ) -> AsyncIterator[list[Served]]:
-    """Every node of ``log``, on loopback. ``resources``: the names of those in cluster.yaml; ``busy_s``: as in Env.
+    """Run every node of ``log`` on loopback.
 
-    ``certificates``: the directory, if TLS is spoken.
+    ``resources`` names the databases in cluster.yaml, ``busy_s`` is passed to Env, and ``certificates`` is the TLS
+    directory, if any.
     """
     clock = clock or Clock()
     served = [Served(consensus, clock, resources, bounds, busy_s, certificates) for consensus in log.nodes]
@@ -115,7 +116,7 @@ async def serving_one(*, clock: Clock | None = None, bounds: NodeBounds = NodeBo
 
 
 class End:
-    """The dialing end of a connection: it is asked nothing unless a subclass answers."""
+    """The dialing end of a connection. Only subclasses handle incoming requests."""
 
     def on_open(self, conn: Connection) -> None:
         pass
@@ -164,7 +165,7 @@ class Caller:
         return await asyncio.wait_for(self.begin(method, *params), 10)
 
     async def refused(self, method: str, *params: Any) -> RpcError:
-        """The error that answers."""
+        """Send a request that must fail, and return its error."""
         try:
             answer = await self.ask(method, *params)
         except RpcError as error:
@@ -182,7 +183,7 @@ class Caller:
 
 
 class Bank(End):
-    """A participant that answers what ``script`` says and remembers what it ``heard``.
+    """A participant that replies according to ``script`` and records its requests in ``heard``.
 
     ``script[method]``: the answer, an RpcError, SILENCE, or a function of the txid that gives one of them.
     """
@@ -205,7 +206,7 @@ class Bank(End):
         return self
 
     async def _dial(self, served: Served) -> tuple[Connection, dict[str, Any]]:
-        """Dial until it is not refused for a moment only, as a worker does."""
+        """Dial, retrying temporary rejections as a worker does."""
         details = {"name": self.name, "instance": self.instance, "identity": self.identity}
         async with asyncio.timeout(10):
             while True:
@@ -234,7 +235,7 @@ class Bank(End):
             conn.reply(request_id, answer)
 
     def speak(self, answer: Any) -> None:
-        """Answer what was met with silence."""
+        """Reply to the requests that were left pending."""
         silent, self.silent = self.silent, []
         for conn, request_id in silent:
             conn.reply(request_id, answer)
@@ -243,11 +244,11 @@ class Bank(End):
         await async_until(lambda: self.heard.count((method, txid)) >= times)
 
     def told(self, txid: TxId) -> list[str]:
-        """What it was told of ``txid``, other than to prepare."""
+        """Return the requests received for ``txid``, other than prepare."""
         return [method for method, of in self.heard if of == txid and method != "prepare"]
 
     async def ask(self, method: str, *params: Any) -> Any:
-        """Ask its first node."""
+        """Send a request to the first node."""
         return await asyncio.wait_for(self.conns[0].request(method, list(params)), 10)
 
 

@@ -1,6 +1,4 @@
-"""Both ends of connections, on real sockets: a handler that records, a server with it, and a socket that
-speaks raw bytes.
-"""
+"""Test endpoints on real sockets: a recording handler, a server that uses it, and a raw byte-level client."""
 
 import asyncio
 import socket
@@ -19,7 +17,7 @@ FRAME_BYTES_MAX = limits.CLIENT_FRAME_BYTES_MAX
 
 
 class Recorder:
-    """Echoes "echo", keeps "hold" open, raises what ``raises`` says, and writes down everything."""
+    """Records all events. Echoes "echo", leaves "hold" pending, and raises the errors in ``raises``."""
 
     def __init__(self) -> None:
         self.events: list[tuple[Any, ...]] = []
@@ -90,7 +88,7 @@ async def dialed(port: int, handler: Any = None, max_frame_bytes: int = FRAME_BY
 
 
 class RawEnd:
-    """A socket whose owner writes whatever bytes he likes."""
+    """A socket on which the test writes arbitrary bytes."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.reader = reader
@@ -113,7 +111,7 @@ class RawEnd:
         return frames.decode(await self.reader.readexactly(length))
 
     async def rest(self) -> bytes:
-        """All that is sent until the other end closes."""
+        """Read until the peer closes the connection."""
         try:
             return await asyncio.wait_for(self.reader.read(), 5)
         except ConnectionResetError:

@@ -1,4 +1,4 @@
-"""A connection that threads share: one reads for all, and nobody loses an answer because another thread leaves."""
+"""SharedConnection: one thread reads for all, and no reply is lost when a thread stops waiting."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ FAR_S = 30.0
 
 
 class Peer:
-    """The other end, played by the test: it reads one message after the other, and answers when it is told to."""
+    """A scripted peer that reads one message at a time and replies on demand."""
 
     def __init__(self, sock: socket.socket) -> None:
         sock.settimeout(FAR_S)
@@ -60,7 +60,7 @@ class Peer:
         return frames.encode((frames.RESPONSE, request[1], None, said), frames.packer(), 1 << 22)
 
     def serve(self) -> None:
-        """Answer everything with its parameters, until the client hangs up."""
+        """Echo the parameters of every request until the client disconnects."""
         try:
             while True:
                 self.answer(self.next())
@@ -68,13 +68,13 @@ class Peer:
             self.sock.close()
 
     def reset(self) -> None:
-        """Hang up in a way that the next send notices."""
+        """Close the connection so that the client's next send fails."""
         self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         self.sock.close()
 
 
 over: list[Keyring] = []
-"""The credentials of both ends, while a test goes over TLS."""
+"""The credentials of both ends during a TLS test."""
 
 
 @pytest.fixture(scope="module")
@@ -85,7 +85,7 @@ def keyring(tmp_path_factory: pytest.TempPathFactory) -> Keyring:
 
 @pytest.fixture(autouse=True, params=["plain", "tls"])
 def _over(request: pytest.FixtureRequest) -> Iterator[None]:
-    """What holds of a connection holds over TLS as well. The other end is Python's own SSLSocket."""
+    """Run each test with and without TLS. The TLS peer is the standard library's SSLSocket."""
     if request.param == "tls":
         over.append(request.getfixturevalue("keyring"))
     yield
@@ -128,7 +128,7 @@ def ask(conn: SharedConnection, *params: Any, seconds: float = FAR_S) -> Any:
     return conn.wait(conn.put("echo", params), monotonic() + seconds)
 
 
-def test_each_thread_gets_its_own_answer_in_whatever_order_they_come(pool: ThreadPoolExecutor) -> None:
+def test_out_of_order_replies_reach_their_threads(pool: ThreadPoolExecutor) -> None:
     with connected() as (conn, peer):
         asked = [pool.submit(ask, conn, number) for number in range(8)]
         requests = [peer.next() for _ in asked]
@@ -148,7 +148,7 @@ def test_queued_requests_go_out_in_one_write() -> None:
 
 
 def reading(conn: SharedConnection, pool: ThreadPoolExecutor, peer: Peer) -> tuple[Future[Any], frames.Message]:
-    """A thread that reads for all, and its request."""
+    """Start the reader thread, and return it with its request."""
     first = pool.submit(ask, conn, "first")
     request = peer.next()
     while conn._reader.is_over:
@@ -157,7 +157,7 @@ def reading(conn: SharedConnection, pool: ThreadPoolExecutor, peer: Peer) -> tup
 
 
 def following(conn: SharedConnection, pool: ThreadPoolExecutor, peer: Peer) -> tuple[Future[Any], frames.Message]:
-    """A thread that waits until it is woken."""
+    """Start a thread that waits to be woken."""
     second = pool.submit(ask, conn, "second")
     request = peer.next()
     while not conn._followers:
@@ -165,9 +165,7 @@ def following(conn: SharedConnection, pool: ThreadPoolExecutor, peer: Peer) -> t
     return second, request
 
 
-def test_reading_thread_wakes_the_next_when_it_leaves(
-    pool: ThreadPoolExecutor, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_reading_thread_wakes_next_when_it_leaves(pool: ThreadPoolExecutor, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(blocking, "_LOOK_S", FAR_S)
     with connected() as (conn, peer):
         first, its_request = reading(conn, pool, peer)
@@ -178,10 +176,8 @@ def test_reading_thread_wakes_the_next_when_it_leaves(
         assert second.result(FAR_S / 3) == ["second"]
 
 
-def test_a_reader_that_is_gone_without_a_word_is_replaced(
-    pool: ThreadPoolExecutor, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Ctrl-C may come before it has woken anybody."""
+def test_interrupted_reader_is_replaced(pool: ThreadPoolExecutor, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Ctrl-C can interrupt the reader before it wakes another thread."""
     with connected() as (conn, peer):
         first, its_request = reading(conn, pool, peer)
         second, other_request = following(conn, pool, peer)
@@ -192,7 +188,7 @@ def test_a_reader_that_is_gone_without_a_word_is_replaced(
         assert second.result(FAR_S / 3) == ["second"]
 
 
-def test_an_answer_that_comes_too_late_is_nobodys(pool: ThreadPoolExecutor) -> None:
+def test_late_reply_is_discarded(pool: ThreadPoolExecutor) -> None:
     with connected() as (conn, peer):
         assert ask(conn, "late", seconds=0.01) is SILENT
         late = peer.next()
@@ -204,7 +200,7 @@ def test_an_answer_that_comes_too_late_is_nobodys(pool: ThreadPoolExecutor) -> N
         assert not conn._open
 
 
-def test_half_an_answer_at_the_deadline_is_read_on_by_the_next(pool: ThreadPoolExecutor) -> None:
+def test_next_reader_resumes_partial_reply(pool: ThreadPoolExecutor) -> None:
     with connected() as (conn, peer):
         first = pool.submit(ask, conn, "x" * 1000, seconds=0.2)
         request = peer.next()
@@ -217,7 +213,7 @@ def test_half_an_answer_at_the_deadline_is_read_on_by_the_next(pool: ThreadPoolE
         assert second.result(FAR_S) == ["second"]
 
 
-def test_an_end_while_nobody_waits_is_noticed_without_a_request() -> None:
+def test_idle_disconnect_is_detected_without_request() -> None:
     with connected() as (conn, peer):
         ended: list[str] = []
         conn.on_end = lambda _conn, why: ended.append(why)
@@ -229,7 +225,7 @@ def test_an_end_while_nobody_waits_is_noticed_without_a_request() -> None:
         assert (reply.code, "is closed" in reply.message) == (codes.UNAVAILABLE, True)
 
 
-def test_a_notification_is_heard_while_nobody_waits_and_before_an_answer(pool: ThreadPoolExecutor) -> None:
+def test_notifications_arrive_when_idle_and_before_replies(pool: ThreadPoolExecutor) -> None:
     heard: list[Any] = []
     with connected(on_notify=lambda _, method, params: heard.append((method, params))) as (conn, peer):
 
@@ -245,13 +241,13 @@ def test_a_notification_is_heard_while_nobody_waits_and_before_an_answer(pool: T
         assert heard == [("news", [1]), ("news", [2]), ("news", [3])]
 
 
-def test_a_request_that_was_not_sent_whole_was_not_attempted() -> None:
+def test_unsent_request_is_unavailable() -> None:
     with connected() as (conn, peer):
         peer.reset()
         assert ask(conn).code == codes.UNAVAILABLE
 
 
-def test_a_request_that_was_sent_may_have_been_carried_out(pool: ThreadPoolExecutor) -> None:
+def test_sent_request_fails_with_connection_lost(pool: ThreadPoolExecutor) -> None:
     with connected() as (conn, peer):
         first, _ = reading(conn, pool, peer)
         second, _ = following(conn, pool, peer)
@@ -259,7 +255,7 @@ def test_a_request_that_was_sent_may_have_been_carried_out(pool: ThreadPoolExecu
         assert [each.result(FAR_S).code for each in (first, second)] == [codes.CONNECTION_LOST] * 2
 
 
-def test_closing_it_ends_the_wait_of_all(pool: ThreadPoolExecutor, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_close_wakes_all_waiting_threads(pool: ThreadPoolExecutor, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(blocking, "_LOOK_S", FAR_S)
     with connected() as (conn, peer):
         waiting = [reading(conn, pool, peer)[0], following(conn, pool, peer)[0]]
@@ -276,15 +272,15 @@ def test_long_wait_sends_pings(pool: ThreadPoolExecutor) -> None:
         assert first.result(FAR_S) == ["first"]
 
 
-def test_requests_at_the_bound_are_sent_and_one_past_it_is_not() -> None:
+def test_request_over_limit_is_overloaded() -> None:
     with connected(ConnectionBounds(requests_max=2)) as (conn, _):
         made = [conn.put("echo", ()) for _ in range(3)]
         assert [each.is_answered for each in made] == [False, False, True]
         assert made[2].reply.code == codes.OVERLOADED
 
 
-def test_a_large_request_and_a_large_answer_pass_at_the_same_time(pool: ThreadPoolExecutor) -> None:
-    """The other end does not read on while its answer is not read."""
+def test_large_request_and_reply_do_not_deadlock(pool: ThreadPoolExecutor) -> None:
+    """The peer stops reading until its reply has been read."""
     large = b"x" * 3_000_000
     with connected() as (conn, peer):
         asked = [pool.submit(ask, conn, large) for _ in range(3)]
@@ -294,8 +290,8 @@ def test_a_large_request_and_a_large_answer_pass_at_the_same_time(pool: ThreadPo
         served.result(FAR_S)
 
 
-def test_requests_and_answers_pass_each_other(pool: ThreadPoolExecutor) -> None:
-    """One thread writes while another reads: over TLS both use one state, each in its turn."""
+def test_concurrent_send_and_receive(pool: ThreadPoolExecutor) -> None:
+    """One thread writes while another reads. With TLS they share one session under a lock."""
     with connected() as (conn, peer):
         served = pool.submit(peer.serve)
 
@@ -321,7 +317,7 @@ def test_requests_and_answers_pass_each_other(pool: ThreadPoolExecutor) -> None:
     ],
     ids=["not asked", "a request", "a notification", "junk", "too long"],
 )
-def test_protocol_violation_closes_the_connection(
+def test_protocol_violation_closes_connection(
     pool: ThreadPoolExecutor, frame: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     with connected() as (conn, peer):
@@ -335,12 +331,12 @@ def test_protocol_violation_closes_the_connection(
 
 
 class Interrupted(Exception):
-    """What the signal raises in the main thread."""
+    """Raised in the main thread by the signal handler."""
 
 
 @pytest.fixture
 def interrupt() -> Iterator[Callable[[float, Callable[[], object]], None]]:
-    """Repeats a call until a signal, after so many seconds, raises in the midst of it."""
+    """Repeat a call until a timed signal interrupts it."""
 
     def raised(*_: object) -> None:
         raise Interrupted
@@ -358,7 +354,7 @@ def interrupt() -> Iterator[Callable[[float, Callable[[], object]], None]]:
     signal.signal(signal.SIGALRM, before)
 
 
-def test_ctrl_c_at_any_moment_costs_no_other_thread_its_answer(
+def test_ctrl_c_does_not_lose_other_threads_replies(
     pool: ThreadPoolExecutor, interrupt: Callable[[float, Callable[[], object]], None]
 ) -> None:
     if over:
@@ -392,7 +388,7 @@ def test_ctrl_c_at_any_moment_costs_no_other_thread_its_answer(
     [background, blocking_link, clusters, leader_tracking, blocking, tls_socket],
     ids=lambda each: each.__name__.rpartition(".")[2],
 )
-def test_locks_of_a_client_are_taken_by_holding(module: ModuleType) -> None:
+def test_client_uses_signal_safe_locking(module: ModuleType) -> None:
     """``with lock:`` may keep the lock after Ctrl-C, see raftcoord/_internal/signal_safe.py."""
     blocks = [each for each in ast.walk(ast.parse(inspect.getsource(module))) if isinstance(each, ast.With)]
     assert not [each.lineno for each in blocks if "self._" in ast.unparse(each.items[0])]
@@ -400,10 +396,10 @@ def test_locks_of_a_client_are_taken_by_holding(module: ModuleType) -> None:
 
 
 @pytest.mark.parametrize("times", [40, pytest.param(2000, marks=pytest.mark.nightly)])
-def test_over_tls_ctrl_c_ends_the_connection_at_most(
+def test_ctrl_c_over_tls_never_mixes_up_replies(
     pool: ThreadPoolExecutor, interrupt: Callable[[float, Callable[[], object]], None], times: int
 ) -> None:
-    """Nobody hangs, and nobody gets the answer of another."""
+    """The connection may close, but no thread hangs or receives another thread's reply."""
     if not over:
         pytest.skip("this test applies only to TLS")
     lost = {codes.CONNECTION_LOST, codes.UNAVAILABLE}
@@ -460,7 +456,7 @@ def dialed(
             playing.result(FAR_S)
 
 
-def test_a_hello_is_said_and_answered(pool: ThreadPoolExecutor) -> None:
+def test_dial_exchanges_hello(pool: ThreadPoolExecutor) -> None:
     def play(peer: Peer) -> None:
         request = peer.next()
         assert request[2:] == ["hello", [1, "client", {"name": "t"}]]
@@ -481,7 +477,7 @@ def test_a_hello_is_said_and_answered(pool: ThreadPoolExecutor) -> None:
     ],
     ids=["hangs up", "another version", "no answer to a hello", "silent"],
 )
-def test_peer_that_does_not_answer_the_hello_is_refused(
+def test_peer_that_does_not_answer_hello_is_refused(
     pool: ThreadPoolExecutor, play: Callable[[Peer], None], error: type[Exception], says: str
 ) -> None:
     def played(peer: Peer) -> None:
@@ -492,7 +488,7 @@ def test_peer_that_does_not_answer_the_hello_is_refused(
         dialed(played, pool, 0.5 if "within" in says else FAR_S)
 
 
-def test_an_error_reply_keeps_its_code(pool: ThreadPoolExecutor) -> None:
+def test_error_reply_keeps_its_code(pool: ThreadPoolExecutor) -> None:
     with connected() as (conn, peer):
         first, request = reading(conn, pool, peer)
         said = (frames.RESPONSE, request[1], ["overloaded", "later", {}], None)

@@ -14,10 +14,8 @@ from tests.rpc.endpoints import FRAME_BYTES_MAX, Recorder
 
 @pytest.mark.filterwarnings("ignore:unclosed:ResourceWarning")  # asyncio forgets the socket that it has accepted
 @pytest.mark.parametrize("passes", range(6))
-def test_a_port_is_closed_also_when_somebody_comes_in_that_moment(passes: int) -> None:
-    """In one of these passes the connection is accepted, and has no transport yet: asyncio never gives it one
-    after the close.
-    """
+def test_close_races_safely_with_new_connection(passes: int) -> None:
+    """In one of these iterations the connection is accepted but has no transport, and gets none after the close."""
 
     async def test() -> None:
         port = await server.listen("127.0.0.1", 0, Recorder, max_frame_bytes=FRAME_BYTES_MAX, label="port")

@@ -1,4 +1,4 @@
-"""A connection's promises, on real sockets."""
+"""The guarantees of Connection, tested on real sockets."""
 
 import asyncio
 import logging
@@ -20,7 +20,7 @@ def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
 
 
-def test_a_request_is_answered_and_a_notification_arrives() -> None:
+def test_request_and_notification_are_delivered() -> None:
     async def main() -> None:
         recorder = Recorder()
         async with listening(recorder) as port:
@@ -34,7 +34,7 @@ def test_a_request_is_answered_and_a_notification_arrives() -> None:
     asyncio.run(main())
 
 
-def test_calls_are_answered_once_and_out_of_order_answers_find_their_call() -> None:
+def test_out_of_order_replies_match_their_calls() -> None:
     async def main() -> None:
         recorder = Recorder()
         async with listening(recorder) as port:
@@ -52,7 +52,7 @@ def test_calls_are_answered_once_and_out_of_order_answers_find_their_call() -> N
     asyncio.run(main())
 
 
-def test_requests_that_are_taken_together_have_their_own_cost() -> None:
+def test_batched_requests_keep_their_own_cost() -> None:
     async def main() -> None:
         recorder, costs = Recorder(), list[tuple[str, int]]()
 
@@ -79,7 +79,7 @@ def test_requests_that_are_taken_together_have_their_own_cost() -> None:
     asyncio.run(main())
 
 
-def test_messages_of_one_loop_pass_go_out_in_one_write() -> None:
+def test_messages_of_one_iteration_share_one_write() -> None:
     async def main() -> None:
         recorder = Recorder()
         async with listening(recorder) as port:
@@ -101,7 +101,7 @@ def test_messages_of_one_loop_pass_go_out_in_one_write() -> None:
     asyncio.run(main())
 
 
-def test_a_lost_connection_answers_every_open_call_and_later_ones_are_not_sent() -> None:
+def test_disconnect_fails_pending_and_later_calls() -> None:
     async def main() -> None:
         recorder, mine = Recorder(), Recorder()
         async with listening(recorder) as port:
@@ -126,7 +126,7 @@ def test_a_lost_connection_answers_every_open_call_and_later_ones_are_not_sent()
     asyncio.run(main())
 
 
-def test_requests_at_the_bound_are_served_and_one_past_it_is_overloaded() -> None:
+def test_incoming_request_over_limit_is_overloaded() -> None:
     async def main() -> None:
         recorder = Recorder()
         async with listening(recorder, requests_max=3) as port:
@@ -147,7 +147,7 @@ def test_requests_at_the_bound_are_served_and_one_past_it_is_overloaded() -> Non
     asyncio.run(main())
 
 
-def test_calls_at_the_bound_are_sent_and_one_past_it_is_overloaded() -> None:
+def test_outgoing_call_over_limit_is_overloaded() -> None:
     async def main() -> None:
         recorder = Recorder()
         async with listening(recorder) as port:
@@ -163,7 +163,7 @@ def test_calls_at_the_bound_are_sent_and_one_past_it_is_overloaded() -> None:
     asyncio.run(main())
 
 
-def test_a_reader_that_does_not_read_is_closed(caplog: pytest.LogCaptureFixture) -> None:
+def test_peer_that_stops_reading_is_closed(caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
         recorder = Recorder()
         async with listening(recorder, write_buffer_pause_bytes=1 << 16, write_buffer_bytes_max=1 << 18) as port:
@@ -198,9 +198,7 @@ FAULTS: dict[str, tuple[bytes, str]] = {
 
 
 @pytest.mark.parametrize(("sent", "says"), FAULTS.values(), ids=FAULTS.keys())
-def test_a_malformed_frame_ends_its_connection_with_one_line_and_disturbs_no_other(
-    sent: bytes, says: str, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_malformed_frame_closes_only_its_connection(sent: bytes, says: str, caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
         recorder = Recorder()
         async with listening(recorder) as port:
@@ -226,7 +224,7 @@ def test_a_malformed_frame_ends_its_connection_with_one_line_and_disturbs_no_oth
 
 
 @pytest.mark.parametrize("message", [(0, 2, "frobnicate", []), (2, "frobnicate", [])], ids=["request", "notification"])
-def test_an_unknown_method_ends_its_connection_with_one_line(message: Any, caplog: pytest.LogCaptureFixture) -> None:
+def test_unknown_method_closes_connection(message: Any, caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
         recorder = Recorder()
         async with listening(recorder) as port:
@@ -246,7 +244,7 @@ def test_an_unknown_method_ends_its_connection_with_one_line(message: Any, caplo
     asyncio.run(main())
 
 
-def test_an_error_that_the_handler_raises_is_the_answer() -> None:
+def test_handler_error_is_sent_as_reply() -> None:
     async def main() -> None:
         recorder = Recorder()
         async with listening(recorder) as port:
@@ -271,7 +269,7 @@ def test_an_error_that_the_handler_raises_is_the_answer() -> None:
     asyncio.run(main())
 
 
-def test_a_bug_in_the_handler_is_answered_as_internal_and_the_connection_goes_on() -> None:
+def test_handler_bug_returns_internal_error() -> None:
     async def main() -> None:
         bugs: list[BaseException] = []
         asyncio.get_running_loop().set_exception_handler(lambda loop, context: bugs.append(context["exception"]))
@@ -292,7 +290,7 @@ def test_a_bug_in_the_handler_is_answered_as_internal_and_the_connection_goes_on
     asyncio.run(main())
 
 
-def test_an_answer_that_cannot_be_sent_is_answered_as_internal() -> None:
+def test_unencodable_reply_becomes_internal_error() -> None:
     async def main() -> None:
         asyncio.get_running_loop().set_exception_handler(lambda loop, context: None)
         recorder = Recorder()
@@ -311,7 +309,7 @@ def test_an_answer_that_cannot_be_sent_is_answered_as_internal() -> None:
     asyncio.run(main())
 
 
-def test_params_that_cannot_be_sent_raise_at_once_and_leave_nothing_open() -> None:
+def test_unencodable_params_raise_immediately() -> None:
     async def main() -> None:
         async with listening(Recorder()) as port:
             conn = await dialed(port.port)
@@ -324,7 +322,7 @@ def test_params_that_cannot_be_sent_raise_at_once_and_leave_nothing_open() -> No
     asyncio.run(main())
 
 
-def test_closing_sends_what_is_waiting() -> None:
+def test_close_flushes_pending_output() -> None:
     async def main() -> None:
         recorder = Recorder()
         async with listening(recorder) as port:
@@ -340,7 +338,7 @@ def test_closing_sends_what_is_waiting() -> None:
     asyncio.run(main())
 
 
-def test_ids_go_round_and_skip_what_is_open() -> None:
+def test_request_ids_wrap_and_skip_pending_ones() -> None:
     async def main() -> None:
         recorder = Recorder()
         async with listening(recorder) as port:
@@ -355,7 +353,7 @@ def test_ids_go_round_and_skip_what_is_open() -> None:
     asyncio.run(main())
 
 
-def test_an_error_of_an_unknown_code_stays_what_it_was() -> None:
+def test_unknown_error_code_is_preserved() -> None:
     error = RpcError("from_the_future", "x")
     assert codes.to_error(error) is error
     assert codes.to_rpc(RuntimeErrorOfOurs("x")).code == codes.INTERNAL
@@ -366,7 +364,7 @@ class RuntimeErrorOfOurs(codes.RaftcoordError):
     pass
 
 
-def test_a_connection_shows_where_it_leads() -> None:
+def test_repr_shows_label_and_peer() -> None:
     async def main() -> None:
         conn = Connection(Recorder(), limits.ConnectionBounds(), max_frame_bytes=10, label="client port")
         assert repr(conn) == "<Connection client port ?>"
@@ -374,7 +372,7 @@ def test_a_connection_shows_where_it_leads() -> None:
     asyncio.run(main())
 
 
-def test_answering_twice_is_a_bug_that_is_told_and_sends_nothing() -> None:
+def test_duplicate_reply_is_reported_and_not_sent() -> None:
     async def main() -> None:
         recorder = Recorder()
         async with listening(recorder) as port:
@@ -392,7 +390,7 @@ def test_answering_twice_is_a_bug_that_is_told_and_sends_nothing() -> None:
     asyncio.run(main())
 
 
-def test_uvloop_serves_as_well() -> None:
+def test_connection_works_on_uvloop() -> None:
     uvloop = pytest.importorskip("uvloop")
 
     async def main() -> None:

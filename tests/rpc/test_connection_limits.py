@@ -1,4 +1,4 @@
-"""What all connections of a port may take together, and for how long: places, bytes, time, and turns of the loop."""
+"""Per-port limits on connections, memory, time and work per event loop iteration."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.support.until import async_until
 
 
 class Polite(Recorder):
-    """Whose clients may be closed while they are quiet."""
+    """A handler whose idle clients may be evicted."""
 
     def on_hello(self, conn: Connection, role: str, details: dict[str, Any]) -> dict[str, Any]:
         conn.expendable = role == "client"
@@ -38,7 +38,7 @@ async def participant(port: int) -> RawEnd:
 
 
 async def served(port: int) -> None:
-    """Somebody comes in, is answered, and leaves."""
+    """Connect, make one request and disconnect."""
     conn = await dialed(port)
     assert await conn.request("echo", [1]) == [1]
     conn.close("done")
@@ -47,7 +47,7 @@ async def served(port: int) -> None:
 # -- places -----------------------------------------------------------------------------------------------------------
 
 
-def test_connections_without_a_hello_give_way_to_new_ones() -> None:
+def test_connections_without_hello_are_evicted_first() -> None:
     async def main() -> None:
         async with listening(Polite(), connections_max=20) as port:
             first = await participant(port.port)
@@ -62,7 +62,7 @@ def test_connections_without_a_hello_give_way_to_new_ones() -> None:
     asyncio.run(main())
 
 
-def test_the_quietest_client_gives_way_and_participants_and_who_waits_do_not() -> None:
+def test_only_longest_idle_client_is_evicted() -> None:
     async def main() -> None:
         recorder = Polite()
         async with listening(recorder, connections_max=4) as port:
@@ -89,7 +89,7 @@ def test_the_quietest_client_gives_way_and_participants_and_who_waits_do_not() -
     asyncio.run(main())
 
 
-def test_one_past_the_bound_is_turned_away_when_nobody_can_be_spared() -> None:
+def test_full_port_rejects_when_nothing_is_evictable() -> None:
     async def main() -> None:
         async with listening(Polite(), connections_max=2) as port:
             banks = [await participant(port.port) for _ in range(2)]
@@ -108,7 +108,7 @@ def half_a_frame(length: int) -> bytes:
     return length.to_bytes(4, "big") + b"\x00" * (length - 1)
 
 
-def test_half_frames_hold_so_much_in_all_and_the_slowest_is_given_up(caplog: pytest.LogCaptureFixture) -> None:
+def test_partial_frame_limit_closes_slowest_connection(caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
         async with listening(Recorder(), half_frames_bytes_max=1 << 20) as port:
             raws = []
@@ -129,7 +129,7 @@ def test_half_frames_hold_so_much_in_all_and_the_slowest_is_given_up(caplog: pyt
     assert FOREIGN_LINES_MAX <= said < 25, "after the first ones it is one a second"
 
 
-def test_before_the_hello_a_frame_is_small(caplog: pytest.LogCaptureFixture) -> None:
+def test_frame_limit_is_lower_before_hello(caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
         async with listening(Recorder()) as port:
             for length, welcome in ((limits.HELLO_FRAME_BYTES_MAX, True), (limits.HELLO_FRAME_BYTES_MAX + 1, False)):
@@ -171,7 +171,7 @@ def test_peer_that_does_not_read_is_paused_and_resumed() -> None:
     asyncio.run(main())
 
 
-def test_unread_answers_hold_so_much_in_all(caplog: pytest.LogCaptureFixture) -> None:
+def test_total_unsent_bytes_are_limited(caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
         async with listening(Recorder(), write_buffer_pause_bytes=1 << 16, unsent_bytes_max=1 << 20) as port:
             raws = []
@@ -193,7 +193,7 @@ def test_unread_answers_hold_so_much_in_all(caplog: pytest.LogCaptureFixture) ->
 # -- time -------------------------------------------------------------------------------------------------------------
 
 
-def test_half_a_frame_and_a_silent_end_have_their_time_and_a_ping_is_enough(
+def test_partial_frames_and_silent_peers_time_out(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(server, "_SWEEP_S", 0.05)
@@ -222,7 +222,7 @@ def test_half_a_frame_and_a_silent_end_have_their_time_and_a_ping_is_enough(
 
 
 class Ordered(Recorder):
-    """Writes down who asked, and what."""
+    """Records the sender and content of each request."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -237,8 +237,8 @@ class Ordered(Recorder):
         return {}
 
 
-def test_of_what_has_arrived_each_connection_has_its_turn() -> None:
-    """Two whole streams wait when the loop comes to them: neither is served to its end first."""
+def test_connections_are_served_fairly() -> None:
+    """Two complete streams are pending at once, and their requests must be interleaved."""
 
     async def main() -> None:
         recorder = Ordered()
@@ -273,7 +273,7 @@ def test_of_what_has_arrived_each_connection_has_its_turn() -> None:
     asyncio.run(main())
 
 
-def test_an_error_s_text_is_cut_where_it_comes_in() -> None:
+def test_received_error_message_is_truncated() -> None:
     async def main() -> None:
         recorder = Recorder()
         async with listening(recorder) as port:

@@ -1,4 +1,4 @@
-"""Connecting by name: lookups that are slow or fail, and hosts with an address that leads nowhere."""
+"""Connecting by host name, with slow or failing lookups and unreachable addresses."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ Ports = list[int]
 
 
 class NameServer:
-    """Stands for the system's: ``ports`` of 127.0.0.1 are the addresses of every name. It may take long, or fail."""
+    """A fake resolver that maps every name to ``ports`` on 127.0.0.1. It can be slow or fail."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.ports: Ports = []
@@ -57,9 +57,7 @@ def names(monkeypatch: pytest.MonkeyPatch) -> Iterator[NameServer]:
 
 @contextlib.contextmanager
 def silent_port() -> Iterator[int]:
-    """A port that answers nothing, not even with a refusal: its queue is full, and the system drops
-    further attempts.
-    """
+    """Open a port that never responds: its backlog is full, so the kernel drops connection attempts."""
     with contextlib.ExitStack() as stack:
         listener = stack.enter_context(socket.socket())
         listener.bind(("127.0.0.1", 0))
@@ -84,7 +82,7 @@ async def greet(way: str, timeout: float) -> str:
 
 
 def run(way: str, work: Callable[[int], Any]) -> None:
-    """``work`` with the port of a node, in the event loop of that way."""
+    """Run ``work`` with a node's port, in the selected event loop."""
 
     async def main() -> None:
         async with listening(Recorder()) as port:
@@ -96,7 +94,7 @@ def run(way: str, work: Callable[[int], Any]) -> None:
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_a_lookup_may_take_longer_than_a_connection(names: NameServer, way: str) -> None:
+def test_lookup_may_exceed_connect_timeout(names: NameServer, way: str) -> None:
     async def work(port: int) -> None:
         names.ports, names.takes_s = [port], 0.8
         assert await greet(way, 0.4) == "n1"
@@ -106,7 +104,7 @@ def test_a_lookup_may_take_longer_than_a_connection(names: NameServer, way: str)
 
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("silent", [1, 3])
-def test_an_address_that_works_is_found_behind_silent_ones(names: NameServer, way: str, silent: int) -> None:
+def test_unresponsive_addresses_are_skipped(names: NameServer, way: str, silent: int) -> None:
     async def work(port: int) -> None:
         with silent_port() as nowhere:
             names.ports = [nowhere] * silent + [port]
@@ -116,9 +114,7 @@ def test_an_address_that_works_is_found_behind_silent_ones(names: NameServer, wa
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_the_address_that_worked_last_is_used_if_the_name_is_not_found(
-    names: NameServer, way: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_failed_lookup_falls_back_to_last_address(names: NameServer, way: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(destinations, "LOOKUP_KNOWN_S_MAX", 0.1)
 
     async def work(port: int) -> None:
@@ -135,7 +131,7 @@ def test_the_address_that_worked_last_is_used_if_the_name_is_not_found(
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_a_host_that_has_moved_is_found_at_its_new_address(names: NameServer, way: str) -> None:
+def test_moved_host_is_found_at_new_address(names: NameServer, way: str) -> None:
     async def work(port: int) -> None:
         async with listening(Recorder()) as old:
             names.ports = [old.port]
@@ -147,7 +143,7 @@ def test_a_host_that_has_moved_is_found_at_its_new_address(names: NameServer, wa
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_a_name_that_is_not_found_is_named(names: NameServer, way: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lookup_error_names_host(names: NameServer, way: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async def work(_: int) -> None:
         names.fails = True
         with pytest.raises(Unavailable, match=r"host name node.example was not found: Temporary failure"):
@@ -161,7 +157,7 @@ def test_a_name_that_is_not_found_is_named(names: NameServer, way: str, monkeypa
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_a_refusal_is_reported_although_another_address_is_silent(names: NameServer, way: str) -> None:
+def test_connection_refused_takes_precedence_over_timeout(names: NameServer, way: str) -> None:
     async def work(_: int) -> None:
         with socket.create_server(("127.0.0.1", 0)) as stopped:
             closed = stopped.getsockname()[1]
@@ -173,7 +169,7 @@ def test_a_refusal_is_reported_although_another_address_is_silent(names: NameSer
     run(way, work)
 
 
-def test_nodes_connect_whose_round_trip_takes_almost_a_second() -> None:
+def test_connect_succeeds_with_900_ms_round_trip() -> None:
     """In virtual time: the connection opens after 0.9 s, and the hello is answered after 1.8 s."""
     loop = SimLoop(random.Random(1), lambda process, error, message: None)  # type: ignore[abstract]
     network = Network(loop, random.Random(2))
@@ -193,12 +189,12 @@ def test_nodes_connect_whose_round_trip_takes_almost_a_second() -> None:
     assert dialing.result() == {"node": "n1"}
 
 
-def test_a_far_node_has_three_round_trips_more_for_its_hello() -> None:
+def test_hello_timeout_includes_three_round_trips() -> None:
     address = (socket.AF_INET, socket.SOCK_STREAM, 6, "", ("127.0.0.2", 1))
     assert destinations.OpenConnection(None, address, 0.5).patience_s(1.0) == 2.5
 
 
-def test_an_end_that_speaks_first_is_heard() -> None:
+def test_data_received_before_handover_is_kept() -> None:
     """Another kind of server, at the wrong port: its greeting may arrive before the connection is handed over."""
 
     async def main() -> None:

@@ -36,7 +36,7 @@ messages = (
 
 
 def given(reader: frames.FrameReader, data: bytes) -> list[Any]:
-    """The messages that ``data`` completes."""
+    """Return the messages that ``data`` completes."""
     reader.feed(data)
     messages = []
     while (message := reader.next()) is not None:
@@ -58,7 +58,7 @@ def packed(value: Any) -> bytes:
 
 @examples(90)
 @under(st.lists(messages, max_size=5), st.data())
-def test_any_split_of_valid_frames_gives_the_same_messages(sent: list[Any], data: st.DataObject) -> None:
+def test_any_split_of_valid_frames_gives_same_messages(sent: list[Any], data: st.DataObject) -> None:
     stream = b"".join(framed(message) for message in sent)
     cuts = data.draw(st.lists(st.integers(0, len(stream)), max_size=12).map(sorted))
     reader = frames.FrameReader(1 << 20)
@@ -69,7 +69,7 @@ def test_any_split_of_valid_frames_gives_the_same_messages(sent: list[Any], data
     assert reader.held_bytes == 0
 
 
-def test_a_stream_byte_by_byte() -> None:
+def test_stream_is_parsed_byte_by_byte() -> None:
     sent = [[0, 7, "m", [1, "x" * 300]], [2, "n", []]]
     reader = frames.FrameReader(1 << 20)
     got = [message for byte in b"".join(map(framed, sent)) for message in given(reader, bytes((byte,)))]
@@ -78,7 +78,7 @@ def test_a_stream_byte_by_byte() -> None:
 
 @examples(90)
 @under(st.binary(max_size=200))
-def test_any_bytes_give_messages_or_a_remote_protocol_error(data: bytes) -> None:
+def test_random_bytes_parse_or_raise_protocol_error(data: bytes) -> None:
     for stream in (data, body(data), body(data[:1]) + data):
         try:
             got = read(stream, 150)
@@ -89,7 +89,7 @@ def test_any_bytes_give_messages_or_a_remote_protocol_error(data: bytes) -> None
 
 @examples(90)
 @under(messages, st.data())
-def test_a_flipped_byte_gives_a_message_or_a_remote_protocol_error(sent: Any, data: st.DataObject) -> None:
+def test_flipped_byte_parses_or_raises_protocol_error(sent: Any, data: st.DataObject) -> None:
     stream = bytearray(framed(sent))
     stream[data.draw(st.integers(4, len(stream) - 1))] ^= data.draw(st.integers(1, 255))
     with contextlib.suppress(RemoteProtocolError):
@@ -128,12 +128,12 @@ BAD_BODIES = {
 
 
 @pytest.mark.parametrize("bad", BAD_BODIES.values(), ids=BAD_BODIES.keys())
-def test_a_malformed_body_is_a_remote_protocol_error(bad: bytes) -> None:
+def test_malformed_body_is_remote_protocol_error(bad: bytes) -> None:
     with pytest.raises(RemoteProtocolError):
         read(body(bad))
 
 
-def test_frames_before_a_malformed_one_in_the_same_chunk_are_read() -> None:
+def test_frames_before_malformed_frame_are_returned() -> None:
     reader = frames.FrameReader(100)
     good = framed([2, "m", []])
     assert given(reader, good + body(b"\xc1") + good) == [[2, "m", []]]
@@ -143,13 +143,13 @@ def test_frames_before_a_malformed_one_in_the_same_chunk_are_read() -> None:
         assert reader.held_bytes == 0
 
 
-def test_not_a_number_passes() -> None:
+def test_nan_and_infinity_are_accepted() -> None:
     (message,) = read(framed([2, "m", [math.nan, math.inf]]))
     assert math.isnan(message[2][0])
     assert message[2][1] == math.inf
 
 
-def test_a_frame_may_have_max_bytes_and_not_one_more() -> None:
+def test_incoming_frame_size_limit_is_exact() -> None:
     frame = framed([2, "m", ["x" * 100]])
     length = len(frame) - 4
     assert len(read(frame, length)) == 1
@@ -157,26 +157,26 @@ def test_a_frame_may_have_max_bytes_and_not_one_more() -> None:
         read(frame, length - 1)
 
 
-def test_a_frame_that_is_too_long_is_refused_at_its_header() -> None:
+def test_oversized_frame_is_rejected_by_header() -> None:
     with pytest.raises(RemoteProtocolError, match="at most 99"):
         read((100).to_bytes(4, "big"), 99)
 
 
 def nested(levels: int) -> Any:
-    """A notification whose arrays are nested ``levels`` deep, itself and its params counted."""
+    """Return a notification nested ``levels`` deep, counting the message and its params."""
     inner: Any = "x" * 80
     for _ in range(levels - 2):
         inner = [inner]
     return [2, "m", [inner]]
 
 
-def test_nesting_at_the_bound_and_one_past_it() -> None:
+def test_nesting_limit_is_exact() -> None:
     assert read(framed(nested(limits.FRAME_NESTING_MAX))) == [nested(limits.FRAME_NESTING_MAX)]
     with pytest.raises(RemoteProtocolError, match="nested deeper"):
         read(framed(nested(limits.FRAME_NESTING_MAX + 1)))
 
 
-def test_many_shallow_containers_are_not_deep() -> None:
+def test_sibling_containers_do_not_count_as_nesting() -> None:
     wide = [2, "m", [[{"k": []}] for _ in range(500)]]
     assert read(framed(wide)) == [wide]
 
@@ -186,7 +186,7 @@ def test_many_shallow_containers_are_not_deep() -> None:
     [(lambda n: [None] * n, 1), (lambda n: dict.fromkeys(map(str, range(n))), 2)],
     ids=["list", "dict"],
 )
-def test_items_at_the_bound_and_one_past_it(make: Any, each: int) -> None:
+def test_item_limit_is_exact(make: Any, each: int) -> None:
     most = (limits.FRAME_ITEMS_MAX - 5) // each  # the message, its three fields, and the container count as well
     assert read(framed([2, "m", [make(most)]]))
     with pytest.raises(RemoteProtocolError, match="more than 65536 items"):
@@ -203,7 +203,7 @@ HUNGRY = {
 
 
 @pytest.mark.parametrize("hungry", HUNGRY.values(), ids=HUNGRY.keys())
-def test_a_frame_is_refused_before_it_takes_memory_and_nothing_of_it_is_kept(hungry: bytes) -> None:
+def test_rejected_frame_uses_little_memory(hungry: bytes) -> None:
     stream = body(b"\x93\x02\xa1m\x91" + hungry)
     reader = frames.FrameReader(8 << 20)
     tracemalloc.start()
@@ -218,19 +218,19 @@ def test_a_frame_is_refused_before_it_takes_memory_and_nothing_of_it_is_kept(hun
 
 @pytest.mark.parametrize("count", [0, 15, 16, 300, 65_000])
 @pytest.mark.parametrize("make", [lambda n: "x" * n, lambda n: b"\x80" * n, lambda n: [1] * n, lambda n: [{}] * n])
-def test_frames_pass_the_item_count_and_unpack_unchanged(make: Any, count: int) -> None:
+def test_valid_frames_pass_shape_check(make: Any, count: int) -> None:
     sent = [2, "m", [make(count), 1.5, -1, 1 << 40, None]]
     assert read(framed(sent)) == [sent]
 
 
 @pytest.mark.parametrize("value", [object(), 1 << 64, "\ud800", {1, 2}])
-def test_unsendable_value_is_a_local_protocol_error_and_leaves_the_packer_clean(value: object) -> None:
+def test_packer_is_reusable_after_encoding_error(value: object) -> None:
     with pytest.raises(LocalProtocolError, match="cannot be sent"):
         frames.encode((2, "m", [1, 2, value]), frames.packer(), 100)
     assert read(framed([2, "m", []])) == [[2, "m", []]]
 
 
-def test_a_message_to_send_may_have_max_bytes_and_not_one_more() -> None:
+def test_outgoing_frame_size_limit_is_exact() -> None:
     message = (2, "m", ["x" * 50])
     length = len(packed(message))
     assert len(frames.encode(message, frames.packer(), length)) == length + 4

@@ -1,4 +1,4 @@
-"""Nothing before the hello, at either end; a wrong version is told so in words."""
+"""The hello handshake, version checks, listening and dialing."""
 
 import asyncio
 import logging
@@ -21,7 +21,7 @@ def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
 
 
-def test_the_handler_gets_the_role_and_the_details_and_its_answer_goes_back() -> None:
+def test_on_hello_receives_role_and_returns_details() -> None:
     async def main() -> None:
         recorder = Recorder()
         async with listening(recorder) as port:
@@ -47,9 +47,7 @@ EARLY: dict[str, tuple[bytes, str]] = {
 
 
 @pytest.mark.parametrize(("sent", "says"), EARLY.values(), ids=EARLY.keys())
-def test_anything_before_the_hello_ends_the_connection_with_one_line(
-    sent: bytes, says: str, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_message_before_hello_closes_connection(sent: bytes, says: str, caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
         recorder = Recorder()
         async with listening(recorder) as port:
@@ -68,7 +66,7 @@ def test_anything_before_the_hello_ends_the_connection_with_one_line(
     asyncio.run(main())
 
 
-def test_another_version_is_told_so_and_closed(caplog: pytest.LogCaptureFixture) -> None:
+def test_version_mismatch_is_rejected(caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
         recorder = Recorder()
         async with listening(recorder) as port:
@@ -86,7 +84,7 @@ def test_another_version_is_told_so_and_closed(caplog: pytest.LogCaptureFixture)
     asyncio.run(main())
 
 
-def test_a_refused_hello_is_the_dialers_error() -> None:
+def test_rejected_hello_raises_at_dialer() -> None:
     async def main() -> None:
         recorder = Recorder()
         async with listening(recorder) as port:
@@ -102,7 +100,7 @@ def test_a_refused_hello_is_the_dialers_error() -> None:
     ("refusal", "loud"),
     [(Unavailable("the cluster is not founded yet"), False), (ConfigError("another cluster"), True)],
 )
-def test_temporary_refusal_is_not_logged_as_a_warning(
+def test_temporary_refusal_is_not_logged_as_warning(
     refusal: RaftcoordError, loud: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def main() -> None:
@@ -118,7 +116,7 @@ def test_temporary_refusal_is_not_logged_as_a_warning(
     assert bool(warnings(caplog)) is loud
 
 
-def test_messages_from_on_hello_follow_the_reply() -> None:
+def test_messages_from_on_hello_follow_reply() -> None:
     async def main() -> None:
         recorder, mine = Recorder(), Recorder()
         recorder.in_hello = lambda conn: conn.notify("welcome", [])
@@ -130,7 +128,7 @@ def test_messages_from_on_hello_follow_the_reply() -> None:
     asyncio.run(main())
 
 
-def test_connection_without_a_hello_is_closed(caplog: pytest.LogCaptureFixture) -> None:
+def test_connection_without_hello_is_closed(caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
         async with listening(Recorder(), hello_ms_max=20) as port:
             raw = await RawEnd.open(port.port)
@@ -143,7 +141,7 @@ def test_connection_without_a_hello_is_closed(caplog: pytest.LogCaptureFixture) 
 
 
 async def answering(*frames_sent: bytes) -> tuple[asyncio.Server, int]:
-    """A server that answers the first bytes of every connection with these."""
+    """Run a server that responds to the first bytes of each connection with fixed data."""
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(100)
@@ -168,7 +166,7 @@ ANSWERS: dict[str, tuple[bytes, type[Exception], str]] = {
 
 
 @pytest.mark.parametrize(("answer", "kind", "says"), ANSWERS.values(), ids=ANSWERS.keys())
-def test_a_dialer_takes_only_a_proper_answer_to_its_hello(answer: bytes, kind: type[Exception], says: str) -> None:
+def test_dialer_rejects_invalid_hello_response(answer: bytes, kind: type[Exception], says: str) -> None:
     async def main() -> None:
         listener, port = await answering(answer)
         mine = Recorder()
@@ -193,7 +191,7 @@ def test_refused_connection_is_unavailable() -> None:
     asyncio.run(main())
 
 
-def test_a_port_in_use_is_a_config_error_with_the_next_step() -> None:
+def test_port_in_use_raises_config_error() -> None:
     async def main() -> None:
         async with listening(Recorder()) as port:
             with pytest.raises(ConfigError, match=f"port 127.0.0.1:{port.port} is in use.*ss -ltnp.*cluster.yaml"):
@@ -204,7 +202,7 @@ def test_a_port_in_use_is_a_config_error_with_the_next_step() -> None:
     asyncio.run(main())
 
 
-def test_connections_at_the_bound_are_served_and_one_past_it_is_turned_away(caplog: pytest.LogCaptureFixture) -> None:
+def test_connection_over_limit_is_rejected(caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
         recorder = Recorder()
         async with listening(recorder, connections_max=2) as port:
@@ -224,7 +222,7 @@ def test_connections_at_the_bound_are_served_and_one_past_it_is_turned_away(capl
     asyncio.run(main())
 
 
-def test_a_closed_server_leaves_no_connection() -> None:
+def test_server_close_ends_all_connections() -> None:
     async def main() -> None:
         recorder = Recorder()
         async with listening(recorder) as port:
@@ -241,7 +239,7 @@ def test_a_closed_server_leaves_no_connection() -> None:
 
 
 class Ups:
-    """What a dialer reports."""
+    """Records a dialer's callbacks."""
 
     def __init__(self) -> None:
         self.events: list[str] = []
@@ -267,7 +265,7 @@ class Ups:
         )
 
 
-def test_a_dialer_comes_up_and_comes_back_and_stops() -> None:
+def test_dialer_connects_reconnects_and_stops() -> None:
     async def main() -> None:
         recorder, ups = Recorder(), Ups()
         before = asyncio.all_tasks()
@@ -287,7 +285,7 @@ def test_a_dialer_comes_up_and_comes_back_and_stops() -> None:
     asyncio.run(main())
 
 
-def test_a_dialer_tries_until_the_node_is_there_and_says_why_not_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_dialer_retries_and_logs_failure_once(caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
         recorder, ups = Recorder(), Ups()
         recorder.refuses = Unavailable("the cluster is not founded")
@@ -307,12 +305,10 @@ def test_a_dialer_tries_until_the_node_is_there_and_says_why_not_once(caplog: py
     asyncio.run(main())
 
 
-def test_refusal_is_logged_even_if_the_last_connection_ended_for_that_reason(
+def test_rejection_is_logged_after_identical_disconnect(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """A node that hears first from a wiped one that it was wiped closes its own connection to it with
-    the same words.
-    """
+    """A node that detects a wiped peer closes its outbound connection with the same message as the later rejection."""
 
     async def main() -> None:
         recorder, ups = Recorder(), Ups()
@@ -330,7 +326,7 @@ def test_refusal_is_logged_even_if_the_last_connection_ended_for_that_reason(
     asyncio.run(main())
 
 
-def test_a_dialer_that_is_stopped_while_it_dials_leaves_nothing() -> None:
+def test_stop_while_dialing_leaks_no_tasks() -> None:
     async def main() -> None:
         before = asyncio.all_tasks()
         with socket.socket() as silent:
@@ -345,8 +341,8 @@ def test_a_dialer_that_is_stopped_while_it_dials_leaves_nothing() -> None:
     asyncio.run(main())
 
 
-def test_a_dialer_survives_a_bug_and_says_so(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
-    """One that ended in silence would cut its node off for ever."""
+def test_dialer_logs_bug_and_keeps_retrying(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+    """A dialer that died silently would disconnect its node permanently."""
     real, calls = dial.connect, []
 
     async def buggy_at_first(*args: Any, **kwargs: Any) -> Any:
@@ -370,10 +366,8 @@ def test_a_dialer_survives_a_bug_and_says_so(monkeypatch: pytest.MonkeyPatch, ca
 
 
 @pytest.mark.parametrize("loop", ["asyncio", "uvloop"])
-def test_dialing_that_is_given_up_the_moment_it_succeeds_leaves_nothing(
-    loop: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """uvloop closes such a connection under its protocol, which hears nothing of it."""
+def test_cancel_at_moment_of_connect_is_clean(loop: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """uvloop closes such a connection without notifying its protocol."""
     new_loop = pytest.importorskip("uvloop").new_event_loop if loop == "uvloop" else asyncio.new_event_loop
     made: list[Connection] = []
     troubles: list[dict[str, Any]] = []

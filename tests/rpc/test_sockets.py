@@ -1,4 +1,4 @@
-"""Where a port listens that is given by a name, or as all addresses."""
+"""Bind addresses for host names and for the wildcard address."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ V6 = (socket.AF_INET6, socket.SOCK_STREAM, 6, "", ("fd00::1", 7601, 0, 0))
 
 
 @pytest.mark.parametrize(("found", "bound"), [([V6, V4], V4), ([V4], V4), ([V6], V6)])
-def test_a_name_may_have_an_ipv6_address_only(found: list[Any], bound: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bind_supports_ipv6_only_host(found: list[Any], bound: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: found)
     assert to_bind("n1", 7601) == (bound[0], bound[4])
 
 
-def test_all_addresses_are_those_of_ipv4_as_well(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ipv6_wildcard_also_listens_on_ipv4(monkeypatch: pytest.MonkeyPatch) -> None:
     """asyncio lets a socket for :: accept IPv6 only."""
     asked: list[Any] = []
 

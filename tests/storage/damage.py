@@ -12,7 +12,7 @@ WAY_OUT = "it then copies the ledger from the others"
 
 
 def flip(path: Path, offset: int, bit: int) -> None:
-    """In place: some file systems sync a file that is written anew."""
+    """Flip a bit in place, because some file systems sync a file that is rewritten."""
     with path.open("r+b") as file:
         file.seek(offset)
         [byte] = file.read(1)
@@ -21,7 +21,7 @@ def flip(path: Path, offset: int, bit: int) -> None:
 
 
 def refused(directory: Path) -> RaftcoordError | None:
-    """The error of an open that refuses, having changed nothing; None if it opens."""
+    """Return the error from opening the directory, which must be unchanged, or None if it opens."""
     before = files_of(directory)
     error: RaftcoordError | None = None
     try:

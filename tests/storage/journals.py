@@ -15,7 +15,7 @@ TINY: Final = NodeBounds(segment_bytes=2048)
 
 
 def live(db: NodeDb, last: int, until: int, apply: bool = True) -> Iterator[int]:
-    """Entries of more than a sector, applied in time and dropped later; the last index that was acknowledged."""
+    """Append, apply and compact multi-sector entries, yielding each acknowledged index."""
     for index in range(last + 1, until + 1):
         votes = (index, index % 3) if index % 2 else None
         db.write(write(append=[Entry(b"%d" % index * 400, index, index)], hard_state=votes))
@@ -27,7 +27,7 @@ def live(db: NodeDb, last: int, until: int, apply: bool = True) -> Iterator[int]
 
 
 def lived(directory: Path, votes: int = 5, apply: bool = True) -> Path:
-    """A node that was stopped, with three segments or more. ``votes``: it ended in so many elections."""
+    """Create a stopped node with at least three segments, whose journal ends with ``votes`` elections."""
     with closing(opened(directory, bounds=TINY)) as db:
         assert list(live(db, 1, 11, apply))
         for term in range(12, 12 + votes):

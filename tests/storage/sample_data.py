@@ -1,4 +1,4 @@
-"""What the tests of the storage room write, and how they compare what came back."""
+"""Sample data and comparison helpers for the storage tests."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from raftcoord.types import NodeName, TxId, Verdict, first_txid_of
 
 START_MS = 1_700_000_000_000
 SMALL = NodeBounds(segment_bytes=1 << 15)
-"""Tests copy whole directories: a journal of the usual length would be most of what they do."""
+"""Small segments, because the tests copy whole directories."""
 BINDINGS = [
     Binding("bank-a", "aa" * 16, "", START_MS, ""),
     Binding("bank-b", "bb" * 16, "ops@example", START_MS + 7, "b0" * 16),
@@ -30,7 +30,7 @@ MEMBERS = Members(
 
 
 def txid(number: int, ms: int = START_MS) -> TxId:
-    """The same txid for the same number, in the order of the numbers."""
+    """Return a deterministic txid that sorts by number."""
     return TxId.new(ms + number, number.to_bytes(10, "big"))
 
 
@@ -47,19 +47,19 @@ def puts(*decisions: Decision) -> Changes:
 
 
 def moved(horizon_ms: int, **others: TableChange) -> Changes:
-    """The horizon is at ``horizon_ms`` now."""
+    """Return the changes that move the horizon to ``horizon_ms``."""
     decisions = others.pop("decisions", TableChange())
     decisions.forget_below = first_txid_of(horizon_ms) if horizon_ms < 1 << 48 else b"\xff" * 17
     return {"horizon": TableChange(fields={"horizon_ms": horizon_ms}), "decisions": decisions, **others}
 
 
 def items(stored: Stored, table: str = "decisions") -> list[Any]:
-    """What is stored of a table."""
+    """Return the stored items of a table."""
     return list(stored.tables[table].rows)
 
 
 def field(stored: Stored, name: str) -> Any:
-    """A field of whichever table."""
+    """Return a field from whichever table has it."""
     return next(part.fields[name] for part in stored.tables.values() if name in part.fields)
 
 
@@ -68,7 +68,7 @@ def damaged(*damages: Damage) -> TableChange:
 
 
 def write(**fields: Any) -> Write:
-    """A Write of these fields alone."""
+    """Return a Write that changes only these fields."""
     return Write(None, [], None, NO_CHANGES, None, None)._replace(**fields)
 
 
@@ -87,9 +87,7 @@ def opened(
 
 
 def fill(db: NodeDb, decisions: int = 60) -> None:
-    """Something of everything: log, term, vote, cluster, horizon, identities, all kinds of decisions, damage,
-    participants.
-    """
+    """Write every kind of data: log, term, vote, cluster, horizon, identities, decisions, damage and participants."""
     made = [decision(n, commit=n % 5 > 0, outstanding=("bank-b",) if n % 3 else ()) for n in range(decisions)]
     damage = Damage(made[1].txid, "bank-a", "rolled back by hand", START_MS, "ops")
     db.write(write(append=rows(2, 12), hard_state=(2, 3), peers={"n2": "22" * 16, "n3": "33" * 16}))
@@ -108,7 +106,7 @@ def fill(db: NodeDb, decisions: int = 60) -> None:
 
 
 def contents(db: NodeDb) -> tuple[Stored, list[Any]]:
-    """Everything that can be read from ``db``, comparable."""
+    """Return the readable content of ``db`` in a comparable form."""
     stored = db.load()
     listed = [db.decisions(state, 1000, None) for state in (None, "committed", "aborted", "open")]
     decisions = stored.tables["decisions"].rows
@@ -117,11 +115,11 @@ def contents(db: NodeDb) -> tuple[Stored, list[Any]]:
 
 
 def files_of(directory: Path) -> dict[str, bytes]:
-    """Name and bytes of all files, but for the shared memory, which SQLite makes anew whenever it opens."""
+    """Return the names and contents of all files, except the shared-memory file that SQLite recreates on open."""
     return {path.name: path.read_bytes() for path in directory.iterdir() if not path.name.endswith("-shm")}
 
 
 def info_of(path: Path, like: SnapshotInfo) -> SnapshotInfo:
-    """The info that would make ``path`` pass for what was announced."""
+    """Return a SnapshotInfo that matches the current content of ``path``."""
     raw = path.read_bytes()
     return like._replace(bytes=len(raw), crc32=zlib.crc32(raw))

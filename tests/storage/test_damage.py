@@ -1,4 +1,4 @@
-"""A damaged file is refused, with the way out, and left as it was found; or the damage is where nothing is kept."""
+"""Corruption is either harmless, or is rejected with recovery advice and without modifying the files."""
 
 from __future__ import annotations
 
@@ -90,11 +90,11 @@ def assert_harmless_or_refused(original: Path, place: Path, name: str, flips: li
 
 
 MANY = pytest.param(3000, marks=pytest.mark.nightly)
-"""Damages that a test tries in a nightly run."""
+"""The number of corruptions that a test tries in a nightly run."""
 
 
 @pytest.mark.parametrize("count", [80, MANY])
-def test_a_flipped_bit_in_node_db_is_refused_or_harmless(closed: Path, place: Path, count: int) -> None:
+def test_flipped_bit_in_node_db_is_refused_or_harmless(closed: Path, place: Path, count: int) -> None:
     size = (closed / "node.db").stat().st_size
     used = [offset for offset, byte in enumerate((closed / "node.db").read_bytes()) if byte]
     rng = random.Random(1)
@@ -102,27 +102,27 @@ def test_a_flipped_bit_in_node_db_is_refused_or_harmless(closed: Path, place: Pa
     assert assert_harmless_or_refused(closed, place, "node.db", flips) > count // 3
 
 
-def test_a_flipped_bit_in_the_header_is_refused_or_harmless(closed: Path, place: Path) -> None:
+def test_flipped_bit_in_header_is_refused_or_harmless(closed: Path, place: Path) -> None:
     flips = [(offset, offset % 8) for offset in range(120)]
     assert assert_harmless_or_refused(closed, place, "node.db", flips) > 60
 
 
 @pytest.mark.parametrize("count", [50, MANY])
-def test_a_flipped_bit_in_the_write_ahead_log_is_refused_or_harmless(killed: Path, place: Path, count: int) -> None:
-    """SQLite takes it for the end of the log and forgets the rest; the mark says that there was more."""
+def test_flipped_bit_in_wal_is_refused_or_harmless(killed: Path, place: Path, count: int) -> None:
+    """SQLite treats the damage as the end of the WAL. The watermark shows that commits are missing."""
     size = (killed / "node.db-wal").stat().st_size
     assert size > 50_000
     flips = sample(size, count, seed=3) + [(offset, 0) for offset in range(0, 56, 3)]
     assert assert_harmless_or_refused(killed, place, "node.db-wal", flips) > count * 0.8
 
 
-def test_a_flipped_bit_in_the_mark_is_refused(killed: Path, place: Path) -> None:
+def test_flipped_bit_in_watermark_is_refused(killed: Path, place: Path) -> None:
     size = (killed / "node.mark").stat().st_size
     assert assert_harmless_or_refused(killed, place, "node.mark", [(n, n % 8) for n in range(size)]) == size
 
 
 @pytest.mark.parametrize("part", [0, 1, 50, 99, 100, 511, 4095, 4096, 0.5, -4096, -1])
-def test_a_node_db_cut_short_is_refused(closed: Path, place: Path, part: float) -> None:
+def test_truncated_node_db_is_refused(closed: Path, place: Path, part: float) -> None:
     shutil.copytree(closed, place)
     raw = (place / "node.db").read_bytes()
     (place / "node.db").write_bytes(raw[: int(part * len(raw)) if isinstance(part, float) else part])
@@ -133,7 +133,7 @@ def test_a_node_db_cut_short_is_refused(closed: Path, place: Path, part: float) 
 
 
 @pytest.mark.parametrize("part", [0, 1, 31, 32, 33, 5000, 0.5, -4120, -1])
-def test_a_write_ahead_log_cut_short_is_refused(killed: Path, place: Path, part: float) -> None:
+def test_truncated_wal_is_refused(killed: Path, place: Path, part: float) -> None:
     shutil.copytree(killed, place)
     raw = (place / "node.db-wal").read_bytes()
     (place / "node.db-wal").write_bytes(raw[: int(part * len(raw)) if isinstance(part, float) else part])
@@ -144,7 +144,7 @@ def test_a_write_ahead_log_cut_short_is_refused(killed: Path, place: Path, part:
 
 
 @pytest.mark.parametrize("name", ["node.db", "node.db-wal", "node.mark"])
-def test_a_file_that_was_removed_is_missed(killed: Path, place: Path, name: str) -> None:
+def test_deleted_file_is_detected(killed: Path, place: Path, name: str) -> None:
     """Without node.db the node would be new and could vote a second time in the same term."""
     shutil.copytree(killed, place)
     (place / name).unlink()
@@ -160,7 +160,7 @@ def test_missing_node_db_raises_corruption_error(closed: Path, place: Path) -> N
 
 
 @pytest.mark.parametrize("name", ["node.db", "journal-1"])
-def test_an_old_copy_put_back_is_refused(tmp_path: Path, name: str) -> None:
+def test_restored_old_copy_is_refused(tmp_path: Path, name: str) -> None:
     """A node that forgets a vote, an acknowledged entry or an identity breaks what the others rely on."""
     for term in (1, 2):
         old = (tmp_path / name).read_bytes() if term == 2 else b""
@@ -172,8 +172,8 @@ def test_an_old_copy_put_back_is_refused(tmp_path: Path, name: str) -> None:
     assert "an old copy was put back" in str(error)
 
 
-def test_a_torn_tail_that_nobody_acknowledged_is_cut_off(killed: Path, place: Path) -> None:
-    """A power cut in the middle of a commit leaves such a tail; it is no damage."""
+def test_unacknowledged_torn_tail_is_discarded(killed: Path, place: Path) -> None:
+    """A power failure during a commit leaves such a tail, which does not count as damage."""
     shutil.copytree(killed, place)
     db = opened(place)
     good = contents(db)
@@ -195,7 +195,7 @@ def test_invalid_node_db_is_refused(closed: Path, place: Path, content: bytes) -
     assert isinstance(refused(place), CorruptionError)
 
 
-def test_another_sqlite_database_is_refused(closed: Path, place: Path) -> None:
+def test_foreign_sqlite_database_is_refused(closed: Path, place: Path) -> None:
     shutil.copytree(closed, place)
     (place / "node.db").unlink()
     with closing(sqlite3.connect(place / "node.db")) as other:
@@ -210,7 +210,7 @@ def edited(directory: Path, *statements: tuple[str, tuple[Any, ...]]) -> None:
             db.execute(sql, parameters)
 
 
-def test_a_newer_format_asks_for_a_newer_release(closed: Path, place: Path) -> None:
+def test_newer_format_requires_newer_release(closed: Path, place: Path) -> None:
     shutil.copytree(closed, place)
     edited(place, (f"PRAGMA user_version={NEWEST + 1}", ()))
     error = refused(place)
@@ -263,8 +263,8 @@ EDITS: dict[str, tuple[str, str, tuple[Any, ...]]] = {
 
 
 @pytest.mark.parametrize("edit", EDITS)
-def test_a_row_that_was_changed_behind_our_back_is_named(closed: Path, place: Path, edit: str) -> None:
-    """Done by SQL, so that nothing but our own checks can notice."""
+def test_error_names_externally_modified_row(closed: Path, place: Path, edit: str) -> None:
+    """The row is changed with SQL, so only raftcoord's own checks can detect it."""
     named, sql, parameters = EDITS[edit]
     shutil.copytree(closed, place)
     edited(place, (sql, parameters))
@@ -274,7 +274,7 @@ def test_a_row_that_was_changed_behind_our_back_is_named(closed: Path, place: Pa
     assert WAY_OUT in str(error)
 
 
-def test_data_of_a_release_that_did_not_count_its_members_is_taken_as_it_is(closed: Path, place: Path) -> None:
+def test_data_without_members_epoch_is_accepted(closed: Path, place: Path) -> None:
     shutil.copytree(closed, place)
     with closing(sqlite3.connect(place / "node.db")) as db:
         [(value,)] = db.execute("SELECT value FROM meta WHERE key = 'state'").fetchall()
@@ -287,7 +287,7 @@ def test_data_of_a_release_that_did_not_count_its_members_is_taken_as_it_is(clos
     assert isinstance(refused(place), CorruptionError)  # counted from its first commit on
 
 
-def test_an_index_that_disagrees_with_its_table_is_refused(closed: Path, place: Path) -> None:
+def test_inconsistent_index_is_refused(closed: Path, place: Path) -> None:
     """quick_check does not compare them; a decision would be missing from the list of the open ones."""
     shutil.copytree(closed, place)
     edited(
@@ -311,8 +311,8 @@ def test_an_index_that_disagrees_with_its_table_is_refused(closed: Path, place: 
     assert "index decisions_by_flags" in str(error)
 
 
-def test_a_flipped_bit_in_an_index_is_refused(closed: Path, place: Path) -> None:
-    """Every entry could still be found from one side, and the list of the open decisions ended too early."""
+def test_flipped_bit_in_index_is_refused(closed: Path, place: Path) -> None:
+    """Such damage can truncate the list of open decisions although every entry can still be looked up."""
     with closing(sqlite3.connect(closed / "node.db")) as db:
         [(root,)] = db.execute("SELECT rootpage FROM sqlite_schema WHERE name = 'decisions_by_flags'").fetchall()
     page = range(4096 * (root - 1), 4096 * root)
@@ -321,22 +321,22 @@ def test_a_flipped_bit_in_an_index_is_refused(closed: Path, place: Path) -> None
     assert assert_harmless_or_refused(closed, place, "node.db", flips[:150]) == 150
 
 
-def test_a_schema_that_is_no_longer_text_is_refused(closed: Path, place: Path) -> None:
+def test_undecodable_schema_is_refused(closed: Path, place: Path) -> None:
     """The sqlite3 module fails to decode SQLite's message about it."""
     flips = [(offset, 7) for offset in range(3400, 4096, 23)]
     assert assert_harmless_or_refused(closed, place, "node.db", flips) > 10
 
 
-def test_a_consistent_forgery_is_not_what_a_checksum_finds(closed: Path, place: Path) -> None:
-    """CRC-32 is against accidents: who computes it anew is believed. This is the limit of the promise."""
+def test_forgery_with_valid_checksum_is_not_detected(closed: Path, place: Path) -> None:
+    """CRC-32 detects accidents only. A change with a recomputed checksum is accepted."""
     shutil.copytree(closed, place)
     forged = Decisions.rows.pack(decision(7)._replace(verdict=Verdict.ABORT))
     edited(place, ("INSERT OR REPLACE INTO decisions VALUES(?, ?, ?, ?)", forged))
     assert refused(place) is None
 
 
-def test_a_record_damaged_while_the_node_runs_is_not_believed(tmp_path: Path) -> None:
-    """The forged records can be read: only the checksum knows better."""
+def test_record_damaged_at_runtime_is_detected(tmp_path: Path) -> None:
+    """The forged records still decode, so only the checksum reveals them."""
     db = opened(tmp_path)
     fill(db)
     victim = db.decisions("committed", 1, None)[0]
@@ -358,8 +358,8 @@ def test_a_record_damaged_while_the_node_runs_is_not_believed(tmp_path: Path) ->
     db.close()
 
 
-def test_flags_say_what_the_record_says(tmp_path: Path) -> None:
-    """Retiring looks at the flags alone: they must be derived, for each of the four kinds, from the same decision."""
+def test_row_flags_match_decision(tmp_path: Path) -> None:
+    """Retention reads only the flags, so they must match the decision for all four kinds."""
     for commit in (False, True):
         for outstanding in ((), ("bank-a",)):
             one = decision(1, commit=commit, outstanding=outstanding)
@@ -375,8 +375,8 @@ def put_back(directory: Path, files: dict[str, bytes]) -> None:
         (directory / name).write_bytes(content)
 
 
-def test_a_log_entry_that_was_acknowledged_and_is_gone_is_missed(tmp_path: Path, place: Path) -> None:
-    """Log entries alone do not touch node.db: the mark knows the journal's end."""
+def test_lost_acknowledged_entry_is_detected(tmp_path: Path, place: Path) -> None:
+    """Appending does not touch node.db, so only the watermark records the journal's end."""
     db = opened(tmp_path / "running")
     db.write(write(append=rows(2, 3)))
     before = files_of(tmp_path / "running")
@@ -389,7 +389,7 @@ def test_a_log_entry_that_was_acknowledged_and_is_gone_is_missed(tmp_path: Path,
     assert "were acknowledged" in str(error)
 
 
-def test_unsynced_changes_may_be_lost_and_the_log_still_has_them(tmp_path: Path, place: Path) -> None:
+def test_lost_unsynced_changes_remain_in_log(tmp_path: Path, place: Path) -> None:
     db = opened(tmp_path / "running")
     db.write(write(append=rows(2, 9), hard_state=(1, 1)))
     before = files_of(tmp_path / "running")
@@ -403,7 +403,7 @@ def test_unsynced_changes_may_be_lost_and_the_log_still_has_them(tmp_path: Path,
     assert (stored.applied_index, items(stored), stored.log[-1].index) == (1, [], 9)
 
 
-def test_unsynced_changes_survive_the_death_of_the_process(tmp_path: Path, place: Path) -> None:
+def test_unsynced_changes_survive_process_crash(tmp_path: Path, place: Path) -> None:
     db = opened(tmp_path / "running")
     db.write(write(append=rows(2, 9), hard_state=(1, 1)))
     db.write(write(changes=puts(decision(1)), applied=(6, 1), synced=False))
@@ -414,8 +414,8 @@ def test_unsynced_changes_survive_the_death_of_the_process(tmp_path: Path, place
     kept.close()
 
 
-def test_a_damaged_end_of_what_was_stored_without_a_sync_gives_an_earlier_ledger(tmp_path: Path, place: Path) -> None:
-    """SQLite forgets it without a word. The journal has the log from there on, and term and vote."""
+def test_damaged_unsynced_tail_yields_earlier_ledger(tmp_path: Path, place: Path) -> None:
+    """SQLite silently drops the tail. The journal still has those log entries, the term and the vote."""
     ledgers = []
     with closing(opened(tmp_path / "running")) as db:
         db.write(write(append=rows(2, 20), hard_state=(4, 2)))

@@ -1,4 +1,4 @@
-"""A fault is judged by its code, never by its text, and its error says what to do."""
+"""Storage errors are classified by code, not by text, and include advice."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ FAULTS: list[tuple[Exception, type[RaftcoordError], str]] = [
 
 
 @pytest.mark.parametrize(("fault", "kind", "named"), FAULTS)
-def test_a_fault_while_writing_is_judged_by_its_code(fault: Any, kind: type[RaftcoordError], named: str) -> None:
+def test_write_errors_are_classified_by_code(fault: Any, kind: type[RaftcoordError], named: str) -> None:
     error = refused_write(fault, PATH)
     assert type(error) is kind
     assert named in str(error)
@@ -57,12 +57,12 @@ def test_a_fault_while_writing_is_judged_by_its_code(fault: Any, kind: type[Raft
         (OSError(errno.ENOSPC, "x"), StorageError),
     ],
 )
-def test_a_fault_while_opening_is_judged_by_its_code(fault: Exception, kind: type[RaftcoordError]) -> None:
+def test_open_errors_are_classified_by_code(fault: Exception, kind: type[RaftcoordError]) -> None:
     with pytest.raises(kind), opening(PATH):
         raise fault
 
 
-def test_a_fault_while_reading_or_copying_is_judged_by_its_code() -> None:
+def test_read_and_copy_errors_are_classified_by_code() -> None:
     corrupt = sqlite_error(sqlite3.SQLITE_CORRUPT)
     assert type(refused_read(corrupt, PATH)) is CorruptionError
     assert type(refused_read(sqlite_error(sqlite3.SQLITE_IOERR_READ), PATH)) is StorageError
@@ -73,6 +73,6 @@ def test_a_fault_while_reading_or_copying_is_judged_by_its_code() -> None:
 @pytest.mark.parametrize(
     ("fault", "full"), [(sqlite3.SQLITE_IOERR_SHMSIZE, PATH), (sqlite3.SQLITE_FULL, Path("/backups/copy.db"))]
 )
-def test_of_a_copy_that_cannot_be_made_the_disk_is_named_that_is_full(fault: int, full: Path) -> None:
-    """SQLite makes a file beside node.db, which it only reads."""
+def test_snapshot_error_names_full_disk(fault: int, full: Path) -> None:
+    """SQLite creates a file next to node.db even when it only reads."""
     assert f"{full}: the disk, a quota" in str(refused_copy(sqlite_error(fault), PATH, Path("/backups/copy.db")))

@@ -84,7 +84,7 @@ class Keeper:
 
 
 @pytest.mark.parametrize("opened", [PARTICIPANT, DATABASE_PARTICIPANT, NODE], ids=["participant", "database", "node"])
-def test_data_written_after_another_program_has_read_the_file_survives_a_kill(tmp_path: Path, opened: str) -> None:
+def test_writes_after_external_read_survive_kill(tmp_path: Path, opened: str) -> None:
     for start in range(3):
         keeper = Keeper(opened, tmp_path, f"account-{start}")
         with closing(sqlite3.connect(keeper.file)) as looking:

@@ -1,6 +1,4 @@
-"""A node.db of an older release is taken over whole, or left as it was; an older release refuses what a
-newer one wrote.
-"""
+"""Format upgrades of node.db are atomic, and older releases reject newer formats."""
 
 from __future__ import annotations
 
@@ -27,16 +25,14 @@ from tests.support import forking
 
 
 def make_first_format(path: Path) -> None:
-    """Make a copy of the ledger what format 1 holds: the tables that format 2 added are gone, the rest is the same."""
+    """Downgrade a snapshot to format 1 by dropping the tables that format 2 added."""
     with closing(sqlite3.connect(path, isolation_level=None)) as db:
         db.execute("DROP TABLE participants")
         db.execute("PRAGMA user_version=1")
 
 
 def make_earlier(directory: Path, form: int) -> None:
-    """Make a stopped node what a release with format ``form`` left: the log in node.db, with term and vote,
-    and no journal.
-    """
+    """Downgrade a stopped node to format ``form``, with the log, term and vote in node.db and no journal."""
     with closing(opened(directory)) as node:
         stored = node.load()
     with closing(sqlite3.connect(directory / "node.db", isolation_level=None)) as db:
@@ -62,9 +58,7 @@ def make_earlier(directory: Path, form: int) -> None:
 
 
 def taken_over(found: object, form: int) -> object:
-    """``contents`` as a node has them after it was of format ``form``: the first entry is known by its index
-    and term alone.
-    """
+    """Return ``contents`` as expected after an upgrade from ``form``: the first entry keeps only its index and term."""
     state, lists = found  # type: ignore[misc]
     anchor, *log = state.log
     parts = {**state.tables, **({"participants": Part({}, [])} if form == 1 else {})}
@@ -72,9 +66,7 @@ def taken_over(found: object, form: int) -> object:
 
 
 class Old(NamedTuple):
-    """The directory of a node that a release with format ``form`` stopped, and what it must hold when it
-    was taken over.
-    """
+    """A stopped node's directory in format ``form``, and its expected content after the upgrade."""
 
     directory: Path
     form: int
@@ -95,7 +87,7 @@ def form_in_header(directory: Path) -> int:
     return int.from_bytes((directory / "node.db").read_bytes()[60:64], "big")
 
 
-def test_a_node_of_an_earlier_format_is_taken_over(old: Old) -> None:
+def test_earlier_format_is_upgraded(old: Old) -> None:
     assert form_in_header(old.directory) == old.form
     for _ in range(2):
         with closing(opened(old.directory)) as db:
@@ -107,8 +99,8 @@ def test_a_node_of_an_earlier_format_is_taken_over(old: Old) -> None:
         assert (db.load().log[-1].index, db.load().term) == (22, 3)
 
 
-def test_a_killed_node_of_an_earlier_format_is_taken_over_with_its_write_ahead_log(tmp_path: Path, old: Old) -> None:
-    """What it acknowledged last is in node.db-wal alone."""
+def test_upgrade_of_killed_node_includes_wal(tmp_path: Path, old: Old) -> None:
+    """The last acknowledged writes exist only in node.db-wal."""
     with closing(sqlite3.connect(old.directory / "node.db", isolation_level=None)) as db:
         db.execute("INSERT INTO log VALUES(21, 2, x'07', ?)", (log_crc(21, 2, b"\x07"),))
         shutil.copytree(old.directory, tmp_path / "killed")
@@ -127,11 +119,11 @@ STEPS: list[tuple[Any, str]] = [
     (Path, "rename"),
     (Path, "unlink"),
 ]
-"""What the takeover does to files itself; the rest are statements of SQLite."""
+"""The upgrade's direct file operations. Its other steps are SQLite statements."""
 
 
 def opened_until(directory: Path, step: int) -> bool:
-    """Open ``directory`` in a process that dies before that step of it; whether it came to the end."""
+    """Open ``directory`` in a process that dies before the given step, and return whether the open finished."""
     child = forking.fork()
     if child:
         return forking.wait(child) == 0
@@ -166,8 +158,8 @@ def opened_until(directory: Path, step: int) -> bool:
 
 
 @pytest.mark.parametrize("old", [pytest.param(1, marks=pytest.mark.nightly), 2], indirect=True)
-def test_a_crash_at_any_step_of_the_takeover_loses_nothing(tmp_path: Path, old: Old) -> None:
-    """Each statement of SQLite is one, and each operation on a file."""
+def test_crash_during_upgrade_loses_nothing(tmp_path: Path, old: Old) -> None:
+    """Every SQLite statement and file operation is tried as a crash point."""
     place = tmp_path / "n1"
     forms, journals = set(), set()
     for step in count():
@@ -213,15 +205,15 @@ EDITS = {
 
 
 @pytest.mark.parametrize("edit", EDITS)
-def test_a_damaged_node_of_an_earlier_format_is_refused_and_not_touched(old: Old, edit: str) -> None:
+def test_damaged_earlier_format_is_refused_unchanged(old: Old, edit: str) -> None:
     why, sql = EDITS[edit]
     with closing(sqlite3.connect(old.directory / "node.db")) as db, db:
         db.execute(sql)
     refuse_untouched(old.directory, why)
 
 
-def test_a_format_with_a_table_of_a_later_one_is_refused(tmp_path: Path) -> None:
-    """What is half of the one and half of the other, no release has written."""
+def test_table_from_later_format_is_refused(tmp_path: Path) -> None:
+    """No release writes a mixture of two formats."""
     for form, name in ((1, "participants"), (3, "log")):
         directory = tmp_path / str(form)
         opened(directory).close()
@@ -232,15 +224,15 @@ def test_a_format_with_a_table_of_a_later_one_is_refused(tmp_path: Path) -> None
         refuse_untouched(directory, "its tables")
 
 
-def test_an_older_release_refuses_this_format(old: Old, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As soon as the node has been opened by this release, before it has written anything else."""
+def test_older_release_refuses_this_format(old: Old, monkeypatch: pytest.MonkeyPatch) -> None:
+    """This holds as soon as the current release has opened the node, before any other write."""
     opened(old.directory).close()
     monkeypatch.setattr(integrity, "format_of", lambda _: 2)
     with pytest.raises(ConfigError, match="has format 3, and this release of raftcoord reads format 2"):
         opened(old.directory)
 
 
-def test_a_newer_format_that_is_still_in_the_write_ahead_log_is_refused_as_one(tmp_path: Path) -> None:
+def test_newer_format_in_wal_is_refused(tmp_path: Path) -> None:
     """A newer release that died before its checkpoint."""
     db = opened(tmp_path / "n1")
     db._writer.execute(f"PRAGMA user_version={NEWEST + 1}")
@@ -263,17 +255,15 @@ def copied(leader: NodeDb, path: Path) -> SnapshotInfo:
     return leader.snapshot_to(path)
 
 
-def test_a_copy_brings_the_participants(tmp_path: Path, leader: NodeDb) -> None:
+def test_snapshot_includes_participants(tmp_path: Path, leader: NodeDb) -> None:
     info = copied(leader, tmp_path / "copy-1.tmp")
     with closing(leader), closing(opened(tmp_path / "n2", node="n2")) as follower:
         follower.install(tmp_path / "copy-1.tmp", info)
         assert items(follower.load(), "participants") == BINDINGS
 
 
-def test_a_copy_that_an_older_release_made_is_read(tmp_path: Path, leader: NodeDb) -> None:
-    """It has no participants, and neither had the log before it: an older release halts at the command
-    that binds one.
-    """
+def test_snapshot_from_older_release_is_accepted(tmp_path: Path, leader: NodeDb) -> None:
+    """Neither the snapshot nor its log can have participants, because an older release halts on a Bind command."""
     path = tmp_path / "copy-1.tmp"
     info = copied(leader, path)
     make_first_format(path)
@@ -283,7 +273,7 @@ def test_a_copy_that_an_older_release_made_is_read(tmp_path: Path, leader: NodeD
         assert contents(follower)[1] == contents(leader)[1]
 
 
-def test_a_copy_with_a_damaged_participant_is_refused(tmp_path: Path, leader: NodeDb) -> None:
+def test_snapshot_with_damaged_participant_is_refused(tmp_path: Path, leader: NodeDb) -> None:
     path = tmp_path / "copy-1.tmp"
     info = copied(leader, path)
     with closing(sqlite3.connect(path)) as db, db:

@@ -1,7 +1,7 @@
-"""What the journal was given is there after whatever a crash leaves, and damage is never taken for a crash.
+"""The journal keeps acknowledged data through any crash, and does not mistake damage for a crash.
 
-First the journal alone, without real syncs: a crash is one write of which some sectors arrive. Then a node with
-its journal.
+The first tests use only the journal, without real syncs: a crash is a write of which only some sectors reach the disk.
+The later tests use a whole node.
 """
 
 from __future__ import annotations
@@ -37,13 +37,13 @@ OWNER: Final = b"\x07" * 16
 
 
 class Cut(BaseException):
-    """The power is cut, or the process dies."""
+    """Simulates a power failure or a process crash."""
 
 
 class QuickDisk(JournalDisk):
-    """Never syncs: a test that cuts the power itself says what arrives.
+    """A disk that never syncs, so that the test decides what survives a power failure.
 
-    ``cut``: (writes until then, which sectors of that last write arrive: bit n for sector n).
+    ``cut`` is (writes until the failure, bit mask of the sectors of the last write that reach the disk).
     """
 
     def __init__(self) -> None:
@@ -68,7 +68,7 @@ class QuickDisk(JournalDisk):
 
 @pytest.fixture(scope="module", autouse=True)
 def no_real_syncs() -> Iterator[None]:
-    """Of directories by the journal."""
+    """Skip the journal's directory syncs."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(journal, "sync_file", lambda _: None)
         yield
@@ -78,7 +78,7 @@ def no_real_syncs() -> Iterator[None]:
 
 
 class Journaled:
-    """A journal, and beside it the log and the hard state as plain values."""
+    """A journal, with a plain in-memory model of its log and hard state."""
 
     def __init__(self, directory: Path, segment_bytes: int) -> None:
         self.directory, self.segment_bytes, self.disk = directory, segment_bytes, QuickDisk()
@@ -97,13 +97,13 @@ class Journaled:
         self.journal = RaftJournal(self.directory, OWNER, found, self.segment_bytes, self.disk)
 
     def stop(self) -> None:
-        """Close it, if it is open."""
+        """Close the journal if it is open."""
         if self.journal is not None:
             self.journal.close()
         self.journal = None
 
     def found(self) -> tuple[HardState, list[Entry]]:
-        """What the files hold."""
+        """Return the state recovered from the files."""
         found = recover(self.directory, OWNER, self.oldest)
         since, index, term = self.base
         return found.hard_state, log_after(
@@ -111,7 +111,7 @@ class Journaled:
         )
 
     def append(self, back: int, new: list[bytes], voted: bool = False, cut: tuple[int, int] | None = None) -> None:
-        """Replace the last ``back`` entries by ``new``, or die of ``cut``."""
+        """Replace the last ``back`` entries with ``new``, or crash as ``cut`` specifies."""
         kept = max(1, len(self.log) - back)
         truncate_from = self.log[0].index + kept if kept < len(self.log) else None
         term = self.hard_state[0] + voted
@@ -134,12 +134,12 @@ class Journaled:
             self.start()
 
     def forget(self, entries: int) -> None:
-        """Drop the first ``entries`` of the log, but the last one."""
+        """Drop the first ``entries`` of the log, always keeping the last one."""
         self.log = self.log[min(entries, len(self.log) - 1) :]
         self._forget()
 
     def install(self, further: int) -> None:
-        """A copy of the ledger comes: the log is its one entry."""
+        """Install a snapshot, which resets the log to one entry."""
         assert self.journal is not None
         self.base = LogBase(self.journal.last, self.log[-1].index + further, self.hard_state[0])
         self.log = [Entry(ANCHOR.data, self.base.index, self.base.term)]
@@ -151,7 +151,7 @@ class Journaled:
         self.journal.forget(self.oldest)
 
     def reopen(self, cuts: list[int]) -> None:
-        """Stop and start; each of ``cuts`` is a start that dies in its first write."""
+        """Restart the journal. Each item of ``cuts`` is a start that crashes in its first write."""
         self.stop()
         for arriving in cuts:
             self.disk.cut = 0, arriving
@@ -183,10 +183,10 @@ steps = st.one_of(
 
 @examples(250)
 @given(st.sampled_from([2048, 4096, 16384]), st.lists(steps, max_size=40))
-def test_the_journal_gives_back_the_log_that_a_list_would_have(
+def test_journal_matches_list_model(
     tmp_path_factory: pytest.TempPathFactory, segment_bytes: int, taken: list[Any]
 ) -> None:
-    """Whatever is appended, replaced, forgotten and torn, over many segments."""
+    """Random appends, truncations, compactions and torn writes span many segments."""
     directory = tmp_path_factory.mktemp("journal")
     journaled = Journaled(directory, segment_bytes)
     for name, *arguments in taken:
@@ -205,14 +205,14 @@ STEPS: Final[list[tuple[Any, str]]] = [
     (journal, "sync_file"),
     (os, "ftruncate"),
 ]
-"""Whatever the journal does to files."""
+"""All file operations of the journal."""
 
 
 @pytest.mark.parametrize("after", [False, True])
-def test_a_crash_at_any_file_operation_loses_nothing(
+def test_crash_at_any_file_operation_loses_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, after: bool
 ) -> None:
-    """Through the making of segments and their removal. ``after``: the last one is still done."""
+    """This covers segment creation and removal. With ``after``, the crash follows the operation."""
     for last in count():
         steps = count()
 
@@ -248,7 +248,7 @@ def test_a_crash_at_any_file_operation_loses_nothing(
 
 
 def live_through_segments(journaled: Journaled) -> None:
-    """Some that are made, some that go, two of them at once."""
+    """Create and delete several segments, including two at once."""
     for number in range(9):
         journaled.append(0, [bytes((number,)) * 700])
         if number in (4, 5, 8):
@@ -256,8 +256,8 @@ def live_through_segments(journaled: Journaled) -> None:
 
 
 @pytest.mark.parametrize("left", [0, 1, SECTOR - 1, 2 * SECTOR + 7, -1])
-def test_a_last_batch_with_which_the_file_did_not_grow_whole_is_torn(tmp_path: Path, left: int) -> None:
-    """The last one may run over the length that the file had from the start, and end anywhere in a sector."""
+def test_partially_extended_file_counts_as_torn_batch(tmp_path: Path, left: int) -> None:
+    """The last batch can exceed the preallocated length, so the file can end anywhere in a sector."""
     journaled = Journaled(tmp_path / "n1", 2048)
     journaled.append(0, [b"whole"])
     before = journaled.hard_state, journaled.log
@@ -274,8 +274,8 @@ def test_a_last_batch_with_which_the_file_did_not_grow_whole_is_torn(tmp_path: P
     assert journaled.found() == (journaled.hard_state, journaled.log)
 
 
-def test_old_segments_that_a_power_cut_brings_back_are_harmless(tmp_path: Path) -> None:
-    """The removal of a file is not synced: any of them may be there again."""
+def test_resurrected_segments_are_harmless(tmp_path: Path) -> None:
+    """Deletions are not synced, so a power failure can bring any deleted segment back."""
     journaled = Journaled(tmp_path / "n1", 2048)
     removed: dict[str, bytes] = {}
     for number in range(15):
@@ -298,7 +298,7 @@ def test_old_segments_that_a_power_cut_brings_back_are_harmless(tmp_path: Path) 
 
 
 class CountingDisk(JournalDisk):
-    """``done``: what it was asked for since the last look."""
+    """A disk that records its operations in ``done``."""
 
     def __init__(self) -> None:
         self.done: list[str] = []
@@ -322,9 +322,7 @@ class CountingDisk(JournalDisk):
         {"truncate_from": 9},
     ],
 )
-def test_log_term_and_vote_cost_one_write_and_one_sync_and_never_go_without(
-    tmp_path: Path, what: dict[str, Any], synced: bool
-) -> None:
+def test_batch_takes_one_write_and_one_sync(tmp_path: Path, what: dict[str, Any], synced: bool) -> None:
     disk = CountingDisk()
     with closing(opened(tmp_path, disk=disk)) as db:
         db.write(write(append=rows(2, 9), hard_state=(1, 1)))
@@ -345,7 +343,7 @@ def test_log_term_and_vote_cost_one_write_and_one_sync_and_never_go_without(
         pytest.param(b"", id="nothing"),
     ],
 )
-def test_an_entry_of_any_kind_is_given_back(tmp_path: Path, entry: bytes) -> None:
+def test_all_entry_kinds_round_trip(tmp_path: Path, entry: bytes) -> None:
     log = [Entry(entry, index, 1) for index in range(2, 6)]
     with closing(opened(tmp_path, bounds=TINY)) as db:
         for row in log:
@@ -355,7 +353,7 @@ def test_an_entry_of_any_kind_is_given_back(tmp_path: Path, entry: bytes) -> Non
         assert db.load().term == 5
 
 
-def test_the_largest_index_and_term_are_given_back(tmp_path: Path) -> None:
+def test_largest_index_and_term_round_trip(tmp_path: Path) -> None:
     journaled = Journaled(tmp_path / "n1", 2048)
     journaled.hard_state = INDEX_MAX - 1, None
     journaled.install(INDEX_MAX - 2)
@@ -365,10 +363,8 @@ def test_the_largest_index_and_term_are_given_back(tmp_path: Path) -> None:
     assert journaled.found() == (journaled.hard_state, journaled.log)
 
 
-def test_a_kill_at_any_moment_of_an_installation_leaves_the_old_or_the_new(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The new: the ledger of the copy, and its one entry as the log, whatever the journal still holds."""
+def test_snapshot_install_is_atomic_under_kill(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The new state is the snapshot's ledger and a one-entry log, whatever the journal still contains."""
     with closing(opened(tmp_path / "leader", node="n2")) as leader:
         fill(leader)
         info = leader.snapshot_to(tmp_path / "copy-1.tmp")
@@ -405,7 +401,7 @@ def test_a_kill_at_any_moment_of_an_installation_leaves_the_old_or_the_new(
     assert 0 < changed < len(images) - 5
 
 
-def test_each_file_of_the_journal_is_its_owners_alone(tmp_path: Path) -> None:
+def test_journal_files_are_private(tmp_path: Path) -> None:
     before = os.umask(0o022)
     try:
         lived(tmp_path / "n1")
@@ -415,9 +411,7 @@ def test_each_file_of_the_journal_is_its_owners_alone(tmp_path: Path) -> None:
 
 
 class FailingDisk(CountingDisk):
-    """Fails at operation ``at``: a write after half of it, if it is ``torn``; a sync without a word of
-    what was kept.
-    """
+    """Fails at operation ``at``. A ``torn`` write stores half of its data; a failed sync has an unknown result."""
 
     def __init__(self, at: int, code: int, torn: bool) -> None:
         super().__init__()
@@ -438,9 +432,7 @@ class FailingDisk(CountingDisk):
 
 
 @pytest.mark.parametrize(("code", "torn"), [(errno.ENOSPC, True), (errno.EIO, False)])
-def test_a_disk_that_refuses_stops_the_node_and_loses_nothing_acknowledged(
-    tmp_path: Path, code: int, torn: bool
-) -> None:
+def test_disk_error_stops_node_without_data_loss(tmp_path: Path, code: int, torn: bool) -> None:
     opened(tmp_path / "whole", bounds=TINY).close()
     for at in count():
         place = shutil.copytree(tmp_path / "whole", tmp_path / str(at))
@@ -483,12 +475,12 @@ def stopped(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureReq
 
 
 def segments(directory: Path) -> list[Path]:
-    """The oldest first."""
+    """Return the segments, oldest first."""
     return sorted(directory.glob("journal-*"), key=lambda path: int(path.name.removeprefix("journal-")))
 
 
 def assert_the_same_or_refused(original: Path, place: Path, damage: Callable[[Path], object]) -> bool:
-    """Whether a copy of ``original`` with this damage is refused; it must be, or hold the same."""
+    """Damage a copy of ``original``, and return whether it is refused. Otherwise its content must be unchanged."""
     shutil.rmtree(place, ignore_errors=True)
     shutil.copytree(original, place)
     with closing(opened(place, bounds=TINY)) as db:
@@ -529,7 +521,7 @@ DAMAGES: dict[str, Callable[[Path], object]] = {
 
 
 @pytest.mark.parametrize("damage", DAMAGES)
-def test_a_segment_that_is_gone_or_not_itself_is_missed(tmp_path: Path, stopped: Path, damage: str) -> None:
+def test_missing_or_swapped_segment_is_detected(tmp_path: Path, stopped: Path, damage: str) -> None:
     lived(tmp_path / "other", apply=False)
     there = segments(stopped)
     assert len(there) > 2
@@ -539,7 +531,7 @@ def test_a_segment_that_is_gone_or_not_itself_is_missed(tmp_path: Path, stopped:
         )  # type: ignore[misc]
 
 
-def test_an_older_journal_and_mark_beside_a_newer_node_db_are_refused(tmp_path: Path) -> None:
+def test_journal_older_than_node_db_is_refused(tmp_path: Path) -> None:
     """A vote would be forgotten, and given once more in the same term."""
     with closing(opened(tmp_path / "n1")) as db:
         db.write(write(hard_state=(4, None)))
@@ -554,7 +546,7 @@ def test_an_older_journal_and_mark_beside_a_newer_node_db_are_refused(tmp_path: 
     assert isinstance(refused(tmp_path / "n1"), CorruptionError)
 
 
-def test_files_that_only_look_like_the_journals_are_left_alone(tmp_path: Path) -> None:
+def test_similarly_named_files_are_ignored(tmp_path: Path) -> None:
     lived(tmp_path / "n1")
     strange = [tmp_path / "n1" / name for name in ("journal-01", "journal-0", "journal-notes.txt", "journal-\u0661")]
     for path in strange:
@@ -564,7 +556,7 @@ def test_files_that_only_look_like_the_journals_are_left_alone(tmp_path: Path) -
     assert [path.read_text() for path in strange] == ["mine"] * 4
 
 
-def test_large_entries_share_files(tmp_path: Path) -> None:
+def test_large_entries_share_segments(tmp_path: Path) -> None:
     """A segment for each would cost a file of zeros and several syncs."""
     with closing(opened(tmp_path, bounds=NodeBounds(segment_bytes=1 << 16))) as db:
         for index in range(2, 22):
@@ -572,7 +564,7 @@ def test_large_entries_share_files(tmp_path: Path) -> None:
         assert len(segments(tmp_path)) == 10
 
 
-def test_a_journal_that_is_gone_is_missed(tmp_path: Path, stopped: Path) -> None:
+def test_missing_journal_is_detected(tmp_path: Path, stopped: Path) -> None:
     def remove(place: Path) -> None:
         for path in place.glob("journal-*"):
             path.unlink()
@@ -580,7 +572,7 @@ def test_a_journal_that_is_gone_is_missed(tmp_path: Path, stopped: Path) -> None
     assert assert_the_same_or_refused(stopped, tmp_path / "n1", remove)
 
 
-def test_a_flipped_bit_in_the_journal_is_refused_or_harmless(tmp_path: Path, stopped: Path) -> None:
+def test_flipped_bit_in_journal_is_refused_or_harmless(tmp_path: Path, stopped: Path) -> None:
     newest = segments(stopped)[-1].name
     for offset, bit in [(3, 0), (40, 7), *sample(2048, 4, seed=1)]:
         assert_the_same_or_refused(
@@ -590,8 +582,8 @@ def test_a_flipped_bit_in_the_journal_is_refused_or_harmless(tmp_path: Path, sto
         )
 
 
-def test_no_flipped_bit_is_read_as_something_else(tmp_path: Path) -> None:
-    """Many of them, without the node around the journal: that its end is missing is then seen by the node's mark."""
+def test_flipped_bit_never_yields_wrong_data(tmp_path: Path) -> None:
+    """Many flips are tried on the journal alone. A node's watermark would detect a lost tail."""
     journaled = Journaled(tmp_path / "n1", 2048)
     for number in range(12):
         journaled.append(number % 3 // 2, [bytes((number,)) * 60 * number], voted=number % 4 == 0)

@@ -1,4 +1,4 @@
-"""kill -9 at any point: what was acknowledged is there, and what is there is whole."""
+"""After kill -9 at any point, acknowledged writes are present and no write is partial."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ PROGRAM = "tests.storage.writer_program"
 
 
 def killed_writer(directory: Path, seed: int, acknowledgements: int) -> int:
-    """Run a writer, kill it after so many acknowledgements; the last index that it acknowledged (0: none)."""
+    """Run a writer, kill it after some acknowledgements, and return the last acknowledged index (0 if none)."""
     environment = program_environment()
     with subprocess.Popen(
         [sys.executable, "-m", PROGRAM, str(directory), str(seed)], stdout=subprocess.PIPE, env=environment
@@ -32,7 +32,7 @@ def killed_writer(directory: Path, seed: int, acknowledgements: int) -> int:
 
 
 def assert_whole(directory: Path, acknowledged: int) -> int:
-    """Everything up to ``acknowledged`` is there; the last log index.
+    """Assert that everything up to ``acknowledged`` is stored, and return the last log index.
 
     Log, term and vote are of one write, and so are the ledger and the applied index; the log may be one write ahead.
     """
@@ -67,7 +67,7 @@ def test_acknowledged_writes_survive_kill_9(tmp_path: Path, seed: int) -> None:
         last = assert_whole(tmp_path / "n1", acknowledged)
 
 
-def test_a_writer_killed_right_after_its_first_write_has_written_it(tmp_path: Path) -> None:
+def test_first_write_survives_immediate_kill(tmp_path: Path) -> None:
     for seed in range(3):
         acknowledged = killed_writer(tmp_path / f"n{seed}", seed, 1)
         assert acknowledged > 1

@@ -1,4 +1,4 @@
-"""What was written is there, in one piece, whoever reads it."""
+"""NodeDb: writes are atomic, durable and visible to every reader."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ from tests.storage.sample_data import (
 from tests.support.paths import program_environment
 
 
-def test_a_new_node_starts_from_the_anchor(tmp_path: Path) -> None:
+def test_new_node_starts_from_anchor(tmp_path: Path) -> None:
     db = opened(tmp_path / "deep" / "n1")
     stored = db.load()
     assert stored.log == [Entry(b"\x01", 1, 0)]
@@ -65,7 +65,7 @@ def test_a_new_node_starts_from_the_anchor(tmp_path: Path) -> None:
     db.close()
 
 
-def test_everything_written_is_there_after_a_restart(tmp_path: Path) -> None:
+def test_all_data_survives_restart(tmp_path: Path) -> None:
     db = opened(tmp_path)
     fill(db)
     before = contents(db)
@@ -84,7 +84,7 @@ def test_everything_written_is_there_after_a_restart(tmp_path: Path) -> None:
     again.close()
 
 
-def test_a_node_keeps_its_uuid_and_no_two_have_the_same(tmp_path: Path) -> None:
+def test_node_uuid_is_stable_and_unique(tmp_path: Path) -> None:
     uuids = []
     for name in ("n1", "n1", "n2"):
         db = opened(tmp_path / name, node=name)
@@ -93,8 +93,8 @@ def test_a_node_keeps_its_uuid_and_no_two_have_the_same(tmp_path: Path) -> None:
     assert uuids[0] == uuids[1] != uuids[2]
 
 
-def test_the_uuid_is_made_of_the_bytes_that_the_caller_gives(tmp_path: Path) -> None:
-    """A simulator's nodes are the same in each run of a seed."""
+def test_uuid_comes_from_given_entropy(tmp_path: Path) -> None:
+    """This makes simulated nodes reproducible from a seed."""
     asked: list[int] = []
 
     def entropy(count: int) -> bytes:
@@ -119,7 +119,7 @@ def test_identities_of_peers_are_added_and_replaced_by_name(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("vote", [None, 0, 5])
-def test_no_vote_is_not_a_vote_for_node_0(tmp_path: Path, vote: int | None) -> None:
+def test_missing_vote_differs_from_vote_for_node_0(tmp_path: Path, vote: int | None) -> None:
     db = opened(tmp_path)
     db.write(write(hard_state=(1, vote)))
     db.close()
@@ -129,7 +129,7 @@ def test_no_vote_is_not_a_vote_for_node_0(tmp_path: Path, vote: int | None) -> N
     db.close()
 
 
-def test_a_tail_is_replaced_in_one_commit(tmp_path: Path) -> None:
+def test_tail_is_replaced_in_one_commit(tmp_path: Path) -> None:
     db = opened(tmp_path)
     db.write(write(append=rows(2, 9)))
     db.write(write(truncate_from=5, append=rows(5, 6, term=2)))
@@ -140,8 +140,8 @@ def test_a_tail_is_replaced_in_one_commit(tmp_path: Path) -> None:
     db.close()
 
 
-def test_a_decision_is_put_first_and_forgotten_next(tmp_path: Path) -> None:
-    """A late record below the horizon that is retirable must not survive the write that brings it."""
+def test_puts_are_applied_before_retention(tmp_path: Path) -> None:
+    """A completed decision below the horizon must not survive the write that stores it."""
     db = opened(tmp_path)
     aborted, complete = decision(1, commit=False), decision(2, outstanding=())
     outstanding, newer = decision(3), decision(100)
@@ -154,7 +154,7 @@ def test_a_decision_is_put_first_and_forgotten_next(tmp_path: Path) -> None:
     db.close()
 
 
-def test_to_forget_one_decision_does_not_look_at_all_that_are_open(tmp_path: Path) -> None:
+def test_forgetting_does_not_scan_open_decisions(tmp_path: Path) -> None:
     """A participant that comes back after a week completes old decisions in many writes, while the rest
     is still open.
     """
@@ -170,7 +170,7 @@ def test_to_forget_one_decision_does_not_look_at_all_that_are_open(tmp_path: Pat
     db.close()
 
 
-def test_retiring_stops_exactly_at_the_horizon(tmp_path: Path) -> None:
+def test_retention_stops_exactly_at_horizon(tmp_path: Path) -> None:
     db = opened(tmp_path)
     db.write(write(changes=puts(*(decision(n, outstanding=()) for n in (49, 50, 51)))))
     db.write(write(changes=moved(START_MS + 50)))
@@ -180,7 +180,7 @@ def test_retiring_stops_exactly_at_the_horizon(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("horizon_ms", [(1 << 48) - 1, 1 << 48, (1 << 64) - 1])
-def test_a_horizon_beyond_every_txid_is_kept_exactly(tmp_path: Path, horizon_ms: int) -> None:
+def test_horizon_beyond_all_txids_round_trips(tmp_path: Path, horizon_ms: int) -> None:
     db = opened(tmp_path)
     db.write(write(changes=moved(horizon_ms, **puts(decision(1, commit=False)))))
     db.close()
@@ -189,7 +189,7 @@ def test_a_horizon_beyond_every_txid_is_kept_exactly(tmp_path: Path, horizon_ms:
     db.close()
 
 
-def test_a_later_put_replaces_the_record(tmp_path: Path) -> None:
+def test_later_put_replaces_record(tmp_path: Path) -> None:
     db = opened(tmp_path)
     first = decision(1)
     db.write(write(changes=puts(first)))
@@ -200,7 +200,7 @@ def test_a_later_put_replaces_the_record(tmp_path: Path) -> None:
     db.close()
 
 
-def test_a_participant_is_bound_replaced_and_forgotten(tmp_path: Path) -> None:
+def test_participant_is_bound_replaced_and_forgotten(tmp_path: Path) -> None:
     first, second = BINDINGS
     for binding, left in (
         (first, [first]),
@@ -226,7 +226,7 @@ def test_damage_is_kept_and_acknowledged(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("count", [1, 2, 3, 2048, 2049])
-def test_a_batch_of_any_size_is_one_write(tmp_path: Path, count: int) -> None:
+def test_batch_of_any_size_is_one_write(tmp_path: Path, count: int) -> None:
     """2048 is the bound of one statement; smaller batches are filled up to a power of two with rows that
     must vanish.
     """
@@ -238,7 +238,7 @@ def test_a_batch_of_any_size_is_one_write(tmp_path: Path, count: int) -> None:
     db.close()
 
 
-def test_a_read_shows_every_write_that_has_returned(tmp_path: Path) -> None:
+def test_reads_see_all_completed_writes(tmp_path: Path) -> None:
     db = opened(tmp_path)
     written, missed = [], []
     turn = threading.Condition()
@@ -280,7 +280,7 @@ def test_decisions_are_listed_newest_first(tmp_path: Path) -> None:
     db.close()
 
 
-def test_a_txid_is_found_by_how_many_decisions_are_before_it(tmp_path: Path) -> None:
+def test_txid_after_skips_given_count(tmp_path: Path) -> None:
     db = opened(tmp_path)
     db.write(write(changes=puts(*(decision(n) for n in range(5)))))
     assert [db.txid_after(txid(1), count) for count in (0, 1, 3, 4)] == [txid(1), txid(2), txid(4), None]
@@ -288,7 +288,7 @@ def test_a_txid_is_found_by_how_many_decisions_are_before_it(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize(("state", "limit"), [(None, 0), (None, -1), ("done", 5)])
-def test_a_list_of_nonsense_is_refused(tmp_path: Path, state: str | None, limit: int) -> None:
+def test_invalid_listing_arguments_are_refused(tmp_path: Path, state: str | None, limit: int) -> None:
     db = opened(tmp_path)
     with pytest.raises(LocalProtocolError, match="committed"):
         db.decisions(state, limit, None)
@@ -296,7 +296,7 @@ def test_a_list_of_nonsense_is_refused(tmp_path: Path, state: str | None, limit:
 
 
 @pytest.mark.parametrize(("count", "floor"), [(4, None), (5, 0), (6, 1)])
-def test_memory_gets_the_newest_decisions_and_every_open_one(tmp_path: Path, count: int, floor: int | None) -> None:
+def test_load_returns_newest_and_open_decisions(tmp_path: Path, count: int, floor: int | None) -> None:
     db = opened(tmp_path, bounds=NodeBounds(memory_decisions_max=10))
     still_open = decision(1000 - 999, commit=True)
     complete = [decision(n + 2, outstanding=()) for n in range(count - 1)]
@@ -337,7 +337,7 @@ def random_commands(rng: random.Random, count: int, version: int) -> list[Comman
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_a_ledger_read_back_answers_as_the_one_that_was_written(tmp_path: Path, seed: int) -> None:
+def test_reloaded_ledger_matches_original(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
     ledger = Ledger()
     db = opened(tmp_path)
@@ -366,7 +366,7 @@ def test_a_ledger_read_back_answers_as_the_one_that_was_written(tmp_path: Path, 
     db.close()
 
 
-def test_final_decisions_are_stored_in_groups_of_one_span_of_time(tmp_path: Path) -> None:
+def test_final_decisions_are_grouped_by_time_span(tmp_path: Path) -> None:
     db = opened(tmp_path)
     db.write(write(changes={"version": TableChange(fields={"version": GROUPED})}))
     made = [decision(n * 100, outstanding=(), index=13, commit=n % 4 > 0) for n in range(3 * SPAN_MS // 100)]
@@ -397,7 +397,7 @@ def test_causes_are_stored_in_rows_and_in_groups(tmp_path: Path) -> None:
 
 
 def a_group_of_decisions(directory: Path) -> tuple[NodeDb, list[Decision], int]:
-    """A node.db with 20 aborted decisions in one group, and the time (ms) of the first one."""
+    """Return a node.db with 20 aborted decisions in one group, and the time (ms) of the first one."""
     start = -START_MS % SPAN_MS
     made = [decision(start + n, commit=False, outstanding=(), index=3) for n in range(20)]
     db = opened(directory)
@@ -407,7 +407,7 @@ def a_group_of_decisions(directory: Path) -> tuple[NodeDb, list[Decision], int]:
 
 
 @pytest.mark.parametrize("damaged", ["flags", "txid"])
-def test_a_damaged_group_is_not_rewritten_when_the_horizon_reaches_it(tmp_path: Path, damaged: str) -> None:
+def test_retention_does_not_rewrite_damaged_group(tmp_path: Path, damaged: str) -> None:
     db, made, start_ms = a_group_of_decisions(tmp_path)
     with closing(sqlite3.connect(tmp_path / "node.db")) as raw, raw:
         [(key, record)] = raw.execute("SELECT txid, record FROM decisions WHERE flags = 8").fetchall()
@@ -422,9 +422,7 @@ def test_a_damaged_group_is_not_rewritten_when_the_horizon_reaches_it(tmp_path: 
     db.close()
 
 
-def test_a_decision_that_leaves_its_group_during_a_look_up_is_found(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_lookup_finds_concurrently_ungrouped_decision(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     db, made, start_ms = a_group_of_decisions(tmp_path)
     look_in_groups = Reader._around
 
@@ -460,7 +458,7 @@ BROKEN_RULES = {
 
 
 @pytest.mark.parametrize("rule", BROKEN_RULES)
-def test_a_write_that_breaks_a_rule_of_raft_changes_nothing(tmp_path: Path, rule: str) -> None:
+def test_write_violating_raft_changes_nothing(tmp_path: Path, rule: str) -> None:
     db = opened(tmp_path)
     fill(db)
     before = contents(db)
@@ -485,7 +483,7 @@ KEPT_RULES = {
 
 
 @pytest.mark.parametrize("rule", KEPT_RULES)
-def test_a_write_at_the_bound_of_a_rule_is_stored(tmp_path: Path, rule: str) -> None:
+def test_write_at_invariant_boundary_is_stored(tmp_path: Path, rule: str) -> None:
     db = opened(tmp_path)
     fill(db)
     db.write(KEPT_RULES[rule])
@@ -496,7 +494,7 @@ def test_a_write_at_the_bound_of_a_rule_is_stored(tmp_path: Path, rule: str) -> 
     db.close()
 
 
-def test_the_log_ends_at_the_largest_index() -> None:
+def test_log_cannot_exceed_largest_index() -> None:
     last = write(append=[Entry(b"", INDEX_MAX, 1)])
     assert extent_after(last, Extent(1, INDEX_MAX - 1), 1) == Extent(1, INDEX_MAX)
     beyond = write(append=[Entry(b"", INDEX_MAX + 1, 1)])
@@ -504,7 +502,7 @@ def test_the_log_ends_at_the_largest_index() -> None:
         extent_after(beyond, Extent(1, INDEX_MAX), 1)
 
 
-def test_a_closed_node_db_refuses_to_write(tmp_path: Path) -> None:
+def test_closed_node_db_refuses_to_write(tmp_path: Path) -> None:
     db = opened(tmp_path)
     db.close()
     db.close()
@@ -512,14 +510,14 @@ def test_a_closed_node_db_refuses_to_write(tmp_path: Path) -> None:
         db.write(Write(None, [], None, NO_CHANGES, None, None))
 
 
-def test_a_clean_close_leaves_whole_files(tmp_path: Path) -> None:
+def test_clean_close_leaves_no_wal(tmp_path: Path) -> None:
     db = opened(tmp_path)
     fill(db)
     db.close()
     assert {path.name for path in tmp_path.iterdir()} == {"node.db", "journal-1", "node.mark", "node.sums", "LOCK"}
 
 
-def test_a_commit_is_synced_unless_it_need_not_be(tmp_path: Path) -> None:
+def test_synced_flag_sets_sqlite_synchronous(tmp_path: Path) -> None:
     db = opened(tmp_path)
     normal, full = 1, 2  # https://sqlite.org/pragma.html#pragma_synchronous
     for synced in (True, False, False, True):
@@ -543,10 +541,8 @@ os._exit(0)
 
 
 @pytest.mark.skipif(shutil.which("strace") is None, reason="strace is not installed")
-def test_a_sync_comes_before_each_acknowledgement(tmp_path: Path) -> None:
-    """Seen from outside, as the operating system is asked for it: one write and one sync, but where a new
-    segment begins.
-    """
+def test_sync_comes_before_each_acknowledgement(tmp_path: Path) -> None:
+    """The system calls show one write and one sync per batch, except where a new segment begins."""
     trace = tmp_path / "trace"
     program = [sys.executable, "-c", SYNCING, str(tmp_path / "n1")]
     calls = "trace=fdatasync,fsync,write,pwrite64"
@@ -571,7 +567,7 @@ def test_a_sync_comes_before_each_acknowledgement(tmp_path: Path) -> None:
     assert (acknowledged, begun) == (60, 0)
 
 
-def test_copies_that_a_dead_process_left_are_deleted_at_open(tmp_path: Path) -> None:
+def test_open_deletes_leftover_snapshots(tmp_path: Path) -> None:
     opened(tmp_path).close()
     for name in ("copy-incoming.tmp", "copy-for-n2.tmp", "node.db.new", "node.db.new-wal", "journal.new"):
         (tmp_path / name).write_bytes(b"half")

@@ -1,6 +1,4 @@
-"""With the checksums of its pages a node.db is known at a start without an examination; without them nothing is
-lost but time.
-"""
+"""Page checksums let a node skip the integrity check at startup. Losing them only costs time."""
 
 from __future__ import annotations
 
@@ -29,13 +27,13 @@ SMALL_LOG = NodeBounds(segment_bytes=1 << 15, wal_pages=20)
 
 
 def is_known(directory: Path) -> bool:
-    """Whether a start finds what was written, page by page."""
+    """Return whether all pages match their checksums at startup."""
     with closing(PageSums(directory / "node.db")) as sums:
         return sums.match(Reading()) is not Pages.UNKNOWN
 
 
 def copied(directory: Path, place: Path) -> Path:
-    """What a killed process leaves."""
+    """Copy the directory as a killed process would leave it."""
     shutil.copytree(directory, place, ignore=shutil.ignore_patterns("*-shm"))
     return place
 
@@ -49,7 +47,7 @@ def closed(tmp_path: Path) -> Path:
     return tmp_path / "closed"
 
 
-def test_node_db_with_matching_sums_is_not_examined(closed: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_matching_checksums_skip_integrity_check(closed: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def examined(*_: object) -> None:
         raise AssertionError("node.db was examined")
 
@@ -64,8 +62,8 @@ def test_node_db_with_matching_sums_is_not_examined(closed: Path, monkeypatch: p
         opened(closed)
 
 
-def test_a_node_killed_at_any_time_is_known(tmp_path: Path) -> None:
-    """With a write-ahead log of 20 pages it is moved every few writes."""
+def test_checksums_match_after_kill(tmp_path: Path) -> None:
+    """A WAL limit of 20 pages forces a checkpoint every few writes."""
     db = opened(tmp_path / "running", bounds=SMALL_LOG)
     moved = set()
     for number in range(60):
@@ -83,7 +81,7 @@ def test_a_node_killed_at_any_time_is_known(tmp_path: Path) -> None:
     assert is_known(tmp_path / "running")
 
 
-def test_a_node_killed_while_its_pages_are_moved_is_known(tmp_path: Path) -> None:
+def test_checksums_match_after_kill_during_checkpoint(tmp_path: Path) -> None:
     db = opened(tmp_path / "running")
     for number in range(30):
         db.write(write(changes=puts(*(decision(7 * n + number) for n in range(40)))))
@@ -104,8 +102,8 @@ def test_a_node_killed_while_its_pages_are_moved_is_known(tmp_path: Path) -> Non
         shutil.rmtree(place)
 
 
-def test_each_page_counts(closed: Path, tmp_path: Path) -> None:
-    """One that is damaged, one that stands in another's place, and an older version of it."""
+def test_any_changed_page_is_detected(closed: Path, tmp_path: Path) -> None:
+    """The cases are a damaged page, a misplaced page and an outdated page."""
     size = (closed / "node.db").stat().st_size
     for at in range(0, size, PAGE_BYTES):
         for number, content in enumerate((None, (at + PAGE_BYTES) % size)):
@@ -121,7 +119,7 @@ def test_each_page_counts(closed: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("short", ["node.db", SUMS_FILE, "both"])
-def test_a_file_that_was_cut_is_not_known(closed: Path, short: str) -> None:
+def test_truncated_file_does_not_match(closed: Path, short: str) -> None:
     for name, entry in (("node.db", PAGE_BYTES), (SUMS_FILE, 4)):
         if short in (name, "both"):
             with (closed / name).open("r+b") as file:
@@ -129,7 +127,7 @@ def test_a_file_that_was_cut_is_not_known(closed: Path, short: str) -> None:
     assert not is_known(closed)
 
 
-def test_node_db_changed_by_another_program_is_examined_once(closed: Path) -> None:
+def test_external_change_triggers_one_integrity_check(closed: Path) -> None:
     with closing(sqlite3.connect(closed / "node.db")) as db:
         db.execute("VACUUM")
     assert not is_known(closed)
@@ -137,7 +135,7 @@ def test_node_db_changed_by_another_program_is_examined_once(closed: Path) -> No
     assert is_known(closed)
 
 
-def test_checksums_that_cannot_be_kept_cost_time_and_nothing_else(closed: Path) -> None:
+def test_unwritable_checksums_lose_no_data(closed: Path) -> None:
     (closed / SUMS_FILE).unlink()
     (closed / SUMS_FILE).mkdir()
     db = opened(closed)
@@ -150,8 +148,8 @@ def test_checksums_that_cannot_be_kept_cost_time_and_nothing_else(closed: Path) 
     db.close()
 
 
-def test_a_reader_puts_it_off(tmp_path: Path) -> None:
-    """What a copy of the ledger still reads is not overwritten, and no page is noted before it is moved."""
+def test_active_reader_postpones_checkpoint(tmp_path: Path) -> None:
+    """Pages that a snapshot still reads are not overwritten, and checksums are updated only after the checkpoint."""
     db = opened(tmp_path / "running", bounds=SMALL_LOG)
     fill(db)
     with closing(sqlite3.connect(tmp_path / "running" / "node.db", isolation_level=None)) as reader:
@@ -164,12 +162,12 @@ def test_a_reader_puts_it_off(tmp_path: Path) -> None:
         reader.execute("COMMIT")
     for number in range(10):
         db.write(write(changes=puts(decision(number))))
-    assert (tmp_path / "running" / "node.db-wal").stat().st_size < 30 * PAGE_BYTES  # it was begun anew
+    assert (tmp_path / "running" / "node.db-wal").stat().st_size < 30 * PAGE_BYTES  # the WAL was reset
     assert is_known(copied(tmp_path / "running", tmp_path / "later"))
     db.close()
 
 
-def test_damage_that_sqlite_has_written_anew_is_not_taken_for_what_was_written(tmp_path: Path) -> None:
+def test_damage_rewritten_by_sqlite_is_detected(tmp_path: Path) -> None:
     """Another row of the same page changes: the page goes through node.db-wal, with the damage, and back."""
     db = opened(tmp_path)
     db.write(write(changes=puts(*(decision(n) for n in range(300)))))
@@ -187,7 +185,7 @@ def test_damage_that_sqlite_has_written_anew_is_not_taken_for_what_was_written(t
 
 
 @pytest.mark.parametrize("damage", ["flip", "cut"])
-def test_a_write_ahead_log_that_was_damaged_after_it_was_moved_is_missed(tmp_path: Path, damage: str) -> None:
+def test_wal_damaged_after_checkpoint_is_detected(tmp_path: Path, damage: str) -> None:
     """SQLite would replay its first part, and lay old pages over the new ones in node.db.
 
     Nothing here was synced by a commit.
@@ -220,7 +218,7 @@ def test_a_write_ahead_log_that_was_damaged_after_it_was_moved_is_missed(tmp_pat
     assert harmless == 1
 
 
-def test_a_wrong_page_number_in_the_write_ahead_log_makes_no_long_file(tmp_path: Path) -> None:
+def test_bad_wal_page_number_does_not_grow_sums_file(tmp_path: Path) -> None:
     db = opened(tmp_path / "running")
     for number in range(3):
         db.write(write(changes=puts(decision(number)), synced=False))
@@ -237,10 +235,8 @@ OLDER = [("node.db", SUMS_FILE), ("node.db", SUMS_FILE, "node.mark"), ("node.db-
 
 @pytest.mark.parametrize("every", [14, pytest.param(3, marks=pytest.mark.nightly)])
 @pytest.mark.parametrize("names", OLDER, ids="-".join)
-def test_files_of_different_times_are_refused_or_whole(tmp_path: Path, names: tuple[str, ...], every: int) -> None:
-    """Who copies the directory of a running node, or puts a file back, gets some from before a checkpoint and
-    some from after.
-    """
+def test_mixed_age_files_are_refused_or_consistent(tmp_path: Path, names: tuple[str, ...], every: int) -> None:
+    """Copying a running node's directory, or restoring one file, mixes files from before and after a checkpoint."""
     seen = set()
     for first in range(5, 41, every):
         for more in (1, 45):
@@ -266,7 +262,7 @@ def test_files_of_different_times_are_refused_or_whole(tmp_path: Path, names: tu
     assert "refused" in seen
 
 
-def test_an_older_node_db_is_refused_though_its_checksums_fit(tmp_path: Path) -> None:
+def test_old_node_db_with_valid_checksums_is_refused(tmp_path: Path) -> None:
     """Stopped, copied, started, stopped, started, killed, and the copy put back."""
     place = tmp_path / "n1"
     for number in range(3):
@@ -282,7 +278,7 @@ def test_an_older_node_db_is_refused_though_its_checksums_fit(tmp_path: Path) ->
     assert "an old copy was put back" in str(refused(killed))
 
 
-def test_checksums_that_could_not_be_written_once_are_no_damage(closed: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_failed_checksum_write_is_not_reported_as_damage(closed: Path, caplog: pytest.LogCaptureFixture) -> None:
     (closed / SUMS_FILE).unlink()
     make_file = permissions.make_file
 
@@ -303,10 +299,8 @@ def test_checksums_that_could_not_be_written_once_are_no_damage(closed: Path, ca
     assert "is not as it was written" not in caplog.text
 
 
-def test_while_a_copy_is_made_the_write_ahead_log_is_seldom_read(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """It cannot be emptied then, and each try reads all of it: more tries for a longer one would hold up everybody."""
+def test_checkpoint_backs_off_during_snapshot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The WAL cannot be emptied during a snapshot, and each attempt reads all of it, which would stall the node."""
     db = opened(tmp_path, bounds=SMALL_LOG)
     db.write(write(changes=puts(decision(1))))
     tries: list[int] = []

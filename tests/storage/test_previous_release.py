@@ -1,4 +1,4 @@
-"""What the release before the tables of the ledger wrote is read as it was meant, and is written the same to the byte.
+"""Files from the release before ledger tables are read correctly, and their rows are reproduced byte for byte.
 
 ``node_of_format_2.sql`` and ``copy_of_format_2.sql`` are a node.db and a copy of its ledger as that release left them.
 Of its log six entries are applied, with every kind of command in them, and two are not.
@@ -30,7 +30,7 @@ TABLES = ("decisions", "damages", "participants")
 
 
 def made_of(sql: str, path: Path, application_id: int) -> None:
-    """The file that release wrote, with its head."""
+    """Recreate a file of that release, including its header."""
     journal = "WAL" if application_id == NODE_DB_ID else "OFF"
     with closing(sqlite3.connect(path, isolation_level=None)) as db:
         db.execute(f"PRAGMA journal_mode={journal}").fetchall()
@@ -58,14 +58,14 @@ def rows_in(path: Path) -> list[object]:
 
 
 def applied(ledger: Ledger, db: NodeDb, after: int) -> None:
-    """What a node does after its start: the entries of its log that it had not stored."""
+    """Apply the log entries that are not in the stored ledger, as a node does at startup."""
     for row in db.load().log:
         if row.index > after:
             for command in open_entry(row.data[1:]).commands():
                 ledger.apply(command, row.term, row.index)
 
 
-def test_its_node_starts_with_all_that_it_had(old: Path) -> None:
+def test_format_2_node_loads_all_data(old: Path) -> None:
     with closing(opened(old)) as db:
         stored = db.load()
         assert (stored.term, stored.vote, stored.applied_index, stored.log[-1].index) == (3, 2, 6, 8)
@@ -87,8 +87,8 @@ def test_its_node_starts_with_all_that_it_had(old: Path) -> None:
         assert LOWERED in {damage.branch for damage in ledger.damages()}
 
 
-def test_the_same_log_gives_the_same_rows(old: Path, tmp_path: Path) -> None:
-    """The first entry is compacted there: what it brought is taken from the file, and the rest is applied anew."""
+def test_replayed_log_produces_identical_rows(old: Path, tmp_path: Path) -> None:
+    """The first entry is compacted, so its effects are copied from the file. The rest is applied again."""
     with closing(sqlite3.connect(old / "node.db")) as db:
         log = [Entry(*row) for row in db.execute("SELECT data, idx, term FROM log ORDER BY idx")]
     with closing(opened(old)) as db, closing(opened(tmp_path / "new")) as new:
@@ -107,7 +107,7 @@ def test_the_same_log_gives_the_same_rows(old: Path, tmp_path: Path) -> None:
     assert rows_in(tmp_path / "new" / "node.db") == rows_in(old / "node.db")
 
 
-def test_its_copy_is_installed(old: Path, tmp_path: Path) -> None:
+def test_format_2_snapshot_is_installed(old: Path, tmp_path: Path) -> None:
     path = tmp_path / "copy-1.tmp"
     made_of("copy_of_format_2.sql", path, SNAPSHOT_ID)
     with closing(opened(tmp_path / "n2", node="n2")) as follower, closing(opened(old)) as db:

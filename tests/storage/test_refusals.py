@@ -1,4 +1,4 @@
-"""What the operator did wrong, and what the disk refuses: one clear error, and nothing acknowledged is lost."""
+"""Operator mistakes and disk errors produce one clear error and lose no acknowledged data."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def stopped(directory: Path) -> Path:
 
 
 @pytest.mark.parametrize(("node", "cluster"), [("n2", "demo"), ("n1", "other"), ("n2", "other")])
-def test_the_directory_of_another_node_or_cluster_is_left_alone(tmp_path: Path, node: str, cluster: str) -> None:
+def test_foreign_directory_is_refused_unchanged(tmp_path: Path, node: str, cluster: str) -> None:
     stopped(tmp_path)
     before = files_of(tmp_path)
     with pytest.raises(
@@ -48,7 +48,7 @@ def test_the_directory_of_another_node_or_cluster_is_left_alone(tmp_path: Path, 
     opened(tmp_path).close()
 
 
-def test_the_directory_of_another_node_that_was_killed_is_left_alone(tmp_path: Path) -> None:
+def test_directory_of_killed_foreign_node_is_unchanged(tmp_path: Path) -> None:
     db = opened(tmp_path / "running")
     fill(db)
     shutil.copytree(tmp_path / "running", tmp_path / "killed")
@@ -69,7 +69,7 @@ sys.stdin.read()
 """
 
 
-def test_a_directory_in_use_by_another_process_names_it(tmp_path: Path) -> None:
+def test_locked_directory_error_names_process(tmp_path: Path) -> None:
     with subprocess.Popen(
         [sys.executable, "-c", HOLD, str(tmp_path)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     ) as holder:
@@ -86,7 +86,7 @@ def test_a_directory_in_use_by_another_process_names_it(tmp_path: Path) -> None:
     opened(tmp_path).close()
 
 
-def test_a_directory_in_use_by_the_same_process_is_refused(tmp_path: Path) -> None:
+def test_directory_in_use_by_same_process_is_refused(tmp_path: Path) -> None:
     db = opened(tmp_path)
     with pytest.raises(ConfigError, match=f"process {os.getpid()}"):
         opened(tmp_path)
@@ -95,14 +95,14 @@ def test_a_directory_in_use_by_the_same_process_is_refused(tmp_path: Path) -> No
     opened(tmp_path).close()
 
 
-def test_a_refused_open_lets_go_of_the_directory(tmp_path: Path) -> None:
+def test_failed_open_releases_directory_lock(tmp_path: Path) -> None:
     stopped(tmp_path)
     with pytest.raises(ConfigError):
         opened(tmp_path, "n2")
     opened(tmp_path).close()
 
 
-def test_a_file_in_place_of_the_directory_is_refused(tmp_path: Path) -> None:
+def test_data_dir_must_be_directory(tmp_path: Path) -> None:
     (tmp_path / "n1").write_text("a file")
     for directory in (tmp_path / "n1", tmp_path / "n1" / "below"):
         with pytest.raises(ConfigError, match="change its permissions, or data_dir"):
@@ -110,7 +110,7 @@ def test_a_file_in_place_of_the_directory_is_refused(tmp_path: Path) -> None:
     assert (tmp_path / "n1").read_text() == "a file"
 
 
-def test_a_directory_in_place_of_node_db_is_refused(tmp_path: Path) -> None:
+def test_node_db_must_be_file(tmp_path: Path) -> None:
     (tmp_path / "node.db").mkdir()
     with pytest.raises(ConfigError, match="cannot be used"):
         opened(tmp_path)
@@ -118,7 +118,7 @@ def test_a_directory_in_place_of_node_db_is_refused(tmp_path: Path) -> None:
 
 @contextmanager
 def mounted(directory: Path, options: str) -> Iterator[Path]:
-    """A small disk of its own at ``directory``; the test is skipped where that is not allowed."""
+    """Mount a small file system at ``directory``, or skip the test if that is not permitted."""
     directory.mkdir()
     done = subprocess.run(
         ["mount", "-t", "tmpfs", "-o", options, "tmpfs", str(directory)], capture_output=True, check=False
@@ -135,7 +135,7 @@ needs_mount = pytest.mark.skipif(os.geteuid() != 0 or shutil.which("mount") is N
 
 
 @needs_mount
-def test_a_read_only_disk_is_refused_and_left_alone(tmp_path: Path) -> None:
+def test_read_only_disk_is_refused_and_left_alone(tmp_path: Path) -> None:
     with mounted(tmp_path / "disk", "size=2m") as disk:
         stopped(disk / "n1")
         subprocess.run(["mount", "-o", "remount,ro", str(disk)], check=True)
@@ -147,7 +147,7 @@ def test_a_read_only_disk_is_refused_and_left_alone(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(os.geteuid() == 0, reason="root may write anywhere")
-def test_a_directory_without_permission_is_refused(tmp_path: Path) -> None:
+def test_directory_without_permission_is_refused(tmp_path: Path) -> None:
     stopped(tmp_path / "n1")
     (tmp_path / "n1").chmod(0o500)
     try:
@@ -158,7 +158,7 @@ def test_a_directory_without_permission_is_refused(tmp_path: Path) -> None:
 
 
 @needs_mount
-def test_a_full_disk_stops_the_node_and_loses_nothing_acknowledged(tmp_path: Path) -> None:
+def test_full_disk_stops_node_without_data_loss(tmp_path: Path) -> None:
     with mounted(tmp_path / "disk", "size=2m") as disk:
         db = opened(disk / "n1")
         fill(db)
@@ -188,7 +188,7 @@ def test_a_full_disk_stops_the_node_and_loses_nothing_acknowledged(tmp_path: Pat
 
 
 @needs_mount
-def test_a_node_is_not_made_on_a_full_disk_and_is_made_when_there_is_room(tmp_path: Path) -> None:
+def test_creation_on_full_disk_can_be_retried(tmp_path: Path) -> None:
     with mounted(tmp_path / "disk", "size=64k") as disk:
         (disk / "ballast").write_bytes(bytes(40_000))
         with pytest.raises(StorageError, match="is full"):
@@ -200,7 +200,7 @@ def test_a_node_is_not_made_on_a_full_disk_and_is_made_when_there_is_room(tmp_pa
 
 
 @needs_mount
-def test_a_snapshot_on_a_full_disk_is_given_up_and_the_node_goes_on(tmp_path: Path) -> None:
+def test_snapshot_on_full_disk_does_not_stop_node(tmp_path: Path) -> None:
     db = opened(tmp_path / "n1")
     fill(db, decisions=2000)
     with mounted(tmp_path / "disk", "size=64k") as disk:
@@ -233,7 +233,7 @@ db.close()
 """
 
 
-def test_a_file_size_limit_stops_the_node_and_loses_nothing_acknowledged(tmp_path: Path) -> None:
+def test_file_size_limit_stops_node_without_data_loss(tmp_path: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-c", LIMITED, str(tmp_path / "n1")],
         env=program_environment(),
@@ -253,7 +253,7 @@ def test_a_file_size_limit_stops_the_node_and_loses_nothing_acknowledged(tmp_pat
     assert resource.getrlimit(resource.RLIMIT_FSIZE)[0] == resource.RLIM_INFINITY
 
 
-def test_after_a_failed_write_the_object_is_dead_for_ever(tmp_path: Path) -> None:
+def test_failed_write_blocks_all_later_writes(tmp_path: Path) -> None:
     db = opened(tmp_path)
     fill(db)
     before = contents(db)
@@ -277,7 +277,7 @@ def test_after_a_failed_write_the_object_is_dead_for_ever(tmp_path: Path) -> Non
     db.close()
 
 
-def test_a_failed_installation_changes_nothing_and_stops_the_node(tmp_path: Path) -> None:
+def test_failed_installation_changes_nothing_and_stops_node(tmp_path: Path) -> None:
     leader = opened(tmp_path / "n1")
     fill(leader, decisions=1000)
     info = leader.snapshot_to(tmp_path / "copy-1.tmp")
@@ -297,7 +297,7 @@ def test_a_failed_installation_changes_nothing_and_stops_the_node(tmp_path: Path
     db.close()
 
 
-def test_a_mark_that_cannot_be_written_stops_the_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_watermark_write_error_stops_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     db = opened(tmp_path)
     monkeypatch.setattr(watermark.os, "pwrite", lambda *_: 5)
     with pytest.raises(StorageError, match="is full"):
@@ -309,8 +309,8 @@ def test_a_mark_that_cannot_be_written_stops_the_node(tmp_path: Path, monkeypatc
     opened(tmp_path).close()
 
 
-def test_a_node_stops_cleanly_though_its_disk_has_become_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """And lets go of its directory, so that it can be opened again in this process."""
+def test_close_succeeds_on_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It also releases the directory lock, so that the same process can reopen the node."""
     db = opened(tmp_path)
     fill(db)
     db.write(write(append=rows(21, 21)))
@@ -324,7 +324,7 @@ def test_a_node_stops_cleanly_though_its_disk_has_become_full(tmp_path: Path, mo
     db.close()
 
 
-def test_another_program_that_locks_the_file_is_told_of(tmp_path: Path) -> None:
+def test_lock_held_by_other_program_is_reported(tmp_path: Path) -> None:
     db = opened(tmp_path)
     db._writer.execute("PRAGMA busy_timeout=1").fetchall()
     with closing(sqlite3.connect(tmp_path / "node.db", isolation_level=None)) as shell:
@@ -339,7 +339,7 @@ class Stop(BaseException):
 
 
 def opened_until(directory: Path, monkeypatch: pytest.MonkeyPatch, last: int) -> bool:
-    """Open ``directory`` and die before step ``last`` of it; whether it came to the end."""
+    """Open ``directory``, crash before step ``last``, and return whether the open finished."""
     steps = count()
 
     def dying(real: Any) -> Any:
@@ -367,7 +367,7 @@ def opened_until(directory: Path, monkeypatch: pytest.MonkeyPatch, last: int) ->
     return False
 
 
-def test_a_crash_in_the_middle_of_creation_leaves_no_half_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_crash_during_creation_leaves_no_partial_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for step in count():
         place = tmp_path / f"died-{step}"
         finished = opened_until(place, monkeypatch, step)
@@ -379,9 +379,7 @@ def test_a_crash_in_the_middle_of_creation_leaves_no_half_node(tmp_path: Path, m
     assert step > 12
 
 
-def test_a_file_is_synced_before_it_gets_its_name_and_the_name_after(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_creation_syncs_before_and_after_rename(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A power cut must not leave a name without its content, nor lose the name of a node that has voted."""
     seen: list[tuple[str, str]] = []
     rename = Path.rename

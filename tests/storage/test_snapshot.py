@@ -1,4 +1,4 @@
-"""A copy of the ledger is the ledger, or it is refused and changes nothing."""
+"""A snapshot either reproduces the ledger exactly, or is refused without changing anything."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def leader(tmp_path: Path) -> NodeDb:
 
 @pytest.fixture
 def follower(tmp_path: Path) -> NodeDb:
-    """It has other decisions, a log of its own, a vote, and knows a peer."""
+    """Create a follower with different decisions, its own log, a vote and a known peer."""
     db = opened(tmp_path / "n2", node="n2")
     stale = puts(*(decision(n, commit=False, outstanding=()) for n in range(200, 230)))
     db.write(write(append=rows(2, 9), hard_state=(7, 1), changes=stale, applied=(5, 1), peers={"n1": "11" * 16}))
@@ -46,7 +46,7 @@ def assert_refused(follower: NodeDb, path: Path, info: SnapshotInfo, why: str) -
     follower.write(write())  # and it lives
 
 
-def test_an_installed_snapshot_is_the_ledger_it_was_made_from(tmp_path: Path, leader: NodeDb, follower: NodeDb) -> None:
+def test_installed_snapshot_matches_source_ledger(tmp_path: Path, leader: NodeDb, follower: NodeDb) -> None:
     info = leader.snapshot_to(tmp_path / "copy-1.tmp")
     assert (info.index, info.term) == (12, 1)
     assert info == info_of(tmp_path / "copy-1.tmp", info)
@@ -66,7 +66,7 @@ def test_an_installed_snapshot_is_the_ledger_it_was_made_from(tmp_path: Path, le
     leader.close()
 
 
-def test_a_snapshot_has_no_log_in_it(tmp_path: Path, leader: NodeDb) -> None:
+def test_snapshot_excludes_log(tmp_path: Path, leader: NodeDb) -> None:
     leader.write(write(append=[Entry(b"never to be copied" * 10_000, 21, 2)]))
     info = leader.snapshot_to(tmp_path / "copy-1.tmp")
     assert info.bytes < 100_000
@@ -74,8 +74,8 @@ def test_a_snapshot_has_no_log_in_it(tmp_path: Path, leader: NodeDb) -> None:
     leader.close()
 
 
-def test_a_snapshot_shows_one_moment_while_writes_go_on(tmp_path: Path, leader: NodeDb, follower: NodeDb) -> None:
-    """Each write brings one decision and its index together; so must each copy."""
+def test_snapshot_is_consistent_during_writes(tmp_path: Path, leader: NodeDb, follower: NodeDb) -> None:
+    """Each write stores a decision with its index, so the two must agree in every snapshot."""
     stop, written = threading.Event(), threading.Semaphore(0)
 
     def write_on() -> None:
@@ -105,9 +105,7 @@ def test_a_snapshot_shows_one_moment_while_writes_go_on(tmp_path: Path, leader: 
     leader.close()
 
 
-def test_a_snapshot_that_is_not_the_announced_file_changes_nothing(
-    tmp_path: Path, leader: NodeDb, follower: NodeDb
-) -> None:
+def test_snapshot_with_wrong_checksum_changes_nothing(tmp_path: Path, leader: NodeDb, follower: NodeDb) -> None:
     path = tmp_path / "copy-1.tmp"
     info = leader.snapshot_to(path)
     whole = path.read_bytes()
@@ -129,10 +127,10 @@ def test_a_snapshot_that_is_not_the_announced_file_changes_nothing(
 
 
 @pytest.mark.parametrize("count", [40, pytest.param(2000, marks=pytest.mark.nightly)])
-def test_a_snapshot_damaged_before_it_was_announced_is_refused_or_the_same(
+def test_snapshot_damaged_at_source_is_refused_or_harmless(
     tmp_path: Path, leader: NodeDb, follower: NodeDb, count: int
 ) -> None:
-    """The sum over the file proves the way, not the origin: each row proves itself once more."""
+    """The file checksum covers only the transfer, so each row is verified too."""
     path = tmp_path / "copy-1.tmp"
     info = leader.snapshot_to(path)
     whole = path.read_bytes()
@@ -157,10 +155,8 @@ def test_a_snapshot_damaged_before_it_was_announced_is_refused_or_the_same(
     leader.close()
 
 
-def test_a_snapshot_in_which_the_name_of_a_table_is_no_text_is_refused(
-    tmp_path: Path, leader: NodeDb, follower: NodeDb
-) -> None:
-    """One flipped bit does that, and the decisions were left out when it was installed."""
+def test_snapshot_with_blob_table_name_is_refused(tmp_path: Path, leader: NodeDb, follower: NodeDb) -> None:
+    """One flipped bit causes this, and installation would silently skip the decisions."""
     path = tmp_path / "copy-1.tmp"
     info = leader.snapshot_to(path)
     raw = bytearray(path.read_bytes())
@@ -185,9 +181,7 @@ def edited(path: Path, sql: str) -> None:
         ("PRAGMA application_id=7", "its header"),
     ],
 )
-def test_a_snapshot_that_was_edited_is_refused(
-    tmp_path: Path, leader: NodeDb, follower: NodeDb, sql: str, why: str
-) -> None:
+def test_edited_snapshot_is_refused(tmp_path: Path, leader: NodeDb, follower: NodeDb, sql: str, why: str) -> None:
     path = tmp_path / "copy-1.tmp"
     info = leader.snapshot_to(path)
     edited(path, sql)
@@ -196,8 +190,8 @@ def test_a_snapshot_that_was_edited_is_refused(
     leader.close()
 
 
-def test_a_snapshot_that_lost_a_row_is_refused(tmp_path: Path, leader: NodeDb, follower: NodeDb) -> None:
-    """Each row that is left is right; only the structure of its page shows that one is not there."""
+def test_snapshot_that_lost_row_is_refused(tmp_path: Path, leader: NodeDb, follower: NodeDb) -> None:
+    """The remaining rows are valid. Only the page structure shows that one is missing."""
     path = tmp_path / "copy-1.tmp"
     info = leader.snapshot_to(path)
     whole = path.read_bytes()
@@ -216,14 +210,14 @@ def test_a_snapshot_that_lost_a_row_is_refused(tmp_path: Path, leader: NodeDb, f
 
 
 @pytest.mark.parametrize("sql", ["UPDATE meta SET crc = crc + 1", "UPDATE meta SET value = 5", "DELETE FROM meta"])
-def test_a_damaged_node_gives_no_snapshot(tmp_path: Path, leader: NodeDb, sql: str) -> None:
+def test_damaged_node_cannot_create_snapshot(tmp_path: Path, leader: NodeDb, sql: str) -> None:
     edited(tmp_path / "n1" / "node.db", sql)
     with pytest.raises(CorruptionError, match="'state'"):
         leader.snapshot_to(tmp_path / "copy-1.tmp")
     leader.close()
 
 
-def test_a_snapshot_of_a_newer_release_asks_for_that_release(tmp_path: Path, leader: NodeDb, follower: NodeDb) -> None:
+def test_newer_snapshot_format_requires_newer_release(tmp_path: Path, leader: NodeDb, follower: NodeDb) -> None:
     path = tmp_path / "copy-1.tmp"
     info = leader.snapshot_to(path)
     edited(path, f"PRAGMA user_version={NEWEST + 1}")
@@ -235,7 +229,7 @@ def test_a_snapshot_of_a_newer_release_asks_for_that_release(tmp_path: Path, lea
     leader.close()
 
 
-def test_a_snapshot_under_another_index_or_term_is_refused(tmp_path: Path, leader: NodeDb, follower: NodeDb) -> None:
+def test_snapshot_with_wrong_index_or_term_is_refused(tmp_path: Path, leader: NodeDb, follower: NodeDb) -> None:
     path = tmp_path / "copy-1.tmp"
     info = leader.snapshot_to(path)
     assert_refused(follower, path, info._replace(index=13), "announced as 13")
@@ -244,7 +238,7 @@ def test_a_snapshot_under_another_index_or_term_is_refused(tmp_path: Path, leade
     leader.close()
 
 
-def test_a_snapshot_of_a_cluster_with_another_name_is_refused(tmp_path: Path, follower: NodeDb) -> None:
+def test_snapshot_with_other_cluster_name_is_refused(tmp_path: Path, follower: NodeDb) -> None:
     other = opened(tmp_path / "other", cluster_name="other")
     other.write(write(append=rows(2, 20), applied=(20, 1)))
     info = other.snapshot_to(tmp_path / "copy-1.tmp")
@@ -253,9 +247,7 @@ def test_a_snapshot_of_a_cluster_with_another_name_is_refused(tmp_path: Path, fo
     follower.close()
 
 
-def test_a_snapshot_of_another_cluster_of_the_same_name_is_refused(
-    tmp_path: Path, leader: NodeDb, follower: NodeDb
-) -> None:
+def test_snapshot_with_other_cluster_id_is_refused(tmp_path: Path, leader: NodeDb, follower: NodeDb) -> None:
     """Two clusters may both be called demo; the id minted at founding tells them apart."""
     follower.write(write(changes={"founding": TableChange(fields={"cluster": "fedcba9876543210"})}))
     info = leader.snapshot_to(tmp_path / "copy-1.tmp")
@@ -264,7 +256,7 @@ def test_a_snapshot_of_another_cluster_of_the_same_name_is_refused(
     leader.close()
 
 
-def test_a_node_of_the_founded_cluster_refuses_one_that_was_not_founded(tmp_path: Path, follower: NodeDb) -> None:
+def test_snapshot_without_cluster_id_is_refused(tmp_path: Path, follower: NodeDb) -> None:
     unfounded = opened(tmp_path / "n3", node="n3")
     unfounded.write(write(append=rows(2, 20), applied=(20, 1)))
     info = unfounded.snapshot_to(tmp_path / "copy-1.tmp")
@@ -274,7 +266,7 @@ def test_a_node_of_the_founded_cluster_refuses_one_that_was_not_founded(tmp_path
     follower.close()
 
 
-def test_a_ledger_never_goes_back_to_an_older_one(tmp_path: Path, leader: NodeDb, follower: NodeDb) -> None:
+def test_snapshot_older_than_ledger_halts(tmp_path: Path, leader: NodeDb, follower: NodeDb) -> None:
     info = leader.snapshot_to(tmp_path / "copy-1.tmp")
     follower.write(write(append=rows(10, 13), applied=(12, 1)))
     follower.install(tmp_path / "copy-1.tmp", info)  # as old as the ledger here: the same ledger
@@ -287,14 +279,14 @@ def test_a_ledger_never_goes_back_to_an_older_one(tmp_path: Path, leader: NodeDb
     leader.close()
 
 
-def test_a_snapshot_that_cannot_be_written_harms_nobody(tmp_path: Path, leader: NodeDb) -> None:
+def test_snapshot_write_error_does_not_stop_node(tmp_path: Path, leader: NodeDb) -> None:
     with pytest.raises(StorageError, match="The node continues without it"):
         leader.snapshot_to(tmp_path / "missing" / "copy-1.tmp")
     leader.write(write(append=rows(21, 21)))
     leader.close()
 
 
-def test_a_snapshot_replaces_what_stood_under_its_name(tmp_path: Path, leader: NodeDb) -> None:
+def test_snapshot_overwrites_existing_file(tmp_path: Path, leader: NodeDb) -> None:
     path = tmp_path / "copy-1.tmp"
     path.write_bytes(b"of an older attempt" * 10_000)
     info = leader.snapshot_to(path)
@@ -302,10 +294,8 @@ def test_a_snapshot_replaces_what_stood_under_its_name(tmp_path: Path, leader: N
     leader.close()
 
 
-def test_a_node_that_ends_does_not_wait_for_a_copy(
-    tmp_path: Path, leader: NodeDb, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Of a large ledger it would take longer than whoever stops the node waits before he kills it."""
+def test_close_cancels_running_snapshot(tmp_path: Path, leader: NodeDb, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Copying a large ledger could outlast the grace period before the node is killed."""
     monkeypatch.setattr(snapshot, "_LOOK_STEPS", 50)
     begun, read = threading.Event(), snapshot._meta_of
 

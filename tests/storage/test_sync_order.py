@@ -58,7 +58,7 @@ def recording(db: NodeDb, directory: Path) -> Iterator[list[str]]:
         db._writer.set_trace_callback(None)
 
 
-def test_directory_is_synced_before_a_new_segment_is_used(db: NodeDb, tmp_path: Path) -> None:
+def test_directory_is_synced_before_new_segment_is_used(db: NodeDb, tmp_path: Path) -> None:
     with recording(db, tmp_path) as seen:
         list(live(db, 1, 11, apply=False))
     at = seen.index("rename journal.new journal-2")
@@ -66,7 +66,7 @@ def test_directory_is_synced_before_a_new_segment_is_used(db: NodeDb, tmp_path: 
     assert seen[at + 1 : at + 3] == ["sync .", "sync journal-2"]
 
 
-def test_compaction_syncs_the_ledger_before_it_deletes_a_segment(db: NodeDb, tmp_path: Path) -> None:
+def test_compaction_syncs_ledger_before_deleting_segment(db: NodeDb, tmp_path: Path) -> None:
     list(live(db, 1, 11, apply=False))
     with recording(db, tmp_path) as seen:
         db.write(write(applied=(2, 2), drop_log_before=2, synced=False))
@@ -74,7 +74,7 @@ def test_compaction_syncs_the_ledger_before_it_deletes_a_segment(db: NodeDb, tmp
     assert seen == ["unsynced commit", "synced commit", "unlink journal-1"]
 
 
-def test_snapshot_is_synced_before_it_replaces_the_segments(
+def test_snapshot_is_synced_before_it_replaces_segments(
     db: NodeDb, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     with closing(opened(lived(tmp_path_factory.mktemp("leader")), bounds=TINY)) as leader:

@@ -1,4 +1,4 @@
-"""What a node saw of transactions, on disk: it survives a kill, stays within its bound, and never stops anybody."""
+"""The on-disk transaction history survives a kill, respects its size limit and never blocks the node."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def size_of(directory: Path) -> int:
     return sum(path.stat().st_size for path in directory.iterdir())
 
 
-def test_written_steps_survive_a_kill_and_the_downtime_is_a_gap(tmp_path: Path) -> None:
+def test_steps_survive_kill_and_downtime_is_reported(tmp_path: Path) -> None:
     killed = TraceStore(tmp_path, BYTES, 1_000)
     killed.write({A: [["asked", 1]], B: [["asked", 2]]}, 2_000)
     killed.write({A: [["voted", 3]]}, 3_000)
@@ -39,7 +39,7 @@ def test_written_steps_survive_a_kill_and_the_downtime_is_a_gap(tmp_path: Path) 
     assert steps_of(started, b"c" * 16) == []
 
 
-def test_it_stays_within_its_bytes_and_says_since_when_it_knows(tmp_path: Path) -> None:
+def test_size_limit_drops_oldest_steps(tmp_path: Path) -> None:
     db = TraceStore(tmp_path, BYTES, 1)
     for number in range(60):
         db.write({os.urandom(16): ["x" * 1_000] for _ in range(500)}, number + 10)
@@ -52,7 +52,7 @@ def test_it_stays_within_its_bytes_and_says_since_when_it_knows(tmp_path: Path) 
 
 
 @pytest.mark.parametrize("where", [0, 4_096, 9_000])
-def test_a_damaged_file_is_replaced_with_a_word(where: int, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_damaged_file_is_replaced_with_warning(where: int, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     db = TraceStore(tmp_path, BYTES, 1)
     db.write({bytes([number]) * 16: ["said" * 50] for number in range(200)}, 2)
     db.close()
@@ -66,7 +66,7 @@ def test_a_damaged_file_is_replaced_with_a_word(where: int, tmp_path: Path, capl
     assert db.find(A) == SeenSteps(["after"], 5, [])
 
 
-def test_a_flipped_byte_of_a_step_is_not_shown(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_corrupt_step_is_not_returned(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     db = TraceStore(tmp_path, BYTES, 1)
     db.write({A: ["it was bank-a"]}, 2)
     db.close()
@@ -76,7 +76,7 @@ def test_a_flipped_byte_of_a_step_is_not_shown(tmp_path: Path, caplog: pytest.Lo
     assert "a checksum is wrong" in caplog.text
 
 
-def test_a_cut_file_or_one_of_another_format_is_replaced(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_truncated_or_unknown_format_file_is_replaced(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     path = tmp_path / PAST_FILE
     db = TraceStore(tmp_path, BYTES, 1)
     db.write({A: ["said"]}, 2)
@@ -95,7 +95,7 @@ def test_a_cut_file_or_one_of_another_format_is_replaced(tmp_path: Path, caplog:
     assert "its format is 99" in caplog.text
 
 
-def test_a_disk_that_refuses_costs_the_past_alone_and_is_asked_once_a_minute(
+def test_disk_error_suspends_history_for_one_minute(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     db = TraceStore(tmp_path, BYTES, 1)
@@ -112,7 +112,7 @@ def test_a_disk_that_refuses_costs_the_past_alone_and_is_asked_once_a_minute(
     assert db.find(A) == SeenSteps(["before", *["kept"] * 15, "after"], 1, [UnseenSpan(160, 300)])
 
 
-def test_another_program_that_has_the_file_open_is_not_waited_for(tmp_path: Path) -> None:
+def test_locked_file_does_not_block(tmp_path: Path) -> None:
     db = TraceStore(tmp_path, BYTES, 1)
     db.write({A: ["said"]}, 2)
     db.close()
@@ -123,5 +123,5 @@ def test_another_program_that_has_the_file_open_is_not_waited_for(tmp_path: Path
     assert steps_of(TraceStore(tmp_path, BYTES, 5), A) == ["said"]
 
 
-def test_a_file_in_which_nothing_is_yet_does_not_know_all_there_ever_was(tmp_path: Path) -> None:
+def test_empty_history_begins_at_startup(tmp_path: Path) -> None:
     assert TraceStore(tmp_path, BYTES, 7).find(A) == SeenSteps([], 7, [])

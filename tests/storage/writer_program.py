@@ -1,8 +1,6 @@
-"""A process that writes to the data directory in argv[1] until it is killed, and says so after each write
-that returned.
+"""Writes to the data directory in argv[1] until it is killed, printing the last log index after each write.
 
-Every number in a write follows from its log index, so that whoever looks afterwards knows what must be there.
-argv[2]: a seed for the sizes of the writes. One line per acknowledged write: its last log index.
+All data is derived from the log index, so a test can tell what must be stored. argv[2] seeds the write sizes.
 """
 
 from __future__ import annotations
@@ -22,7 +20,7 @@ DECISIONS_PER_ENTRY = 3
 
 
 def decisions_of(index: int, *, complete: bool) -> list[Decision]:
-    """The decisions that log entry ``index`` makes."""
+    """Return the decisions that log entry ``index`` makes."""
     outstanding = () if complete else ("bank-a",)
     return [
         Decision(
@@ -46,12 +44,12 @@ def term_of(index: int) -> int:
 
 
 def data_of(index: int) -> bytes:
-    """The content of log entry ``index``: from nothing to some pages."""
+    """Return the content of log entry ``index``: from nothing to some pages."""
     return random.Random(index).randbytes(index * 7919 % 9000)
 
 
 def step(applied: int, last: int, count: int) -> Write:
-    """The write that appends ``count`` entries after ``last`` and applies all after ``applied``.
+    """Return the write that appends ``count`` entries after ``last`` and applies all after ``applied``.
 
     The decisions of entry ``applied`` are complete then.
     """

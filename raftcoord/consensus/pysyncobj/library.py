@@ -64,7 +64,7 @@ METHODS: Final = (
 
 
 class Clock:
-    """``now``: the time that PySyncObj sees during the current call (seconds, monotonic)."""
+    """Holds the monotonic time (s) that PySyncObj reads during the current call."""
 
     now = 0.0
 
@@ -73,7 +73,7 @@ CLOCK: Final = Clock()
 
 
 class _NoPickle:
-    """Replaces pickle."""
+    """A pickle replacement that raises Halt on any use."""
 
     def _refuse(self, *_: Any, **__: Any) -> NoReturn:
         raise Halt("PySyncObj tried to use pickle, which raftcoord never does; keep the data directory and report it")

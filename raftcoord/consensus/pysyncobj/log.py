@@ -32,7 +32,7 @@ class RaftLog:
         self._hard_state_changed = False
         self.synced_index = self.last_index
         if self._entries[-1][2] > self._term:
-            # The entry comes from a copy of the ledger. This node has not voted in that term.
+            # The entry comes from a snapshot. This node has not voted in that term.
             self.setCurrentTerm(self._entries[-1][2], None)
 
     @property
@@ -46,12 +46,12 @@ class RaftLog:
         return self._entries[-1][1]
 
     def term_at(self, index: int) -> int | None:
-        """The term of the entry at ``index``, or None if the log does not have it."""
+        """Return the term of the entry at ``index``, or None if the log does not have it."""
         at = index - self._entries[0][1]
         return self._entries[at][2] if 0 <= at < len(self._entries) else None
 
     def entries_from(self, index: int, bytes_max: int) -> list[Entry]:
-        """The entries from ``index`` on, up to ``bytes_max`` bytes of data, but at least one if there is one."""
+        """Return the entries from ``index`` on, up to ``bytes_max`` bytes of data, but at least one if there is one."""
         at = index - self._entries[0][1]
         taken: list[Entry] = []
         room = bytes_max
@@ -63,7 +63,7 @@ class RaftLog:
         return taken
 
     def between(self, after: int, upto: int) -> Sequence[Entry]:
-        """The entries with after < index <= upto."""
+        """Return the entries with after < index <= upto."""
         first = self._entries[0][1]
         check(after >= first - 1, "asked for entries that are compacted")
         return self._entries[after + 1 - first : upto + 1 - first]
@@ -81,16 +81,14 @@ class RaftLog:
         return self._hard_state_changed
 
     def take(self) -> Write:
-        """Return the changes and forget them. When they are on disk, call ``synced`` with the index of their last
-        entry.
-        """
+        """Return and clear the unstored changes. Once they are on disk, call ``synced`` with their last index."""
         hard_state = (self._term, self._vote) if self._hard_state_changed else None
         staged = Write(self._truncate_from, self._append, hard_state)
         self._truncate_from, self._append, self._hard_state_changed = None, [], False
         return staged
 
     def synced(self, index: int) -> None:
-        """The log is on disk up to ``index``."""
+        """Record that the log is durable up to ``index``."""
         self.synced_index = max(self.synced_index, min(index, self.last_index))
 
     @property
@@ -100,7 +98,7 @@ class RaftLog:
 
     @property
     def is_long(self) -> bool:
-        """Whether the log must be compacted even if a peer that is getting a copy of the ledger needs its entries."""
+        """Whether the log must be compacted even if a peer that is getting a snapshot needs its entries."""
         return len(self) > self.bounds.log_returning_entries or self._bytes > self.bounds.log_returning_bytes
 
     def compact(self, applied_index: int) -> int | None:
@@ -117,7 +115,7 @@ class RaftLog:
         return self.first_index
 
     def reset(self, index: int, term: int) -> None:
-        """A copy of the ledger up to (index, term) was installed and stored. It replaces the whole log."""
+        """Replace the whole log with the anchor of a snapshot installed at (index, term)."""
         is_synced = not self._append and self._truncate_from is None  # the term and the vote may still wait for a sync
         check(is_synced, "a copy of the ledger was installed over unsynced entries")
         self._entries = [Entry(b"", index, term)]
@@ -173,15 +171,15 @@ class RaftLog:
             self._hard_state_changed = True
 
     def getCurrentTerm(self) -> int:
-        """The current term, whether it is on disk or not."""
+        """Return the current term, whether it is on disk or not."""
         return self._term
 
     def getVotedForNodeId(self) -> int | None:
-        """The vote in the current term."""
+        """Return the vote in the current term."""
         return self._vote
 
     def getRaftCommitIndex(self) -> int:
-        """The commit index at the start: entries that were applied are committed."""
+        """Return the commit index at the start: entries that were applied are committed."""
         return self._applied_index
 
     def setRaftCommitIndex(self, raftCommitIndex: int) -> None:

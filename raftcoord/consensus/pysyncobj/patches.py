@@ -55,7 +55,10 @@ class PatchedRaft(Raft):
         super().__init__(*args, **kwargs)
 
     def new_entries(self, message: Message) -> NewEntries:
-        """See Engine. An entry that the log has with the same index and term is identical (Raft section 5.3)."""
+        """Implement ``Engine.new_entries``.
+
+        An entry that the log has with the same index and term is identical (Raft section 5.3).
+        """
         if message["type"] != "append_entries":
             return NO_NEW_ENTRIES
         term_at = self.log.term_at
@@ -63,7 +66,7 @@ class PatchedRaft(Raft):
         return NewEntries(entries, bool(entries) and term_at(message["prevLogIdx"]) == message["prevLogTerm"])
 
     def receive(self, sender: int, message: Message, now: float) -> None:
-        """See Engine. wire.py has checked the message."""
+        """Implement ``Engine.receive``. wire.py has checked the message."""
         self._now = CLOCK.now = now
         check_term(message["term"], self.term)
         if self.admitted:  # H16
@@ -71,7 +74,7 @@ class PatchedRaft(Raft):
 
     @property
     def may_stand(self) -> bool:
-        """Whether this node may become the leader: it is a voter in a set from its own log, or from its own founding.
+        """Whether this node may campaign: it is a voter in a membership that it founded or has in its own log.
 
         A leader that removes itself may be the only node with that entry, and then no other node can be elected. So it
         may stand for election until the entry is committed, without a vote of its own (Ongaro's dissertation, section
@@ -81,12 +84,13 @@ class PatchedRaft(Raft):
         return (self.is_voter or removes_itself) and not self._in_force.from_peer
 
     def wait_a_while(self) -> None:
-        """See Engine."""
+        """Implement ``Engine.wait_a_while``."""
         soonest = self._now + self._rng.uniform(0.0, self._timing.election_min)
         self._SyncObj__raftElectionDeadline = max(self._SyncObj__raftElectionDeadline, soonest)
 
     def disconnected(self, node: int, now: float) -> None:
-        """See Engine. If this was the leader, wait for a few heartbeats instead of an election timeout.
+        """Implement ``Engine.disconnected``. If this was the leader, wait for a few heartbeats instead of an election
+        timeout.
 
         A process that ends closes its connections. A leader that is still running reconnects, and its next heartbeat
         arrives before any node stands for election or votes.
@@ -96,13 +100,13 @@ class PatchedRaft(Raft):
             heartbeat = self._timing.heartbeat * self._timing.election_min / self._configured.election_min
             gone_at = now + max(1.5 * heartbeat, _REDIAL_S)
             self._leader_seen_at = min(self._leader_seen_at, gone_at - self._timing.election_min)
-            soon = gone_at + self._rng.uniform(0.0, 3 * heartbeat)  # random, so that one node stands before the others
+            soon = gone_at + self._rng.uniform(0.0, 3 * heartbeat)  # jitter, so that one node campaigns first
             self._SyncObj__raftElectionDeadline = min(self._SyncObj__raftElectionDeadline, soon)
 
     # -- elections ------------------------------------------------------------------------------------------------
 
     def resign(self, now: float, told: Collection[int]) -> bool:
-        """See Engine (Ongaro's dissertation, section 3.10).
+        """Implement ``Engine.resign`` (Ongaro's dissertation, section 3.10).
 
         The successor stands for election at once, without pre-votes. The others stop assuming that there is a leader.
         """
@@ -150,11 +154,11 @@ class PatchedRaft(Raft):
         return self.is_leader or self._now - self._leader_seen_at < self._timing.election_min
 
     def _is_up_to_date(self, message: Message) -> bool:
-        """Whether the candidate's log is at least as complete as ours (Raft section 5.4.1)."""
+        """Return whether the candidate's log is at least as complete as ours (Raft section 5.4.1)."""
         return _log_end(message) >= self._log_end
 
     def _is_behind(self, message: Message) -> bool:
-        """Whether the candidate's log is more complete than ours, so that we could not get its vote."""
+        """Return whether the candidate's log is more complete than ours, so that we could not get its vote."""
         return _log_end(message) > self._log_end
 
     @property
@@ -165,8 +169,7 @@ class PatchedRaft(Raft):
     def _on_pre_vote(self, node: Any, message: Message) -> None:
         granted = message["term"] > self.term and self._is_up_to_date(message) and not self._has_leader()
         if granted and self._pre_voters and self._now < self._asked_at + self._timing.election_min / 2:
-            # Both ask at the same time. If both then stood for election, each could lose, and a whole
-            # timeout would pass.
+            # Both nodes are requesting pre-votes. Break the tie, because a split vote would cost a whole timeout.
             if self._is_behind(message) or node.id < self._id:
                 self._pre_voters = set()
             else:
@@ -213,7 +216,8 @@ class PatchedRaft(Raft):
     # -- entries --------------------------------------------------------------------------------------------------
 
     def installed(self, index: int, term: int) -> None:
-        """See Engine. Also enter the leader's term, because the copy may arrive before its first message.
+        """Implement ``Engine.installed``. Also enter the leader's term, because the snapshot may arrive before its
+        first message.
 
         Otherwise an older leader could still append to the new log.
         """
@@ -223,7 +227,7 @@ class PatchedRaft(Raft):
 
     def _on_append_entries(self, node: Any, message: Message) -> None:
         if message["term"] < self.term:
-            self._SyncObj__sendNextNodeIdx(node)  # the term in the answer makes the stale leader step down
+            self._SyncObj__sendNextNodeIdx(node)  # the term in the response makes the stale leader step down
             return
         check(not (self.is_leader and message["term"] == self.term), f"two leaders in term {self.term}")
         self._leader_seen_at = self._now
@@ -237,7 +241,7 @@ class PatchedRaft(Raft):
         self._SyncObj__onMessageReceived(node, message)
 
     def _verified(self, message: Message) -> Message:
-        """The message without the entries that the log already has, so that only a real conflict truncates (H1)."""
+        """Strip the entries that the log already has, so that only a real conflict truncates (H1)."""
         previous, previous_term = message["prevLogIdx"], message["prevLogTerm"]
         entries: list[Entry] = message["entries"]
         verified = previous + len(entries)
@@ -296,9 +300,9 @@ class PatchedRaft(Raft):
         )
 
     def _is_repetition(self, leader: int, following: int) -> bool:
-        """Whether this leader just got the same answer.
+        """Return whether the same acknowledgement was just sent to this leader.
 
-        A new commit index alone needs no answer, but a heartbeat does.
+        A new commit index alone needs no response, but a heartbeat does.
         """
         told, at = (leader, self.term, following), self._now
         if told == self._acknowledged and at < self._acknowledged_at + self._timing.heartbeat / 2:

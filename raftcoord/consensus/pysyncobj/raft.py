@@ -28,13 +28,13 @@ from raftcoord.limits import APPEND_BYTES_MAX, NodeBounds
 from raftcoord.storage.records import Entry
 
 _ROUND_TRIPS: Final = 6.0
-"""The shortest election timeout in round trips to a majority. A candidate needs two for its votes, and the first one
-should have them before the second one asks.
+"""The minimum election timeout, in round trips to a majority. An election takes two round trips, and the first
+candidate should finish before a second one starts.
 """
 
 _TIMES_MAX: Final = 10.0
-"""The longest that round trips can make the election timeouts, in times the configured ones. A cluster whose processes
-hang must not wait for minutes afterwards.
+"""The maximum factor by which slow round trips can stretch the election timeouts. It keeps a cluster from waiting for
+minutes after its processes stall.
 """
 
 _LEADER: Final[int] = STATE.LEADER
@@ -86,7 +86,7 @@ class Peer(int, Node):  # type: ignore[misc]
 class Raft(SyncObj):  # type: ignore[misc]
     """The PySyncObj instance of one node. engine.py describes the methods.
 
-    ``identity``: the identity of this node's data. The node's id is that of the member with this identity in the
+    ``identity`` is the identity of this node's data. The node's id is that of the member with this identity in the
     current set, or 0 if there is none. Only the log determines the id: an id from a set that was never committed may be
     given to another node.
     """
@@ -135,7 +135,7 @@ class Raft(SyncObj):  # type: ignore[misc]
         self._forwarded: deque[tuple[int, int]] = deque()  # (index, peer): forwarded entries that are not committed
         self.behind: set[int] = set()
         self._returning: set[Any] = set()
-        """Peers that needed a copy of the ledger and have not caught up since."""
+        """Peers that needed a snapshot and have not caught up since."""
         super().__init__(Peer(0), [], _settings(timing, self.log), transport=self._outbox)
         self._SyncObj__raftLastApplied = stored.applied_index
 
@@ -288,8 +288,8 @@ class Raft(SyncObj):  # type: ignore[misc]
         The leader may send entries before its own sync, if its term is on disk.
         """
         if self.log.hard_state_dirty:
-            # All messages show the new term or vote, so all wait. Acknowledgements of the old term are dropped, because
-            # a new leader may have replaced the entries that they cover.
+            # Every message depends on the new term or vote, so all wait for the sync. Acknowledgements from the old
+            # term are dropped, because a new leader may have replaced the entries that they cover.
             return [], [each for each in messages if each[1]["type"] != "next_node_idx" or each[1]["term"] == self.term]
         at_once: list[tuple[int, Message]] = []
         after_sync: list[tuple[int, Message]] = []
@@ -301,9 +301,9 @@ class Raft(SyncObj):  # type: ignore[misc]
         self.log.synced(index)
 
     def compact(self, applied_index: int, *, has_room: Callable[[], bool]) -> int | None:
-        """See Engine. While a peer gets a copy of the ledger, the entries after the copy are kept.
+        """Implement ``Engine.compact``. While a peer gets a snapshot, the entries after the snapshot are kept.
 
-        Without them, the peer would need another copy afterwards.
+        Without them, the peer would need another snapshot afterwards.
         """
         log, match = self.log, self._SyncObj__raftMatchIndex
         enough = max(applied_index - log.tail_entries // 4, log.first_index)
@@ -322,7 +322,7 @@ class Raft(SyncObj):  # type: ignore[misc]
         return taken
 
     def take_messages(self) -> list[tuple[int, Message]]:
-        """The messages since the last call, as (peer, message), in order."""
+        """Return the messages since the last call, as (peer, message), in order."""
         taken, self._outbox.messages = self._outbox.messages, []
         return taken
 
@@ -347,7 +347,8 @@ class Raft(SyncObj):  # type: ignore[misc]
             self._send_to_some()
 
     def _held_by_majority(self) -> int:
-        """The new commit index: the last entry of this term that a majority has on disk (Raft sections 5.3 and 5.4.2).
+        """Return the new commit index: the last entry of this term that a majority has on disk (Raft sections 5.3 and
+        5.4.2).
 
         A leader that is being removed does not count itself (Ongaro's dissertation, section 4.2.2).
         """
@@ -366,7 +367,7 @@ class Raft(SyncObj):  # type: ignore[misc]
         return self.is_leader and self._held_by_majority() > self.commit_index
 
     def answering(self, now: float) -> frozenset[int]:
-        """See Engine."""
+        """Implement ``Engine.answering``."""
         # The followers wait at least an election timeout before they elect another leader. If this one stepped down
         # earlier, for example because their disks are slow, the cluster would only be without a leader.
         patience_s = max(self._configured.election_max, self._timing.election_min)
@@ -392,7 +393,7 @@ class Raft(SyncObj):  # type: ignore[misc]
     def _SyncObj__sendAppendEntries(self) -> None:
         """Send a heartbeat to every peer, with the entries that it lacks."""
         self._send_now = False
-        self._peers_to_notify()  # forget them, because every peer gets the commit index now
+        self._peers_to_notify()  # discard the result: every peer gets the commit index now
         self._recipients.all_get_it(self._now)
         self._SyncObj__newAppendEntriesTime = self._now + self._timing.heartbeat
         for node in self._peers:
@@ -437,7 +438,7 @@ class Raft(SyncObj):  # type: ignore[misc]
         following = self._SyncObj__raftNextIndex[node]
         first, last = self.log.first_index, self.log.last_index
         if following <= first:
-            # The peer needs compacted entries, and so a copy of the ledger. Until then, heartbeats keep it a follower.
+            # The peer needs compacted entries, and so a snapshot. Until then, heartbeats keep it a follower.
             self.behind.add(node.id)
             self._returning.add(node)
             self._send_entries(node, first, [])
@@ -468,7 +469,7 @@ class Raft(SyncObj):  # type: ignore[misc]
     # -- elections ------------------------------------------------------------------------------------------------
 
     def _SyncObj__connectedToAnyone(self) -> bool:
-        """Whether an election can be won. A single voter needs no other node, even if there is a learner."""
+        """Return whether an election can be won. A single voter needs no other node, even if there is a learner."""
         return bool(self._SyncObj__connectedNodes) or self.voters <= {self._id}
 
     def _SyncObj__generateRaftTimeout(self) -> float:
@@ -479,7 +480,7 @@ class Raft(SyncObj):  # type: ignore[misc]
             self._start_election()
 
     def _is_overdue(self, now: float) -> bool:
-        """Whether there was no message from a leader for an election timeout. If so, start the next timeout."""
+        """Return whether there was no message from a leader for an election timeout. If so, start the next timeout."""
         if self._SyncObj__raftElectionDeadline > now or not self._SyncObj__connectedToAnyone():
             return False
         self._SyncObj__raftElectionDeadline = now + self._SyncObj__generateRaftTimeout()

@@ -7,10 +7,9 @@ little later:
     with the next heartbeat     in any case
     after a timeout             if a majority takes much longer than usual
 
-A follower that caused such a timeout is chosen last from then on.
-Two kinds of followers get entries at once: those that forwarded one, because their clients wait for it, and those that
-lack many entries. With a heartbeat of seconds, the latter would fall behind the compacted log and need a copy of the
-ledger.
+A follower that caused such a timeout is chosen last from then on. Two kinds of followers get entries at once: those
+that forwarded one, because their clients wait for it, and those that lack many entries. With a heartbeat of seconds,
+the latter would fall behind the compacted log and need a snapshot.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ from typing import Any, Final
 NEVER: Final = float("inf")
 
 SILENCE_S: Final = 0.01
-"""How long an entry waits for the chosen followers alone, at least (s). A round on a busy machine takes 5 ms."""
+"""Minimum wait for the chosen followers before an entry is sent to all (s). A round on a busy machine takes 5 ms."""
 
 LACK_MAX: Final = 200
 """A follower that lacks more entries than this does not wait for a heartbeat. The log keeps thousands."""
@@ -34,8 +33,8 @@ _WEIGHT: Final = 0.1
 class Recipients:
     """Chooses the recipients of one leader.
 
-    ``due_at``: when all followers must get the uncommitted entries (s, as ``now``), or NEVER if there are none.
-    ``silence_s_max``: the longest time to wait for the chosen followers.
+    ``due_at`` is when all followers must get the uncommitted entries (monotonic time, s), or NEVER if there are none.
+    ``silence_s_max`` is the longest time to wait for the chosen followers.
     """
 
     def __init__(self, silence_s_max: float) -> None:
@@ -53,13 +52,13 @@ class Recipients:
         self._silences = 0
 
     def reset(self) -> None:
-        """This node is not the leader."""
+        """Reset the round, because this node is not the leader."""
         self.due_at, self._awaited, self._late = NEVER, 0, []
 
     def look(self, now: float, committed: int, last: int, match: Mapping[Any, int]) -> None:
         """Update the round. The log is committed up to ``committed`` and ends at ``last``.
 
-        ``match``: the index up to which each follower is known to have the log.
+        ``match`` is the index up to which each follower is known to have the log.
         """
         if committed < self._awaited:
             return
@@ -76,12 +75,12 @@ class Recipients:
             self.due_at, self._awaited = now + silence_s, last
 
     def all_get_it(self, now: float) -> None:
-        """All followers are getting all entries now."""
+        """Record a broadcast to all followers. If the round has timed out, mark the chosen followers as late."""
         if now >= self.due_at:
             self._late, self.due_at = self._chosen, NEVER
 
     def chosen(self, able: Sequence[Any], needed: int, waiting: Collection[Any]) -> list[Any]:
-        """The followers among ``able`` that get new entries now.
+        """Return the followers among ``able`` that get new entries now.
 
         These are all in ``waiting``, and ``needed`` others, preferably ones that have not delayed a majority lately.
         """

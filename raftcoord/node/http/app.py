@@ -12,7 +12,7 @@
     GET  /v1/cluster and others  information from all nodes (cluster.py)
 
 As on the client port, the status and code of an error tell whether anything was attempted. Web pages of other origins
-get no answers (guard.py).
+get no responses (guard.py).
 """
 
 from __future__ import annotations
@@ -66,10 +66,10 @@ _ASK_S: Final = (max(NodeBounds().question_ms, NodeBounds().ask_ms) + 1000) / 10
 """How long to wait for an operation that has no timeout (s). The node answers earlier."""
 
 _ROUND_MS: Final = 10_000
-"""How often a stream without outcomes sends something (ms), so that proxies and browsers keep it open."""
+"""Keepalive interval of an idle stream (ms), so that proxies and browsers keep it open."""
 
 _METHODS: Final = ("GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS", "TRACE", "QUERY", "CONNECT")
-"""All methods. Each operation decides which ones it accepts."""
+"""All HTTP methods. Each operation decides which ones it accepts."""
 
 _STATUS: Final = {
     codes.BAD_REQUEST: 400,
@@ -83,7 +83,7 @@ _STATUS: Final = {
 
 
 class Unanswered(Unavailable):
-    """The node did not answer in time. The request may still be carried out."""
+    """The node did not respond in time. The request may still be carried out."""
 
 
 class NodeGate:
@@ -93,14 +93,14 @@ class NodeGate:
         self._loop = asyncio.get_running_loop()
 
     async def ask(self, query: Callable[[OnAnswer], None], patience_s: float) -> Any:
-        """Call ``query(answer)`` in the node's event loop, and return or raise the answer.
+        """Call ``query(answer)`` in the node's event loop, and return or raise its result.
 
-        Raises Unanswered if there is no answer within ``patience_s``, or Unavailable if the node had not started. Then
-        it never will.
+        After ``patience_s``, raises Unanswered if the query has started. Otherwise it cancels the query and raises
+        Unavailable.
         """
         here = asyncio.get_running_loop()
         came: asyncio.Future[Any] = here.create_future()
-        # The node takes the query out, or the caller does when it gives up. Only the first of them gets it.
+        # The node pops the query to run it, and the caller pops it to cancel it. Only one of them succeeds.
         unasked = [query]
 
         def settle(value: Any) -> None:
@@ -209,7 +209,7 @@ class _HttpHandlers:
         return PlainTextResponse("alive\n")
 
     async def ready(self, request: Request) -> Response:
-        """Ask for the status of an unknown txid. The answer comes after everything committed by now is applied."""
+        """Check readiness by querying an unknown txid, which succeeds only after all committed entries are applied."""
         check_site(request)
         await self._ask(operations.STATUS, operations.TxidRequest(TxId.new()), _READY_S)
         return PlainTextResponse("ready\n")
@@ -272,7 +272,7 @@ class _HttpHandlers:
     async def _answer(
         self, operation: Operation[Any, Any], arguments: dict[str, Any], principal: Principal | None
     ) -> Response:
-        """Call the handler, and return its answer as JSON."""
+        """Call the handler, and return its response as JSON."""
         asked = operations.digested(request_of(operation, arguments))
         if operation in QUESTIONS:
             return JSONResponse(of_answer(operation, asked, await self._cluster().served[operation](asked)))
@@ -333,7 +333,7 @@ class _HttpHandlers:
 
 
 async def _awaited(request: Request, answering: Coroutine[Any, Any, Response]) -> Response:
-    """The result of ``answering``.
+    """Return the result of ``answering``.
 
     Raises ClientDisconnect if the client disconnects; the node still finishes its part.
     """
@@ -356,7 +356,7 @@ async def _awaited(request: Request, answering: Coroutine[Any, Any, Response]) -
 async def arguments_in(
     request: Request, served: Mapping[str, Operation[Any, Any]]
 ) -> tuple[Operation[Any, Any], dict[str, Any]]:
-    """The operation that was requested, out of ``served``, and its parameters."""
+    """Return the operation that was requested, out of ``served``, and its parameters."""
     check_host(request)
     operation = served.get(request.path_params["name"])
     if operation is None:

@@ -1,4 +1,4 @@
-"""Requests and answers of the operations as JSON, and their OpenAPI description.
+"""Requests and responses of the operations as JSON, and their OpenAPI description.
 
 Parameters are checked by the same fields as on the client port. Unknown and repeated keys are refused.
 """
@@ -44,7 +44,7 @@ _LEFT_OUT: Final[dict[type, dict[str, Any]]] = {
 
 
 def left_out(operation: Operation[Any, Any]) -> Mapping[str, Any]:
-    """The optional parameters, with their defaults."""
+    """Return the optional parameters, with their defaults."""
     return {**operation.request._field_defaults, **_LEFT_OUT.get(operation.request, {})}
 
 
@@ -62,20 +62,20 @@ def read_object(body: bytes) -> dict[str, Any]:
 
 
 def _has_too_many_items(body: bytes) -> bool:
-    """Whether ``body`` has more values than a frame may have.
+    """Return whether ``body`` has more values than a frame may have.
 
     Parsing them would block the whole process, even decisions.
     """
     if _marks(body) <= limits.FRAME_ITEMS_MAX:
         return False
     bare = body.replace(rb"\\", b"").replace(rb"\"", b"")
-    if bare.count(b'"') > 4 * limits.FRAME_ITEMS_MAX:  # an item has at most a name and a text, with two marks each
+    if bare.count(b'"') > 4 * limits.FRAME_ITEMS_MAX:  # an item has at most two strings, with two quotes each
         return True
     return _marks(b"".join(bare.split(b'"')[::2])) > limits.FRAME_ITEMS_MAX
 
 
 def _marks(text: bytes) -> int:
-    """The number of characters that can precede a value. There is one before every value."""
+    """Count the commas and opening brackets. One of them precedes every value."""
     return sum(map(text.count, (b",", b"[", b"{")))
 
 
@@ -93,7 +93,7 @@ def _no_number(text: str) -> None:
 
 
 def of_text(operation: Operation[Any, Any], pairs: Iterable[tuple[str, str]]) -> dict[str, Any]:
-    """The parameters of a query. A list is written as repeated parameters: ``?branches=a&branches=b``."""
+    """Return the parameters of a query. A list is written as repeated parameters: ``?branches=a&branches=b``."""
     hints = _hints_of(operation.request)
     lists: dict[str, list[str]] = {}
     others = []
@@ -158,12 +158,12 @@ def _value(name: str, value: Any) -> Any:
 
 
 def timeout_s_of(operation: Operation[Any, Any], request: Any, otherwise: float) -> float:
-    """How long to wait for the answer (s): slightly longer than the node takes."""
+    """Return how long to wait for the response (s): slightly longer than the node takes."""
     return otherwise if operation.timeout_at < 0 else request[operation.timeout_at] / 1000 + 1
 
 
 def of_answer(operation: Operation[Any, Any], request: Any, answer: Any) -> Any:
-    """The answer of a handler as JSON. An outcome also gets its txid, and an abort its cause."""
+    """Return the response of a handler as JSON. An outcome also gets its txid, and an abort its cause."""
     if isinstance(answer, TxnStatus):
         outcome = {"txid": str(request.txid), **_plain(answer)}
         if answer.cause is None and answer.code is None:
@@ -209,7 +209,7 @@ _DONE: Final = {"description": "The request succeeded", "content": {"application
 
 
 def described(served: Iterable[Operation[Any, Any]]) -> dict[str, Any]:
-    """The OpenAPI description of these operations."""
+    """Return the OpenAPI description of these operations."""
     return {
         "openapi": "3.1.0",
         "info": {"title": "raftcoord", "version": __version__},
@@ -246,11 +246,11 @@ def _path(operation: Operation[Any, Any]) -> dict[str, Any]:
 
 
 def _parameters(operation: Operation[Any, Any]) -> dict[str, Any]:
-    """The JSON schemas of the parameters, from the fields that check them."""
+    """Return the JSON schemas of the parameters, from the fields that check them."""
     hints = get_type_hints(operation.request, include_extras=True)
     return {name: hints[name].__metadata__[0].schema for name in operation.names}
 
 
 def _bare(schema: dict[str, Any]) -> dict[str, Any]:
-    """The schema without null. A query leaves such a parameter out instead."""
+    """Return the schema without null. A query leaves such a parameter out instead."""
     return schema["anyOf"][0] if "anyOf" in schema else schema

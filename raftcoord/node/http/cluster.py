@@ -1,8 +1,8 @@
-"""Questions about the whole cluster over HTTP, such as those of the dashboard.
+"""Cluster-wide queries over HTTP, such as those used by the dashboard.
 
-The HTTP server asks all nodes through their client ports, like any other client, so the event loop of this node is not
-blocked. A node that does not answer delays the result only for a moment, and is listed with the reason. Searches are
-limited, and the answer says how far they went.
+The HTTP server queries all nodes through their client ports, like any other client, so this node's event loop is not
+blocked. An unresponsive node delays the result only briefly, and is listed with its error. Searches are bounded, and
+the response reports how far they got.
 """
 
 from __future__ import annotations
@@ -65,9 +65,9 @@ QUESTIONS: Final = (CLUSTER, WHY, WAITING, SEARCH, ATTEMPTS)
 
 
 class ClusterNodes(NamedTuple):
-    """The addresses of the nodes. ``pages``: their HTTP addresses, if any; ``resources``: the names of the databases.
+    """The nodes' client addresses, their HTTP addresses (``pages``), and the database names (``resources``).
 
-    ``keyring``: the credentials for the client ports; None without TLS.
+    ``keyring`` holds the credentials for the client ports; None without TLS.
     """
 
     name: str
@@ -79,14 +79,14 @@ class ClusterNodes(NamedTuple):
 
 
 def nodes_of(config: Config, keyring: Keyring | None = None) -> ClusterNodes:
-    """The nodes in cluster.yaml."""
+    """Return the nodes in cluster.yaml."""
     endpoints = [NodeAddress(node.client.host, node.client.port, node.name) for node in config.nodes]
     pages = {str(node.name): str(node.http) for node in config.nodes if node.http}
     return ClusterNodes(config.cluster, endpoints, pages, [each.name for each in config.resources], keyring, config)
 
 
 class ClusterHandlers:
-    """Answers the questions in ``QUESTIONS``. Must be created and used in the event loop of the HTTP server."""
+    """Serves the operations in ``QUESTIONS``. Must be created and used in the HTTP server's event loop."""
 
     def __init__(self, nodes: ClusterNodes) -> None:
         self._nodes = nodes
@@ -128,7 +128,7 @@ class ClusterHandlers:
         return (await self.client.why(request.txid, timeout=_WHY_S)).to_json()
 
     async def _attempts(self, request: lookups.LookUpRequest) -> dict[str, Any]:
-        """The transactions with this key, newest first, and the home databases that were or were not searched."""
+        """Return the transactions with this key, newest first, and the searched and unreachable databases."""
         searched, silent = await self.client._look_up(request.text)
         rows = [
             {**row._asdict(), "home": home}
@@ -139,7 +139,7 @@ class ClusterHandlers:
         return {"rows": sorted(rows, key=lambda row: -row["at_ms"]), "searched": list(searched), "silent": silent}
 
     async def _search(self, request: Search) -> dict[str, Any]:
-        """``looked``: how many transactions were searched, newest first; ``all``: whether there are no more."""
+        """Search transactions, newest first. ``looked`` counts those scanned, and ``all`` is true if none remain."""
         found: list[Row] = []
         looked, before, is_all = 0, None, False
         while len(found) < _SHOWN and looked < _SEARCHED_MAX and not is_all:
@@ -157,9 +157,9 @@ class ClusterHandlers:
     # -- open transactions ----------------------------------------------------------------------------------------
 
     async def _waiting(self, request: operations.EmptyRequest) -> dict[str, Any]:
-        """The oldest open transactions, and for each branch that they wait for: why, and what to do.
+        """Return the oldest open transactions, and for each branch that they wait for: why, and what to do.
 
-        ``all``: whether the list is complete, so that the counts are exact.
+        ``all`` indicates whether the list is complete, so that the counts are exact.
         """
         rows, is_all = await waiting(self.client)
         waits: dict[str, list[Row]] = {}

@@ -34,7 +34,7 @@ class _DelegatedClose:
 
 
 class BoundedProtocol(H11Protocol):
-    """A connection that is closed if the client sends no request or does not read the answer.
+    """A connection that is closed if the client sends no request or does not read the response.
 
     If there are more than limits.HTTP_CONNECTIONS_MAX, the oldest idle one is closed. So health checks get through,
     however many silent clients connect.
@@ -50,8 +50,8 @@ class BoundedProtocol(H11Protocol):
         self._under = transport
         super().connection_made(cast("asyncio.Transport", _DelegatedClose(transport, self._close_after_request)))
         self.app_state = {**self.app_state, SESSION: transport.get_extra_info("tls")}
-        # asyncio does this only for sockets with an explicit protocol. Without it, every answer but the first is 40 ms
-        # late.
+        # asyncio sets TCP_NODELAY only on sockets with an explicit protocol. Without it, every response after the first
+        # is delayed by 40 ms.
         transport.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._born = self.loop.time()
         self._silent = self.loop.call_later(limits.HTTP_PATIENCE_MS / 1000, self._give_up)
@@ -123,17 +123,17 @@ class BoundedProtocol(H11Protocol):
         return not self.is_open
 
     def fault(self, reason: str) -> None:
-        """See SecuredProtocol."""
+        """Implement ``SecuredProtocol.fault``."""
         _limited_log.warning("closed the connection of %s: %s", self.client and self.client[0], reason)
         self.close(reason)
 
     def close(self, reason: str) -> None:
-        """See SecuredProtocol."""
+        """Implement ``SecuredProtocol.close``."""
         self._under.close()
 
     @property
     def is_idle(self) -> bool:
-        """Whether it has no request in progress."""
+        """Whether the connection has no request in progress."""
         return self.cycle is None or self.cycle.response_complete or self.cycle.disconnected
 
     def pause_writing(self) -> None:
@@ -147,7 +147,7 @@ class BoundedProtocol(H11Protocol):
             self._stuck.cancel()
 
     def shutdown(self) -> None:
-        """Close the connection, even during an answer without an end: a stream."""
+        """Close the connection, even during a streaming response."""
         super().shutdown()
         if self.is_idle or self.cycle.response_started:
             self._under.close()

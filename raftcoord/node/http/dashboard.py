@@ -29,7 +29,7 @@ _HEADERS: Final = {
 
 
 def routes() -> list[Route]:
-    """One route for each file. ``/`` is the page itself."""
+    """Return one route for each file. ``/`` is the page itself."""
     names = sorted(path.name for path in _FILES.iterdir() if path.suffix in _KINDS)
     return [Route("/" if name == _START else f"/{name}", partial(_send, name)) for name in names]
 

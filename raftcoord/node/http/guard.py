@@ -1,4 +1,4 @@
-"""Which HTTP requests are allowed: not those of other web pages, and with TLS only those of known callers.
+"""HTTP access control: rejects cross-origin requests and, with TLS, unauthenticated callers.
 
 Browsers let any web page send requests to this machine. Three headers tell them apart:
 
@@ -40,10 +40,7 @@ _HOST: Final = re.compile(r"(?:\[(?P<ipv6>[0-9a-f:.]+)\]|(?P<name>[0-9a-z.-]+))(
 
 
 def check_host(request: Request) -> None:
-    """Refuse a request that was addressed to another host.
-
-    With TLS any host is allowed, because the caller has proven its identity.
-    """
+    """Reject a request addressed to another host. With TLS any host is allowed, because the caller is authenticated."""
     if request.scope["scheme"] == "https":
         check_site(request)
         return
@@ -63,7 +60,7 @@ def check_site(request: Request) -> None:
 
 
 async def body_of(request: Request) -> bytes:
-    """The body of the request. Refused if it is not JSON, too large or too slow."""
+    """Read the request body. Raises HTTPException if it is not JSON, is too large or arrives too slowly."""
     kind = request.headers.get("content-type", "").partition(";")[0].strip().lower()
     if kind != "application/json":
         raise HTTPException(415, "send a JSON object with the header 'Content-Type: application/json'")
@@ -88,7 +85,7 @@ _PROBES: Final = frozenset({"/livez", "/readyz"})
 
 
 class AuthenticatedApp:
-    """``app``, but only for callers that prove their identity."""
+    """ASGI middleware that passes only authenticated requests and health checks to ``app``."""
 
     def __init__(self, app: Starlette, trust: Trust) -> None:
         self._app = app
@@ -114,7 +111,7 @@ class AuthenticatedApp:
 
 
 def principal_of(request: Request) -> Principal | None:
-    """The identity of the caller, or None without TLS."""
+    """Return the identity of the caller, or None without TLS."""
     found: Principal | None = request.scope.get(_PROVEN)
     return found
 
@@ -126,7 +123,7 @@ def check_still_proven(request: Request) -> None:
 
 
 def _token_in(header: bytes) -> Any:
-    """The token in the header, or None."""
+    """Return the token in the header, or None."""
     kind, _, token = header.decode("latin-1").partition(" ")
     if kind.lower() == "bearer":
         return token.strip()

@@ -40,13 +40,13 @@ from raftcoord.types import Cause, NodeName, State, Verdict
 CONTENT_TYPE: Final = CONTENT_TYPE_LATEST
 
 _BRANCH_ABORT_SERIES_MAX: Final = 200
-"""Participants choose their codes. Further combinations are counted with an empty branch and code."""
+"""Cap on label combinations, since participants choose their codes. The overflow has an empty branch and code."""
 
 _BOUNDS_S: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
 """The upper bounds of the buckets of every histogram (s)."""
 
 _AGES_S: Final = (10, 60, 600, 3600)
-"""Open transactions that were decided at least this long ago are counted (s)."""
+"""Thresholds for counting open transactions by the age of their decision (s)."""
 
 OTHERS: Final = "others"
 """The label of all participants beyond limits.METRICS_PARTICIPANTS_MAX."""
@@ -68,17 +68,21 @@ class StartTimes:
         self._at[what] = self._clock()
 
     def end(self, what: Any) -> float | None:
-        """How long ``what`` took (s), or None if its start is unknown."""
+        """Return how long ``what`` took (s), or None if its start is unknown."""
         at = self._at.pop(what, None)
         return None if at is None else self._clock() - at
 
 
 class Facts(NamedTuple):
-    """The state of a node at one moment.
+    """The values that a scrape reads from the node.
 
-    ``recorded``: the number of aborts and commits. ``clocks``: how far each peer's clock is ahead (ms), or None.
-    ``ages_s``: how long ago the oldest METRICS_OPEN_MAX open transactions were decided. ``queues``: the length and the
-    limit of each queue. ``outstanding``: how many of those transactions wait for each database.
+    Attributes:
+        status: The node's status.
+        recorded: The number of aborts and commits.
+        clocks: How far each peer's clock is ahead (ms), or None.
+        ages_s: Decision ages of the oldest METRICS_OPEN_MAX open transactions.
+        queues: The length and limit of each queue.
+        outstanding: How many of those open transactions wait for each database.
     """
 
     status: NodeStatus
@@ -92,7 +96,8 @@ class Facts(NamedTuple):
 class Metrics(Collector):
     """Observes one node in its event loop. The thread that serves HTTP reads the result.
 
-    ``queues``: see Facts. ``clock``: seconds, monotonic. ``data_dir``: the node's directory, for the free disk space.
+    For ``queues``, see Facts. ``clock`` is a monotonic clock (s). ``data_dir`` is the node's directory, for the free
+    disk space.
     """
 
     def __init__(
@@ -140,7 +145,7 @@ class Metrics(Collector):
             registry=registry,
         )
         self._branch_abort_labels: set[tuple[str, str, str]] = set()
-        for cause in Cause:  # starts at 0, so that the first one is an increase
+        for cause in Cause:  # initialize to 0, so that the first abort shows as an increase
             self._aborts.labels(cause.value)
         self._postponed = Counter(
             "raftcoord_postponed_outcomes",
@@ -154,7 +159,7 @@ class Metrics(Collector):
             registry=registry,
         )
         for operation in OPERATIONS:
-            if operation.settles:  # starts at 0 too, because an alert looks for the first one
+            if operation.settles:  # also initialized to 0, because an alert fires on the first increase
                 self._refused.labels(operation.name, InDoubt.__name__)
         self._leaders = Counter(
             "raftcoord_leader_changes", "New leaders, or new terms of a leader, as seen by this node", registry=registry
@@ -181,7 +186,7 @@ class Metrics(Collector):
     def facts(self, status: NodeStatus) -> Facts:
         """Collect the state of the node.
 
-        Must be called in the node's event loop. ``status``: the node's current status.
+        Must be called in the node's event loop. ``status`` is the node's current status.
         """
         ledger = self._replica.ledger
         looked = list(islice(ledger.open_decisions(), limits.METRICS_OPEN_MAX))
@@ -192,7 +197,7 @@ class Metrics(Collector):
         return Facts(status, ledger.recorded, self._replica.clock_offsets(), ages_s, self._queues(), outstanding)
 
     def text(self, facts: Facts) -> bytes:
-        """All metrics in the text format of Prometheus."""
+        """Return all metrics in the text format of Prometheus."""
         self._facts = facts
         return generate_latest(self._registry)
 
@@ -249,7 +254,7 @@ class Metrics(Collector):
     # -- reporting ------------------------------------------------------------------------------------------------
 
     def collect(self) -> Iterator[Metric]:
-        """Called by ``generate_latest``."""
+        """Yield the metrics that are computed at scrape time. Called by ``generate_latest``."""
         yield from self._of_cluster()
         yield from self._of_transactions()
         yield from self._of_machine()
@@ -332,7 +337,7 @@ class Metrics(Collector):
         yield from self._of_branches()
 
     def _of_branches(self) -> Iterator[Metric]:
-        """The problems of databases and participants.
+        """Yield the problems of databases and participants.
 
         Each series exists from the start, so that alerts see it change.
         """

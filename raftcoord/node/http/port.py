@@ -32,13 +32,16 @@ log: Final = logging.getLogger("raftcoord.http")
 
 
 def _plain_text_answer(error: NotTrusted) -> bytes:
-    """The answer to a plain-text request on a port with TLS."""
+    """Return the response to a plain-text request on a port with TLS."""
     text = "this port only speaks HTTPS: write https:// instead of http://\n"
     return f"HTTP/1.1 400 Bad Request\r\nContent-Length: {len(text)}\r\nConnection: close\r\n\r\n{text}".encode()
 
 
 def bounded_server(app: Starlette, *, lifespan: Literal["auto", "off"], trust: Trust | None = None) -> Server:
-    """A server for ``app``. ``lifespan``: see uvicorn. ``trust``: checks callers over TLS; None for plain HTTP."""
+    """Return a server for ``app``.
+
+    For ``lifespan``, see uvicorn. ``trust`` checks callers over TLS; None for plain HTTP.
+    """
 
     def secured(**options: Any) -> TlsTransport:
         assert trust is not None
@@ -47,7 +50,7 @@ def bounded_server(app: Starlette, *, lifespan: Literal["auto", "off"], trust: T
 
     config = Config(
         app if trust is None else AuthenticatedApp(app, trust),
-        http=BoundedProtocol if trust is None else secured,  # type: ignore[arg-type]  # it calls what it is given
+        http=BoundedProtocol if trust is None else secured,  # type: ignore[arg-type]  # any factory works
         # h11 refuses an incomplete head that is longer than this. The complete head has at least one more byte.
         h11_max_incomplete_event_size=limits.HTTP_HEAD_BYTES_MAX - 1,
         ws="none",
@@ -90,7 +93,7 @@ class HttpPort:
         self._socket.close()
 
     def _cluster_handlers(self) -> ClusterHandlers:
-        """Created on first use, because it must be created in the HTTP server's event loop."""
+        """Return the cluster handlers, creating them lazily because they belong to the HTTP server's event loop."""
         if self._cluster is None:
             self._cluster = ClusterHandlers(self._nodes)
         return self._cluster

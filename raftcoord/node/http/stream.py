@@ -33,12 +33,15 @@ _ID: Final = re.compile(r"(?P<cluster>[0-9a-f]{16})-(?P<index>[0-9]{1,19})", re.
 _PAUSE_S: Final = 0.2
 """The shortest time between two requests to the node (s).
 
-Under load, one answer with many outcomes costs as much as one with a single outcome.
+Under load, one response with many outcomes costs as much as one with a single outcome.
 """
 
 
 def index_in(last_id: str, cluster: str) -> int:
-    """The log index in the id of the last event received. Raises ConfigError if the id is from another cluster."""
+    """Return the log index in the id of the last event received.
+
+    Raises ConfigError if the id is from another cluster.
+    """
     read = _ID.fullmatch(last_id)
     if read is None:
         raise LocalProtocolError(
@@ -53,7 +56,7 @@ def index_in(last_id: str, cluster: str) -> int:
 
 
 def written(watched: WatchPosition, page: WatchPage, cluster: str) -> str:
-    """The events for a page. A page without outcomes still has an id, which the browser stores."""
+    """Return the events for a page. A page without outcomes still has an id, which the browser stores."""
     news = watched.take(page)
     text = []
     for each, following in itertools.pairwise([*news, None]):
@@ -86,9 +89,9 @@ async def _events(
 
 
 class OutcomeStream(StreamingResponse):
-    """The response.
+    """A streaming response of outcome events.
 
-    ``first``: the page after index ``after``; ``ask``: gets the next one; ``ended()``: called once at the end.
+    ``first`` is the page after index ``after``, ``ask`` fetches the next page, and ``ended`` is called once at the end.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""Notes once more."""
+"""The reference model of the notes table."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A table that is there for the test alone: the last text under each name."""
+"""A test-only table that keeps the latest text for each name."""
 
 from __future__ import annotations
 
