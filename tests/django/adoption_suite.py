@@ -1,8 +1,12 @@
-"""The habits of existing projects: Django's options, forms, tenants and API frameworks. It runs like suite.py."""
+"""Tests for features of existing projects: Django's options, forms, tenants and API frameworks.
+
+Like suite.py, this file runs inside a copy of the example shop.
+"""
 
 from __future__ import annotations
 
 import re
+import sys
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -35,7 +39,7 @@ from ninja.testing import TestClient as NinjaClient
 from rest_framework import authentication, exceptions, parsers, views, viewsets
 from rest_framework.decorators import api_view
 from rest_framework.response import Response
-from shop.models import Order
+from shop.models import Item, Order
 from test_suite import COMMITS, KEY, ROLLS_BACK, either, order, provider  # noqa: F401
 
 from raftcoord import Aborted, LocalProtocolError, Refused, Unavailable
@@ -43,6 +47,7 @@ from raftcoord.client.txn.request import Request
 from raftcoord.django import atomic, conf, form_key, runtime, task, tx
 from raftcoord.integrations import django as integration
 from raftcoord.processes.ports import free_ports
+from raftcoord.testing import receipt
 from tests.steps import provider as providers
 from tests.steps.provider import charge, fail_once
 from tests.support.pages import block
@@ -55,7 +60,7 @@ TEMPLATES = [{"BACKEND": "django.template.backends.django.DjangoTemplates"}]
 
 
 def serve(view: Any) -> Callable[..., Any]:
-    """Make ``view`` the only one. Returns a function that sends it a request."""
+    """Route the root URL to ``view``, and return a function that sends it a request."""
     urlpatterns[:] = [path("", view)]
     clear_url_caches()
 
@@ -84,7 +89,7 @@ def atomic_requests(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @EITHER
-def test_atomic_takes_the_options_of_django() -> None:
+def test_atomic_accepts_django_options() -> None:
     atomic(lambda: Order.objects.create(item="bare"))()
     shared = atomic(using="default")
     with shared:
@@ -101,7 +106,7 @@ def test_atomic_takes_the_options_of_django() -> None:
 
 
 @ROLLS_BACK
-def test_block_over_one_database_is_a_savepoint_in_a_transaction_of_django() -> None:
+def test_single_alias_block_in_django_atomic_is_savepoint() -> None:
     with transaction.atomic():
         atomic("default")(Order.objects.create)(item="kept")
         with pytest.raises(LocalProtocolError, match="outermost"), atomic("default"):
@@ -138,7 +143,7 @@ def test_each_placement_works_under_atomic_requests(atomic_requests: None) -> No
 
 
 @EITHER
-def test_atomic_requests_still_covers_other_methods_and_called_functions(atomic_requests: None) -> None:
+def test_atomic_requests_still_covers_undecorated_methods(atomic_requests: None) -> None:
     class Buy(View):
         @atomic
         def post(self, request: Any) -> Any:
@@ -159,7 +164,7 @@ def test_atomic_requests_still_covers_other_methods_and_called_functions(atomic_
 
 
 def after(earlier: Callable[[], object], decorator: Any, handler: Callable[[], object]) -> Any:
-    """A view whose ``dispatch`` calls ``earlier`` before the decorated method."""
+    """Return a view whose ``dispatch`` calls ``earlier`` before the decorated method."""
 
     class Buy(View):
         def dispatch(self, request: Any) -> Any:
@@ -174,7 +179,7 @@ def after(earlier: Callable[[], object], decorator: Any, handler: Callable[[], o
 
 
 @EITHER
-def test_write_before_the_handler_commits_only_with_it(atomic_requests: None) -> None:
+def test_write_in_dispatch_commits_with_handler(atomic_requests: None) -> None:
     cards, hooks = ["visa", "declined"], []
 
     def spend_voucher() -> None:
@@ -202,9 +207,7 @@ def run_sql(sql: str) -> None:
 
 
 @COMMITS
-def test_write_that_looks_like_a_query_rolls_back_with_the_handler(
-    raftcoord_django: Any, atomic_requests: None
-) -> None:
+def test_writing_select_rolls_back_with_handler(raftcoord_django: Any, atomic_requests: None) -> None:
     Order.objects.create(item="voucher")
     writes = ["WITH used AS (SELECT 1) DELETE FROM shop_order"]
     if connection.vendor == "postgresql":
@@ -219,7 +222,7 @@ def test_write_that_looks_like_a_query_rolls_back_with_the_handler(
 
 
 @COMMITS
-def test_handler_is_retried_only_if_the_request_has_only_read(raftcoord_django: Any, atomic_requests: None) -> None:
+def test_handler_is_retried_only_after_read_only_dispatch(raftcoord_django: Any, atomic_requests: None) -> None:
     def fails_once() -> None:
         if errors:
             raise errors.pop()
@@ -247,7 +250,7 @@ def test_handler_is_retried_only_if_the_request_has_only_read(raftcoord_django: 
 
 
 @COMMITS
-def test_outage_during_the_handler_gives_503(raftcoord_django: Any, atomic_requests: None) -> None:
+def test_outage_during_handler_returns_503(raftcoord_django: Any, atomic_requests: None) -> None:
     def lose_database() -> None:
         outage.setitem(connection.settings_dict, "PORT", free_ports(1)[0])
         run_sql("SELECT pg_terminate_backend(pg_backend_pid())")
@@ -260,7 +263,7 @@ def test_outage_during_the_handler_gives_503(raftcoord_django: Any, atomic_reque
 
 
 @COMMITS
-def test_handler_keeps_the_local_settings_of_its_request(raftcoord_django: Any, atomic_requests: None) -> None:
+def test_handler_keeps_set_local_settings(raftcoord_django: Any, atomic_requests: None) -> None:
     if connection.vendor == "postgresql":
         run = connection.cursor().execute
         view = after(lambda: run("SET LOCAL app.tenant = north"), atomic, lambda: run("SHOW app.tenant").fetchone())
@@ -268,7 +271,7 @@ def test_handler_keeps_the_local_settings_of_its_request(raftcoord_django: Any, 
 
 
 @ROLLS_BACK
-def test_timeout_inside_a_transaction_of_django_logs_a_warning(caplog: Any) -> None:
+def test_timeout_inside_django_atomic_logs_warning(caplog: Any) -> None:
     with transaction.atomic(), atomic("default"), atomic("default", timeout=3):
         assert caplog.text.count("does not apply") == 1
 
@@ -283,7 +286,7 @@ def checkout(request: Any) -> Any:
 
 
 @EITHER
-def test_form_can_roll_back_and_show_its_page(settings: Any) -> None:
+def test_form_view_responds_after_set_rollback(settings: Any) -> None:
     settings.TEMPLATES = TEMPLATES
     page = engines["django"].from_string("{% load raftcoord %}{% idempotency_key %}")
     form = dict(re.findall(r'name="(.*?)" value="(.*?)"', page.render()))
@@ -298,7 +301,7 @@ def test_form_can_roll_back_and_show_its_page(settings: Any) -> None:
 
 
 @EITHER
-def test_suppressed_database_error_does_not_return_the_success_page() -> None:
+def test_suppressed_database_error_raises_aborted() -> None:
     @atomic
     def view(request: Any) -> Any:
         with transaction.atomic():
@@ -330,7 +333,7 @@ def test_double_click_waits_for_the_first_response(raftcoord_django: Any, monkey
 
 
 @ROLLS_BACK
-def test_form_commits_its_session_with_the_key() -> None:
+def test_form_session_commits_with_key() -> None:
     request = RequestFactory().post("/", {"idempotency_key": "k"})
     request.session = SessionStore()
     request.session.create()
@@ -339,7 +342,7 @@ def test_form_commits_its_session_with_the_key() -> None:
 
 
 @COMMITS
-def test_statuses_that_roll_back_are_an_option(raftcoord_django: Any, caplog: Any) -> None:
+def test_rollback_statuses_option(raftcoord_django: Any, caplog: Any) -> None:
     def view(request: Any) -> Any:
         return HttpResponse(order("visa"), status=500)
 
@@ -355,7 +358,7 @@ def test_statuses_that_roll_back_are_an_option(raftcoord_django: Any, caplog: An
 
 
 @ROLLS_BACK
-def test_application_renders_errors() -> None:
+def test_render_error_replaces_default_response() -> None:
     for key in (KEY, None):
         decorator = atomic(key=key, render_error=lambda _, failure: HttpResponse(failure.body["code"]))
         assert serve(decorator(lambda _: order("declined")))().content == b"CardDeclined"
@@ -381,7 +384,7 @@ def double_total(get_response: Any) -> Any:
 
 
 @ROLLS_BACK
-def test_stored_page_has_the_context_of_middleware(settings: Any) -> None:
+def test_stored_response_includes_middleware_context(settings: Any) -> None:
     settings.TEMPLATES, settings.MIDDLEWARE = TEMPLATES, [f"{__name__}.double_total", f"{__name__}.AddTotal"]
     page = engines["django"].from_string("{{ total }}")
     send = serve(atomic(key=KEY)(lambda request: TemplateResponse(request, page, {"total": 0})))
@@ -409,7 +412,7 @@ def test_template_middleware_runs_once(settings: Any) -> None:
 
 
 @EITHER
-def test_tenants_and_kinds_of_users_do_not_share_responses(monkeypatch: Any) -> None:
+def test_tenants_and_user_models_do_not_share_responses(monkeypatch: Any) -> None:
     def send(host: str, kind: str = "User", key: str = "k", **options: Any) -> int:
         request = RequestFactory().post("/", headers={KEY: key, "Host": host})
         request.user = type(kind, (), {"pk": 1})()
@@ -422,7 +425,7 @@ def test_tenants_and_kinds_of_users_do_not_share_responses(monkeypatch: Any) -> 
 
 
 @ROLLS_BACK
-def test_replay_follows_the_authentication_of_the_framework() -> None:
+def test_replay_requires_framework_authentication() -> None:
     keyed, partners = atomic(key=KEY), {}
 
     class NinjaKey(APIKeyHeader):
@@ -465,7 +468,7 @@ def test_replay_follows_the_authentication_of_the_framework() -> None:
 
 
 @ROLLS_BACK
-def test_ninja_handler_is_serialised_before_the_commit() -> None:
+def test_ninja_response_is_serialised_before_commit() -> None:
     router = ninja.Router()
     for name, status in (("good", 201), ("bad", 402)):
         router.post(name, response={status: int})(atomic(key=KEY)(lambda request: order("visa")))
@@ -495,7 +498,7 @@ def test_equal_requests_are_replayed() -> None:
 
 @ROLLS_BACK
 @pytest.mark.parametrize("is_read_early", [False, True])
-def test_other_upload_is_refused(is_read_early: bool) -> None:
+def test_key_reuse_with_different_upload_returns_422(is_read_early: bool) -> None:
     class Payroll(views.APIView):
         parser_classes = (parsers.FileUploadParser,)
 
@@ -512,7 +515,7 @@ def test_other_upload_is_refused(is_read_early: bool) -> None:
 
 
 @ROLLS_BACK
-def test_view_reads_its_body_as_without_a_key() -> None:
+def test_key_does_not_affect_body_parsing() -> None:
     view = atomic(key=KEY)(lambda request: HttpResponse(hash(request.read())))
     form = encode_multipart("x", {"a": "1"}), "multipart/form-data; boundary=x"
     for name, each in (("django", view), ("rest", api_view(["POST"])(view))):
@@ -528,9 +531,7 @@ def greet(key: str) -> None:
 
 
 @EITHER
-def test_task_has_the_language_and_time_zone_of_its_request(
-    request: Any, django_capture_on_commit_callbacks: Any
-) -> None:
+def test_task_inherits_language_and_time_zone(request: Any, django_capture_on_commit_callbacks: Any) -> None:
     with django_capture_on_commit_callbacks(execute=True):
         for zone in ("Asia/Tokyo", timezone.get_fixed_timezone(-90)):
             with translation.override("de"), timezone.override(zone), atomic():
@@ -541,7 +542,7 @@ def test_task_has_the_language_and_time_zone_of_its_request(
 
 
 @COMMITS
-def test_flush_deletes_keys_and_tasks_but_no_pending_refund(raftcoord_django: Any) -> None:
+def test_flush_deletes_keys_and_tasks_but_keeps_undos(raftcoord_django: Any) -> None:
     buy = atomic(key=lambda: "k")(lambda: order("visa"))
     first = buy()
     emit_post_migrate_signal(0, False, "default")
@@ -556,7 +557,7 @@ def test_flush_deletes_keys_and_tasks_but_no_pending_refund(raftcoord_django: An
 
 
 @ROLLS_BACK
-def test_check_names_a_read_only_alias() -> None:
+def test_check_reports_read_only_alias() -> None:
     if connection.vendor == "postgresql":
         connections["stock"].cursor().execute("SET TRANSACTION READ ONLY")
     found = [each.msg for each in checks.run_checks(databases=["default", "stock"]) if each.id == "raftcoord.W004"]
@@ -564,7 +565,7 @@ def test_check_names_a_read_only_alias() -> None:
 
 
 @COMMITS
-def test_error_for_a_second_alias_names_the_setting(raftcoord_django: Any, monkeypatch: Any) -> None:
+def test_duplicate_alias_error_names_databases_setting(raftcoord_django: Any, monkeypatch: Any) -> None:
     if connection.vendor == "postgresql":
         stock = connections["stock"]
         with monkeypatch.context() as patch:
@@ -576,16 +577,43 @@ def test_error_for_a_second_alias_names_the_setting(raftcoord_django: Any, monke
 
 
 @ROLLS_BACK
-def test_separate_url_is_not_used_for_a_test_database(settings: Any) -> None:
+def test_urls_setting_is_ignored_for_test_database(settings: Any) -> None:
     settings.RAFTCOORD = {"URLS": {"default": "sqlite:///real.db"}}
     assert conf.load().url("default") == conf.url_of("default")
 
 
 @ROLLS_BACK
-def test_form_of_the_guide(settings: Any) -> None:
+def test_guide_form_view_commits_once(settings: Any) -> None:
     pages = {"checkout.html": "{{ error }}", "error.html": "{{ code }}"}
     settings.TEMPLATES = [TEMPLATES[0] | {"OPTIONS": {"loaders": [("django.template.loaders.locmem.Loader", pages)]}}]
-    exec(block("python forms"), names := {"__name__": "guide", "Order": Order, "charge": charge})
+    names = {"__name__": "guide", "Order": Order, "charge": charge, "confirm": providers.confirm}
+    exec(block("python forms"), names)
     serve(names["checkout"])
     sent = [Client().post("/", {"idempotency_key": "k", "card": card}) for card in ("declined", "visa", "other")]
     assert ([each.content for each in sent], items()) == ([b"Try another card.", b"", b"KeyReused"], ["tea"])
+
+
+@ROLLS_BACK
+def test_guide_checkout_charges_once(monkeypatch: pytest.MonkeyPatch, django_user_model: Any) -> None:
+    monkeypatch.setitem(sys.modules, "payments", providers)
+    names: dict[str, Any] = {"__name__": "guide"}
+    exec(block("python django_checkout"), names)
+    for _ in range(2):
+        request = RequestFactory().post("/", {"item": "tea", "card": "visa"}, headers={KEY: "k"})
+        request.user = django_user_model(pk=1)
+        assert names["buy"](request).status_code == 201
+    assert (items(), providers.current.paid) == (["tea"], [950])
+
+
+@ROLLS_BACK
+def test_services_guide_views_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    for app in ("stock", "orders"):
+        monkeypatch.setitem(sys.modules, f"{app}.models", sys.modules["shop.models"])
+    monkeypatch.setattr("requests.post", lambda url, headers, **_: HttpResponse(headers=receipt(headers)))
+    names: dict[str, Any] = {"__name__": "guide"}
+    # This project has its own database named "stock", so the service needs another name.
+    caller = block("python", "# orders/views.py").replace('"stock"', '"warehouse"')
+    exec(block("python", "# stock/views.py") + caller, names)
+    Item.objects.create(name="tea", amount=1)
+    form = "k", "item=tea", "application/x-www-form-urlencoded"
+    assert [serve(names[view])(*form).status_code for view in ("take", "take", "checkout")] == [200, 409, 201]

@@ -16,7 +16,7 @@ SOURCE = ROOT / "docs" / "examples" / "django_shop"
 
 
 class Example:
-    """``settings``: replace those of the shop."""
+    """A temporary copy of the example shop. Keyword arguments override its Django settings."""
 
     def __init__(self, directory: Path, **settings: object) -> None:
         self.path = Path(
@@ -30,7 +30,7 @@ class Example:
             file.write(f"\n{code}\n")
 
     def run(self, *arguments: str) -> str:
-        """The output of Python with these arguments, which must succeed."""
+        """Run Python with these arguments, assert that it succeeds, and return its output."""
         done = subprocess.run(
             [sys.executable, *arguments],
             cwd=self.path,
@@ -48,7 +48,7 @@ class Example:
 
 
 def entry(server: DatabaseServer, name: str) -> dict[str, Any]:
-    """The entry of DATABASES for a database on ``server``."""
+    """Return the DATABASES entry for a database on ``server``."""
     url = urlsplit(server.url())
     engine = f"django.db.backends.{server.database.django}"
     return {"ENGINE": engine, "NAME": name, "USER": url.username, "HOST": url.hostname, "PORT": url.port}

@@ -1,4 +1,4 @@
-"""The Django app, in the shop of docs/examples. A process has one set of settings, so each test starts its own."""
+"""Tests of the Django app in the example shop. Django's settings are global, so each test uses a subprocess."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ bare("wrong")
     assert [line.split(":")[1] for line in output.splitlines() if ": error:" in line] == ["5", "7"], output
 
 
-def test_guide_shows_the_code_of_the_shop() -> None:
+def test_tutorial_code_matches_example_shop() -> None:
     assert block("python shop/views.py") == (SOURCE / "shop" / "views.py").read_text()
     assert block("python shop/tests.py") in (SOURCE / "shop" / "tests.py").read_text()
 
@@ -98,9 +98,7 @@ with connection.cursor() as cursor:
 
 
 @pytest.mark.parametrize("kind", ["sqlite", "mariadb", pytest.param("postgresql", marks=pytest.mark.nightly)])
-def test_task_in_a_django_transaction_can_be_the_first_use(
-    kind: str, tmp_path: Path, request: pytest.FixtureRequest
-) -> None:
+def test_after_commit_works_before_tables_exist(kind: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
     """Neither the node nor raftcoord's tables exist yet."""
     shop = Example(tmp_path, RAFTCOORD={"DATABASES": ["default"]})
     if kind != "sqlite":
@@ -116,5 +114,5 @@ def test_task_in_a_django_transaction_can_be_the_first_use(
 
 
 @pytest.mark.nightly
-def test_atomic_passes_the_transaction_tests_of_django() -> None:
+def test_atomic_passes_django_transaction_tests() -> None:
     assert upstream.main() == 0

@@ -25,7 +25,7 @@ def shown(name: str) -> None:
 
 
 def run(name: str, patch: pytest.MonkeyPatch, config: Config, shop: Shop, drivers: tuple[str, str]) -> Any:
-    """The recipe as a module, with its environment, in the directory of cluster.yaml."""
+    """Import and return the recipe, after setting its database URLs and changing to cluster.yaml's directory."""
     assert config.path is not None
     patch.chdir(config.path.parent)
     patch.syspath_prepend(str(RECIPES))

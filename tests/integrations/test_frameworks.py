@@ -1,4 +1,4 @@
-"""Runs each example of docs/guides/frameworks.md as written, in its own process, and checks the committed data."""
+"""Runs the manual's two-database framework examples in subprocesses, and checks the committed data."""
 
 from __future__ import annotations
 
@@ -25,13 +25,14 @@ from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.processes.local_cluster import LocalCluster
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.integrations.world import Banks
+from tests.support.pages import block
 from tests.support.paths import ROOT, program_environment
 from tests.support.until import until
 
-DOCS = "".join((ROOT / "docs" / "guides" / page).read_text() for page in ("frameworks.md", "django.md"))
-EXAMPLES = dict(re.findall(r"^```python (?!forms|tenants)(\w+)\n(.*?)^```$", DOCS, re.MULTILINE | re.DOTALL))
+NAMES = ("fastapi", "flask", "celery", "celery_submit", "alembic", "zope", "django", "middleware")
+EXAMPLES = {name: block(f"python {name}") for name in NAMES}
 BUYING = [name for name in EXAMPLES if name not in ("celery_submit", "alembic")]
-"""Those that take 10 from alice in the billing database, and write an order."""
+"""The examples that debit alice by 10 in the billing database and insert an order."""
 
 DJANGO_MODELS = """
 import os
@@ -192,7 +193,7 @@ def banks(the_banks: Banks) -> Banks:
 
 
 def visit(banks: Banks, directory: Path, framework: str, fate: str) -> str:
-    """The output of the example. Its cluster.yaml is the one of the tests."""
+    """Run the example against the test cluster, and return its output."""
     shop = directory / "shop"
     shop.mkdir(exist_ok=True)
     models = DJANGO_MODELS if framework in ("django", "middleware") else SQLALCHEMY_MODELS
@@ -228,15 +229,19 @@ def orders(banks: Banks) -> list[tuple[object, ...]]:
     return banks.orders.sql("SELECT customer, amount FROM orders")
 
 
-def test_every_block_of_the_docs_is_an_example_that_is_run() -> None:
+def test_every_code_block_has_a_test() -> None:
     assert EXAMPLES.keys() == VISITS.keys()
-    # tests/steps/test_fastapi.py and tests/django run three more. The one for tenants needs django-tenants.
-    assert DOCS.count("```python") == len(EXAMPLES) + 4
+    pages = ["guides/frameworks", "guides/flask", "reference/older-django"]
+    pages += [f"{folder}/{name}" for folder in ("guides", "reference") for name in ("django", "fastapi")]
+    text = "".join((ROOT / "docs" / f"{page}.md").read_text() for page in pages)
+    others = [name for name in re.findall(r"^```python ?(.*)", text, re.MULTILINE) if name not in EXAMPLES]
+    # tests/steps/test_guides.py runs seven, and tests/django three. The one for tenants needs django-tenants.
+    assert len(others) == 11, others
 
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("framework", BUYING)
-def test_the_example_of_the_docs_runs_as_written(banks: Banks, client: Client, tmp_path: Path, framework: str) -> None:
+def test_example_commits_both_databases(banks: Banks, client: Client, tmp_path: Path, framework: str) -> None:
     told = visit(banks, tmp_path, framework, "COMMIT")
     assert told.replace('"', "") == "200 bought\n"
     assert (banks.ledger.balance(), orders(banks)) == (90, [("alice", 10)])
@@ -245,7 +250,7 @@ def test_the_example_of_the_docs_runs_as_written(banks: Banks, client: Client, t
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("framework", BUYING)
-def test_a_response_matches_the_committed_state(banks: Banks, client: Client, tmp_path: Path, framework: str) -> None:
+def test_aborted_example_returns_503(banks: Banks, client: Client, tmp_path: Path, framework: str) -> None:
     told = visit(banks, tmp_path, framework, "ABORT")
     assert re.search(r"^503 .*(transaction [0-9a-f-]+ was aborted|decided-elsewhere)", told), told
     assert (banks.ledger.balance(), orders(banks)) == (100, [])
@@ -253,10 +258,8 @@ def test_a_response_matches_the_committed_state(banks: Banks, client: Client, tm
 
 
 @pytest.mark.nightly
-def test_a_task_whose_worker_is_killed_after_the_commit_is_done_once(
-    banks: Banks, client: Client, tmp_path: Path
-) -> None:
-    """The broker delivers it again under the same id."""
+def test_redelivered_celery_task_commits_once(banks: Banks, client: Client, tmp_path: Path) -> None:
+    """The worker is killed after the commit, and the task runs again with the same id."""
     visit(banks, tmp_path, "celery", "KILL")
     assert (banks.ledger.balance(), orders(banks)) == (90, [("alice", 10)])
     assert visit(banks, tmp_path, "celery", "COMMIT") == "200 bought\n"
@@ -264,7 +267,7 @@ def test_a_task_whose_worker_is_killed_after_the_commit_is_done_once(
 
 
 @pytest.mark.nightly
-def test_a_task_over_participants_is_done_once(
+def test_redelivered_celery_task_submits_once(
     banks: Banks, client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("CREATED_MS", str(time.time_ns() // 1_000_000))
@@ -280,7 +283,7 @@ def test_a_task_over_participants_is_done_once(
         cluster.kill_participant("bank")
 
 
-def test_alembic_leaves_the_tables_of_marks_alone(banks: Banks) -> None:
+def test_alembic_filter_excludes_marker_table(banks: Banks) -> None:
     names: dict[str, Any] = {}
     exec(EXAMPLES["alembic"], names)
     engine = create_engine(SQLALCHEMY_SETTINGS.partition('ORDERS = "')[2].strip(' "\n').format(my=banks.orders))

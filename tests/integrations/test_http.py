@@ -1,4 +1,4 @@
-"""The responses of a web application. One table defines them, and every page and recipe follows it."""
+"""Tests of the mapping from errors to HTTP responses, and of its use in the manual."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ TXID = TxId.new()
 INNER = "node n1 at 10.0.0.1:7501 does not answer; run: raftcoord doctor"
 
 
-def test_a_customer_reads_what_to_do_and_the_log_has_the_rest(caplog: pytest.LogCaptureFixture) -> None:
+def test_error_details_are_logged_but_not_returned(caplog: pytest.LogCaptureFixture) -> None:
     errors = (Aborted(TXID, INNER), Unavailable(INNER), Overloaded(INNER), InDoubt(TXID, INNER))
     for error in errors:
         caplog.clear()
@@ -31,21 +31,21 @@ def test_a_customer_reads_what_to_do_and_the_log_has_the_rest(caplog: pytest.Log
         assert INNER in caplog.text
 
 
-def test_only_requests_that_changed_nothing_are_answered_with_5xx() -> None:
+def test_retryable_errors_return_503() -> None:
     for error in (Aborted(TXID, "no"), Unavailable("no node"), Overloaded("busy")):
         _, status, headers = answer(error)
         assert (status, headers) == (503, {"Retry-After": "1"})
 
 
 @pytest.mark.parametrize("cause", AbortCause)
-def test_a_refusal_is_409_and_everything_else_can_be_repeated(cause: AbortCause) -> None:
+def test_abort_cause_selects_409_or_503(cause: AbortCause) -> None:
     body, status, headers = answer(Aborted(TXID, "sold out", "warehouse", cause))
     assert body["cause"] == cause
     final = cause in ("voted-no", "refused")
     assert (status, headers) == ((409, {}) if final else (503, {"Retry-After": "1"}))
 
 
-def test_an_exception_in_a_participant_can_be_retried_and_the_body_has_the_fields() -> None:
+def test_participant_failure_returns_503_with_details() -> None:
     failed, away = AbortCause.PARTICIPANT_FAILED, AbortCause.NOT_CONNECTED
     for error, cause in (
         (Declined("seats", "sold out", TXID, failed, "E.1"), failed),
@@ -57,7 +57,7 @@ def test_an_exception_in_a_participant_can_be_retried_and_the_body_has_the_field
         assert body == {"error": body["error"], "cause": cause, "branch": "seats", "code": "E.1"}
 
 
-def test_the_code_of_a_participant_reaches_the_customer() -> None:
+def test_response_includes_participant_error_code() -> None:
     reason = VoteNo("there is no tea left", "sold-out").args[0]
     for error in (Declined("warehouse", reason), Aborted(TXID, reason, "warehouse", AbortCause.VOTED_NO)):
         assert answer(error)[0]["code"] == "sold-out"
@@ -66,19 +66,19 @@ def test_the_code_of_a_participant_reaches_the_customer() -> None:
         VoteNo("there is no tea left", "sold out")
 
 
-def test_in_doubt_is_202_and_has_the_location_of_the_outcome() -> None:
+def test_in_doubt_returns_202_with_location() -> None:
     error = InDoubt(TXID, "no node answered")
     body = {"error": "the request is still being processed; please do not send it again", "txid": str(TXID)}
     assert answer(error) == (body, 202, {})
     assert answer(error, ask="/transactions/") == (body, 202, {"Location": f"/transactions/{TXID}"})
 
 
-def test_the_docs_show_the_table() -> None:
+def test_documented_statuses_match_code() -> None:
     rows = [
         f"| `{row.error.__name__}` | {row.status} | {f'`{row.header}` ' if row.header else ''}| {row.why} |"
         for row in STATUSES
     ]
-    assert "\n".join(rows) in (ROOT / "docs" / "guides" / "frameworks.md").read_text()
+    assert "\n".join(rows) in (ROOT / "docs" / "reference" / "responses.md").read_text()
     assert set(NOT_COMMITTED) == {Aborted, Unavailable, Overloaded, Declined, InDoubt}
 
 
@@ -90,7 +90,7 @@ def test_the_docs_show_the_table() -> None:
     ],
     ids=lambda path: path.name,
 )
-def test_every_example_uses_the_shared_table(path: Path) -> None:
+def test_examples_do_not_hard_code_error_statuses(path: Path) -> None:
     text = path.read_text()
     blocks = re.findall(r"^```python.*?\n(.*?)^```$", text, re.M | re.S) if path.suffix == ".md" else [text]
     for block in blocks:

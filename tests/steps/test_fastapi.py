@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
@@ -15,35 +14,17 @@ from fastapi.responses import PlainTextResponse
 from fastapi.security import APIKeyHeader
 from pydantic import BaseModel
 
-from raftcoord import Config, KeyReused, LocalProtocolError, Unavailable
+from raftcoord import KeyReused, LocalProtocolError, Unavailable
 from raftcoord._frameworks.idempotency import Caller, key_options
 from raftcoord.fastapi import AsyncSession, Session, atomic
-from raftcoord.processes.local_cluster import LocalCluster
 from raftcoord.steps import values
-from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.connections import nightly
 from tests.steps.engines import Account, async_sessions_of, sessions_of, web_client
 from tests.steps.provider import Provider, charge
 from tests.steps.shop import Shop
-from tests.support.pages import block
 from tests.support.until import async_until
 
 KEY = "Idempotency-Key"
-EXAMPLE_HEAD = """
-from contextlib import asynccontextmanager
-from typing import Annotated
-from fastapi import Depends, FastAPI
-from pydantic import create_model
-from sqlalchemy import Column, Integer, Text, create_engine
-from sqlalchemy.orm import declarative_base, sessionmaker
-from tests.steps.provider import charge, confirm
-
-OrderForm, current_user_id = create_model("OrderForm", item=(str, "tea"), card=(str, "visa")), lambda: 1
-
-class Order(declarative_base()):
-    __tablename__ = "orders"
-    id, item, charge = Column(Integer, primary_key=True), Column(Text), Column(Text)
-"""
 
 
 class Form(BaseModel):
@@ -100,7 +81,7 @@ def application(sessions: Any, async_sessions: Any, background: list[str]) -> Fa
 
 @pytest.mark.parametrize("driver", ["asyncpg", "aiomysql", "aiomysql-on-mysql", *nightly("aiosqlite")], indirect=True)
 @pytest.mark.parametrize("path", ["/plain", "/async"])
-async def test_endpoint_follows_the_draft(
+async def test_endpoint_follows_ietf_idempotency_draft(
     shop: Shop, provider: Provider, path: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftcoord.client.txn.request.DUPLICATE_WAIT_S", 0.05)
@@ -135,7 +116,7 @@ async def test_endpoint_follows_the_draft(
 
 
 @pytest.mark.parametrize("driver", ["asyncpg"], indirect=True)
-async def test_upload_is_compared_by_content_and_anonymous_callers_by_credentials(shop: Shop) -> None:
+async def test_replay_compares_uploads_and_credentials(shop: Shop) -> None:
     app = application(sessions_of(shop), AsyncSession, [])
     async with web_client(app) as web:
         responses = [
@@ -147,7 +128,7 @@ async def test_upload_is_compared_by_content_and_anonymous_callers_by_credential
 
 
 @pytest.mark.parametrize("driver", ["asyncpg"], indirect=True)
-async def test_key_is_refused_if_any_part_of_the_request_differs(shop: Shop) -> None:
+async def test_key_reuse_with_different_request_is_refused(shop: Shop) -> None:
     app, calls = FastAPI(), []
 
     @app.api_route("/orders/{number}", methods=["POST", "PUT"])
@@ -170,7 +151,7 @@ async def test_key_is_refused_if_any_part_of_the_request_differs(shop: Shop) -> 
 
 
 @pytest.mark.parametrize("driver", ["asyncpg"], indirect=True)
-async def test_replay_reaches_only_its_caller_and_has_the_current_cookie(shop: Shop) -> None:
+async def test_replay_is_per_caller_and_has_current_cookie(shop: Shop) -> None:
     app, tokens = FastAPI(), iter(range(9))
 
     def rotate(response: Response, token: str = Depends(APIKeyHeader(name="Partner"))) -> None:
@@ -211,7 +192,7 @@ async def test_keys_are_shared_with_release_0_3(shop: Shop) -> None:
 
 
 @pytest.mark.parametrize("driver", ["asyncpg"], indirect=True)
-async def test_options_choose_statuses_error_pages_and_the_fingerprint(
+async def test_rollback_statuses_render_error_and_fingerprint(
     shop: Shop, provider: Provider, caplog: pytest.LogCaptureFixture
 ) -> None:
     app = FastAPI()
@@ -242,35 +223,13 @@ async def test_options_choose_statuses_error_pages_and_the_fingerprint(
     assert (provider.paid, caplog.text.count("was committed even though")) == ([500], 1)
 
 
-def test_endpoint_without_a_session_or_scope_is_refused() -> None:
+def test_endpoint_requires_session_and_scope() -> None:
     def buy(form: Form) -> None: ...
 
     with pytest.raises(LocalProtocolError, match="first parameter"):
         atomic(Session)(buy)
     with pytest.raises(LocalProtocolError, match="requires a `scope`"):
         atomic(Session, key=KEY)
-
-
-@pytest.mark.cluster
-@pytest.mark.slow("it starts a node and a resolver")
-async def test_example_of_the_manual_needs_no_setup(
-    postgresql: DatabaseServer, provider: Provider, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.chdir(tmp_path)
-    url = postgresql.make("fastapi_example").partition("://")[2]
-    names: dict[str, Any] = {"__name__": "example"}
-    code = block("python", "from raftcoord.fastapi").replace("shop@127.0.0.1/orders", url)
-    exec(compile(EXAMPLE_HEAD + code, "example", "exec", dont_inherit=True), names)
-    engine = names["sessions"].kw["bind"]
-    names["Order"].metadata.create_all(engine)
-    try:
-        async with names["lifespan"](None), web_client(names["app"]) as web:
-            for _ in range(2):
-                assert (await web.post("/orders", json={}, headers={KEY: "k"})).json() == {"order": 1}
-    finally:
-        engine.dispose()
-        LocalCluster(Config.load("raftcoord-data")).stop_all()
-    assert (provider.paid, list(provider.mails.values())) == ([950], [1])
 
 
 @pytest.mark.parametrize("driver", ["asyncpg"], indirect=True)
@@ -289,7 +248,7 @@ async def test_hosts_do_not_share_responses_before_the_migration(shop: Shop) -> 
 
 
 @pytest.mark.parametrize("driver", ["asyncpg"], indirect=True)
-async def test_released_key_without_its_api_key_is_replayed_only_if_it_is_random(shop: Shop) -> None:
+async def test_0_3_key_without_api_key_replays_only_if_random(shop: Shop) -> None:
     app = FastAPI()
     app.post("/")(atomic(sessions_of(shop), key=KEY, scope=None)(lambda session: None))
     async with web_client(app) as web:

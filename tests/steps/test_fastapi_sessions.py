@@ -1,4 +1,7 @@
-"""An endpoint shares one session with its dependencies. Annotations are evaluated at once, for the local aliases."""
+"""Tests of the session that an endpoint shares with its dependencies.
+
+Annotations are not postponed in this file, because FastAPI must resolve local type aliases.
+"""
 
 import asyncio
 import gc
@@ -27,7 +30,7 @@ on_all = pytest.mark.parametrize("driver", ["asyncpg", "aiomysql", "aiosqlite"],
 
 
 class Site:
-    """An application with the usual dependencies. Its user has the amount 0."""
+    """An application with session and current-user dependencies. The user's balance starts at 0."""
 
     def __init__(self, shop: Shop) -> None:
         self.app, self.shop, self.sessions = FastAPI(), shop, sessions_of(shop)
@@ -61,7 +64,7 @@ def site(shop: Shop, caplog: pytest.LogCaptureFixture) -> Site:
 
 
 @on_all
-async def test_change_of_the_user_is_stored_once_after_a_second_attempt(site: Site, provider: Provider) -> None:
+async def test_retried_endpoint_updates_user_once(site: Site, provider: Provider) -> None:
     errors, seen = [Unavailable("try again")], list[int]()
 
     @site.app.post("/")
@@ -110,7 +113,7 @@ async def test_asynchronous_objects_stay_readable(site: Site, provider: Provider
 
 @on_postgresql
 @pytest.mark.parametrize("how", ["attribute", "flush", "statement", "connection", "lock"])
-async def test_work_of_a_dependency_is_not_dropped_by_a_second_attempt(
+async def test_dependency_write_or_lock_disables_retries(
     site: Site, how: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     errors = [Unavailable("try again")]
@@ -139,7 +142,7 @@ async def test_work_of_a_dependency_is_not_dropped_by_a_second_attempt(
 
 
 @on_all
-async def test_block_of_a_dependency_commits_its_later_writes(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_dependency_writes_after_yield_are_committed(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftcoord.steps.home.STEPS", ())  # only the key needs the tables
     monkeypatch.setattr("raftcoord.steps.home.TASKS", ())
     site.sessions.configure(client=site.shop.new_client(home="orders"))
@@ -159,9 +162,7 @@ async def test_block_of_a_dependency_commits_its_later_writes(site: Site, monkey
 
 
 @on_postgresql
-async def test_commit_of_a_helper_is_rolled_back_with_the_endpoint(
-    site: Site, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_helper_commit_rolls_back_with_endpoint(site: Site, caplog: pytest.LogCaptureFixture) -> None:
     @site.app.post("/")
     @atomic()
     def top_up(session: Session = site.session, user: Account = site.user) -> None:
@@ -175,7 +176,7 @@ async def test_commit_of_a_helper_is_rolled_back_with_the_endpoint(
 
 @on_postgresql
 @pytest.mark.parametrize("lock", ["select", "get", "text"])
-async def test_row_is_current_after_its_lock(site: Site, lock: str) -> None:
+async def test_with_for_update_reloads_row(site: Site, lock: str) -> None:
     @site.app.post("/")
     @atomic(site.sessions if lock == "text" else None)
     def top_up(session: Session = site.session, user: Account = site.user) -> None:
@@ -190,7 +191,7 @@ async def test_row_is_current_after_its_lock(site: Site, lock: str) -> None:
 
 
 @on_postgresql
-async def test_background_task_can_use_the_decorators_own_session(site: Site) -> None:
+async def test_background_task_can_use_factory_session(site: Site) -> None:
     def later(session: Session, user: Account) -> None:
         user.amount += 1
         session.commit()
@@ -204,7 +205,7 @@ async def test_background_task_can_use_the_decorators_own_session(site: Site) ->
 
 
 @on_postgresql
-async def test_session_that_cannot_be_shared_is_reported(site: Site) -> None:
+async def test_unshareable_session_raises(site: Site) -> None:
     def top_up(session: Session = site.session, user: Account = site.user) -> None:
         user.amount += 100
 
@@ -226,9 +227,7 @@ async def test_session_that_cannot_be_shared_is_reported(site: Site) -> None:
 
 @on_postgresql
 @pytest.mark.parametrize("how", ["attribute", "flush", "statement", "text"])
-async def test_payment_is_undone_if_a_second_session_would_lose_its_write(
-    site: Site, provider: Provider, how: str
-) -> None:
+async def test_uncommitted_second_session_undoes_step(site: Site, provider: Provider, how: str) -> None:
     site.open, commits = orm.sessionmaker(engine_of(site.shop.orders, "orders")), False
 
     @site.app.post("/")
@@ -255,7 +254,7 @@ async def test_payment_is_undone_if_a_second_session_would_lose_its_write(
 
 @on_postgresql
 @pytest.mark.parametrize("has_block", [False, True])
-async def test_second_session_does_not_commit_the_changes_of_a_failed_attempt(site: Site, has_block: bool) -> None:
+async def test_second_session_discards_failed_attempt(site: Site, has_block: bool) -> None:
     plain, errors = orm.sessionmaker(engine_of(site.shop.orders, "orders")), [Unavailable("try again"), Refused()]
 
     @contextmanager
@@ -301,7 +300,7 @@ async def test_endpoint_with_a_factory_reads_current_rows(site: Site, how: str, 
 
 
 @on_postgresql
-async def test_factory_of_the_decorator_decides_engines_and_timeout(site: Site) -> None:
+async def test_session_factory_sets_engines_and_timeout(site: Site) -> None:
     seen = []
 
     def look(session: Session = site.session, user: Account = site.user) -> None:
@@ -325,7 +324,7 @@ async def test_scope_needs_no_second_connection(site: Site) -> None:
 
 
 @on_postgresql
-async def test_sqlmodel_stores_30_simultaneous_requests_on_the_default_pool(shop: Shop, provider: Provider) -> None:
+async def test_sqlmodel_default_pool_serves_30_concurrent_requests(shop: Shop, provider: Provider) -> None:
     import sqlmodel
 
     class Member(sqlmodel.SQLModel, table=True):
@@ -382,7 +381,7 @@ class UnitOfWork:
 
 
 @on_postgresql
-async def test_second_session_that_is_committed_later_is_accepted(site: Site, caplog: pytest.LogCaptureFixture) -> None:
+async def test_second_session_committed_later_is_accepted(site: Site, caplog: pytest.LogCaptureFixture) -> None:
     second = UnitOfWork.session = site.shop.enter_context(orm.Session(engine_of(site.shop.orders, "orders")))
 
     def unit() -> Iterator[orm.Session]:
@@ -424,7 +423,7 @@ async def test_second_session_that_is_committed_later_is_accepted(site: Site, ca
 
 
 @on_postgresql
-async def test_block_that_only_closes_a_second_session_is_refused(site: Site) -> None:
+async def test_second_session_closed_without_commit_is_refused(site: Site) -> None:
     engine = engine_of(site.shop.orders, "orders")
 
     def closing() -> Iterator[orm.Session]:
@@ -443,7 +442,7 @@ async def test_block_that_only_closes_a_second_session_is_refused(site: Site) ->
 
 @on_postgresql
 @pytest.mark.parametrize("end", ["close", "savepoint", "drop"])
-async def test_accepted_changes_that_are_discarded_log_an_error(
+async def test_discarded_second_session_changes_log_error(
     site: Site, end: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     connection = site.shop.enter_context(engine_of(site.shop.orders, "orders").connect())
@@ -473,7 +472,7 @@ async def test_accepted_changes_that_are_discarded_log_an_error(
 
 @on_all
 @pytest.mark.parametrize("is_in_router", [False, pytest.param(True, marks=pytest.mark.nightly)])
-async def test_tables_for_keys_are_created_only_for_a_request_with_a_key(
+async def test_key_tables_are_created_only_for_keyed_requests(
     site: Site, is_in_router: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftcoord.steps.home.STEPS", ())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from types import SimpleNamespace
 from typing import Any
 from uuid import uuid4
@@ -11,7 +12,8 @@ from flask import Flask, abort, current_app
 from sqlalchemy import NullPool, text
 
 import raftcoord
-from tests.steps.engines import engine_of
+from tests.steps import provider as providers
+from tests.steps.engines import Account, engine_of
 from tests.steps.provider import Provider, charge
 from tests.steps.shop import Shop
 from tests.support.pages import block
@@ -26,11 +28,17 @@ def spend(key: str) -> None:
     session.commit()
 
 
+def order(charge: str, **_: object) -> Any:
+    """Stand in for the guide's Order model, using the accounts table."""
+    row: Any = Account(name=charge)
+    row.id = 1
+    return row
+
+
 @pytest.mark.parametrize("driver", ["psycopg"], indirect=True)
-def test_views_and_jobs_use_the_extensions_session(
-    shop: Shop, provider: Provider, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_views_and_jobs_can_use_db_session(shop: Shop, provider: Provider, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftcoord.steps.context.HOOKS", {})
+    monkeypatch.setitem(sys.modules, "payments", providers)
     app = Flask(__name__)
     app.config.update(
         TESTING=True,
@@ -38,7 +46,7 @@ def test_views_and_jobs_use_the_extensions_session(
         SQLALCHEMY_BINDS={"stock": shop.stock.url},
         SQLALCHEMY_ENGINE_OPTIONS={"poolclass": NullPool},
     )
-    names: dict[str, Any] = {"app": app, "charge": charge, "current_user": SimpleNamespace(id=1)}
+    names: dict[str, Any] = {"app": app, "Order": order, "current_user": SimpleNamespace(id=1)}
     exec(block("python flask_sqlalchemy") + block("python flask_form"), names)
     names["init_app"](app)
     db, names["client"] = names["db"], lambda: shop.client
@@ -64,6 +72,9 @@ def test_views_and_jobs_use_the_extensions_session(
     assert (statuses, provider.paid, shop.spent) == ([403, 200, 200, 200], [500, 500], (2, 2))
     assert (shop.run_worker(), shop.spent) == ([], (4, 2))
     key = str(uuid4())
-    forms = [{"key": ""}, *({"key": key, "card": card} for card in ("declined", "visa", "visa", "other"))]
+    forms = [
+        {"key": ""},
+        *({"key": key, "item": "tea", "card": card} for card in ("declined", "visa", "visa", "other")),
+    ]
     statuses = [app.test_client().post("/pay", data=each).status_code for each in forms]
     assert (statuses, provider.paid) == ([400, 409, 302, 302, 422], [500, 500, 950])

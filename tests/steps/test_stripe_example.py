@@ -65,7 +65,7 @@ def site(example: tuple[Any, Any], shop: Shop, monkeypatch: pytest.MonkeyPatch) 
     main.Ticket.__table__.drop(engine)
 
 
-async def test_decline_leaves_the_key_free_for_another_card(site: Site) -> None:
+async def test_key_can_be_reused_after_declined_card(site: Site) -> None:
     assert block("python", "import stripe") in (EXAMPLE / "payments.py").read_text()
     declined = await site.buy(card="pm_card_visa_chargeDeclined")
     assert (declined.status_code, declined.json()["error"]) == (402, "Your card was declined.")
@@ -81,9 +81,7 @@ async def test_retry_pays_once(site: Site, fault: str) -> None:
 
 
 @pytest.mark.parametrize(("fault", "refunded"), [("429", []), ("lost response", ["pi_1"])])
-async def test_abandoned_request_costs_nothing_even_if_the_search_lags(
-    site: Site, fault: str, refunded: list[str]
-) -> None:
+async def test_abandoned_charge_is_refunded_despite_search_lag(site: Site, fault: str, refunded: list[str]) -> None:
     site.stripe.faults, site.stripe.search_lags = [fault], True
     assert (await site.buy()).status_code == 503
     site.shop.pass_time(120)

@@ -1,4 +1,4 @@
-"""The fixtures for pytest, as the tests of a user see them."""
+"""Tests of the pytest plugin, run in a separate pytest process."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ ENVIRONMENT = {
     "PYTHONPATH": os.pathsep.join(filter(None, sys.path)),
     "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
 }
-"""Without autoload, the plugin is found by its name only, whether or not this raftcoord is installed."""
+"""Disables plugin autoloading, so that the tests behave the same whether or not raftcoord is installed."""
 
 
 def pytest_in(directory: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
@@ -27,14 +27,14 @@ def pytest_in(directory: Path, *arguments: str) -> subprocess.CompletedProcess[s
 
 
 @pytest.mark.nightly
-def test_the_example_of_the_page_runs_as_written(tmp_path: Path) -> None:
+def test_documented_in_doubt_tests_pass(tmp_path: Path) -> None:
     for name in ("shop.py", "test_shop.py"):
         (tmp_path / name).write_text(block(f"python {name}"))
     done = pytest_in(tmp_path)
     assert (done.returncode, "3 passed" in done.stdout) == (0, True), done.stdout + done.stderr
 
 
-def test_a_run_that_uses_no_fixture_imports_no_node(tmp_path: Path) -> None:
+def test_unused_plugin_does_not_import_node(tmp_path: Path) -> None:
     (tmp_path / "test_it.py").write_text(
         "import sys\ndef test_it():\n    assert not {'raftcoord.node', 'raftcoord.client', 'sqlite3'} & "
         "set(sys.modules)\n"

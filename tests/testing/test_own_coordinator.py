@@ -1,4 +1,4 @@
-"""The program of docs/guides/transactions.md that coordinates a transaction itself."""
+"""Tests of the manual's example in which the application coordinates its own branches."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.until import until
 
 
 class Store:
-    """A branch. ``before`` is called with the name of each step, and can fail it."""
+    """A fake branch. ``before`` is called with each operation's name, and can raise to make it fail."""
 
     def __init__(self, before: Callable[[str], Any] = lambda step: None, *, votes: bool = True) -> None:
         self.state = "untouched"
@@ -43,14 +43,14 @@ def client() -> Iterator[Client]:
 
 
 @pytest.mark.parametrize(("votes", "states"), [(True, ["committed"] * 2), (False, ["rolled back", "untouched"])])
-def test_the_votes_decide(client: Client, votes: bool, states: list[str]) -> None:
+def test_votes_determine_outcome(client: Client, votes: bool, states: list[str]) -> None:
     stores = {"files": Store(), "index": Store(votes=votes)}
     assert program("decide")["change"](client, TxId.new(), stores) is votes
     assert [store.state for store in stores.values()] == states
     until(lambda: not client.transactions("open"), "no open decision")
 
 
-def test_an_earlier_abort_rolls_back_branches_that_voted_yes(client: Client) -> None:
+def test_earlier_abort_rolls_back_prepared_branches(client: Client) -> None:
     txid = TxId.new()
     stores = {"files": Store(), "index": Store(lambda step: client.resolve(txid))}
     assert program("decide")["change"](client, txid, stores) is False

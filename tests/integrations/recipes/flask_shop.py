@@ -21,10 +21,7 @@ app = Flask(__name__)
 
 
 def transactional(view: Callable[..., Any]) -> Callable[..., Response]:
-    """Commits when the view has returned, where an error still becomes the response.
-
-    In a teardown it would be too late.
-    """
+    """Commit right after the view returns, because an error in a teardown cannot change the response."""
 
     @wraps(view)
     def run(*args: Any, **kwargs: Any) -> Response:

@@ -1,4 +1,4 @@
-"""The model of SQLAlchemy's ORM tutorial, as it stands there."""
+"""The models from SQLAlchemy's ORM tutorial, unchanged."""
 
 from __future__ import annotations
 

@@ -1,0 +1,187 @@
+"""Runs the checkout examples from the guides for steps, FastAPI, Flask and testing, as written."""
+
+from __future__ import annotations
+
+import secrets
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from raftcoord import Config
+from raftcoord.processes.local_cluster import LocalCluster
+from raftcoord.tools.database_servers import DatabaseServer
+from tests.support.pages import block, blocks
+from tests.support.paths import program_environment
+from tests.support.until import until
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow("it starts a node and runs programs")]
+
+MODELS = """
+import os, uuid
+from sqlmodel import Field, SQLModel, create_engine
+
+class User(SQLModel, table=True):
+    id: uuid.UUID = Field(primary_key=True)
+
+class Order(SQLModel, table=True):
+    id: int | None = Field(default=None, primary_key=True)
+    user_id: uuid.UUID = Field(foreign_key="user.id")
+    item: str
+    charge: str
+
+engine = create_engine(os.environ["DATABASE_URL"].replace("asyncpg", "psycopg"))
+SQLModel.metadata.drop_all(engine)
+SQLModel.metadata.create_all(engine)
+USER_ID = uuid.uuid4()
+with engine.begin() as connection:
+    connection.execute(User.__table__.insert().values(id=USER_ID))
+"""
+AUTH = """
+from fastapi import Depends
+from db import get_session
+from models import USER_ID, User
+
+def get_current_user(session=Depends(get_session)):
+    return session.get(User, USER_ID)
+"""
+FASTAPI_REQUESTS = """
+from alembic.autogenerate import compare_metadata
+from alembic.migration import MigrationContext
+from fastapi.testclient import TestClient
+import main, models
+from payments import provider
+
+with TestClient(main.app) as web:
+    carts = [{"item": "tea", "card": card} for card in ("declined", "visa", "visa")]
+    responses = [web.post("/orders", json=cart, headers={"Idempotency-Key": "k"}) for cart in carts]
+assert [each.status_code for each in responses] == [402, 201, 201]
+assert responses[1].json() == responses[2].json() == {"order": 1}
+assert (list(provider.charges.values()), provider.refunds, provider.mails) == ([("visa", 950)], [], [1])
+with models.engine.connect() as connection:
+    assert compare_metadata(MigrationContext.configure(connection), models.SQLModel.metadata) == []
+"""
+FASTAPI_TEST = """
+import pytest
+from payments import provider
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("order_id", [1, 2])
+def test_order(client, raftcoord_cluster, order_id):
+    response = client.post("/orders", json={"item": "tea", "card": "visa"}, headers={"Idempotency-Key": "k"})
+    raftcoord_cluster.settle()
+    assert response.json()["order"] == provider.mails[-1] == order_id
+"""
+FLASK_APP = """
+import flask, types
+
+class Order(db.Model):
+    id, user_id = db.Column(db.Integer, primary_key=True), db.Column(db.Integer)
+    item, charge = db.Column(db.Text), db.Column(db.Text)
+
+app, current_user = flask.Flask(__name__), types.SimpleNamespace(id=1)
+app.config["SQLALCHEMY_DATABASE_URI"] = "sqlite:///shop.db"
+init_app(app)
+with app.app_context():
+    db.create_all()
+"""
+FLASK_REQUESTS = """
+import wsgi
+forms = [{"key": "1" * 32, "item": "tea", "card": card} for card in ("declined", "visa", "visa", "other")]
+assert [wsgi.app.test_client().post("/pay", data=form).status_code for form in forms] == [402, 302, 302, 422]
+wsgi.client().close()
+"""
+
+
+class Project:
+    """A directory with the guide's payments.py, in which programs run as subprocesses."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.environment = program_environment() | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+        self.write(payments=block("python payments.py") + block("python", "@charge.lookup"))
+
+    def write(self, **modules: str) -> None:
+        for name, code in modules.items():
+            (self.path / f"{name}.py").write_text(code)
+
+    def run(self, *arguments: str) -> str:
+        command = [sys.executable, "-W", "ignore:Using `httpx`", *arguments]
+        done = subprocess.run(command, cwd=self.path, env=self.environment, capture_output=True, text=True, timeout=120)
+        assert (done.returncode, done.stderr) == (0, ""), done.stdout + done.stderr
+        return done.stdout
+
+    def run_pytest(self) -> str:
+        return self.run("-m", "pytest", "-q", "-p", "raftcoord.testing.plugin", "-p", "anyio.pytest_plugin")
+
+
+@pytest.fixture
+def project(tmp_path: Path) -> Iterator[Project]:
+    yield Project(tmp_path)
+    if (path := tmp_path / "raftcoord-data" / "cluster.yaml").exists():
+        LocalCluster(Config.load(path)).stop_all()
+
+
+def make_async(code: str) -> str:
+    """Apply the changes that the FastAPI guide describes for asynchronous sessions."""
+    for call in ("session.step", "session.flush", "session.after_commit", "session.get", "client.post"):
+        code = code.replace(call, f"await {call}")
+    return code.replace("\ndef ", "\nasync def ").replace(" Session", " AsyncSession")
+
+
+@pytest.fixture(params=["psycopg", pytest.param("asyncpg", marks=pytest.mark.nightly)])
+def fastapi_project(project: Project, postgresql: DatabaseServer, request: pytest.FixtureRequest) -> Project:
+    url = postgresql.make(f"guide_{secrets.token_hex(4)}")
+    project.environment["DATABASE_URL"] = url.replace("://", f"+{request.param}://")
+    db, conftest = block("python fastapi_db"), block("python fastapi_conftest")
+    modules = {"main": block("python fastapi_checkout"), "auth": AUTH, "test_order": FASTAPI_TEST}
+    if request.param == "asyncpg":
+        db = db.partition("engine = ")[0] + block("python fastapi_async")
+        conftest += block("python fastapi_async_conftest")
+        modules = {name: make_async(code) for name, code in modules.items()}
+    project.write(db=db, conftest=conftest, models=MODELS, **modules)
+    return project
+
+
+def test_checkout_commits_once_and_renamed_task_runs(project: Project) -> None:
+    """The two guides share a test, so that only one node starts."""
+    project.write(checkout=block("python checkout.py"), mails=block("python", "# mails.py, before"))
+    assert "confirmed order" in project.run("checkout.py")
+    assert project.run("checkout.py") == "order 1\n"
+    assert project.run("mails.py") == ""
+    project.write(mails=block("python", "# mails.py, after"))
+    command = [sys.executable, "-u", str(Path(sys.executable).with_name("raftcoord")), "worker", "mails"]
+    log = project.path / "worker.log"
+    with (
+        log.open("w") as output,
+        subprocess.Popen(
+            [*command, "-c", "raftcoord-data"], cwd=project.path, env=project.environment, stdout=output
+        ) as worker,
+    ):
+        try:
+            until(lambda: "receipt for order 7 in en" in log.read_text())
+        finally:
+            worker.terminate()
+
+
+def test_testing_guide_tests_pass(project: Project) -> None:
+    project.write(payments=block("python payments.py"), test_checkout="".join(blocks("python test_checkout.py")))
+    assert "3 passed in" in project.run_pytest()
+
+
+def test_fastapi_checkout_needs_no_setup(fastapi_project: Project) -> None:
+    assert fastapi_project.run("-c", FASTAPI_REQUESTS) == "confirmed order 1\n"
+
+
+@pytest.mark.nightly
+def test_fastapi_fixtures_start_no_local_node(fastapi_project: Project) -> None:
+    assert "2 passed" in fastapi_project.run_pytest()
+    assert not (fastapi_project.path / "raftcoord-data").exists()
+
+
+@pytest.mark.nightly
+def test_flask_checkout_needs_no_setup(project: Project) -> None:
+    project.write(wsgi=block("python flask_sqlalchemy") + FLASK_APP + block("python flask_form"))
+    assert project.run("-c", FLASK_REQUESTS) == "confirmed order 1\n"
