@@ -1,10 +1,7 @@
-"""Builds the API reference from the docstrings, as HTML pages with a search that works offline.
+"""Prints the Markdown pages of the API reference as a JSON object. tests/repo/test_docs.py writes and checks them.
 
-    python scripts/api_reference.py DIRECTORY    (scripts/docs finds a suitable Python)
-    python scripts/api_reference.py --markdown   (prints the Markdown pages as a JSON object)
-
-pdoc makes one HTML page per module in modules.toml. There, references such as "See Session.txid." are replaced by the
-text that they refer to. The Markdown version has one page per subject in subjects.toml, and shows each text once.
+pdoc reads the docstrings of the modules in modules.toml. There is one page per subject in subjects.toml, and each text
+appears once.
 """
 
 from __future__ import annotations
@@ -23,8 +20,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-import pdoc
-from pdoc import doc, render
+from pdoc import doc
 
 MODULES = tomllib.loads(Path(__file__).with_name("modules.toml").read_text(encoding="utf-8"))["public"]
 _SUBJECTS = tomllib.loads(Path(__file__).with_name("subjects.toml").read_text(encoding="utf-8"))
@@ -36,12 +32,8 @@ _MAIN_NAMES = 2
 _SECTION = re.compile(r"^(Args|Attributes|Returns|Yields|Raises|Example):((?:\n+    .*)+)", re.MULTILINE)
 _LINE_LENGTH = 100
 _NAMED_TUPLE = re.compile(r"Alias for field number \d+")
-_FORWARD = re.compile(
-    r"""ForwardRef</span><span class="p">\(</span><span class="s1">'(\w+)'</span><span class="p">\)"""
-)
-"""The types that pdoc shows for the fields of a NamedTuple."""
 _SEE = re.compile(r"See (\w+(?:\.\w+)*)\.(?=\s|$)")
-_MADE_FOR_YOU = frozenset(
+_FACTORY_CREATED = frozenset(
     (
         *("Transaction", "AsyncTransaction", "Snapshot", "AsyncSnapshot", "Attempt", "AsyncAttempt"),
         *("Lock", "AsyncLock", "Admin", "AsyncAdmin"),
@@ -50,7 +42,7 @@ _MADE_FOR_YOU = frozenset(
 )
 """Classes whose objects come from a function. Programs never call their constructors."""
 
-_OF_SQLALCHEMY = frozenset(("sync_session", "sync_session_class"))
+_SQLALCHEMY_MEMBERS = frozenset(("sync_session", "sync_session_class"))
 """Members of raftcoord's AsyncSession that SQLAlchemy requires and documents."""
 
 _VARIABLES_FROM = {
@@ -69,23 +61,6 @@ _FIRST = (
 def without_await(text: str) -> str:
     """The docstring of an asynchronous method, adapted to its synchronous version."""
     return re.sub(r"\b(?:async|await) ", "", text)
-
-
-def main(directory: Path) -> None:
-    """Write the pages to ``directory``. The first one is index.html."""
-    modules = _modules()
-    for module in modules.values():
-        _fill_in(module, modules["raftcoord"])
-        for each in (module, *_names(module), *(member for owner in _classes(module) for member in owner.own_members)):
-            each.docstring = _as_markdown(each.docstring)
-    here = Path(__file__).parent
-    render.configure(docformat="markdown", show_source=False, template_directory=here)
-    for name, module in modules.items():
-        page = directory / f"{name.replace('.', '/')}.html"
-        page.parent.mkdir(parents=True, exist_ok=True)
-        page.write_text(_FORWARD.sub(r"\1", render.html_module(module, modules)), encoding="utf-8")
-    (directory / "index.html").write_text(render.html_index(modules), encoding="utf-8")
-    (directory / "search.js").write_text(render.search_index(modules), encoding="utf-8")
 
 
 def markdown() -> dict[str, str]:
@@ -122,7 +97,7 @@ def markdown() -> dict[str, str]:
         pages[f"api/{name}"] = _page(parts)
         main_names = [f"`{each.name}`" for _, members in sections for each in members][:_MAIN_NAMES]
         rows.append(f"| [{title}](api/{name}.md) | {summary} | {', '.join(main_names)} |")
-    about = "[Concepts](../guides/concepts.md) defines the terms. `scripts/docs` builds a searchable HTML version."
+    about = "[Concepts](../guides/concepts.md) defines the terms."
     return {"api": _page(["# Python API", _GENERATED, "\n".join(rows), about, "## Overview", root.docstring]), **pages}
 
 
@@ -260,7 +235,7 @@ def _modules() -> dict[str, doc.Module]:
     classes = [each for module in modules.values() for each in _classes(module)]
     documented = {each.taken_from for each in classes}
     for each in classes:
-        _take_in(each, documented)
+        _include_inherited(each, documented)
     return modules
 
 
@@ -276,9 +251,8 @@ def _module(name: str) -> doc.Module:
         origin = doc.Module(import_module(_VARIABLES_FROM[name]))
         for alias in module.variables:
             alias.docstring = alias.docstring or getattr(origin.get(alias.name), "docstring", "")
-    module.docstring = module.docstring.partition("\n\nTheory of operation.")[
-        0
-    ]  # the rest is for developers of raftcoord
+    # The rest is for raftcoord's developers.
+    module.docstring = module.docstring.partition("\n\nTheory of operation.")[0]
     return module
 
 
@@ -293,7 +267,7 @@ def _classes(module: doc.Module) -> Iterator[doc.Class]:
     return (each for each in module.flattened_own_members if isinstance(each, doc.Class))
 
 
-def _take_in(shown: doc.Class, documented: set[tuple[str, str]]) -> None:
+def _include_inherited(shown: doc.Class, documented: set[tuple[str, str]]) -> None:
     """Show members inherited from an undocumented class of raftcoord as members of the class itself."""
     members = list(shown.own_members)
     public_bases = [base for base in shown.obj.__mro__[1:] if (base.__module__, base.__qualname__) in documented]
@@ -314,27 +288,9 @@ def _is_shown(shown: doc.Class, member: doc.Doc[object]) -> bool:
         return False
     if isinstance(member, doc.Variable):  # the constructor shows all fields, so keep only those with a description
         says_more = member.docstring and not _NAMED_TUPLE.fullmatch(member.docstring)
-        return issubclass(shown.obj, enum.Enum) or (bool(says_more) and member.name not in _OF_SQLALCHEMY)
-    return member.name != "__init__" or shown.name not in _MADE_FOR_YOU
-
-
-def _fill_in(module: doc.Module, main_page: doc.Module) -> None:
-    """Replace "See X.y." by the text of X.y, without ``await`` for synchronous methods."""
-    for each in _classes(module):
-        for member in each.own_members:
-            while seen := _SEE.match(member.docstring):
-                target = module.get(seen[1]) or main_page.get(seen[1])
-                if target is None:
-                    break
-                text = target.docstring if each.name.startswith("Async") else without_await(target.docstring)
-                member.docstring = f"{text}\n\n{member.docstring[seen.end() :].strip()}".strip()
+        return issubclass(shown.obj, enum.Enum) or (bool(says_more) and member.name not in _SQLALCHEMY_MEMBERS)
+    return member.name != "__init__" or shown.name not in _FACTORY_CREATED
 
 
 if __name__ == "__main__":
-    if len(sys.argv) != 2:
-        sys.exit("usage: python scripts/api_reference.py DIRECTORY | --markdown")
-    if sys.argv[1] == "--markdown":
-        json.dump(markdown(), sys.stdout)
-    else:
-        main(Path(sys.argv[1]))
-        print(f"{sys.argv[1]}/index.html (pdoc {pdoc.__version__})")
+    json.dump(markdown(), sys.stdout)

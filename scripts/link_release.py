@@ -1,7 +1,8 @@
-"""Make the README and pyproject.toml of a release point to its repository: python scripts/link_release.py SOURCES
-ADDRESS VERSION.
+"""Points a release's README and pyproject.toml to its repository.
 
-A package index shows the README without the files next to it, so its links and pictures need whole addresses.
+    python scripts/link_release.py SOURCES ADDRESS VERSION
+
+A package index shows the README without the other files, so its links and pictures need absolute URLs.
 """
 
 from __future__ import annotations
@@ -13,18 +14,18 @@ from pathlib import Path
 LINK = re.compile(r"(!?)(\[[^\]]*\])\((?![a-z]+:|#)([^)]+)\)")
 
 
-def with_addresses(readme: str, address: str, version: str) -> str:
-    """The README, whose links lead to the files of this version."""
+def with_absolute_links(readme: str, address: str, version: str) -> str:
+    """Return the README with links to this version's files."""
 
-    def whole(link: re.Match[str]) -> str:
+    def make_absolute(link: re.Match[str]) -> str:
         picture, text, path = link.groups()
         return f"{picture}{text}({address}/{'raw' if picture else 'blob'}/v{version}/{path})"
 
-    return LINK.sub(whole, readme)
+    return LINK.sub(make_absolute, readme)
 
 
 def urls(address: str, version: str) -> str:
-    """The table of pyproject.toml that a package index shows as links."""
+    """Return the pyproject.toml table that a package index shows as links."""
     files = f"{address}/blob/v{version}"
     return f"""
 [project.urls]
@@ -37,7 +38,7 @@ Issues = "{address}/issues"
 
 def main(sources: Path, address: str, version: str) -> None:
     readme, project = sources / "README.md", sources / "pyproject.toml"
-    readme.write_text(with_addresses(readme.read_text(encoding="utf-8"), address, version), encoding="utf-8")
+    readme.write_text(with_absolute_links(readme.read_text(encoding="utf-8"), address, version), encoding="utf-8")
     project.write_text(project.read_text(encoding="utf-8") + urls(address, version), encoding="utf-8")
 
 

@@ -138,18 +138,18 @@ def client_imports() -> dict[str, set[str]]:
     }
 
 
-def test_the_client_has_no_import_cycle() -> None:
+def test_client_has_no_import_cycle() -> None:
     order = list(TopologicalSorter(client_imports()).static_order())  # raises CycleError, which names the modules
     assert order.index("raftcoord.client.txn.coordinator") < order.index("raftcoord.client.synchronous")
 
 
-def test_the_transport_imports_nothing_else_of_the_client() -> None:
+def test_transport_imports_no_other_client_module() -> None:
     for name, imported in client_imports().items():
         if ".transport." in name:
             assert all(".transport." in each for each in imported), name
 
 
-def test_every_source_file_that_a_text_names_exists() -> None:
+def test_referenced_source_files_exist() -> None:
     """A path is relative to a folder of the package, so it must be the end of a real path."""
     named = re.compile(r"(?<![\w/.-])(?:[a-z_]+/)+[a-z_]+\.py\b")
     folders = {part for path in sources() for part in path.relative_to(ROOT).parts[:-1]}
@@ -163,7 +163,7 @@ def test_every_source_file_that_a_text_names_exists() -> None:
     assert not missing
 
 
-def test_the_core_imports_nothing_with_a_side_effect() -> None:
+def test_core_imports_no_io_or_clock() -> None:
     def violations(path: Path) -> Iterator[str]:
         if package_of(path) == "core":
             for node, name in imports_in(path):
@@ -185,7 +185,7 @@ def test_only_one_package_imports_pysyncobj() -> None:
     assert_no_violations(violations)
 
 
-def test_loops_catch_ctrl_c_between_two_rounds() -> None:
+def test_loops_catch_ctrl_c_between_iterations() -> None:
     """CPython 3.12 and 3.13 leave the jump of ``while CONDITION`` out of the ``try`` around it, but not that of ``while
     True``.
 
@@ -214,7 +214,7 @@ def test_loops_catch_ctrl_c_between_two_rounds() -> None:
     assert_no_violations(violations)
 
 
-def test_one_file_knows_the_command_lines_of_our_processes() -> None:
+def test_only_commands_module_uses_sys_executable() -> None:
     def violations(path: Path) -> Iterator[str]:
         elsewhere = path != ROOT / "raftcoord" / "processes" / "commands.py"
         for node in nodes_of(path):
@@ -224,7 +224,7 @@ def test_one_file_knows_the_command_lines_of_our_processes() -> None:
     assert_no_violations(violations)
 
 
-def test_asynchronous_code_uses_the_clock_of_the_loop() -> None:
+def test_async_code_uses_loop_clock() -> None:
     """time.sleep would block every connection, and time.monotonic ignores a simulator's clock."""
 
     def violations(path: Path) -> Iterator[str]:
@@ -241,7 +241,7 @@ def test_asynchronous_code_uses_the_clock_of_the_loop() -> None:
     assert_no_violations(violations)
 
 
-def test_no_text_names_a_file_that_is_not_installed() -> None:
+def test_messages_mention_only_installed_files() -> None:
     """Users have the package, and not docs/ or tests/.
 
     Comments may name them, because their readers have the repository.
@@ -258,7 +258,7 @@ def test_no_text_names_a_file_that_is_not_installed() -> None:
         assert not missing.search(page.read_text(encoding="utf-8")), page.name
 
 
-def test_every_command_that_a_text_names_exists() -> None:
+def test_commands_in_messages_exist() -> None:
     """If an error says ``raftcoord participant ls``, its reader will type that."""
     named = re.compile(r"(?:(?<!`)`|: |[Rr]un |next: )raftcoord ([a-z][a-z-]*)(?: ([a-z][a-z-]*))?")
 
@@ -273,7 +273,7 @@ def test_every_command_that_a_text_names_exists() -> None:
     assert_no_violations(violations)
 
 
-def test_the_public_api_has_docstrings() -> None:
+def test_public_api_has_docstrings() -> None:
     """Other code needs a docstring only if it says more than the name."""
     module = importlib.import_module("raftcoord")
     undocumented = []
@@ -298,7 +298,7 @@ def test_exported_names_exist(path: Path) -> None:
         getattr(module, name)
 
 
-def test_the_package_imports_only_its_public_api() -> None:
+def test_package_imports_only_its_public_api() -> None:
     path = ROOT / "raftcoord" / "__init__.py"
     imported = {
         alias.asname or alias.name

@@ -92,7 +92,7 @@ def test_every_promise_names_a_test() -> None:
         assert ".py" in promise, promise.splitlines()[0]
 
 
-def test_the_table_of_hazards_has_every_claim_with_its_plant() -> None:
+def test_hazard_table_matches_hazard_tests() -> None:
     claims = hazard_claims()
     assert len(claims) > 20
     told: dict[str, set[str]] = {}
@@ -111,7 +111,7 @@ def anchors(path: Path) -> set[str]:
 
 
 @pytest.mark.parametrize("path", DOCS, ids=lambda path: path.name)
-def test_every_link_leads_somewhere(path: Path) -> None:
+def test_links_are_not_broken(path: Path) -> None:
     for link in re.findall(r"\]\(([^)\s]+)\)", path.read_text()):
         file, _, anchor = link.partition("#")
         target = (path.parent / file) if file else path
@@ -119,7 +119,7 @@ def test_every_link_leads_somewhere(path: Path) -> None:
         assert not anchor or anchor in anchors(target), link
 
 
-def test_the_readme_links_to_every_page() -> None:
+def test_readme_links_to_every_page() -> None:
     assert [page for page in PAGES if page != README and f"({page.relative_to(ROOT)})" not in README.read_text()] == []
 
 
@@ -148,7 +148,7 @@ def test_every_named_command_and_option_exists(path: Path) -> None:
         assert {word for word in words if word.startswith("-") and word != "-"} <= known, (command.name, words)
 
 
-def test_the_page_of_drills_has_every_drill() -> None:
+def test_drills_page_lists_every_drill() -> None:
     table = (
         (ROOT / "docs" / "operations" / "drills.md")
         .read_text()
@@ -159,26 +159,26 @@ def test_the_page_of_drills_has_every_drill() -> None:
     assert not [drill for drill in DRILLS if not any(fnmatch(drill, pattern) for pattern in patterns)]
 
 
-def test_the_page_of_commands_is_made_from_the_commands() -> None:
+def test_command_reference_is_up_to_date() -> None:
     check_generated("commands", command_page())
 
 
 @pytest.mark.slow("it imports every public module and its framework")
-def test_the_api_reference_is_made_from_the_docstrings() -> None:
-    command = [sys.executable, "-X", "utf8", str(ROOT / "scripts" / "api_reference.py"), "--markdown"]
+def test_api_reference_is_up_to_date() -> None:
+    command = [sys.executable, "-X", "utf8", str(ROOT / "scripts" / "api_reference.py")]
     pages = json.loads(subprocess.check_output(command, env=environment(), timeout=120))
     for name, text in pages.items():
         check_generated(name, text)
     assert [page for page in API_PAGES if f"api/{page.stem}" not in pages] == [], "delete these pages"
 
 
-def test_the_api_reference_omits_hooks_and_formats_every_section() -> None:
+def test_api_reference_omits_hooks_and_formats_every_section() -> None:
     text = "".join(page.read_text(encoding="utf-8") for page in API_PAGES)
     assert re.findall(r"For integrations|mark_calls|enlist_session|^(?:Args|Returns|Raises|Example):", text, re.M) == []
     assert re.findall(r"^#### `(\w+)\.(?:lower_horizon|submit)`", text, re.M) == ["Admin", "Client"]
 
 
-def test_the_documented_limits_are_correct() -> None:
+def test_documented_limits_are_correct() -> None:
     page = (ROOT / "docs" / "reference" / "configuration.md").read_text()
     for told in (
         f"1, 3, 5 or {limits.NODES_ALLOWED[-1]} nodes",
@@ -225,7 +225,7 @@ for _ in $(seq 400); do [ "$(grep -c ' ready$' out)" = 2 ] && break; sleep 0.05;
 @pytest.mark.nightly
 @pytest.mark.cluster
 @pytest.mark.skipif(not RAFTCOORD.exists(), reason="the command raftcoord is not installed beside this Python")
-def test_the_commands_of_the_readme_run_as_written(tmp_path: Path) -> None:
+def test_readme_commands_run_as_written(tmp_path: Path) -> None:
     """The blocks run in bash, one after the other. The first one installs raftcoord. After the second, the test waits
     until the nodes are ready. The drills of the last block have their own tests.
     """
@@ -253,7 +253,7 @@ def test_the_commands_of_the_readme_run_as_written(tmp_path: Path) -> None:
 
 @pytest.mark.cluster
 @pytest.mark.skipif(not RAFTCOORD.exists(), reason="the command raftcoord is not installed beside this Python")
-def test_a_supervised_node_reports_ready_stops_and_ignores_node_kill(tmp_path: Path) -> None:
+def test_supervised_node_ignores_node_kill(tmp_path: Path) -> None:
     write_local_config(tmp_path, nodes=1)
     command = [str(RAFTCOORD), "node", "run", "n1"]
     with subprocess.Popen(command, cwd=tmp_path, env=environment(), stdout=subprocess.PIPE, text=True) as node:
@@ -272,7 +272,7 @@ def test_a_supervised_node_reports_ready_stops_and_ignores_node_kill(tmp_path: P
 
 @pytest.mark.nightly
 @pytest.mark.cluster
-def test_a_damaged_node_is_refused_and_replaced_as_documented(tmp_path: Path) -> None:
+def test_damaged_node_is_refused_and_replaced_as_documented(tmp_path: Path) -> None:
     assert "`mv data/n2 data/n2.damaged`" in (ROOT / "docs" / "operations" / "members.md").read_text()
     config = write_local_config(tmp_path)
     cluster = LocalCluster(config)

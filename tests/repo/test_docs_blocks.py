@@ -60,7 +60,7 @@ PYTHON_WORDS = re.compile(r"^\s*(import \w+$|from [\w.]+ import |def \w+\(|class
 @pytest.mark.parametrize(
     ("path", "line", "language", "text"), [pytest.param(*each, id=f"{each[0].name}:{each[1]}") for each in BLOCKS]
 )
-def test_a_block_is_valid_in_its_language(path: Path, line: int, language: str, text: str, tmp_path: Path) -> None:
+def test_code_block_has_valid_syntax(path: Path, line: int, language: str, text: str, tmp_path: Path) -> None:
     match language:
         case "python":
             compile(text, f"{path.name}:{line}", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT | ast.PyCF_ONLY_AST)

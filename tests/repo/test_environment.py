@@ -36,7 +36,7 @@ def program(path: Path, text: str) -> None:
 @pytest.mark.parametrize(
     ("version", "is_taken"), [((3, 10), False), ((3, 11), True), ((3, 14), True), ((3, 15), False)]
 )
-def test_a_python_that_pip_would_refuse_is_not_used(tmp_path: Path, version: tuple[int, int], is_taken: bool) -> None:
+def test_unsupported_python_is_skipped(tmp_path: Path, version: tuple[int, int], is_taken: bool) -> None:
     python = tmp_path / "python"
     program(python, f'#!/bin/sh\nexec {sys.executable} -c "import sys; sys.version_info = {version}; $2"\n')
     done = subprocess.run(
@@ -98,7 +98,7 @@ mkdir -p "$2/{folder}" && ln -s {python} "$2/{folder}/python3.14"
     ],
     ids=["on PATH", "conda-forge", "uv", "nowhere"],
 )
-def test_a_missing_python_is_installed(tmp_path: Path, working: list[str], found: str) -> None:
+def test_missing_python_is_installed(tmp_path: Path, working: list[str], found: str) -> None:
     programs = {
         "python3.14": "#!/bin/sh\n",
         "micromamba": INSTALLER.format(folder="bin", python=sys.executable),
@@ -119,7 +119,7 @@ def test_a_missing_python_is_installed(tmp_path: Path, working: list[str], found
     assert done.stdout.strip().removeprefix(f"{tmp_path}/") == found
 
 
-def test_scripts_that_are_loaded_together_define_each_function_once() -> None:
+def test_sourced_scripts_have_no_duplicate_functions() -> None:
     defined = [
         name
         for script in ("environment", "servers")

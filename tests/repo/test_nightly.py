@@ -35,7 +35,7 @@ def run(monkeypatch: pytest.MonkeyPatch, scratch: Path, *parts: str, minutes: fl
     return nightly.run(list(parts), minutes, None, scratch)
 
 
-def test_a_failure_is_named_with_its_command_and_the_parts_that_did_not_run_as_well(
+def test_summary_lists_failures_and_skipped_parts(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     assert run(monkeypatch, tmp_path, "drills") == 1
@@ -46,14 +46,14 @@ def test_a_failure_is_named_with_its_command_and_the_parts_that_did_not_run_as_w
     assert last[2].endswith(f" -c '{FAILS}'")
 
 
-def test_checks_that_do_not_fit_into_the_time_are_counted(
+def test_checks_past_time_limit_are_counted(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     assert run(monkeypatch, tmp_path, "drills", minutes=0.0) == 0
     assert "drills     tested: nothing; failed: 0; no time was left for 2 drills" in capfd.readouterr().out
 
 
-def test_ctrl_c_ends_the_command_in_order_and_the_parts_after_it_do_not_start(
+def test_ctrl_c_skips_remaining_parts(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     assert run(monkeypatch, tmp_path, "kills", "drills") == 130
@@ -62,9 +62,7 @@ def test_ctrl_c_ends_the_command_in_order_and_the_parts_after_it_do_not_start(
     assert "NOT TESTED: scripts/nightly drills tests" in out
 
 
-def test_stories_are_counted_and_a_failed_one_is_named_with_its_command(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
+def test_failed_story_prints_replay_command(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     (tmp_path / "stories.py").write_text(
         "import sys\n"
         "if sys.argv[1] == 'mysql': sys.exit('python -m stories mysql --replay STORY')\n"
@@ -77,7 +75,7 @@ def test_stories_are_counted_and_a_failed_one_is_named_with_its_command(
 
 
 @pytest.mark.nightly
-def test_tests_are_counted_and_each_failure_has_a_command_of_its_own(tmp_path: Path) -> None:
+def test_each_failed_test_prints_rerun_command(tmp_path: Path) -> None:
     (tmp_path / "test_it.py").write_text(
         "import pytest\n"
         "@pytest.mark.parametrize('name', ['a b', 'c'])\n"

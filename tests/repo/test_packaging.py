@@ -84,14 +84,14 @@ def tracked(sources: Path, *paths: str) -> set[str]:
     return set(run("git", "ls-files", *paths, cwd=sources).splitlines())
 
 
-def test_the_changelog_describes_this_version() -> None:
+def test_changelog_describes_this_version() -> None:
     newest = re.search(r"^## (\d\S*)$", (ROOT / "docs" / "CHANGELOG.md").read_text(), re.MULTILINE)
     assert newest is not None
     assert newest[1] == project()["project"]["version"]
 
 
 @pytest.mark.nightly
-def test_the_wheel_has_every_file(sources: Path, dist: Path) -> None:
+def test_wheel_has_every_file(sources: Path, dist: Path) -> None:
     with zipfile.ZipFile(next(dist.glob("*.whl"))) as wheel:
         names = set(wheel.namelist())
     packages = {name.removeprefix("cli/") for name in tracked(sources, "raftcoord", "cli")}
@@ -101,7 +101,7 @@ def test_the_wheel_has_every_file(sources: Path, dist: Path) -> None:
 
 
 @pytest.mark.nightly
-def test_the_source_distribution_has_every_file(sources: Path, dist: Path) -> None:
+def test_source_distribution_has_every_file(sources: Path, dist: Path) -> None:
     with tarfile.open(next(dist.glob("*.tar.gz"))) as archive:
         names = {name.partition("/")[2] for name in archive.getnames()}
     assert names == {*tracked(sources), "PKG-INFO"}
@@ -110,7 +110,7 @@ def test_the_source_distribution_has_every_file(sources: Path, dist: Path) -> No
 @pytest.mark.nightly
 @pytest.mark.cluster
 @pytest.mark.parametrize("way", ["wheel", "sdist", "git", "editable"])
-def test_a_fresh_installation_runs_the_demo(way: str, sources: Path, dist: Path, tmp_path: Path) -> None:
+def test_fresh_installation_runs_the_demo(way: str, sources: Path, dist: Path, tmp_path: Path) -> None:
     """Needs a package index, because the new environment gets its own dependencies."""
     what: dict[str, list[str | Path]] = {
         "wheel": [*dist.glob("*.whl")],
@@ -128,7 +128,7 @@ def test_a_fresh_installation_runs_the_demo(way: str, sources: Path, dist: Path,
     run(programs / "raftcoord", "demo", cwd=tmp_path)  # exit code 0: every promise held
 
 
-def test_a_released_readme_links_to_the_repository(tmp_path: Path) -> None:
+def test_released_readme_links_to_the_repository(tmp_path: Path) -> None:
     for name in ("README.md", "pyproject.toml"):
         (tmp_path / name).write_bytes((ROOT / name).read_bytes())
     address = "https://git.example/team/raftcoord"
