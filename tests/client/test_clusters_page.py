@@ -28,7 +28,7 @@ for _ in $(seq 600); do [ "$(grep -c ' ready$' out)" = 2 ] && break; sleep 0.05;
 @pytest.mark.nightly
 @pytest.mark.cluster
 @pytest.mark.skipif(not RAFTCOORD.exists(), reason="the command raftcoord is not installed beside this Python")
-def test_the_page_of_clusters_runs_as_written(tmp_path: Path) -> None:
+def test_clusters_page_runs_as_written(tmp_path: Path) -> None:
     (tmp_path / "pay.py").write_text(block("python clusters pay.py"))
     start, use, stop = (block(f"sh clusters {name}") for name in ("start", "use", "stop"))
     script = f"set -em; exec > out 2> err\n{start}{READY}{use}{stop}wait\n"

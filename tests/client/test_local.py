@@ -1,4 +1,4 @@
-"""A program that has no cluster.yaml: the first one that runs starts a node for all."""
+"""``Client.local`` starts one node, which all programs with the same data directory share."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ with raftcoord.Client.local(resources=resources) as client, client.transaction(t
 
 @pytest.fixture
 def home(tmp_path: Path) -> Iterator[Path]:
-    """Where the programs run, with two databases."""
+    """A working directory with two SQLite databases."""
     for name in ("orders", "stock"):
         with closing(sqlite3.connect(tmp_path / f"{name}.db")) as database:
             database.execute("CREATE TABLE changes (who TEXT)")
@@ -59,14 +59,14 @@ def changes(home: Path) -> list[list[str]]:
 
 
 @pytest.mark.parametrize(("option", "value"), [("home", "ordres"), ("undo_after", -1), ("key_ttl", "7 days")])
-def test_invalid_option_is_refused_before_a_node_is_created(home: Path, option: str, value: Any) -> None:
+def test_invalid_option_creates_no_node(home: Path, option: str, value: Any) -> None:
     with pytest.raises((ConfigError, LocalProtocolError), match=option):
         Client.local(home / "raftcoord-data", {"orders": f"sqlite:///{home}/orders.db"}, **{option: value})
     assert not (home / "raftcoord-data").exists()
 
 
 @pytest.mark.slow("it starts a node, a resolver and programs, as a new user does")
-def test_programs_that_start_at_once_share_one_node(home: Path) -> None:
+def test_concurrent_programs_share_one_node(home: Path) -> None:
     command = [sys.executable, "-c", PROGRAM]
     programs = [subprocess.Popen([*command, who], cwd=home, stderr=subprocess.PIPE, text=True) for who in ("a", "b")]
     assert [program.communicate()[1] for program in programs] == ["", ""]
@@ -85,7 +85,7 @@ def test_programs_that_start_at_once_share_one_node(home: Path) -> None:
 
 
 @pytest.mark.nightly
-def test_the_node_gets_two_more_while_programs_run(home: Path) -> None:
+def test_local_cluster_grows_to_three_nodes(home: Path) -> None:
     command = [sys.executable, "-c", PROGRAM]
     subprocess.run([*command, "before"], cwd=home, check=True)
     for name in "n2", "n3":
@@ -100,7 +100,7 @@ def test_the_node_gets_two_more_while_programs_run(home: Path) -> None:
 
 
 @pytest.mark.nightly
-def test_the_service_and_the_program_of_the_page_run_as_written(tmp_path: Path) -> None:
+def test_transactions_guide_runs_as_written(tmp_path: Path) -> None:
     page = (ROOT / "docs" / "guides" / "transactions.md").read_text()
     for name, text in re.findall(r"```python\n# (\w+\.py)\n(.*?)```", page, re.S):
         (tmp_path / name).write_text(text)
@@ -122,7 +122,7 @@ def test_the_service_and_the_program_of_the_page_run_as_written(tmp_path: Path) 
 
 
 @pytest.mark.slow("it starts a node and a resolver, as a new user does")
-def test_the_quick_start_runs_as_written(tmp_path: Path) -> None:
+def test_quick_start_runs_as_written(tmp_path: Path) -> None:
     for name in ("books.py", "plain.py", "order.py"):
         (tmp_path / name).write_text(block(f"python {name}"))
     path = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
@@ -150,7 +150,7 @@ def test_the_quick_start_runs_as_written(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow("it starts a node and a resolver, as a new user does")
-def test_the_shop_of_the_readme_charges_once_for_a_repeated_order(tmp_path: Path) -> None:
+def test_readme_example_charges_once(tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(block("python readme"))
     try:
         for printed in "order 1 new charges: 1\n", "order 1 new charges: 0\n":
@@ -160,24 +160,24 @@ def test_the_shop_of_the_readme_charges_once_for_a_repeated_order(tmp_path: Path
 
 
 @pytest.mark.skipif(os.getuid() == 0, reason="root may write everywhere")
-def test_a_directory_that_cannot_be_written_is_named(tmp_path: Path) -> None:
+def test_error_names_unwritable_directory(tmp_path: Path) -> None:
     tmp_path.chmod(0o500)
     with pytest.raises(ConfigError, match="use one that this user can write to"):
         Client.local(tmp_path / "raftcoord-data")
 
 
-def test_a_file_in_place_of_the_directory_is_named(tmp_path: Path) -> None:
+def test_file_as_data_directory_is_refused(tmp_path: Path) -> None:
     (tmp_path / "data").write_text("")
     with pytest.raises(ConfigError, match="is a file; use a directory"):
         Client.local(tmp_path / "data")
 
 
-def test_a_list_of_resources_is_refused(tmp_path: Path) -> None:
+def test_resource_list_is_refused(tmp_path: Path) -> None:
     with pytest.raises(LocalProtocolError, match="a mapping of names to URLs"):
         Client.local(tmp_path / "data", ["orders"])  # type: ignore[arg-type]
 
 
-def test_a_wrong_url_is_named_before_anything_starts(tmp_path: Path) -> None:
+def test_invalid_url_is_refused_before_startup(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="the URL of resource 'orders' does not begin with"):
         Client.local(tmp_path / "data", {"orders": "oracle://x"})
 
@@ -190,7 +190,7 @@ def test_a_wrong_url_is_named_before_anything_starts(tmp_path: Path) -> None:
         f"# Days\nretention_hours: 48\nresources:\n  - {A}\n# 2\n  - {B}",
     ],
 )
-def test_a_resource_is_added_to_a_file_that_a_person_has_written(tmp_path: Path, own: str) -> None:
+def test_resource_is_added_to_handwritten_config(tmp_path: Path, own: str) -> None:
     write_local_config(tmp_path, 1, "shop")
     file = tmp_path / "cluster.yaml"
     lines = [line for line in file.read_text().splitlines() if "retention" not in line]
@@ -211,7 +211,7 @@ def test_a_resource_is_added_to_a_file_that_a_person_has_written(tmp_path: Path,
         ("allow_remote: true\nnodes:\n- {name: n1, peer: '10.0.0.1:1', client: '10.0.0.1:2'}\n", "several machines"),
     ],
 )
-def test_a_node_is_added_to_a_file_that_a_person_has_written(
+def test_node_is_added_to_handwritten_config(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, nodes: str, refused: str
 ) -> None:
     monkeypatch.setattr(LocalCluster, "start", lambda self, name: None)
@@ -246,7 +246,7 @@ SHOP = "postgresql://shop:old@127.0.0.1/orders"
         ("sqlite:////srv/app/orders.db", "sqlite:////srv/elsewhere/orders.db"),
     ],
 )
-def test_another_database_under_a_known_name_is_refused(tmp_path: Path, known: str, given: str) -> None:
+def test_resource_cannot_change_database(tmp_path: Path, known: str, given: str) -> None:
     file = with_resource(tmp_path, known)
     before = file.read_text()
     with pytest.raises(
@@ -269,12 +269,12 @@ def test_another_database_under_a_known_name_is_refused(tmp_path: Path, known: s
         ("sqlite:////srv/app/orders.db", "sqlite:////srv/elsewhere/../app/orders.db"),
     ],
 )
-def test_another_url_of_the_same_database_is_accepted(tmp_path: Path, known: str, given: str) -> None:
+def test_equivalent_url_is_accepted(tmp_path: Path, known: str, given: str) -> None:
     with_resource(tmp_path, known)
     assert _write_config(tmp_path, {"a": given}).resource("a").url() == given
 
 
-def test_a_url_that_cannot_be_compared_is_not_replaced(tmp_path: Path) -> None:
+def test_incomparable_url_is_not_replaced(tmp_path: Path) -> None:
     with_resource(tmp_path, "${NOT_SET_HERE}")
     with pytest.raises(ConfigError, match="NOT_SET_HERE is not set"):
         _write_config(tmp_path, {"a": SHOP})
@@ -287,7 +287,7 @@ def with_resource(directory: Path, url: str) -> Path:
     return file
 
 
-def test_a_password_in_a_variable_is_not_written_into_the_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_password_from_environment_is_not_stored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SHOP_PASSWORD", "very-secret")
     write_local_config(tmp_path, 1, "shop")
     file = tmp_path / "cluster.yaml"

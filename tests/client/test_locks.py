@@ -1,4 +1,4 @@
-"""Locks as programs use them, at a real node: who has one, who waits, and who has lost it."""
+"""Acquiring, waiting for and losing locks, against a real node."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def client(cluster: OneNodeCluster) -> Iterator[Client]:
         yield made
 
 
-def test_one_thread_at_a_time_has_it_and_each_a_larger_token(client: Client) -> None:
+def test_lock_is_exclusive_and_tokens_increase(client: Client) -> None:
     inside, tokens = [], []
 
     def work() -> None:
@@ -76,8 +76,8 @@ def test_one_thread_at_a_time_has_it_and_each_a_larger_token(client: Client) -> 
     assert tokens == sorted(set(tokens))
 
 
-def test_waiter_gets_the_lock_as_soon_as_it_is_free(client: Client) -> None:
-    """Not at the next look: there is none."""
+def test_waiter_acquires_lock_on_release(client: Client) -> None:
+    """The node notifies the waiter, which does not poll."""
     had_it = threading.Event()
 
     def wait() -> None:
@@ -92,7 +92,7 @@ def test_waiter_gets_the_lock_as_soon_as_it_is_free(client: Client) -> None:
     thread.join()
 
 
-def test_shared_ones_go_together_and_do_not_overtake(client: Client) -> None:
+def test_shared_locks_coexist_and_queue_behind_writer(client: Client) -> None:
     others = pytest.raises(NotLocked, match=r"could not be acquired within 0\.1 s: book is held by worker")
     with client.lock("book", shared=True), client.lock("book", shared=True), others:
         threaded(lambda: client.lock("book", timeout=0.1).acquire())
@@ -100,7 +100,7 @@ def test_shared_ones_go_together_and_do_not_overtake(client: Client) -> None:
 
 
 def threaded(work: object) -> None:
-    """In a thread of its own: what it raises."""
+    """Run ``work`` in a separate thread, and re-raise its exception."""
     raised: list[BaseException] = []
 
     def run() -> None:
@@ -116,15 +116,15 @@ def threaded(work: object) -> None:
         raise raised[0]
 
 
-def test_a_client_that_closes_takes_its_place_in_the_queue_with_it(cluster: OneNodeCluster, client: Client) -> None:
-    """Its program gives up before the answer, and ends."""
+def test_closed_client_leaves_lock_queue(cluster: OneNodeCluster, client: Client) -> None:
+    """The program stops waiting and exits before the response arrives."""
     with client.lock("left"):
         with Client.from_config(cluster.config) as other, pytest.raises((NotLocked, Unavailable)):
             other.lock("left", timeout=0.001, ttl=600).acquire()
         assert len(client.held_locks("left").rows) == 1
 
 
-def test_closing_the_client_ends_its_wait_for_a_lock(cluster: OneNodeCluster, client: Client) -> None:
+def test_close_interrupts_acquire(cluster: OneNodeCluster, client: Client) -> None:
     with client.lock("busy"), ThreadPoolExecutor() as threads:
         other = Client.from_config(cluster.config)
         waiting = threads.submit(other.lock("busy", timeout=60, ttl=600).acquire)
@@ -136,10 +136,7 @@ def test_closing_the_client_ends_its_wait_for_a_lock(cluster: OneNodeCluster, cl
 
 
 async def _released_together(cluster: OneNodeCluster, interrupted: int) -> list[int]:
-    """How many each request has released when another program can have them all.
-
-    One of those who release is interrupted.
-    """
+    """Release locks concurrently while one caller is interrupted, and return the number released per request."""
     async with cluster.async_client() as client:
         held = [await client.lock(f"together {number}").acquire() for number in range(20)]
         ask, asked = client._locking.ask, list[int]()
@@ -163,11 +160,11 @@ def test_simultaneous_releases_share_one_request(cluster: OneNodeCluster) -> Non
     assert asyncio.run(_released_together(cluster, 7)) == [20]
 
 
-def test_if_who_makes_that_request_is_interrupted_the_next_renewal_releases_them(cluster: OneNodeCluster) -> None:
+def test_renewal_completes_interrupted_release(cluster: OneNodeCluster) -> None:
     assert asyncio.run(_released_together(cluster, 0)) == []
 
 
-def test_of_several_all_or_none(client: Client) -> None:
+def test_locks_acquires_all_or_none(client: Client) -> None:
     with client.lock("y"):
         with pytest.raises(NotLocked):
             threaded(lambda: client.locks(["x", "y", "z"], timeout=0.1).acquire())
@@ -199,12 +196,12 @@ def test_deadlock_between_two_holders_is_reported(cluster: OneNodeCluster) -> No
     assert "test waits for right; test waits for left" in told or "test waits for left; test waits for right" in told
 
 
-def test_acquiring_a_lock_that_the_thread_holds_raises_deadlock(client: Client) -> None:
+def test_reentrant_acquire_raises_deadlock(client: Client) -> None:
     with client.lock("mine"), pytest.raises(Deadlock, match="waits for mine, and holds it"):
         client.lock("mine").acquire()
 
 
-def test_the_next_request_in_a_thread_waits_for_the_lock_of_the_one_before(client: Client) -> None:
+def test_reused_thread_waits_for_earlier_requests_lock(client: Client) -> None:
     """FastAPI runs ``with client.lock(...): yield`` in a thread, which then serves another request."""
     first, second = client.lock("order:1"), client.lock("order:1")
     with ThreadPoolExecutor(1) as thread:
@@ -216,8 +213,8 @@ def test_the_next_request_in_a_thread_waits_for_the_lock_of_the_one_before(clien
     second.release()
 
 
-def test_lock_is_lost_by_the_clock_after_a_long_pause(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    """By the clock, at the next use: nothing has told it."""
+def test_lock_expires_after_long_pause(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The client detects the expiry from its own clock at the next use, without a message from a node."""
     lock = client.lock("slept", ttl=60).acquire()
     assert not lock.lost
     now = client._client._locking.now
@@ -230,9 +227,7 @@ def test_lock_is_lost_by_the_clock_after_a_long_pause(client: Client, monkeypatc
 
 
 async def _held_after_a_late_request(cluster: OneNodeCluster) -> None:
-    """A program that is cut off for longer than its ttl; meanwhile another one has the lock, and the first one's
-    request for it comes once more: a node that was cut off as well had kept it.
-    """
+    """Partition a holder beyond its ttl, and redeliver its acquire request once the lock has a new holder."""
     async with cluster.async_client() as client, cluster.async_client() as other:
         ask, request, is_cut_off, renewed = client._locking.ask, list[Any](), False, asyncio.Event()
 
@@ -263,19 +258,19 @@ async def _held_after_a_late_request(cluster: OneNodeCluster) -> None:
                 await lock.release()
 
 
-def test_lost_lock_stays_lost_after_a_repeated_request(cluster: OneNodeCluster) -> None:
-    """Otherwise two programs have the lock: a renewal finds the ticket, which has a place in the queue again."""
+def test_duplicate_acquire_does_not_restore_lost_lock(cluster: OneNodeCluster) -> None:
+    """Otherwise, a renewal would find the requeued ticket, and two programs would hold the lock."""
     asyncio.run(_held_after_a_late_request(cluster))
 
 
-def test_a_lock_that_is_held_for_longer_than_its_ttl_is_renewed(client: Client) -> None:
+def test_lock_is_renewed_beyond_ttl(client: Client) -> None:
     with client.lock("long", ttl=1) as lock:
         time.sleep(2.5)
         assert not lock.lost
         assert len(client.held_locks("long").rows) == 1
 
 
-def test_broken_lock_is_lost_and_the_operator_is_recorded(client: Client) -> None:
+def test_breaking_lock_records_operator(client: Client) -> None:
     lock = client.lock("stuck", ttl=1).acquire()
     client.break_lock("stuck", "ann", "its host is gone")
     with client.lock("stuck"):
@@ -290,19 +285,17 @@ def test_broken_lock_is_lost_and_the_operator_is_recorded(client: Client) -> Non
         client.break_lock("stuck", "ann", "again")
 
 
-def test_lock_broken_just_before_the_block_ends_raises_lock_lost(client: Client) -> None:
-    """No renewal has said so yet: the release does."""
+def test_broken_lock_raises_lock_lost_on_exit(client: Client) -> None:
+    """The release reports the loss before any renewal has detected it."""
     with pytest.raises(LockLost, match="ann has broken it: its host is gone"), client.lock("short", ttl=600):
         client.break_lock("short", "ann", "its host is gone")
 
 
-def test_a_release_that_is_asked_for_again_says_too_that_the_lock_was_taken_away(
-    client: Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The node that was asked first has carried it out, and was lost before it could answer. Meanwhile the
-    lease is renewed.
+def test_retried_release_reports_broken_lock(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The first node applies the release, but fails before it responds.
 
-    Also for this lock alone: otherwise a short lease could end before the second node is asked.
+    The lease must be renewed during the retry, even if this is its only lock. Otherwise, a short lease could expire
+    before the request reaches the second node.
     """
     locks = client._client._locking
     ask = locks.ask
@@ -327,8 +320,8 @@ def test_a_release_that_is_asked_for_again_says_too_that_the_lock_was_taken_away
     assert named[:2] == [(1,), ()], "what was read is cleared"
 
 
-def test_a_lock_counts_until_it_is_released(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A renewal that names too many is refused, and then all locks of the client are lost."""
+def test_lock_counts_towards_limit_until_released(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A renewal with too many locks would be refused, and the client would lose all of them."""
     locks = client._client._locking
     ask = locks.ask
 
@@ -347,10 +340,8 @@ def test_a_lock_counts_until_it_is_released(client: Client, monkeypatch: pytest.
 
 
 @pytest.mark.parametrize(("fenced", "left"), [((), 101), (("fenced",), 200)], ids=["no fence", "fence"])
-def test_a_paused_holder_overwrites_its_successor_unless_there_is_a_fence(
-    tmp_path: Path, fenced: tuple[str, ...], left: int
-) -> None:
-    """The example of docs/guides/locks.md."""
+def test_fence_rejects_paused_holders_write(tmp_path: Path, fenced: tuple[str, ...], left: int) -> None:
+    """Runs docs/examples/late.py."""
     with raftcoord.testing.cluster() as cluster, cluster.client() as client:
         bank = SqliteParticipant(tmp_path / "bank.db")
         bank.open_accounts({"alice": 100})
@@ -370,7 +361,7 @@ def test_a_paused_holder_overwrites_its_successor_unless_there_is_a_fence(
 
 
 async def _asked(client: AsyncClient, lock: AsyncLock | None) -> str:
-    """By which lease, with which ticket and in which flow it asks for a lock."""
+    """Return the lease, ticket and flow that the client sends in an acquire request."""
     asked = []
 
     async def ask(operation: Any, lease: str, number: int, *given: Any, timeout: float) -> None:
@@ -384,10 +375,8 @@ async def _asked(client: AsyncClient, lock: AsyncLock | None) -> str:
 
 
 @pytest.mark.parametrize("is_made_before", [True, False])
-def test_a_client_that_is_made_before_a_fork_has_a_lease_of_its_own_in_each_process(is_made_before: bool) -> None:
-    """As where a server loads its program once, and then makes its workers: with one lease all of them would
-    have the lock.
-    """
+def test_forked_client_gets_new_lease(is_made_before: bool) -> None:
+    """If the workers of a preloading server shared one lease, all of them would hold the lock."""
     client = AsyncClient.from_addresses([f"127.0.0.1:{CLOSED_PORT}"])
     lock = client.lock("one") if is_made_before else None
     told = in_a_child(lambda: asyncio.run(_asked(client, lock)))
@@ -396,8 +385,8 @@ def test_a_client_that_is_made_before_a_fork_has_a_lease_of_its_own_in_each_proc
     assert not set(told.split(", ")[::2]) & set(mine.split(", ")[::2])
 
 
-def test_a_child_waits_for_what_its_parent_holds_and_leaves_it_alone(cluster: OneNodeCluster, client: Client) -> None:
-    """It is no deadlock. And a child that ends inside its parent's block ends as it wants to."""
+def test_child_waits_for_parents_lock(cluster: OneNodeCluster, client: Client) -> None:
+    """The wait is not a deadlock, and a child can exit normally inside its parent's block."""
 
     def take() -> str:
         with Client.from_config(cluster.config) as mine, pytest.raises(NotLocked) as raised:
@@ -411,7 +400,7 @@ def test_a_child_waits_for_what_its_parent_holds_and_leaves_it_alone(cluster: On
 
 
 def interrupted(run: Callable[[Any], Any], *, is_carried_out: bool) -> Callable[[Any], Any]:
-    """``run``, whose first call is ended by Ctrl-C: when it was carried out, or before it has begun."""
+    """Wrap ``run`` so that Ctrl-C interrupts its first call, before or after the call takes effect."""
     calls: list[Any] = []
 
     def run_or_not(call: Any) -> Any:
@@ -424,14 +413,14 @@ def interrupted(run: Callable[[Any], Any], *, is_carried_out: bool) -> Callable[
     return run_or_not
 
 
-def test_ctrl_c_when_the_lock_was_just_had_gives_it_back(client: Client) -> None:
+def test_ctrl_c_after_acquire_releases_lock(client: Client) -> None:
     lock = Lock(client._client.lock("had", ttl=60), interrupted(client._run, is_carried_out=True))
     with pytest.raises(KeyboardInterrupt):
         lock.acquire()
     assert client.held_locks("had").rows == []
 
 
-def test_ctrl_c_before_the_release_has_begun_does_not_keep_the_lock(client: Client) -> None:
+def test_ctrl_c_before_release_still_releases_lock(client: Client) -> None:
     kept = client._client.lock("kept", ttl=60)
     Lock(kept, client._run).acquire()
     with pytest.raises(KeyboardInterrupt):
@@ -440,7 +429,7 @@ def test_ctrl_c_before_the_release_has_begun_does_not_keep_the_lock(client: Clie
 
 
 def in_a_child(work: Callable[[], str]) -> str:
-    """What ``work`` returns after a fork, or what it raises there."""
+    """Run ``work`` in a forked child, and return its result or exception."""
     reads, writes = os.pipe()
     pid = forking.fork()
     if pid == 0:
@@ -457,14 +446,14 @@ def in_a_child(work: Callable[[], str]) -> str:
     return said
 
 
-def test_a_child_does_not_hold_the_lock_of_its_parent(client: Client) -> None:
+def test_child_does_not_inherit_lock(client: Client) -> None:
     with client.lock("of the parent") as lock:
         assert "only the parent process holds it" in in_a_child(lambda: str(lock.check()))
         assert in_a_child(lambda: str(lock.lost)) == "True"
         lock.check()
 
 
-def test_wrong_input_is_refused_before_anything_is_sent(client: Client) -> None:
+def test_invalid_input_sends_no_request(client: Client) -> None:
     for names, expected in (
         (["x" * 201], "1 to 200 printable"),
         (["a", "a"], "named twice"),
@@ -488,7 +477,7 @@ def test_wrong_input_is_refused_before_anything_is_sent(client: Client) -> None:
         lock.acquire()
 
 
-def test_too_many_who_wait_for_one_lock_are_overload(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_too_many_waiters_raise_overloaded(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(table.limits, "LOCK_QUEUE_MAX", 1)
     with client.lock("hot"), pytest.raises(Overloaded, match="1 tickets hold the lock 'hot' or wait for it"):
         threaded(lambda: client.lock("hot", timeout=5).acquire())

@@ -1,6 +1,4 @@
-"""A snapshot over two databases shows each transaction on both sides or on neither, whatever happens between
-the two reads.
-"""
+"""A snapshot shows each transaction in both databases or in neither, whatever happens between the two reads."""
 
 from __future__ import annotations
 
@@ -93,9 +91,7 @@ def prepared(nodes: Nodes, banks: tuple[Bank, Bank], amount: int = 10) -> list[C
 
 
 @pytest.mark.parametrize("first", [0, 1])
-def test_a_snapshot_waits_for_a_transaction_that_is_committed_on_one_side(
-    pair: tuple[Bank, Bank], nodes: Nodes, first: int
-) -> None:
+def test_snapshot_waits_for_partial_commit(pair: tuple[Bank, Bank], nodes: Nodes, first: int) -> None:
     ends = prepared(nodes, pair)
     ends[first]()
     with ThreadPoolExecutor(1) as thread:
@@ -106,7 +102,7 @@ def test_a_snapshot_waits_for_a_transaction_that_is_committed_on_one_side(
         assert reading.result() == (90, 110)
 
 
-def test_a_transaction_that_begins_and_is_forgotten_between_the_two_reads_is_found(
+def test_transaction_completed_between_reads_is_detected(
     pair: tuple[Bank, Bank], nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Only the second side shows it, and it is no longer open when the nodes are asked again."""
@@ -125,7 +121,7 @@ def test_a_transaction_that_begins_and_is_forgotten_between_the_two_reads_is_fou
 
 
 @pytest.mark.parametrize("pair", PAIRS[:1], ids="-".join, indirect=True)
-def test_a_connection_lost_during_the_comparison_is_unavailable(
+def test_disconnect_during_comparison_raises_unavailable(
     pair: tuple[Bank, Bank], nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     see = SnapshotCoordinator._see
@@ -142,7 +138,7 @@ def test_a_connection_lost_during_the_comparison_is_unavailable(
         end()
 
 
-def test_without_the_comparison_the_snapshot_would_be_inconsistent(
+def test_snapshot_is_inconsistent_without_comparison(
     pair: tuple[Bank, Bank], nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def blind(self: SnapshotCoordinator, wanted: object) -> Any:
@@ -208,9 +204,7 @@ async def read_asynchronously(nodes: Nodes, banks: tuple[Bank, Bank]) -> None:
 
 @pytest.mark.parametrize("is_synchronous", [True, False], ids=["synchronous", "asynchronous"])
 @pytest.mark.parametrize("pair", PAIRS[:1], ids="-".join, indirect=True)
-def test_under_constant_load_a_commit_pause_makes_a_snapshot_possible(
-    pair: tuple[Bank, Bank], nodes: Nodes, is_synchronous: bool
-) -> None:
+def test_commit_pause_allows_snapshot_under_load(pair: tuple[Bank, Bank], nodes: Nodes, is_synchronous: bool) -> None:
     with overlapping(nodes, pair, patience_s=0.05):
         if is_synchronous:
             assert read(nodes.client, pair) == (100, 100)
@@ -219,7 +213,7 @@ def test_under_constant_load_a_commit_pause_makes_a_snapshot_possible(
 
 
 @pytest.mark.parametrize("pair", PAIRS[:1], ids="-".join, indirect=True)
-def test_without_an_effective_pause_there_is_an_error_and_no_inconsistent_snapshot(
+def test_snapshot_fails_if_commit_pause_has_no_effect(
     pair: tuple[Bank, Bank], nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     passed = []
@@ -239,13 +233,13 @@ def test_without_an_effective_pause_there_is_an_error_and_no_inconsistent_snapsh
 
 
 @pytest.mark.parametrize("reads", [20, pytest.param(20_000, marks=pytest.mark.nightly)])
-def test_readers_next_to_fast_writers_never_see_only_one_side(
+def test_snapshots_are_consistent_under_concurrent_writes(
     reads: int, request: pytest.FixtureRequest, tmp_path: Path, nodes: Nodes
 ) -> None:
-    """They read as often as ``reads`` says, or for four minutes on a busy machine."""
-    written = block("python snapshot")
+    """Reading stops after ``reads`` snapshots, or after four minutes on a busy machine."""
+    written = block("python", "# report.py").rpartition("\n\n")[2].partition("print(")[0]
     branches = ("billing", "orders")
-    program = compile(written.replace("orders=my", f"orders=my, timeout={PATIENT_S}"), "snapshots.md", "exec")
+    program = compile(written.replace("orders=orders", f"orders=orders, timeout={PATIENT_S}"), "snapshots.md", "exec")
     billing, orders = banks = [bank_of(kind, request, tmp_path) for kind in ("postgresql", "mariadb")]
     for bank, name in zip(banks, branches, strict=True):
         own(bank, name)
@@ -267,7 +261,7 @@ def test_readers_next_to_fast_writers_never_see_only_one_side(
     writers = [threading.Thread(target=write, args=(number,)) for number in range(2)]
     for writer in writers:
         writer.start()
-    read = {"rc": nodes.client, "pg": billing.connect(), "my": orders.connect()}
+    read = {"client": nodes.client, "billing": billing.connect(), "orders": orders.connect()}
     try:
         end = time.monotonic() + READING_S
         for _ in range(reads):
@@ -281,11 +275,11 @@ def test_readers_next_to_fast_writers_never_see_only_one_side(
         stop.set()
         for writer in writers:
             writer.join()
-    for closed in (read["pg"], read["my"], *banks):
+    for closed in (read["billing"], read["orders"], *banks):
         closed.close()
 
 
-def test_a_transaction_whose_decision_is_lost_is_not_shown_on_one_side_only(pair: tuple[Bank, Bank]) -> None:
+def test_lost_decision_does_not_expose_partial_commit(pair: tuple[Bank, Bank]) -> None:
     now_ms = int(time.time() * 1000)
     with running(LostRange(1, 0, now_ms + 60_000)) as nodes:
         txid = TxId.new()
@@ -363,7 +357,7 @@ async def test_snapshots_work_with_every_asynchronous_driver(
 
 
 @pytest.mark.parametrize("driver", sync_drivers(), indirect=True)
-def test_an_open_transaction_is_refused_and_not_rolled_back(
+def test_open_transaction_is_refused_without_rollback(
     driver: Made, bank: Bank, second: SqliteBank, nodes: Nodes
 ) -> None:
     own(bank, "ledger")
@@ -380,7 +374,7 @@ def test_an_open_transaction_is_refused_and_not_rolled_back(
     orders.close()
 
 
-def test_a_commit_inside_the_block_is_detected(pair: tuple[Bank, Bank], nodes: Nodes) -> None:
+def test_commit_inside_snapshot_is_detected(pair: tuple[Bank, Bank], nodes: Nodes) -> None:
     first, other = (bank.connect() for bank in pair)
 
     def block() -> None:
@@ -398,8 +392,8 @@ def test_a_commit_inside_the_block_is_detected(pair: tuple[Bank, Bank], nodes: N
 
 
 @pytest.mark.parametrize("pair", PAIRS[:1], ids="-".join, indirect=True)
-def test_a_table_that_is_emptied_during_the_block_is_reported(pair: tuple[Bank, Bank], nodes: Nodes) -> None:
-    """PostgreSQL shows that even to older snapshots."""
+def test_truncate_during_snapshot_is_reported(pair: tuple[Bank, Bank], nodes: Nodes) -> None:
+    """PostgreSQL makes a truncation visible even to older snapshots."""
     connections = {name: bank.connect() for bank, name in zip(pair, NAMES, strict=True)}
 
     def block(*, reads: bool) -> None:
@@ -424,8 +418,8 @@ def test_a_table_that_is_emptied_during_the_block_is_reported(pair: tuple[Bank, 
 
 
 @pytest.mark.parametrize("pair", PAIRS[:1], ids="-".join, indirect=True)
-def test_a_connection_lost_after_the_last_read_is_unavailable(pair: tuple[Bank, Bank], nodes: Nodes) -> None:
-    """Nobody can tell then whether a table was emptied before it was read."""
+def test_disconnect_after_last_read_raises_unavailable(pair: tuple[Bank, Bank], nodes: Nodes) -> None:
+    """Without the connection, the client cannot check whether a table was truncated."""
     ledger, orders = (bank.connect() for bank in pair)
 
     def block() -> None:

@@ -1,4 +1,4 @@
-"""The examples in docs/guides/outbox.md run."""
+"""The examples in docs/reference/outbox.md run."""
 
 from __future__ import annotations
 
@@ -15,21 +15,18 @@ import pytest
 import raftcoord.testing
 from raftcoord.databases.programs import Statement
 from raftcoord.outbox import put
-from raftcoord.outbox.inbox import ensure_inbox
 from raftcoord.outbox.messages import waiting_in
 from tests.outbox.programs import made
 from tests.outbox.targets import speaking
 from tests.support.paths import ROOT
 from tests.support.until import until
 
-PAGE = (ROOT / "docs" / "guides" / "outbox.md").read_text()
-PLAIN, SEVERAL, PRINTER, CONSUMER = re.findall(r"^```python\n(.*?)^```$", PAGE, re.M | re.S)
+PAGE = (ROOT / "docs" / "reference" / "outbox.md").read_text()
+PLAIN, SEVERAL, PRINTER = re.findall(r"^```python\n(.*?)^```$", PAGE, re.M | re.S)
 TABLES = "CREATE TABLE accounts (name TEXT, amount INTEGER); CREATE TABLE orders (customer TEXT);"
 
 
-def test_the_first_example_of_the_page_writes_a_message(
-    postgresql: Any, request: pytest.FixtureRequest, tmp_path: Path
-) -> None:
+def test_put_example_writes_message(postgresql: Any, request: pytest.FixtureRequest, tmp_path: Path) -> None:
     url = made(request, "postgresql", tmp_path)
     with speaking(url) as other:
         other.execute(Statement("CREATE TABLE accounts (name TEXT, amount INTEGER)"))
@@ -40,19 +37,7 @@ def test_the_first_example_of_the_page_writes_a_message(
         assert (*row[:2], json.loads(row[2])) == ("orders", "alice", {"order": 4711, "amount": 10})
 
 
-def test_a_consumer_handles_a_message_once_as_on_the_page(tmp_path: Path) -> None:
-    url = f"sqlite:///{tmp_path}/shop"
-    with closing(sqlite3.connect(tmp_path / "shop")) as connection, speaking(url) as other:
-        connection.executescript(
-            "CREATE TABLE customers (name TEXT, letters INTEGER); INSERT INTO customers VALUES ('alice', 0)"
-        )
-        ensure_inbox(other)
-        for message_id in ("m1", "m2", "m1"):
-            exec(CONSUMER, {"connection": connection, "message_id": message_id})
-        assert connection.execute("SELECT letters FROM customers").fetchall() == [(2,)]
-
-
-def test_the_other_examples_of_the_page_send_messages(tmp_path: Path) -> None:
+def test_custom_target_example_sends_only_its_topic(tmp_path: Path) -> None:
     urls = {name: f"sqlite:///{tmp_path}/{name}" for name in ("billing", "orders")}
     for name in urls:
         with closing(sqlite3.connect(tmp_path / name)) as database:

@@ -16,14 +16,15 @@ from raftcoord.databases.programs import SqlError, Statement
 from raftcoord.participants.database import DatabaseParticipant, VoteNo
 from tests.support.paths import ROOT
 
-PAGE = ROOT / "docs" / "guides" / "participants.md"
+PAGES = (ROOT / "docs/guides/participants.md", ROOT / "docs/reference/http-participants.md")
 SERVER = "RAFTCOORD_TEST_SERVER"
 """The URL of a server, with {} for the database; without it the database is a file in the directory."""
 
 
 def written(language: str, first: str = "") -> str:
-    """The block of the page that begins with this text."""
-    blocks = re.findall(rf"^```{language}\n(.*?)^```$", PAGE.read_text(), re.MULTILINE | re.DOTALL)
+    """Return the code block in ``PAGES`` that begins with ``first``."""
+    text = "".join(page.read_text() for page in PAGES)
+    blocks = re.findall(rf"^```{language}\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
     (block,) = [block for block in blocks if block.startswith(first)]
     return str(block)
 

@@ -1,4 +1,4 @@
-"""The shop of docs/guides/participants.md, while kill -9 ends one process after another.
+"""The shop of docs/reference/http-participants.md, while kill -9 ends one process after another.
 
     python -m tests.participants.shop_kills [--kills 200] [--dir DIRECTORY]
 

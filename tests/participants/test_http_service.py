@@ -124,7 +124,7 @@ NONSENSE = {
 
 
 @pytest.mark.parametrize("kind", NONSENSE)
-def test_an_invalid_answer_is_neither_a_yes_nor_an_acknowledgement(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_response_is_not_vote_or_ack(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     say, words = NONSENSE[kind]
     if "slow" in kind:
         monkeypatch.setattr("raftcoord.participants.http.participant.CALL_S", 0.2)
@@ -142,7 +142,7 @@ def test_an_invalid_answer_is_neither_a_yes_nor_an_acknowledgement(kind: str, mo
         participant.close()
 
 
-def test_a_cache_by_idempotency_key_does_not_mix_up_votes_and_outcomes() -> None:
+def test_idempotency_keys_differ_between_phases() -> None:
     """Gateways and frameworks repeat the first answer for every later request with the same key."""
     kept: dict[bytes, bytes] = {}
 
@@ -164,7 +164,7 @@ def test_a_cache_by_idempotency_key_does_not_mix_up_votes_and_outcomes() -> None
         participant.close()
 
 
-def test_an_endless_body_takes_bounded_memory() -> None:
+def test_endless_body_uses_bounded_memory() -> None:
     sent = 0
 
     def pours(connection: Connection, request: bytes) -> None:
@@ -186,7 +186,7 @@ def test_an_endless_body_takes_bounded_memory() -> None:
     ("payload", "words"),
     [({"a": [b"x"]}, "base64"), (1 << 53, "send it as text"), ([float("nan")], "not JSON compliant")],
 )
-def test_a_payload_that_json_would_change_gets_a_no(payload: Any, words: str, tmp_path: Path) -> None:
+def test_non_json_payload_votes_no(payload: Any, words: str, tmp_path: Path) -> None:
     participant = Served(tmp_path / "stock.db")
     vote = participant.prepare(TxId.new(), payload)
     assert (vote.kind, words in vote.reason) == (VoteKind.NO, True), vote
@@ -194,7 +194,7 @@ def test_a_payload_that_json_would_change_gets_a_no(payload: Any, words: str, tm
     participant.shop.stop()
 
 
-def test_a_yes_can_have_a_result_for_later_steps() -> None:
+def test_yes_vote_can_carry_result() -> None:
     with liar(says_of(result={"number": 17})) as url:
         participant, txid = HttpParticipant(Service(url, b"")), TxId.new()
         assert participant.prepare(txid, TEA) == Vote.yes({"number": 17})
@@ -217,13 +217,13 @@ def test_a_yes_can_have_a_result_for_later_steps() -> None:
         ({"code": "sold-out", "retryable": None}, AbortCause.VOTED_NO, "sold-out"),
     ],
 )
-def test_the_cause_and_code_of_a_no_come_from_its_fields(fields: Any, cause: AbortCause, code: str | None) -> None:
+def test_no_vote_carries_cause_and_code(fields: Any, cause: AbortCause, code: str | None) -> None:
     with liar(says_of(vote="no", **fields)) as url, closing(HttpParticipant(Service(url, b""))) as participant:
         vote = participant.prepare(TxId.new(), TEA)
     assert (vote.kind, vote.cause, vote.code) == (VoteKind.NO, cause, code)
 
 
-def test_services_over_http_can_be_steps_of_a_saga(tmp_path: Path) -> None:
+def test_http_service_can_be_saga_step(tmp_path: Path) -> None:
     """The shop reserves goods at prepare, and returns them at abort."""
     order, stock = Served(tmp_path / "order.db"), Served(tmp_path / "stock.db")
     with raftcoord.testing.cluster() as cluster, cluster.client() as client:
@@ -242,7 +242,7 @@ def test_services_over_http_can_be_steps_of_a_saga(tmp_path: Path) -> None:
 # -- calls
 
 
-def test_no_call_is_lost_if_the_service_closes_an_idle_connection() -> None:
+def test_call_survives_closed_idle_connection() -> None:
     requests: list[bytes] = []
 
     def once(connection: Connection, request: bytes) -> None:
@@ -259,7 +259,7 @@ def test_no_call_is_lost_if_the_service_closes_an_idle_connection() -> None:
     assert len(requests) == 3
 
 
-def test_a_repeated_answer_is_not_taken_for_that_of_the_next_call() -> None:
+def test_duplicate_response_is_not_used_for_next_call() -> None:
     twice = threading.Event()
 
     def say(connection: Connection, request: bytes) -> None:
@@ -283,7 +283,7 @@ def test_a_repeated_answer_is_not_taken_for_that_of_the_next_call() -> None:
         participant.close()
 
 
-def test_a_call_that_is_ended_by_close_is_not_sent_again() -> None:
+def test_call_interrupted_by_close_is_not_retried() -> None:
     requests: list[bytes] = []
     asked, release = threading.Event(), threading.Event()
 
@@ -320,7 +320,7 @@ def run_until_answered(participant: HttpParticipant, batch: list[Request]) -> di
     return {id(request): reply for request, reply in replies}
 
 
-def test_a_slow_call_delays_only_its_own_txid() -> None:
+def test_slow_call_delays_only_its_txid() -> None:
     slow, release, together, most = TxId.new(), threading.Event(), [0], [0]
 
     def say(connection: Connection, request: bytes) -> None:
@@ -348,7 +348,7 @@ def test_a_slow_call_delays_only_its_own_txid() -> None:
         participant.close()
 
 
-def test_a_prepare_that_waits_past_its_deadline_is_not_sent(tmp_path: Path) -> None:
+def test_expired_prepare_is_not_sent(tmp_path: Path) -> None:
     participant = Served(tmp_path / "stock.db")
     late = Prepare(TxId.new(), TEA, int(time.time() * 1000) - 1)
     assert "before the deadline" in run_until_answered(participant, [late])[id(late)].reason
@@ -360,7 +360,7 @@ def test_a_prepare_that_waits_past_its_deadline_is_not_sent(tmp_path: Path) -> N
 # -- the state
 
 
-def test_the_participant_ends_if_the_service_loses_its_state(tmp_path: Path) -> None:
+def test_participant_stops_if_service_loses_state(tmp_path: Path) -> None:
     participant = Served(tmp_path / "stock.db")
     identity = participant.identity()
     assert participant.identity() == identity
@@ -376,7 +376,7 @@ def test_the_participant_ends_if_the_service_loses_its_state(tmp_path: Path) -> 
     participant.close()
 
 
-def test_it_waits_for_the_service_and_logs_that_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_adapter_waits_for_service_and_logs_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     shop = ShopService(tmp_path / "stock.db")
     shop.stop()
     participant = HttpParticipant(Service(shop.url, b""))
@@ -397,7 +397,7 @@ def test_it_waits_for_the_service_and_logs_that_once(tmp_path: Path, caplog: pyt
 # -- whom to trust
 
 
-def test_another_machine_needs_a_secret_and_tls() -> None:
+def test_remote_service_requires_secret_and_tls() -> None:
     secret = b"0123456789abcdef"
     with pytest.raises(ConfigError, match="no secret to sign requests with"):
         trusted("https://shop.example.org/tcc", b"")
@@ -409,7 +409,7 @@ def test_another_machine_needs_a_secret_and_tls() -> None:
 
 
 @pytest.mark.skipif(not shutil.which("openssl"), reason="NOT TESTED: TLS to a service: there is no openssl here")
-def test_a_certificate_is_checked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_certificate_is_verified(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     key, certificate = tmp_path / "key.pem", tmp_path / "certificate.pem"
     make = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 1 -subj /CN=x"
     more = ["-addext", "subjectAltName=IP:127.0.0.1", "-keyout", key, "-out", certificate]
@@ -437,12 +437,12 @@ def test_a_certificate_is_checked(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     ["", "127.0.0.1:8080", "ftp://127.0.0.1/", "http://", "http://127.0.0.1:99999/", "http://127.0.0.1:0/",
      "http://127.0.0.1 b/", "http://u:p@127.0.0.1/", "http://127.0.0.1/?a=1"],
 )  # fmt: skip
-def test_an_invalid_url_gets_a_one_line_error(url: str) -> None:
+def test_invalid_url_gives_one_line_error(url: str) -> None:
     with pytest.raises(ConfigError, match="expected http://HOST:PORT/PATH"):
         Service(url, b"")
 
 
-def test_a_signature_covers_method_path_time_and_body(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_signature_covers_method_path_time_and_body(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(VARIABLE, "0123456789abcdef")
     secret, first = read_secret(None), ("POST", "/a", 1, b"x")
     signatures = {
@@ -468,7 +468,7 @@ def test_a_signature_covers_method_path_time_and_body(tmp_path: Path, monkeypatc
 # -- the description, and the whole way
 
 
-def test_the_openapi_description_has_all_paths(tmp_path: Path) -> None:
+def test_openapi_spec_lists_all_paths(tmp_path: Path) -> None:
     described = yaml.safe_load(YAML.read_text())
     asked: set[tuple[str, str]] = set()
     participant = Served(tmp_path / "stock.db")
@@ -496,7 +496,7 @@ def test_the_openapi_description_has_all_paths(tmp_path: Path) -> None:
     assert asked == {(path, method) for path, methods in described["paths"].items() for method in methods}
 
 
-def test_a_transaction_over_services_commits_in_all_or_in_none(tmp_path: Path) -> None:
+def test_http_services_commit_atomically(tmp_path: Path) -> None:
     shops = {role: ShopService(tmp_path / f"{role}.db", role) for role in ("order", "stock", "payment")}
     with raftcoord.testing.cluster() as cluster, cluster.client() as client:
         participants = [HttpParticipant(Service(shop.url, b"")) for shop in shops.values()]
@@ -514,7 +514,7 @@ def test_a_transaction_over_services_commits_in_all_or_in_none(tmp_path: Path) -
         shop.stop()
 
 
-def test_a_refused_connection_is_a_no_that_may_be_retried() -> None:
+def test_refused_connection_is_retryable_no_vote() -> None:
     with socket.socket() as silent:  # it never listens, so its port refuses connections
         silent.bind(("127.0.0.1", 0))
         participant = HttpParticipant(Service(f"http://127.0.0.1:{silent.getsockname()[1]}/tcc", b""))
@@ -524,7 +524,7 @@ def test_a_refused_connection_is_a_no_that_may_be_retried() -> None:
     assert vote.reason.endswith("try again later")
 
 
-def test_a_block_continues_after_a_call_of_a_service_that_is_down(tmp_path: Path) -> None:
+def test_transaction_continues_after_unavailable_call(tmp_path: Path) -> None:
     down, spare = Served(tmp_path / "down.db"), Served(tmp_path / "spare.db")
     with closing(down), closing(spare), raftcoord.testing.cluster() as cluster, cluster.client() as client:
         cluster.serve(down, "down")

@@ -16,7 +16,7 @@ from raftcoord import InDoubt, State
 from raftcoord.client.synchronous import Client
 from tests.support.paths import ROOT
 
-PAGE = (ROOT / "docs" / "guides" / "saga.md").read_text()
+PAGE = (ROOT / "docs/guides/saga.md").read_text() + (ROOT / "docs/reference/sagas.md").read_text()
 
 
 def written(language: str, first: str) -> str:
@@ -43,7 +43,7 @@ class Airline(ModuleType):
         self.sold.pop(key, None)
 
 
-def test_the_saga_of_the_page(
+def test_saga_example_commits_and_compensates(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     airline = Airline()

@@ -1,4 +1,4 @@
-"""The shop of docs/guides/participants.md with three services and three nodes, while all of them are killed."""
+"""The shop in docs/reference/http-participants.md survives kills of its services and nodes."""
 
 import json
 from pathlib import Path
@@ -20,14 +20,14 @@ pytestmark = [
 
 
 @pytest.mark.nightly
-def test_no_order_is_lost_or_doubled_whatever_is_killed(tmp_path: Path) -> None:
+def test_kills_neither_lose_nor_duplicate_orders(tmp_path: Path) -> None:
     """``python -m tests.participants.shop_kills`` makes 200 kills of services in three languages."""
     assert kill_everybody(tmp_path, 16, instead={}).committed > 0
 
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("languages", [1, 3])
-def test_the_order_of_the_page_is_committed_once(languages: int, tmp_path: Path) -> None:
+def test_documented_order_commits_once(languages: int, tmp_path: Path) -> None:
     order = json.loads(written("json"))["branches"]
     try:
         instead = in_three_languages(tmp_path) if languages > 1 else {}

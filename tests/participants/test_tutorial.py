@@ -80,7 +80,7 @@ def conformance(directory: Path, only: str = "") -> subprocess.CompletedProcess[
     )
 
 
-def test_the_tutorials_participant_passes_the_conformance_suite(tmp_path: Path) -> None:
+def test_guide_participant_passes_conformance_suite(tmp_path: Path) -> None:
     write_files(tmp_path)
     done = conformance(tmp_path)
     assert done.returncode == 0, done.stdout
@@ -88,7 +88,7 @@ def test_the_tutorials_participant_passes_the_conformance_suite(tmp_path: Path) 
 
 
 @pytest.mark.nightly
-def test_the_mistake_in_the_tutorial_is_caught_by_the_test_that_it_names(tmp_path: Path) -> None:
+def test_conformance_suite_detects_missing_tombstone(tmp_path: Path) -> None:
     write_files(tmp_path)
     seats = tmp_path / "seats.py"
     line = '        self.finish(txid, "aborted")\n'
@@ -102,8 +102,9 @@ def test_the_mistake_in_the_tutorial_is_caught_by_the_test_that_it_names(tmp_pat
     assert "obligation 5" in done.stdout
 
 
-def test_the_table_in_the_tutorial_is_that_of_the_code() -> None:
-    rows = re.findall(r"^\| \*\*(\w+)\*\* \| (.*) \|$", TUTORIAL.read_text(), re.MULTILINE)
+def test_documented_state_table_matches_code() -> None:
+    page = (ROOT / "docs" / "reference" / "participants.md").read_text()
+    rows = re.findall(r"^\| \*\*(\w+)\*\* \| (.*) \|$", page, re.MULTILINE)
     assert len(rows) == 4
     for state, cells in rows:
         actions = [TABLE[BranchState(state), ask].action.value for ask in Ask]
@@ -113,7 +114,7 @@ def test_the_table_in_the_tutorial_is_that_of_the_code() -> None:
 @pytest.mark.nightly
 @pytest.mark.cluster
 @pytest.mark.skipif(not RAFTCOORD.exists(), reason="the command raftcoord is not installed next to this Python")
-def test_the_commands_of_the_tutorial_end_as_described(tmp_path: Path) -> None:
+def test_guide_commands_run_as_written(tmp_path: Path) -> None:
     write_files(tmp_path)
     prove, begin, submit, down = (block.strip().splitlines() for block in blocks("sh"))
     assert prove == ["python -m pytest test_seats.py"]

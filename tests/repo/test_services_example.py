@@ -70,7 +70,7 @@ def is_listening(port: int) -> bool:
         return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
-def test_the_documented_ticket_and_receipt_are_valid() -> None:
+def test_documented_ticket_and_receipt_are_valid() -> None:
     ((key, header),) = re.findall(r"^key +(\S+)\nticket +(\S+)", PAGE, re.M)
     ticket = Ticket.parse(header)
     assert ticket is not None
@@ -82,7 +82,7 @@ def test_the_documented_ticket_and_receipt_are_valid() -> None:
     )
 
 
-def test_the_audit_finds_a_partial_commit_and_false_responses(tmp_path: Path) -> None:
+def test_audit_finds_partial_commit_and_wrong_responses(tmp_path: Path) -> None:
     urls = {name: f"sqlite:///{tmp_path / name}" for name in ("orders", "stock", "payment")}
     for name, url in urls.items():
         BOOKS["create"](name, url)
@@ -93,12 +93,12 @@ def test_the_audit_finds_a_partial_commit_and_false_responses(tmp_path: Path) ->
 
 @pytest.mark.slow("starts a node and three services at the same time")
 @pytest.mark.parametrize("kills", [1, pytest.param(12, marks=pytest.mark.nightly)])
-def test_the_books_agree_after_kills(tmp_path: Path, kills: int) -> None:
+def test_audit_passes_after_kills(tmp_path: Path, kills: int) -> None:
     drill(tmp_path, kills)
 
 
 @pytest.mark.nightly
-def test_the_printed_requests_work_and_ctrl_c_stops_everything(tmp_path: Path) -> None:
+def test_example_serves_requests_and_stops_on_ctrl_c(tmp_path: Path) -> None:
     for _ in range(2):  # the second start finds the data of the first
         with running(sys.executable, "run.py", "--data", tmp_path) as process:
             statuses = []
@@ -128,7 +128,7 @@ def new_database(server: DatabaseServer) -> str:
 
 
 @pytest.mark.nightly
-def test_the_books_agree_in_three_languages(tmp_path: Path, project: Path, postgresql: DatabaseServer) -> None:
+def test_audit_passes_in_three_languages(tmp_path: Path, project: Path, postgresql: DatabaseServer) -> None:
     drill(tmp_path, 5, *(f"--{name}={new_database(postgresql)}" for name in BOOKS["ENTRIES"]), cwd=project)
 
 
@@ -218,7 +218,7 @@ def caller(service: Caller) -> Caller:
 
 
 @pytest.mark.nightly
-def test_one_of_many_duplicates_commits(caller: Caller) -> None:
+def test_duplicate_calls_commit_once(caller: Caller) -> None:
     ticket = caller.ticket(used="")
     with ThreadPoolExecutor(4) as pool:
         assert sorted(pool.map(caller.call, [ticket] * 4)) == [f"200 prepared {caller.name}", *["503 failed"] * 3]
@@ -229,7 +229,7 @@ def test_one_of_many_duplicates_commits(caller: Caller) -> None:
 
 
 @pytest.mark.nightly
-def test_a_refusal_leaves_nothing_and_allows_another_call(caller: Caller) -> None:
+def test_declined_call_rolls_back_and_allows_retry(caller: Caller) -> None:
     assert caller.call(caller.ticket(), customer="bob", count=500) in ("402 declined", "409 declined")
     assert caller.call(caller.ticket(), id=caller.txid) == f"200 prepared {caller.name}"
     assert caller.end(commits=True) == 1
@@ -261,7 +261,7 @@ def test_bad_tickets_are_refused(caller: Caller) -> None:
 
 
 @pytest.mark.nightly
-def test_the_documented_sql_excludes_the_service_and_is_committed(caller: Caller) -> None:
+def test_documented_sql_blocks_duplicate_and_commits(caller: Caller) -> None:
     gid = f"rc1.{caller.cluster}.{caller.txid}.{caller.name}"
     lock = int.from_bytes(hashlib.sha256(gid.encode()).digest()[:7])
     values = {"CLUSTER": caller.cluster, "RESOURCE": caller.name, "GID": gid, "LOCK": lock, "LEFT_MS": 60_000}
@@ -280,7 +280,7 @@ def test_the_documented_sql_excludes_the_service_and_is_committed(caller: Caller
 
 
 @pytest.mark.nightly
-def test_a_service_without_a_resolver_does_not_join(caller: Caller) -> None:
+def test_service_without_resolver_does_not_join(caller: Caller) -> None:
     caller.resolver.pause()
     try:
         until(lambda: caller.call(caller.ticket(), customer="bob", count=500) == "503 failed", "the service refuses")

@@ -1,4 +1,4 @@
-"""Each kind of process is broken, and then killed. Every view must show the work that it owes."""
+"""Every monitoring view shows the unfinished work of processes that fail and are then killed."""
 
 from __future__ import annotations
 
@@ -145,7 +145,7 @@ def shop(tmp_path: Path) -> Iterator[TroubledShop]:
 
 
 @pytest.mark.nightly
-def test_every_view_shows_failing_work_and_explains_a_killed_order(shop: TroubledShop) -> None:
+def test_views_show_failing_jobs_and_killed_request(shop: TroubledShop) -> None:
     shop.check_views(BROKEN)
     assert shop.shell.run("doctor", "--strict").code == 2
     metrics = httpx.get(f"{shop.url}/metrics", trust_env=False).text
@@ -166,7 +166,7 @@ def test_every_view_shows_failing_work_and_explains_a_killed_order(shop: Trouble
 
 
 @pytest.mark.nightly
-def test_every_view_shows_the_work_of_dead_processes_until_it_is_done(shop: TroubledShop) -> None:
+def test_views_show_overdue_work_until_done(shop: TroubledShop) -> None:
     shop.check_views(BROKEN)
     shop.kill("worker", "relay", "points")
     (txid,) = (each["work"]["txid"] for each in shop.get("cluster")["problems"] if BROKEN[4].what in each["what"])
@@ -188,7 +188,7 @@ def test_every_view_shows_the_work_of_dead_processes_until_it_is_done(shop: Trou
 
 @pytest.mark.nightly
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="promtool of Prometheus is not installed")
-def test_an_alert_fires_for_each_kind_of_work(shop: TroubledShop, tmp_path: Path) -> None:
+def test_alert_fires_for_each_kind_of_overdue_work(shop: TroubledShop, tmp_path: Path) -> None:
     shop.check_views(BROKEN)
     firing = {
         "expr": 'count by (branch, work) (ALERTS{alertstate="firing"})',
@@ -204,7 +204,7 @@ def test_an_alert_fires_for_each_kind_of_work(shop: TroubledShop, tmp_path: Path
 
 @pytest.mark.nightly
 @pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed")
-def test_the_page_shows_the_problems_and_finds_an_order_by_its_key(shop: TroubledShop) -> None:
+def test_dashboard_shows_problems_and_finds_key(shop: TroubledShop) -> None:
     shop.check_views(BROKEN)
     with browser() as started:
         page = started.open(shop.url)

@@ -1,6 +1,4 @@
-"""A transaction is a trace, whose id is its txid: the program, the node and the deliveries find it
-without being told.
-"""
+"""A transaction's trace id is its txid, so clients and nodes join the trace without context propagation."""
 
 from __future__ import annotations
 
@@ -26,10 +24,7 @@ from tests.node.world import NO, Bank, new_txid, serving_one
 
 @pytest.fixture
 def spans(monkeypatch: pytest.MonkeyPatch) -> Iterator[InMemorySpanExporter]:
-    """A provider can be set once in a process: here it is put in its place for one test.
-
-    A busy machine leaves out no span.
-    """
+    """Patch in a tracer provider for one test, because a process can set it only once. It drops no spans."""
     monkeypatch.setattr(limits, "OBSERVER_SLOW_MS", 60_000)
     exporter, provider = InMemorySpanExporter(), TracerProvider()
     provider.add_span_processor(SimpleSpanProcessor(exporter))
@@ -43,7 +38,7 @@ def trace_of(span: ReadableSpan) -> TxId:
     return TxId(span.context.trace_id.to_bytes(16, "big"))
 
 
-async def test_a_transaction_is_one_trace(spans: InMemorySpanExporter) -> None:
+async def test_transaction_is_one_trace(spans: InMemorySpanExporter) -> None:
     async with serving_one() as served:
         await Bank("a").join(served)
         await Bank("b", prepare=NO).join(served)
@@ -79,7 +74,7 @@ def trace_of_or_none(span: ReadableSpan) -> TxId | None:
         return None
 
 
-def test_others_join_by_the_txid_alone() -> None:
+def test_trace_can_be_joined_by_txid() -> None:
     txid = TxId.new()
     context = trace.get_current_span(tracing.context_of(txid)).get_span_context()
     digits = str(txid)  # docs/reference/http.md: the traceparent is 00-TXID-LAST16-01

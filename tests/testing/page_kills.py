@@ -1,4 +1,4 @@
-"""Kills the programs of docs/guides/exactly-once.md before each of their steps, and then compares the results.
+"""Kills the documented idempotent consumers before each of their steps, and then compares the results.
 
     python -m tests.testing.page_kills [--kills 200] [--dir DIRECTORY]
 

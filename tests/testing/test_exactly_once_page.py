@@ -1,4 +1,4 @@
-"""The programs of docs/guides/exactly-once.md process each message exactly once, and one of them computes a txid."""
+"""The documented consumers process each message exactly once, and ``txid_for`` is stable."""
 
 from __future__ import annotations
 
@@ -18,20 +18,18 @@ EARLY = 100_000_000_000
     ("kind", "steps_min"),
     [pytest.param("databases", 20, marks=pytest.mark.nightly), ("participants", 10), ("forms", 6)],
 )
-def test_a_message_is_paid_once_if_the_program_is_killed_at_any_point(
-    tmp_path: Path, kind: str, steps_min: int
-) -> None:
+def test_consumer_pays_once_despite_kills(tmp_path: Path, kind: str, steps_min: int) -> None:
     """``python -m tests.testing.page_kills`` makes 200 kills of each."""
     assert kill_everywhere(kind, tmp_path, 0).kills >= steps_min
 
 
-def test_a_key_and_its_time_always_give_the_same_txid() -> None:
+def test_txid_for_is_stable() -> None:
     """The txid is a literal here. If a later release computed another one, work would run twice."""
     assert str(txid_for("pay order 17", 1_750_000_000_000)) == "01977420dc007d9da8bc56d153ad5901"
     assert txid_for("pay order 17", 1_750_000_000_000).ms == 1_750_000_000_000
 
 
-def test_another_key_time_or_attempt_gives_another_txid() -> None:
+def test_txid_for_depends_on_key_time_and_attempt() -> None:
     made = [
         txid_for("a", EARLY),
         txid_for("b", EARLY),
@@ -56,6 +54,6 @@ def test_another_key_time_or_attempt_gives_another_txid() -> None:
         (("a", EARLY, True), "non-negative integer, got True"),
     ],
 )
-def test_an_invalid_key_time_or_attempt_is_refused(wrong: Any, shown: str) -> None:
+def test_txid_for_refuses_invalid_arguments(wrong: Any, shown: str) -> None:
     with pytest.raises(LocalProtocolError, match=shown):
         txid_for(*wrong)

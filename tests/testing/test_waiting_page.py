@@ -1,4 +1,4 @@
-"""The programs of docs/guides/transactions.md that wait for outcomes."""
+"""The programs in docs/reference/outcomes.md that wait for outcomes."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class Told:
         return iter(self.seen)
 
 
-def test_the_programs_of_the_page_report_each_outcome(capsys: pytest.CaptureFixture[str]) -> None:
+def test_outcome_and_watch_examples_report_outcomes(capsys: pytest.CaptureFixture[str]) -> None:
     page, follow = program("wait")["order_page"], program("watch")["follow"]
     paid, refused = TxId.new(), TxId.new()
     with testing.cluster() as cluster, cluster.client() as client:
@@ -41,6 +41,6 @@ def test_the_programs_of_the_page_report_each_outcome(capsys: pytest.CaptureFixt
 
 
 @pytest.mark.parametrize("state", [State.UNDECIDED, State.FORGOTTEN])
-def test_an_unknown_outcome_is_neither_sold_nor_refused(state: State) -> None:
+def test_order_page_reports_unknown_outcome(state: State) -> None:
     said = program("wait")["order_page"](Told(Answer(TxId.new(), state, "", 1, 1)), TxId.new())
     assert said.startswith(("we are still working on it", "this order is too old to tell"))

@@ -1,0 +1,177 @@
+"""The programs in the guides print what the guides promise."""
+
+from __future__ import annotations
+
+import io
+import re
+import secrets
+import sqlite3
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, redirect_stdout
+from pathlib import Path
+from types import ModuleType
+from unittest.mock import Mock
+
+import psycopg
+import pytest
+from click.testing import CliRunner
+
+from raftcoord import Client, Declined, testing
+from raftcoord.tools.database_servers import DatabaseServer
+from raftcoord_cli.main import main
+from tests.support.pages import block, blocks
+from tests.support.paths import ROOT
+
+
+def programs(guide: str) -> dict[str, str]:
+    page = (ROOT / "docs" / "guides" / f"{guide}.md").read_text()
+    return dict(re.findall(r"```python\n# (\w+)\.py\n(.*?)```", page, re.S))
+
+
+class Project:
+    """Runs a guide's programs in this process. A test cluster replaces the local node, which is slow to start."""
+
+    def __init__(self, stack: ExitStack, patch: pytest.MonkeyPatch) -> None:
+        self.stack, self.patch = stack, patch
+
+    def start(self, guide: str, *sqlite_names: str, **urls: str) -> dict[str, str]:
+        """Start a cluster with these databases, and return the guide's programs, keyed by module name."""
+        for name in sqlite_names:
+            Path(f"{name}.db").touch()
+            urls[name] = f"sqlite:///{Path.cwd() / name}.db"
+        cluster = self.stack.enter_context(testing.cluster(urls))
+        assert cluster.config.path is not None
+        Path("raftcoord-data").symlink_to(cluster.config.path.parent)
+        Path("cluster.yaml").symlink_to(cluster.config.path)
+
+        def local(directory: str, resources: object = None, **options: str) -> Client:
+            client = cluster.client(**options)
+            assert client._settings.home is not None
+            client._settings.home.open()  # like Client.local
+            return client
+
+        self.patch.setattr(Client, "local", local)
+        self.patch.setattr(
+            "raftcoord.participants.serve.serve", lambda made, name, _: cluster.serve(lambda: made, name)
+        )
+        return programs(guide)
+
+    def run(self, code: str, name: str = "guide_program") -> str:
+        """Run ``code`` as the module ``name``, and return its output."""
+        module = ModuleType(name)
+        self.patch.setitem(sys.modules, name, module)
+        try:
+            with redirect_stdout(io.StringIO()) as output:
+                exec(code, vars(module))
+        finally:
+            for value in vars(module).values():
+                if isinstance(value, sqlite3.Connection):
+                    self.stack.callback(value.close)
+        return output.getvalue()
+
+
+@pytest.fixture
+def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Project]:
+    monkeypatch.chdir(tmp_path)
+    with ExitStack() as stack:
+        yield Project(stack, monkeypatch)
+
+
+def run_command(arguments: str) -> None:
+    result = CliRunner().invoke(main, f"{arguments} -c raftcoord-data")
+    assert result.exit_code == 0, result.output
+
+
+def test_transactions_guide_orders_parcels(project: Project) -> None:
+    files = project.start("transactions", "orders")
+    project.run(files["warehouse"])
+    assert project.run(files["shop"]) == "ordered, parcel 1\n"
+    assert project.run("\n".join([*files["shop"].splitlines()[:-5], block("python retry")])) == "ordered, parcel 2\n"
+    assert project.run(block("python services only")) == "ordered\n"
+    with pytest.raises(Declined) as declined:
+        project.run(files["shop"].replace('"tea"', '"coffee"'))
+    assert declined.value.code == "sold-out"
+
+
+def test_participants_guide_books_seat_once(project: Project) -> None:
+    files = project.start("participants")
+    for name in "seats", "run_seats":
+        project.run(files[name], name)
+    assert [project.run(files["book"]) for _ in range(2)] == ["booked\n", "seat A1 is taken\n"]
+
+
+def test_saga_guide_books_flight_once(project: Project) -> None:
+    files = project.start("saga")
+    for name in "airline", "trip":
+        project.run(files[name], name)
+    for name in "trips", "flights":
+        project.patch.setattr(sys, "argv", ["run_step.py", name])
+        project.run(files["run_step"])
+    (saga,) = [code for code in blocks("python", "from raftcoord import Client") if "LH400" in code]
+    assert [project.run(saga) for _ in range(2)] == ["COMMITTED \n", "ABORTED flight LH400 is full\n"]
+
+
+def test_locks_guide_ships_once(project: Project) -> None:
+    plain = project.start("locks", "orders")["ship"]
+    run_command("lock init orders")
+    fenced = plain.partition("with client,")[0] + block("python fence").replace("4711", "4712")
+    assert [project.run(code) for code in (plain, plain, fenced, fenced)] == [
+        "shipped 4711\n",
+        "",
+        "shipped 4712\n",
+        "",
+    ]
+
+
+def test_snapshots_guide_prints_total(project: Project) -> None:
+    files = project.start("snapshots", "billing", "orders")
+    project.run(files["accounts"], "accounts")
+    assert project.run(files["report"]) == "total: 200\n"
+
+
+def test_outbox_guide_handles_each_message_once(project: Project) -> None:
+    files = project.start("outbox", "shop")
+    for _ in range(2):
+        project.run(files["publish"])
+    with closing(sqlite3.connect("shop.db")) as shop:
+        rows = shop.execute("SELECT topic, message_key, json_extract(body, '$.order') FROM rc_outbox").fetchall()
+        assert sorted(rows) == [("orders", "alice", 1), ("orders", "alice", 2)]
+        redis = Mock()
+        redis().xrange.return_value = [("", {"id": each, "key": "alice"}) for each in ("m1", "m2", "m1")]
+        project.patch.setattr("redis.Redis", redis)
+        run_command("outbox init shop")
+        assert [project.run(files["consume"]) for _ in range(2)] == ["invoice for alice\n" * 2, ""]
+        assert shop.execute("SELECT count(*) FROM invoices").fetchone() == (2,)
+
+
+def test_consumer_guide_pays_once(project: Project, postgresql: DatabaseServer) -> None:
+    urls = {name: postgresql.make(f"{name}_{secrets.token_hex(4)}") for name in ("billing", "orders")}
+    billing, orders = (project.stack.enter_context(psycopg.connect(url, autocommit=True)) for url in urls.values())
+    billing.execute("CREATE TABLE accounts AS SELECT 'alice' AS name, 100 AS amount")
+    orders.execute("CREATE TABLE orders (message TEXT, amount INTEGER)")
+    project.start("exactly-once", **urls)
+    code = block("python consume databases") + block("python deliver twice")
+    code = re.sub(r"postgresql://app@localhost/(\w+)", lambda found: urls[found[1]], code)
+    assert project.run(code) == "acknowledged\n" * 2
+    assert billing.execute("SELECT amount FROM accounts").fetchall() == [(90,)]
+    assert orders.execute("SELECT * FROM orders").fetchall() == [("m1", 10)]
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("guide", ["locks", "snapshots", "outbox"])
+def test_first_program_runs_on_local_node(guide: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    commands, output = {
+        "locks": ("python ship.py", "shipped 4711"),
+        "snapshots": (block("sh snapshot"), "total: 200"),
+        "outbox": ("python publish.py; raftcoord outbox ls shop -c raftcoord-data", "orders"),
+    }[guide]
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=":")
+    for name, code in programs(guide).items():
+        Path(f"{name}.py").write_text(code)
+    try:
+        assert output in subprocess.check_output(["bash", "-ec", commands], text=True, timeout=120)
+    finally:
+        run_command("down")
