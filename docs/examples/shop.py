@@ -3,7 +3,7 @@ that they need.
 
     python shop.py stock 8081 stock.db      # or order, or payment; on loopback, without a secret
 
-Under /tcc they answer the requests in docs/guides/participants.md, and /report shows the committed data. This
+Under /tcc they implement docs/reference/http-participants.md, and /report shows the committed data. This
 example keeps every txid. A service that runs for years deletes old ones, and then votes no on any txid that old.
 """
 

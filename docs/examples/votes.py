@@ -1,5 +1,5 @@
 """Two-phase commit as ZooKeeper's recipe has it: each site writes its vote, and a coordinator watches. See
-docs/guides/locks.md.
+docs/reference/outcomes.md.
 
 python votes.py cluster.yaml paris=ready tokyo=ready quito=full
 """

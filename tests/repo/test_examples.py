@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import shutil
+import signal
 import sqlite3
 import subprocess
 import sys
@@ -23,7 +24,7 @@ ENVIRONMENT = {**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, sys.path
 
 
 @pytest.mark.nightly
-def test_the_checkout_passes_its_own_tests(tmp_path: Path) -> None:
+def test_checkout_passes_its_tests(tmp_path: Path) -> None:
     if not shutil.which("node"):
         pytest.skip("NOT TESTED: the checkout: there is no Node.js here")
     shutil.copy(EXAMPLES / "stock.mjs", tmp_path)
@@ -38,7 +39,7 @@ def test_the_checkout_passes_its_own_tests(tmp_path: Path) -> None:
     print(done.stdout)
 
 
-def test_the_inventory_never_sells_more_than_it_has(tmp_path: Path) -> None:
+def test_inventory_does_not_oversell(tmp_path: Path) -> None:
     with testing.cluster() as cluster, cluster.client() as client:
         shutil.copy(cluster.config.path or "", tmp_path / "cluster.yaml")
         command = [sys.executable, str(EXAMPLES / "inventory.py")]
@@ -60,8 +61,8 @@ def test_the_inventory_never_sells_more_than_it_has(tmp_path: Path) -> None:
 
 
 @pytest.mark.nightly
-def test_the_balances_match_the_reported_commits(tmp_path: Path) -> None:
-    """On an idle machine that is all of them: see tests/participants/test_hot_account.py."""
+def test_transfer_balances_match_reported_commits(tmp_path: Path) -> None:
+    """On an idle machine, every transfer commits: see tests/participants/test_hot_account.py."""
     with ExitStack() as opened:
         banks = {
             name: opened.enter_context(closing(SqliteParticipant(tmp_path / name))) for name in ("bank-a", "bank-b")
@@ -90,7 +91,7 @@ def test_the_balances_match_the_reported_commits(tmp_path: Path) -> None:
 
 
 @pytest.mark.nightly
-def test_the_coordinator_of_the_status_tree_sees_every_vote(tmp_path: Path) -> None:
+def test_votes_example_commits_only_if_unanimous(tmp_path: Path) -> None:
     with testing.cluster() as cluster:
         for votes, outcome in ((["ready"] * 3, "COMMITTED"), (["ready", "full", "ready"], "ABORTED")):
             sites = [f"site{number}={vote}" for number, vote in enumerate(votes)]
@@ -98,3 +99,50 @@ def test_the_coordinator_of_the_status_tree_sees_every_vote(tmp_path: Path) -> N
             done = subprocess.run(command, env=ENVIRONMENT, capture_output=True, text=True, timeout=60, check=False)
             assert done.stdout.splitlines()[1:] == [str([outcome] * 3)], done.stdout + done.stderr
             assert ("reason='full'" in done.stdout) == (outcome == "ABORTED")
+
+
+EXPECTED_OUTPUT = {
+    "django_shop": '{"order": 1}',
+    "stripe_shop": '"payment":"pi_1"',
+    "services": "201 Created",
+    "inventory": "COMMITTED",
+    "shop": "COMMITTED",
+    "languages": "COMMITTED",
+    "checkout": "5 passed",
+    "transfers": "of 1000 committed",
+    "late": "a later holder has used token",
+    "votes": str(["ABORTED"] * 3),
+    "one_phase": "CONTRADICTED",
+}
+
+
+def test_index_lists_every_example() -> None:
+    index = (EXAMPLES / "README.md").read_text()
+    usage = subprocess.run([EXAMPLES / "run"], capture_output=True, text=True, check=False).stderr
+    assert set(re.findall(r"/run (\w+)", index)) == set(usage.split()[-1].split("|")) == set(EXPECTED_OUTPUT)
+    sources = [path for pattern in ("*.py", "*.go", "*.mjs", "*/*.py") for path in EXAMPLES.glob(pattern)]
+    assert [path for path in sources if f"]({path.relative_to(EXAMPLES).parts[0]}" not in index] == []
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("name", EXPECTED_OUTPUT)
+def test_example_starts_with_one_command(name: str, tmp_path: Path) -> None:
+    if not all(map(shutil.which, {"languages": ["node", "go"], "checkout": ["node"]}.get(name, ["curl"]))):
+        pytest.skip(f"NOT TESTED: the example {name}: Node.js, Go or curl is missing")
+    path = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
+    env = {**ENVIRONMENT, "PATH": path, "TMPDIR": str(tmp_path), "no_proxy": "127.0.0.1"}
+    output, status = "", 0
+    with subprocess.Popen([EXAMPLES / "run", name], env=env, stdout=subprocess.PIPE, text=True, process_group=0) as run:
+        try:
+            assert run.stdout is not None
+            for line in run.stdout:
+                output += line
+                if line.startswith("curl") and not status:
+                    output += subprocess.check_output(["bash", "-c", f"{line.strip()} -si"], env=env, text=True)
+                    os.killpg(run.pid, signal.SIGINT)
+                    status = 130
+            assert run.wait() == status, output
+        finally:
+            run.terminate()
+    assert EXPECTED_OUTPUT[name] in output
+    assert not list(tmp_path.glob("tmp.*"))

@@ -89,7 +89,7 @@ def until(is_so):
     raise AssertionError("this took too long")
 
 
-def test_an_order_is_paid_and_sent(shop):
+def test_order_is_paid_and_sent(shop):
     before = shop.orders()
     bought = shop.buy()
     assert (bought.status_code, bought.json()["paid"]) == (201, 300)
@@ -97,7 +97,7 @@ def test_an_order_is_paid_and_sent(shop):
 
 
 @pytest.mark.parametrize(("cents", "item", "status"), [(1000, "coffee", 409), (200, "tea", 402)])
-def test_an_order_that_cannot_be_changes_nothing(shop, cents, item, status):
+def test_refused_order_changes_nothing(shop, cents, item, status):
     shop.fill(cents)
     before = shop.orders()
     refused = shop.buy(item)
@@ -105,7 +105,7 @@ def test_an_order_that_cannot_be_changes_nothing(shop, cents, item, status):
     assert (shop.cents(), shop.orders()) == (cents, before)
 
 
-def test_an_order_that_was_aborted_may_be_repeated(shop, raftcoord_cluster):
+def test_aborted_order_can_be_retried(shop, raftcoord_cluster):
     sessions = shop.http.app.state.sessions
     sessions.configure(timeout=2)  # the nodes refuse it for so long
     raftcoord_cluster.fail_next("before-decision")
@@ -117,7 +117,7 @@ def test_an_order_that_was_aborted_may_be_repeated(shop, raftcoord_cluster):
     assert shop.buy().status_code == 201
 
 
-def test_an_order_in_doubt_is_not_repeated_but_asked_for(shop, raftcoord_cluster):
+def test_in_doubt_order_links_to_its_outcome(shop, raftcoord_cluster):
     raftcoord_cluster.fail_next("after-decision")
     answer = shop.buy()
     assert answer.status_code == 202
