@@ -292,10 +292,10 @@ class Config:
             ConfigError: The text is not a valid configuration.
         """
         path = Path(source)
-        places: Places = {}
+        places: ValuesByPath = {}
         top = strict_yaml.read(text, str(source), _EXAMPLES, environ)
         try:
-            return _read(top, path, places)
+            return _parse_config(top, path, places)
         except _Fault as fault:
             place = next(
                 (places[fault.where[:n]] for n in range(len(fault.where), 0, -1) if fault.where[:n] in places), top
@@ -322,14 +322,14 @@ class Config:
     def node(self, name: str) -> NodeConfig:
         """Return the named node. Raises ConfigError if the name is unknown."""
         found = {node.name: node for node in self.nodes}
-        return found.get(NodeName(name)) or self._no("node", name, found)
+        return found.get(NodeName(name)) or self._raise_unknown("node", name, found)
 
     def resource(self, name: str) -> ResourceConfig:
         """Return the named resource. Raises ConfigError if the name is unknown."""
         found = {resource.name: resource for resource in self.resources}
-        return found.get(Branch(name)) or self._no("resource", name, found)
+        return found.get(Branch(name)) or self._raise_unknown("resource", name, found)
 
-    def _no(self, kind: str, name: str, known: Collection[str]) -> NoReturn:
+    def _raise_unknown(self, kind: str, name: str, known: Collection[str]) -> NoReturn:
         listed = (
             f"its {kind}s are {', '.join(known)}{did_you_mean(name, known)}" if known else (f"no {kind}s are defined")
         )
@@ -353,18 +353,22 @@ class Config:
 
     def to_yaml(self) -> str:
         """Return the configuration as YAML text that ``parse`` can read back."""
-        lines = [f"cluster: {_quoted(self.cluster)}", f"data_dir: {_quoted(str(self.data_dir))}", "nodes:"]
+        lines = [
+            f"cluster: {_quote_value(self.cluster)}",
+            f"data_dir: {_quote_value(str(self.data_dir))}",
+            "nodes:",
+        ]
         lines += [
-            f'  - {{name: "{n.name}", peer: {_quoted(str(n.peer))}, client: {_quoted(str(n.client))}'
-            + (f", http: {_quoted(str(n.http))}" if n.http else "")
-            + (f", listen: {_quoted(n.listen)}}}" if n.listen else "}")
+            f'  - {{name: "{n.name}", peer: {_quote_value(str(n.peer))}, client: {_quote_value(str(n.client))}'
+            + (f", http: {_quote_value(str(n.http))}" if n.http else "")
+            + (f", listen: {_quote_value(n.listen)}}}" if n.listen else "}")
             for n in self.nodes
         ]
         timing = self.timing
         election = f"[{timing.election_ms_min}, {timing.election_ms_max}]"
         lines += ["timing:", f"  heartbeat_ms: {timing.heartbeat_ms}", f"  election_ms: {election}"]
         lines += [
-            f"retention_hours: {_hours(self.retention_ms)}",
+            f"retention_hours: {_format_hours(self.retention_ms)}",
             f"allow_remote: {'true' if self.allow_remote else 'false'}",
         ]
         if self.allow_network_disk:
@@ -372,10 +376,10 @@ class Config:
         if self.past_mib:
             lines.append(f"past_mib: {self.past_mib}")
         if self.tls:
-            lines.append(f"tls: {_quoted(str(self.tls))}")
+            lines.append(f"tls: {_quote_value(str(self.tls))}")
         if self.resources:
             lines.append("resources:")
-            lines += [f'  - {{name: "{r.name}", url: {_in_quotes(r.written)}}}' for r in self.resources]
+            lines += [f'  - {{name: "{r.name}", url: {_quote(r.written)}}}' for r in self.resources]
         return "\n".join(lines) + "\n"
 
 
@@ -404,19 +408,19 @@ def load_clusters(files: str | Path | Config | Iterable[str | Path | Config]) ->
     return clusters
 
 
-def _quoted(text: str) -> str:
-    return _in_quotes(strict_yaml.escape(text))
+def _quote_value(text: str) -> str:
+    return _quote(strict_yaml.escape(text))
 
 
-def _in_quotes(text: str) -> str:
+def _quote(text: str) -> str:
     return "'" + text.replace("'", "''") + "'"
 
 
-def _in_yaml(host: str) -> str:
+def _format_yaml_host(host: str) -> str:
     return f'"{host}"' if ":" in host else host
 
 
-def _hours(ms: int) -> str:
+def _format_hours(ms: int) -> str:
     return f"{ms / HOUR_MS:.9f}".rstrip("0").rstrip(".")
 
 
@@ -456,7 +460,7 @@ def _check_resources(resources: tuple[ResourceConfig, ...]) -> None:
             )
 
 
-def _addresses(nodes: tuple[NodeConfig, ...]) -> Iterator[tuple[int, str, Address]]:
+def _iter_addresses(nodes: tuple[NodeConfig, ...]) -> Iterator[tuple[int, str, Address]]:
     for index, node in enumerate(nodes):
         yield index, "peer", node.peer
         yield index, "client", node.client
@@ -471,7 +475,7 @@ def _endpoint(address: Address) -> tuple[str, int]:
 
 def _check_addresses(nodes: tuple[NodeConfig, ...], allow_remote: bool, has_tls: bool) -> None:
     seen: dict[tuple[str, int], str] = {}
-    for index, kind, address in _addresses(nodes):
+    for index, kind, address in _iter_addresses(nodes):
         place = ("nodes", index, kind)
         here = f"{kind} of node {nodes[index].name!r}"
         other = seen.setdefault(_endpoint(address), here) if address.port else here  # 0: the system chooses one
@@ -486,7 +490,7 @@ def _check_addresses(nodes: tuple[NodeConfig, ...], allow_remote: bool, has_tls:
         if address.everywhere:
             raise _Fault(
                 f"{address} is a wildcard address that other nodes cannot connect to; use a reachable address, and "
-                f"add 'listen: {_in_yaml(address.host)}' to listen on all addresses",
+                f"add 'listen: {_format_yaml_host(address.host)}' to listen on all addresses",
                 *place,
             )
         if not address.loopback and not allow_remote:
@@ -497,36 +501,36 @@ def _check_addresses(nodes: tuple[NodeConfig, ...], allow_remote: bool, has_tls:
             )
 
 
-Places = dict[tuple[str | int, ...], Value]
+ValuesByPath = dict[tuple[str | int, ...], Value]
 """Parsed values with their file positions, keyed by path from the document root."""
 
 
-def _read(top: Value, path: Path, places: Places) -> Config:
+def _parse_config(top: Value, path: Path, places: ValuesByPath) -> Config:
     optional = ["timing", "retention_hours", "allow_remote", "resources", "tls", "past_mib", "allow_network_disk"]
     fields = top.mapping(["cluster", "data_dir", "nodes"], optional)
     places.update({(key,): value for key, value in fields.items()})
-    directory = _directory(fields["data_dir"], path.parent)
+    directory = _parse_directory(fields["data_dir"], path.parent)
     nodes = []
     for index, item in enumerate(fields["nodes"].sequence("node")):
         places["nodes", index] = item
         keys = item.mapping(["name", "peer", "client"], ["http", "listen"])
         places.update({("nodes", index, key): value for key, value in keys.items()})
         name = keys["name"].text()
-        http = _address(keys["http"]) if "http" in keys else None
-        peer, client = _address(keys["peer"]), _address(keys["client"])
-        listen = _host(keys["listen"]) if "listen" in keys else ""
+        http = _parse_address(keys["http"]) if "http" in keys else None
+        peer, client = _parse_address(keys["peer"]), _parse_address(keys["client"])
+        listen = _parse_host(keys["listen"]) if "listen" in keys else ""
         nodes.append(NodeConfig(NodeName(name), peer, client, directory / name, http, listen))
     return Config(
         cluster=fields["cluster"].text(),
         nodes=tuple(nodes),
-        timing=_timing(fields["timing"], places) if "timing" in fields else Timing(),
-        retention_ms=_retention_ms(fields["retention_hours"])
+        timing=_parse_timing(fields["timing"], places) if "timing" in fields else Timing(),
+        retention_ms=_parse_retention_ms(fields["retention_hours"])
         if "retention_hours" in fields
         else limits.RETENTION_MS_DEFAULT,
         allow_remote="allow_remote" in fields and fields["allow_remote"].boolean(),
         path=path,
-        resources=_resources(fields["resources"], path.parent, places) if "resources" in fields else (),
-        tls=_directory(fields["tls"], path.parent) if "tls" in fields else None,
+        resources=_parse_resources(fields["resources"], path.parent, places) if "resources" in fields else (),
+        tls=_parse_directory(fields["tls"], path.parent) if "tls" in fields else None,
         past_mib=fields["past_mib"].integer(limits.PAST_MIB_MIN, limits.PAST_MIB_MAX, "MiB")
         if "past_mib" in fields
         else 0,
@@ -534,7 +538,7 @@ def _read(top: Value, path: Path, places: Places) -> Config:
     )
 
 
-def _resources(value: Value, directory: Path, places: Places) -> tuple[ResourceConfig, ...]:
+def _parse_resources(value: Value, directory: Path, places: ValuesByPath) -> tuple[ResourceConfig, ...]:
     from raftcoord.databases.resource_config import (
         ResourceConfig,  # imports every kind of database, which most files do not need
     )
@@ -549,7 +553,7 @@ def _resources(value: Value, directory: Path, places: Places) -> tuple[ResourceC
     return tuple(read)
 
 
-def _directory(value: Value, base: Path) -> Path:
+def _parse_directory(value: Value, base: Path) -> Path:
     try:
         return (base / Path(value.text()).expanduser()).absolute()
     except RuntimeError:
@@ -558,11 +562,11 @@ def _directory(value: Value, base: Path) -> Path:
         ) from None
 
 
-def _retention_ms(value: Value) -> int:
+def _parse_retention_ms(value: Value) -> int:
     return round(value.number(limits.RETENTION_MS_MIN / HOUR_MS, limits.RETENTION_MS_MAX / HOUR_MS, "hours") * HOUR_MS)
 
 
-def _address(value: Value) -> Address:
+def _parse_address(value: Value) -> Address:
     text = value.text("127.0.0.1:7401")
     try:
         return Address.parse(text)
@@ -570,7 +574,7 @@ def _address(value: Value) -> Address:
         raise value.error(str(error)) from None
 
 
-def _host(value: Value) -> str:
+def _parse_host(value: Value) -> str:
     text = value.text("0.0.0.0")
     if not _is_host(text):
         raise value.error(
@@ -579,7 +583,7 @@ def _host(value: Value) -> str:
     return text
 
 
-def _timing(value: Value, places: Places) -> Timing:
+def _parse_timing(value: Value, places: ValuesByPath) -> Timing:
     keys = value.mapping([], ["heartbeat_ms", "election_ms"])
     places.update({("timing", key): each for key, each in keys.items()})
     read: dict[str, int] = {}

@@ -57,7 +57,7 @@ def checked_name(value: object, what: str) -> str:
     """Return ``value`` if it is a valid name, or raise a LocalProtocolError that explains the format."""
     if not isinstance(value, str) or len(value) > limits.NAME_LENGTH_MAX or _NAME.fullmatch(value) is None:
         raise LocalProtocolError(
-            f"{what} {_short(value)} is not a name: use 1 to {limits.NAME_LENGTH_MAX} characters of a-z, 0-9 and "
+            f"{what} {_abbrev(value)} is not a name: use 1 to {limits.NAME_LENGTH_MAX} characters of a-z, 0-9 and "
             "'-', starting and ending with a letter or digit"
         )
     return value
@@ -71,7 +71,7 @@ def checked_branch(value: object) -> Branch:
 def checked_cluster_id(value: object) -> str:
     """Validate and return a cluster id (16 hex digits). Raises LocalProtocolError."""
     if not isinstance(value, str) or _CLUSTER.fullmatch(value) is None:
-        raise LocalProtocolError(f"{_short(value)} is not a cluster id: expected 16 lower-case hex digits")
+        raise LocalProtocolError(f"{_abbrev(value)} is not a cluster id: expected 16 lower-case hex digits")
     return value
 
 
@@ -80,7 +80,7 @@ def is_identity(value: object) -> TypeGuard[str]:
     return type(value) is str and _IDENTITY.fullmatch(value) is not None
 
 
-def _short(value: object) -> str:
+def _abbrev(value: object) -> str:
     text = repr(value)
     return text if len(text) <= 60 else text[:57] + "..."
 
@@ -94,7 +94,7 @@ class TxId(bytes):
         """Raise LocalProtocolError unless ``raw`` is 16 bytes with the version and variant bits of a UUIDv7."""
         if not isinstance(raw, bytes) or len(raw) != 16 or raw[6] >> 4 != 7 or raw[8] >> 6 != 2:
             raise LocalProtocolError(
-                f"{_short(raw.hex() if isinstance(raw, bytes) else raw)} is not a txid: a txid is a UUIDv7, written "
+                f"{_abbrev(raw.hex() if isinstance(raw, bytes) else raw)} is not a txid: a txid is a UUIDv7, written "
                 "as 32 hex digits"
             )
         return super().__new__(cls, raw)
@@ -133,7 +133,7 @@ class TxId(bytes):
             kept = kept.decode("ascii", "replace")
         digits = kept.replace("-", "") if isinstance(kept, str) else ""
         if _HEX32.fullmatch(digits) is None:
-            raise LocalProtocolError(f"{_short(text)} is not a txid: a txid is a UUIDv7, written as 32 hex digits")
+            raise LocalProtocolError(f"{_abbrev(text)} is not a txid: a txid is a UUIDv7, written as 32 hex digits")
         return cls(bytes.fromhex(digits))
 
     @property
@@ -177,7 +177,7 @@ _Fields = TypeVarTuple("_Fields")
 _Made = TypeVar("_Made", bound=tuple[Any, ...])
 
 
-def maker(kind: Callable[[*_Fields], _Made]) -> Callable[[tuple[*_Fields]], _Made]:
+def fast_constructor(kind: Callable[[*_Fields], _Made]) -> Callable[[tuple[*_Fields]], _Made]:
     """Return a fast constructor that builds the NamedTuple ``kind`` from a tuple of all its fields.
 
     Calling the class takes nearly twice as long, which matters for objects created per decision. Type checkers still

@@ -23,7 +23,7 @@ import msgpack
 
 from raftcoord.core.ledger import TABLES
 from raftcoord.core.tables.decisions import DECIDE_NUMBER, Decide
-from raftcoord.core.tables.table import Command, unreadable
+from raftcoord.core.tables.table import Command, unreadable_entry_error
 from raftcoord.core.tables.version import NEWEST, OLDEST
 from raftcoord.errors import LocalProtocolError, NotYet, check
 
@@ -34,7 +34,7 @@ KINDS: Final[dict[int, type[Command]]] = {
 }
 """The number 8 was never used."""
 check(len(KINDS) == sum(len(table.commands) for table in TABLES), "two commands have one number")
-_KIND_OF: Final[dict[type[Command], int]] = {kind: number for number, kind in KINDS.items()}
+_TYPE_CODES: Final[dict[type[Command], int]] = {kind: number for number, kind in KINDS.items()}
 
 SINCE: Final[dict[type[Command], int]] = {
     kind.type: since
@@ -65,7 +65,7 @@ def encode_command(command: Command) -> bytes:
 
     Trailing None fields are omitted. Most decisions have no digest and no cause.
     """
-    row = (_KIND_OF[type(command)], *command)
+    row = (_TYPE_CODES[type(command)], *command)
     end = len(row)
     while row[end - 1] is None:
         end -= 1
@@ -75,16 +75,16 @@ def encode_command(command: Command) -> bytes:
 def encode_decisions(commands: Sequence[Decide]) -> bytes:
     """Encode up to 65535 decisions without optional fields, in the same format as ``encode_command``."""
     rows = [(DECIDE_NUMBER, *command[:6]) for command in commands]
-    return _packb(rows)[len(_array_head(len(rows))) :]  # type: ignore[no-any-return]
+    return _packb(rows)[len(_encode_array_header(len(rows))) :]  # type: ignore[no-any-return]
 
 
 def encode_entry(origin: int, boot: int, seq: int, encoded: Sequence[bytes], count: int | None = None) -> bytes:
     """Build a log entry from encoded commands. Pass ``count`` if some items of ``encoded`` hold several commands."""
     head = _packb((FORMAT, origin, boot, seq))
-    return b"".join((b"\x95", head[1:], _array_head(len(encoded) if count is None else count), *encoded))
+    return b"".join((b"\x95", head[1:], _encode_array_header(len(encoded) if count is None else count), *encoded))
 
 
-def _array_head(length: int) -> bytes:
+def _encode_array_header(length: int) -> bytes:
     if length < 16:
         return bytes((0x90 | length,))
     if length < 1 << 16:
@@ -116,34 +116,34 @@ def open_entry(data: bytes, items_max: int = (1 << 16) - 1) -> Sealed:
             data,
             use_list=False,
             strict_map_key=True,
-            object_hook=_no_map,
+            object_hook=_reject_map,
             max_array_len=items_max,
             max_map_len=0,
             max_ext_len=0,
         )
     except Exception as error:
-        raise unreadable(f"not MessagePack ({error})") from None
+        raise unreadable_entry_error(f"not MessagePack ({error})") from None
     match value:
         case (int(form), *_) if form != FORMAT:
-            raise unreadable(f"entry format {form}, this version reads {FORMAT}")
+            raise unreadable_entry_error(f"entry format {form}, this version reads {FORMAT}")
         case (int(), int(origin), int(boot), int(seq), tuple(rows)):
             return Sealed(origin, boot, seq, rows)
-    raise unreadable("not an entry")
+    raise unreadable_entry_error("not an entry")
 
 
-def _no_map(_: object) -> NoReturn:
+def _reject_map(_: object) -> NoReturn:
     raise ValueError("it has a map, and commands have none")
 
 
 def _decode_command(row: Any) -> Command:
     if type(row) is not tuple or not row or type(row[0]) is not int:
-        raise unreadable("an item that is not a command")
+        raise unreadable_entry_error("an item that is not a command")
     read = _READERS.get(row[0])
     if read is None:
-        raise unreadable(f"command kind {row[0]}")
+        raise unreadable_entry_error(f"command kind {row[0]}")
     command = read(row)
     if command is None:  # the row is not quoted: repr() of a row nested a thousand levels deep raises RecursionError
-        raise unreadable(f"a malformed command of kind {row[0]}")
+        raise unreadable_entry_error(f"a malformed command of kind {row[0]}")
     return command
 
 

@@ -42,14 +42,14 @@ TABLES: Final[tuple[type[Table], ...]] = (
 )
 """All tables in construction order. A table's constructor may use the tables before it."""
 
-_ONLY_DECISIONS: Final = frozenset({Decide, Complete})
-_NOTHING: Final[Mapping[str, Part]] = {}
+_DECISION_COMMANDS: Final = frozenset({Decide, Complete})
+_NO_STORED_TABLES: Final[Mapping[str, Part]] = {}
 
 
 class Ledger:
     """A node's tables after applying a prefix of the log. ``stored`` is the initial content, keyed by table name."""
 
-    def __init__(self, stored: Mapping[str, Part] = _NOTHING) -> None:
+    def __init__(self, stored: Mapping[str, Part] = _NO_STORED_TABLES) -> None:
         self._tables: dict[type[Table], Table] = {}
         for kind in TABLES:
             self._tables[kind] = kind(self, stored.get(kind.name, EMPTY))
@@ -95,7 +95,7 @@ class Ledger:
 
     def changes_only_decisions(self, commands: Sequence[Command]) -> bool:
         """Return whether applying these commands now would leave all other tables unchanged."""
-        return not self._locked and _ONLY_DECISIONS.issuperset(map(type, commands))
+        return not self._locked and _DECISION_COMMANDS.issuperset(map(type, commands))
 
     def change_members(self, members: Members) -> None:
         """Apply a committed membership change."""

@@ -46,7 +46,7 @@ from raftcoord.errors import (
     code_of,
 )
 from raftcoord.limits import ClockBounds
-from raftcoord.types import State, TxId, TxnStatus, Verdict, maker
+from raftcoord.types import State, TxId, TxnStatus, Verdict, fast_constructor
 
 RUNS_HERE: Final = "the node that was asked coordinates it, and decides it by its deadline"
 PROGRAM_ALIVE: Final = "its program is alive, and decides it by its timeout"
@@ -78,7 +78,7 @@ class AppliedState(Protocol):
         """The highest log index that was applied here."""
 
 
-_make_status: Final = maker(TxnStatus)
+_make_status: Final = fast_constructor(TxnStatus)
 
 
 class ReadBarrier(NamedTuple):
@@ -189,7 +189,7 @@ def recorded_by_operator(decision: Decision, applied: AppliedState) -> bool:
     return bool(decision.verdict and decision.reason) and applied.ledger.in_gap(decision.txid)
 
 
-def as_seen_by(branch: str | None, known: TxnStatus, txid: TxId, applied: AppliedState) -> TxnStatus:
+def status_for_caller(branch: str | None, known: TxnStatus, txid: TxId, applied: AppliedState) -> TxnStatus:
     """Return the status from the perspective of ``branch``, or unchanged if ``branch`` is None."""
     return known if branch is None else for_branch(known, txid, branch, applied)
 
@@ -216,7 +216,7 @@ def status(applied: AppliedState, txid: TxId, branch: str | None = None) -> Quer
     if known is None:
         term, index = yield from read_barrier(NOT_THE_LATEST)
         known = final_status(txid, applied) or undecided_status(term, index)
-    return as_seen_by(branch, known, txid, applied)
+    return status_for_caller(branch, known, txid, applied)
 
 
 def resolve(
@@ -245,7 +245,7 @@ def resolve(
     decision = applied.ledger.decision(txid) if digest and applied.ledger.version >= DIGESTS else None
     if decision is not None and not is_same_transaction(decision, digest, applied):
         raise txid_used_error(txid, decision, digest)
-    return as_seen_by(branch, known, txid, applied)
+    return status_for_caller(branch, known, txid, applied)
 
 
 def record(
@@ -287,7 +287,9 @@ def complete_many(applied: AppliedState, reports: tuple[tuple[TxId, tuple[str, .
     """Complete branches of several transactions with one command. If one report is invalid, none is recorded."""
     if any(applied.ledger.decision(txid) is None for txid, _ in reports):
         yield from read_barrier("nothing was completed: this node could not confirm the decision in time; retry")
-    new = tuple((txid, found) for txid, branches in reports if (found := _outstanding(applied, txid, branches)))
+    new = tuple(
+        (txid, found) for txid, branches in reports if (found := _outstanding_branches(applied, txid, branches))
+    )
     if new:
         try:
             yield Propose(Complete(new))
@@ -296,7 +298,7 @@ def complete_many(applied: AppliedState, reports: tuple[tuple[TxId, tuple[str, .
             raise InDoubt(new[0][0], why) from None
 
 
-def _outstanding(applied: AppliedState, txid: TxId, branches: tuple[str, ...] | None) -> tuple[str, ...]:
+def _outstanding_branches(applied: AppliedState, txid: TxId, branches: tuple[str, ...] | None) -> tuple[str, ...]:
     """Return the subset of ``branches`` that is not yet recorded as complete."""
     decision = applied.ledger.decision(txid)
     if decision is None:

@@ -39,8 +39,10 @@ from raftcoord.errors import InDoubt, LocalProtocolError, NotKnown, NotYet, Over
 from raftcoord.limits import ClockBounds
 from raftcoord.types import BranchesByTxid, NodeName, TxId, Verdict
 
-_FATE: Final = "no majority has confirmed the record in time; repeat the request, that is safe"
-_AGAIN: Final = "no majority has confirmed in time that the branches are closed; repeat it, that is safe"
+_RECORD_UNCONFIRMED_MESSAGE: Final = "no majority has confirmed the record in time; repeat the request, that is safe"
+_CLOSE_UNCONFIRMED_MESSAGE: Final = (
+    "no majority has confirmed in time that the branches are closed; repeat it, that is safe"
+)
 _NOT_ACKNOWLEDGED: Final = "nothing was acknowledged: this node could not confirm the damage in time; retry"
 
 
@@ -71,7 +73,7 @@ def report(applied: AppliedState, txid: TxId, branch: str, what: str, now_ms: in
         )
     if applied.ledger.damage(txid, branch) is None:
         _check_report(applied, txid, branch, unseen_max)
-        yield from _recorded(Heuristic(txid, branch, what, now_ms), txid)
+        yield from _propose_damage_command(Heuristic(txid, branch, what, now_ms), txid)
 
 
 def _check_report(applied: AppliedState, txid: TxId, branch: str, unseen_max: int) -> None:
@@ -111,7 +113,7 @@ def acknowledge(applied: AppliedState, txid: TxId, branch: str, who: str, now_ms
     """Record that ``who`` has dealt with the damage, and stop waiting for that branch. Returns the recorded damage."""
     yield from read_barrier(_NOT_ACKNOWLEDGED)
     if applied.ledger.damage(txid, branch) is not None:
-        yield from _recorded(Settle(((txid, (branch,)),), who, now_ms), txid)
+        yield from _propose_damage_command(Settle(((txid, (branch,)),), who, now_ms), txid)
     damage = applied.ledger.damage(txid, branch)
     if damage is None:  # never recorded, or acknowledged earlier and since forgotten
         raise LocalProtocolError(
@@ -130,7 +132,7 @@ def acknowledge_all(
     were acknowledged and how many are left.
     """
 
-    def meant() -> list[Damage]:
+    def matching_damage() -> list[Damage]:
         return [
             damage
             for damage in applied.ledger.damages()
@@ -138,18 +140,18 @@ def acknowledge_all(
         ]
 
     yield from read_barrier(_NOT_ACKNOWLEDGED)
-    portion = meant()[: limits.BRANCHES_SETTLED_MAX]
+    portion = matching_damage()[: limits.BRANCHES_SETTLED_MAX]
     if portion:
         pairs = tuple((damage.txid, (damage.branch,)) for damage in portion)
-        yield from _recorded(Settle(pairs, who, now_ms), portion[0].txid)
-    return len(portion), len(meant())
+        yield from _propose_damage_command(Settle(pairs, who, now_ms), portion[0].txid)
+    return len(portion), len(matching_damage())
 
 
-def _recorded(command: Heuristic | Settle, txid: TxId) -> Query[None]:
+def _propose_damage_command(command: Heuristic | Settle, txid: TxId) -> Query[None]:
     try:
         yield Propose(command)
     except NotKnown:
-        raise InDoubt(txid, _FATE) from None
+        raise InDoubt(txid, _RECORD_UNCONFIRMED_MESSAGE) from None
 
 
 # -- closing ------------------------------------------------------------------------------------------------------
@@ -168,18 +170,20 @@ def close(
     Branches that acknowledge in the meantime stay as they are.
     """
     yield from read_barrier("nothing was closed: this node could not confirm the decisions in time; retry")
-    committed, aborted = _to_close(applied, branches, is_connected)
+    committed, aborted = _select_branches_to_close(applied, branches, is_connected)
     try:
         if committed:
             yield Propose(Close(committed, who, why, now_ms))
         if aborted:
             yield Propose(Complete(aborted))
     except NotKnown:
-        raise Unavailable(_AGAIN) from None
-    return sum(_closed(applied, txid, names) for txid, names in branches) + sum(len(names) for _, names in aborted)
+        raise Unavailable(_CLOSE_UNCONFIRMED_MESSAGE) from None
+    return sum(_count_closed(applied, txid, names) for txid, names in branches) + sum(
+        len(names) for _, names in aborted
+    )
 
 
-def _to_close(
+def _select_branches_to_close(
     applied: AppliedState, branches: BranchesByTxid, is_connected: Callable[[str], bool]
 ) -> tuple[BranchesByTxid, BranchesByTxid]:
     """Return the outstanding branches, split into committed and aborted ones.
@@ -206,7 +210,7 @@ def _to_close(
     return tuple(left[Verdict.COMMIT]), tuple(left[Verdict.ABORT])
 
 
-def _closed(applied: AppliedState, txid: TxId, names: tuple[str, ...]) -> int:
+def _count_closed(applied: AppliedState, txid: TxId, names: tuple[str, ...]) -> int:
     decision = applied.ledger.decision(txid)
     closed = {closing.branch for closing in decision.closed} if decision else set()
     return len(closed.intersection(names))
@@ -214,7 +218,9 @@ def _closed(applied: AppliedState, txid: TxId, names: tuple[str, ...]) -> int:
 
 # -- the horizon --------------------------------------------------------------------------------------------------
 
-_NOT_CONFIRMED: Final = "no majority has confirmed the lowered horizon in time; check it with raftcoord doctor"
+_HORIZON_UNCONFIRMED_MESSAGE: Final = (
+    "no majority has confirmed the lowered horizon in time; check it with raftcoord doctor"
+)
 
 
 def lower_horizon(
@@ -247,7 +253,7 @@ def lower_horizon(
     LocalProtocolError if the horizon must not be lowered.
     """
     was_ms = applied.ledger.horizon_ms
-    ahead_ms = _ahead_ms(offsets, clocks.spread_ms_max)
+    ahead_ms = _max_clock_offset_ms(offsets, clocks.spread_ms_max)
     lowest_ms = now_ms + ahead_ms + clocks.used_ahead_ms_max
     horizon_ms = max(lowest_ms, after_ms + 1)
     if was_ms <= horizon_ms:
@@ -274,13 +280,13 @@ def lower_horizon(
     try:
         done: Done = yield Propose(command)
     except NotKnown:
-        raise Unavailable(_NOT_CONFIRMED) from None
+        raise Unavailable(_HORIZON_UNCONFIRMED_MESSAGE) from None
     if not done.changed:
         raise LocalProtocolError("the horizon has moved, or a decision was made beyond it; nothing was changed")
     return command
 
 
-def _ahead_ms(offsets: Mapping[NodeName, int | None], spread_ms_max: int) -> int:
+def _max_clock_offset_ms(offsets: Mapping[NodeName, int | None], spread_ms_max: int) -> int:
     """Return the largest offset of a peer's clock from the leader's (ms)."""
     known = {name: offset for name, offset in offsets.items() if offset is not None}
     for name in sorted(offsets.keys() - known):

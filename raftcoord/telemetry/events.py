@@ -25,7 +25,7 @@ from raftcoord.types import NodeName, State, TxId, Verdict, Vote
 
 log: Final = logging.getLogger("raftcoord.events")
 
-_ADVICE: Final = "write it with `def`, and start a task in it if necessary"
+_ASYNC_OBSERVER_HINT: Final = "write it with `def`, and start a task in it if necessary"
 
 # -- transactions, at the node or program that coordinates them --------------------------------------------------------
 
@@ -228,7 +228,7 @@ class Observers:
         self.decisions_wanted = False
         """Whether an observer needs per-decision events (Proposed, and a program's Decided), up to 10,000 a second."""
         self._clock = clock
-        self._observed: tuple[_Observed, ...] = ()
+        self._observed: tuple[_Subscription, ...] = ()
 
     def attach(
         self, observer: Observer, *, holds: bool = False, decisions: bool = True, consensus: bool = True
@@ -240,16 +240,18 @@ class Observers:
         """
         check_signature(observer, ["event"])
         if iscoroutinefunction(observer):
-            raise LocalProtocolError(f"{name_of(observer)} is asynchronous, and observers are not awaited; {_ADVICE}")
-        self._observed = (*self._observed, _Observed(observer, holds, decisions, consensus))
-        self._count()
+            raise LocalProtocolError(
+                f"{name_of(observer)} is asynchronous, and observers are not awaited; {_ASYNC_OBSERVER_HINT}"
+            )
+        self._observed = (*self._observed, _Subscription(observer, holds, decisions, consensus))
+        self._update_wanted_flags()
 
     def detach(self, observer: Observer) -> None:
         """Stop sending events to ``observer``."""
         self._observed = tuple(each for each in self._observed if each.observer != observer)
-        self._count()
+        self._update_wanted_flags()
 
-    def _count(self) -> None:
+    def _update_wanted_flags(self) -> None:
         self.transactions_wanted = bool(self._observed)
         self.wanted = any(each.consensus for each in self._observed)
         self.decisions_wanted = any(each.decisions for each in self._observed)
@@ -265,10 +267,10 @@ class Observers:
                 each.tell(event)
                 after = self._clock()
                 if (after - before) * 1000 >= limits.OBSERVER_SLOW_MS:
-                    each.rest(event, after, after - before)
+                    each.throttle(event, after, after - before)
 
 
-class _Observed:
+class _Subscription:
     """An attached observer with its failure and throttling state."""
 
     __slots__ = ("_failed", "_was_slow", "consensus", "decisions", "holds", "observer", "rests_until")
@@ -284,7 +286,7 @@ class _Observed:
 
     def tell(self, event: object) -> None:
         try:
-            call_blocking(self.observer, event, advice=_ADVICE)
+            call_blocking(self.observer, event, advice=_ASYNC_OBSERVER_HINT)
         except Exception:
             if not self._failed:
                 self._failed = True
@@ -292,7 +294,7 @@ class _Observed:
                     "the observer %r failed on %s; this is not logged again", self.observer, type(event).__name__
                 )
 
-    def rest(self, event: object, now: float, took_s: float) -> None:
+    def throttle(self, event: object, now: float, took_s: float) -> None:
         """Skip a slow observer temporarily, so that it uses at most 1/OBSERVER_REST of the time."""
         self.rests_until = now + took_s * limits.OBSERVER_REST
         if not self._was_slow:

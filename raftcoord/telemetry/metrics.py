@@ -34,7 +34,7 @@ except ImportError:
 
 log: Final = logging.getLogger("raftcoord.metrics")
 
-_AGES_S: Final = (0, 10, 60, 600, 3600)
+_AGE_THRESHOLDS_S: Final = (0, 10, 60, 600, 3600)
 """Prepared branches are counted by these minimum ages (s)."""
 
 _REQUEST_S_MAX: Final = 2.0
@@ -50,23 +50,23 @@ class BranchMetrics(Collector):
 
     def collect(self) -> Iterator[Metric]:
         """Yield the metrics that have samples. A resource, for example, has no vote samples."""
-        for metrics in (self._prepared(), self._done(), self._reached()):
+        for metrics in (self._collect_prepared(), self._collect_outcomes(), self._collect_connectivity()):
             yield from (each for each in metrics if each.samples)
 
-    def _prepared(self) -> Iterator[Metric]:
+    def _collect_prepared(self) -> Iterator[Metric]:
         prepared = _gauge(
             "raftcoord_prepared_branches", "Prepared branches that are at least this many seconds old", "older_than"
         )
         oldest = _gauge("raftcoord_prepared_oldest_age_seconds", "How long ago the oldest prepared transaction began")
         for tally in self._tallies:
             ages_s = tally.ages_s()
-            for least_s in _AGES_S:
+            for least_s in _AGE_THRESHOLDS_S:
                 prepared.add_metric([tally.branch, str(least_s)], sum(age_s >= least_s for age_s in ages_s))
             oldest.add_metric([tally.branch], max(ages_s, default=0.0))
         yield prepared
         yield oldest
 
-    def _done(self) -> Iterator[Metric]:
+    def _collect_outcomes(self) -> Iterator[Metric]:
         votes = CounterMetricFamily("raftcoord_votes", "Votes that were given", labels=["branch", "vote"])
         outcomes = CounterMetricFamily(
             "raftcoord_branch_outcomes",
@@ -91,7 +91,7 @@ class BranchMetrics(Collector):
                 failed.add_metric([tally.branch, kind], at_ms / 1000)
         yield from (votes, outcomes, retries, failed)
 
-    def _reached(self) -> Iterator[Metric]:
+    def _collect_connectivity(self) -> Iterator[Metric]:
         nodes = _gauge("raftcoord_connected_nodes", "Nodes to which the participant is connected")
         reachable = _gauge("raftcoord_resource_reachable", "1 if the resolver reached the resource at its last attempt")
         left = _gauge("raftcoord_left_alone_branches", "Prepared branches that the resolver cannot account for")
@@ -138,7 +138,7 @@ class _Server(WSGIServer):
 
     def process_request(self, request: Any, client_address: Any) -> None:
         """Handle the request, and close the connection if it exceeds the time limit."""
-        ending = Timer(_REQUEST_S_MAX, _hang_up, [request])
+        ending = Timer(_REQUEST_S_MAX, _shut_down_socket, [request])
         ending.start()
         try:
             super().process_request(request, client_address)
@@ -155,6 +155,6 @@ class _Handler(WSGIRequestHandler):
         """Suppress the access log."""
 
 
-def _hang_up(request: socket.socket) -> None:
+def _shut_down_socket(request: socket.socket) -> None:
     with suppress(OSError):  # already closed
         request.shutdown(socket.SHUT_RDWR)

@@ -24,10 +24,10 @@ from raftcoord.telemetry import events
 from raftcoord.telemetry.events import Observers
 from raftcoord.types import TxId, Vote, VoteKind
 
-_OPEN_MAX: Final = 16_384
+_OPEN_SPANS_MAX: Final = 16_384
 """Maximum number of open spans per node. Some spans never finish locally, so the oldest is ended at this limit."""
 
-_NO_MORE: Final[Mapping[str, Any]] = {}
+_NO_ATTRIBUTES: Final[Mapping[str, Any]] = {}
 
 
 def context_of(txid: TxId) -> Any:
@@ -120,9 +120,14 @@ class _NodeSpans:
                 self._end("deliver", txid, branch, {"raftcoord.reason": why})
 
     def _begin(
-        self, name: str, txid: TxId, branch: str, attributes: Mapping[str, Any] = _NO_MORE, start_ns: int | None = None
+        self,
+        name: str,
+        txid: TxId,
+        branch: str,
+        attributes: Mapping[str, Any] = _NO_ATTRIBUTES,
+        start_ns: int | None = None,
     ) -> None:
-        if len(self._open) >= _OPEN_MAX:
+        if len(self._open) >= _OPEN_SPANS_MAX:
             self._end(*next(iter(self._open)), {"raftcoord.unfinished": True})
         about = {"raftcoord.txid": str(txid), "raftcoord.node": self._node, **attributes}
         if branch:
@@ -133,7 +138,7 @@ class _NodeSpans:
             f"raftcoord {name}", context, attributes=about, start_time=start_ns
         )
 
-    def _end(self, name: str, txid: TxId, branch: str, attributes: Mapping[str, Any] = _NO_MORE) -> None:
+    def _end(self, name: str, txid: TxId, branch: str, attributes: Mapping[str, Any] = _NO_ATTRIBUTES) -> None:
         if name == "submit":
             self._last_vote_ns.pop(txid, None)
         span = self._open.pop((name, txid, branch), None)

@@ -24,13 +24,13 @@ from raftcoord.core.protocols.two_phase import (
     Effect,
     Event,
     Lost,
-    Meaning,
     Move,
     NotBegun,
     Phase,
     PrepareDeadline,
     ProposalDecided,
     ProposalNotKnown,
+    ProposalOutcome,
     ProposeDecide,
     Reply,
     ReplyDeadline,
@@ -315,7 +315,7 @@ def test_transition_table_drives_coordinator(monkeypatch: pytest.MonkeyPatch) ->
 def test_tables_cover_all_moves_and_ballots() -> None:
     assert set(MOVES.values()) == set(Move)
     assert {Ballot.ABSENT, *BALLOTS.values()} == set(Ballot)
-    assert {meaning for _, meaning in REPLIES} == set(Meaning)
+    assert {meaning for _, meaning in REPLIES} == set(ProposalOutcome)
 
 
 def test_vote_from_unknown_branch_halts() -> None:

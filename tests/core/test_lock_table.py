@@ -213,8 +213,8 @@ def test_forgotten_transaction_keeps_no_locks() -> None:
 def test_deadlock_search_is_skipped_without_waiters(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise, with 500 programs queued for the same 64 locks, each new request costs every node 60 ms."""
     searched = list[int]()
-    search = LockTable._awaited_by
-    monkeypatch.setattr(LockTable, "_awaited_by", lambda table, flow: searched.append(flow) or search(table, flow))
+    search = LockTable._blocking_flows
+    monkeypatch.setattr(LockTable, "_blocking_flows", lambda table, flow: searched.append(flow) or search(table, flow))
     ledger = played(*(acquire(2 * flow, f"own {flow}", flow=flow) for flow in (1, 2, 3)))
     for flow in (1, 2, 3):
         ledger.apply(acquire(2 * flow + 1, "hot", flow=flow), 1, 20)

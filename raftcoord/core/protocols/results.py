@@ -19,7 +19,7 @@ from raftcoord.types import Payload
 RESULT: Final = "$result"
 """The key that marks a single-key object as a result reference."""
 
-_QUOTED_MAX: Final = 80
+_EXCERPT_MAX: Final = 80
 
 _DIGITS_MAX: Final = 9
 """Maximum digits in a list index. Python refuses to convert numbers with thousands of digits."""
@@ -33,11 +33,11 @@ def check_references(steps: Mapping[str, Payload]) -> None:
     """Raise LocalProtocolError unless every reference names an earlier step. ``steps`` is in execution order."""
     earlier: list[str] = []
     for step, payload in steps.items():
-        for reference in _references(payload):
+        for reference in _iter_references(payload):
             if not isinstance(reference, str) or reference.partition(".")[0] not in earlier:
                 there = f"name one of {', '.join(earlier)}" if earlier else "the first step has none before it"
                 raise LocalProtocolError(
-                    f"the payload for {step!r} has {{{RESULT!r}: {str(reference)[:_QUOTED_MAX]!r}}}, which is not a "
+                    f"the payload for {step!r} has {{{RESULT!r}: {str(reference)[:_EXCERPT_MAX]!r}}}, which is not a "
                     f"result of an earlier step: {there}"
                 )
         earlier.append(step)
@@ -45,12 +45,12 @@ def check_references(steps: Mapping[str, Payload]) -> None:
 
 def named_in(payload: Payload, results: Mapping[str, Payload]) -> Iterator[Payload]:
     """Return the value of each reference in ``payload``. Raises NoSuchResult."""
-    return (_result(reference, results) for reference in _references(payload))
+    return (_look_up_result(reference, results) for reference in _iter_references(payload))
 
 
 def filled(payload: Payload, results: Mapping[str, Payload]) -> Payload:
     """Return ``payload`` with each reference replaced by its value. Raises NoSuchResult."""
-    return replaced(payload, RESULT, lambda reference: _result(reference, results))
+    return replaced(payload, RESULT, lambda reference: _look_up_result(reference, results))
 
 
 def replaced(payload: Payload, key: str, stands_for: Callable[[str], Payload]) -> Payload:
@@ -65,19 +65,19 @@ def replaced(payload: Payload, key: str, stands_for: Callable[[str], Payload]) -
     return payload
 
 
-def _references(payload: Payload) -> Iterator[Any]:
+def _iter_references(payload: Payload) -> Iterator[Any]:
     match payload:
         case {"$result": reference}:
             yield reference if len(payload) == 1 else payload
         case dict():
             for value in payload.values():
-                yield from _references(value)
+                yield from _iter_references(value)
         case list() | tuple():
             for value in payload:
-                yield from _references(value)
+                yield from _iter_references(value)
 
 
-def _result(reference: str, results: Mapping[str, Payload]) -> Payload:
+def _look_up_result(reference: str, results: Mapping[str, Payload]) -> Payload:
     step, *way = reference.split(".")
     found = results.get(step)
     for key in way:
@@ -87,7 +87,7 @@ def _result(reference: str, results: Mapping[str, Payload]) -> Payload:
             case list() if key.isascii() and key.isdigit() and len(key) <= _DIGITS_MAX and int(key) < len(found):
                 found = found[int(key)]
             case _:
-                wanted, missing = reference[:_QUOTED_MAX], key[:_QUOTED_MAX]
+                wanted, missing = reference[:_EXCERPT_MAX], key[:_EXCERPT_MAX]
                 raise NoSuchResult(
                     f"it needs the result {wanted!r}, and participant {step!r} has returned no {missing!r}"
                 )

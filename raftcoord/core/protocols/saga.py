@@ -64,23 +64,23 @@ class Saga(Coordinator):
         self.phase = Phase.PREPARING
         for step in self.ballots:
             if step in connected:
-                self._note(step, BallotEvent.TOO_EARLY)
-        return self._ask_next()
+                self._update_ballot(step, BallotEvent.TOO_EARLY)
+        return self._prepare_next_step()
 
-    def _connected(self, branch: str) -> list[Effect]:
+    def _on_connected(self, branch: str) -> list[Effect]:
         if self.ballots[branch] is not Ballot.ABSENT:
             return []
-        self._note(branch, BallotEvent.TOO_EARLY)
-        return self._ask_next()
+        self._update_ballot(branch, BallotEvent.TOO_EARLY)
+        return self._prepare_next_step()
 
-    def _voted(self, branch: str, vote: Vote) -> list[Effect]:
-        return super()._voted(branch, vote) or self._ask_next()
+    def _on_vote(self, branch: str, vote: Vote) -> list[Effect]:
+        return super()._on_vote(branch, vote) or self._prepare_next_step()
 
-    def _ask_next(self) -> list[Effect]:
-        step = self._first(Ballot.WAITING)
-        if step is None or self._first(Ballot.ABSENT) is not None:
+    def _prepare_next_step(self) -> list[Effect]:
+        step = self._first_branch_with(Ballot.WAITING)
+        if step is None or self._first_branch_with(Ballot.ABSENT) is not None:
             return []
-        self._note(step, BallotEvent.CONNECTED)
+        self._update_ballot(step, BallotEvent.CONNECTED)
         return [SendPrepare(step)]
 
     # -- compensation ---------------------------------------------------------------------------------------------

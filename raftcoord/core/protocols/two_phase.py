@@ -203,7 +203,7 @@ class BallotEvent(enum.Enum):
     LOST = "lost"
 
 
-class Meaning(enum.Enum):
+class ProposalOutcome(enum.Enum):
     """How the recorded decision relates to this coordinator's proposal."""
 
     OURS = "COMMIT with our branches"
@@ -278,20 +278,24 @@ BALLOTS: Final[dict[tuple[Ballot, BallotEvent], Ballot]] = {
     (Ballot.READ_ONLY, BallotEvent.CONNECTED): Ballot.READ_ONLY,
 }
 
-REPLIES: Final[dict[tuple[Verdict, Meaning], tuple[type[Reply | ReplyTxidUsed | ReplyInDoubt], Verdict]]] = {
+REPLIES: Final[dict[tuple[Verdict, ProposalOutcome], tuple[type[Reply | ReplyTxidUsed | ReplyInDoubt], Verdict]]] = {
     # proposed        recorded              reply to caller   tell our branches
-    (Verdict.COMMIT, Meaning.OURS): (Reply, Verdict.COMMIT),
-    (Verdict.COMMIT, Meaning.ANOTHERS): (ReplyTxidUsed, Verdict.ABORT),
-    (Verdict.COMMIT, Meaning.ABORTED): (Reply, Verdict.ABORT),
-    (Verdict.COMMIT, Meaning.FORGOTTEN): (ReplyInDoubt, Verdict.ABORT),
-    (Verdict.ABORT, Meaning.ANOTHERS): (ReplyTxidUsed, Verdict.ABORT),
-    (Verdict.ABORT, Meaning.ABORTED): (Reply, Verdict.ABORT),
-    (Verdict.ABORT, Meaning.FORGOTTEN): (ReplyInDoubt, Verdict.ABORT),
+    (Verdict.COMMIT, ProposalOutcome.OURS): (Reply, Verdict.COMMIT),
+    (Verdict.COMMIT, ProposalOutcome.ANOTHERS): (ReplyTxidUsed, Verdict.ABORT),
+    (Verdict.COMMIT, ProposalOutcome.ABORTED): (Reply, Verdict.ABORT),
+    (Verdict.COMMIT, ProposalOutcome.FORGOTTEN): (ReplyInDoubt, Verdict.ABORT),
+    (Verdict.ABORT, ProposalOutcome.ANOTHERS): (ReplyTxidUsed, Verdict.ABORT),
+    (Verdict.ABORT, ProposalOutcome.ABORTED): (Reply, Verdict.ABORT),
+    (Verdict.ABORT, ProposalOutcome.FORGOTTEN): (ReplyInDoubt, Verdict.ABORT),
 }
 
-_SAID: Final = {VoteKind.YES: BallotEvent.YES, VoteKind.NO: BallotEvent.NO, VoteKind.READ_ONLY: BallotEvent.READ_ONLY}
+_BALLOT_EVENT_BY_VOTE: Final = {
+    VoteKind.YES: BallotEvent.YES,
+    VoteKind.NO: BallotEvent.NO,
+    VoteKind.READ_ONLY: BallotEvent.READ_ONLY,
+}
 _MAY_HAVE_PREPARED: Final = frozenset({Ballot.ASKED, Ballot.YES, Ballot.SILENT})
-_IN_FAVOUR: Final = frozenset({Ballot.YES, Ballot.READ_ONLY})
+_COMMIT_BALLOTS: Final = frozenset({Ballot.YES, Ballot.READ_ONLY})
 
 # -- the machine --------------------------------------------------------------------------------------------------
 
@@ -326,11 +330,11 @@ class Coordinator:
             broken(f"a coordinator that is {self.phase.value} was given {type(event).__name__}")
         match move, event:  # the table chooses the move; the event supplies its arguments
             case Move.COUNT, BranchVoted(branch, vote):
-                return self._voted(branch, vote)
+                return self._on_vote(branch, vote)
             case Move.COUNT, Connected(branch):
-                return self._connected(branch)
+                return self._on_connected(branch)
             case Move.COUNT, Lost(branch, why, cause):
-                self._note(branch, BallotEvent.LOST)
+                self._update_ballot(branch, BallotEvent.LOST)
                 return self._abort(no_vote(branch, why), branch, cause)
             case Move.BEGIN, Started(connected):
                 return self._begin(connected)
@@ -338,18 +342,20 @@ class Coordinator:
                 return self._conclude(result)
             case Move.TICK_OFF, BranchAcknowledged(branch):
                 self._waiting_for.discard(branch)
-                return [] if self._waiting_for else self._answer()
+                return [] if self._waiting_for else self._reply_to_caller()
             case Move.GIVE_UP, NotBegun(reason, branch, cause):
                 return self._abort(reason, branch, cause)
             case Move.GIVE_UP_ABSENT, _:
-                return self._give_up_absent()
+                return self._abort_if_not_connected()
             case Move.GIVE_UP_WAITING, PrepareDeadline(after_ms):
-                return self._give_up_absent() or self._abort(*self._late(after_ms), AbortCause.NO_ANSWER)
+                return self._abort_if_not_connected() or self._abort(
+                    *self._describe_late_vote(after_ms), AbortCause.NO_ANSWER
+                )
             case Move.DOUBT, _:
                 self.phase = Phase.DONE
                 return [ReplyInDoubt()]
             case Move.ANSWER, _:
-                return self._answer()
+                return self._reply_to_caller()
             case Move.IGNORE, _:
                 return []
         broken(f"the move {move.name} cannot handle {type(event).__name__}")
@@ -361,26 +367,26 @@ class Coordinator:
         effects: list[Effect] = []
         for branch in self.ballots:
             if branch in connected:
-                self._note(branch, BallotEvent.CONNECTED)
+                self._update_ballot(branch, BallotEvent.CONNECTED)
                 effects.append(SendPrepare(branch))
         return effects
 
-    def _connected(self, branch: str) -> list[Effect]:
+    def _on_connected(self, branch: str) -> list[Effect]:
         before = self.ballots[branch]
-        self._note(branch, BallotEvent.CONNECTED)
+        self._update_ballot(branch, BallotEvent.CONNECTED)
         return [SendPrepare(branch)] if before is Ballot.ABSENT else []
 
-    def _voted(self, branch: str, vote: Vote) -> list[Effect]:
-        self._note(branch, _SAID[vote.kind])
+    def _on_vote(self, branch: str, vote: Vote) -> list[Effect]:
+        self._update_ballot(branch, _BALLOT_EVENT_BY_VOTE[vote.kind])
         if vote.kind is VoteKind.NO:
             reason = vote.reason or f"participant {branch!r} voted no and gave no reason"
             return self._abort(reason, branch, vote.cause, vote.code)
-        if not _IN_FAVOUR.issuperset(self.ballots.values()):
+        if not _COMMIT_BALLOTS.issuperset(self.ballots.values()):
             return []
         prepared = tuple(branch for branch, ballot in self.ballots.items() if ballot is Ballot.YES)
         return self._propose(ProposeDecide(Verdict.COMMIT, prepared, "", ""))
 
-    def _note(self, branch: str, said: BallotEvent) -> None:
+    def _update_ballot(self, branch: str, said: BallotEvent) -> None:
         before = self.ballots.get(branch)
         after = None if before is None else BALLOTS.get((before, said))
         if after is None:
@@ -389,17 +395,17 @@ class Coordinator:
             )
         self.ballots[branch] = after
 
-    def _give_up_absent(self) -> list[Effect]:
-        absent = self._first(Ballot.ABSENT)
+    def _abort_if_not_connected(self) -> list[Effect]:
+        absent = self._first_branch_with(Ballot.ABSENT)
         return [] if absent is None else self._abort(not_connected(absent), absent, AbortCause.NOT_CONNECTED)
 
-    def _late(self, after_ms: int) -> tuple[str, str]:
-        late = self._first(Ballot.ASKED)
+    def _describe_late_vote(self, after_ms: int) -> tuple[str, str]:
+        late = self._first_branch_with(Ballot.ASKED)
         check(late is not None, "every branch has voted and nothing was proposed")
         assert late is not None
         return too_late(late, after_ms), late
 
-    def _first(self, ballot: Ballot) -> str | None:
+    def _first_branch_with(self, ballot: Ballot) -> str | None:
         return next((branch for branch, its in self.ballots.items() if its is ballot), None)
 
     def _abort(self, reason: str, branch: str, cause: AbortCause, code: str | None = None) -> list[Effect]:
@@ -418,13 +424,13 @@ class Coordinator:
     def _conclude(self, result: DecideResult) -> list[Effect]:
         proposed = self._proposed
         assert proposed is not None  # the phase is DECIDING
-        meaning = _meaning(proposed, result, self._digest)
+        meaning = _classify_result(proposed, result, self._digest)
         rule = REPLIES.get((proposed.verdict, meaning))
         if rule is None:
             broken(f"the ledger has {meaning.value}, although we proposed {proposed.verdict.name}")
         reply, verdict = rule
         told = proposed.branches
-        if meaning is Meaning.ANOTHERS and result.decision is not None:
+        if meaning is ProposalOutcome.ANOTHERS and result.decision is not None:
             told = tuple(branch for branch in told if branch not in result.decision.branches)
         effects: list[Effect] = [Deliver(verdict, told)] if told else []
         if self._wait_completed and told and reply is Reply:
@@ -435,20 +441,20 @@ class Coordinator:
         self.phase = Phase.DONE
         return [ReplyInDoubt() if issubclass(reply, ReplyInDoubt) else reply(result), *effects]
 
-    def _answer(self) -> list[Effect]:
+    def _reply_to_caller(self) -> list[Effect]:
         result = self._result
         assert result is not None  # the phase is FINISHING
         self.phase = Phase.DONE
         return [Reply(result)]
 
 
-def _meaning(proposed: ProposeDecide, result: DecideResult, digest: str | None) -> Meaning:
+def _classify_result(proposed: ProposeDecide, result: DecideResult, digest: str | None) -> ProposalOutcome:
     if result.state is State.FORGOTTEN:
-        return Meaning.FORGOTTEN
+        return ProposalOutcome.FORGOTTEN
     decision = result.decision
     check(decision is not None, "a recorded outcome without its decision")
     assert decision is not None
     if decision.verdict is Verdict.ABORT:
-        return Meaning.ABORTED
+        return ProposalOutcome.ABORTED
     is_same = decision.digest in (None, digest) and set(decision.branches) == set(proposed.branches)
-    return Meaning.OURS if proposed.verdict is Verdict.COMMIT and is_same else Meaning.ANOTHERS
+    return ProposalOutcome.OURS if proposed.verdict is Verdict.COMMIT and is_same else ProposalOutcome.ANOTHERS

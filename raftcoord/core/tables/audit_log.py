@@ -18,7 +18,7 @@ from raftcoord.core.tables.table import (
     Rows,
     Table,
     Tables,
-    hex_of,
+    format_txid,
     keyed_records,
     out_of_bounds,
     txid_of,
@@ -61,30 +61,30 @@ class AuditLog(Table):
         key=lambda key: (key,),
         write=lambda act: ((act.key,), act[1:]),
         read=lambda key, fields: AuditEntry(TxId(key), *fields),
-        called=lambda key, *_: f"the act {hex_of(key)} of an operator",
+        called=lambda key, *_: f"the act {format_txid(key)} of an operator",
         since=4,
     )
 
     def __init__(self, ledger: Tables, stored: Part) -> None:
         super().__init__(ledger, stored)
-        self._acts: dict[TxId, AuditEntry] = {act.key: act for act in stored.rows}
+        self._entries: dict[TxId, AuditEntry] = {act.key: act for act in stored.rows}
 
     def __len__(self) -> int:
-        return len(self._acts)
+        return len(self._entries)
 
     def newest(self) -> Iterator[AuditEntry]:
         """Return the entries, newest first."""
-        return iter(sorted(self._acts.values(), reverse=True))
+        return iter(sorted(self._entries.values(), reverse=True))
 
-    def _act(self, command: AuditEntry, term: int, index: int) -> Done:
-        if command.key in self._acts or self.ledger[ClusterVersion].number < self.rows.since:
+    def _append_entry(self, command: AuditEntry, term: int, index: int) -> Done:
+        if command.key in self._entries or self.ledger[ClusterVersion].number < self.rows.since:
             return UNCHANGED
-        self._acts[command.key] = self.pending.puts[command.key] = command
-        if len(self._acts) > limits.ACTS_MAX:
-            oldest = min(self._acts)
-            del self._acts[oldest]
+        self._entries[command.key] = self.pending.puts[command.key] = command
+        if len(self._entries) > limits.ACTS_MAX:
+            oldest = min(self._entries)
+            del self._entries[oldest]
             if self.pending.puts.pop(oldest, None) is None:
                 self.pending.deletes[oldest] = None
         return CHANGED
 
-    commands: ClassVar[dict[int, CommandKind]] = {15: CommandKind(AuditEntry, _act, since=4)}
+    commands: ClassVar[dict[int, CommandKind]] = {15: CommandKind(AuditEntry, _append_entry, since=4)}

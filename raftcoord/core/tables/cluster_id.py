@@ -65,7 +65,7 @@ class ClusterIdTable(Table):
         self.cluster: str = stored.fields.get("cluster", "")
         self.enrolled: Mapping[str, str] = dict(stored.fields.get("enrolled", {}))
 
-    def _found(self, command: SetClusterId, term: int, index: int) -> Done:
+    def _set_cluster_id(self, command: SetClusterId, term: int, index: int) -> Done:
         if self.cluster:
             return UNCHANGED
         self.cluster = self.pending.fields["cluster"] = command.cluster
@@ -86,6 +86,6 @@ class ClusterIdTable(Table):
         check(old in ("", new), f"the cluster's id would change from {old} to {new}")
 
     commands: ClassVar[dict[int, CommandKind]] = {
-        4: CommandKind(SetClusterId, _found),
+        4: CommandKind(SetClusterId, _set_cluster_id),
         7: CommandKind(ReplaceIdentity, _enroll),
     }

@@ -19,11 +19,11 @@ from raftcoord.core.tables.table import (
     Rows,
     Table,
     Tables,
-    hex_of,
+    are_pairs_within_limits,
+    decode_branch_pairs,
+    format_txid,
     keyed_records,
     out_of_bounds,
-    pairs_of,
-    pairs_within,
     txid_of,
 )
 from raftcoord.types import BranchesByTxid, TxId
@@ -112,7 +112,7 @@ class Settle(NamedTuple):
 
     def bounds_error(self, horizon_ms_max: int) -> str:
         within = (
-            pairs_within(self.damages)
+            are_pairs_within_limits(self.damages)
             and len(self.who) <= limits.WHO_LENGTH_MAX
             and 0 <= self.at_ms <= limits.TIME_MS_MAX
         )
@@ -122,14 +122,14 @@ class Settle(NamedTuple):
     def read(cls, row: tuple[Any, ...]) -> Self | None:
         match row:
             case (_, tuple(damages), str(who), int(at_ms)) if type(at_ms) is int:
-                return cls(pairs_of(damages), who, at_ms)
+                return cls(decode_branch_pairs(damages), who, at_ms)
         return None
 
 
 # -- the table ----------------------------------------------------------------------------------------------------
 
 
-def _record(damage: Damage) -> tuple[tuple[bytes, bytes], tuple[Any, ...]]:
+def _encode_damage(damage: Damage) -> tuple[tuple[bytes, bytes], tuple[Any, ...]]:
     fields = (damage.what, damage.at_ms, damage.acknowledged_by)
     return (damage.txid, damage.branch.encode()), (*fields, damage.settled_ms) if damage.settled_ms else fields
 
@@ -142,9 +142,9 @@ class Damages(Table):
         name,
         ("txid", "branch"),
         key=lambda key: (key[0], key[1].encode()),
-        write=_record,
+        write=_encode_damage,
         read=lambda txid, branch, fields: Damage(TxId(txid), branch.decode(), *fields),
-        called=lambda txid, *_: f"the damage recorded for transaction {hex_of(txid)}",
+        called=lambda txid, *_: f"the damage recorded for transaction {format_txid(txid)}",
         since=1,
     )
 
@@ -173,7 +173,7 @@ class Damages(Table):
             self.pending.puts.pop(key, None)
             self.pending.deletes[key] = None
 
-    def _heuristic(self, command: Heuristic, term: int, index: int) -> Done:
+    def _record_damage(self, command: Heuristic, term: int, index: int) -> Done:
         if (command.txid, command.branch) in self._damages:
             return UNCHANGED
         self.put(Damage(command.txid, command.branch, command.what, command.at_ms, ""))
@@ -202,7 +202,7 @@ class Damages(Table):
         return CHANGED if changed else UNCHANGED
 
     commands: ClassVar[dict[int, CommandKind]] = {
-        5: CommandKind(Heuristic, _heuristic),
+        5: CommandKind(Heuristic, _record_damage),
         6: CommandKind(Acknowledge, _acknowledge),
         12: CommandKind(Settle, _settle),
     }

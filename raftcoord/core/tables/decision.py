@@ -24,8 +24,8 @@ from zlib import crc32
 
 import msgpack
 
-from raftcoord.core.tables.table import Many, Rows, hex_of
-from raftcoord.types import VERDICTS, State, TxId, Verdict, first_txid_of, maker
+from raftcoord.core.tables.table import PartialCacheSpec, Rows, format_txid
+from raftcoord.types import VERDICTS, State, TxId, Verdict, fast_constructor, first_txid_of
 
 GROUPED: Final = 5
 """The first cluster version that stores decisions in groups."""
@@ -48,7 +48,7 @@ _COLUMNS_WITHOUT_CAUSES: Final = 7
 _TXID_BYTES: Final = 16
 ABOVE_ALL: Final = b"\xff" * (_TXID_BYTES + 1)
 """Sorts after every txid."""
-_SPANS: Final = 1 << (48 - SPAN_BITS)
+_SPAN_COUNT: Final = 1 << (48 - SPAN_BITS)
 
 _pack = msgpack.Packer().pack
 _unpackb = msgpack.unpackb
@@ -100,10 +100,10 @@ class Decision(NamedTuple):
         return not (self.outstanding or self.closed) or self.verdict is Verdict.ABORT
 
 
-make_decision: Final = maker(Decision)
+make_decision: Final = fast_constructor(Decision)
 
 
-def _row(decision: Decision) -> tuple[bytes, int, bytes, int]:
+def _encode_row(decision: Decision) -> tuple[bytes, int, bytes, int]:
     txid, verdict, branches, outstanding, reason, branch, at_ms, term, index, closed, digest, cause, _ = decision
     if cause is not None:
         record: bytes = _pack(decision[1:])
@@ -114,19 +114,19 @@ def _row(decision: Decision) -> tuple[bytes, int, bytes, int]:
     else:
         record = _pack((verdict, branches, outstanding, reason, branch, at_ms, term, index))
     flags = (COMMIT_FLAG if verdict else 0) | (OPEN_FLAG if outstanding else 0) | (CLOSED_FLAG if closed else 0)
-    return _sealed(txid, flags, record)
+    return _add_checksum(txid, flags, record)
 
 
-def _sealed(key: bytes, flags: int, record: bytes) -> tuple[bytes, int, bytes, int]:
+def _add_checksum(key: bytes, flags: int, record: bytes) -> tuple[bytes, int, bytes, int]:
     return key, flags, record, crc32(record, crc32(key, flags))
 
 
-def _is_right(key: bytes, flags: int, record: bytes, crc: int) -> bool:
+def _has_valid_checksum(key: bytes, flags: int, record: bytes, crc: int) -> bool:
     """Verify a row's checksum. Seeding the CRC with the flags saves one call per row at startup."""
     return crc32(record, crc32(key, flags)) == crc
 
 
-def _decision(txid: bytes, flags: int, record: bytes, crc: int) -> Decision:
+def _decode_row(txid: bytes, flags: int, record: bytes, crc: int) -> Decision:
     verdict, branches, outstanding, reason, branch, at_ms, term, index, *more = _unpackb(record, use_list=False)
     # The checksum proves that this txid was valid when it was written, so it is not checked again.
     known = _new_txid(TxId, txid)
@@ -154,20 +154,20 @@ def decision_rows(decisions: Iterable[Decision], stored_index: int) -> list[tupl
         if decision.index > stored_index and not decision.outstanding and not decision.closed:
             final.append(decision)
         else:
-            rows.append(_row(decision))
+            rows.append(_encode_row(decision))
     final.sort()
     while final:
         end = bisect_left(final, end_of_span(final[0].txid), key=itemgetter(0))
         span, final = final[:end], final[end:]
         for verdict in Verdict:
             same = [decision for decision in span if decision.verdict is verdict]
-            rows += [_group(same[at : at + GROUP_MAX]) for at in range(0, len(same), GROUP_MAX)]
+            rows += [_encode_group(same[at : at + GROUP_MAX]) for at in range(0, len(same), GROUP_MAX)]
     return rows
 
 
-def _group(decisions: list[Decision]) -> tuple[bytes, int, bytes, int]:
+def _encode_group(decisions: list[Decision]) -> tuple[bytes, int, bytes, int]:
     if len(decisions) == 1:
-        return _row(decisions[0])
+        return _encode_row(decisions[0])
     txids, verdicts, branches, _, reasons, branch, at_ms, terms, indexes, _, digests, causes, codes = zip(
         *decisions, strict=True
     )
@@ -177,13 +177,13 @@ def _group(decisions: list[Decision]) -> tuple[bytes, int, bytes, int]:
     record = _pack(
         (b"".join(txids), *[column[:1] if column.count(column[0]) == len(column) else column for column in columns])
     )
-    return _sealed(txids[-1] + txids[0], GROUP_FLAG | verdicts[0], record)
+    return _add_checksum(txids[-1] + txids[0], GROUP_FLAG | verdicts[0], record)
 
 
 def decisions_in(key: bytes, flags: int, record: bytes, crc: int) -> list[Decision]:
     """Decode the decisions in a row whose checksum has been verified, in txid order."""
     if not flags & GROUP_FLAG:
-        return [_decision(key, flags, record, crc)]
+        return [_decode_row(key, flags, record, crc)]
     joined, *columns = _unpackb(record, use_list=False)
     if len(columns) == _COLUMNS_WITHOUT_CAUSES:
         columns += (None,), (None,)
@@ -200,7 +200,7 @@ def decisions_in(key: bytes, flags: int, record: bytes, crc: int) -> list[Decisi
 def end_of_span(txid: bytes) -> bytes:
     """Return the exclusive upper key bound of the time span that contains ``txid``."""
     span = (int.from_bytes(txid[:6]) >> SPAN_BITS) + 1
-    return first_txid_of(span << SPAN_BITS) if span < _SPANS else ABOVE_ALL
+    return first_txid_of(span << SPAN_BITS) if span < _SPAN_COUNT else ABOVE_ALL
 
 
 def groups_around(txid: bytes) -> tuple[str, tuple[bytes, ...]]:
@@ -211,10 +211,10 @@ def groups_around(txid: bytes) -> tuple[str, tuple[bytes, ...]]:
     return condition, (txid, end_of_span(txid), txid)
 
 
-def _called(key: object, *_: object) -> str:
+def _describe_row(key: object, *_: object) -> str:
     if isinstance(key, bytes) and len(key) > _TXID_BYTES:
-        return f"the decisions of transactions {hex_of(key[_TXID_BYTES:])} to {hex_of(key[:_TXID_BYTES])}"
-    return f"the decision of transaction {hex_of(key)}"
+        return f"the decisions of transactions {format_txid(key[_TXID_BYTES:])} to {format_txid(key[:_TXID_BYTES])}"
+    return f"the decision of transaction {format_txid(key)}"
 
 
 ROWS: Final = Rows(
@@ -224,14 +224,14 @@ ROWS: Final = Rows(
     ),
     columns=("txid", "flags", "record", "crc"),
     keys=1,
-    pack=_row,
-    is_right=_is_right,
-    unpack=_decision,
+    pack=_encode_row,
+    is_right=_has_valid_checksum,
+    unpack=_decode_row,
     key=lambda txid: (txid,),
-    called=_called,
+    called=_describe_row,
     since=1,
     indexes={"decisions_by_flags": "CREATE INDEX decisions_by_flags ON decisions(flags)"},
-    many=Many(
+    many=PartialCacheSpec(
         pinned="INDEXED BY decisions_by_flags WHERE flags IN (2, 3, 7)",
         forgettable="flags IN (0, 1, 2, 4, 6, 8, 9)",  # with NOT IN, SQLite would scan all open decisions
     ),

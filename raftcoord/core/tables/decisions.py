@@ -39,15 +39,15 @@ from raftcoord.core.tables.table import (
     Table,
     TableChange,
     Tables,
+    are_pairs_within_limits,
     are_strings,
+    decode_branch_pairs,
     out_of_bounds,
-    pairs_of,
-    pairs_within,
     txid_of,
 )
 from raftcoord.core.tables.version import CAUSES
 from raftcoord.errors import CODE_LENGTH_MAX, check
-from raftcoord.types import VERDICTS, BranchesByTxid, State, TxId, Verdict, maker, txids_of
+from raftcoord.types import VERDICTS, BranchesByTxid, State, TxId, Verdict, fast_constructor, txids_of
 
 
 class DecideResult(NamedTuple):
@@ -62,7 +62,7 @@ class DecideResult(NamedTuple):
 Result = DecideResult | Done
 """The result of applying a command."""
 
-_make_result: Final = maker(DecideResult)
+_make_result: Final = fast_constructor(DecideResult)
 
 FORGOTTEN: Final = DecideResult(State.FORGOTTEN, None, False)
 
@@ -136,7 +136,7 @@ class Decide(NamedTuple):
         return tuple.__new__(cls, (txid_of(txid), known, branches, reason, branch, at_ms, digest, cause, code))
 
 
-make_decide: Final = maker(Decide)
+make_decide: Final = fast_constructor(Decide)
 
 
 def plain_decides(rows: Sequence[Any]) -> list[Decide] | None:
@@ -176,7 +176,7 @@ class Complete(NamedTuple):
     def read(cls, row: tuple[Any, ...]) -> Self | None:
         match row:
             case (_, tuple(acks)):
-                return cls(pairs_of(acks))
+                return cls(decode_branch_pairs(acks))
         return None
 
 
@@ -194,7 +194,7 @@ class Close(NamedTuple):
 
     def bounds_error(self, horizon_ms_max: int) -> str:
         within = (
-            pairs_within(self.branches)
+            are_pairs_within_limits(self.branches)
             and len(self.who) <= limits.WHO_LENGTH_MAX
             and len(self.why) <= limits.REASON_LENGTH_MAX
             and 0 <= self.at_ms <= limits.TIME_MS_MAX
@@ -205,7 +205,7 @@ class Close(NamedTuple):
     def read(cls, row: tuple[Any, ...]) -> Self | None:
         match row:
             case (_, tuple(branches), str(who), str(why), int(at_ms)) if type(at_ms) is int:
-                return cls(pairs_of(branches), who, why, at_ms)
+                return cls(decode_branch_pairs(branches), who, why, at_ms)
         return None
 
 
@@ -249,12 +249,12 @@ class Decisions(Table):
         """Return the recorded decision, or None if there is none so far or it was forgotten."""
         found = self._decisions.get(txid)
         if found is None and txid < self.floor:
-            found = self._open.get(txid) or self._unstored.get(txid) or self._on_disk(txid)
+            found = self._open.get(txid) or self._unstored.get(txid) or self._read_from_disk(txid)
         if found is not None and txid < self.bound and found.retirable:
             return None
         return found
 
-    def _on_disk(self, txid: TxId) -> Decision | None:
+    def _read_from_disk(self, txid: TxId) -> Decision | None:
         """Read a decision from disk, hiding forgotten rows that remain until a lowered horizon is stored."""
         found: Decision | None = self._older(txid)
         if found is not None and found.retirable and any(low <= txid < high for low, high in self._lowered):
@@ -314,17 +314,17 @@ class Decisions(Table):
 
     def are_new(self, txids: Sequence[TxId]) -> bool:
         """Return whether the in-memory state proves that all ``txids`` are undecided."""
-        return min(txids) >= self._known_from and self._decisions.keys().isdisjoint(txids)
+        return min(txids) >= self._cached_from and self._decisions.keys().isdisjoint(txids)
 
     @property
-    def _known_from(self) -> bytes:
+    def _cached_from(self) -> bytes:
         """The lowest txid from which all decisions are in memory."""
         return max(self.floor, self.bound, self.gap[1])
 
     def decide_all(self, commands: Sequence[Decide], term: int, index: int) -> list[DecideResult]:
         """Apply the decisions of one entry. Same results as ``_decide``, with less work for new txids."""
         decisions, puts, still_open = self._decisions, self.pending.puts, self._open
-        known_from = self._known_from
+        known_from = self._cached_from
         results: list[DecideResult] = []
         for command in commands:
             txid, verdict, branches, reason, branch, at_ms, digest, cause, code = command
@@ -353,7 +353,7 @@ class Decisions(Table):
             return FORGOTTEN
         return self._record(command, term, index)
 
-    def fill(self, command: Decide, term: int, index: int) -> DecideResult:
+    def record_lost_outcome(self, command: Decide, term: int, index: int) -> DecideResult:
         """Record the outcome of a transaction in the lost range, or return its existing decision."""
         known = self.decision(command.txid)
         if known is not None:

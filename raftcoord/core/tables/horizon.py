@@ -76,7 +76,7 @@ class LowerHorizon(NamedTuple):
         return None
 
 
-def _record_of(command: LowerHorizon) -> TxId:
+def _damage_record_key(command: LowerHorizon) -> TxId:
     """Return the key under which the damage table records this command."""
     return TxId.new(command.at_ms, command.was_ms.to_bytes(10, "big"))
 
@@ -87,7 +87,7 @@ def is_lowering(damage: Damage) -> bool:
     return damage.branch == LOWERED and is_acknowledged_at_once and damage.txid.ms == damage.at_ms
 
 
-def _bound_of(horizon_ms: int) -> bytes:
+def _txid_bound(horizon_ms: int) -> bytes:
     """Return the smallest txid that is not older than the horizon."""
     return first_txid_of(horizon_ms) if horizon_ms < 1 << 48 else b"\xff" * 17
 
@@ -101,26 +101,26 @@ class Horizon(Table):
     def __init__(self, ledger: Tables, stored: Part) -> None:
         super().__init__(ledger, stored)
         self.ms: int = stored.fields.get("horizon_ms", 0)
-        ledger[Decisions].bound = _bound_of(self.ms)
+        ledger[Decisions].bound = _txid_bound(self.ms)
 
-    def _retire(self, command: AdvanceHorizon, term: int, index: int) -> Done:
+    def _advance(self, command: AdvanceHorizon, term: int, index: int) -> Done:
         if command.before_ms <= self.ms:
             return UNCHANGED
         self.ms = self.pending.fields["horizon_ms"] = command.before_ms
         for table in self.ledger:
-            table.forget_before(_bound_of(command.before_ms))
+            table.forget_before(_txid_bound(command.before_ms))
         return CHANGED
 
     def _lower(self, command: LowerHorizon, term: int, index: int) -> Done:
-        is_lower = _bound_of(command.horizon_ms) < _bound_of(self.ms)
+        is_lower = _txid_bound(command.horizon_ms) < _txid_bound(self.ms)
         if command.was_ms != self.ms or not is_lower:
             return UNCHANGED
-        if not self.ledger[Decisions].lower(_bound_of(command.horizon_ms)):
+        if not self.ledger[Decisions].lower(_txid_bound(command.horizon_ms)):
             return UNCHANGED
         self.ms = command.horizon_ms
         self.pending = TableChange(fields={"horizon_ms": self.ms}, before=self.pending)
         what = f"the horizon was lowered from {command.was_ms} to {command.horizon_ms} ms"
-        self.ledger[Damages].put(Damage(_record_of(command), LOWERED, what, command.at_ms, command.who))
+        self.ledger[Damages].put(Damage(_damage_record_key(command), LOWERED, what, command.at_ms, command.who))
         return CHANGED
 
     @classmethod
@@ -131,6 +131,6 @@ class Horizon(Table):
         check(new >= old or change.before is not None, f"the horizon would move back from {old} to {new} ms")
 
     commands: ClassVar[dict[int, CommandKind]] = {
-        3: CommandKind(AdvanceHorizon, _retire),
+        3: CommandKind(AdvanceHorizon, _advance),
         11: CommandKind(LowerHorizon, _lower),
     }

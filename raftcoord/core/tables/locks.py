@@ -126,11 +126,11 @@ class Acquire(NamedTuple):
     @property
     def is_valid(self) -> bool:
         """Whether the request is well-formed. Nodes never propose an invalid one, and applying one has no effect."""
-        is_lease = is_identity(self.lease) and (self.branches is None or self._is_of_transaction)
+        is_lease = is_identity(self.lease) and (self.branches is None or self._is_valid_for_transaction)
         return is_lease and 0 < self.number < 1 << 63 and self.flow > 0 and 0 < len(self.names) == len(set(self.names))
 
     @property
-    def _is_of_transaction(self) -> bool:
+    def _is_valid_for_transaction(self) -> bool:
         """Whether the request suits a transaction: exclusive, not preemptible, and with a txid as its lease."""
         return _is_txid(self.lease) and not self.shared and not self.wounds
 
@@ -295,17 +295,17 @@ class _Queue:
             return False
         return shared or not self.shared or self.shared[0] > since
 
-    def has_after(self, since: int, shared: bool) -> bool:
+    def has_later_conflict(self, since: int, shared: bool) -> bool:
         """Return whether a later ticket conflicts with this one."""
         return self.exclusive[-1:] > [since] or (not shared and self.shared[-1:] > [since])
 
-    def first(self) -> list[int]:
+    def unblocked(self) -> list[int]:
         """Return the tickets that conflict with no earlier one."""
         if not self.exclusive:
             return self.shared
         return self.shared[: bisect_left(self.shared, self.exclusive[0])] or self.exclusive[:1]
 
-    def before(self, since: int, shared: bool) -> list[int]:
+    def direct_blockers(self, since: int, shared: bool) -> list[int]:
         """Return the tickets that this one waits for directly."""
         at = bisect_left(self.exclusive, since)
         last = self.exclusive[at - 1 : at] if at else []
@@ -320,19 +320,19 @@ class _Queue:
 _NUMBER_BYTES: Final = 8
 
 
-def _key(key: tuple[str, int]) -> tuple[bytes, ...]:
+def _encode_key(key: tuple[str, int]) -> tuple[bytes, ...]:
     """Encode (lease, ticket number) as a row key. Number 0 denotes the lease itself."""
     lease, number = key
     return lease.encode(), number.to_bytes(_NUMBER_BYTES, "big")
 
 
-def _write(item: Lease | Ticket) -> tuple[tuple[bytes, ...], tuple[Any, ...]]:
+def _encode_item(item: Lease | Ticket) -> tuple[tuple[bytes, ...], tuple[Any, ...]]:
     if isinstance(item, Lease):
-        return _key((item.id, 0)), item[1:] if item.branches is not None else item[1:-1]
-    return _key((item.lease, item.number)), item[2:]
+        return _encode_key((item.id, 0)), item[1:] if item.branches is not None else item[1:-1]
+    return _encode_key((item.lease, item.number)), item[2:]
 
 
-def _read(lease: bytes, number: bytes, fields: tuple[Any, ...]) -> Lease | Ticket:
+def _decode_item(lease: bytes, number: bytes, fields: tuple[Any, ...]) -> Lease | Ticket:
     which = int.from_bytes(number, "big")
     return Ticket(lease.decode(), which, *fields) if which else Lease(lease.decode(), *fields)
 
@@ -344,9 +344,9 @@ class LockTable(Table):
     rows: ClassVar[Rows] = keyed_records(
         name,
         ("lease", "number"),
-        key=_key,
-        write=_write,
-        read=_read,
+        key=_encode_key,
+        write=_encode_item,
+        read=_decode_item,
         called=lambda lease, number, *_: f"ticket {number!r} of the lease {lease!r}",
         since=4,
     )
@@ -362,17 +362,17 @@ class LockTable(Table):
         self.number: int = stored.fields.get("lock_number", 0)
         """The last sequence number issued. Every later token is larger."""
         self._tickets: dict[int, Ticket] = {}  # by ``since``
-        self._of_lease: dict[str, dict[int, int]] = {}  # lease -> number -> since
-        self._of_flow: dict[int, list[int]] = {}
+        self._by_lease: dict[str, dict[int, int]] = {}  # lease -> number -> since
+        self._by_flow: dict[int, list[int]] = {}
         self._queues: dict[str, _Queue] = {}
         self._unstored: set[tuple[str, int]] = set()
         for item in stored.rows:
             if isinstance(item, Lease):
-                self._note_lease(item)
-                self._of_lease[item.id] = {}
+                self._index_lease(item)
+                self._by_lease[item.id] = {}
         for ticket in sorted((item for item in stored.rows if isinstance(item, Ticket)), key=lambda each: each.since):
             self._tickets[ticket.since] = ticket
-            self._of_lease[ticket.lease][ticket.number] = ticket.since
+            self._by_lease[ticket.lease][ticket.number] = ticket.since
             if ticket.state <= TicketState.HELD:
                 self._enqueue(ticket)
 
@@ -387,7 +387,7 @@ class LockTable(Table):
 
     def ticket(self, lease: str, number: int) -> Ticket | None:
         """Return ticket ``number`` of ``lease``, or None."""
-        since = self._of_lease.get(lease, {}).get(number)
+        since = self._by_lease.get(lease, {}).get(number)
         return None if since is None else self._tickets[since]
 
     def queue(self, name: str) -> list[Ticket]:
@@ -398,7 +398,7 @@ class LockTable(Table):
     def holders(self, name: str) -> list[Ticket]:
         """Return the tickets that hold the lock ``name``."""
         queue = self._queues.get(name)
-        first = [] if queue is None else [self._tickets[since] for since in queue.first()]
+        first = [] if queue is None else [self._tickets[since] for since in queue.unblocked()]
         return [ticket for ticket in first if ticket.token]
 
     def full(self, command: Acquire) -> str:
@@ -406,7 +406,7 @@ class LockTable(Table):
         for name in command.names:
             if name in self._queues and len(self._queues[name]) >= limits.LOCK_QUEUE_MAX:
                 return f"{limits.LOCK_QUEUE_MAX} tickets hold the lock {name!r} or wait for it, which is the limit"
-        if len(self._of_lease.get(command.lease, ())) >= limits.LOCK_TICKETS_MAX:
+        if len(self._by_lease.get(command.lease, ())) >= limits.LOCK_TICKETS_MAX:
             return f"this program holds or waits for {limits.LOCK_TICKETS_MAX} locks, which is the limit"
         if len(self._tickets) >= limits.LOCK_TICKETS_ALL_MAX:
             return (
@@ -424,10 +424,10 @@ class LockTable(Table):
             return UNCHANGED
         if not self._may_take(command):
             return UNCHANGED
-        since = self._next(index)
+        since = self._next_sequence_number(index)
         self._store_lease(Lease(lease, who, ttl_ms, since, branches))
         ticket = Ticket(lease, number, names, shared, flow, at_ms, since, wounds=wounds)
-        self._of_lease.setdefault(lease, {})[number] = since
+        self._by_lease.setdefault(lease, {})[number] = since
         self._unstored.add((lease, number))
         self._enqueue(ticket)
         if self._is_free(ticket):
@@ -436,7 +436,7 @@ class LockTable(Table):
             self._put(ticket)
             if wounds:
                 self._wound(ticket, index)
-            while flows := self._deadlocked_with(flow):
+            while flows := self._find_deadlock(flow):
                 self._end_deadlock(flows, index)
         return CHANGED
 
@@ -447,25 +447,25 @@ class LockTable(Table):
             return known is None or known.branches is None
         return known is None and self.ledger[Decisions].state(TxId.parse(command.lease)) is State.UNDECIDED
 
-    def _of_program(self, lease: str) -> Lease | None:
+    def _program_lease(self, lease: str) -> Lease | None:
         """Return the lease with this id, or None if there is none or it belongs to a transaction."""
         known = self.leases.get(lease)
         return None if known is None or known.branches is not None else known
 
     def _release(self, command: Release, term: int, index: int) -> Released:
-        mine = self._of_lease[command.lease] if self._of_program(command.lease) else {}
+        mine = self._by_lease[command.lease] if self._program_lease(command.lease) else {}
         tickets = [self._tickets[mine[number]] for number in dict.fromkeys(command.numbers) if number in mine]
         lost = tuple(ticket for ticket in tickets if ticket.state > TicketState.HELD)
         left = [ticket.number for ticket in tickets if ticket.state <= TicketState.HELD]
         return Released(self._end_tickets(command.lease, left, index).changed, lost)
 
     def _renew(self, command: Renew, term: int, index: int) -> Done:
-        lease = self._of_program(command.lease)
+        lease = self._program_lease(command.lease)
         if lease is None:
             return UNCHANGED
         needed = set(command.numbers)
-        self._store_lease(lease._replace(renewed=self._next(index)))
-        left = [number for number in self._of_lease[lease.id] if number < command.below and number not in needed]
+        self._store_lease(lease._replace(renewed=self._next_sequence_number(index)))
+        left = [number for number in self._by_lease[lease.id] if number < command.below and number not in needed]
         self._end_tickets(lease.id, left, index)
         return CHANGED
 
@@ -473,10 +473,10 @@ class LockTable(Table):
         ended = [
             lease
             for lease, renewed in command.leases
-            if (known := self._of_program(lease)) is not None and known.renewed == renewed
+            if (known := self._program_lease(lease)) is not None and known.renewed == renewed
         ]
         for lease in ended:
-            self._end_tickets(lease, list(self._of_lease.get(lease, ())), index)
+            self._end_tickets(lease, list(self._by_lease.get(lease, ())), index)
         return Done(bool(ended))
 
     def _break(self, command: Break, term: int, index: int) -> Done:
@@ -486,9 +486,9 @@ class LockTable(Table):
             for ticket in self.holders(command.name)
             if ticket.token <= command.newest and ticket.lease not in undecided
         ]
-        self._lose([each for each in held if self._of_program(each.lease)], TicketState.BROKEN, command.why, index)
+        self._revoke([each for each in held if self._program_lease(each.lease)], TicketState.BROKEN, command.why, index)
         for ticket in held:  # a decided transaction needs no reason
-            if not self._of_program(ticket.lease):
+            if not self._program_lease(ticket.lease):
                 self._end_tickets(ticket.lease, [ticket.number], index)
         return Done(bool(held))
 
@@ -498,7 +498,7 @@ class LockTable(Table):
         held = (
             (ticket.lease, TxId.parse(ticket.lease))
             for ticket in self.holders(name)
-            if not self._of_program(ticket.lease)
+            if not self._program_lease(ticket.lease)
         )
         return {lease: txid for lease, txid in held if open_decision(txid) is None and not self.may_be_lost(txid)}
 
@@ -519,10 +519,10 @@ class LockTable(Table):
             command = command._replace(branches=tuple(named)[: limits.BRANCHES_MAX])
         result = rule(command, term, index)
         decisions, gone = self.ledger[Decisions], list[Ticket]()
-        for txid in tuple(self.transactions) if type(command) is AdvanceHorizon else _concerned(command):
+        for txid in tuple(self.transactions) if type(command) is AdvanceHorizon else _affected_txids(command):
             if txid not in self.transactions:
                 continue
-            ticket = self._of_transaction(txid)
+            ticket = self._transaction_ticket(txid)
             if ticket.token and decisions.open_decision(txid) is not None:
                 self._detach(ticket)
             elif decisions.state(txid) is not State.UNDECIDED and not self.may_be_lost(txid):
@@ -534,15 +534,15 @@ class LockTable(Table):
         """Return whether a transaction that held its locks may have been decided before the cluster was recovered."""
         decisions = self.ledger[Decisions]
         is_lost = decisions.in_gap(txid) and not decisions.is_old(txid) and decisions.decision(txid) is None
-        return is_lost and self._of_transaction(txid).token > 0
+        return is_lost and self._transaction_ticket(txid).token > 0
 
-    def _of_transaction(self, txid: TxId) -> Ticket:
-        (since,) = self._of_lease[str(txid)].values()
+    def _transaction_ticket(self, txid: TxId) -> Ticket:
+        (since,) = self._by_lease[str(txid)].values()
         return self._tickets[since]
 
     def _may_have_prepared(self, txid: TxId) -> tuple[str, ...]:
         """Return the participants that may have received a prepare, which is sent only once the locks are held."""
-        return (self.transactions[txid].branches or ()) if self._of_transaction(txid).token else ()
+        return (self.transactions[txid].branches or ()) if self._transaction_ticket(txid).token else ()
 
     def _detach(self, ticket: Ticket) -> None:
         """Remove the decided transaction from the flow of its program, which may want the same locks again."""
@@ -552,7 +552,7 @@ class LockTable(Table):
 
     # -- helpers --------------------------------------------------------------------------------------------------
 
-    def _next(self, index: int) -> int:
+    def _next_sequence_number(self, index: int) -> int:
         """Issue the next sequence number, which is at least the log index."""
         self.number = self.pending.fields["lock_number"] = max(index, self.number + 1)
         return self.number
@@ -561,9 +561,9 @@ class LockTable(Table):
         if lease.id not in self.leases:
             self._unstored.add((lease.id, 0))
         self.pending.puts[lease.id, 0] = lease
-        self._note_lease(lease)
+        self._index_lease(lease)
 
-    def _note_lease(self, lease: Lease) -> None:
+    def _index_lease(self, lease: Lease) -> None:
         self.leases[lease.id] = lease
         if lease.branches is not None:
             self.transactions[TxId.parse(lease.id)] = lease
@@ -583,7 +583,7 @@ class LockTable(Table):
         self._unstored.clear()
         return super().take_change()
 
-    def _settle(self, ticket: Ticket) -> None:
+    def _report_wait_ended(self, ticket: Ticket) -> None:
         if self.settled is not None:
             self.settled.append((ticket.lease, ticket.number))
 
@@ -592,13 +592,13 @@ class LockTable(Table):
         for name in ticket.names:
             self._queues.setdefault(name, _Queue()).add(ticket.since, ticket.shared)
         if ticket.flow:
-            self._of_flow.setdefault(ticket.flow, []).append(ticket.since)
+            self._by_flow.setdefault(ticket.flow, []).append(ticket.since)
 
     def _leave_flow(self, ticket: Ticket) -> None:
-        flow = self._of_flow[ticket.flow]
+        flow = self._by_flow[ticket.flow]
         flow.remove(ticket.since)
         if not flow:
-            del self._of_flow[ticket.flow]
+            del self._by_flow[ticket.flow]
 
     def _is_free(self, ticket: Ticket) -> bool:
         return all(self._queues[name].is_free_for(ticket.since, ticket.shared) for name in ticket.names)
@@ -610,7 +610,7 @@ class LockTable(Table):
             self._leave_flow(ticket)
             ticket = ticket._replace(flow=0)
         self._put(ticket._replace(token=token, state=TicketState.HELD))
-        self._settle(ticket)
+        self._report_wait_ended(ticket)
 
     def _dequeue(self, tickets: list[Ticket], index: int) -> None:
         """Remove the tickets from their queues, and grant the locks to any waiters that this unblocks."""
@@ -626,11 +626,11 @@ class LockTable(Table):
                 if not len(queue):
                     del self._queues[name]
             left.update(ticket.names)
-        next_ones = {since for name in left if name in self._queues for since in self._queues[name].first()}
+        next_ones = {since for name in left if name in self._queues for since in self._queues[name].unblocked()}
         for since in sorted(next_ones):
             ticket = self._tickets[since]
             if not ticket.token and self._is_free(ticket):
-                self._hold(ticket, self._next(index))
+                self._hold(ticket, self._next_sequence_number(index))
 
     def _end_tickets(self, lease: str, numbers: list[int], index: int) -> Done:
         """Delete the tickets and grant their locks to the next waiters."""
@@ -643,36 +643,36 @@ class LockTable(Table):
 
         The tickets are still in their queues; see ``_dequeue``.
         """
-        mine = self._of_lease.get(lease, {})
+        mine = self._by_lease.get(lease, {})
         gone = [self._tickets.pop(mine.pop(number)) for number in numbers]
         for ticket in gone:
             self._delete_row((lease, ticket.number))
-            self._settle(ticket)
+            self._report_wait_ended(ticket)
         if gone and not mine:
-            del self._of_lease[lease]
+            del self._by_lease[lease]
             if self.leases.pop(lease).branches is not None:
                 del self.transactions[TxId.parse(lease)]
             self._delete_row((lease, 0))
         return gone
 
-    def _lose(self, tickets: list[Ticket], state: TicketState, why: str, index: int) -> None:
+    def _revoke(self, tickets: list[Ticket], state: TicketState, why: str, index: int) -> None:
         """Revoke the tickets' locks. The tickets keep the reason until their programs have read it."""
         for ticket in tickets:
             self._put(ticket._replace(state=state, why=why, token=0))
-            self._settle(ticket)
+            self._report_wait_ended(ticket)
         self._dequeue(tickets, index)
 
     # -- deadlock -------------------------------------------------------------------------------------------------
 
-    def _deadlocked_with(self, flow: int) -> set[int]:
+    def _find_deadlock(self, flow: int) -> set[int]:
         """Return the flows in a deadlock with this one, or an empty set."""
-        if not any(self._is_in_the_way(self._tickets[since]) for since in self._of_flow.get(flow, ())):
+        if not any(self._blocks_others(self._tickets[since]) for since in self._by_flow.get(flow, ())):
             return set()  # no flow waits for this one; without this test, long queues would make the search expensive
         waiting_for: dict[int, set[int]] = {flow: set()}
         to_visit = [flow]
         while to_visit:
             one = to_visit.pop()
-            for other in self._awaited_by(one):
+            for other in self._blocking_flows(one):
                 if other not in waiting_for:
                     waiting_for[other] = set()
                     to_visit.append(other)
@@ -685,44 +685,44 @@ class LockTable(Table):
             to_visit += new
         return flows
 
-    def _is_in_the_way(self, ticket: Ticket) -> bool:
-        return any(self._queues[name].has_after(ticket.since, ticket.shared) for name in ticket.names)
+    def _blocks_others(self, ticket: Ticket) -> bool:
+        return any(self._queues[name].has_later_conflict(ticket.since, ticket.shared) for name in ticket.names)
 
-    def _awaited_by(self, flow: int) -> Iterator[int]:
+    def _blocking_flows(self, flow: int) -> Iterator[int]:
         """Return the flows that this one waits for directly."""
         for ticket in self._waiting(flow):
             for name in ticket.names:
-                for since in self._queues[name].before(ticket.since, ticket.shared):
+                for since in self._queues[name].direct_blockers(ticket.since, ticket.shared):
                     if other := self._tickets[since].flow:
                         yield other
 
     def _waiting(self, flow: int) -> list[Ticket]:
-        tickets = [self._tickets[since] for since in self._of_flow[flow]]
+        tickets = [self._tickets[since] for since in self._by_flow[flow]]
         return [ticket for ticket in tickets if not ticket.token]
 
     def _end_deadlock(self, flows: set[int], index: int) -> None:
         """Break a deadlock by cancelling the youngest flow's waits, because the others have waited or worked longer."""
-        by_age = sorted(flows, key=lambda flow: self._of_flow[flow][0])
+        by_age = sorted(flows, key=lambda flow: self._by_flow[flow][0])
         waiting = [ticket for flow in by_age for ticket in self._waiting(flow)]
         itself = ", and holds it" if len(by_age) == 1 else ""
         told = "; ".join(f"{self.leases[each.lease]} waits for {', '.join(each.names)}{itself}" for each in waiting)
-        self._lose(self._waiting(by_age[-1]), TicketState.DEADLOCK, told[: limits.REASON_LENGTH_MAX], index)
+        self._revoke(self._waiting(by_age[-1]), TicketState.DEADLOCK, told[: limits.REASON_LENGTH_MAX], index)
 
     def _wound(self, ticket: Ticket, index: int) -> None:
         """Preempt younger conflicting tickets that also have the ``wounds`` flag."""
 
-        def began(one: Ticket) -> int:
-            return self._of_flow[one.flow][0] if one.flow else one.since
+        def flow_start(one: Ticket) -> int:
+            return self._by_flow[one.flow][0] if one.flow else one.since
 
         queues = [self._queues[name] for name in ticket.names]
         before = {since for queue in queues for since in (*queue.exclusive, *queue.shared)} - {ticket.since}
         later = [
             other
             for other in map(self._tickets.__getitem__, sorted(before))
-            if other.wounds and not (other.shared and ticket.shared) and began(other) > began(ticket)
+            if other.wounds and not (other.shared and ticket.shared) and flow_start(other) > flow_start(ticket)
         ]
         why = f"{self.leases[ticket.lease]} began earlier, and has taken it"[: limits.REASON_LENGTH_MAX]
-        self._lose(later, TicketState.WOUNDED, why, index)
+        self._revoke(later, TicketState.WOUNDED, why, index)
 
     commands: ClassVar[dict[int, CommandKind]] = {
         20: CommandKind(Acquire, _acquire),
@@ -733,7 +733,7 @@ class LockTable(Table):
     }
 
 
-def _concerned(command: Command) -> Iterable[TxId]:
+def _affected_txids(command: Command) -> Iterable[TxId]:
     """Return the transactions that ``command`` may decide or complete."""
     match command:
         case Decide(txid) | RecordLostOutcome(txid):

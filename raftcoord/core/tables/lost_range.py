@@ -88,7 +88,7 @@ def extend_range(gap: LostRange | None, since_ms: int, until_ms: int, now_ms: in
     return LostRange(max(gap.number + 1, now_ms), min(gap.since_ms, since_ms), max(gap.until_ms + 1, until_ms))
 
 
-def _read(value: Any) -> LostRange | None:
+def _parse_range(value: Any) -> LostRange | None:
     match value:
         case None:
             return None
@@ -102,7 +102,7 @@ class LostRangeTable(Table):
 
     name = "gap"
     fields: ClassVar[dict[str, TableField]] = {
-        "gap": TableField(None, epoch=lambda gap: gap.number, write=lambda gap: gap and list(gap), read=_read)
+        "gap": TableField(None, epoch=lambda gap: gap.number, write=lambda gap: gap and list(gap), read=_parse_range)
     }
 
     def __init__(self, ledger: Tables, stored: Part) -> None:
@@ -111,12 +111,12 @@ class LostRangeTable(Table):
         if self.extent is not None:
             ledger[Decisions].gap = (first_txid_of(self.extent.since_ms), first_txid_of(self.extent.until_ms))
 
-    def _fill(self, command: RecordLostOutcome, term: int, index: int) -> DecideResult:
-        return self.ledger[Decisions].fill(command.decision, term, index)
+    def _record_outcome(self, command: RecordLostOutcome, term: int, index: int) -> DecideResult:
+        return self.ledger[Decisions].record_lost_outcome(command.decision, term, index)
 
     @classmethod
     def check_change(cls, before: Mapping[str, Any], change: TableChange) -> None:
         """Raise Halt on any change, because only a recovery may modify the lost range."""
         check(not change.fields, "the lost range would be changed while the cluster runs")
 
-    commands: ClassVar[dict[int, CommandKind]] = {13: CommandKind(RecordLostOutcome, _fill, since=4)}
+    commands: ClassVar[dict[int, CommandKind]] = {13: CommandKind(RecordLostOutcome, _record_outcome, since=4)}

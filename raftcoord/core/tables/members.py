@@ -100,25 +100,27 @@ class Members(NamedTuple):
         """
         if self.named(name) is not None:
             raise LocalProtocolError(f"node {name} is a member already")
-        self._must_have_room(identity)
-        return self._next((*self.members, Member(self.next_id, name, identity, False, peer, client)), self.next_id + 1)
+        self._check_can_add(identity)
+        return self._next_epoch(
+            (*self.members, Member(self.next_id, name, identity, False, peer, client)), self.next_id + 1
+        )
 
     def promoted(self) -> Members:
         """Return the membership with the learner promoted to voter. Raises LocalProtocolError without a learner."""
         if self.learner is None:
             raise LocalProtocolError("there is no learner to promote")
-        return self._next(tuple(member._replace(voter=True) for member in self.members))
+        return self._next_epoch(tuple(member._replace(voter=True) for member in self.members))
 
     def removed(self, name: NodeName) -> Members:
         """Return the membership without node ``name``.
 
         Raises LocalProtocolError if there is no such member, or if it is the last voter.
         """
-        gone = self._the(name)
+        gone = self._require_member(name)
         left = tuple(member for member in self.members if member is not gone)
         if not any(member.voter for member in left):
             raise LocalProtocolError(f"node {name} is the only voter; a cluster needs at least one")
-        return self._next(left)
+        return self._next_epoch(left)
 
     def replaced(self, name: NodeName, identity: str, peer: str, client: str) -> Members:
         """Return the membership with node ``name`` replaced by a new learner.
@@ -128,20 +130,20 @@ class Members(NamedTuple):
         without = self.removed(name)._replace(epoch=self.epoch, past=self.past)
         return without.added(name, identity, peer, client)._replace(past=self.past)
 
-    def _next(self, members: tuple[Member, ...], next_id: int | None = None) -> Members:
+    def _next_epoch(self, members: tuple[Member, ...], next_id: int | None = None) -> Members:
         past = self.past
         made = Members(self.epoch + 1, next_id or self.next_id, members, past)
         if made.names != self.names:
             made = made._replace(past=(*past, self.names)[-limits.MEMBERS_PAST_MAX :])
         return made
 
-    def _the(self, name: str) -> Member:
+    def _require_member(self, name: str) -> Member:
         member = self.named(name)
         if member is None:
             raise LocalProtocolError(f"node {name} is not a member; the members are {', '.join(self.names)}")
         return member
 
-    def _must_have_room(self, identity: str) -> None:
+    def _check_can_add(self, identity: str) -> None:
         if self.with_identity(identity) is not None:
             raise LocalProtocolError(
                 f"the data {identity[:8]} belongs to another member; give each node its own directory"
@@ -233,14 +235,14 @@ def from_list(value: object) -> Members | None:
             and 0 < len(rows) <= limits.MEMBERS_MAX
             and len(past) <= limits.MEMBERS_PAST_MAX
         ):
-            members = [member for row in rows if (member := _member(row, next_id)) is not None]
-            names = [each for row in past if (each := _names(row)) is not None]
+            members = [member for row in rows if (member := _parse_member(row, next_id)) is not None]
+            names = [each for row in past if (each := _parse_names(row)) is not None]
             made = Members(epoch, next_id, tuple(members), tuple(names))
-            return made if len(members) == len(rows) and len(names) == len(past) and _is_whole(made) else None
+            return made if len(members) == len(rows) and len(names) == len(past) and _is_consistent(made) else None
     return None
 
 
-def _member(row: object, next_id: int) -> Member | None:
+def _parse_member(row: object, next_id: int) -> Member | None:
     match row:
         case [int(number), name, str(identity), bool(voter), str(peer), str(client)] if (
             type(number) is int
@@ -253,7 +255,7 @@ def _member(row: object, next_id: int) -> Member | None:
     return None
 
 
-def _names(value: object) -> tuple[NodeName, ...] | None:
+def _parse_names(value: object) -> tuple[NodeName, ...] | None:
     match value:
         case [*names] if len(names) <= limits.MEMBERS_MAX and all(map(_is_name, names)):
             return tuple(NodeName(str(name)) for name in names)
@@ -268,7 +270,7 @@ def _is_name(value: object) -> bool:
     return True
 
 
-def _is_whole(made: Members) -> bool:
+def _is_consistent(made: Members) -> bool:
     """Return whether ids, names and identities are unique, there is a voter, and there is at most one learner."""
     members = made.members
     different = all(
@@ -281,7 +283,7 @@ def _is_whole(made: Members) -> bool:
 # -- the table --------------------------------------------------------------------------------------------------------
 
 
-def _stored(lists: object) -> Members | None:
+def _parse_stored(lists: object) -> Members | None:
     """Decode a stored membership. Raises ValueError if it is invalid."""
     members = None if lists is None else from_list(lists)
     if members is None and lists is not None:
@@ -295,7 +297,10 @@ class ClusterMembers(Table):
     name = "members"
     fields: ClassVar[dict[str, TableField]] = {
         "members": TableField(
-            None, epoch=lambda members: members.epoch, write=lambda members: members and to_list(members), read=_stored
+            None,
+            epoch=lambda members: members.epoch,
+            write=lambda members: members and to_list(members),
+            read=_parse_stored,
         )
     }
 

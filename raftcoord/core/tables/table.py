@@ -78,7 +78,7 @@ def out_of_bounds(command: Command) -> str:
     return f"a {type(command).__name__} with a field beyond its bound"
 
 
-def unreadable(what: str) -> Halt:
+def unreadable_entry_error(what: str) -> Halt:
     """Return the error for a log entry that this release cannot read."""
     return Halt(
         f"the log holds what this version cannot read: {what}. The log was written by a newer version of raftcoord; "
@@ -91,7 +91,7 @@ def txid_of(raw: bytes) -> TxId:
     try:
         return received_txid(raw)
     except LocalProtocolError as error:
-        raise unreadable(str(error)) from None
+        raise unreadable_entry_error(str(error)) from None
 
 
 def are_strings(values: Any) -> bool:
@@ -104,7 +104,7 @@ def are_strings(values: Any) -> bool:
     return True
 
 
-def pairs_within(pairs: BranchesByTxid) -> bool:
+def are_pairs_within_limits(pairs: BranchesByTxid) -> bool:
     """Return whether the numbers and names of the branches are within their limits."""
     return all(
         len(branches) <= limits.BRANCHES_MAX and all(len(branch) <= limits.NAME_LENGTH_MAX for branch in branches)
@@ -112,21 +112,21 @@ def pairs_within(pairs: BranchesByTxid) -> bool:
     )
 
 
-def pairs_of(rows: tuple[Any, ...]) -> BranchesByTxid:
+def decode_branch_pairs(rows: tuple[Any, ...]) -> BranchesByTxid:
     """Return the (txid, branches) pairs in a row. Raises Halt if they are malformed."""
-    return tuple(_pair(row) for row in rows)
+    return tuple(_decode_pair(row) for row in rows)
 
 
-def _pair(row: Any) -> tuple[TxId, tuple[str, ...]]:
+def _decode_pair(row: Any) -> tuple[TxId, tuple[str, ...]]:
     if type(row) is tuple and len(row) == 2 and type(row[0]) is bytes and are_strings(row[1]):
         return txid_of(row[0]), row[1]
-    raise unreadable("a malformed acknowledgement")
+    raise unreadable_entry_error("a malformed acknowledgement")
 
 
 # -- what is stored -----------------------------------------------------------------------------------------------
 
 
-class Many(NamedTuple):
+class PartialCacheSpec(NamedTuple):
     """Describes a partly cached table, which keeps only its newest and its pinned rows in memory.
 
     ``pinned`` is an SQL fragment, starting with "WHERE" or "INDEXED BY", that selects the pinned rows. ``forgettable``
@@ -162,7 +162,7 @@ class Rows(NamedTuple):
     called: Callable[..., str]
     since: int
     indexes: Mapping[str, str] = {}
-    many: Many | None = None
+    many: PartialCacheSpec | None = None
 
 
 def keyed_records(
@@ -209,12 +209,12 @@ def keyed_records(
     )
 
 
-def hex_of(txid: object) -> str:
+def format_txid(txid: object) -> str:
     """Format a possibly corrupt txid for an error message."""
     return txid.hex() if isinstance(txid, bytes) else repr(txid)
 
 
-def _as_it_is(value: Any) -> Any:
+def _identity(value: Any) -> Any:
     return value
 
 
@@ -230,11 +230,11 @@ class TableField(NamedTuple):
 
     default: Any
     epoch: Callable[[Any], int] | None = None
-    write: Callable[[Any], Any] = _as_it_is
-    read: Callable[[Any], Any] = _as_it_is
+    write: Callable[[Any], Any] = _identity
+    read: Callable[[Any], Any] = _identity
 
 
-def _nothing_older(key: Any) -> Any:
+def _no_older_row(key: Any) -> Any:
     return None
 
 
@@ -249,7 +249,7 @@ class Part:
     fields: Mapping[str, Any] = field(default_factory=dict)
     rows: Sequence[Any] = ()
     floor: bytes = b""
-    older: Callable[[Any], Any] = field(default=_nothing_older, compare=False)
+    older: Callable[[Any], Any] = field(default=_no_older_row, compare=False)
 
 
 EMPTY: Final = Part()
@@ -321,7 +321,7 @@ class Table:
     def shed(self, stored_index: int, rows_max: int) -> None:
         """Evict cached rows. All changes up to log index ``stored_index`` must be on disk.
 
-        If a table with ``Many`` has more than ``rows_max`` rows in memory, it keeps half of that number.
+        If a table with ``PartialCacheSpec`` has more than ``rows_max`` rows in memory, it keeps half of that number.
         """
 
     @classmethod

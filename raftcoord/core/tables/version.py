@@ -32,7 +32,7 @@ from raftcoord.core.tables.table import (
     Table,
     TableField,
     Tables,
-    unreadable,
+    unreadable_entry_error,
 )
 
 OLDEST: Final = 3
@@ -48,7 +48,7 @@ CAUSES: Final = 6
 that report this version in their hello also exchange these fields, whatever the version of the cluster is.
 """
 
-_FIRST: Final = 3
+_DEFAULT_VERSION: Final = 3
 """The default version of a ledger that stores none. This value must never change."""
 
 
@@ -65,7 +65,7 @@ class RaiseVersion(NamedTuple):
         match row:
             case (_, int(version)) if type(version) is int:
                 if version > NEWEST:
-                    raise unreadable(f"version {version} of the cluster, and this release knows {NEWEST}")
+                    raise unreadable_entry_error(f"version {version} of the cluster, and this release knows {NEWEST}")
                 return cls(version)
         return None
 
@@ -74,16 +74,16 @@ class ClusterVersion(Table):
     """Stores the cluster version in ``number``."""
 
     name = "version"
-    fields: ClassVar[dict[str, TableField]] = {"version": TableField(_FIRST)}
+    fields: ClassVar[dict[str, TableField]] = {"version": TableField(_DEFAULT_VERSION)}
 
     def __init__(self, ledger: Tables, stored: Part) -> None:
         super().__init__(ledger, stored)
-        self.number: int = stored.fields.get("version", _FIRST)
+        self.number: int = stored.fields.get("version", _DEFAULT_VERSION)
 
-    def _raise(self, command: RaiseVersion, term: int, index: int) -> Done:
+    def _raise_version(self, command: RaiseVersion, term: int, index: int) -> Done:
         if command.version <= self.number:
             return UNCHANGED
         self.number = self.pending.fields["version"] = command.version
         return CHANGED
 
-    commands: ClassVar[dict[int, CommandKind]] = {14: CommandKind(RaiseVersion, _raise)}
+    commands: ClassVar[dict[int, CommandKind]] = {14: CommandKind(RaiseVersion, _raise_version)}

@@ -31,12 +31,12 @@ from itertools import pairwise
 from typing import Final
 
 from raftcoord.tools.history.operations import RecordedCall
-from raftcoord.tools.history.rules import Evidence, HistoryViolation, Premises, first_violation, first_writer
+from raftcoord.tools.history.rules import Assumptions, Evidence, HistoryViolation, first_violation, first_writer
 from raftcoord.types import State, TxId
 
 
 @dataclass(frozen=True, slots=True)
-class Judgement:
+class HistoryReport:
     """The violations found, and the numbers of operations and transactions checked.
 
     An empty history is valid, but proves nothing.
@@ -52,13 +52,13 @@ class Judgement:
         return not self.violations
 
 
-def judge(operations: Iterable[RecordedCall], *, unseen_resolves: bool, horizon_ms: int) -> Judgement:
+def judge(operations: Iterable[RecordedCall], *, unseen_resolves: bool, horizon_ms: int) -> HistoryReport:
     """Check a history, given in any order. operations.py lists the calls that it must contain.
 
     Set ``unseen_resolves`` if resolves, such as the participants', may be missing; an ABORTED then needs no writer in
     the history. ``horizon_ms`` is the highest horizon that any node reports at the end, or 0 if none was set.
     """
-    premises = Premises(unseen_resolves, horizon_ms)
+    premises = Assumptions(unseen_resolves, horizon_ms)
     evidences: dict[TxId, Evidence] = {}
     count = 0
     for operation in operations:
@@ -77,13 +77,13 @@ def judge(operations: Iterable[RecordedCall], *, unseen_resolves: bool, horizon_
             violations.append(found)
     for rule in LOG_RULES.values():
         violations += rule(valid, premises)
-    return Judgement(tuple(violations), count, len(evidences))
+    return HistoryReport(tuple(violations), count, len(evidences))
 
 
 # -- terms --------------------------------------------------------------------------------------------------------
 
 
-def _with_index(evidences: Iterable[Evidence]) -> list[tuple[TxId, RecordedCall]]:
+def _calls_with_index(evidences: Iterable[Evidence]) -> list[tuple[TxId, RecordedCall]]:
     """Return the calls that reported a log index, keeping one call per transaction for the decision's index."""
     found: list[tuple[TxId, RecordedCall]] = []
     for e in evidences:
@@ -94,9 +94,9 @@ def _with_index(evidences: Iterable[Evidence]) -> list[tuple[TxId, RecordedCall]
     return found
 
 
-def _two_terms(evidences: Iterable[Evidence], p: Premises) -> Iterator[HistoryViolation]:
+def _check_one_term_per_index(evidences: Iterable[Evidence], p: Assumptions) -> Iterator[HistoryViolation]:
     first: dict[int, RecordedCall] = {}
-    for txid, o in _with_index(evidences):
+    for txid, o in _calls_with_index(evidences):
         other = first.setdefault(o.index, o)
         if other.term != o.term:
             what = (
@@ -106,8 +106,8 @@ def _two_terms(evidences: Iterable[Evidence], p: Premises) -> Iterator[HistoryVi
             yield HistoryViolation("two terms", txid, (other, o), what)
 
 
-def _falling_terms(evidences: Iterable[Evidence], p: Premises) -> Iterator[HistoryViolation]:
-    by_index = {o.index: o for _, o in _with_index(evidences)}
+def _check_terms_monotonic(evidences: Iterable[Evidence], p: Assumptions) -> Iterator[HistoryViolation]:
+    by_index = {o.index: o for _, o in _calls_with_index(evidences)}
     for earlier, later in pairwise(by_index[index] for index in sorted(by_index)):
         if later.term < earlier.term:
             what = (
@@ -131,7 +131,7 @@ is inferred at a return. At a call, it marks the last one that returned UNDECIDE
 """
 
 
-def _bounds(evidences: Iterable[Evidence], p: Premises) -> list[Bound]:
+def _collect_bounds(evidences: Iterable[Evidence], p: Assumptions) -> list[Bound]:
     """Return all bounds on the commit index, sorted by time."""
     found: list[Bound] = []
 
@@ -162,11 +162,11 @@ def _bounds(evidences: Iterable[Evidence], p: Premises) -> list[Bound]:
     return found
 
 
-def _out_of_order(evidences: Iterable[Evidence], p: Premises) -> Iterator[HistoryViolation]:
+def _check_commit_order(evidences: Iterable[Evidence], p: Assumptions) -> Iterator[HistoryViolation]:
     committed = 0
     proof: Bound | None = None
     undecided_up_to: dict[TxId, int] = {}
-    for bound in _bounds(evidences, p):
+    for bound in _collect_bounds(evidences, p):
         _, side, _, index, of, answered, e = bound
         if side == _RETURN:
             index = index or undecided_up_to.get(e.txid, 0) + 1
@@ -174,16 +174,16 @@ def _out_of_order(evidences: Iterable[Evidence], p: Premises) -> Iterator[Histor
                 committed, proof = index, bound
         elif index:
             if index < committed and proof is not None:
-                yield _disorder(proof, committed, of, answered)
+                yield _make_order_violation(proof, committed, of, answered)
         else:
             high = e.undecided_high
             undecided_up_to[e.txid] = max(committed, high.index if high else 0)
             for late in (e.entry, e.forgotten_low):
                 if late is not None and late.index <= committed and proof is not None:
-                    yield _disorder(proof, committed, of, late)
+                    yield _make_order_violation(proof, committed, of, late)
 
 
-def _disorder(proof: Bound, committed: int, late: RecordedCall, answered: RecordedCall) -> HistoryViolation:
+def _make_order_violation(proof: Bound, committed: int, late: RecordedCall, answered: RecordedCall) -> HistoryViolation:
     """Build an "out of order" violation.
 
     ``late`` began after the call in ``proof`` returned, yet ``answered`` reports an index that was already committed
@@ -208,11 +208,11 @@ def _disorder(proof: Bound, committed: int, late: RecordedCall, answered: Record
     return HistoryViolation("out of order", late.txid, tuple(dict.fromkeys((by, by_answered, late, answered))), what)
 
 
-LogRule = Callable[[Iterable[Evidence], Premises], Iterator[HistoryViolation]]
+LogRule = Callable[[Iterable[Evidence], Assumptions], Iterator[HistoryViolation]]
 
 LOG_RULES: Final[dict[str, LogRule]] = {
-    "two terms": _two_terms,
-    "falling terms": _falling_terms,
-    "out of order": _out_of_order,
+    "two terms": _check_one_term_per_index,
+    "falling terms": _check_terms_monotonic,
+    "out of order": _check_commit_order,
 }
 """Cross-transaction rules, keyed by violation kind. They apply to transactions that pass rules.py."""

@@ -92,7 +92,7 @@ class RecordedCall:
         return f"{self.state} at term {self.term} index {self.index}" if self.index else f"{self.state}"
 
 
-def flaw_of(call: RecordedCall) -> str:
+def describe_inconsistency(call: RecordedCall) -> str:
     """Describe an inconsistency in the record, as a clause that begins with a verb, or return ""."""
     if not call.called <= call.returned:  # this also finds NaN
         return "returned before it was called"

@@ -28,7 +28,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from raftcoord.tools.history.operations import CallKind, Ending, RecordedCall, flaw_of
+from raftcoord.tools.history.operations import CallKind, Ending, RecordedCall, describe_inconsistency
 from raftcoord.types import State, TxId, Verdict
 
 # Module-level aliases, because enum lookups are slow and ``add`` runs for every operation.
@@ -43,12 +43,12 @@ _SUBMIT: Final = CallKind.SUBMIT
 _COMMIT: Final = Verdict.COMMIT
 _ABORT: Final = Verdict.ABORT
 
-_NONE: Final[list[RecordedCall]] = []
+_NO_CALLS: Final[list[RecordedCall]] = []
 """A shared empty list that saves an allocation for most transactions. It must never be modified."""
 
 
-def _with(calls: list[RecordedCall], o: RecordedCall) -> list[RecordedCall]:
-    if calls is _NONE:
+def _append_call(calls: list[RecordedCall], o: RecordedCall) -> list[RecordedCall]:
+    if calls is _NO_CALLS:
         return [o]
     calls.append(o)
     return calls
@@ -89,13 +89,13 @@ class Evidence:
         """The last call that returned UNDECIDED."""
         self.undecided_high: RecordedCall | None = None
         """The call that returned UNDECIDED with the highest index."""
-        self.undecided_all = _NONE
+        self.undecided_all = _NO_CALLS
         """All calls that returned UNDECIDED with an index."""
         self.forgotten: RecordedCall | None = None
         """The first call to return FORGOTTEN."""
         self.forgotten_low: RecordedCall | None = None
         """The call that returned FORGOTTEN with the lowest index."""
-        self.forgotten_all = _NONE
+        self.forgotten_all = _NO_CALLS
         """All calls that returned FORGOTTEN with an index."""
         self.commit_by: RecordedCall | None = None
         """The first call that can have written COMMIT."""
@@ -113,7 +113,7 @@ class Evidence:
 
     def add(self, o: RecordedCall) -> None:
         """Add a call of this transaction."""
-        if flaw_of(o):
+        if describe_inconsistency(o):
             self.flawed = o
             return
         ending, kind, state = o.ending, o.kind, o.state
@@ -155,7 +155,7 @@ class Evidence:
         if o.index:
             if self.undecided_high is None or o.index > self.undecided_high.index:
                 self.undecided_high = o
-            self.undecided_all = _with(self.undecided_all, o)
+            self.undecided_all = _append_call(self.undecided_all, o)
 
     def _add_forgotten(self, o: RecordedCall) -> None:
         if self.forgotten is None or o.returned < self.forgotten.returned:
@@ -163,10 +163,10 @@ class Evidence:
         if o.index:
             if self.forgotten_low is None or o.index < self.forgotten_low.index:
                 self.forgotten_low = o
-            self.forgotten_all = _with(self.forgotten_all, o)
+            self.forgotten_all = _append_call(self.forgotten_all, o)
 
 
-class Premises(NamedTuple):
+class Assumptions(NamedTuple):
     """Assumptions that cannot be derived from the history.
 
     If ``unseen_resolves`` is true, an unrecorded resolve may have written any ABORT. ``horizon_ms`` is the highest
@@ -189,37 +189,37 @@ class HistoryViolation(NamedTuple):
     what: str
 
 
-Found = tuple[tuple[RecordedCall, ...], str] | None
-Rule = Callable[[Evidence, Premises], Found]
+RuleResult = tuple[tuple[RecordedCall, ...], str] | None
+Rule = Callable[[Evidence, Assumptions], RuleResult]
 
 
-def _invalid_record(e: Evidence, p: Premises) -> Found:
+def _check_record_valid(e: Evidence, p: Assumptions) -> RuleResult:
     o = e.flawed
-    return None if o is None else ((o,), f"the history cannot be judged: the record of {o} {flaw_of(o)}")
+    return None if o is None else ((o,), f"the history cannot be judged: the record of {o} {describe_inconsistency(o)}")
 
 
-def _two_outcomes(e: Evidence, p: Premises) -> Found:
+def _check_single_outcome(e: Evidence, p: Assumptions) -> RuleResult:
     if e.committed is None or e.aborted is None:
         return None
     one, other = sorted((e.committed, e.aborted), key=lambda o: o.returned)
     return (one, other), f"{one} returned {one.answer}, and {other} returned {other.answer}"
 
 
-def _two_entries(e: Evidence, p: Premises) -> Found:
+def _check_single_entry(e: Evidence, p: Assumptions) -> RuleResult:
     one, other = e.entry, e.other_entry
     if one is None or other is None:
         return None
     return (one, other), f"{one} returned {one.answer}, and {other} returned {other.answer}: a decision has one entry"
 
 
-def first_writer(e: Evidence, p: Premises) -> tuple[RecordedCall | None, bool]:
+def first_writer(e: Evidence, p: Assumptions) -> tuple[RecordedCall | None, bool]:
     """Return the first call that can have written the outcome, and whether an unseen resolve can have written it."""
     if e.committed is not None:
         return e.commit_by, False
     return e.abort_by, p.unseen_resolves
 
 
-def _no_writer(e: Evidence, p: Premises) -> Found:
+def _check_outcome_has_writer(e: Evidence, p: Assumptions) -> RuleResult:
     answered = e.outcome
     if answered is None:
         return None
@@ -234,20 +234,20 @@ def _no_writer(e: Evidence, p: Premises) -> Found:
 
 
 RULES: Final[dict[str, Rule]] = {
-    "invalid record": _invalid_record,
-    "two outcomes": _two_outcomes,
-    "two entries": _two_entries,
-    "outcome without a writer": _no_writer,
+    "invalid record": _check_record_valid,
+    "two outcomes": _check_single_outcome,
+    "two entries": _check_single_entry,
+    "outcome without a writer": _check_outcome_has_writer,
 }
 """The rules, keyed by violation kind. Only the first broken rule is reported."""
 
 
-def _without_outcome(e: Evidence, p: Premises) -> Found:
+def _check_outcome_returned(e: Evidence, p: Assumptions) -> RuleResult:
     o = e.without_outcome
     return None if o is None else ((o,), f"{o} returned UNDECIDED, but a {o.kind.value} must return an outcome")
 
 
-def _undecided_after_outcome(e: Evidence, p: Premises) -> Found:
+def _detect_undecided_after_outcome(e: Evidence, p: Assumptions) -> RuleResult:
     late, answered = e.undecided, e.outcome
     if late is None or answered is None or answered.returned >= late.called:
         return None
@@ -256,7 +256,7 @@ def _undecided_after_outcome(e: Evidence, p: Premises) -> Found:
     )
 
 
-def _undecided_after_forgotten(e: Evidence, p: Premises) -> Found:
+def _detect_undecided_after_forgotten(e: Evidence, p: Assumptions) -> RuleResult:
     late, answered = e.undecided, e.forgotten
     if late is None or answered is None or answered.returned >= late.called:
         return None
@@ -265,7 +265,7 @@ def _undecided_after_forgotten(e: Evidence, p: Premises) -> Found:
     )
 
 
-def _decided_after_forgotten(e: Evidence, p: Premises) -> Found:
+def _detect_decided_after_forgotten(e: Evidence, p: Assumptions) -> RuleResult:
     answered, forgotten = e.outcome, e.forgotten
     if answered is None or forgotten is None:
         return None
@@ -278,7 +278,7 @@ def _decided_after_forgotten(e: Evidence, p: Premises) -> Found:
     )
 
 
-def _forgotten_too_early(e: Evidence, p: Premises) -> Found:
+def _detect_forgotten_too_early(e: Evidence, p: Assumptions) -> RuleResult:
     o = e.forgotten
     if o is None or e.txid.ms < p.horizon_ms:
         return None
@@ -286,7 +286,7 @@ def _forgotten_too_early(e: Evidence, p: Premises) -> Found:
     return (o,), f"{o} returned {o.answer}, but the txid was created at {e.txid.ms} ms, and {highest}"
 
 
-def _undecided_at_later_entry(e: Evidence, p: Premises) -> Found:
+def _detect_undecided_at_later_entry(e: Evidence, p: Assumptions) -> RuleResult:
     late, entry = e.undecided_high, e.entry
     if late is None or entry is None or late.index < entry.index:
         return None
@@ -295,7 +295,7 @@ def _undecided_at_later_entry(e: Evidence, p: Premises) -> Found:
     )
 
 
-def _forgotten_at_earlier_entry(e: Evidence, p: Premises) -> Found:
+def _detect_forgotten_at_earlier_entry(e: Evidence, p: Assumptions) -> RuleResult:
     early, entry = e.forgotten_low, e.entry
     if early is None or entry is None or early.index >= entry.index:
         return None
@@ -304,7 +304,7 @@ def _forgotten_at_earlier_entry(e: Evidence, p: Premises) -> Found:
     )
 
 
-def _forgotten_before_undecided(e: Evidence, p: Premises) -> Found:
+def _detect_forgotten_before_undecided(e: Evidence, p: Assumptions) -> RuleResult:
     early, late = e.forgotten_low, e.undecided_high
     if early is None or late is None or early.index > late.index:
         return None
@@ -312,19 +312,19 @@ def _forgotten_before_undecided(e: Evidence, p: Premises) -> Found:
 
 
 ABSENCE_RULES: Final[dict[str, Rule]] = {
-    "no outcome": _without_outcome,
-    "undecided after an outcome": _undecided_after_outcome,
-    "undecided after forgotten": _undecided_after_forgotten,
-    "decided after forgotten": _decided_after_forgotten,
-    "forgotten too early": _forgotten_too_early,
-    "undecided at a later entry": _undecided_at_later_entry,
-    "forgotten at an earlier entry": _forgotten_at_earlier_entry,
-    "forgotten before undecided": _forgotten_before_undecided,
+    "no outcome": _check_outcome_returned,
+    "undecided after an outcome": _detect_undecided_after_outcome,
+    "undecided after forgotten": _detect_undecided_after_forgotten,
+    "decided after forgotten": _detect_decided_after_forgotten,
+    "forgotten too early": _detect_forgotten_too_early,
+    "undecided at a later entry": _detect_undecided_at_later_entry,
+    "forgotten at an earlier entry": _detect_forgotten_at_earlier_entry,
+    "forgotten before undecided": _detect_forgotten_before_undecided,
 }
 """Additional rules for transactions that were reported as UNDECIDED or FORGOTTEN."""
 
 
-def first_violation(e: Evidence, p: Premises) -> HistoryViolation | None:
+def first_violation(e: Evidence, p: Assumptions) -> HistoryViolation | None:
     """Return the first rule violation in a transaction's responses, or None."""
     for kind, rule in RULES.items():
         if (found := rule(e, p)) is not None:

@@ -13,7 +13,7 @@ from raftcoord.errors import ConfigError, did_you_mean
 from raftcoord.tools.lab import raftcoord_adapter
 from raftcoord.tools.lab.machine import SiteMachine, Sites, TableMachine, Transition, Transitions
 from raftcoord.tools.lab.protocols import decentralised, paxos_commit, three_phase, timer_driven, two_phase
-from raftcoord.tools.sim.recipe import named
+from raftcoord.tools.sim.recipe import import_object
 
 __all__ = ["PROTOCOLS", "CommitProtocol", "Costs", "Price"]
 
@@ -74,15 +74,15 @@ class CommitProtocol(NamedTuple):
         return TableMachine(table, sites, me, can_commit=can_commit)
 
 
-def _paxos_commit(sites: Sites, me: str, can_commit: bool) -> SiteMachine:
+def _make_paxos_site(sites: Sites, me: str, can_commit: bool) -> SiteMachine:
     if me in sites.participants:
         return TableMachine(paxos_commit.PARTICIPANT, sites, me, can_commit=can_commit)
     return paxos_commit.PaxosSite(sites, me)
 
 
-_LIKE_2PC: Final = Costs(Price("4N", lambda n: 4 * n), Price("2N + 1", lambda n: 2 * n + 1), 3)
+_TWO_PHASE_COSTS: Final = Costs(Price("4N", lambda n: 4 * n), Price("2N + 1", lambda n: 2 * n + 1), 3)
 
-_ALL: Final = (
+_BUILTIN_PROTOCOLS: Final = (
     CommitProtocol(
         "2pc",
         "two-phase commit, presumed nothing",
@@ -91,7 +91,7 @@ _ALL: Final = (
             "coordinator": two_phase.PRESUMED_NOTHING_COORDINATOR,
             "participant": two_phase.PRESUMED_NOTHING_PARTICIPANT,
         },
-        commit=_LIKE_2PC,
+        commit=_TWO_PHASE_COSTS,
         abort=Costs(Price("4N - 2", lambda n: 4 * n - 2), Price("2N", lambda n: 2 * n)),
     ),
     CommitProtocol(
@@ -99,7 +99,7 @@ _ALL: Final = (
         "two-phase commit, presumed abort",
         two_phase,
         {"coordinator": two_phase.PRESUMED_ABORT_COORDINATOR, "participant": two_phase.PRESUMED_ABORT_PARTICIPANT},
-        commit=_LIKE_2PC,
+        commit=_TWO_PHASE_COSTS,
         abort=Costs(Price("3N - 1", lambda n: 3 * n - 1), Price("N - 1", lambda n: n - 1)),
     ),
     CommitProtocol(
@@ -121,7 +121,7 @@ _ALL: Final = (
         "Paxos Commit, F = 1",
         paxos_commit,
         {"leader": paxos_commit.LEADER, "participant": paxos_commit.PARTICIPANT},
-        make=_paxos_commit,
+        make=_make_paxos_site,
         commit=Costs(Price("N(F + 3) + F", lambda n: 4 * n + 1), Price("N + F + 1", lambda n: n + 2), 4),
         has_helpers=True,
     ),
@@ -130,7 +130,7 @@ _ALL: Final = (
         "the timer-driven protocol",
         timer_driven,
         {"coordinator": timer_driven.COORDINATOR, "participant": timer_driven.PARTICIPANT},
-        commit=_LIKE_2PC,
+        commit=_TWO_PHASE_COSTS,
     ),
     CommitProtocol(
         "raftcoord",
@@ -142,7 +142,7 @@ _ALL: Final = (
     ),
 )
 
-PROTOCOLS: Final = {protocol.name: protocol for protocol in _ALL}
+PROTOCOLS: Final = {protocol.name: protocol for protocol in _BUILTIN_PROTOCOLS}
 
 
 def protocol_named(name: str) -> CommitProtocol:
@@ -151,7 +151,7 @@ def protocol_named(name: str) -> CommitProtocol:
     Raises ConfigError if there is none.
     """
     if ":" in name:
-        found = named(name)
+        found = import_object(name)
         if not isinstance(found, CommitProtocol):
             raise ConfigError(
                 f"{name} is of type {type(found).__name__}, not a raftcoord.tools.lab.catalog.CommitProtocol; "
@@ -173,12 +173,15 @@ def rules(protocol: CommitProtocol) -> dict[str, list[dict[str, str]]]:
         rows = [(f"{phase.value}, {event.__name__}", move.value) for (phase, event), move in MOVES.items()]
         return {"coordinator": [{"when": when, "then": then} for when, then in rows]}
     return {
-        role: [{"when": f"{state}, {event}", "then": _in_words(state, row)} for (state, event), row in table.items()]
+        role: [
+            {"when": f"{state}, {event}", "then": _describe_transition(state, row)}
+            for (state, event), row in table.items()
+        ]
         for role, table in protocol.tables.items()
     }
 
 
-def _in_words(state: str, row: Transition) -> str:
+def _describe_transition(state: str, row: Transition) -> str:
     parts = [] if row.to == state else [f"becomes {row.to}"]
     if row.log:
         parts.append("forces that to its log" if row.log == "forced" else "notes that in its log")

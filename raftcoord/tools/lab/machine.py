@@ -167,7 +167,7 @@ class TableMachine:
         self._sites = sites
         self._me = me
         self._can_commit = can_commit
-        self._said: dict[str, set[str]] = {}
+        self._senders: dict[str, set[str]] = {}
         """The senders seen so far, keyed by message name."""
         self._awaited: tuple[str, Collection[str]] = ("", ())
         self._timeouts = 0
@@ -178,19 +178,19 @@ class TableMachine:
             case Begin():
                 return self.happens("start")
             case Hear("prepare", sender):
-                self._said.setdefault("yes", set()).add(sender)  # a prepare request implies its sender's yes vote
+                self._senders.setdefault("yes", set()).add(sender)  # a prepare request implies its sender's yes vote
                 return self.happens("can prepare" if self._can_commit else "cannot prepare", sender=sender)
             case Hear(name, sender):
-                self._said.setdefault(name, set()).add(sender)
+                self._senders.setdefault(name, set()).add(sender)
                 return self.happens(name, sender=sender)
             case TimeIsUp():
                 self._timeouts += 1
-                return self.happens(*self._names_of_timeout())
+                return self.happens(*self._timeout_event_names())
             case ComeBack(record):
                 self.state = record
                 return [Become(record), *self.happens("restart")]
 
-    def _names_of_timeout(self) -> Sequence[str]:
+    def _timeout_event_names(self) -> Sequence[str]:
         participants = self._sites.participants
         mine = self._me in participants and (self._timeouts - 1) % len(participants) == participants.index(self._me)
         return (*(["my turn"] if mine else []), f"timeout {self._timeouts}", "timeout")
@@ -201,16 +201,16 @@ class TableMachine:
         Then check whether all expected messages have arrived.
         """
         row = next((self._table[self.state, name] for name in names if (self.state, name) in self._table), None)
-        effects = [] if row is None else self._do(row, sender)
+        effects = [] if row is None else self._apply_transition(row, sender)
         awaited, whom = self._awaited
-        if awaited and self._said.get(awaited, set()).issuperset(whom):
+        if awaited and self._senders.get(awaited, set()).issuperset(whom):
             row = self._table.get((self.state, f"all {awaited}"))
             if row is not None:
                 self._awaited = ("", ())
-                effects += self._do(row, sender)
+                effects += self._apply_transition(row, sender)
         return effects
 
-    def _do(self, row: Transition, sender: str) -> list[SiteEffect]:
+    def _apply_transition(self, row: Transition, sender: str) -> list[SiteEffect]:
         effects: list[SiteEffect] = []
         is_new = row.to != self.state
         if row.log:
@@ -221,7 +221,7 @@ class TableMachine:
             effects.append(Become(row.to))
         if row.says is not None:
             name, group, awaits = row.says
-            to = self._group(group, sender)
+            to = self._resolve_recipients(group, sender)
             effects += [Tell(name, site) for site in to]
             if awaits:
                 self._awaited = (awaits, to)
@@ -229,7 +229,7 @@ class TableMachine:
             effects.append(WaitFor(row.waits_s))
         return effects
 
-    def _group(self, group: Whom, sender: str) -> Sequence[str]:
+    def _resolve_recipients(self, group: Whom, sender: str) -> Sequence[str]:
         coordinator, participants, helpers = self._sites
         acceptors = (coordinator, *helpers)
         match group:
@@ -245,9 +245,9 @@ class TableMachine:
                 return [sender]
             case Whom.SILENT:
                 name, whom = self._awaited
-                return [site for site in whom if site not in self._said.get(name, set())]
+                return [site for site in whom if site not in self._senders.get(name, set())]
             case Whom.WILLING:
-                return [site for site in participants if site not in self._said.get("no", set())]
+                return [site for site in participants if site not in self._senders.get("no", set())]
             case Whom.ACCEPTORS:
                 return acceptors
             case Whom.QUORUM:

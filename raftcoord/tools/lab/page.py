@@ -14,13 +14,21 @@ from raftcoord.tools.lab import diagram
 from raftcoord.tools.lab.catalog import PROTOCOLS, CommitProtocol, about
 from raftcoord.tools.lab.play import play
 from raftcoord.tools.lab.scenario import END_S, FAULTS, TRANSACTIONS, draw
-from raftcoord.tools.lab.study import COUNTED, HELD_UP_S, SIZES, Fate, Prices, Record, costs
+from raftcoord.tools.lab.study import (
+    COST_PARTICIPANTS,
+    HELD_UP_S,
+    SIZES,
+    ProtocolMeasurements,
+    Record,
+    TransactionResult,
+    compare_costs,
+)
 
 _COLOURS: Final = ("#bc4c00", "#9a6700", "#cf222e", "#8250df", "#1a7f37", "#6e7781", "#0969da")
-_DARK: Final = ("#f0883e", "#d29922", "#f85149", "#a371f7", "#3fb950", "#9198a1", "#58a6ff")
+_DARK_COLOURS: Final = ("#f0883e", "#d29922", "#f85149", "#a371f7", "#3fb950", "#9198a1", "#58a6ff")
 
 
-def _rules(colours: Sequence[str]) -> str:
+def _colour_css(colours: Sequence[str]) -> str:
     return " ".join(
         f".line.k{number} {{ stroke: {colour}; }} .area > .name.k{number} {{ color: {colour}; }}"
         for number, colour in enumerate(colours)
@@ -29,8 +37,8 @@ def _rules(colours: Sequence[str]) -> str:
 
 _STYLE: Final = f"""
 .area {{ height: 17rem; margin-right: 9rem; }} .line {{ stroke-width: 2; }}
-{_rules(_COLOURS)}
-@media (prefers-color-scheme: dark) {{ {_rules(_DARK)} }}
+{_colour_css(_COLOURS)}
+@media (prefers-color-scheme: dark) {{ {_colour_css(_DARK_COLOURS)} }}
 """
 
 
@@ -46,7 +54,7 @@ class LabFindings:
     seeds: range
     kinds: Sequence[str]
     records: dict[str, Record]
-    prices: dict[str, Prices] = field(default_factory=dict)
+    prices: dict[str, ProtocolMeasurements] = field(default_factory=dict)
     ended_early: str = ""
 
     @property
@@ -62,20 +70,20 @@ class LabFindings:
             "faults": list(self.kinds),
             "ended_early": self.ended_early,
             "protocols": [
-                {**self.records[each.name].to_json(), "title": each.title, **self._costs(each)}
+                {**self.records[each.name].to_json(), "title": each.title, **self._costs_to_json(each)}
                 for each in self.protocols
             ],
         }
 
-    def _costs(self, protocol: CommitProtocol) -> dict[str, Any]:
+    def _costs_to_json(self, protocol: CommitProtocol) -> dict[str, Any]:
         if protocol.name not in self.prices:
             return {}
         prices = self.prices[protocol.name]
         return {
-            "participants_counted": COUNTED,
+            "participants_counted": COST_PARTICIPANTS,
             "costs": [
                 {"what": what, "formula": formula, "paper": paper, "measured": measured}
-                for what, formula, paper, measured in costs(protocol, prices)
+                for what, formula, paper, measured in compare_costs(protocol, prices)
             ],
             "latency_ms": dict(zip(map(str, SIZES), prices.latency_ms, strict=True)),
         }
@@ -87,7 +95,7 @@ def differences(findings: LabFindings) -> list[str]:
         f"{protocol.name}: {what} are {measured}, and the paper says {formula}, which is {paper}"
         for protocol in findings.protocols
         if protocol.name in findings.prices
-        for what, formula, paper, measured in costs(protocol, findings.prices[protocol.name])
+        for what, formula, paper, measured in compare_costs(protocol, findings.prices[protocol.name])
         if paper is not None and paper != measured
     ]
 
@@ -104,7 +112,7 @@ HEADS: Final = (
     "without need",
     "undecided",
 )
-_AFTER_S: Final = (0.1, 0.5, 1.0, 2.0, 5.0, 15.0)
+_IN_DOUBT_THRESHOLDS_S: Final = (0.1, 0.5, 1.0, 2.0, 5.0, 15.0)
 """The times (s) after which the participants still in doubt are counted."""
 
 
@@ -113,18 +121,18 @@ def rows(findings: LabFindings) -> list[list[str]]:
     found = []
     for protocol in findings.protocols:
         record = findings.records[protocol.name]
-        times = (seconds(record.held_up_s_at(percent)) for percent in (50, 99))
-        held_up = (record.words["contradicted"], record.for_ever, len(record.held_up_s))
+        times = (format_seconds(record.held_up_percentile(percent)) for percent in (50, 99))
+        held_up = (record.words["contradicted"], record.blocked_count, len(record.held_up_s))
         words = (record.words["committed"], record.words["aborted"], record.without_need, record.words["undecided"])
         found.append([protocol.name, *(f"{count:,}" for count in held_up), *times, *(f"{count:,}" for count in words)])
     return found
 
 
-COST_HEADS: Final = ("protocol", "messages", "forced writes", "delays", "messages of an abort", "forced")
+COST_HEADERS: Final = ("protocol", "messages", "forced writes", "delays", "messages of an abort", "forced")
 
 
 def cost_rows(findings: LabFindings) -> list[list[str]]:
-    """Return one table row of published and measured costs per protocol, matching ``COST_HEADS``."""
+    """Return one table row of published and measured costs per protocol, matching ``COST_HEADERS``."""
 
     def cell(formula: str, paper: int | None, measured: int | None) -> str:
         if paper is None:
@@ -132,7 +140,7 @@ def cost_rows(findings: LabFindings) -> list[list[str]]:
         return f"{formula}{'' if formula == str(paper) else f' = {paper}'} / {measured}"
 
     return [
-        [protocol.name, *(cell(*row[1:]) for row in costs(protocol, findings.prices[protocol.name]))]
+        [protocol.name, *(cell(*row[1:]) for row in compare_costs(protocol, findings.prices[protocol.name]))]
         for protocol in findings.protocols
         if protocol.name in findings.prices
     ]
@@ -160,14 +168,14 @@ def page(findings: LabFindings) -> str:
             f"{END_S:g} s after the last fault. Without need: aborted, although no participant had voted no. "
             "Undecided: the coordinator was down when the application asked it, or no site knows the outcome.",
         ),
-        *_charts(findings),
-        *_costs(findings),
-        *(part for protocol in findings.protocols for part in _protocol(findings, protocol)),
+        *_render_charts(findings),
+        *_render_costs(findings),
+        *(part for protocol in findings.protocols for part in _render_protocol(findings, protocol)),
         style=_STYLE + diagram.STYLE + "td:first-child { white-space: nowrap; }",
     )
 
 
-def _chart(title: str, unit: str, along: Sequence[str], lines: Mapping[str, Sequence[float]]) -> Markup:
+def _render_chart(title: str, unit: str, along: Sequence[str], lines: Mapping[str, Sequence[float]]) -> Markup:
     """Plot one labelled line per protocol, merging identical lines. ``along`` holds the x-axis labels."""
     together: dict[tuple[float, ...], list[str]] = {}
     for name, values in lines.items():
@@ -179,21 +187,24 @@ def _chart(title: str, unit: str, along: Sequence[str], lines: Mapping[str, Sequ
     return plot(title, unit, drawn, scale, places, label=f"{title}: {', '.join(lines)}", name_gap=0.075)
 
 
-def _charts(findings: LabFindings) -> Iterable[Markup]:
+def _render_charts(findings: LabFindings) -> Iterable[Markup]:
     if findings.kinds and findings.seeds_run:
         still = {
-            name: [1000 * sum(each > after_s for each in record.held_up_s) / record.branches for after_s in _AFTER_S]
+            name: [
+                1000 * sum(each > after_s for each in record.held_up_s) / record.branches
+                for after_s in _IN_DOUBT_THRESHOLDS_S
+            ]
             for name, record in findings.records.items()
             if record.branches
         }
-        yield _chart(
+        yield _render_chart(
             "Participants still in doubt",
             "of 1,000, by the seconds since their vote",
-            [f"{after_s:g}" for after_s in _AFTER_S],
+            [f"{after_s:g}" for after_s in _IN_DOUBT_THRESHOLDS_S],
             still,
         )
     if findings.prices:
-        yield _chart(
+        yield _render_chart(
             "Latency without faults",
             "ms until the last participant knows the outcome, by the number of participants",
             [str(size) for size in SIZES],
@@ -204,21 +215,21 @@ def _charts(findings: LabFindings) -> Iterable[Markup]:
         )
 
 
-def _costs(findings: LabFindings) -> Iterable[Markup]:
+def _render_costs(findings: LabFindings) -> Iterable[Markup]:
     if not findings.prices:
         return
     yield element("h2", "Cost when nothing fails")
     yield element(
         "p",
-        f"With N = {COUNTED} participants and F = 1: what the source says / what was measured. In an abort one "
-        "participant votes no.",
+        f"With N = {COST_PARTICIPANTS} participants and F = 1: what the source says / what was measured. In an "
+        "abort one participant votes no.",
     )
-    yield table(COST_HEADS, cost_rows(findings), numbers_from=1)
+    yield table(COST_HEADERS, cost_rows(findings), numbers_from=1)
 
 
-def _protocol(findings: LabFindings, protocol: CommitProtocol) -> Iterable[Markup]:
+def _render_protocol(findings: LabFindings, protocol: CommitProtocol) -> Iterable[Markup]:
     yield element("h2", f"{protocol.name}: {protocol.title}", id=protocol.name)
-    yield from map(_paragraph, about(protocol)[1:])
+    yield from map(_render_paragraph, about(protocol)[1:])
     worst = findings.records[protocol.name].worst
     if worst is None or not worst.fates:
         return
@@ -228,18 +239,18 @@ def _protocol(findings: LabFindings, protocol: CommitProtocol) -> Iterable[Marku
     yield element("p", story(fate))
     drawn = diagram.SequenceDiagram(course, fate.transaction)
     yield element("div", drawn.svg(), class_="wide")
-    yield from (element("p", more) for more in drawn.more(0))
+    yield from (element("p", more) for more in drawn.footnotes(0))
     yield element("p", "Again: ", element("code", replay_command(protocol.name, worst.seed, findings.kinds)))
 
 
-def seconds(value: float | None) -> str:
+def format_seconds(value: float | None) -> str:
     """Format a duration for a table cell."""
     if value is None:
         return "-"
     return "no end" if value == math.inf else f"{value:.2f} s"
 
 
-def _paragraph(text: str) -> Markup:
+def _render_paragraph(text: str) -> Markup:
     """Render a paragraph as HTML. Indented text becomes a list, with names and descriptions split at two spaces."""
     if not text.startswith(" "):
         return element("p", " ".join(text.split()))
@@ -250,7 +261,7 @@ def _paragraph(text: str) -> Markup:
     )
 
 
-def story(fate: Fate) -> str:
+def story(fate: TransactionResult) -> str:
     """Summarise a transaction's result at each site in one line."""
     said: dict[str, list[str]] = {}
     for site, outcome in sorted(fate.outcomes.items()):

@@ -31,17 +31,17 @@ from raftcoord.tools.lab.machine import (
     WaitFor,
     WriteLog,
 )
-from raftcoord.tools.lab.raftcoord_adapter import play_own_code
+from raftcoord.tools.lab.raftcoord_adapter import run_raftcoord_scenario
 from raftcoord.tools.lab.scenario import (
     END_S,
-    STEADY_S,
-    Course,
+    FIXED_LATENCY_S,
+    ConstantRandom,
+    FaultInjector,
     ForcedWrite,
-    Letter,
-    Reached,
+    MessageRecord,
+    RunTrace,
     Scenario,
-    Steady,
-    Trouble,
+    StateChange,
 )
 from raftcoord.tools.sim.disk import SimRunner
 from raftcoord.tools.sim.loop import PASS_DELAY_S_MAX, Process, SimLoop
@@ -57,21 +57,21 @@ _SYNC_S: Final = 0.0005
 """The normal duration of a forced write (s), as in the simulator."""
 
 
-def play(protocol: CommitProtocol, scenario: Scenario, *, steady: bool = False, letters: bool = False) -> Course:
+def play(protocol: CommitProtocol, scenario: Scenario, *, steady: bool = False, letters: bool = False) -> RunTrace:
     """Run the scenario and return its trace.
 
     With ``steady``, all messages have the same latency, so that message delays can be counted. With ``letters``, every
     message is recorded.
     """
     if protocol.is_own_code:
-        return play_own_code(scenario, steady=steady, letters=letters)
-    course = Course(protocol.name, scenario)
-    premises = LabPremises(protocol, course, steady=steady)
+        return run_raftcoord_scenario(scenario, steady=steady, letters=letters)
+    course = RunTrace(protocol.name, scenario)
+    premises = LabWorld(protocol, course, steady=steady)
     loop = premises.loop
-    Trouble(premises, course, {site: (site,) for site in premises.sites}, 0.0)
+    FaultInjector(premises, course, {site: (site,) for site in premises.sites}, 0.0)
     for transaction in scenario.transactions:
         loop.at(transaction.at_s, loop.world, premises.begin, transaction.name)
-    loop.run_until(scenario.calm_s + END_S, lambda: len(course.letters) > LETTERS_MAX)
+    loop.run_until(scenario.last_event_s + END_S, lambda: len(course.letters) > LETTERS_MAX)
     if len(course.letters) > LETTERS_MAX:
         course.cut_short = f"it was ended after {LETTERS_MAX:,} messages, at {loop.now:.3f} s"
     course.end_s = loop.now
@@ -80,10 +80,10 @@ def play(protocol: CommitProtocol, scenario: Scenario, *, steady: bool = False, 
     return course
 
 
-class LabPremises:
+class LabWorld:
     """The sites of one run. Implements the part of the simulator's ``World`` interface that faults use."""
 
-    def __init__(self, protocol: CommitProtocol, course: Course, *, steady: bool) -> None:
+    def __init__(self, protocol: CommitProtocol, course: RunTrace, *, steady: bool) -> None:
         scenario = course.scenario
         self.course = course
         self._protocol = protocol
@@ -92,14 +92,14 @@ class LabPremises:
         self.loop = SimLoop(self.rng("loop"), _raise)  # type: ignore[abstract]
         self.network = Network(self.loop, self.rng("network"))
         if steady:
-            self.network.latency_s = STEADY_S
+            self.network.latency_s = FIXED_LATENCY_S
         coordinator, participants, helpers = scenario.sites
         names = (coordinator, *participants, *(helpers if protocol.has_helpers else ()))
         self.sites = {name: LabSite(self, name) for name in names}
 
     def rng(self, purpose: str) -> random.Random:
         """Return an independent random generator for ``purpose``."""
-        return Steady() if self._steady else random.Random(f"{self.course.scenario.seed}/lab {purpose}")
+        return ConstantRandom() if self._steady else random.Random(f"{self.course.scenario.seed}/lab {purpose}")
 
     def machine(self, site: str, transaction: str) -> SiteMachine:
         """Create the state machine of ``site`` for ``transaction``."""
@@ -108,7 +108,7 @@ class LabPremises:
     def begin(self, transaction: str) -> None:
         """Deliver the application's commit request to the coordinator, if it is running."""
         site = self.sites[self.course.scenario.sites.coordinator]
-        site.process.call(site.happens, transaction, Begin())
+        site.process.call(site.dispatch, transaction, Begin())
 
     def kill(self, name: str, *, power_cut: bool = False) -> None:
         site = self.sites[name]
@@ -130,18 +130,18 @@ class LabPremises:
         there = self.sites[effect.to]
         heard = Hear(effect.name, sender, effect.body)
         if effect.to == sender:
-            there.process.call(there.happens, transaction, heard)
+            there.process.call(there.dispatch, transaction, heard)
             return
-        letter = Letter(effect.name, transaction, sender, effect.to, self.loop.now)
+        letter = MessageRecord(effect.name, transaction, sender, effect.to, self.loop.now)
         self.course.letters.append(letter)
         # Look up the process on arrival, because the site may have restarted by then.
-        self.network.carry(sender, effect.to, lambda: there.process.call(there.hears, letter, heard))
+        self.network.send_packet(sender, effect.to, lambda: there.process.call(there.receive, letter, heard))
 
 
 class LabSite:
     """A site with its process and its log."""
 
-    def __init__(self, premises: LabPremises, name: str) -> None:
+    def __init__(self, premises: LabWorld, name: str) -> None:
         self.name = name
         self.premises = premises
         self.log: list[tuple[str, Any]] = []
@@ -162,20 +162,20 @@ class LabSite:
             if self.name in self.premises.course.scenario.sites.participants
             else SimRunner(loop, self.process, rng, _SYNC_S, lambda label: None)
         )
-        self._parts: dict[str, _Part] = {}
+        self._parts: dict[str, _TransactionDriver] = {}
         for transaction, record in dict(self.log).items():  # the last record of each transaction
-            self.process.call(self.happens, transaction, ComeBack(record))
+            self.process.call(self.dispatch, transaction, ComeBack(record))
 
-    def hears(self, letter: Letter, heard: Hear) -> None:
+    def receive(self, letter: MessageRecord, heard: Hear) -> None:
         """Record a message's arrival time and dispatch it. Runs in the site's process."""
         letter.heard_s = self.premises.loop.now
-        self.happens(letter.transaction, heard)
+        self.dispatch(letter.transaction, heard)
 
-    def happens(self, transaction: str, event: SiteEvent) -> None:
+    def dispatch(self, transaction: str, event: SiteEvent) -> None:
         """Pass an event to the transaction's state machine. Runs in the site's process."""
         if transaction not in self._parts:
-            self._parts[transaction] = _Part(self, transaction)
-        self._parts[transaction].happens(event)
+            self._parts[transaction] = _TransactionDriver(self, transaction)
+        self._parts[transaction].dispatch(event)
 
 
 class _ParticipantDisk:
@@ -189,15 +189,15 @@ class _ParticipantDisk:
     def run(self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None]) -> None:
         def write() -> None:
             work()
-            self._later(lambda: done(None, None))
+            self._schedule(lambda: done(None, None))
 
-        self._later(write)
+        self._schedule(write)
 
-    def _later(self, what: Callable[[], None]) -> None:
+    def _schedule(self, what: Callable[[], None]) -> None:
         self._loop.at(self._loop.now + self._rng.random() * PASS_DELAY_S_MAX * 2, self._process, what)
 
 
-class _Part:
+class _TransactionDriver:
     """Drives a site's state machine for one transaction, queueing events until earlier effects have finished."""
 
     def __init__(self, site: LabSite, transaction: str) -> None:
@@ -211,51 +211,51 @@ class _Part:
         self._timer = 0
         """The number of the current timer. Earlier timers are ignored."""
 
-    def happens(self, event: SiteEvent) -> None:
+    def dispatch(self, event: SiteEvent) -> None:
         self._events.append((event, self._timer))
-        self._go_on()
+        self._drain_queues()
 
-    def _go_on(self) -> None:
+    def _drain_queues(self) -> None:
         while not self._writes and (self._effects or self._events):
             if self._effects:
-                self._do(self._effects.popleft())
+                self._execute_effect(self._effects.popleft())
                 continue
             event, timer = self._events.popleft()
             if timer == self._timer or not isinstance(event, TimeIsUp):
                 self._effects.extend(self._machine.handle(event))
 
-    def _do(self, effect: SiteEffect) -> None:
+    def _execute_effect(self, effect: SiteEffect) -> None:
         site, premises = self._site, self._site.premises
         match effect:
             case WriteLog(record, forced):
                 if forced:
                     self._writes = True
-                    site.runner.run(partial(self._write, record), self._written)
+                    site.runner.run(partial(self._write, record), self._on_write_done)
                 else:
                     site.log.append((self._transaction, record))
             case Become(state):
-                premises.course.reached.append(Reached(premises.loop.now, site.name, self._transaction, state))
+                premises.course.reached.append(StateChange(premises.loop.now, site.name, self._transaction, state))
             case Tell():
                 premises.send(site.name, self._transaction, effect)
             case WaitFor(seconds):
                 self._timer += 1
                 if seconds:
-                    premises.loop.at(premises.loop.now + seconds, site.process, self._time_is_up, self._timer)
+                    premises.loop.at(premises.loop.now + seconds, site.process, self._on_timeout, self._timer)
 
     def _write(self, record: Any) -> None:
         """Append a forced record, which also flushes all earlier records."""
         self._site.log.append((self._transaction, record))
         self._site.synced = len(self._site.log)
 
-    def _written(self, result: Any, error: BaseException | None) -> None:
+    def _on_write_done(self, result: Any, error: BaseException | None) -> None:
         premises = self._site.premises
         premises.course.writes.append(ForcedWrite(premises.loop.now, self._site.name, self._transaction))
         self._writes = False
-        self._go_on()
+        self._drain_queues()
 
-    def _time_is_up(self, timer: int) -> None:
+    def _on_timeout(self, timer: int) -> None:
         if timer == self._timer:
-            self.happens(TimeIsUp())
+            self.dispatch(TimeIsUp())
 
 
 def _raise(process: Process | None, error: BaseException | None, message: str) -> None:

@@ -36,21 +36,21 @@ from raftcoord.tools.lab.machine import ABORTED, COMMITTED, VOTES_S
 from raftcoord.tools.lab.scenario import (
     COORDINATOR,
     END_S,
+    FIXED_LATENCY_S,
     HELPERS,
-    STEADY_S,
-    Course,
+    ConstantRandom,
+    FaultInjector,
     ForcedWrite,
     LabTransaction,
-    Letter,
-    Reached,
+    MessageRecord,
+    RunTrace,
     Scenario,
-    Steady,
-    Trouble,
+    StateChange,
 )
 from raftcoord.tools.sim.banks import ACCOUNTS, bank
-from raftcoord.tools.sim.events import observers
+from raftcoord.tools.sim.events import create_observers
 from raftcoord.tools.sim.invariants import Invariants
-from raftcoord.tools.sim.network import End, Network
+from raftcoord.tools.sim.network import Network, SimTransport
 from raftcoord.tools.sim.simulation import apart
 from raftcoord.tools.sim.small_limits import SmallLimits
 from raftcoord.tools.sim.synced_disks import Violation
@@ -58,22 +58,22 @@ from raftcoord.tools.sim.world import World
 from raftcoord.types import Payload, TxId, Vote, VoteKind
 
 PREPARED: Final = "prepared"
-_NODES: Final = 1 + len(HELPERS)
+_NODE_COUNT: Final = 1 + len(HELPERS)
 _READY_S_MAX: Final = 10.0
 _LIMITS: Final = SmallLimits(None, ClockBounds(), NodeBounds(), ResolverBounds(), LOCK_WAITERS_MAX, 0.0)
 _CLIENT: Final = "client"
 _WARM_UP: Final = LabTransaction("t0", 0.0, "")
 
 
-class _Watcher(Invariants):
+class _RecordingChecker(Invariants):
     """The simulator's invariant checker, extended to record state changes and forced writes for the lab."""
 
-    course: Course
+    course: RunTrace
     names: dict[TxId, str]
     begin_s: float
     world: World
 
-    def on_answered(self, name: str, replies: Sequence[tuple[Request, Reply]], prepared: Collection[TxId]) -> None:
+    def on_replies(self, name: str, replies: Sequence[tuple[Request, Reply]], prepared: Collection[TxId]) -> None:
         for request, reply in replies:
             match request, reply:
                 case Prepare(), Vote(VoteKind.YES):
@@ -85,54 +85,56 @@ class _Watcher(Invariants):
                 case _:
                     continue
             self.reached(name, request.txid, state)
-        self._wrote(name, replies[0][0].txid if replies else None)
-        super().on_answered(name, replies, prepared)
+        self._record_forced_write(name, replies[0][0].txid if replies else None)
+        super().on_replies(name, replies, prepared)
 
     def on_stored(self, name: str, write: Write) -> None:
         for entry, _, _ in write.append:
             for command in open_entry(entry[1:]).commands() if entry[:1] == engine.REGULAR else ():
                 if isinstance(command, Decide):
-                    self._wrote(name, command.txid)
+                    self._record_forced_write(name, command.txid)
         super().on_stored(name, write)
 
-    def _wrote(self, machine: str, txid: TxId | None) -> None:
+    def _record_forced_write(self, machine: str, txid: TxId | None) -> None:
         if txid in self.names:
             self.course.writes.append(ForcedWrite(self.world.loop.now - self.begin_s, machine, self.names[txid]))
 
     def reached(self, site: str, txid: TxId, state: str) -> None:
         """Record that ``site`` has entered ``state``."""
-        self.course.reached.append(Reached(self.world.loop.now - self.begin_s, site, self.names[txid], state))
+        self.course.reached.append(StateChange(self.world.loop.now - self.begin_s, site, self.names[txid], state))
 
 
-class _SteadyWorld(World):
+class _FixedLatencyWorld(World):
     """A simulation in which every message takes the same time."""
 
     def rng(self, purpose: str) -> random.Random:
-        return Steady() if purpose == "network" else super().rng(purpose)
+        return ConstantRandom() if purpose == "network" else super().rng(purpose)
 
 
-def play_own_code(scenario: Scenario, *, steady: bool = False, letters: bool = False) -> Course:
+def run_raftcoord_scenario(scenario: Scenario, *, steady: bool = False, letters: bool = False) -> RunTrace:
     """Run the scenario on raftcoord itself, like ``play``. Recording messages (``letters``) slows the run down."""
     with apart(None) as root:
-        return _play(scenario, root, steady, letters or steady)
+        return _run_in_directory(scenario, root, steady, letters or steady)
 
 
-def _play(scenario: Scenario, root: Path, steady: bool, letters: bool) -> Course:
-    course = Course("raftcoord", scenario)
+def _run_in_directory(scenario: Scenario, root: Path, steady: bool, letters: bool) -> RunTrace:
+    course = RunTrace("raftcoord", scenario)
     participants = scenario.sites.participants
 
-    def violated(violation: Violation) -> None:
+    def on_violation(violation: Violation) -> None:
         course.is_violated = True
         course.cut_short = f"it broke an invariant of its own: {violation}"
         world.loop.stop()
 
-    watcher = _Watcher([f"n{number}" for number in range(1, _NODES + 1)], participants, violated, observers())
-    world = (_SteadyWorld if steady else World)(
+    watcher = _RecordingChecker(
+        [f"n{number}" for number in range(1, _NODE_COUNT + 1)], participants, on_violation, create_observers()
+    )
+    world = (_FixedLatencyWorld if steady else World)(
         scenario.seed,
         root,
         watcher,
         lambda what: watcher.violate("no unhandled error", what),
-        nodes=_NODES,
+        nodes=_NODE_COUNT,
         participants=dict.fromkeys(participants, bank),
         small_limits=_LIMITS,
         events=watcher.events,
@@ -141,16 +143,16 @@ def _play(scenario: Scenario, root: Path, steady: bool, letters: bool) -> Course
     watcher.locking = frozenset(participants)
     try:
         world.run(world.start_all)
-        world.loop.run_until(_READY_S_MAX, lambda: _leader(world) != "" and _all_connected(world))
+        world.loop.run_until(_READY_S_MAX, lambda: _find_leader(world) != "" and _all_connected(world))
         world.loop.run_until(world.loop.now + 0.3)
-        _live(world, watcher, steady, letters)
+        _run_transactions(world, watcher, steady, letters)
         course.end_s = world.loop.now - watcher.begin_s
     finally:
         world.close()
     return course
 
 
-def _leader(world: World) -> str:
+def _find_leader(world: World) -> str:
     for name in world.nodes:
         consensus = world.machines[name].consensus
         if consensus is not None and consensus.is_leader:
@@ -165,14 +167,14 @@ def _all_connected(world: World) -> bool:
     )
 
 
-def _live(world: World, watcher: _Watcher, steady: bool, letters: bool) -> None:
+def _run_transactions(world: World, watcher: _RecordingChecker, steady: bool, letters: bool) -> None:
     scenario = watcher.course.scenario
     process, client = world.client(_CLIENT, prefer="leader")
     participants = scenario.sites.participants
     warm = partial(_begin, watcher, process, client, _WARM_UP, participants)
     world.run(warm)  # this connects the client to the leader
     world.loop.run_until(world.loop.now + 0.2 + FOLLOW_MS / 1000)
-    leader = _leader(world)
+    leader = _find_leader(world)
     others = [name for name in world.nodes if name != leader]
     machines = {
         COORDINATOR: (leader, _CLIENT),
@@ -181,32 +183,36 @@ def _live(world: World, watcher: _Watcher, steady: bool, letters: bool) -> None:
     }
     begin_s = watcher.begin_s = world.loop.now
     if steady:
-        world.network.latency_s = STEADY_S
+        world.network.latency_s = FIXED_LATENCY_S
     if letters:
         sites = {names[0]: site for site, names in machines.items()}
-        OwnLetters(world.network, watcher.course, sites, watcher.names).begin_s = begin_s
-    Trouble(world, watcher.course, machines, begin_s)
+        MessageRecorder(world.network, watcher.course, sites, watcher.names).begin_s = begin_s
+    FaultInjector(world, watcher.course, machines, begin_s)
     for transaction in scenario.transactions:
         submit = partial(_begin, watcher, process, client, transaction, participants)
         world.loop.at(begin_s + transaction.at_s, world.loop.world, submit)
-    end_s = begin_s + scenario.calm_s
+    end_s = begin_s + scenario.last_event_s
     world.loop.run_until(end_s + 1.0)
     while world.loop.now < end_s + END_S and not watcher.course.cut_short and watcher.in_doubt():
         world.loop.run_until(world.loop.now + 0.5)
 
 
 def _begin(
-    watcher: _Watcher, process: Any, client: AsyncClient, transaction: LabTransaction, participants: Sequence[str]
+    watcher: _RecordingChecker,
+    process: Any,
+    client: AsyncClient,
+    transaction: LabTransaction,
+    participants: Sequence[str],
 ) -> None:
     number = int(transaction.name[1:])
     txid = TxId.new(watcher.world.now_ms, number.to_bytes(10, "big"))
     watcher.names[txid] = transaction.name
     watcher.submitted[txid] = tuple(participants)
-    payloads = {name: _operations(number, refuses=name == transaction.refused_by) for name in participants}
+    payloads = {name: _make_payload(number, refuses=name == transaction.refused_by) for name in participants}
     process.spawn(_submit(watcher, client, txid, payloads), transaction.name)
 
 
-def _operations(number: int, *, refuses: bool) -> Payload:
+def _make_payload(number: int, *, refuses: bool) -> Payload:
     """Return a participant's payload for transaction ``number``.
 
     Each transaction uses its own account, so that transactions never wait for each other.
@@ -215,7 +221,7 @@ def _operations(number: int, *, refuses: bool) -> Payload:
     return [{**operation, "amount": -1_000_000, "min": 0} if refuses else operation]
 
 
-async def _submit(watcher: _Watcher, client: AsyncClient, txid: TxId, payloads: dict[str, Payload]) -> None:
+async def _submit(watcher: _RecordingChecker, client: AsyncClient, txid: TxId, payloads: dict[str, Payload]) -> None:
     try:
         outcome = await client.submit(payloads, timeout=VOTES_S, txid=txid)
     except RaftcoordError:
@@ -226,14 +232,14 @@ async def _submit(watcher: _Watcher, client: AsyncClient, txid: TxId, payloads: 
 # -- the messages ------------------------------------------------------------------------------------------------------
 
 
-_ANSWERS: Final = {"commit": "ack", "abort": "ack", "resolve": "outcome"}
+_RESPONSE_NAMES: Final = {"commit": "ack", "abort": "ack", "resolve": "outcome"}
 _FRAME_BYTES_MAX: Final = 1 << 30
 _APPEND: Final = 1
-_APPENDED: Final = 2
+_APPEND_REPLY: Final = 2
 """Wire type codes of append_entries and next_node_idx (consensus/wire.py)."""
 
 
-class OwnLetters:
+class MessageRecorder:
     """Decodes raftcoord's transaction messages on the simulated network, and records them for the lab.
 
     Heartbeats are omitted. So are client messages, because in the other protocols the application runs at the
@@ -241,19 +247,19 @@ class OwnLetters:
     ``sites`` maps machines to sites, and ``names`` maps txids to transaction names.
     """
 
-    def __init__(self, network: Network, course: Course, sites: Mapping[str, str], names: Mapping[TxId, str]) -> None:
+    def __init__(self, network: Network, course: RunTrace, sites: Mapping[str, str], names: Mapping[TxId, str]) -> None:
         self.begin_s = 0.0
         self._course = course
         self._sites = sites
         self._names = names
-        self._asked: dict[tuple[End, int], tuple[str, str]] = {}
+        self._asked: dict[tuple[SimTransport, int], tuple[str, str]] = {}
         """The method and transaction of each pending request."""
         self._entries: dict[int, str] = {}
         """The transaction that each log entry decides, by index."""
         self._appended: set[tuple[str, int]] = set()
-        network.after_write = self._written
+        network.after_write = self._on_write
 
-    def _written(self, end: End, data: bytes) -> None:
+    def _on_write(self, end: SimTransport, data: bytes) -> None:
         sender, to = self._sites.get(end.process.name), self._sites.get(end.other.process.name)
         if sender is None or to is None:
             return
@@ -262,10 +268,10 @@ class OwnLetters:
         sent_s = end.process._loop.now - self.begin_s
         heard_s = math.inf if end.out.held else end.out.last_at - self.begin_s
         while (message := reader.next()) is not None:
-            for name, transaction in self._read(end, sender, message):
-                self._course.letters.append(Letter(name, transaction, sender, to, sent_s, heard_s))
+            for name, transaction in self._decode_message(end, sender, message):
+                self._course.letters.append(MessageRecord(name, transaction, sender, to, sent_s, heard_s))
 
-    def _read(self, end: End, sender: str, message: list[Any]) -> list[tuple[str, str]]:
+    def _decode_message(self, end: SimTransport, sender: str, message: list[Any]) -> list[tuple[str, str]]:
         match message:
             case [kind, int(number), str(method), [bytes(raw), *_]] if kind == REQUEST:
                 transaction = self._names.get(TxId(raw)) if len(raw) == 16 else None
@@ -276,12 +282,12 @@ class OwnLetters:
                 method, transaction = self._asked.pop((end.other, number))
                 if method == "prepare":
                     return [("yes" if result and result[0] == VoteKind.YES else "no", transaction)]
-                return [(_ANSWERS.get(method, f"answer to {method}"), transaction)]
+                return [(_RESPONSE_NAMES.get(method, f"answer to {method}"), transaction)]
             case [kind, "raft", [rows, _]] if kind == NOTIFICATION:
-                return [found for row in rows for found in self._of_raft(sender, row)]
+                return [found for row in rows for found in self._decode_raft_message(sender, row)]
         return []
 
-    def _of_raft(self, sender: str, row: list[Any]) -> list[tuple[str, str]]:
+    def _decode_raft_message(self, sender: str, row: list[Any]) -> list[tuple[str, str]]:
         if row[0] == _APPEND:
             found = []
             for entry, index, _ in row[5]:
@@ -290,7 +296,7 @@ class OwnLetters:
                         self._entries[index] = self._names[command.txid]
                         found.append(("append", self._entries[index]))
             return found
-        if row[0] == _APPENDED:
+        if row[0] == _APPEND_REPLY:
             new = {(sender, index) for index in self._entries if index < row[2]} - self._appended
             self._appended |= new
             return [("appended", self._entries[index]) for _, index in sorted(new)]

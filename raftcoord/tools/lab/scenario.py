@@ -19,7 +19,7 @@ from raftcoord.tools.lab.machine import Sites
 from raftcoord.tools.sim.fault import Fault
 
 if TYPE_CHECKING:
-    from raftcoord.tools.lab.play import LabPremises
+    from raftcoord.tools.lab.play import LabWorld
     from raftcoord.tools.sim.world import World
 
 COORDINATOR: Final = "c"
@@ -28,11 +28,11 @@ PARTICIPANTS: Final = (2, 5)
 """The smallest and the largest number of participants."""
 
 TRANSACTIONS: Final = 4
-GAP_S: Final = 1.0
+TRANSACTION_INTERVAL_S: Final = 1.0
 """Interval between transaction starts (s)."""
-DECIDING_S: Final = 0.006
+FAULT_WINDOW_S: Final = 0.006
 """Faults begin within this time after a transaction starts (s). Most protocols decide faster than this."""
-AWAY_S: Final = (0.5, 5.0)
+FAULT_DURATION_RANGE_S: Final = (0.5, 5.0)
 REFUSAL_RATE: Final = 0.15
 END_S: Final = 15.0
 """The time from the last fault to the end of a run (s).
@@ -41,11 +41,11 @@ A participant that is in doubt then counts as in doubt indefinitely.
 """
 
 
-STEADY_S: Final = 0.02
+FIXED_LATENCY_S: Final = 0.02
 """Latency setting for counting message delays (s). Each message takes half of it; other delays are negligible."""
 
 
-class Steady(random.Random):
+class ConstantRandom(random.Random):
     """A random generator that always returns the same value, so that every message takes the same time."""
 
     def random(self) -> float:
@@ -70,7 +70,7 @@ class Scenario(NamedTuple):
     faults: tuple[Fault, ...]
 
     @property
-    def calm_s(self) -> float:
+    def last_event_s(self) -> float:
         """The time when the last transaction has begun and the last temporary fault has ended."""
         ends = [fault.until for fault in self.faults if fault.until < math.inf]
         return max([*ends, self.transactions[-1].at_s])
@@ -80,30 +80,30 @@ Span = tuple[float, float]
 DrawFault = Callable[[random.Random, Sites, Span], Fault]
 
 
-def _anybody(rng: random.Random, sites: Sites) -> str:
+def _pick_site(rng: random.Random, sites: Sites) -> str:
     """Choose a site. Half the time this is the coordinator, whose faults have the largest effect."""
     return sites.coordinator if rng.random() < 0.5 else rng.choice([*sites.participants, *sites.helpers])
 
 
-def _one(kind: str) -> DrawFault:
-    return lambda rng, sites, span: Fault(*span, kind, (_anybody(rng, sites),))
+def _single_site_fault(kind: str) -> DrawFault:
+    return lambda rng, sites, span: Fault(*span, kind, (_pick_site(rng, sites),))
 
 
-def _split(rng: random.Random, sites: Sites, span: Span) -> Fault:
+def _draw_partition(rng: random.Random, sites: Sites, span: Span) -> Fault:
     """Return a network partition fault with randomly chosen sides."""
     everybody = [sites.coordinator, *sites.participants, *sites.helpers]
     return Fault(*span, "split", tuple(sorted(rng.sample(everybody, rng.randrange(1, len(everybody))))))
 
 
 FAULTS: Final[dict[str, tuple[str, DrawFault]]] = {
-    "kill": ("a process is killed and restarted", _one("kill")),
-    "power": ("a machine loses power and restarts without its unsynced data", _one("power")),
+    "kill": ("a process is killed and restarted", _single_site_fault("kill")),
+    "power": ("a machine loses power and restarts without its unsynced data", _single_site_fault("power")),
     "outage": (
         "a machine fails permanently",
-        lambda rng, sites, span: Fault(span[0], math.inf, "outage", (_anybody(rng, sites),)),
+        lambda rng, sites, span: Fault(span[0], math.inf, "outage", (_pick_site(rng, sites),)),
     ),
-    "split": ("the network is temporarily partitioned", _split),
-    "pause": ("a process is temporarily suspended", _one("pause")),
+    "split": ("the network is temporarily partitioned", _draw_partition),
+    "pause": ("a process is temporarily suspended", _single_site_fault("pause")),
     "slow": (
         "messages are temporarily delayed by up to 1 s",
         lambda rng, sites, span: Fault(*span, "slow", (), rng.choice((0.1, 0.4, 1.0))),
@@ -122,39 +122,39 @@ def check_faults(kinds: Sequence[str]) -> None:
 def draw(seed: int, kinds: Sequence[str]) -> Scenario:
     """Generate the scenario for ``seed``, with one or two faults of the given kinds."""
     rng = random.Random(f"{seed}/lab")
-    sites = sites_of(rng.randint(*PARTICIPANTS))
+    sites = make_sites(rng.randint(*PARTICIPANTS))
     transactions = tuple(
         LabTransaction(
             f"t{number}",
-            (number - 1) * GAP_S,
+            (number - 1) * TRANSACTION_INTERVAL_S,
             rng.choice(sites.participants) if rng.random() < REFUSAL_RATE else "",
         )
         for number in range(1, TRANSACTIONS + 1)
     )
     faults: list[Fault] = []
     for _ in range(rng.randint(1, 2) if kinds else 0):
-        at_s = rng.choice(transactions).at_s + rng.uniform(0.0, DECIDING_S)
-        fault = FAULTS[rng.choice(list(kinds))][1](rng, sites, (at_s, at_s + rng.uniform(*AWAY_S)))
+        at_s = rng.choice(transactions).at_s + rng.uniform(0.0, FAULT_WINDOW_S)
+        fault = FAULTS[rng.choice(list(kinds))][1](rng, sites, (at_s, at_s + rng.uniform(*FAULT_DURATION_RANGE_S)))
         if all(fault.kind != "outage" or other.kind != "outage" for other in faults):  # at most one permanent outage
             faults.append(fault)
     return Scenario(seed, sites, transactions, tuple(sorted(faults)))
 
 
-def sites_of(participants: int) -> Sites:
+def make_sites(participants: int) -> Sites:
     """Return the site names for the given number of participants."""
     return Sites(COORDINATOR, tuple(f"p{number}" for number in range(1, participants + 1)), HELPERS)
 
 
 def alone(participants: int, refused_by: str = "") -> Scenario:
     """Return a scenario with one transaction and no faults."""
-    return Scenario(0, sites_of(participants), (LabTransaction("t1", 0.0, refused_by),), ())
+    return Scenario(0, make_sites(participants), (LabTransaction("t1", 0.0, refused_by),), ())
 
 
 # -- the record of a run ----------------------------------------------------------------------------------------------
 
 
 @dataclass(slots=True)
-class Letter:
+class MessageRecord:
     """A recorded message. ``heard_s`` is its arrival time, or infinity if it was lost."""
 
     name: str
@@ -166,7 +166,7 @@ class Letter:
 
 
 @dataclass(frozen=True, slots=True)
-class Reached:
+class StateChange:
     """A site's state change in one transaction."""
 
     at_s: float
@@ -185,7 +185,7 @@ class ForcedWrite:
 
 
 @dataclass(slots=True)
-class Absence:
+class Downtime:
     """A period during which a site was down or suspended."""
 
     site: str
@@ -194,7 +194,7 @@ class Absence:
 
 
 @dataclass(frozen=True, slots=True)
-class Remark:
+class TimelineNote:
     """An event that affects the whole run: a fault, or its end."""
 
     at_s: float
@@ -202,7 +202,7 @@ class Remark:
 
 
 @dataclass(slots=True)
-class Course:
+class RunTrace:
     """The trace of one run. Times are in seconds from the start of the scenario.
 
     ``cut_short`` is the reason for an early stop, or "". ``is_violated`` is true if raftcoord violated a simulator
@@ -211,11 +211,11 @@ class Course:
 
     protocol: str
     scenario: Scenario
-    letters: list[Letter] = field(default_factory=list)
-    reached: list[Reached] = field(default_factory=list)
+    letters: list[MessageRecord] = field(default_factory=list)
+    reached: list[StateChange] = field(default_factory=list)
     writes: list[ForcedWrite] = field(default_factory=list)
-    absences: list[Absence] = field(default_factory=list)
-    remarks: list[Remark] = field(default_factory=list)
+    absences: list[Downtime] = field(default_factory=list)
+    remarks: list[TimelineNote] = field(default_factory=list)
     end_s: float = 0.0
     cut_short: str = ""
     is_violated: bool = False
@@ -223,7 +223,7 @@ class Course:
 
 # -- causing the faults -----------------------------------------------------------------------------------------------
 
-_STOPPED: Final = {
+_STOPPING_FAULTS: Final = {
     "pause": (1, "stands still"),
     "kill": (2, "is killed"),
     "power": (2, "loses its power"),
@@ -235,7 +235,7 @@ Only a more severe fault affects a site that is already stopped.
 """
 
 
-class Trouble:
+class FaultInjector:
     """Injects a scenario's faults into ``place``, with times relative to the virtual time ``begin_s``.
 
     ``machines`` lists each site's machines. The first is the site itself; the others only share its side of a network
@@ -243,61 +243,61 @@ class Trouble:
     """
 
     def __init__(
-        self, place: World | LabPremises, course: Course, machines: Mapping[str, Sequence[str]], begin_s: float
+        self, place: World | LabWorld, course: RunTrace, machines: Mapping[str, Sequence[str]], begin_s: float
     ) -> None:
         self._place = place
         self._course = course
         self._machines = machines
         self._begin_s = begin_s
-        self._stopped: dict[str, tuple[int, Absence]] = {}
+        self._stopped: dict[str, tuple[int, Downtime]] = {}
         """The fault severity and downtime record of each stopped site."""
         self._usual_s = place.network.latency_s
         for fault in course.scenario.faults:
             if fault.kind == "split" or machines.keys() >= set(fault.who):
-                self._at(fault.at, self._begin, fault)
+                self._schedule(fault.at, self._begin, fault)
                 if fault.until < math.inf:
-                    self._at(fault.until, self._end, fault)
+                    self._schedule(fault.until, self._end, fault)
 
-    def _at(self, at_s: float, what: Callable[[Fault], None], fault: Fault) -> None:
+    def _schedule(self, at_s: float, what: Callable[[Fault], None], fault: Fault) -> None:
         self._place.loop.at(self._begin_s + at_s, self._place.loop.world, what, fault)
 
-    def _remark(self, text: str) -> None:
-        self._course.remarks.append(Remark(self._now(), text))
+    def _add_note(self, text: str) -> None:
+        self._course.remarks.append(TimelineNote(self._now(), text))
 
     def _now(self) -> float:
         return self._place.loop.now - self._begin_s
 
     def _begin(self, fault: Fault) -> None:
         if fault.kind == "split":
-            here, there = self._sides(fault)
-            self._remark(f"the network is cut: {', '.join(here) or 'nobody'} | {', '.join(there) or 'nobody'}")
-            for pair in self._links(here, there):
+            here, there = self._partition_sides(fault)
+            self._add_note(f"the network is cut: {', '.join(here) or 'nobody'} | {', '.join(there) or 'nobody'}")
+            for pair in self._links_between(here, there):
                 self._place.network.clog(*pair)
         elif fault.kind == "slow":
-            self._remark(f"every message takes up to {fault.value:g} s")
+            self._add_note(f"every message takes up to {fault.value:g} s")
             self._place.network.latency_s = fault.value
         else:
             self._stop(fault.who[0], fault.kind)
 
     def _end(self, fault: Fault) -> None:
         if fault.kind == "split":
-            self._remark("the network is whole again")
-            for pair in self._links(*self._sides(fault)):
+            self._add_note("the network is whole again")
+            for pair in self._links_between(*self._partition_sides(fault)):
                 self._place.network.unclog(*pair)
         elif fault.kind == "slow":
-            self._remark("messages are as quick as usual")
+            self._add_note("messages are as quick as usual")
             self._place.network.latency_s = self._usual_s
         else:
             self._continue(fault.who[0], fault.kind)
 
     def _stop(self, site: str, kind: str) -> None:
-        severity, remark = _STOPPED[kind]
+        severity, remark = _STOPPING_FAULTS[kind]
         before, absence = self._stopped.get(site, (0, None))
         if severity <= before:
             return
-        self._remark(f"{site} {remark}")
+        self._add_note(f"{site} {remark}")
         if absence is None:
-            absence = Absence(site, self._now())
+            absence = Downtime(site, self._now())
             self._course.absences.append(absence)
         self._stopped[site] = severity, absence
         if kind == "pause":
@@ -308,18 +308,18 @@ class Trouble:
     def _continue(self, site: str, kind: str) -> None:
         """Resume or restart a site, unless it is already running or a more severe fault has stopped it."""
         severity, absence = self._stopped.get(site, (0, None))
-        if absence is None or severity != _STOPPED[kind][0]:
+        if absence is None or severity != _STOPPING_FAULTS[kind][0]:
             return
         del self._stopped[site]
         absence.until_s = self._now()
-        self._remark(f"{site} {'continues' if kind == 'pause' else 'is back'}")
+        self._add_note(f"{site} {'continues' if kind == 'pause' else 'is back'}")
         (self._place.resume if kind == "pause" else self._place.start)(self._machines[site][0])
 
-    def _sides(self, fault: Fault) -> tuple[list[str], list[str]]:
+    def _partition_sides(self, fault: Fault) -> tuple[list[str], list[str]]:
         here = [site for site in self._machines if site in fault.who]
         return here, [site for site in self._machines if site not in fault.who]
 
-    def _links(self, here: Sequence[str], there: Sequence[str]) -> list[tuple[str, str]]:
+    def _links_between(self, here: Sequence[str], there: Sequence[str]) -> list[tuple[str, str]]:
         """Return both directions of every link between the two groups of sites."""
         ours, theirs = ([name for site in sites for name in self._machines[site]] for sites in (here, there))
         return [pair for a in ours for b in theirs for pair in ((a, b), (b, a))]

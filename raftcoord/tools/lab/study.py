@@ -21,8 +21,8 @@ from raftcoord.tools.drills.client_history import percentile
 from raftcoord.tools.lab.catalog import CommitProtocol, protocol_named
 from raftcoord.tools.lab.machine import ABORTED, COMMITTED, FORGOTTEN, INITIAL
 from raftcoord.tools.lab.play import play
-from raftcoord.tools.lab.scenario import Course, Reached, alone, check_faults, draw
-from raftcoord.tools.sim.pool import SEED_S_MAX, Ended, SeedJob, run_seeds
+from raftcoord.tools.lab.scenario import RunTrace, StateChange, alone, check_faults, draw
+from raftcoord.tools.sim.pool import SEED_S_MAX, JobResult, SeedJob, run_seeds
 
 HELD_UP_S: Final = 0.1
 """A participant in doubt for longer than this counts as held up (s). A fault-free commit takes about 5 ms."""
@@ -30,7 +30,7 @@ HELD_UP_S: Final = 0.1
 _DECIDED: Final = (COMMITTED, ABORTED)
 
 
-class Fate(NamedTuple):
+class TransactionResult(NamedTuple):
     """The result of one transaction.
 
     ``outcomes`` holds each site's outcome, and ``in_doubt_s`` how long each participant was in doubt. ``refused_by``
@@ -60,12 +60,12 @@ class Fate(NamedTuple):
         return [each for each in self.in_doubt_s.values() if each > HELD_UP_S]
 
 
-class Ruling(NamedTuple):
+class RunResult(NamedTuple):
     """The evaluated result of one run."""
 
     protocol: str
     seed: int
-    fates: tuple[Fate, ...]
+    fates: tuple[TransactionResult, ...]
     cut_short: str = ""
     is_violated: bool = False
 
@@ -80,23 +80,23 @@ class Ruling(NamedTuple):
         )
 
     @property
-    def worst(self) -> Fate:
+    def worst(self) -> TransactionResult:
         """A contradicted transaction if there is one, else the transaction that was in doubt longest."""
         return max(self.fates, key=lambda fate: (fate.contradicted, max(fate.held_up_s, default=0.0)))
 
 
-def judge(course: Course) -> Ruling:
+def judge(course: RunTrace) -> RunResult:
     """Evaluate each transaction of a run."""
     fates = []
     for transaction in course.scenario.transactions:
         reached = [each for each in course.reached if each.transaction == transaction.name]
         participants = course.scenario.sites.participants
         in_doubt_s = {site: _in_doubt_s(course, site, reached) for site in participants}
-        fates.append(Fate(transaction.name, _outcomes(reached), in_doubt_s, transaction.refused_by))
-    return Ruling(course.protocol, course.scenario.seed, tuple(fates), course.cut_short, course.is_violated)
+        fates.append(TransactionResult(transaction.name, _first_outcomes(reached), in_doubt_s, transaction.refused_by))
+    return RunResult(course.protocol, course.scenario.seed, tuple(fates), course.cut_short, course.is_violated)
 
 
-def _outcomes(reached: Iterable[Reached]) -> dict[str, str]:
+def _first_outcomes(reached: Iterable[StateChange]) -> dict[str, str]:
     """Return each site's first outcome, which is binding because the site may already have reported it."""
     found: dict[str, str] = {}
     for each in reached:
@@ -105,7 +105,7 @@ def _outcomes(reached: Iterable[Reached]) -> dict[str, str]:
     return found
 
 
-def _in_doubt_s(course: Course, site: str, reached: Iterable[Reached]) -> float:
+def _in_doubt_s(course: RunTrace, site: str, reached: Iterable[StateChange]) -> float:
     """Return the seconds between a site's vote and its outcome, excluding the site's own downtime."""
     since_s, until_s = math.inf, math.inf
     for each in reached:
@@ -141,9 +141,9 @@ class Record:
     held_up_s: list[float] = field(default_factory=list)
     cut_short: dict[int, str] = field(default_factory=dict)
     """The seeds of runs that were ended early, with the reason."""
-    worst: Ruling | None = None
+    worst: RunResult | None = None
 
-    def add(self, ruling: Ruling) -> None:
+    def add(self, ruling: RunResult) -> None:
         """Add one run's result to the totals."""
         self.seeds += 1
         if ruling.cut_short:
@@ -153,21 +153,21 @@ class Record:
             self.without_need += fate.word == "aborted" and not fate.refused_by
             self.branches += len(fate.in_doubt_s)
             self.held_up_s += fate.held_up_s
-        if self.worst is None or _badness(ruling) > _badness(self.worst):
+        if self.worst is None or _severity_key(ruling) > _severity_key(self.worst):
             self.worst = ruling
 
     @property
-    def for_ever(self) -> int:
+    def blocked_count(self) -> int:
         """The number of participants that never got an outcome."""
         return self.held_up_s.count(math.inf)
 
-    def held_up_s_at(self, percent: float) -> float | None:
+    def held_up_percentile(self, percent: float) -> float | None:
         """Return a percentile of ``held_up_s``, including infinite values, or None if the list is empty."""
         return percentile(self.held_up_s, percent) if self.held_up_s else None
 
     def to_json(self) -> dict[str, Any]:
         """Return the results as a JSON object. An infinite or missing time is null."""
-        times = {f"held_up_s_p{percent}": self.held_up_s_at(percent) for percent in (50, 99)}
+        times = {f"held_up_s_p{percent}": self.held_up_percentile(percent) for percent in (50, 99)}
         return {
             "protocol": self.protocol,
             "seeds": self.seeds,
@@ -175,14 +175,14 @@ class Record:
             **{word: self.words[word] for word in ("committed", "aborted", "undecided", "contradicted")},
             "aborted_without_need": self.without_need,
             "held_up": len(self.held_up_s),
-            "held_up_for_ever": self.for_ever,
+            "held_up_for_ever": self.blocked_count,
             **{name: None if value is None or value == math.inf else round(value, 4) for name, value in times.items()},
             "cut_short": {str(seed): why for seed, why in self.cut_short.items()},
             "worst_seed": None if self.worst is None else self.worst.seed,
         }
 
 
-def _badness(ruling: Ruling) -> tuple[float, ...]:
+def _severity_key(ruling: RunResult) -> tuple[float, ...]:
     """Return a sort key for finding the worst run. Ties favour fewer participants, which are easier to follow."""
     contradicted, for_ever, longest_s = ruling.severity
     participants = max((len(fate.in_doubt_s) for fate in ruling.fates), default=0)
@@ -196,7 +196,7 @@ def study(
     *,
     workers: int | None = None,
     run_s_max: float = SEED_S_MAX,
-) -> Iterator[list[Ruling]]:
+) -> Iterator[list[RunResult]]:
     """Run all protocols on each seed, and yield one list of results per seed.
 
     Grouping by seed keeps the protocols comparable after an early stop. A run that raises or exceeds ``run_s_max``
@@ -207,47 +207,49 @@ def study(
     # Run number = seed * number of protocols + protocol index.
     runs = range(seeds.start * len(protocols), seeds.stop * len(protocols))
     job = SeedJob(partial(_run, protocols, kinds), "the lab")
-    return _by_seed(protocols, run_seeds(job, runs, workers=workers, seed_s_max=run_s_max))
+    return _group_by_seed(protocols, run_seeds(job, runs, workers=workers, seed_s_max=run_s_max))
 
 
-def _run(protocols: Sequence[str], kinds: Sequence[str], run: int) -> Ruling:
+def _run(protocols: Sequence[str], kinds: Sequence[str], run: int) -> RunResult:
     seed, number = divmod(run, len(protocols))
     try:
         return judge(play(protocol_named(protocols[number]), draw(seed, kinds)))
     except Exception as error:
-        return Ruling(protocols[number], seed, (), f"it raised {type(error).__name__}: {error}")
+        return RunResult(protocols[number], seed, (), f"it raised {type(error).__name__}: {error}")
 
 
-def _by_seed(protocols: Sequence[str], ended: Iterator[Ended]) -> Iterator[list[Ruling]]:
+def _group_by_seed(protocols: Sequence[str], ended: Iterator[JobResult]) -> Iterator[list[RunResult]]:
     """Yield each seed's results once every protocol has finished that seed."""
-    found: dict[int, list[Ruling]] = {}
+    found: dict[int, list[RunResult]] = {}
     with closing(ended):  # type: ignore[type-var]
         for run, result, failure in ended:
             seed, number = divmod(run, len(protocols))
             rulings = found.setdefault(seed, [])
-            rulings.append(Ruling(protocols[number], seed, (), f"it {failure}") if failure else _read(*result))
+            rulings.append(
+                RunResult(protocols[number], seed, (), f"it {failure}") if failure else _result_from_json(*result)
+            )
             if len(rulings) == len(protocols):
                 yield found.pop(seed)
 
 
-def _read(protocol: str, seed: int, fates: list[Any], cut_short: str, is_violated: bool) -> Ruling:
+def _result_from_json(protocol: str, seed: int, fates: list[Any], cut_short: str, is_violated: bool) -> RunResult:
     """Rebuild a run's result from the JSON sent by a worker."""
-    return Ruling(protocol, seed, tuple(Fate(*fate) for fate in fates), cut_short, is_violated)
+    return RunResult(protocol, seed, tuple(TransactionResult(*fate) for fate in fates), cut_short, is_violated)
 
 
 # -- the costs of a transaction without faults, for comparison with the papers ----------------------------------------
 
 
-COUNTED: Final = 4
+COST_PARTICIPANTS: Final = 4
 """The number of participants in the transaction whose messages are counted."""
 SIZES: Final = (2, 4, 8, 16, 32)
 """The numbers of participants for which latency is measured."""
 _SAMPLES: Final = 15
-_SAMPLES_OWN: Final = 5
+_RAFTCOORD_SAMPLES: Final = 5
 """Fewer samples, because raftcoord's own code takes longer."""
 
 
-class Bill(NamedTuple):
+class MeasuredCosts(NamedTuple):
     """The measured costs of one transaction. ``delays`` counts message delays until all participants have decided."""
 
     messages: int
@@ -255,33 +257,35 @@ class Bill(NamedTuple):
     delays: int
 
 
-def bill(protocol: CommitProtocol, participants: int = COUNTED, *, refused: bool = False) -> Bill | None:
+def count_costs(
+    protocol: CommitProtocol, participants: int = COST_PARTICIPANTS, *, refused: bool = False
+) -> MeasuredCosts | None:
     """Count a transaction's costs at constant message latency. With ``refused``, one participant votes no.
 
     Returns None if a participant never gets an outcome.
     """
     course = play(protocol, alone(participants, "p1" if refused else ""), steady=True)
-    took_s = _took_s(course)
+    took_s = _time_to_outcome_s(course)
     if math.isnan(took_s):
         return None
     letters = [letter for letter in course.letters if letter.transaction == "t1"]
     one_s = letters[0].heard_s - letters[0].sent_s
     writes = sum(write.transaction == "t1" for write in course.writes)
-    return Bill(len(letters), writes, int(took_s / one_s))
+    return MeasuredCosts(len(letters), writes, int(took_s / one_s))
 
 
 def latency_ms(protocol: CommitProtocol, participants: int) -> float:
     """Return the median time until all participants have the outcome (ms), or NaN if one never receives it."""
     found: list[float] = []
-    while len(found) < (_SAMPLES_OWN if protocol.is_own_code else _SAMPLES):
-        took_s = _took_s(play(protocol, alone(participants)._replace(seed=len(found)), letters=True))
+    while len(found) < (_RAFTCOORD_SAMPLES if protocol.is_own_code else _SAMPLES):
+        took_s = _time_to_outcome_s(play(protocol, alone(participants)._replace(seed=len(found)), letters=True))
         if math.isnan(took_s):
             return math.nan
         found.append(took_s * 1000)
     return statistics.median(found)
 
 
-def _took_s(course: Course) -> float:
+def _time_to_outcome_s(course: RunTrace) -> float:
     sent_s = [letter.sent_s for letter in course.letters if letter.transaction == "t1"]
     known_s = {
         each.site: each.at_s
@@ -294,50 +298,59 @@ def _took_s(course: Course) -> float:
     return max(known_s[site] for site in participants) - min(sent_s)
 
 
-class Prices(NamedTuple):
+class ProtocolMeasurements(NamedTuple):
     """The measured costs of one protocol.
 
     ``latency_ms`` has one value per entry of ``SIZES``. None marks a run that did not finish.
     """
 
-    commit: Bill | None
-    abort: Bill | None
+    commit: MeasuredCosts | None
+    abort: MeasuredCosts | None
     latency_ms: Sequence[float | None]
 
 
-def measure(protocols: Sequence[str], workers: int | None = None) -> dict[str, Prices]:
+def measure(protocols: Sequence[str], workers: int | None = None) -> dict[str, ProtocolMeasurements]:
     """Measure each protocol, on all cores. A measurement that takes too long gives None."""
-    job = SeedJob(partial(_measured, protocols), "the lab")
-    found = {run: result for run, result, _ in run_seeds(job, range(len(protocols) * _EACH), workers=workers)}
+    job = SeedJob(partial(_run_measurement, protocols), "the lab")
+    found = {
+        run: result
+        for run, result, _ in run_seeds(job, range(len(protocols) * _MEASUREMENTS_PER_PROTOCOL), workers=workers)
+    }
     prices = {}
     for at, name in enumerate(protocols):
-        commit, abort, *latencies = (found[at * _EACH + number] for number in range(_EACH))
-        prices[name] = Prices(Bill(*commit) if commit else None, Bill(*abort) if abort else None, latencies)
+        commit, abort, *latencies = (
+            found[at * _MEASUREMENTS_PER_PROTOCOL + number] for number in range(_MEASUREMENTS_PER_PROTOCOL)
+        )
+        prices[name] = ProtocolMeasurements(
+            MeasuredCosts(*commit) if commit else None, MeasuredCosts(*abort) if abort else None, latencies
+        )
     return prices
 
 
-_EACH: Final = 2 + len(SIZES)
+_MEASUREMENTS_PER_PROTOCOL: Final = 2 + len(SIZES)
 """The number of measurements per protocol: one commit, one abort, and one latency per size."""
 
 
-def _measured(protocols: Sequence[str], run: int) -> Bill | float | None:
-    at, number = divmod(run, _EACH)
+def _run_measurement(protocols: Sequence[str], run: int) -> MeasuredCosts | float | None:
+    at, number = divmod(run, _MEASUREMENTS_PER_PROTOCOL)
     protocol = protocol_named(protocols[at])
     if number < 2:
-        return bill(protocol, refused=number == 1)
+        return count_costs(protocol, refused=number == 1)
     latency = latency_ms(protocol, SIZES[number - 2])
     return None if math.isnan(latency) else latency
 
 
-def costs(protocol: CommitProtocol, prices: Prices) -> list[tuple[str, str, int | None, int | None]]:
-    """Return rows of (quantity, published formula, its value for ``COUNTED`` participants, measured value)."""
+def compare_costs(
+    protocol: CommitProtocol, prices: ProtocolMeasurements
+) -> list[tuple[str, str, int | None, int | None]]:
+    """Return rows of (quantity, published formula, its value for ``COST_PARTICIPANTS``, measured value)."""
     found: list[tuple[str, str, int | None, int | None]] = []
     for said, counted, of in ((protocol.commit, prices.commit, ""), (protocol.abort, prices.abort, " of an abort")):
         for what, price, measured in (
             ("messages", said and said.messages, counted and counted.messages),
             ("forced writes", said and said.forced, counted and counted.forced),
         ):
-            formula, paper = ("", None) if price is None else (price.formula, price.count(COUNTED))
+            formula, paper = ("", None) if price is None else (price.formula, price.count(COST_PARTICIPANTS))
             found.append((f"{what}{of}", formula, paper, measured))
         if not of:
             delays = said and said.delays

@@ -14,11 +14,11 @@ from typing import Final
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.consensus.group import Group
 from raftcoord.errors import RaftcoordError
-from raftcoord.tools.sim.network import End
+from raftcoord.tools.sim.network import SimTransport
 from raftcoord.tools.sim.world import World
 from raftcoord.types import TxId, Verdict
 
-_EVERY_S: Final = 0.001
+_POLL_INTERVAL_S: Final = 0.001
 
 
 class Adversary:
@@ -51,14 +51,14 @@ class Adversary:
             self.stop()
             return
         self.step()
-        loop.after(_EVERY_S, self._poll)
+        loop.after(_POLL_INTERVAL_S, self._poll)
 
     # -- the nodes -----------------------------------------------------------------------------------------------------
 
     def replica(self, name: str) -> Group | None:
         """Return the node's replicated state, or None if the node is down."""
         machine = self.world.machines[name]
-        return machine.consensus.group if machine.consensus is not None and machine.runs else None
+        return machine.consensus.group if machine.consensus is not None and machine.is_running else None
 
     @property
     def leader(self) -> str:
@@ -66,22 +66,22 @@ class Adversary:
         replicas = {name: self.replica(name) for name in self.world.nodes}
         return next((name for name, replica in replicas.items() if replica and replica.raft.is_leader), "")
 
-    def others(self, *names: str) -> list[str]:
+    def other_nodes(self, *names: str) -> list[str]:
         """Return the names of all nodes except ``names``."""
         return [name for name in self.world.nodes if name not in names]
 
     def decide(self, name: str, count: int, gap_s: float) -> None:
         """Start a client that sends ``count`` decisions to node ``name``, one every ``gap_s`` seconds."""
         process, client = self.world.client(f"adversary at {name}", at=name)
-        process.spawn(self._decide(client, count, gap_s), "decide")
+        process.spawn(self._send_decisions(client, count, gap_s), "decide")
 
-    async def _decide(self, client: AsyncClient, count: int, gap_s: float) -> None:
+    async def _send_decisions(self, client: AsyncClient, count: int, gap_s: float) -> None:
         for _ in range(count):
             txid = TxId.new(self.world.now_ms, self.rng.randbytes(10))
-            asyncio.get_running_loop().create_task(self._decided(client, txid))
+            asyncio.get_running_loop().create_task(self._send_abort(client, txid))
             await asyncio.sleep(gap_s)
 
-    async def _decided(self, client: AsyncClient, txid: TxId) -> None:
+    async def _send_abort(self, client: AsyncClient, txid: TxId) -> None:
         with suppress(RaftcoordError):
             await client.decide(txid, Verdict.ABORT, reason="an adversary", timeout=1.0)
 
@@ -102,7 +102,7 @@ class Adversary:
                 self.network.unclog(*pair)
 
 
-class LaggingVoter(Adversary):
+class LaggingVoterAdversary(Adversary):
     """Isolates a voter while a learner catches up slowly under load.
 
     The learner's entries must not count towards the quorum in place of the voter's. A learner becomes a voter as soon
@@ -110,10 +110,10 @@ class LaggingVoter(Adversary):
     """
 
     def __init__(self, world: World, rng: random.Random, until: float, done: Callable[[], None]) -> None:
-        self.step = self._wait
+        self.step = self._wait_for_learner
         super().__init__(world, rng, until, done)
 
-    def _wait(self) -> None:
+    def _wait_for_learner(self) -> None:
         """Once a learner exists, delay its messages and schedule the isolation of the voters."""
         leader = self.leader
         replica = self.replica(leader) if leader else None
@@ -123,16 +123,16 @@ class LaggingVoter(Adversary):
         loop, rng = self.world.loop, self.rng
         self.step = lambda: None
         to_learner = (leader, str(learner.name))
-        to_voters = [(leader, name) for name in self.others(*to_learner)]
+        to_voters = [(leader, name) for name in self.other_nodes(*to_learner)]
         self.hold(to_learner)
         self.decide(leader, 150, 0.004)
         learns_at = loop.now + rng.uniform(0.0, 0.4)
         lags_at = learns_at + rng.uniform(0.0, 0.1)
         loop.at(learns_at, loop.world, self.release, to_learner)
-        loop.at(lags_at, loop.world, self._cut_off, to_voters)
+        loop.at(lags_at, loop.world, self._isolate, to_voters)
         self.until = min(self.until, lags_at + rng.uniform(0.1, 0.5))
 
-    def _cut_off(self, links: list[tuple[str, str]]) -> None:
+    def _isolate(self, links: list[tuple[str, str]]) -> None:
         if self.until:
             self.hold(*links)
             self.done()
@@ -150,11 +150,11 @@ class LaggingVoter(Adversary):
 #     4  "Behind" receives the entries from the new leader, but not that they are committed. Then the copy arrives.
 
 
-_ACKNOWLEDGED_S: Final = 0.02
+_ACK_DELAY_S: Final = 0.02
 """Time allowed for the lagging node's acknowledgement to reach the new leader (s)."""
 
 
-class LateCopy(Adversary):
+class DelayedCopyAdversary(Adversary):
     """Delays a ledger copy until a new leader has replicated the same entries. The comment above lists the steps."""
 
     def __init__(self, world: World, rng: random.Random, until: float, done: Callable[[], None]) -> None:
@@ -162,80 +162,80 @@ class LateCopy(Adversary):
         self._behind = ""
         self._index = 0
         self._term = 0
-        self.step = self._cut_off
-        self._waits = False
-        self._before = world.network.on_write
-        world.network.on_write = self._watch
+        self.step = self._isolate
+        self._awaits_copy_end = False
+        self._previous_write_hook = world.network.on_write
+        world.network.on_write = self._intercept_copy_end
         super().__init__(world, rng, until, done)
 
     def stop(self) -> None:
         """Stop watching for the ledger copy and release all held links."""
-        self._waits = False
+        self._awaits_copy_end = False
         super().stop()
 
     # -- the four steps ------------------------------------------------------------------------------------------------
 
-    def _cut_off(self) -> None:
+    def _isolate(self) -> None:
         leader = self.leader
         if leader:
             self._leader = leader
-            self._behind = self.rng.choice(self.others(leader))
-            for name in self.others(self._behind):
+            self._behind = self.rng.choice(self.other_nodes(leader))
+            for name in self.other_nodes(self._behind):
                 self.hold((self._behind, name), (name, self._behind))
             for end in list(self.network.ends):  # otherwise, in-flight messages would arrive later
                 if end.out.src == self._behind and end.out.dst in self.world.nodes:
                     self.network.break_connection(end)
-            self.step = self._silence
+            self.step = self._block_leader
 
-    def _silence(self) -> None:
+    def _block_leader(self) -> None:
         leader, behind = self.replica(self._leader), self.replica(self._behind)
         if leader is None or behind is None:
             return
         missing = behind.log.last_index + 1
         if leader.log.first_index <= missing:
             return
-        third = [self.replica(name) for name in self._third()]
+        third = [self.replica(name) for name in self._remaining_nodes()]
         if any(other and other.log.first_index <= missing for other in third):
-            self.hold(*((self._leader, name) for name in self._third()))
-            self.step = self._let_copy
+            self.hold(*((self._leader, name) for name in self._remaining_nodes()))
+            self.step = self._allow_ledger_copy
 
-    def _let_copy(self) -> None:
+    def _allow_ledger_copy(self) -> None:
         leader = self.replica(self._leader)
-        known = [other.raft.commit_index for name in self._third() if (other := self.replica(name))]
+        known = [other.raft.commit_index for name in self._remaining_nodes() if (other := self.replica(name))]
         if leader is not None and known and leader.stored_index > max(known):
             self._index, self._term = leader.stored_index, leader.raft.term
-            self._waits = True
+            self._awaits_copy_end = True
             self.release((self._leader, self._behind))
             self.release((self._behind, self._leader))
             self.step = lambda: None
 
-    def _watch(self, end: End, data: bytes) -> None:
-        self._before(end, data)
-        if self._waits and b"copy_end" in data and (end.out.src, end.out.dst) == (self._leader, self._behind):
-            self._waits = False
+    def _intercept_copy_end(self, end: SimTransport, data: bytes) -> None:
+        self._previous_write_hook(end, data)
+        if self._awaits_copy_end and b"copy_end" in data and (end.out.src, end.out.dst) == (self._leader, self._behind):
+            self._awaits_copy_end = False
             self.hold((self._leader, self._behind))
-            for name in self._third():
+            for name in self._remaining_nodes():
                 self.release((name, self._behind))
                 self.release((self._behind, name))
-            self.step = self._let_arrive
+            self.step = self._deliver_delayed_messages
 
-    def _let_arrive(self) -> None:
+    def _deliver_delayed_messages(self) -> None:
         behind = self.replica(self._behind)
         if behind is None or behind.applied_index >= self._index:
             self.stop()
         elif behind.log.last_index > self._index and (behind.log.term_at(behind.log.last_index) or 0) > self._term:
-            self.hold(*((name, self._behind) for name in self._third()))
+            self.hold(*((name, self._behind) for name in self._remaining_nodes()))
             loop = self.world.loop
-            loop.after(_ACKNOWLEDGED_S, self.release, (self._leader, self._behind))
+            loop.after(_ACK_DELAY_S, self.release, (self._leader, self._behind))
             self.done()
             self.until = min(self.until, loop.now + self.rng.uniform(0.05, 1.0))
             self.step = lambda: None
 
-    def _third(self) -> list[str]:
-        return self.others(self._behind, self._leader)
+    def _remaining_nodes(self) -> list[str]:
+        return self.other_nodes(self._behind, self._leader)
 
 
-class LateEntries(Adversary):
+class StaleEntriesAdversary(Adversary):
     """Delays a deposed leader's entries until its successor has sent different entries for the same indexes.
 
     1  The leader's messages stop. It keeps appending entries, and the others elect a new leader.
@@ -248,36 +248,36 @@ class LateEntries(Adversary):
         self._term = 0
         self._last = 0
         """Index of the last entry that the deposed leader appended in its term."""
-        self.step = self._silence
+        self.step = self._block_leader
         super().__init__(world, rng, until, done)
 
-    def _silence(self) -> None:
+    def _block_leader(self) -> None:
         leader = self.leader
         replica = self.replica(leader) if leader else None
         if replica is None:
             return
         self._deposed, self._term = leader, replica.raft.term
-        others = self.others(leader)
+        others = self.other_nodes(leader)
         self.hold(*((leader, name) for name in others))
         self.decide(leader, 12, 0.004)
         self.decide(self.rng.choice(others), 60, 0.01)
-        self.step = self._overtake
+        self.step = self._wait_for_conflicting_entries
 
-    def _overtake(self) -> None:
+    def _wait_for_conflicting_entries(self) -> None:
         old = self.replica(self._deposed)
         if old is not None and old.raft.is_leader and old.raft.term == self._term:
             self._last = old.log.last_index
-        for name in self.others(self._deposed):
+        for name in self.other_nodes(self._deposed):
             replica = self.replica(name)
             if replica is None or replica.raft.is_leader:
                 continue
             waiting = range(replica.raft.commit_index + 1, min(self._last, replica.log.last_index) + 1)
             if any((replica.log.term_at(index) or 0) > self._term for index in waiting):
-                self._let_arrive(name)
+                self._deliver_delayed_messages(name)
                 return
 
-    def _let_arrive(self, behind: str) -> None:
-        self.hold(*((name, behind) for name in self.others(self._deposed, behind)))
+    def _deliver_delayed_messages(self, behind: str) -> None:
+        self.hold(*((name, behind) for name in self.other_nodes(self._deposed, behind)))
         self.release((self._deposed, behind))
         self.done()
         self.until = min(self.until, self.world.loop.now + self.rng.uniform(0.05, 0.2))

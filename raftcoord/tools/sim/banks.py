@@ -15,7 +15,7 @@ from raftcoord.tools.sim.shared_participant import SharedParticipant
 from raftcoord.types import Payload
 
 ACCOUNTS: Final = tuple(f"a{number}" for number in range(6))
-OPENING: Final = 1_000
+OPENING_BALANCE: Final = 1_000
 
 
 def bank(directory: Path, env: Env, lock_waiters_max: int = limits.LOCK_WAITERS_MAX) -> Participant:
@@ -23,19 +23,19 @@ def bank(directory: Path, env: Env, lock_waiters_max: int = limits.LOCK_WAITERS_
     made = SqliteParticipant(
         directory / "bank.db", wall_ms=env.wall_ms, entropy=env.rng.randbytes, lock_waiters_max=lock_waiters_max
     )
-    made.open_accounts_once(dict.fromkeys(ACCOUNTS, OPENING))
+    made.open_accounts_once(dict.fromkeys(ACCOUNTS, OPENING_BALANCE))
     return made
 
 
 def vault(directory: Path, env: Env) -> Participant:
     """Create one instance of a bank whose instances share a database."""
-    return SharedParticipant(directory / "vault.db", env, dict.fromkeys(ACCOUNTS, OPENING))
+    return SharedParticipant(directory / "vault.db", env, dict.fromkeys(ACCOUNTS, OPENING_BALANCE))
 
 
 def conserved(participants: Mapping[str, Participant]) -> str:
     """Check that the banks' total balance is unchanged. Return an error message, or "" on success."""
     banks = [made for made in participants.values() if isinstance(made, SqliteParticipant | SharedParticipant)]
-    total, expected = sum(made.total() for made in banks), len(banks) * len(ACCOUNTS) * OPENING
+    total, expected = sum(made.total() for made in banks), len(banks) * len(ACCOUNTS) * OPENING_BALANCE
     return "" if total == expected else f"the banks hold {total}, and had {expected}"
 
 
@@ -44,31 +44,36 @@ def transfers(banks: Sequence[str], rng: random.Random) -> dict[str, Payload]:
     chosen = rng.sample(list(banks), k=min(len(banks), rng.choice((2, 2, 2, 3))))
     amount = rng.randrange(1, 60) * (len(chosen) - 1)
     least = {"min": 0} if rng.random() < 0.8 else {}
-    payloads: dict[str, Payload] = {chosen[0]: [{**add, **least} for add in _adds(-amount, rng)]}
+    payloads: dict[str, Payload] = {chosen[0]: [{**add, **least} for add in _make_add_operations(-amount, rng)]}
     for bank in chosen[1:]:
-        payloads[bank] = _adds(amount // (len(chosen) - 1), rng)
+        payloads[bank] = _make_add_operations(amount // (len(chosen) - 1), rng)
     kind = rng.random()
     if kind < 0.03:
         payloads["nobody"] = [{"op": "add", "key": "x", "amount": 1}]
     elif kind < 0.06:
         payloads[chosen[0]] = [{"op": "expect", "key": "no such account", "amount": 1}]
     elif kind < 0.12:
-        expect: Payload = [{"op": "expect", "key": ACCOUNTS[0], "amount": OPENING}]
+        expect: Payload = [{"op": "expect", "key": ACCOUNTS[0], "amount": OPENING_BALANCE}]
         return dict.fromkeys(chosen, expect)
     return payloads
 
 
-def sharing(payloads: Mapping[str, Payload], banks: Sequence[str], rng: random.Random) -> dict[str, Payload]:
+def make_overlapping_transfer(
+    payloads: Mapping[str, Payload], banks: Sequence[str], rng: random.Random
+) -> dict[str, Payload]:
     """Generate a transfer that shares one branch with ``payloads`` and adds another bank, or {} if impossible."""
     plain = [name for name in payloads if name in banks and all(each.get("op") == "add" for each in payloads[name])]
     others = [bank for bank in banks if bank not in payloads]
     if not plain or not others:
         return {}
     shared, other = rng.choice(plain), rng.choice(others)
-    return {shared: payloads[shared], other: _adds(-sum(each["amount"] for each in payloads[shared]), rng)}
+    return {
+        shared: payloads[shared],
+        other: _make_add_operations(-sum(each["amount"] for each in payloads[shared]), rng),
+    }
 
 
-def _adds(amount: int, rng: random.Random) -> list[dict[str, Any]]:
+def _make_add_operations(amount: int, rng: random.Random) -> list[dict[str, Any]]:
     """Return operations that add ``amount``, sometimes across several accounts so that they need several locks."""
     keys = rng.sample(ACCOUNTS, k=rng.choice((1, 1, 2, 3)))
     parts = [amount // len(keys)] * (len(keys) - 1)

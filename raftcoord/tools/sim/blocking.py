@@ -24,17 +24,17 @@ from raftcoord.tools.sim.loop import Killed
 _T = TypeVar("_T")
 
 
-class _Greenlets:
+class _GreenletSwitcher:
     """Switches between two stacks in one thread, using greenlets. A switch takes less than a microsecond."""
 
     def __init__(self, work: Callable[[], None]) -> None:
         made = import_module("greenlet")
-        self._here = made.getcurrent
+        self._current_greenlet = made.getcurrent
         self._inner = made.greenlet(work)
 
     def enter(self) -> None:
         """Switch from the event loop to ``work``, and return when ``work`` calls ``leave``."""
-        self._inner.parent = self._here()
+        self._inner.parent = self._current_greenlet()
         self._inner.switch()
 
     def leave(self) -> None:
@@ -42,7 +42,7 @@ class _Greenlets:
         self._inner.parent.switch()
 
 
-class _Threads:
+class _ThreadSwitcher:
     """Thread-based fallback for environments without greenlet.
 
     On a busy machine, each switch waits for a processor.
@@ -69,16 +69,16 @@ class _Threads:
         self._to_loop.release()
 
 
-_SIDES: Final = _Greenlets if find_spec("greenlet") else _Threads
+_SWITCHER_CLASS: Final = _GreenletSwitcher if find_spec("greenlet") else _ThreadSwitcher
 
 
-class Blocking:
+class BlockingRunner:
     """Runs ``work`` on a separate stack, where it blocks with ``wait``. Spawn ``run()`` as a task of the process."""
 
-    def __init__(self, work: Callable[[Blocking], None]) -> None:
+    def __init__(self, work: Callable[[BlockingRunner], None]) -> None:
         self._work = work
-        self._sides = _SIDES(self._run)
-        self._wanted: Coroutine[Any, Any, Any] | None = None
+        self._switcher = _SWITCHER_CLASS(self._run)
+        self._pending: Coroutine[Any, Any, Any] | None = None
         self._result: Any = None
         self._error: BaseException | None = None
         self._is_over = False
@@ -87,7 +87,7 @@ class Blocking:
     async def run(self) -> None:
         """Run ``work`` to completion and propagate any exception that it raises."""
         try:
-            while (wanted := self._hand_over()) is not None:
+            while (wanted := self._resume_work()) is not None:
                 self._result = self._error = None
                 try:
                     self._result = await wanted
@@ -98,13 +98,13 @@ class Blocking:
         finally:
             self._is_over = True
             if not self._has_ended:
-                self._sides.enter()
+                self._switcher.enter()
 
     def wait(self, wanted: Coroutine[Any, Any, _T]) -> _T:
         """Block ``work`` until the event loop has run the coroutine ``wanted``, and return its result."""
         if not self._is_over:
-            self._wanted = wanted
-            self._sides.leave()
+            self._pending = wanted
+            self._switcher.leave()
         if self._is_over:
             wanted.close()
             raise Killed
@@ -112,11 +112,11 @@ class Blocking:
             raise self._error
         return cast("_T", self._result)
 
-    def _hand_over(self) -> Coroutine[Any, Any, Any] | None:
+    def _resume_work(self) -> Coroutine[Any, Any, Any] | None:
         """Run ``work`` until it blocks again. Return the coroutine that it waits for, or None if it has finished."""
-        self._wanted = None
-        self._sides.enter()
-        return self._wanted
+        self._pending = None
+        self._switcher.enter()
+        return self._pending
 
     def _run(self) -> None:
         error: BaseException | None = None
@@ -127,13 +127,13 @@ class Blocking:
             pass
         except BaseException as raised:
             error = raised
-        self._error, self._wanted, self._has_ended = error, None, True
+        self._error, self._pending, self._has_ended = error, None, True
 
 
 class BlockingClient(Client):
     """The synchronous client. Its calls run in the virtual loop."""
 
-    def __init__(self, asynchronous: AsyncClient, blocking: Blocking) -> None:
+    def __init__(self, asynchronous: AsyncClient, blocking: BlockingRunner) -> None:
         self._client = asynchronous
         self._blocking = blocking
 

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftcoord.tools.sim.living_programs import HARMLESS
+from raftcoord.tools.sim.living_programs import PROGRAM_SAFE_FAULTS
 from raftcoord.tools.sim.simulation import Settings
 
 __all__ = ["settings"]
 
-settings: Final = Settings(databases=1.0, clients=1, kinds=HARMLESS)
+settings: Final = Settings(databases=1.0, clients=1, kinds=PROGRAM_SAFE_FAULTS)

@@ -17,11 +17,11 @@ from raftcoord.participants.interface import Abort, AlreadyCommitted, Commit, No
 from raftcoord.telemetry.events import Observers
 from raftcoord.tools.sim.events import BranchAnswered, OutcomeMade
 from raftcoord.tools.sim.models import LocksModel, ModelDecision, VersionModel
-from raftcoord.tools.sim.synced_disks import SyncedDisks, Violation
+from raftcoord.tools.sim.synced_disks import DurabilityChecker, Violation
 from raftcoord.types import Payload, State, TxId, Verdict, Vote, VoteKind
 
 
-class Branches(SyncedDisks):
+class BranchChecker(DurabilityChecker):
     """Tracks and checks the branches of all transactions. Calls ``on_violation`` once, with the first violation."""
 
     def __init__(
@@ -36,11 +36,11 @@ class Branches(SyncedDisks):
         """The participants of each transaction that a node coordinates."""
         self.completed_by_caller: set[tuple[TxId, str]] = set()
         """Branches that callers have completed themselves, or are about to complete."""
-        self.careless: set[TxId] = set()
+        self.committed_unprepared: set[TxId] = set()
         """Transactions that a caller committed although some participants had not prepared. The ledger must record this
         damage.
         """
-        self.untouched: set[TxId] = set()
+        self.not_attempted: set[TxId] = set()
         """Transactions that were reported to their only caller as not attempted."""
         self.given_up: set[tuple[TxId, str]] = set()
         """Participant calls that the program has abandoned. These branches may abort before the decision."""
@@ -70,24 +70,24 @@ class Branches(SyncedDisks):
         Participant calls are not tracked, because a program may retry them at another node.
         """
         self._votes: dict[tuple[TxId, str], VoteKind] = {}
-        self._willing: dict[tuple[TxId, str], list[Payload]] = {}
+        self._accepted_payloads: dict[tuple[TxId, str], list[Payload]] = {}
         """Payloads that received a yes or read-only vote, keyed by (txid, participant)."""
-        self._doubts: dict[str, set[TxId]] = {name: set() for name in participants}
-        self._unsure: dict[str, dict[TxId, Request]] = {name: {} for name in participants}
+        self._in_doubt: dict[str, set[TxId]] = {name: set() for name in participants}
+        self._unconfirmed: dict[str, dict[TxId, Request]] = {name: {} for name in participants}
         """Commit and abort requests with an unknown effect after a disk failure, keyed by participant and txid."""
         self._keys: dict[tuple[TxId, str], set[str]] = {}
         self._ended: dict[tuple[TxId, str], Verdict] = {}
 
     # -- decisions ---------------------------------------------------------------------------------------------------
 
-    def abort_names_all(self, name: str, command: Decide) -> None:
+    def check_abort_branches(self, name: str, command: Decide) -> None:
         """Check that an ABORT lists every participant that may have prepared, even if its vote never arrived."""
         txid = command.txid
         if txid not in self.submitted or txid in self.reused or is_presumed(command.reason):
             return  # decided by a caller, not by the only coordinator
         released = (VoteKind.NO, VoteKind.READ_ONLY)
         asked = {bank for bank in self._asked.get(txid, ()) if self._votes.get((txid, bank)) not in released}
-        named_by_the_ledger = self.ledger_model[LocksModel].asked(txid)
+        named_by_the_ledger = self.ledger_model[LocksModel].possibly_prepared(txid)
         left = asked - set(command.branches) - named_by_the_ledger
         self.must(
             not left,
@@ -118,12 +118,12 @@ class Branches(SyncedDisks):
             )
         if txid in self.forgotten:
             self.violate("one outcome", f"{made.verdict.name}, although a client has received FORGOTTEN", txid)
-        if made.verdict is Verdict.COMMIT and txid in self.untouched:
-            self._attempted(txid)
+        if made.verdict is Verdict.COMMIT and txid in self.not_attempted:
+            self._report_unexpected_commit(txid)
         for name in made.branches if made.verdict is Verdict.COMMIT else ():
             ended = self._ended.get((txid, name))
             self.must(ended is not Verdict.ABORT, "together", f"COMMIT that names {name}, which has aborted", txid)
-        if made.verdict is Verdict.COMMIT and txid not in self.careless:
+        if made.verdict is Verdict.COMMIT and txid not in self.committed_unprepared:
             asked = None if txid in self.reused else self.submitted.get(txid)
             needed = made.branches & self._participants if asked is None else set(asked)
             for name in sorted(needed):
@@ -144,9 +144,9 @@ class Branches(SyncedDisks):
             return
         token = self.ledger_model[LocksModel].tokens.get(txid, 0)
         for name, payload in payloads.items():
-            voted = self._willing.get((txid, name), [])
+            voted = self._accepted_payloads.get((txid, name), [])
             self.must(
-                self.sagas or any(_is_same(payload, each, token) for each in voted),
+                self.sagas or any(_payloads_match(payload, each, token) for each in voted),
                 "one outcome",
                 f"{who} received COMMITTED, but {name} has prepared {voted or 'nothing'} instead of {payload}",
                 txid,
@@ -154,15 +154,15 @@ class Branches(SyncedDisks):
 
     # -- participants ------------------------------------------------------------------------------------------------
 
-    def on_asked(self, name: str, batch: Sequence[Request]) -> None:
+    def on_requests_received(self, name: str, batch: Sequence[Request]) -> None:
         """Record the prepare requests that participant ``name`` has received."""
         for request in batch:
             if isinstance(request, Prepare):
                 self._asked.setdefault(request.txid, set()).add(name)
                 if self.sagas:
-                    self._in_turn(name, request.txid)
+                    self._check_saga_order(name, request.txid)
 
-    def on_asking(self, node: str, txid: TxId, step: str, known: bool) -> None:
+    def on_prepare_sent(self, node: str, txid: TxId, step: str, known: bool) -> None:
         """Check a node's outgoing prepare request. ``known`` is true if the node has already applied a decision."""
         first = self._asked_by.setdefault(txid, node) if txid in self.submitted else node
         self.must(
@@ -174,7 +174,7 @@ class Branches(SyncedDisks):
         if self.sagas and known:
             self.violate("in turn", f"{node} begins the step of {step} in a saga that it knows to be decided", txid)
 
-    def _in_turn(self, name: str, txid: TxId) -> None:
+    def _check_saga_order(self, name: str, txid: TxId) -> None:
         """Check that all earlier saga steps finished before the step at participant ``name`` begins."""
         steps = () if txid in self.reused else self.submitted.get(txid, ())
         before = steps[: steps.index(name)] if name in steps else ()
@@ -184,21 +184,21 @@ class Branches(SyncedDisks):
 
     def on_failed_batch(self, name: str, batch: Sequence[Request]) -> None:
         """Record that a participant failed during ``batch``, so each request may or may not have taken effect."""
-        self._unsure[name].update({request.txid: request for request in batch if not isinstance(request, Prepare)})
+        self._unconfirmed[name].update({request.txid: request for request in batch if not isinstance(request, Prepare)})
 
-    def on_answered(self, name: str, replies: Sequence[tuple[Request, Reply]], prepared: Collection[TxId]) -> None:
+    def on_replies(self, name: str, replies: Sequence[tuple[Request, Reply]], prepared: Collection[TxId]) -> None:
         """Check a participant's replies against the ledger and against its durable list of prepared branches."""
         if self.events.wanted:
             for request, reply in replies:
                 self.events.tell(BranchAnswered(name, request, reply))
-        doubts = self._doubts[name]
+        doubts = self._in_doubt[name]
         willing: dict[TxId, Any] = {}
         for request, reply in replies:
             txid = request.txid
             match request, reply:
                 case Prepare(_, payload), Vote(kind):
                     if kind is not VoteKind.NO:
-                        self._willing.setdefault((txid, name), []).append(payload)
+                        self._accepted_payloads.setdefault((txid, name), []).append(payload)
                     if kind is VoteKind.YES:
                         willing[txid] = payload
                         self.must(
@@ -212,33 +212,35 @@ class Branches(SyncedDisks):
                         self._votes[txid, name] = kind
                 case Commit(), None:
                     doubts.discard(txid)
-                    self._end(name, txid, Verdict.COMMIT)
+                    self._record_outcome(name, txid, Verdict.COMMIT)
                 case Abort(), None:
                     doubts.discard(txid)
-                    self._end(name, txid, Verdict.ABORT)
-                case Commit(), NotPrepared() if txid in self.careless:
+                    self._record_outcome(name, txid, Verdict.ABORT)
+                case Commit(), NotPrepared() if txid in self.committed_unprepared:
                     pass
-                case Abort(), AlreadyCommitted() if self._is_past(txid, name):
+                case Abort(), AlreadyCommitted() if self._was_committed_and_forgotten(txid, name):
                     pass
                 case _, (NotPrepared() | AlreadyCommitted()):
                     self.violate("together", f"{name}: {reply}", txid)
         gone = doubts - set(prepared)
-        doubts -= gone & self._unsure[name].keys()  # before the locks are checked, because these accounts are free, too
+        doubts -= (
+            gone & self._unconfirmed[name].keys()
+        )  # before the locks are checked, because these accounts are free, too
         for txid, payload in willing.items() if name in self.locking else ():
-            self._lock(name, txid, payload)
+            self._check_account_locks(name, txid, payload)
         for txid in willing if self.locks else ():
-            self._alone(name, txid)
-        if gone := gone - self._unsure[name].keys():
+            self._check_lock_isolation(name, txid)
+        if gone := gone - self._unconfirmed[name].keys():
             self.violate("nobody alone", f"{name} voted yes, received no outcome, and is no longer prepared", min(gone))
 
-    def _is_past(self, txid: TxId, name: str) -> bool:
+    def _was_committed_and_forgotten(self, txid: TxId, name: str) -> bool:
         """Return whether the branch was committed and forgotten before another program reused its txid."""
         return self.model.state(txid) is State.FORGOTTEN and self._ended.get((txid, name)) is Verdict.COMMIT
 
-    def _lock(self, name: str, txid: TxId, payload: Any) -> None:
+    def _check_account_locks(self, name: str, txid: TxId, payload: Any) -> None:
         """Check that no other prepared transaction at this participant holds an account in ``payload``."""
         keys = self._keys[txid, name] = {operation["key"] for operation in payload}
-        for other in sorted(self._doubts[name]):
+        for other in sorted(self._in_doubt[name]):
             shared = keys & self._keys.get((other, name), set()) if other != txid else set()
             self.must(
                 not shared,
@@ -247,7 +249,7 @@ class Branches(SyncedDisks):
                 txid,
             )
 
-    def _alone(self, name: str, txid: TxId) -> None:
+    def _check_lock_isolation(self, name: str, txid: TxId) -> None:
         """Check that a transaction prepares only after all other holders of its locks have finished.
 
         A forgotten transaction holds no locks. With a retention of seconds, a slow clock can still let such a
@@ -255,7 +257,7 @@ class Branches(SyncedDisks):
         """
         names = self.locks.get(txid, frozenset())
         if names and txid not in self.reused and self.model.state(txid) is not State.FORGOTTEN:
-            other = self.program_with(names) or self.left_to_do(names, txid)
+            other = self.program_with(names) or self.describe_unfinished_holder(names, txid)
             self.must(not other, "isolated", f"{name} votes yes, which needs {', '.join(sorted(names))}; {other}", txid)
 
     def check_leases(self, command: Command) -> None:
@@ -269,31 +271,31 @@ class Branches(SyncedDisks):
                 txid,
             )
 
-    def left_to_do(self, names: frozenset[str], but: TxId | None = None) -> str:
+    def describe_unfinished_holder(self, names: frozenset[str], but: TxId | None = None) -> str:
         """Describe a prepared transaction other than ``but`` that holds one of these locks, or return ""."""
-        for bank, doubts in self._doubts.items():
+        for bank, doubts in self._in_doubt.items():
             for txid in sorted(doubts - self.reused):
                 held = names & self.locks.get(txid, frozenset())
                 if held and txid != but and self.model.state(txid) is not State.FORGOTTEN:
                     return f"{bank} has {txid} prepared, which holds {', '.join(sorted(held))}"
         return ""
 
-    def _end(self, name: str, txid: TxId, verdict: Verdict) -> None:
+    def _record_outcome(self, name: str, txid: TxId, verdict: Verdict) -> None:
         ended = self._ended.setdefault((txid, name), verdict)
         self.must(ended is verdict, "one outcome", f"{name} ended {ended.name} and then {verdict.name}", txid)
         known = self.model.decided.get(txid)
         if verdict is Verdict.COMMIT:
             good = known is not None and known.verdict is Verdict.COMMIT and name in known.branches
-            self.must(good, "together", f"{name} committed, and the ledger says {self.says(txid)}", txid)
+            self.must(good, "together", f"{name} committed, and the ledger says {self.describe_decision(txid)}", txid)
             voted = self._votes.get((txid, name)) is VoteKind.YES
             self.must(voted, "together", f"{name} reports a commit of a branch that it never prepared", txid)
         elif self._votes.get((txid, name)) is VoteKind.YES:
             good = known is not None and (known.verdict is Verdict.ABORT or name not in known.branches)
             good = good or (known is None and self.model.state(txid) is State.FORGOTTEN)
             good = good or (known is None and (txid, name) in self.given_up)
-            self.must(good, "together", f"{name} aborted, and the ledger says {self.says(txid)}", txid)
+            self.must(good, "together", f"{name} aborted, and the ledger says {self.describe_decision(txid)}", txid)
 
-    def says(self, txid: TxId) -> str:
+    def describe_decision(self, txid: TxId) -> str:
         """Describe the ledger's decision for ``txid``, for use in violation messages."""
         known = self.model.decided.get(txid)
         return (
@@ -303,42 +305,42 @@ class Branches(SyncedDisks):
     def on_reuse(self, txid: TxId) -> None:
         """Record that another program is about to submit a transaction with the same txid."""
         self.reused.add(txid)
-        self.untouched.discard(txid)
+        self.not_attempted.discard(txid)
 
-    def on_untouched(self, txid: TxId) -> None:
+    def on_not_attempted(self, txid: TxId) -> None:
         """Record that the transaction was reported to its only client as not attempted, so it must never commit."""
         if txid not in self.reused:
-            self.untouched.add(txid)
+            self.not_attempted.add(txid)
             known = self.model.decided.get(txid)
             if known is not None and known.verdict is Verdict.COMMIT:
-                self._attempted(txid)
+                self._report_unexpected_commit(txid)
 
-    def _attempted(self, txid: TxId) -> None:
+    def _report_unexpected_commit(self, txid: TxId) -> None:
         self.violate("one outcome", "COMMIT, although its caller received the answer that nothing was attempted", txid)
 
     def in_doubt(self) -> dict[str, set[TxId]]:
         """Return the prepared but unfinished transactions, keyed by participant."""
-        return {name: doubts for name, doubts in self._doubts.items() if doubts}
+        return {name: doubts for name, doubts in self._in_doubt.items() if doubts}
 
-    def carried_out(self, txid: TxId, name: str) -> bool:
+    def has_committed(self, txid: TxId, name: str) -> bool:
         """Return whether the participant voted read-only or committed, even if its acknowledgement was lost."""
-        if (txid, name) not in self._ended and isinstance(self._unsure.get(name, {}).get(txid), Commit):
-            return self._votes.get((txid, name)) is VoteKind.YES and txid not in self._doubts[name]
-        return self._votes.get((txid, name)) is VoteKind.READ_ONLY or self.ended(txid, name) is Verdict.COMMIT
+        if (txid, name) not in self._ended and isinstance(self._unconfirmed.get(name, {}).get(txid), Commit):
+            return self._votes.get((txid, name)) is VoteKind.YES and txid not in self._in_doubt[name]
+        return self._votes.get((txid, name)) is VoteKind.READ_ONLY or self.branch_outcome(txid, name) is Verdict.COMMIT
 
-    def ended(self, txid: TxId, name: str) -> Verdict | None:
+    def branch_outcome(self, txid: TxId, name: str) -> Verdict | None:
         """Return the branch's outcome, or None if the branch has not finished."""
         return self._ended.get((txid, name))
 
 
-def _is_same(given: Payload, asked: Payload, token: int) -> bool:
+def _payloads_match(given: Payload, asked: Payload, token: int) -> bool:
     """Return whether the received payload equals the submitted one, with the fencing ``token`` substituted."""
     if given == {"$lock": "token"}:
         return bool(asked == token > 0)
     if isinstance(given, dict):
         alike = isinstance(asked, dict) and given.keys() == asked.keys()
-        return alike and all(_is_same(given[key], asked[key], token) for key in given)
+        return alike and all(_payloads_match(given[key], asked[key], token) for key in given)
     if isinstance(given, list | tuple):
         alike = isinstance(asked, list | tuple) and len(given) == len(asked)
-        return alike and all(_is_same(one, other, token) for one, other in zip(given, asked, strict=True))
+        return alike and all(_payloads_match(one, other, token) for one, other in zip(given, asked, strict=True))
     return bool(given == asked)

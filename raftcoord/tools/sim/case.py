@@ -18,7 +18,7 @@ from raftcoord.tools.sim.simulation import Report, Settings, Simulation
 from raftcoord.tools.sim.synced_disks import Violation
 from raftcoord.tools.sim.timeline import Traced
 
-_GIT_S_MAX: Final = 5.0
+_GIT_TIMEOUT_S: Final = 5.0
 
 
 @dataclass(frozen=True)
@@ -111,15 +111,15 @@ def built_from() -> str:
         return version
     try:
         git = ["git", "-C", str(root)]
-        commit = _output([*git, "rev-parse", "--short=12", "HEAD"])
-        changed = _output([*git, "status", "--porcelain", "--untracked-files=no"])
+        commit = _run_command([*git, "rev-parse", "--short=12", "HEAD"])
+        changed = _run_command([*git, "status", "--porcelain", "--untracked-files=no"])
     except (OSError, subprocess.SubprocessError):
         return version
     return f"{version}, commit {commit}{', with changes that are not committed' if changed else ''}"
 
 
-def _output(words: list[str]) -> str:
-    done = subprocess.run(words, capture_output=True, text=True, check=True, timeout=_GIT_S_MAX)
+def _run_command(words: list[str]) -> str:
+    done = subprocess.run(words, capture_output=True, text=True, check=True, timeout=_GIT_TIMEOUT_S)
     return done.stdout.strip()
 
 
@@ -129,11 +129,11 @@ def _output(words: list[str]) -> str:
 RUNS_MAX: Final = 150
 
 _MARGIN_S: Final = 0.5
-_SHORTEST_S: Final = 1.0
+_DURATION_S_MIN: Final = 1.0
 
 
 @dataclass(frozen=True)
-class Shrunk:
+class ShrinkResult:
     """The result of shrinking: ``settings`` and ``plan`` still reproduce ``violation``.
 
     ``drawn`` is the original number of faults, and ``runs`` is the number of simulations that shrinking took.
@@ -147,21 +147,21 @@ class Shrunk:
     runs: int
 
 
-def shrink(seed: int, settings: Settings, *, runs_max: int = RUNS_MAX) -> Shrunk | None:
+def shrink(seed: int, settings: Settings, *, runs_max: int = RUNS_MAX) -> ShrinkResult | None:
     """Reduce a failing plan to the faults needed to violate the same invariant. Return None if the seed passes.
 
     Faults after the violation are dropped first. Delta debugging (Zeller and Hildebrandt, 2002, section 3) then removes
     halves, quarters and so on while the remainder still fails. Finally the duration is shortened. The search is bounded
     by ``runs_max`` simulations rather than by time, so its result is deterministic.
     """
-    return _Shrinking(seed, settings, runs_max).shrunk()
+    return _PlanShrinker(seed, settings, runs_max).run_search()
 
 
-class _Shrinking:
+class _PlanShrinker:
     def __init__(self, seed: int, settings: Settings, runs_max: int) -> None:
         self._seed = seed
         self._settings = settings
-        self._left = runs_max
+        self._runs_left = runs_max
         self._runs = 0
         self._invariant = ""
         self._violation: Violation | None = None
@@ -169,30 +169,32 @@ class _Shrinking:
         self._other: tuple[tuple[Fault, ...], Violation] | None = None
         """The smallest plan that violated a different invariant."""
 
-    def shrunk(self) -> Shrunk | None:
+    def run_search(self) -> ShrinkResult | None:
         first = self._run(None)
         if first.violation is None:
             return None
         self._invariant, self._violation = first.violation.invariant, first.violation
         drawn = tuple(first.plan)
         best = drawn
-        for smaller in ((), _before(drawn, first.virtual_s)):
-            if len(smaller) < len(best) and self._breaks(smaller):
+        for smaller in ((), _faults_before(drawn, first.virtual_s)):
+            if len(smaller) < len(best) and self._reproduces_violation(smaller):
                 best = smaller
                 break
-        best = self._minimal(best)
+        best = self._minimize(best)
         if self._other is not None and len(best) == len(drawn) > len(self._other[0]):
             best, self._violation = self._other
             self._invariant = self._violation.invariant
-        self._shorten(best, first.virtual_s)
-        return Shrunk(self._seed, self._settings, best, self._violation, len(drawn), self._runs)
+        self._shorten_duration(best, first.virtual_s)
+        return ShrinkResult(self._seed, self._settings, best, self._violation, len(drawn), self._runs)
 
-    def _minimal(self, plan: tuple[Fault, ...]) -> tuple[Fault, ...]:
+    def _minimize(self, plan: tuple[Fault, ...]) -> tuple[Fault, ...]:
         parts = 2
-        while len(plan) > 1 and self._left > 0:
+        while len(plan) > 1 and self._runs_left > 0:
             size = -(-len(plan) // parts)
             starts = range(0, len(plan), size)
-            smaller = next((rest for at in starts if self._breaks(rest := plan[:at] + plan[at + size :])), None)
+            smaller = next(
+                (rest for at in starts if self._reproduces_violation(rest := plan[:at] + plan[at + size :])), None
+            )
             if smaller is not None:
                 plan, parts = smaller, max(2, parts - 1)
             elif size == 1:
@@ -201,19 +203,19 @@ class _Shrinking:
                 parts = min(len(plan), parts * 2)
         return plan
 
-    def _shorten(self, plan: tuple[Fault, ...], broken_s: float) -> None:
+    def _shorten_duration(self, plan: tuple[Fault, ...], broken_s: float) -> None:
         """Reduce the simulation's duration if the plan still fails with the shorter one."""
         latest = max((fault.until for fault in plan), default=0.0)
         for end in (latest + _MARGIN_S, max(latest, broken_s) + _MARGIN_S):
-            shorter = replace(self._settings, duration_s=max(_SHORTEST_S, round(end, 1)))
-            if shorter.duration_s < self._settings.duration_s and self._breaks(plan, shorter):
+            shorter = replace(self._settings, duration_s=max(_DURATION_S_MIN, round(end, 1)))
+            if shorter.duration_s < self._settings.duration_s and self._reproduces_violation(plan, shorter):
                 self._settings = shorter
                 return
 
-    def _breaks(self, plan: tuple[Fault, ...], settings: Settings | None = None) -> bool:
+    def _reproduces_violation(self, plan: tuple[Fault, ...], settings: Settings | None = None) -> bool:
         if settings is None and plan in self._tried:
             return self._tried[plan]
-        if self._left <= 0:
+        if self._runs_left <= 0:
             return False
         try:
             found = self._run(plan, settings).violation
@@ -229,10 +231,10 @@ class _Shrinking:
         return same
 
     def _run(self, plan: Sequence[Fault] | None, settings: Settings | None = None) -> Report:
-        self._left -= 1
+        self._runs_left -= 1
         self._runs += 1
         return Simulation(self._seed, settings or self._settings, plan=plan).run()
 
 
-def _before(plan: tuple[Fault, ...], end: float) -> tuple[Fault, ...]:
+def _faults_before(plan: tuple[Fault, ...], end: float) -> tuple[Fault, ...]:
     return tuple(fault for fault in plan if fault.at <= end)

@@ -4,7 +4,7 @@ It accepts exactly the statements that the dialects send (databases/postgresql, 
 table and a single balance that every branch updates. Acknowledged writes are durable, except where database_kinds.py
 reproduces a real server's misleading responses.
 
-Each commit and rollback is reported immediately to ``Effects`` (database_world.py).
+Each commit and rollback is reported immediately to ``DatabaseChecker`` (database_world.py).
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ from raftcoord.databases.programs import ConnectionLost, Result, SqlError, State
 from raftcoord.tools.sim.loop import Process, SimLoop
 
 if TYPE_CHECKING:
-    from raftcoord.tools.sim.database_world import Effects
+    from raftcoord.tools.sim.database_world import DatabaseChecker
 
-_DELAY_S: Final = 0.001
+_LATENCY_S_MAX: Final = 0.001
 """Maximum one-way network delay between client and server (s)."""
 
-_NOTICED_S: Final = 0.1
+_DISCONNECT_DETECTION_S_MAX: Final = 0.1
 """The longest time until the server notices that a session has ended (s)."""
 
 UPDATE: Final = "UPDATE account SET amount = amount + "
@@ -57,7 +57,7 @@ class SimBranch:
         self.listed = True
 
 
-class SimView(NamedTuple):
+class SimSnapshot(NamedTuple):
     """The data that a transaction with a snapshot sees."""
 
     amount: int
@@ -77,22 +77,22 @@ class SimConnection:
         """The open transaction of this connection."""
         self.locks: set[str] = set()
         """Named locks that this session holds. They are released when the session ends."""
-        self.view: SimView | None = None
+        self.view: SimSnapshot | None = None
         """The snapshot that this connection reads from."""
         self._waiting: Any = None
-        process.on_kill.append(self._leave)
+        process.on_kill.append(self._notify_disconnect)
 
     async def ask(self, statement: Statement) -> Result:
         """Send a statement to the server. Raises SqlError or ConnectionLost."""
-        if not self.open or not self.server.runs:
-            self.lost()
+        if not self.open or not self.server.is_running:
+            self.mark_closed()
             raise ConnectionLost("the connection to the simulated database is closed")
         loop = self.server.loop
         self._waiting = answer = loop.create_future()
         loop.at(loop.now + self.server.delay(), self.server.process, self.server.receive, self, statement)
         return await answer  # type: ignore[no-any-return]
 
-    def answered(self, result: Result | SqlError) -> None:
+    def deliver_response(self, result: Result | SqlError) -> None:
         """Deliver the server's response to the waiting caller."""
         answer, self._waiting = self._waiting, None
         if answer is None or answer.done():
@@ -102,7 +102,7 @@ class SimConnection:
         else:
             answer.set_result(result)
 
-    def lost(self) -> None:
+    def mark_closed(self) -> None:
         """Mark the connection as closed and fail any pending statement."""
         self.open = False
         answer, self._waiting = self._waiting, None
@@ -112,11 +112,11 @@ class SimConnection:
     def hang_up(self) -> None:
         """Close the connection from the client's side."""
         if self.open:
-            self._leave()
-            self.lost()
+            self._notify_disconnect()
+            self.mark_closed()
 
-    def _leave(self) -> None:
-        self.server.left(self)
+    def _notify_disconnect(self) -> None:
+        self.server.on_disconnect(self)
 
 
 class SimServer:
@@ -127,7 +127,7 @@ class SimServer:
     statements: Table
     """Dialect-specific statement handlers, which are tried before the common ones."""
 
-    def __init__(self, loop: SimLoop, name: str, rng: random.Random, effects: Effects, epoch_ms: int) -> None:
+    def __init__(self, loop: SimLoop, name: str, rng: random.Random, effects: DatabaseChecker, epoch_ms: int) -> None:
         self.loop = loop
         self.name = name
         self.amount = 0
@@ -145,17 +145,17 @@ class SimServer:
         self._connections: dict[SimConnection, None] = {}
 
     @property
-    def runs(self) -> bool:
+    def is_running(self) -> bool:
         """Whether the server is running."""
         return self.process.alive
 
     def delay(self) -> float:
         """Return a random network delay for the next message (s)."""
-        return self.rng.random() * _DELAY_S
+        return self.rng.random() * _LATENCY_S_MAX
 
     def connect(self, process: Process, by: str) -> SimConnection:
         """Open a connection for ``process``. Raises ConnectionLost if the server is down."""
-        if not self.runs:
+        if not self.is_running:
             raise ConnectionLost("the simulated database does not run")
         made = SimConnection(self, process, by)
         self._connections[made] = None
@@ -167,13 +167,13 @@ class SimServer:
         """Kill the server. Unprepared transactions are rolled back, and all sessions end."""
         self.process.kill()
         for connection in list(self._connections):
-            self._forget(connection, "server")
-            self.loop.at(self.loop.now + self.delay(), connection.process, connection.lost)
+            self._release_branch(connection, "server")
+            self.loop.at(self.loop.now + self.delay(), connection.process, connection.mark_closed)
         self._connections.clear()
 
     def start(self) -> None:
         """Restart the server, which makes all prepared branches visible again."""
-        if not self.runs:
+        if not self.is_running:
             self.process = Process(self.loop, self.name)
             for branch in self.prepared.values():
                 branch.listed, branch.gone_at = True, float("-inf")
@@ -186,18 +186,18 @@ class SimServer:
         """Cancel the fault scheduled by ``arm``."""
         self._armed = None
 
-    def left(self, connection: SimConnection) -> None:
+    def on_disconnect(self, connection: SimConnection) -> None:
         """Handle a client disconnect, which the server detects after a short random delay."""
         if connection in self._connections:
-            when = self.loop.now + self.rng.random() * _NOTICED_S
-            self.loop.at(when, self.process, self._noticed, connection)
+            when = self.loop.now + self.rng.random() * _DISCONNECT_DETECTION_S_MAX
+            self.loop.at(when, self.process, self._end_session, connection)
 
-    def _noticed(self, connection: SimConnection) -> None:
+    def _end_session(self, connection: SimConnection) -> None:
         if connection in self._connections:
             del self._connections[connection]
-            self._forget(connection, connection.by)
+            self._release_branch(connection, connection.by)
 
-    def _forget(self, connection: SimConnection, by: str) -> None:
+    def _release_branch(self, connection: SimConnection, by: str) -> None:
         branch, connection.branch = connection.branch, None
         if branch is None:
             return
@@ -212,31 +212,31 @@ class SimServer:
         """Execute a statement, after any that are pipelined ahead of it, and send the response."""
         if connection not in self._connections:
             return
-        ends = self._ends_now()
+        ends = self._take_due_fault()
         if ends is not None and self.rng.random() < 0.5:
             ends()
-            if self.runs:  # a suspended server executes this statement first when it continues
+            if self.is_running:  # a suspended server executes this statement first when it continues
                 self.loop.at(self.loop.now, self.process, self.receive, connection, statement)
             return
         result: Result | SqlError
         try:
             for sql in statement.ahead:
-                self._carry_out(connection, sql)
-            result = self._carry_out(connection, statement.sql)
+                self._execute_sql(connection, sql)
+            result = self._execute_sql(connection, statement.sql)
         except SqlError as error:
             result = error
         if ends is not None:
             ends()
-        if self.runs and not self.process.paused:
-            self._answer(connection, result)
-        elif self.runs:
-            self.process.call(self._answer, connection, result)
+        if self.is_running and not self.process.paused:
+            self._send_response(connection, result)
+        elif self.is_running:
+            self.process.call(self._send_response, connection, result)
 
-    def _answer(self, connection: SimConnection, result: Result | SqlError) -> None:
+    def _send_response(self, connection: SimConnection, result: Result | SqlError) -> None:
         """Schedule the response in the client's process, so that delivery survives a server crash."""
-        self.loop.at(self.loop.now + self.delay(), connection.process, connection.answered, result)
+        self.loop.at(self.loop.now + self.delay(), connection.process, connection.deliver_response, result)
 
-    def _ends_now(self) -> Callable[[], None] | None:
+    def _take_due_fault(self) -> Callable[[], None] | None:
         """Count one statement and return the armed fault if it is now due, else None."""
         if self._armed is None:
             return None
@@ -244,8 +244,8 @@ class SimServer:
         self._armed = None if passes <= 0 else (passes - 1, ends)
         return ends if passes <= 0 else None
 
-    def _carry_out(self, connection: SimConnection, sql: str) -> Result:
-        for pattern, carry_out in (*self.statements, *_COMMON):
+    def _execute_sql(self, connection: SimConnection, sql: str) -> Result:
+        for pattern, carry_out in (*self.statements, *_COMMON_HANDLERS):
             found = pattern.match(sql)
             if found is not None:
                 return carry_out(self, connection, *found.groups())
@@ -253,41 +253,41 @@ class SimServer:
 
     # -- statements common to both dialects -----------------------------------------------------------------------
 
-    def _work(self, connection: SimConnection, amount: str) -> Result:
-        branch = self.begun(connection)
+    def _update_balance(self, connection: SimConnection, amount: str) -> Result:
+        branch = self.ensure_transaction(connection)
         branch.amount += int(amount)
         branch.has_written = True
-        return done(1)
+        return command_result(1)
 
-    def _read(self, connection: SimConnection) -> Result:
+    def _read_balance(self, connection: SimConnection) -> Result:
         if connection.view is not None:
-            return rows([(connection.view.amount,)])
-        return rows([(self.amount + self.begun(connection).amount,)])
+            return query_result([(connection.view.amount,)])
+        return query_result([(self.amount + self.ensure_transaction(connection).amount,)])
 
-    def take_view(self, connection: SimConnection) -> Result:
+    def take_snapshot(self, connection: SimConnection) -> Result:
         """Create a snapshot of the data that is committed now."""
-        connection.view = connection.view or SimView(self.amount, frozenset(self.marks))
-        return done(0)
+        connection.view = connection.view or SimSnapshot(self.amount, frozenset(self.marks))
+        return command_result(0)
 
-    def _whose(self, connection: SimConnection) -> Result:
-        return rows(self.owner_rows())
+    def _select_owner(self, connection: SimConnection) -> Result:
+        return query_result(self.owner_rows())
 
-    def _whose_view(self, connection: SimConnection) -> Result:
+    def _select_owner_in_snapshot(self, connection: SimConnection) -> Result:
         """Create the snapshot at the first read of a table."""
-        self.take_view(connection)
-        return rows([(gid, 0) for (gid,) in self.owner_rows()])
+        self.take_snapshot(connection)
+        return query_result([(gid, 0) for (gid,) in self.owner_rows()])
 
-    def _back_to_savepoint(self, connection: SimConnection) -> Result:
+    def _roll_back_to_savepoint(self, connection: SimConnection) -> Result:
         if connection.view is None:
             raise SqlError("", "there is no such savepoint")
-        return done(0)
+        return command_result(0)
 
-    def end_view(self, connection: SimConnection) -> Result:
+    def release_snapshot(self, connection: SimConnection) -> Result:
         """Release the snapshot."""
         connection.view = None
-        return done(0)
+        return command_result(0)
 
-    def begun(self, connection: SimConnection) -> SimBranch:
+    def ensure_transaction(self, connection: SimConnection) -> SimBranch:
         """Return the connection's open transaction, beginning one if necessary."""
         if connection.branch is None:
             connection.branch = SimBranch("", connection)
@@ -300,7 +300,7 @@ class SimServer:
         if branch.marked is not None:
             self.marks[branch.marked] = self.loop.now
         self._effects.on_commit(self, branch.gid, by, prepared=was_prepared)
-        return done(0)
+        return command_result(0)
 
     def revert(self, branch: SimBranch) -> None:
         """Simulate a lost commit by returning the branch to the prepared state."""
@@ -315,13 +315,13 @@ class SimServer:
         """Roll the branch back, whether it is prepared or not."""
         self.prepared.pop(branch.gid, None)
         self._effects.on_rollback(self, branch.gid, by)
-        return done(0)
+        return command_result(0)
 
     def prepare(self, branch: SimBranch) -> Result:
         """Prepare the branch."""
         branch.prepared_at = self.loop.now
         self.prepared[branch.gid] = branch
-        return done(0, "PREPARE TRANSACTION")
+        return command_result(0, "PREPARE TRANSACTION")
 
     def owner_rows(self) -> list[tuple[str]]:
         """Return the marker rows that identify the owning cluster."""
@@ -330,62 +330,65 @@ class SimServer:
     def add_mark(self, connection: SimConnection, gid: str) -> Result:
         """Insert a marker outside any branch."""
         self.marks.setdefault(gid, self.loop.now)
-        return done(1)
+        return command_result(1)
 
-    def _mark_of(self, connection: SimConnection, gid: str) -> Result:
-        return rows([(1,)] if gid in self.marks else [])
+    def _select_marker(self, connection: SimConnection, gid: str) -> Result:
+        return query_result([(1,)] if gid in self.marks else [])
 
-    def _marks_of(self, connection: SimConnection, listed: str) -> Result:
+    def _select_markers(self, connection: SimConnection, listed: str) -> Result:
         seen = self.marks if connection.view is None else connection.view.marks
-        return rows([(gid,) for gid in re.findall(r"'([^']+)'", listed) if gid in seen])
+        return query_result([(gid,) for gid in re.findall(r"'([^']+)'", listed) if gid in seen])
 
-    def _covers(self, connection: SimConnection, head: str, gid: str, since_ms: str) -> Result:
+    def _select_marker_coverage(self, connection: SimConnection, head: str, gid: str, since_ms: str) -> Result:
         older = any(head <= mark < gid for mark in self.marks)
         named = [at for mark, at in self.marks.items() if mark == owners.SINCE or owners.FIRST <= mark < owners.LAST]
-        return rows([(older or any(self._epoch_ms + at * 1000 < int(since_ms) for at in named),)])
+        return query_result([(older or any(self._epoch_ms + at * 1000 < int(since_ms) for at in named),)])
 
-    def _next_mark(self, connection: SimConnection, first: str, last: str, skipped: str) -> Result:
+    def _select_marker_at_offset(self, connection: SimConnection, first: str, last: str, skipped: str) -> Result:
         found = sorted(mark for mark in self.marks if first <= mark < last)
-        return rows([(mark,) for mark in found[int(skipped) :][:1]])
+        return query_result([(mark,) for mark in found[int(skipped) :][:1]])
 
     def delete_marks(self, connection: SimConnection, first: str, last: str, limit: str | None = None) -> Result:
         """Delete up to ``limit`` markers (default: all) in the range [``first``, ``last``)."""
         gone = sorted(mark for mark in self.marks if first <= mark < last)[: None if limit is None else int(limit)]
         for mark in gone:
             del self.marks[mark]
-        return done(len(gone))
+        return command_result(len(gone))
 
 
-def done(touched: int, tag: str | None = None) -> Result:
+def command_result(touched: int, tag: str | None = None) -> Result:
     """Build the result of a statement that returns no rows."""
     return Result([], tag, touched)
 
 
-def rows(found: list[Any]) -> Result:
+def query_result(found: list[Any]) -> Result:
     """Build a query result from the given rows."""
     return Result(found, None, len(found))
 
 
-def table(*entries: tuple[str, Callable[..., Result]]) -> Table:
+def compile_handlers(*entries: tuple[str, Callable[..., Result]]) -> Table:
     """Compile (SQL pattern, handler) pairs into a dispatch table."""
     return tuple((re.compile(pattern, re.DOTALL), carry_out) for pattern, carry_out in entries)
 
 
-_COMMON: Final = table(
-    (rf"{re.escape(UPDATE)}(-?\d+)$", SimServer._work),
-    (rf"{re.escape(READ)}$", SimServer._read),
-    (r"SET TRANSACTION ISOLATION LEVEL REPEATABLE READ(?:, READ ONLY)?$", lambda server, connection: done(0)),
-    (r"SAVEPOINT raftcoord_seen$", lambda server, connection: done(0)),
-    (r"ROLLBACK TO SAVEPOINT raftcoord_seen$", SimServer._back_to_savepoint),
-    (r"SELECT gid, .* FROM raftcoord[._]marks WHERE gid >= 'is\.' AND gid < 'is/'$", SimServer._whose_view),
-    (r"SELECT gid FROM raftcoord[._]marks WHERE gid >= 'is\.' AND gid < 'is/'$", SimServer._whose),
-    (r"SELECT gid FROM raftcoord[._]marks WHERE gid >= 'is\.\w+\.' .* AS other$", SimServer._whose),
-    (r"SELECT 1 FROM raftcoord[._]marks WHERE gid = '([^']+)'(?: LOCK IN SHARE MODE)?$", SimServer._mark_of),
-    (r"SELECT gid FROM raftcoord[._]marks WHERE gid IN \((.*)\)$", SimServer._marks_of),
-    (r"SELECT EXISTS .*?gid >= '([^']+)' AND gid < '([^']+)'.*\* 1000 < (\d+)\)$", SimServer._covers),
+_COMMON_HANDLERS: Final = compile_handlers(
+    (rf"{re.escape(UPDATE)}(-?\d+)$", SimServer._update_balance),
+    (rf"{re.escape(READ)}$", SimServer._read_balance),
+    (r"SET TRANSACTION ISOLATION LEVEL REPEATABLE READ(?:, READ ONLY)?$", lambda server, connection: command_result(0)),
+    (r"SAVEPOINT raftcoord_seen$", lambda server, connection: command_result(0)),
+    (r"ROLLBACK TO SAVEPOINT raftcoord_seen$", SimServer._roll_back_to_savepoint),
+    (
+        r"SELECT gid, .* FROM raftcoord[._]marks WHERE gid >= 'is\.' AND gid < 'is/'$",
+        SimServer._select_owner_in_snapshot,
+    ),
+    (r"SELECT gid FROM raftcoord[._]marks WHERE gid >= 'is\.' AND gid < 'is/'$", SimServer._select_owner),
+    (r"SELECT gid FROM raftcoord[._]marks WHERE gid >= 'is\.\w+\.' .* AS other$", SimServer._select_owner),
+    (r"SELECT 1 FROM raftcoord[._]marks WHERE gid = '([^']+)'(?: LOCK IN SHARE MODE)?$", SimServer._select_marker),
+    (r"SELECT gid FROM raftcoord[._]marks WHERE gid IN \((.*)\)$", SimServer._select_markers),
+    (r"SELECT EXISTS .*?gid >= '([^']+)' AND gid < '([^']+)'.*\* 1000 < (\d+)\)$", SimServer._select_marker_coverage),
     (
         r"SELECT gid FROM raftcoord[._]marks WHERE gid >= '([^']+)' AND gid < '([^']+)' "
         r"ORDER BY gid LIMIT 1 OFFSET (\d+)$",
-        SimServer._next_mark,
+        SimServer._select_marker_at_offset,
     ),
 )

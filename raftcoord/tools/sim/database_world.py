@@ -6,7 +6,7 @@
     resolvers    one or two processes with the real resolver, which has a thread for each server (blocking.py)
     readers      programs that read both databases in one snapshot (programs.py), if the settings ask for them
 
-``Effects`` has the rules for them. At the end, no branch of this cluster may be prepared, and the total of the money
+``DatabaseChecker`` checks them. At the end, no branch of this cluster may be prepared, and the total of the money
 must be unchanged.
 """
 
@@ -29,29 +29,29 @@ from raftcoord.databases.session import DriverSession
 from raftcoord.errors import RaftcoordError
 from raftcoord.resolver.handoff import ANSWER_S, RETRY_S
 from raftcoord.resolver.resource import Resource
-from raftcoord.tools.sim.blocking import Blocking, BlockingClient
+from raftcoord.tools.sim.blocking import BlockingClient, BlockingRunner
 from raftcoord.tools.sim.database import SimBranch, SimServer
 from raftcoord.tools.sim.database_kinds import MariaDbServer, PostgreSqlServer
-from raftcoord.tools.sim.events import note
+from raftcoord.tools.sim.events import emit_note
 from raftcoord.tools.sim.fault import PROGRAMS, RESOLVERS, SERVERS
 from raftcoord.tools.sim.invariants import Invariants
-from raftcoord.tools.sim.living_programs import LivingPrograms
+from raftcoord.tools.sim.living_programs import RunningProgramChecker
 from raftcoord.tools.sim.loop import Process
 from raftcoord.tools.sim.models import ModelDecision
 from raftcoord.tools.sim.programs import Program, ResolverSession, SnapshotReader
 from raftcoord.tools.sim.world import EPOCH_MS, World
 from raftcoord.types import Branch, Payload, State, TxId, Verdict
 
-FOREIGN: Final = ("f00df00df00df00d", "00000000deadbeef")
+FOREIGN_CLUSTER_IDS: Final = ("f00df00df00df00d", "00000000deadbeef")
 """The ids of other clusters."""
 
-_RESTART_S: Final = 2.0
+_RESTART_DELAY_S: Final = 2.0
 """How soon an operator restarts a server that has lost a branch (s)."""
 
-_SAFETY_S: Final = (0.05, 1.2)
-_HANDED: Final = "outcome handed to a resolver"
+_RESOLVER_GRACE_CHOICES_S: Final = (0.05, 1.2)
+_HANDOFF_COUNTER: Final = "outcome handed to a resolver"
 
-_Handed = tuple[list[HandedOutcome], asyncio.Future[list[TxId]]]
+_HandoffBatch = tuple[list[HandedOutcome], asyncio.Future[list[TxId]]]
 
 
 class DatabaseWorld:
@@ -73,30 +73,30 @@ class DatabaseWorld:
         self._world = world
         self._invariants = invariants
         self._rng = world.rng("estate")
-        self.effects = Effects(invariants)
-        self.servers = {name: self._server(name) for name in SERVERS}
+        self.effects = DatabaseChecker(invariants)
+        self.servers = {name: self._create_server(name) for name in SERVERS}
         self.programs = list(PROGRAMS)
         self.resolvers = list(RESOLVERS[: 1 if self._rng.random() < 0.7 else 2])
         self.readers = [f"s{number}" for number in range(1, readers + 1)]
         self.outcomes: dict[str, int] = {}
-        self._safety_s = self._rng.choice(_SAFETY_S)
+        self._safety_s = self._rng.choice(_RESOLVER_GRACE_CHOICES_S)
         self.stopped = False
         """Whether programs have stopped starting new transactions."""
         self._pauses: dict[str, tuple[int, float]] = {}
         self.effects.watch(self.servers)
-        self.living = LivingPrograms(world.loop, invariants, self._safety_s == max(_SAFETY_S))
+        self.living = RunningProgramChecker(world.loop, invariants, self._safety_s == max(_RESOLVER_GRACE_CHOICES_S))
         invariants.on_command = self._on_command
 
     def _on_command(self, command: Command) -> None:
         self.effects.on_command(command)
         self.living.on_command(command)
 
-    def _server(self, name: str) -> SimServer:
+    def _create_server(self, name: str) -> SimServer:
         world = self._world
         kind = self._rng.choice((MariaDbServer, PostgreSqlServer))
         server = kind(world.loop, name, world.rng(f"server {name}"), self.effects, EPOCH_MS)
-        server.on_unlisted = self._unlisted
-        for cluster in FOREIGN:
+        server.on_unlisted = self._on_branch_lost
+        for cluster in FOREIGN_CLUSTER_IDS:
             gid = str(gids.make(cluster, TxId.new(EPOCH_MS, self._rng.randbytes(10)), name))
             server.prepared[gid] = SimBranch(gid, None)
         return server
@@ -108,20 +108,20 @@ class DatabaseWorld:
     def start_process(self, name: str) -> None:
         """Start a server, a program or a resolver that is down."""
         if name in self.servers:
-            if not self.servers[name].runs:
+            if not self.servers[name].is_running:
                 self._world.log(name, "starts")
                 self.servers[name].start()
             return
         machine = self._world.machines.get(name)
-        if machine is not None and machine.runs:
+        if machine is not None and machine.is_running:
             return
         process, client = self._world.client(name)
         self._world.log(name, f"starts (life {self._world.machines[name].lives})")
         rng = self._world.rng(f"{name} {self._world.machines[name].lives} work")
         if name in self.programs:
-            process.spawn(Program(self, process, client, rng).live(), "work")
+            process.spawn(Program(self, process, client, rng).run_until_stopped(), "work")
         elif name in self.readers:
-            process.spawn(SnapshotReader(self, process, client, rng).live(), "work")
+            process.spawn(SnapshotReader(self, process, client, rng).run_until_stopped(), "work")
         else:
             client._settings.resolves = tuple(self.servers) if self.joins else ()
             for server in self.servers.values():
@@ -137,7 +137,7 @@ class DatabaseWorld:
             if resource.trouble.startswith("a bug"):
                 self._world.broken(f"{process.name}: the resolver of {server.name}: {resource.trouble}")
 
-        def look(blocking: Blocking) -> None:
+        def sweep_forever(blocking: BlockingRunner) -> None:
             resource = Resource(
                 ResourceConfig(Branch(server.name), f"{server.kind}://app@{server.name}/{server.name}"),
                 frozenset(self.servers),
@@ -150,7 +150,7 @@ class DatabaseWorld:
                 bounds=self._world.small_limits.resolver,
             )
             # Some resolvers do not poll, like those of an earlier release.
-            pollers = _Pollers(process, client, resource) if self.joins and rng.random() < 0.8 else None
+            pollers = _OutcomePollers(process, client, resource) if self.joins and rng.random() < 0.8 else None
             while True:
                 pause_s = resource.step()
                 check(resource)
@@ -162,9 +162,9 @@ class DatabaseWorld:
                     outcomes, done = handed
                     done.set_result(resource.carry_out(outcomes))
                     check(resource)
-                    self.outcomes[_HANDED] = self.outcomes.get(_HANDED, 0) + len(outcomes)
+                    self.outcomes[_HANDOFF_COUNTER] = self.outcomes.get(_HANDOFF_COUNTER, 0) + len(outcomes)
 
-        blocking = Blocking(look)
+        blocking = BlockingRunner(sweep_forever)
         await blocking.run()
 
     # -- faults ---------------------------------------------------------------------------------------------------
@@ -173,12 +173,12 @@ class DatabaseWorld:
         """Suspend a program for ``seconds`` once it has passed ``passes`` more crash points."""
         self._pauses[name] = (passes, seconds)
 
-    def away(self, name: str, seconds: float) -> None:
+    def kill_and_restart(self, name: str, seconds: float) -> None:
         """Kill a server, program or resolver, and restart it after ``seconds``."""
         if self.kill(name):
             self._world.loop.after(seconds, self.start_process, name)
 
-    def still(self, name: str, seconds: float) -> None:
+    def suspend_for(self, name: str, seconds: float) -> None:
         """Suspend a server, program or resolver for ``seconds``."""
         self.pause(name)
         self._world.loop.after(seconds, self.resume, name)
@@ -187,8 +187,8 @@ class DatabaseWorld:
         """Kill a server, a program or a resolver. Returns whether it was running."""
         if name not in self.servers:
             machine = self._world.machines.get(name)
-            return machine is not None and machine.runs and self._world.kill(name)
-        if not self.servers[name].runs:
+            return machine is not None and machine.is_running and self._world.kill(name)
+        if not self.servers[name].is_running:
             return False
         self._world.log(name, "is killed")
         self.servers[name].kill()
@@ -211,9 +211,9 @@ class DatabaseWorld:
             self._world.log(name, "continues")
             self.servers[name].process.resume()
 
-    def point(self, process: Process, label: str) -> None:
+    def on_crash_point(self, process: Process, label: str) -> None:
         """Kill or suspend a program at the crash point ``label`` if a fault is due there."""
-        self._world.at_point(process, label)
+        self._world.hit_crash_point(process, label)
         armed = self._pauses.get(process.name)
         if armed is None:
             return
@@ -222,7 +222,7 @@ class DatabaseWorld:
             self._pauses[process.name] = (passes - 1, seconds)
             return
         del self._pauses[process.name]
-        self.still(process.name, seconds)
+        self.suspend_for(process.name, seconds)
 
     def heal(self) -> None:
         """Stop all faults and all new transactions."""
@@ -236,10 +236,10 @@ class DatabaseWorld:
             if name not in self.servers:
                 self._world.set_clock(name, 0)
 
-    def _unlisted(self, server: SimServer, gid: str) -> None:
+    def _on_branch_lost(self, server: SimServer, gid: str) -> None:
         """Schedule a restart of a MariaDB server that has lost a branch, as the damage report advises."""
         self.effects.on_unlisted(server, gid)
-        self._world.loop.after(_RESTART_S * (0.5 + self._rng.random()), self._restart, server.name)
+        self._world.loop.after(_RESTART_DELAY_S * (0.5 + self._rng.random()), self._restart, server.name)
 
     def _restart(self, name: str) -> None:
         self.kill(name)
@@ -247,10 +247,10 @@ class DatabaseWorld:
 
     # -- final checks ---------------------------------------------------------------------------------------------
 
-    def unsettled(self) -> str:
+    def describe_pending_work(self) -> str:
         """Describe the first stopped server or still-prepared branch, or return "" if there is none."""
         for server in self.servers.values():
-            if not server.runs:
+            if not server.is_running:
                 return f"{server.name} does not run"
             for gid in server.prepared:
                 if self.effects.is_ours(gid):
@@ -261,19 +261,21 @@ class DatabaseWorld:
         """Check the totals and the outcomes."""
         for server in self.servers.values():
             left = [gid for gid in server.prepared if not self.effects.is_ours(gid)]
-            self._invariants.must(len(left) == len(FOREIGN), "foreign", f"{server.name} holds {left} of other clusters")
+            self._invariants.must(
+                len(left) == len(FOREIGN_CLUSTER_IDS), "foreign", f"{server.name} holds {left} of other clusters"
+            )
         total = sum(server.amount for server in self.servers.values())
         self._invariants.must(total == 0, "together", f"the databases hold {total}, and had 0")
         self.effects.audit()
 
-    def read_together(self, program: str, shown: Mapping[str, int]) -> None:
+    def check_snapshot(self, program: str, shown: Mapping[str, int]) -> None:
         """Check that a cross-database snapshot shows each transaction completely or not at all."""
         what = f"a snapshot of {program} shows one side only: {dict(shown)}"
         self._invariants.must(sum(shown.values()) == 0, "together", what)
         outcome = "snapshot read" if shown else "snapshot not in time"
         self.outcomes[outcome] = self.outcomes.get(outcome, 0) + 1
 
-    def counted(self, program: str, txid: TxId, outcome: str) -> None:
+    def record_outcome(self, program: str, txid: TxId, outcome: str) -> None:
         """Log and count the transaction outcome that a program received."""
         self.effects.log(program, f"its transaction ends: {outcome}", txid)
         self.outcomes[f"block {outcome}"] = self.outcomes.get(f"block {outcome}", 0) + 1
@@ -288,7 +290,7 @@ class DatabaseWorld:
         }
 
 
-class _Pollers:
+class _OutcomePollers:
     """Runs the polling threads of resolver/handoff.py as tasks. Polled outcomes are applied between sweeps."""
 
     def __init__(self, process: Process, client: AsyncClient, resource: Resource) -> None:
@@ -296,9 +298,9 @@ class _Pollers:
         self._requests = client._requests
         self._resource = resource
         self._links: list[Link] = []
-        self._handed: asyncio.Queue[_Handed] = asyncio.Queue()
+        self._handed: asyncio.Queue[_HandoffBatch] = asyncio.Queue()
 
-    async def next(self, until: float) -> _Handed | None:
+    async def next(self, until: float) -> _HandoffBatch | None:
         """Return the next batch of outcomes and a future for the finished txids, or None at the deadline ``until``."""
         for link in self._requests.nodes.links:
             if self._resource.takes_outcomes and link not in self._links:
@@ -324,7 +326,7 @@ class _Pollers:
                 done = await finished
 
 
-class Effects:
+class DatabaseChecker:
     """Compares the outcome of each branch in a simulated database with the ledger.
 
     together      A branch is committed only if the ledger has decided COMMIT and names the branch. It is rolled back
@@ -345,7 +347,7 @@ class Effects:
         self.by_resolver = {Verdict.COMMIT: 0, Verdict.ABORT: 0}
         self._invariants = invariants
         self._committed: set[tuple[TxId, str]] = set()
-        self._alone: dict[TxId, str] = {}
+        self._one_phase_commits: dict[TxId, str] = {}
         """Branches that were committed without being prepared: at most one in each transaction."""
         self._rolled_back: set[tuple[TxId, str]] = set()
         self._aborted: set[TxId] = set()
@@ -355,7 +357,7 @@ class Effects:
 
     def log(self, who: str, what: str, txid: TxId | None) -> None:
         """Add an event from the server or program ``who`` to the transaction's timeline."""
-        note(self._invariants.events, who, what, txid)
+        emit_note(self._invariants.events, who, what, txid)
 
     def watch(self, servers: dict[str, SimServer]) -> None:
         """Register ``servers`` with the invariant checker and subscribe to decisions."""
@@ -373,7 +375,7 @@ class Effects:
     def is_ours(self, gid: str) -> bool:
         """Return whether the gid belongs to this cluster."""
         read = gids.parse(gid)
-        return read is not None and read.cluster not in FOREIGN
+        return read is not None and read.cluster not in FOREIGN_CLUSTER_IDS
 
     # -- server events --------------------------------------------------------------------------------------------
 
@@ -389,11 +391,11 @@ class Effects:
         if prepared:
             known = self._invariants.model.decided.get(txid)
             good = known is not None and known.verdict is Verdict.COMMIT and name in known.branches
-            says = self._invariants.says(txid)
+            says = self._invariants.describe_decision(txid)
             must(good, "together", f"a {by} committed {name}, and the ledger says {says}", txid)
             self.by_resolver[Verdict.COMMIT] += by == "resolver"
         must(prepared or txid not in self.read, "together", f"{name} was committed without a decision", txid)
-        alone = prepared or self._alone.setdefault(txid, name) == name
+        alone = prepared or self._one_phase_commits.setdefault(txid, name) == name
         must(alone, "together", f"{name} was committed without a decision, and not alone", txid)
         self._committed.add((txid, name))
 
@@ -411,7 +413,12 @@ class Effects:
         if by == "resolver":
             good = good and (known is not None or model.state(txid) is State.FORGOTTEN)
             self.by_resolver[Verdict.ABORT] += 1
-        must(good, "together", f"a {by} rolled {name} back, and the ledger says {self._invariants.says(txid)}", txid)
+        must(
+            good,
+            "together",
+            f"a {by} rolled {name} back, and the ledger says {self._invariants.describe_decision(txid)}",
+            txid,
+        )
         reported = (txid, name) in self._reported
         must(not reported, "together", f"a {by} rolled {name} back, and its program received COMMITTED", txid)
         self._rolled_back.add((txid, name))
@@ -453,7 +460,7 @@ class Effects:
         """Record that a program received COMMITTED for the branches in ``written``."""
         self._reported.update((txid, name) for name in written)
 
-    def finished(self, txid: TxId, names: Iterable[str]) -> None:
+    def check_finished(self, txid: TxId, names: Iterable[str]) -> None:
         """Check that none of these branches is still prepared after a successful ``finish``."""
         for name in names:
             is_over = (txid, name) in self._committed or (txid, name) in self._rolled_back
@@ -463,9 +470,9 @@ class Effects:
         """Check, at the end of the run, that every branch reported as committed has actually committed."""
         for txid, name in sorted(self._reported - self._committed):
             what = f"a program received COMMITTED, and {name} does not have it"
-            self._invariants.must(self._invariants.carried_out(txid, name), "together", what, txid)
+            self._invariants.must(self._invariants.has_committed(txid, name), "together", what, txid)
 
-    def aborted(self, txid: TxId) -> None:
+    def on_reported_aborted(self, txid: TxId) -> None:
         """Check that a transaction reported as aborted has no COMMIT decision."""
         self._aborted.add(txid)
         known = self._invariants.model.decided.get(txid)

@@ -32,10 +32,10 @@ from raftcoord.storage.records import NodeState
 from raftcoord.storage.segment import SECTOR
 from raftcoord.tools.sim.loop import Killed, Process, SimLoop
 
-_WAL_HEAD: Final = 32
-_FRAME_HEAD: Final = 24
-_PAGE: Final = 4096
-_ASKS_SYNCED: Final = "PRAGMA synchronous"
+_WAL_HEADER_BYTES: Final = 32
+_FRAME_HEADER_BYTES: Final = 24
+_PAGE_BYTES: Final = 4096
+_SYNC_MODE_QUERY: Final = "PRAGMA synchronous"
 
 
 def wal_end(wal: Path, known: tuple[bytes, int] = (b"", 0)) -> tuple[bytes, int]:
@@ -49,22 +49,22 @@ def wal_end(wal: Path, known: tuple[bytes, int] = (b"", 0)) -> tuple[bytes, int]
     except FileNotFoundError:
         return b"", 0
     try:
-        head = os.pread(file, _WAL_HEAD, 0)
-        if len(head) < _WAL_HEAD or not any(head):
+        head = os.pread(file, _WAL_HEADER_BYTES, 0)
+        if len(head) < _WAL_HEADER_BYTES or not any(head):
             return b"", 0
-        salts, end = head[16:24], _WAL_HEAD
+        salts, end = head[16:24], _WAL_HEADER_BYTES
         if salts == known[0]:
             end = known[1]
         while True:
-            frame = os.pread(file, _FRAME_HEAD, end)
-            if len(frame) < _FRAME_HEAD or frame[8:16] != salts:
+            frame = os.pread(file, _FRAME_HEADER_BYTES, end)
+            if len(frame) < _FRAME_HEADER_BYTES or frame[8:16] != salts:
                 return salts, end
-            end += _FRAME_HEAD + _PAGE
+            end += _FRAME_HEADER_BYTES + _PAGE_BYTES
     finally:
         os.close(file)
 
 
-def _backfilled(directory: Path) -> int:
+def _count_checkpointed_frames(directory: Path) -> int:
     """Return the number of frames that a checkpoint has copied to node.db. The checkpoint syncs them before it copies
     them.
 
@@ -89,7 +89,7 @@ class SimJournalDisk(JournalDisk):
         self._directory = directory
         self._unsynced: dict[int, list[tuple[int, bytes]]] = {}
         if before is not None:
-            for path in _journal_in(directory):
+            for path in _list_journal_files(directory):
                 source = before._directory / path.name
                 self._unsynced[path.stat().st_ino] = before._unsynced.get(source.stat().st_ino, [])
 
@@ -112,9 +112,9 @@ class SimJournalDisk(JournalDisk):
         code, self.fails = (self.fails or (errno.EIO, 0.0))[0], None
         raise OSError(code, os.strerror(code))
 
-    def lose(self, copy: Path, rng: random.Random) -> None:
+    def drop_unsynced_writes(self, copy: Path, rng: random.Random) -> None:
         """Simulate a power cut in ``copy`` by reverting a random subset of the unsynced journal sectors."""
-        for path in _journal_in(self._directory):
+        for path in _list_journal_files(self._directory):
             with (copy / path.name).open("r+b") as file:
                 for at, before in reversed(self._unsynced.get(path.stat().st_ino, [])):
                     for part in range(0, len(before), SECTOR):
@@ -124,7 +124,7 @@ class SimJournalDisk(JournalDisk):
         self._unsynced.clear()
 
 
-def _journal_in(directory: Path) -> list[Path]:
+def _list_journal_files(directory: Path) -> list[Path]:
     return sorted(directory.glob("journal*"))
 
 
@@ -147,22 +147,25 @@ class SimDisk:
         self.on_failed: Callable[[Write], None] = lambda write: None
         self.on_installed: Callable[[SnapshotInfo], None] = lambda info: None
 
-    def about_to_commit(self, synced: bool) -> None:
+    def before_commit(self, synced: bool) -> None:
         """Record the synced WAL position before the first unsynced commit to node.db."""
         if not synced and self.all_synced:
             self.synced, self.all_synced = wal_end(self.wal, self.synced), False
 
-    def image(self, target: Path, rng: random.Random, *, power_cut: bool) -> None:
+    def write_crash_image(self, target: Path, rng: random.Random, *, power_cut: bool) -> None:
         """Copy the files to ``target`` for the next restart, dropping random unsynced data after a power cut."""
         _copy(self.directory, target)
         if power_cut:
-            self.journal.lose(target, rng)
+            self.journal.drop_unsynced_writes(target, rng)
         if power_cut and not self.all_synced:
             salts, end = wal_end(self.wal)
-            kept = self.synced[1] if salts == self.synced[0] else _WAL_HEAD
-            kept = max(kept, _WAL_HEAD + _backfilled(self.directory) * (_FRAME_HEAD + _PAGE))
+            kept = self.synced[1] if salts == self.synced[0] else _WAL_HEADER_BYTES
+            kept = max(
+                kept,
+                _WAL_HEADER_BYTES + _count_checkpointed_frames(self.directory) * (_FRAME_HEADER_BYTES + _PAGE_BYTES),
+            )
             if end > kept:
-                _cut(target / "node.db-wal", kept, end, rng)
+                _drop_unsynced_tail(target / "node.db-wal", kept, end, rng)
 
 
 def _copy(source: Path, target: Path) -> None:
@@ -172,7 +175,7 @@ def _copy(source: Path, target: Path) -> None:
             shutil.copyfile(file, target / file.name)
 
 
-def _cut(path: Path, synced: int, end: int, rng: random.Random) -> None:
+def _drop_unsynced_tail(path: Path, synced: int, end: int, rng: random.Random) -> None:
     """Zero all, part or none of a write-ahead log's unsynced tail, at random."""
     kept = synced + rng.choice((0, rng.randrange(end - synced + 1), end - synced))
     with path.open("r+b") as wal:
@@ -180,21 +183,21 @@ def _cut(path: Path, synced: int, end: int, rng: random.Random) -> None:
         wal.write(bytes(end - kept))
 
 
-def _syncs(connection: Any) -> bool:
+def _is_synchronous(connection: Any) -> bool:
     """Return whether a commit on this connection waits for the disk (PRAGMA synchronous FULL or higher)."""
-    return bool(connection.execute(_ASKS_SYNCED).fetchone()[0] >= 2)
+    return bool(connection.execute(_SYNC_MODE_QUERY).fetchone()[0] >= 2)
 
 
-def image_of_participant(
+def write_participant_crash_image(
     participant: Participant, source: Path, target: Path, rng: random.Random, *, power_cut: bool
 ) -> None:
     """Copy a participant's files for its next restart, dropping random unsynced data after a power cut."""
     _copy(source, target)
-    if power_cut and isinstance(participant, SqliteParticipant) and not _syncs(participant._file._db):
+    if power_cut and isinstance(participant, SqliteParticipant) and not _is_synchronous(participant._file._db):
         for wal in sorted(target.glob("*-wal")):
             _, end = wal_end(wal)
-            if end > _WAL_HEAD:
-                _cut(wal, _WAL_HEAD, end, rng)
+            if end > _WAL_HEADER_BYTES:
+                _drop_unsynced_tail(wal, _WAL_HEADER_BYTES, end, rng)
 
 
 class _FailingConnection:
@@ -208,7 +211,7 @@ class _FailingConnection:
 
     def execute(self, statement: str, *arguments: Any) -> Any:
         """Execute the statement, or raise the injected error when it is due."""
-        if statement in ("ROLLBACK", _ASKS_SYNCED):
+        if statement in ("ROLLBACK", _SYNC_MODE_QUERY):
             return self.connection.execute(statement, *arguments)
         self._left -= 1
         if self._left < 0 or statement == "COMMIT":
@@ -224,7 +227,7 @@ class _FailingConnection:
         return getattr(self.connection, name)
 
 
-class _ShortOfRoom:
+class _FailingCommitConnection:
     """An SQLite connection of a participant whose commits fail while its disk is full."""
 
     def __init__(self, connection: sqlite3.Connection, code: Callable[[], int], rng: random.Random) -> None:
@@ -256,7 +259,7 @@ def fail_participant(participant: Participant | None, code: Callable[[], int], r
         return False
     # Error messages contain the path, which differs in each run.
     participant._file.path = Path(participant._file.path.name)
-    participant._file._db = _ShortOfRoom(participant._file._db, code, rng)  # type: ignore[assignment]
+    participant._file._db = _FailingCommitConnection(participant._file._db, code, rng)  # type: ignore[assignment]
     return True
 
 
@@ -282,8 +285,8 @@ class SimNodeDb(NodeDb):
                 yield
             return
         with super()._committing(state, synced=synced):
-            is_synced = synced and _syncs(self._writer)  # trust SQLite's setting, not only the argument
-            self.disk.about_to_commit(is_synced)
+            is_synced = synced and _is_synchronous(self._writer)  # trust SQLite's setting, not only the argument
+            self.disk.before_commit(is_synced)
             yield
         self.disk.all_synced |= is_synced
 
@@ -366,13 +369,13 @@ class SimRunner(Runner):
         return delay * 50 if self._rng.random() < 0.01 else delay
 
 
-def flip_a_stored_bit(directory: Path, rng: random.Random) -> str:
+def flip_journal_bit(directory: Path, rng: random.Random) -> str:
     """Flip one bit in the journal of a stopped node. Returns a description, or "" if no segment holds data.
 
     Most of a journal is padding, so in half of the cases the function chooses a byte that is not zero. It skips
     files that hold only padding: a crash can leave a new segment without its first batch.
     """
-    files = [path for path in _journal_in(directory) if any(path.read_bytes())]
+    files = [path for path in _list_journal_files(directory) if any(path.read_bytes())]
     if not files:
         return ""
     path = rng.choice(files)

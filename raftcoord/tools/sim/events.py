@@ -90,18 +90,18 @@ class BranchAnswered:
     reply: Reply
 
 
-def observers() -> Observers:
+def create_observers() -> Observers:
     """Create the observer registry for a simulation. Observers consume no virtual time."""
     return Observers(lambda: 0.0)
 
 
-def note(events: Observers, who: str, what: str, txid: TxId | None = None, *, aloud: bool = False) -> None:
+def emit_note(events: Observers, who: str, what: str, txid: TxId | None = None, *, aloud: bool = False) -> None:
     """Emit a ``Noted`` event if any observer is attached."""
     if events.wanted:
         events.tell(Noted(who, what, txid, aloud))
 
 
-class _Listener(logging.Handler):
+class _LogForwarder(logging.Handler):
     def __init__(self, events: Observers) -> None:
         super().__init__(logging.INFO)
         self._events = events
@@ -111,11 +111,11 @@ class _Listener(logging.Handler):
 
 
 @contextmanager
-def listening(events: Observers | None) -> Iterator[None]:
+def capture_logs(events: Observers | None) -> Iterator[None]:
     """Redirect raftcoord's log records to ``events``, or suppress them if ``events`` is None."""
     logger = logging.getLogger("raftcoord")
     level, propagate = logger.level, logger.propagate
-    listener = logging.NullHandler() if events is None else _Listener(events)
+    listener = logging.NullHandler() if events is None else _LogForwarder(events)
     logger.setLevel(logging.CRITICAL + 1 if events is None else logging.INFO)
     logger.addHandler(listener)
     logger.propagate = False

@@ -15,16 +15,22 @@ PROGRAMS: Final = ("p1", "p2")
 RESOLVERS: Final = ("r1", "r2")
 """Machine names of the database servers, their client programs, and the resolvers (one or two per run)."""
 
-NODE_POINTS: Final = (
+NODE_CRASH_POINTS: Final = (
     *("before-stage", "after-stage", "before-sync", "in-sync", "after-sync", "before-apply", "after-apply"),
     *("before-send-peer", "after-send-peer", "before-send-participant", "after-send-participant"),
     *("before-send-reply", "after-send-reply"),
 )
-PARTICIPANT_POINTS: Final = ("before-prepare", "after-prepare", "before-commit", "after-commit", "before-send-reply")
-PROGRAM_POINTS: Final = ("before-statement", "after-statement", "before-send-reply", "after-send-reply")
+PARTICIPANT_CRASH_POINTS: Final = (
+    "before-prepare",
+    "after-prepare",
+    "before-commit",
+    "after-commit",
+    "before-send-reply",
+)
+PROGRAM_CRASH_POINTS: Final = ("before-statement", "after-statement", "before-send-reply", "after-send-reply")
 """Crash points at which a program can be killed."""
 
-FAILINGS: Final = ("slow", "fails", "nonsense", "repeats", "hangs up")
+HTTP_FAILURE_MODES: Final = ("slow", "fails", "nonsense", "repeats", "hangs up")
 """Failure modes of an HTTP service: a delay of up to 3 s, a 500, a malformed response, duplicate execution, or
 execution without a response.
 """
@@ -48,7 +54,7 @@ class Fault(NamedTuple):
         return f"{self.at:.3f}-{self.until:.3f} s {self.kind} {who} {self.label}".rstrip()
 
 
-class Draw(NamedTuple):
+class DrawContext(NamedTuple):
     """The input for drawing a fault: the random generator, the machines, and the time when faults end (s)."""
 
     rng: random.Random
@@ -58,13 +64,13 @@ class Draw(NamedTuple):
     resolvers: Sequence[str] = ()
 
 
-class Who(NamedTuple):
+class TargetSelector(NamedTuple):
     """The machines that a fault can target.
 
     ``names`` lists eligible machines or groups. ``how_many`` is the required number of targets, or None for any number.
     """
 
-    draw: Callable[[Draw], Sequence[str]]
+    draw: Callable[[DrawContext], Sequence[str]]
     names: tuple[str, ...]
     how_many: int | None = 1
 
@@ -77,40 +83,44 @@ NODES, PARTICIPANTS = "nodes", "participants"
 _MACHINES: Final = (NODES, PARTICIPANTS)
 
 
-def _machine(draw: Draw) -> str:
+def _pick_machine(draw: DrawContext) -> str:
     """Choose a machine; nodes are twice as likely."""
     return draw.rng.choice([*draw.nodes, *draw.nodes, *draw.participants])
 
 
-def _minority(draw: Draw) -> list[str]:
+def _pick_minority(draw: DrawContext) -> list[str]:
     return draw.rng.sample(list(draw.nodes), draw.rng.randint(1, (len(draw.nodes) - 1) // 2))
 
 
-def _instance(draw: Draw) -> list[str]:
+def _pick_instance(draw: DrawContext) -> list[str]:
     """Choose a participant instance, preferably of a multi-instance participant so that its work must fail over."""
     several = [name for name in draw.participants if "." in name or f"{name}.2" in draw.participants]
     return [draw.rng.choice(several or list(draw.participants))]
 
 
-def one_of(*names: str) -> Who:
+def one_of(*names: str) -> TargetSelector:
     """Return a target selector that picks one of the given machines."""
-    return Who(lambda draw: [draw.rng.choice(names)], names)
+    return TargetSelector(lambda draw: [draw.rng.choice(names)], names)
 
 
-NOBODY: Final = Who(lambda draw: (), _MACHINES, None)
-NODE: Final = Who(lambda draw: [draw.rng.choice(draw.nodes)], (NODES,))
-ALL_NODES: Final = Who(lambda draw: draw.nodes, _MACHINES, None)
-MINORITY: Final = Who(_minority, _MACHINES, None)
-MACHINE: Final = Who(lambda draw: [_machine(draw)], _MACHINES)
-MACHINES: Final = Who(lambda draw: [_machine(draw)], _MACHINES, None)
-MANY: Final = Who(lambda draw: [_machine(draw) for _ in range(draw.rng.randint(4, 10))], _MACHINES, None)
-PAIR: Final = Who(lambda draw: draw.rng.sample([*draw.nodes, *draw.participants], 2), _MACHINES, 2)
-PARTICIPANT: Final = Who(lambda draw: [draw.rng.choice(draw.participants)], (PARTICIPANTS,))
-INSTANCE: Final = Who(_instance, (PARTICIPANTS,))
+NO_TARGET: Final = TargetSelector(lambda draw: (), _MACHINES, None)
+NODE: Final = TargetSelector(lambda draw: [draw.rng.choice(draw.nodes)], (NODES,))
+ALL_NODES: Final = TargetSelector(lambda draw: draw.nodes, _MACHINES, None)
+MINORITY: Final = TargetSelector(_pick_minority, _MACHINES, None)
+MACHINE: Final = TargetSelector(lambda draw: [_pick_machine(draw)], _MACHINES)
+MACHINES: Final = TargetSelector(lambda draw: [_pick_machine(draw)], _MACHINES, None)
+MANY_MACHINES: Final = TargetSelector(
+    lambda draw: [_pick_machine(draw) for _ in range(draw.rng.randint(4, 10))], _MACHINES, None
+)
+MACHINE_PAIR: Final = TargetSelector(lambda draw: draw.rng.sample([*draw.nodes, *draw.participants], 2), _MACHINES, 2)
+PARTICIPANT: Final = TargetSelector(lambda draw: [draw.rng.choice(draw.participants)], (PARTICIPANTS,))
+INSTANCE: Final = TargetSelector(_pick_instance, (PARTICIPANTS,))
 PROGRAM: Final = one_of(*PROGRAMS)
 SERVER: Final = one_of(*SERVERS)
-RESOLVER: Final = Who(lambda draw: [draw.rng.choice(draw.resolvers)], RESOLVERS)
-DATABASE_CLIENT: Final = Who(lambda draw: [draw.rng.choice([*PROGRAMS, *draw.resolvers])], (*PROGRAMS, *RESOLVERS))
+RESOLVER: Final = TargetSelector(lambda draw: [draw.rng.choice(draw.resolvers)], RESOLVERS)
+DATABASE_CLIENT: Final = TargetSelector(
+    lambda draw: [draw.rng.choice([*PROGRAMS, *draw.resolvers])], (*PROGRAMS, *RESOLVERS)
+)
 
 VALUE_MAX: Final = 1e9
 
@@ -118,24 +128,24 @@ VALUE_MAX: Final = 1e9
 class FaultValue(NamedTuple):
     """A fault's numeric parameter: its random generator and its valid range."""
 
-    draw: Callable[[Draw], float]
+    draw: Callable[[DrawContext], float]
     lowest: float = 0.0
     highest: float = VALUE_MAX
 
 
-def some(*values: float, highest: float = VALUE_MAX) -> FaultValue:
+def value_choice(*values: float, highest: float = VALUE_MAX) -> FaultValue:
     """Return a fault parameter that picks one of the given values."""
     return FaultValue(lambda draw: draw.rng.choice(values) if len(values) > 1 else values[0], 0.0, highest)
 
 
 BELOW_1: Final = math.nextafter(1.0, 0.0)
-NOTHING: Final = FaultValue(lambda draw: 0.0)
-SHARE: Final = FaultValue(lambda draw: draw.rng.random(), 0.0, BELOW_1)
+NO_VALUE: Final = FaultValue(lambda draw: 0.0)
+RANDOM_FRACTION: Final = FaultValue(lambda draw: draw.rng.random(), 0.0, BELOW_1)
 CLOCK_ERROR_MS: Final = FaultValue(lambda draw: draw.rng.uniform(-1.0, 1.0) ** 3 * 7.2e6, -VALUE_MAX)
 """A clock error of up to two hours, biased towards small values because nodes reject large errors."""
-PASSES: Final = FaultValue(lambda draw: float(draw.rng.randrange(8)))
+CRASH_POINT_SKIPS: Final = FaultValue(lambda draw: float(draw.rng.randrange(8)))
 """How many times a process passes a crash point before it is killed there."""
-STATEMENTS: Final = FaultValue(lambda draw: float(draw.rng.randrange(24)))
+STATEMENTS_BEFORE_FAULT: Final = FaultValue(lambda draw: float(draw.rng.randrange(24)))
 """How many statements a program executes before the fault: two to four transactions."""
 
 
@@ -156,9 +166,9 @@ class FaultKind(NamedTuple):
     summary: str
     begin: Callable[[Nemesis, Fault], None]
     most: int
-    longest: float | Callable[[Draw], tuple[float, float]]
-    who: Who = NOBODY
-    value: FaultValue = NOTHING
+    longest: float | Callable[[DrawContext], tuple[float, float]]
+    who: TargetSelector = NO_TARGET
+    value: FaultValue = NO_VALUE
     labels: tuple[str, ...] | Mapping[str, tuple[str, ...]] = ()
     needs_several: bool = False
     scene: str = CLUSTER
@@ -169,7 +179,7 @@ class FaultKind(NamedTuple):
             return self.labels[PARTICIPANTS if set(who) <= set(participants) else NODES]
         return self.labels
 
-    def drawn(self, draw: Draw) -> Fault:
+    def draw_fault(self, draw: DrawContext) -> Fault:
         """Draw a random fault of this kind. Reordering the draws changes the plan of every seed."""
         times = None if isinstance(self.longest, float) else self.longest(draw)
         who = tuple(self.who.draw(draw))

@@ -18,51 +18,51 @@ from typing import TYPE_CHECKING, Final
 
 from raftcoord.storage.node_db import Write
 from raftcoord.tools.sim import malformed_peers, operators
-from raftcoord.tools.sim.adversaries import LaggingVoter, LateCopy, LateEntries
-from raftcoord.tools.sim.disk import SimNodeDb, fail_participant, flip_a_stored_bit
+from raftcoord.tools.sim.adversaries import DelayedCopyAdversary, LaggingVoterAdversary, StaleEntriesAdversary
+from raftcoord.tools.sim.disk import SimNodeDb, fail_participant, flip_journal_bit
 from raftcoord.tools.sim.fault import (
     ALL_NODES,
     BELOW_1,
     CLOCK_ERROR_MS,
     CLUSTER,
+    CRASH_POINT_SKIPS,
     DATABASE_CLIENT,
     DATABASES,
-    FAILINGS,
+    HTTP_FAILURE_MODES,
     INSTANCE,
     MACHINE,
+    MACHINE_PAIR,
     MACHINES,
-    MANY,
+    MANY_MACHINES,
     MINORITY,
-    NOBODY,
+    NO_TARGET,
+    NO_VALUE,
     NODE,
-    NODE_POINTS,
+    NODE_CRASH_POINTS,
     NODES,
-    NOTHING,
-    PAIR,
     PARTICIPANT,
-    PARTICIPANT_POINTS,
+    PARTICIPANT_CRASH_POINTS,
     PARTICIPANTS,
-    PASSES,
     PROGRAM,
-    PROGRAM_POINTS,
+    PROGRAM_CRASH_POINTS,
+    RANDOM_FRACTION,
     RESOLVER,
     SERVER,
     SERVICES,
-    SHARE,
-    STATEMENTS,
-    Draw,
+    STATEMENTS_BEFORE_FAULT,
+    DrawContext,
     Fault,
     FaultKind,
     FaultValue,
-    Who,
-    some,
+    TargetSelector,
+    value_choice,
 )
-from raftcoord.tools.sim.network import End
+from raftcoord.tools.sim.network import SimTransport
 
 if TYPE_CHECKING:
     from raftcoord.tools.sim.nemesis import Nemesis
 
-Begin = Callable[["Nemesis", Fault], None]
+InjectFault = Callable[["Nemesis", Fault], None]
 
 _REPLACE_AFTER_S: Final = 0.3
 """How soon an operator replaces a node that has lost its disk (s)."""
@@ -74,20 +74,20 @@ KINDS: Final[dict[str, FaultKind]] = {}
 """All fault kinds, keyed by name."""
 
 
-def _kind(
+def _fault_kind(
     name: str,
     most: int,
-    longest: float | Callable[[Draw], tuple[float, float]],
-    who: Who = NOBODY,
-    value: FaultValue = NOTHING,
+    longest: float | Callable[[DrawContext], tuple[float, float]],
+    who: TargetSelector = NO_TARGET,
+    value: FaultValue = NO_VALUE,
     labels: tuple[str, ...] | Mapping[str, tuple[str, ...]] = (),
     *,
     needs_several: bool = False,
     scene: str = CLUSTER,
-) -> Callable[[Begin], Begin]:
+) -> Callable[[InjectFault], InjectFault]:
     """Register the decorated function as a fault kind (see FaultKind). Its docstring is shown to users."""
 
-    def add(begin: Begin) -> Begin:
+    def add(begin: InjectFault) -> InjectFault:
         text = " ".join((begin.__doc__ or name).split()).rstrip(".")
         summary = text[0].lower() + text[1:]
         KINDS[name] = FaultKind(name, summary, begin, most, longest, who, value, labels, needs_several, scene)
@@ -96,114 +96,114 @@ def _kind(
     return add
 
 
-def _early(draw: Draw) -> tuple[float, float]:
+def _draw_early_interval(draw: DrawContext) -> tuple[float, float]:
     return draw.rng.uniform(0.6, 2.0), draw.end
 
 
 # -- links --------------------------------------------------------------------------------------------------------
 
 
-@_kind("clog-one-way", 4, 2.0, PAIR)
+@_fault_kind("clog-one-way", 4, 2.0, MACHINE_PAIR)
 def _clog_one_way(run: Nemesis, fault: Fault) -> None:
     """A link passes nothing in one direction."""
     run.clog([(fault.who[0], fault.who[1])], fault.until)
 
 
-@_kind("clog-two-way", 3, 2.0, PAIR)
+@_fault_kind("clog-two-way", 3, 2.0, MACHINE_PAIR)
 def _clog_two_way(run: Nemesis, fault: Fault) -> None:
     """A link passes nothing."""
     a, b = fault.who
     run.clog([(a, b), (b, a)], fault.until)
 
 
-@_kind("isolate", 2, 2.5, MACHINE)
+@_fault_kind("isolate", 2, 2.5, MACHINE)
 def _isolate(run: Nemesis, fault: Fault) -> None:
     """A node or participant reaches nobody."""
-    run.cut_off(fault.who[0], run.others(fault.who[0]), fault.until)
+    run.cut_off(fault.who[0], run.other_machines(fault.who[0]), fault.until)
 
 
-@_kind("isolate-leader", 2, 2.5, needs_several=True)
+@_fault_kind("isolate-leader", 2, 2.5, needs_several=True)
 def _isolate_leader(run: Nemesis, fault: Fault) -> None:
     """The leader of that moment is cut off from the other nodes, or from everybody."""
     if leaders := run.leaders:
         name = run.rng.choice(leaders)
         nodes = [other for other in run.world.nodes if other != name]
-        run.cut_off(name, nodes if run.rng.random() < 0.5 else run.others(name), fault.until)
+        run.cut_off(name, nodes if run.rng.random() < 0.5 else run.other_machines(name), fault.until)
 
 
-@_kind("split", 2, 2.5, MINORITY, needs_several=True)
-def _split(run: Nemesis, fault: Fault) -> None:
+@_fault_kind("split", 2, 2.5, MINORITY, needs_several=True)
+def _partition_minority(run: Nemesis, fault: Fault) -> None:
     """A minority of the nodes is cut off from the others."""
     rest = [name for name in run.world.nodes if name not in fault.who]
     run.clog([pair for a in fault.who for b in rest for pair in ((a, b), (b, a))], fault.until)
 
 
-@_kind("ring", 1, 2.5, needs_several=True)
-def _ring(run: Nemesis, fault: Fault) -> None:
+@_fault_kind("ring", 1, 2.5, needs_several=True)
+def _partition_into_ring(run: Nemesis, fault: Fault) -> None:
     """Each node receives from one other only: a majority is connected, and no node has one."""
     nodes = run.world.nodes
     pairs = [(a, b) for at, a in enumerate(nodes) for b in nodes if b not in (a, nodes[(at + 1) % len(nodes)])]
     run.clog(pairs, fault.until)
 
 
-@_kind("break", 12, 0.1, value=SHARE)
-def _break(run: Nemesis, fault: Fault) -> None:
+@_fault_kind("break", 12, 0.1, value=RANDOM_FRACTION)
+def _break_connection(run: Nemesis, fault: Fault) -> None:
     """A connection breaks, and everything on its way is lost."""
     ends = list(run.network.ends)
     if ends:
         run.network.break_connection(ends[int(fault.value * len(ends))])
 
 
-@_kind("slow", 2, 2.0, value=some(0.005, 0.03, 0.1))
-def _slow(run: Nemesis, fault: Fault) -> None:
+@_fault_kind("slow", 2, 2.0, value=value_choice(0.005, 0.03, 0.1))
+def _slow_network(run: Nemesis, fault: Fault) -> None:
     """Every message takes up to 0.2 s."""
     run.network.latency_s, run.network.jitter_s = fault.value, fault.value
-    run.at(fault.until, run.usual_latency)
+    run.at(fault.until, run.restore_latency)
 
 
-@_kind("repeat", 1, 8.0, value=some(0.02, 0.2, highest=BELOW_1), needs_several=True)
-def _repeat(run: Nemesis, fault: Fault) -> None:
+@_fault_kind("repeat", 1, 8.0, value=value_choice(0.02, 0.2, highest=BELOW_1), needs_several=True)
+def _duplicate_messages(run: Nemesis, fault: Fault) -> None:
     """Messages between nodes arrive twice."""
-    run.world.mischief.repeat_rate = fault.value
-    run.at(fault.until, setattr, run.world.mischief, "repeat_rate", 0.0)
+    run.world.message_faults.repeat_rate = fault.value
+    run.at(fault.until, setattr, run.world.message_faults, "repeat_rate", 0.0)
 
 
 # -- processes ----------------------------------------------------------------------------------------------------
 
 
-@_kind("kill", 4, 1.5, MACHINES)
+@_fault_kind("kill", 4, 1.5, MACHINES)
 def _kill(run: Nemesis, fault: Fault) -> None:
     """A process is killed, and starts again from its disk."""
     for name in fault.who:
-        run.down(name, fault.until + run.rng.random() * 0.3, power_cut=False)
+        run.kill_until(name, fault.until + run.rng.random() * 0.3, power_cut=False)
 
 
-@_kind("power", 3, 1.5, MACHINES)
-def _power(run: Nemesis, fault: Fault) -> None:
+@_fault_kind("power", 3, 1.5, MACHINES)
+def _cut_power(run: Nemesis, fault: Fault) -> None:
     """A machine loses its power: data that was not synced is lost, and connections are not closed."""
     for name in fault.who:
-        run.down(name, fault.until + run.rng.random() * 0.3, power_cut=True)
+        run.kill_until(name, fault.until + run.rng.random() * 0.3, power_cut=True)
 
 
-@_kind("outage", 1, _early, MACHINE)
-def _outage(run: Nemesis, fault: Fault) -> None:
+@_fault_kind("outage", 1, _draw_early_interval, MACHINE)
+def _kill_until_healed(run: Nemesis, fault: Fault) -> None:
     """A process is killed early, and stays down until the faults stop."""
     _kill(run, fault)
 
 
-@_kind("kill-all", 1, 1.0, ALL_NODES)
+@_fault_kind("kill-all", 1, 1.0, ALL_NODES)
 def _kill_all(run: Nemesis, fault: Fault) -> None:
     """Every node is killed at once."""
     _kill(run, fault)
 
 
-@_kind("power-all", 1, 1.0, ALL_NODES)
-def _power_all(run: Nemesis, fault: Fault) -> None:
+@_fault_kind("power-all", 1, 1.0, ALL_NODES)
+def _cut_power_to_all(run: Nemesis, fault: Fault) -> None:
     """Every node loses its power at once."""
-    _power(run, fault)
+    _cut_power(run, fault)
 
 
-@_kind("late-start", 1, lambda draw: (0.0, draw.rng.uniform(0.2, 2.0)), NODE)
+@_fault_kind("late-start", 1, lambda draw: (0.0, draw.rng.uniform(0.2, 2.0)), NODE)
 def _late_start(run: Nemesis, fault: Fault) -> None:
     """A node is started for the first time after the others."""
     name = fault.who[0]
@@ -216,17 +216,19 @@ def _late_start(run: Nemesis, fault: Fault) -> None:
     run.at(fault.until, start)
 
 
-@_kind("storm", 1, 1.5, MANY)
-def _storm(run: Nemesis, fault: Fault) -> None:
+@_fault_kind("storm", 1, 1.5, MANY_MACHINES)
+def _restart_storm(run: Nemesis, fault: Fault) -> None:
     """Processes are killed one at a time, and start again at once."""
     for at, name in enumerate(fault.who):
         when = fault.at + at * (fault.until - fault.at) / len(fault.who)
         power_cut = run.rng.random() < 0.3
         back = when + run.rng.uniform(0.002, 0.1)
-        run.at(when, partial(run.down, name, back, power_cut=power_cut))
+        run.at(when, partial(run.kill_until, name, back, power_cut=power_cut))
 
 
-@_kind("crash-at", 8, 1.5, MACHINE, PASSES, {NODES: NODE_POINTS, PARTICIPANTS: PARTICIPANT_POINTS})
+@_fault_kind(
+    "crash-at", 8, 1.5, MACHINE, CRASH_POINT_SKIPS, {NODES: NODE_CRASH_POINTS, PARTICIPANTS: PARTICIPANT_CRASH_POINTS}
+)
 def _crash_at(run: Nemesis, fault: Fault) -> None:
     """A process ends at a chosen moment: between stage, sync, apply and send, or around a prepare or commit."""
     name, point = fault.who[0], (fault.who[0], fault.label)
@@ -239,7 +241,7 @@ def _crash_at(run: Nemesis, fault: Fault) -> None:
     run.at(fault.until + 0.3, start)
 
 
-@_kind("pause", 3, 2.0, MACHINE)
+@_fault_kind("pause", 3, 2.0, MACHINE)
 def _pause(run: Nemesis, fault: Fault) -> None:
     """A process stops (SIGSTOP) and continues."""
     run.world.pause(fault.who[0])
@@ -249,8 +251,8 @@ def _pause(run: Nemesis, fault: Fault) -> None:
 # -- clocks and disks ---------------------------------------------------------------------------------------------
 
 
-@_kind("drift", 1, lambda draw: (0.0, 0.0), value=some(0.001, 0.02, 0.1, highest=0.5))
-def _drift(run: Nemesis, fault: Fault) -> None:
+@_fault_kind("drift", 1, lambda draw: (0.0, 0.0), value=value_choice(0.001, 0.02, 0.1, highest=0.5))
+def _drift_clocks(run: Nemesis, fault: Fault) -> None:
     """Clocks run at different speeds."""
     for name in (*run.world.nodes, *run.world.serves):
         machine = run.world.machines[name]
@@ -258,13 +260,13 @@ def _drift(run: Nemesis, fault: Fault) -> None:
         machine.clock_offset_s = run.rng.uniform(0.0, 1e5)
 
 
-@_kind("jump", 2, 3.0, NODE, CLOCK_ERROR_MS)
-def _jump(run: Nemesis, fault: Fault) -> None:
+@_fault_kind("jump", 2, 3.0, NODE, CLOCK_ERROR_MS)
+def _skew_node_clock(run: Nemesis, fault: Fault) -> None:
     """A node's wall clock is wrong by up to 2 hours for a while."""
     run.set_clock_ahead(fault.who[0], int(fault.value), fault.until)
 
 
-@_kind("slow-disk", 2, 2.0, NODE, some(0.05))
+@_fault_kind("slow-disk", 2, 2.0, NODE, value_choice(0.05))
 def _slow_disk(run: Nemesis, fault: Fault) -> None:
     """A node's disk takes 50 ms to sync."""
     runner = run.world.machines[fault.who[0]].runner
@@ -273,11 +275,11 @@ def _slow_disk(run: Nemesis, fault: Fault) -> None:
         run.at(fault.until, setattr, runner, "sync_s", run.world.sync_s)
 
 
-@_kind("disk-error", 2, 1.0, NODE, SHARE)
+@_fault_kind("disk-error", 2, 1.0, NODE, RANDOM_FRACTION)
 def _disk_error(run: Nemesis, fault: Fault) -> None:
     """A node's disk is full, or a write or fsync fails. The power often fails right after the next start."""
     machine = run.world.machines[fault.who[0]]
-    if machine.disk is None or not machine.runs:
+    if machine.disk is None or not machine.is_running:
         return
     code = _DISK_ERRORS[int(fault.value * len(_DISK_ERRORS))]
     rng = run.rng
@@ -292,7 +294,7 @@ def _disk_error(run: Nemesis, fault: Fault) -> None:
 
     def start() -> None:
         """Restart the node after its disk error. Check again later if a slow disk has not failed yet."""
-        has_halted = machine.faulty and not machine.runs
+        has_halted = machine.faulty and not machine.is_running
         run.world.start(machine.name)
         if machine.faulty:
             run.at(run.world.loop.now + 0.5, start)
@@ -302,14 +304,14 @@ def _disk_error(run: Nemesis, fault: Fault) -> None:
     def cut_power() -> None:
         """Cut the power right after the restart, while the recovered journal may still be unsynced."""
         if not run.is_healed:
-            run.down(machine.name, run.world.loop.now + 0.1, power_cut=True)
+            run.kill_until(machine.name, run.world.loop.now + 0.1, power_cut=True)
 
     machine.disk.fault = fail
     run.at(fault.until + 0.2, start)
 
 
-@_kind("participant-disk", 6, 4.0, PARTICIPANT, SHARE)
-def _participant_disk(run: Nemesis, fault: Fault) -> None:
+@_fault_kind("participant-disk", 6, 4.0, PARTICIPANT, RANDOM_FRACTION)
+def _fail_participant_disk(run: Nemesis, fault: Fault) -> None:
     """A participant's disk is full for a while, or a commit fails and the participant must be opened again."""
     rng, loop = run.rng, run.world.loop
     full, left = fault.value < 0.7, rng.randrange(4)
@@ -326,42 +328,42 @@ def _participant_disk(run: Nemesis, fault: Fault) -> None:
             break
 
 
-@_kind("flip-bit", 1, 1.0, NODE, needs_several=True)
+@_fault_kind("flip-bit", 1, 1.0, NODE, needs_several=True)
 def _flip_bit(run: Nemesis, fault: Fault) -> None:
     """A node is killed and a bit on its disk is flipped: it must refuse to start, and is replaced."""
     name, world = fault.who[0], run.world
 
     def start() -> None:
         world.start(name)
-        if not world.machines[name].runs:
-            _replace_emptied(run, name)
+        if not world.machines[name].is_running:
+            _wipe_and_replace(run, name)
         world.machines[name].damaged = False
 
-    if world.watcher.all_took_part and world.kill(name):
-        flipped = flip_a_stored_bit(world.next_directory(name), run.rng)
+    if world.watcher.is_bootstrapped and world.kill(name):
+        flipped = flip_journal_bit(world.next_directory(name), run.rng)
         if flipped:
             world.log(name, f"its disk flips {flipped}")
             world.machines[name].damaged = True
         run.at(fault.until, start)
 
 
-@_kind("wipe", 1, 1.0, NODE, needs_several=True)
+@_fault_kind("wipe", 1, 1.0, NODE, needs_several=True)
 def _wipe(run: Nemesis, fault: Fault) -> None:
     """A node is killed and its disk is lost: it is replaced."""
     name = fault.who[0]
-    if run.world.watcher.all_took_part and run.world.kill(name):
-        run.at(fault.until, _replace_emptied, run, name)
+    if run.world.watcher.is_bootstrapped and run.world.kill(name):
+        run.at(fault.until, _wipe_and_replace, run, name)
 
 
-def _replace_emptied(run: Nemesis, name: str) -> None:
+def _wipe_and_replace(run: Nemesis, name: str) -> None:
     """Start the node with an empty disk, and replace it."""
     world = run.world
-    if world.machines[name].runs:  # it was started in the meantime
+    if world.machines[name].is_running:  # it was started in the meantime
         return
     shutil.rmtree(world.next_directory(name), ignore_errors=True)
     # An empty node with a wrong cluster.yaml would bootstrap a separate cluster.
     world.machines[name].names = None
-    world.wiped(name)
+    world.report_wiped(name)
     world.start(name)
     run.at(world.loop.now + _REPLACE_AFTER_S + run.rng.random(), operators.replace, world, name)
 
@@ -369,13 +371,13 @@ def _replace_emptied(run: Nemesis, name: str) -> None:
 # -- ledger copies, rogue peers, operators ------------------------------------------------------------------------
 
 
-@_kind("break-copy", 2, 8.0)
-def _break_copy(run: Nemesis, fault: Fault) -> None:
+@_fault_kind("break-copy", 2, 8.0)
+def _interrupt_ledger_copy(run: Nemesis, fault: Fault) -> None:
     """The connection breaks in the middle of a ledger copy."""
     chunks = run.rng.randrange(3)
     before = run.network.on_write
 
-    def cut(end: End, data: bytes) -> None:
+    def cut(end: SimTransport, data: bytes) -> None:
         nonlocal chunks
         before(end, data)
         if b"copy_chunk" in data and not run.is_healed:
@@ -387,40 +389,44 @@ def _break_copy(run: Nemesis, fault: Fault) -> None:
     run.network.on_write = cut
 
 
-@_kind("flip-copy", 1, 8.0)
-def _flip_copy(run: Nemesis, fault: Fault) -> None:
+@_fault_kind("flip-copy", 1, 8.0)
+def _corrupt_ledger_copy(run: Nemesis, fault: Fault) -> None:
     """A chunk of a ledger copy has a flipped bit."""
-    run.world.mischief.flip_rate = 0.3
-    run.at(fault.until, setattr, run.world.mischief, "flip_rate", 0.0)
+    run.world.message_faults.flip_rate = 0.3
+    run.at(fault.until, setattr, run.world.message_faults, "flip_rate", 0.0)
 
 
-@_kind("stranger", 4, 0.5, NODE, SHARE, needs_several=True)
-def _stranger(run: Nemesis, fault: Fault) -> None:
+@_fault_kind("stranger", 4, 0.5, NODE, RANDOM_FRACTION, needs_several=True)
+def _connect_rogue_peer(run: Nemesis, fault: Fault) -> None:
     """Another program sends garbage, pickles or administrative commands to a node's ports."""
     leaders = run.leaders
-    malformed_peers.visit(run.world, leaders[0] if leaders and fault.value < 0.7 else fault.who[0], fault.value)
+    malformed_peers.start_rogue_peer(
+        run.world, leaders[0] if leaders and fault.value < 0.7 else fault.who[0], fault.value
+    )
 
 
-@_kind("late-copy", 1, _early, needs_several=True)
-def _late_copy(run: Nemesis, fault: Fault) -> None:
+@_fault_kind("late-copy", 1, _draw_early_interval, needs_several=True)
+def _delay_ledger_copy(run: Nemesis, fault: Fault) -> None:
     """A ledger copy arrives after another leader has sent the entries instead."""
-    run.adversaries.append(LateCopy(run.world, run.rng, fault.until, run.counting("a copy was late")))
+    run.adversaries.append(
+        DelayedCopyAdversary(run.world, run.rng, fault.until, run.make_counter_callback("a copy was late"))
+    )
 
 
-@_kind("client-jump", 2, 4.0, value=CLOCK_ERROR_MS)
-def _client_jump(run: Nemesis, fault: Fault) -> None:
+@_fault_kind("client-jump", 2, 4.0, value=CLOCK_ERROR_MS)
+def _skew_client_clock(run: Nemesis, fault: Fault) -> None:
     """A client's wall clock is wrong by up to 2 hours for a while."""
     if run.world.clients:
         run.set_clock_ahead(run.rng.choice(run.world.clients), int(fault.value), fault.until)
 
 
-@_kind("moved-horizon", 1, 2.0, value=FaultValue(lambda draw: draw.rng.uniform(2_000.0, 2e8)))
-def _moved_horizon(run: Nemesis, fault: Fault) -> None:
+@_fault_kind("moved-horizon", 1, 2.0, value=FaultValue(lambda draw: draw.rng.uniform(2_000.0, 2e8)))
+def _move_horizon_ahead(run: Nemesis, fault: Fault) -> None:
     """The horizon is moved into the future by up to two days, and an operator lowers it."""
 
     def lower() -> None:
         if not run.is_healed:
-            operators.leave_behind(run.world)
+            operators.isolate_follower(run.world)
         operators.lower_horizon(run.world)
 
     for name in run.leaders[:1]:
@@ -428,8 +434,8 @@ def _moved_horizon(run: Nemesis, fault: Fault) -> None:
         run.at(fault.until, lower)
 
 
-@_kind("silent", 2, 4.0, MINORITY, needs_several=True)
-def _silent(run: Nemesis, fault: Fault) -> None:
+@_fault_kind("silent", 2, 4.0, MINORITY, needs_several=True)
+def _suspend_minority_and_skew_leader(run: Nemesis, fault: Fault) -> None:
     """A minority stops with its links up, while the leader's clock is up to two days ahead."""
     for name in fault.who:
         _pause(run, fault._replace(who=(name,)))
@@ -437,111 +443,121 @@ def _silent(run: Nemesis, fault: Fault) -> None:
         run.set_clock_ahead(name, run.rng.randrange(1_000, 200_000_000), fault.until)
 
 
-@_kind("twin", 3, 0.5, PARTICIPANT, SHARE)
-def _twin(run: Nemesis, fault: Fault) -> None:
+@_fault_kind("twin", 3, 0.5, PARTICIPANT, RANDOM_FRACTION)
+def _connect_impostor(run: Nemesis, fault: Fault) -> None:
     """Another state is started under the name of a participant: no node may accept it."""
-    malformed_peers.pretend(run.world, fault.who[0], fault.value)
+    malformed_peers.start_impostor(run.world, fault.who[0], fault.value)
 
 
-@_kind("close", 3, 0.5, PARTICIPANT, SHARE)
-def _close(run: Nemesis, fault: Fault) -> None:
+@_fault_kind("close", 3, 0.5, PARTICIPANT, RANDOM_FRACTION)
+def _close_branches(run: Nemesis, fault: Fault) -> None:
     """An operator closes the branches of a participant, which comes back later."""
     operators.close_branches(run.world, fault.who[0], fault.value)
 
 
-@_kind("node-remove", 1, 0.5, NODE, SHARE, needs_several=True)
-def _node_remove(run: Nemesis, fault: Fault) -> None:
+@_fault_kind("node-remove", 1, 0.5, NODE, RANDOM_FRACTION, needs_several=True)
+def _remove_node(run: Nemesis, fault: Fault) -> None:
     """A node is removed from the members, and added again as a new one with an empty disk."""
-    if run.world.watcher.all_took_part:
-        operators.leave(run.world, fault.who[0], fault.value)
+    if run.world.watcher.is_bootstrapped:
+        operators.remove_and_rejoin(run.world, fault.who[0], fault.value)
 
 
-@_kind("other-file", 2, 1.0, NODE, needs_several=True)
-def _other_file(run: Nemesis, fault: Fault) -> None:
+@_fault_kind("other-file", 2, 1.0, NODE, needs_several=True)
+def _restart_with_wrong_config(run: Nemesis, fault: Fault) -> None:
     """A node is started again with a cluster.yaml that names others: it must refuse."""
     name = fault.who[0]
     machine = run.world.machines[name]
-    if name in run.world.changing or not run.world.watcher.all_took_part or not run.world.kill(name):
+    if name in run.world.changing or not run.world.watcher.is_bootstrapped or not run.world.kill(name):
         return
-    machine.names = operators.other_names(run.world.nodes, name, run.rng)
+    machine.names = operators.draw_wrong_node_names(run.world.nodes, name, run.rng)
     run.world.start(name)
-    run.at(fault.until + 4.0 * run.rng.random(), run.give_right_file, name)
+    run.at(fault.until + 4.0 * run.rng.random(), run.restore_config, name)
 
 
-@_kind("late-entries", 1, lambda draw: (draw.rng.uniform(0.6, 5.0), draw.end), needs_several=True)
-def _late_entries(run: Nemesis, fault: Fault) -> None:
+@_fault_kind("late-entries", 1, lambda draw: (draw.rng.uniform(0.6, 5.0), draw.end), needs_several=True)
+def _delay_stale_entries(run: Nemesis, fault: Fault) -> None:
     """Entries of a deposed leader arrive when the new one has sent others in their place."""
-    run.adversaries.append(LateEntries(run.world, run.rng, fault.until, run.counting("entries were late")))
+    run.adversaries.append(
+        StaleEntriesAdversary(run.world, run.rng, fault.until, run.make_counter_callback("entries were late"))
+    )
 
 
-@_kind("silent-instance", 3, 3.0, INSTANCE)
-def _silent_instance(run: Nemesis, fault: Fault) -> None:
+@_fault_kind("silent-instance", 3, 3.0, INSTANCE)
+def _suspend_instance(run: Nemesis, fault: Fault) -> None:
     """One of several instances of a participant stops."""
     _pause(run, fault)
 
 
-@_kind("lagging-voter", 1, lambda draw: (0.6, draw.end), needs_several=True)
+@_fault_kind("lagging-voter", 1, lambda draw: (0.6, draw.end), needs_several=True)
 def _lagging_voter(run: Nemesis, fault: Fault) -> None:
     """A voter receives nothing while a new node learns."""
-    done = run.counting("a voter lagged behind a learner")
-    run.adversaries.append(LaggingVoter(run.world, run.rng, fault.until, done))
+    done = run.make_counter_callback("a voter lagged behind a learner")
+    run.adversaries.append(LaggingVoterAdversary(run.world, run.rng, fault.until, done))
 
 
 # -- services and databases ---------------------------------------------------------------------------------------
 
 
-@_kind("bad-service", 10, 3.0, PARTICIPANT, some(0.1, 0.5, 0.9, highest=BELOW_1), FAILINGS, scene=SERVICES)
-def _bad_service(run: Nemesis, fault: Fault) -> None:
+@_fault_kind(
+    "bad-service",
+    10,
+    3.0,
+    PARTICIPANT,
+    value_choice(0.1, 0.5, 0.9, highest=BELOW_1),
+    HTTP_FAILURE_MODES,
+    scene=SERVICES,
+)
+def _degrade_service(run: Nemesis, fault: Fault) -> None:
     """A service over HTTP is slow, fails, answers nonsense, does a request twice, or hangs up after it has done it."""
     service = run.network.services.get(fault.who[0])
     if service is not None:
-        service.trouble[fault.label] = fault.value
-        run.at(fault.until, service.trouble.__setitem__, fault.label, 0.0)
+        service.failure_rates[fault.label] = fault.value
+        run.at(fault.until, service.failure_rates.__setitem__, fault.label, 0.0)
 
 
-@_kind("program-crash", 10, 1.5, PROGRAM, STATEMENTS, PROGRAM_POINTS, scene=DATABASES)
-def _program_crash(run: Nemesis, fault: Fault) -> None:
+@_fault_kind("program-crash", 10, 1.5, PROGRAM, STATEMENTS_BEFORE_FAULT, PROGRAM_CRASH_POINTS, scene=DATABASES)
+def _crash_program(run: Nemesis, fault: Fault) -> None:
     """A program that commits over two databases ends before or after one of its steps, and starts again."""
     world, name = run.world, fault.who[0]
     world.points.armed[name, fault.label] = (int(fault.value), False)
     run.at(fault.until + 0.3, run.databases.start_process, name)
 
 
-@_kind("program-pause", 5, 5.0, PROGRAM, STATEMENTS, scene=DATABASES)
-def _program_pause(run: Nemesis, fault: Fault) -> None:
+@_fault_kind("program-pause", 5, 5.0, PROGRAM, STATEMENTS_BEFORE_FAULT, scene=DATABASES)
+def _suspend_program(run: Nemesis, fault: Fault) -> None:
     """Such a program stops between two of its steps (SIGSTOP) and continues."""
     run.databases.pause_later(fault.who[0], int(fault.value), fault.until - fault.at)
 
 
-@_kind("program-jump", 2, 4.0, DATABASE_CLIENT, CLOCK_ERROR_MS, scene=DATABASES)
-def _program_jump(run: Nemesis, fault: Fault) -> None:
+@_fault_kind("program-jump", 2, 4.0, DATABASE_CLIENT, CLOCK_ERROR_MS, scene=DATABASES)
+def _skew_program_clock(run: Nemesis, fault: Fault) -> None:
     """The wall clock of such a program, or of a resolver, is wrong by up to 2 hours for a while."""
     run.set_clock_ahead(fault.who[0], int(fault.value), fault.until)
 
 
-@_kind("resolver-kill", 3, 1.5, RESOLVER, scene=DATABASES)
-def _resolver_kill(run: Nemesis, fault: Fault) -> None:
+@_fault_kind("resolver-kill", 3, 1.5, RESOLVER, scene=DATABASES)
+def _kill_resolver(run: Nemesis, fault: Fault) -> None:
     """A resolver is killed, and starts again."""
-    run.databases.away(fault.who[0], fault.until - fault.at)
+    run.databases.kill_and_restart(fault.who[0], fault.until - fault.at)
 
 
-@_kind("resolver-pause", 3, 2.0, RESOLVER, scene=DATABASES)
-def _resolver_pause(run: Nemesis, fault: Fault) -> None:
+@_fault_kind("resolver-pause", 3, 2.0, RESOLVER, scene=DATABASES)
+def _suspend_resolver(run: Nemesis, fault: Fault) -> None:
     """A resolver stops (SIGSTOP) and continues."""
-    run.databases.still(fault.who[0], fault.until - fault.at)
+    run.databases.suspend_for(fault.who[0], fault.until - fault.at)
 
 
-@_kind("database-kill", 4, 1.5, SERVER, STATEMENTS, scene=DATABASES)
-def _database_kill(run: Nemesis, fault: Fault) -> None:
+@_fault_kind("database-kill", 4, 1.5, SERVER, STATEMENTS_BEFORE_FAULT, scene=DATABASES)
+def _kill_database(run: Nemesis, fault: Fault) -> None:
     """A database server is killed, and starts again with its prepared branches."""
-    away = partial(run.databases.away, fault.who[0], fault.until - fault.at)
+    away = partial(run.databases.kill_and_restart, fault.who[0], fault.until - fault.at)
     run.databases.servers[fault.who[0]].arm(int(fault.value), away)
 
 
-@_kind("database-silent", 3, 2.5, SERVER, STATEMENTS, scene=DATABASES)
-def _database_silent(run: Nemesis, fault: Fault) -> None:
+@_fault_kind("database-silent", 3, 2.5, SERVER, STATEMENTS_BEFORE_FAULT, scene=DATABASES)
+def _suspend_database(run: Nemesis, fault: Fault) -> None:
     """A database server does not answer for a while."""
-    still = partial(run.databases.still, fault.who[0], fault.until - fault.at)
+    still = partial(run.databases.suspend_for, fault.who[0], fault.until - fault.at)
     run.databases.servers[fault.who[0]].arm(int(fault.value), still)
 
 
@@ -550,7 +566,7 @@ def _database_silent(run: Nemesis, fault: Fault) -> None:
 SWARM_RATE: Final = 0.3
 """The probability that a kind is part of a plan."""
 
-DATABASES_RATE: Final = 0.5
+DATABASE_FAULT_RATE: Final = 0.5
 """The probability that a database fault kind is part of a plan, in seeds with databases."""
 
 
@@ -558,7 +574,7 @@ def draw(
     rng: random.Random, nodes: Sequence[str], participants: Sequence[str], end: float, kinds: Sequence[str]
 ) -> list[Fault]:
     """Generate a seed's cluster faults from the allowed ``kinds``, sorted by time."""
-    plan = _drawn(CLUSTER, SWARM_RATE, Draw(rng, nodes, participants, end), kinds)
+    plan = _draw_faults(CLUSTER, SWARM_RATE, DrawContext(rng, nodes, participants, end), kinds)
     # The invariants tolerate only a minority of lost disks, so at most one node loses its disk or is removed.
     lost = [fault for fault in plan if fault.kind in ("flip-bit", "wipe", "node-remove")]
     return sorted(fault for fault in plan if fault not in lost[1:])
@@ -566,17 +582,17 @@ def draw(
 
 def draw_for_databases(rng: random.Random, resolvers: Sequence[str], end: float, kinds: Sequence[str]) -> list[Fault]:
     """Generate a seed's database faults, sorted by time."""
-    return sorted(_drawn(DATABASES, DATABASES_RATE, Draw(rng, (), (), end, resolvers), kinds))
+    return sorted(_draw_faults(DATABASES, DATABASE_FAULT_RATE, DrawContext(rng, (), (), end, resolvers), kinds))
 
 
-def _drawn(scene: str, rate: float, stage: Draw, kinds: Sequence[str]) -> list[Fault]:
+def _draw_faults(scene: str, rate: float, stage: DrawContext, kinds: Sequence[str]) -> list[Fault]:
     plan: list[Fault] = []
     for kind in KINDS.values():
         if kind.scene != scene or (kind.needs_several and len(stage.nodes) == 1):
             continue
         is_wanted = stage.rng.random() < rate
         # Always draw, so that the absence of a kind does not change the others.
-        drawn = [kind.drawn(stage) for _ in range(stage.rng.randint(1, kind.most))]
+        drawn = [kind.draw_fault(stage) for _ in range(stage.rng.randint(1, kind.most))]
         if is_wanted and kind.name in kinds:
             plan += drawn
     return plan
@@ -585,6 +601,6 @@ def _drawn(scene: str, rate: float, stage: Draw, kinds: Sequence[str]) -> list[F
 def draw_for_services(rng: random.Random, services: Sequence[str], end: float, kinds: Sequence[str]) -> list[Fault]:
     """Generate a seed's HTTP service faults, sorted by time."""
     kind = KINDS["bad-service"]
-    stage = Draw(rng, (), services, end)
+    stage = DrawContext(rng, (), services, end)
     count = rng.randint(0, kind.most) if kind.name in kinds else 0
-    return sorted(kind.drawn(stage) for _ in range(count))
+    return sorted(kind.draw_fault(stage) for _ in range(count))

@@ -40,24 +40,24 @@ from raftcoord.core.tables.horizon import AdvanceHorizon
 from raftcoord.core.tables.members import Members
 from raftcoord.core.tables.table import Command
 from raftcoord.telemetry.events import Observers
-from raftcoord.tools.sim.branches import Branches
+from raftcoord.tools.sim.branches import BranchChecker
 from raftcoord.tools.sim.events import EntryCommitted
 from raftcoord.tools.sim.synced_disks import Violation
 from raftcoord.types import State, TxId, Verdict
 
 _ANCHOR_TERM: Final = 0
 
-CLOCKS_WITHIN_S: Final = 0.6
+PEER_CLOCK_TTL_S: Final = 0.6
 """How long a node trusts a peer's clock after it has read a heartbeat (s).
 
 The heartbeat may have been sent much earlier.
 """
 
 _CLOCK_SLACK_MS: Final = 100
-"""Allowance for clock drift during ``CLOCKS_WITHIN_S`` (ms)."""
+"""Allowance for clock drift during ``PEER_CLOCK_TTL_S`` (ms)."""
 
 
-class Invariants(Branches):
+class Invariants(BranchChecker):
     """Watches every node and participant of a simulation. Calls ``on_violation`` once, with the first violation."""
 
     def __init__(
@@ -86,25 +86,25 @@ class Invariants(Branches):
 
     # -- consensus -----------------------------------------------------------------------------------------------------
 
-    def on_heard(self, name: str, sender: int, message: dict[str, Any]) -> None:
+    def on_message_received(self, name: str, sender: int, message: dict[str, Any]) -> None:
         """Forward a received Raft message to the node checks."""
         if self.node_checks is not None:
-            self.node_checks.heard(name, sender, message)
+            self.node_checks.on_receive(name, sender, message)
 
     def on_link(self, name: str, peer: int, up: bool) -> None:
         """Forward a link state change to the node checks."""
         if self.node_checks is not None:
-            self.node_checks.linked(name, peer, up)
+            self.node_checks.on_link_changed(name, peer, up)
 
     def on_messages(self, name: str, replica: Group, messages: list[tuple[int, dict[str, Any]]]) -> None:
         """Check that the term, vote and entries behind a node's outgoing messages are already on its disk."""
         disk = self._disks[name]
         term, vote = disk.hard
         for to, message in messages:
-            if _takes_part(message):
-                self.takes_part(name, message["type"])
+            if _affects_quorum(message):
+                self.check_may_vote(name, message["type"])
             if self.node_checks is not None:
-                self.node_checks.sends(name, replica, to, message)
+                self.node_checks.on_send(name, replica, to, message)
             match message["type"]:
                 case "append_entries" | "pre_vote_reply":
                     good = message["term"] <= term
@@ -122,9 +122,9 @@ class Invariants(Branches):
                 shown = f"its disk (term {term}, vote {vote}, log to {disk.last})"
                 self.violate("disk first", f"{name} sent {message['type']}, which {shown} does not show")
             if message["type"] == "next_node_idx" and message["success"]:
-                self._acknowledges(name, replica, to, message)
+                self._check_acknowledgement(name, replica, to, message)
 
-    def _acknowledges(self, name: str, replica: Group, to: int, message: dict[str, Any]) -> None:
+    def _check_acknowledgement(self, name: str, replica: Group, to: int, message: dict[str, Any]) -> None:
         """Check that the entries a follower acknowledges match the leader's log."""
         members = replica.members
         member = None if members is None else members.with_id(to)
@@ -140,17 +140,17 @@ class Invariants(Branches):
             f"{name} acknowledges up to entry {last} of term {ours}; its leader has it of term {theirs}",
         )
 
-    def on_begun(self, name: str, txid: TxId, known: bool) -> None:
+    def on_transaction_started(self, name: str, txid: TxId, known: bool) -> None:
         """Check that a node does not start a transaction that is already running there or decided."""
         self.must(
             not known, "runs once", f"{name} runs a transaction that it runs already, or knows to be decided", txid
         )
 
-    def on_copied(self, name: str, replica: Group) -> None:
+    def on_ledger_copied(self, name: str, replica: Group) -> None:
         """Check a node's state after it has installed a ledger copy."""
         self.compare(name, replica.ledger, replica.applied_index)
         if self.node_checks is not None:
-            self.node_checks.copied(name, replica)
+            self.node_checks.on_copy_installed(name, replica)
 
     def on_proposed(self, name: str, command: Command) -> None:
         """Check a command that the node itself proposes.
@@ -158,7 +158,7 @@ class Invariants(Branches):
         Horizon moves are compared with the machines' actual clocks, because the node's view of them may be stale.
         """
         if isinstance(command, Decide) and command.verdict is Verdict.ABORT:
-            self.abort_names_all(name, command)
+            self.check_abort_branches(name, command)
         if isinstance(command, AdvanceHorizon):
             latest = sorted(self.clocks(name), reverse=True)[self._majority - 1] - self.retention_ms + _CLOCK_SLACK_MS
             self.must(
@@ -171,7 +171,7 @@ class Invariants(Branches):
         """Check the Raft invariants after a node's step. ``local`` is the time on the node's clock (s)."""
         self._replicas[name] = replica
         if self.node_checks is not None:
-            self.node_checks.look(name, replica, local)
+            self.node_checks.check_step(name, replica, local)
         raft = replica.raft
         seen = (raft.term, raft.role, raft.commit_index, replica.applied_index)
         before = self._seen.get(name)
@@ -182,7 +182,7 @@ class Invariants(Branches):
         if raft.is_leader and self.leaders.setdefault(raft.term, name) != name:
             self.violate("one leader", f"{name} leads in term {raft.term}, and so did {self.leaders[raft.term]}")
         for index in range(before[2] + 1 if before else 2, raft.commit_index + 1):
-            self._committed(name, replica, index)
+            self._check_committed_entry(name, replica, index)
         if before is None or before[3] != seen[3]:
             self.compare_recent(name, replica.ledger, replica.applied_index)
         if raft.is_leader and before is not None and before[2] < raft.commit_index:
@@ -193,9 +193,9 @@ class Invariants(Branches):
                 f"{name} commits up to {raft.commit_index} without an entry of its own term {raft.term}",
             )
         if raft.is_leader and (before is None or before[:2] != seen[:2]):
-            self._complete_leader(name, replica)
+            self._check_leader_completeness(name, replica)
 
-    def _committed(self, name: str, replica: Group, index: int) -> None:
+    def _check_committed_entry(self, name: str, replica: Group, index: int) -> None:
         term = replica.log.term_at(index)
         if term is None:  # compacted: covered by a ledger copy, or applied before a restart
             return
@@ -227,7 +227,7 @@ class Invariants(Branches):
             self.events.tell(EntryCommitted(index, term, data))
         self._apply(data, term, index)
 
-    def _complete_leader(self, name: str, replica: Group) -> None:
+    def _check_leader_completeness(self, name: str, replica: Group) -> None:
         # Elected late, by delayed votes: it cannot commit anything.
         if replica.raft.term < max(self.leaders):
             return
@@ -241,7 +241,7 @@ class Invariants(Branches):
 
     def _apply(self, data: bytes, term: int, index: int) -> None:
         if data[:1] == engine.MEMBERS:
-            self._changed(members_in(data))
+            self._check_membership_change(members_in(data))
             self.ledger_model.replay(data, term, index)
             self.wiped -= {m.name for m in members_in(data).members if m.identity == self._identity.get(m.name)}
         if data[:1] != engine.REGULAR:
@@ -253,13 +253,13 @@ class Invariants(Branches):
             self.check_complete(command)
             self.check_leases(command)
             self.on_command(command)
-            self.touched(command)
+            self.track_recent(command)
             made = self.ledger_model.apply(command, term, index)
             if made is not None and isinstance(command, Decide):
                 self.decisions_committed += 1
                 self.decided(command.txid, made)
 
-    def _changed(self, members: Members) -> None:
+    def _check_membership_change(self, members: Members) -> None:
         """Check a committed membership change: node ids are never reused, and at most one voter changes."""
         for member in members.members:
             known = self._ids.setdefault(member.id, member.identity)
@@ -275,7 +275,7 @@ class Invariants(Branches):
 
     # -- answers -------------------------------------------------------------------------------------------------------
 
-    def on_hidden(self, who: str, txid: TxId, why: str, since: int) -> None:
+    def on_query_rejected(self, who: str, txid: TxId, why: str, since: int) -> None:
         """Check that a node did not reject a query for a transaction decided by commit index ``since``."""
         known = self.model.decided.get(txid)
         hidden = known is not None and known.index <= since
@@ -296,12 +296,12 @@ class Invariants(Branches):
         self.must(
             good,
             "one outcome",
-            f"{who} received {state} at ({term}, {index}); the ledger says {self.says(txid)}",
+            f"{who} received {state} at ({term}, {index}); the ledger says {self.describe_decision(txid)}",
             txid,
         )
 
 
-def _takes_part(message: dict[str, Any]) -> bool:
+def _affects_quorum(message: dict[str, Any]) -> bool:
     """Return whether the sender of this message votes, stands for election or counts for a majority."""
     match message["type"]:
         case "response_vote" | "request_vote":

@@ -1,8 +1,8 @@
 """Checks after the last fault: how soon the cluster has finished all work, and whether the result is correct.
 
-LIVENESS_S    every request has an answer, every decision is complete, nothing is in doubt, all ledgers are equal
-LINKS_S       every node is connected to every other node
-PROMPT_S      a decision at a follower takes one round of messages and does not wait for a heartbeat (H13)
+LIVENESS_S        all requests are answered, all decisions are complete, nothing is in doubt, all ledgers are equal
+RECONNECT_S_MAX   every node is connected to every other node
+DECISION_S_MAX    a decision at a follower takes one round of messages and does not wait for a heartbeat (H13)
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from raftcoord.types import TxId, Verdict
 
 
 @dataclass(frozen=True)
-class Cast:
+class SimComponents:
     """The components of one simulation. ``databases`` and ``lockers`` are None in runs that do not use them."""
 
     world: World
@@ -37,12 +37,12 @@ class Cast:
 
 
 LIVENESS_S: Final = 15.0
-LINKS_S: Final = 2.5
-PROMPT_S: Final = 0.04
+RECONNECT_S_MAX: Final = 2.5
+DECISION_S_MAX: Final = 0.04
 """The liveness limits that the module docstring describes, in virtual seconds."""
 
-_LOOK_S: Final = 0.05
-_BEAT_ENTRIES: Final = 20
+_POLL_INTERVAL_S: Final = 0.05
+_ENTRIES_PER_HEARTBEAT_MAX: Final = 20
 """An upper bound on the entries that a fault-free cluster commits between two heartbeats."""
 _PROBES: Final = 5
 
@@ -50,7 +50,7 @@ _PROBES: Final = 5
 class LivenessCheck:
     """Checks a cluster whose faults stopped at ``since`` (virtual s)."""
 
-    def __init__(self, cast: Cast, since: float) -> None:
+    def __init__(self, cast: SimComponents, since: float) -> None:
         self._world = cast.world
         self._invariants = cast.invariants
         self._workload = cast.workload
@@ -63,26 +63,26 @@ class LivenessCheck:
         world, invariants = self._world, self._invariants
         why, linked = "", False
         while world.loop.now < self._since + LIVENESS_S:
-            world.loop.run_until(world.loop.now + _LOOK_S)
+            world.loop.run_until(world.loop.now + _POLL_INTERVAL_S)
             if invariants.violation is not None:
                 return 0.0
             world.run(self._workload.finish)
             took = world.loop.now - self._since
-            down = "" if linked else self._unlinked()
+            down = "" if linked else self._describe_down_link()
             linked = not down
-            patience = LINKS_S * (
+            patience = RECONNECT_S_MAX * (
                 1 + invariants.disks_lost
             )  # peers reconnect to a replaced node only after its enrolment
             late = took >= patience and not world.changing
             invariants.must(linked or not late, "links", f"{took:.2f} s after the last fault {down}")
-            why = self._unsettled()
+            why = self._describe_pending_work()
             if linked and not why:
                 world.log("world", f"nothing is in doubt {took:.2f} s after the last fault")
                 return took
         invariants.violate("liveness", f"{LIVENESS_S:g} s after the last fault {why}")
         return 0.0
 
-    def _unlinked(self) -> str:
+    def _describe_down_link(self) -> str:
         """Describe a peer link that is down, or return "" if all are up.
 
         Replaced nodes are ignored, because their links open only after enrolment.
@@ -99,28 +99,28 @@ class LivenessCheck:
         consensus = self._world.machines[name].consensus
         return name in self._invariants.wiped or consensus is None or not consensus.group.raft.admitted
 
-    def _unsettled(self) -> str:
+    def _describe_pending_work(self) -> str:
         """Describe the first piece of unfinished work, or return "" if the cluster has settled."""
         world, model = self._world, self._invariants.model
         if not self._workload.idle:
             return "a request has no answer"
         if world.changing:
             return f"{', '.join(sorted(world.changing))} is not a voter again"
-        down = [name for name in (*world.nodes, *world.serves) if not world.machines[name].runs]
+        down = [name for name in (*world.nodes, *world.serves) if not world.machines[name].is_running]
         if down:
             return f"{', '.join(down)} does not run"
         for name, txids in self._invariants.in_doubt().items():
             return f"{name} is in doubt about {min(txids)}"
         opened = [txid for txid, left in model.outstanding.items() if left and model.decided[txid].verdict]
-        opened = [txid for txid in opened if txid not in self._invariants.careless]
+        opened = [txid for txid in opened if txid not in self._invariants.committed_unprepared]
         if opened:
             return f"{min(opened)} is decided and not complete"
         for name, service in world.network.services.items():
-            if left := service.unsettled():
+            if left := service.describe_pending_work():
                 return f"{name} {left}"
-        if self._databases is not None and (left := self._databases.unsettled()):
+        if self._databases is not None and (left := self._databases.describe_pending_work()):
             return left
-        if self._lockers is not None and (left := self._lockers.unsettled()):
+        if self._lockers is not None and (left := self._lockers.describe_pending_work()):
             return left
         last = len(self._invariants.log) - 1
         for name in world.nodes:
@@ -159,9 +159,9 @@ class LivenessCheck:
         that heartbeat needs a copy of the ledger instead.
         """
         world = self._world
-        if world.small_limits.node.log_tail_entries < _BEAT_ENTRIES:
+        if world.small_limits.node.log_tail_entries < _ENTRIES_PER_HEARTBEAT_MAX:
             return
-        followers = [name for name in world.nodes if not _leads(world, name)]
+        followers = [name for name in world.nodes if not _is_leader(world, name)]
         if not followers:
             return
         process, client = world.client("probe", at=followers[0])
@@ -170,7 +170,9 @@ class LivenessCheck:
         world.loop.run_until(world.loop.now + 2.0, until=lambda: len(took) == _PROBES)
         usual = sorted(took)[len(took) // 2] if took else float("inf")
         self._invariants.must(
-            usual < PROMPT_S, "late", f"a decision at follower {followers[0]} of a calm cluster took {usual:.4f} s"
+            usual < DECISION_S_MAX,
+            "late",
+            f"a decision at follower {followers[0]} of a calm cluster took {usual:.4f} s",
         )
 
     async def _decide(self, client: AsyncClient, took: list[float]) -> None:
@@ -185,6 +187,6 @@ class LivenessCheck:
             took.append(self._world.loop.now - began)
 
 
-def _leads(world: World, name: str) -> bool:
+def _is_leader(world: World, name: str) -> bool:
     consensus = world.machines[name].consensus
     return consensus is not None and consensus.is_leader

@@ -20,16 +20,16 @@ from raftcoord.tools.sim.invariants import Invariants
 from raftcoord.tools.sim.loop import SimLoop
 from raftcoord.types import TxId
 
-_INTERRUPTING: Final = ("kill", "kill-all", "break")
+_INTERRUPTING_FAULTS: Final = ("kill", "kill-all", "break")
 """Restarts of nodes and participants, and lost connections. They may delay a release."""
-HARMLESS: Final = (*_INTERRUPTING, "database-silent", "database-kill", "resolver-kill")
+PROGRAM_SAFE_FAULTS: Final = (*_INTERRUPTING_FAULTS, "database-silent", "database-kill", "resolver-kill")
 
-_RELEASE_S: Final = 1.5
+_RELEASE_DEADLINE_S: Final = 1.5
 _RECOVERY_S: Final = 3.0
 """How long after its end an interrupting fault may still delay a release (s)."""
 
 
-class LivingPrograms:
+class RunningProgramChecker:
     """Checks that a running program's transactions are not aborted early, and that abandoned calls are released.
 
     ``resolver_waits`` is true if the resolvers give new branches the normal grace period.
@@ -42,11 +42,11 @@ class LivingPrograms:
         self._resolver_waits = resolver_waits
         self._deadlines: dict[TxId, float] = {}
 
-    def begun(self, txid: TxId, timeout: float) -> None:
+    def on_block_started(self, txid: TxId, timeout: float) -> None:
         """Record the deadline of a transaction block that has just begun."""
         self._deadlines[txid] = self._loop.now + timeout
 
-    def ended(self, txid: TxId) -> None:
+    def on_block_ended(self, txid: TxId) -> None:
         """Stop tracking a finished transaction block."""
         self._deadlines.pop(txid, None)
 
@@ -63,17 +63,17 @@ class LivingPrograms:
         """Record abandoned participant calls, and schedule a check that their reservations are released."""
         for name in participants:
             self._invariants.given_up.add((txid, name))
-            self._loop.after(_RELEASE_S, self._check_released, txid, name, self._loop.now)
+            self._loop.after(_RELEASE_DEADLINE_S, self._check_released, txid, name, self._loop.now)
 
     def _check_released(self, txid: TxId, name: str, since: float) -> None:
         interrupted = any(
-            fault.kind in _INTERRUPTING and fault.at <= self._loop.now and since <= fault.until + _RECOVERY_S
+            fault.kind in _INTERRUPTING_FAULTS and fault.at <= self._loop.now and since <= fault.until + _RECOVERY_S
             for fault in self.plan
         )
         if self._is_undisturbed() and not interrupted:
             holds = txid in self._invariants.in_doubt().get(name, ())
-            what = f"{name} still holds its reservation {_RELEASE_S} s after the program gave it up"
+            what = f"{name} still holds its reservation {_RELEASE_DEADLINE_S} s after the program gave it up"
             self._invariants.must(not holds, "released", what, txid)
 
     def _is_undisturbed(self) -> bool:
-        return all(fault.kind in HARMLESS or fault.at > self._loop.now for fault in self.plan)
+        return all(fault.kind in PROGRAM_SAFE_FAULTS or fault.at > self._loop.now for fault in self.plan)

@@ -22,16 +22,16 @@ from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.locks import AsyncLock
 from raftcoord.core.tables.locks import LockTable
 from raftcoord.errors import NotYet, RaftcoordError
-from raftcoord.tools.sim.events import note
+from raftcoord.tools.sim.events import emit_note
 from raftcoord.tools.sim.invariants import Invariants
 from raftcoord.tools.sim.world import World
 
 NAMES: Final = ("a", "b", "c")
-_GAP_S: Final = 0.2
+_MEAN_INTERVAL_S: Final = 0.2
 _PAUSE_S: Final = (0.05, 1.5, 4.0)
 
 
-class _Holding(NamedTuple):
+class _HeldLock(NamedTuple):
     program: str
     lock: AsyncLock
     shared: bool
@@ -46,13 +46,13 @@ class LockPrograms:
         self._world = world
         self._invariants = invariants
         self._programs = [f"k{number}" for number in range(1, count + 1)]
-        self._holding: list[_Holding] = []
+        self._holding: list[_HeldLock] = []
         self._newest = dict.fromkeys(NAMES, 0)
         """The largest token with which each lock was released."""
         self._stopped = False
-        self._left: set[str] = set(self._programs)
+        self._unfinished: set[str] = set(self._programs)
         self.outcomes: dict[str, int] = {}
-        invariants.program_with = self._program_with
+        invariants.program_with = self._describe_holder
 
     def start(self) -> None:
         """Start the programs."""
@@ -65,17 +65,17 @@ class LockPrograms:
         for name in self._programs:
             self._world.resume(name)
 
-    def unsettled(self) -> str:
+    def describe_pending_work(self) -> str:
         """Describe a program that still waits for a lock or a transaction that still holds one, or return ""."""
-        if self._left:
-            return f"{', '.join(sorted(self._left))} waits for a lock"
+        if self._unfinished:
+            return f"{', '.join(sorted(self._unfinished))} waits for a lock"
         for name in self._world.nodes:
             consensus = self._world.machines[name].consensus
             if consensus is not None and (kept := consensus.ledger[LockTable].transactions):
                 return f"{next(iter(kept.values()))} keeps its locks"
         return ""
 
-    def _program_with(self, names: frozenset[str]) -> str:
+    def _describe_holder(self, names: frozenset[str]) -> str:
         for each in self._holding:
             if names & set(each.lock.names) and not each.wound and not each.lock.lost:
                 return f"{each.program} has {each.lock}"
@@ -84,82 +84,82 @@ class LockPrograms:
     def _start(self, name: str) -> None:
         process, client = self._world.client(name)
         rng = self._world.rng(f"{name} {self._world.machines[name].lives} locks")
-        process.spawn(self._live(name, client, rng), "locks")
+        process.spawn(self._run_program(name, client, rng), "locks")
 
-    async def _live(self, name: str, client: AsyncClient, rng: random.Random) -> None:
+    async def _run_program(self, name: str, client: AsyncClient, rng: random.Random) -> None:
         while not self._stopped:
-            await asyncio.sleep(rng.expovariate(1 / _GAP_S))
-            await self._counted(self._hold(name, client, rng, inside=False))
+            await asyncio.sleep(rng.expovariate(1 / _MEAN_INTERVAL_S))
+            await self._run_and_count_errors(self._hold_random_locks(name, client, rng, inside=False))
         wanted = list(NAMES[:2])
         rng.shuffle(wanted)
         for _ in range(2):
-            while not await self._both(name, client, wanted, rng):
+            while not await self._try_nested_locks(name, client, wanted, rng):
                 continue
             wanted.reverse()
-        self._left.discard(name)
+        self._unfinished.discard(name)
 
-    async def _both(self, name: str, client: AsyncClient, wanted: list[str], rng: random.Random) -> bool:
+    async def _try_nested_locks(self, name: str, client: AsyncClient, wanted: list[str], rng: random.Random) -> bool:
         """Take both locks with long timeouts, so that a lost notification is not hidden by a retry."""
         try:
             async with client.lock(wanted[0], timeout=60.0, ttl=2.0):
                 await asyncio.sleep(0.01)
                 async with client.lock(wanted[1], timeout=60.0, ttl=2.0):
-                    self._count("both in the end")
+                    self._count_outcome("both in the end")
                     return True
         except RaftcoordError as error:
-            self._count(f"{type(error).__name__} in the end")
+            self._count_outcome(f"{type(error).__name__} in the end")
             if isinstance(error, NotYet):  # the cluster was bootstrapped with a node missing
                 with suppress(RaftcoordError):
                     await client.raise_version(timeout=1.0)
             await asyncio.sleep(rng.random() * 0.1)
             return False
 
-    async def _counted(self, work: object) -> None:
+    async def _run_and_count_errors(self, work: object) -> None:
         try:
             await work  # type: ignore[misc]
         except RaftcoordError as error:
-            self._count(type(error).__name__)
+            self._count_outcome(type(error).__name__)
 
-    def _count(self, what: str) -> None:
+    def _count_outcome(self, what: str) -> None:
         self.outcomes[f"lock {what}"] = self.outcomes.get(f"lock {what}", 0) + 1
 
-    async def _hold(self, name: str, client: AsyncClient, rng: random.Random, *, inside: bool) -> None:
+    async def _hold_random_locks(self, name: str, client: AsyncClient, rng: random.Random, *, inside: bool) -> None:
         names = rng.sample(NAMES, rng.choice((1, 1, 2)))
         shared = rng.random() < 0.25
         timeout, ttl = rng.choice((0.3, 1.0, 3.0)), rng.choice((1.0, 1.5, 2.5))
         before, wound = max(self._newest[each] for each in names), rng.random() < 0.3
         async with client.locks(names, timeout=timeout, ttl=ttl, shared=shared, wound=wound) as lock:
-            holding = _Holding(name, lock, shared, lock.token, wound)
-            self._check(holding, before)
+            holding = _HeldLock(name, lock, shared, lock.token, wound)
+            self._check_acquisition(holding, before)
             self._holding.append(holding)
             try:
                 await asyncio.sleep(rng.random() * 0.3)
                 if not inside and rng.random() < 0.4:
-                    await self._counted(self._hold(name, client, rng, inside=True))
+                    await self._run_and_count_errors(self._hold_random_locks(name, client, rng, inside=True))
                 fate = rng.random()
                 if fate < 0.1:
-                    self._fail(name, rng)
+                    self._suspend_or_kill(name, rng)
                     await asyncio.sleep(0.001)
                 elif fate < 0.15:
                     await asyncio.sleep(self._cut_off(name, rng) + 1.5 * ttl)
                 lock.check()
-                self._must_be_alone(holding)
+                self._check_mutual_exclusion(holding)
                 self._newest.update({each: max(self._newest[each], holding.token) for each in names if not shared})
-                self._count("held")
+                self._count_outcome("held")
             finally:
                 self._holding = [each for each in self._holding if each is not holding]
 
-    def _check(self, now: _Holding, before: int) -> None:
+    def _check_acquisition(self, now: _HeldLock, before: int) -> None:
         """Check a newly acquired lock. ``before`` is the highest released token at the time of the request."""
-        note(self._world.events, now.program, f"has {', '.join(now.lock.names)} with token {now.token}")
+        emit_note(self._world.events, now.program, f"has {', '.join(now.lock.names)} with token {now.token}")
         self._invariants.must(
             now.token > before, "tokens grow", f"{now.program} has {now.lock} with token {now.token}, after {before}"
         )
-        left = self._invariants.left_to_do(frozenset(now.lock.names))
+        left = self._invariants.describe_unfinished_holder(frozenset(now.lock.names))
         self._invariants.must(now.lock.lost or not left, "isolated", f"{now.program} has {now.lock}; {left}")
-        self._must_be_alone(now)
+        self._check_mutual_exclusion(now)
 
-    def _must_be_alone(self, now: _Holding) -> None:
+    def _check_mutual_exclusion(self, now: _HeldLock) -> None:
         """Check that no other program holds a conflicting lock."""
         for other in self._holding:
             if other is now or set(other.lock.names).isdisjoint(now.lock.names) or (other.shared and now.shared):
@@ -169,7 +169,7 @@ class LockPrograms:
             self._invariants.must(earlier.lock.lost or earlier.wound, "one holder", both)
             self._invariants.must(other.token < now.token or self._was_wounded(now), "tokens grow", both)
 
-    def _was_wounded(self, one: _Holding) -> bool:
+    def _was_wounded(self, one: _HeldLock) -> bool:
         """Return whether an older program preempted the locks before this program received its grant."""
         running = [machine.consensus for machine in self._world.machines.values() if machine.consensus is not None]
         if not running:  # no node is up, so the lock table is unavailable
@@ -197,7 +197,7 @@ class LockPrograms:
         loop.after(late_s, silence)
         return late_s
 
-    def _fail(self, name: str, rng: random.Random) -> None:
+    def _suspend_or_kill(self, name: str, rng: random.Random) -> None:
         """Suspend the program, or kill and restart it, while it holds locks."""
         loop, world = self._world.loop, self._world
         if self._stopped:
@@ -207,9 +207,9 @@ class LockPrograms:
             loop.after(rng.choice(_PAUSE_S), world.resume, name)
             return
 
-        def killed() -> None:
+        def kill_and_restart() -> None:
             world.kill(name)
             self._holding = [each for each in self._holding if each.program != name]
             self._start(name)
 
-        loop.after(0.0, killed)
+        loop.after(0.0, kill_and_restart)

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 PASS_DELAY_S_MAX: Final = 0.0001
 """Maximum random delay before a runnable process is scheduled (s). It then runs all its ready callbacks."""
 
-ROUNDING_S: Final = 1e-6
+TIMER_SLACK_S: Final = 1e-6
 """The extra delay of a timer (s), which ensures that the clock of the process has reached the requested time."""
 
 
@@ -55,7 +55,7 @@ class Callback:
 
     def cancel(self) -> None:
         self.is_cancelled = True
-        self.callback, self.args = _nothing, ()  # drop the references
+        self.callback, self.args = _noop, ()  # drop the references
 
     def cancelled(self) -> bool:
         return self.is_cancelled
@@ -65,7 +65,7 @@ class Callback:
         return self.local
 
 
-def _nothing() -> None:
+def _noop() -> None:
     """Stand in for a cancelled callback."""
 
 
@@ -93,13 +93,13 @@ class Process:
         """Return the time on the monotonic clock of this process (s) at the virtual time ``now``."""
         return self.clock_offset_s + now * self.clock_rate
 
-    def universal(self, local: float) -> float:
+    def to_virtual_time(self, local: float) -> float:
         """Return the virtual time at which the clock of this process shows ``local``."""
         return (local - self.clock_offset_s) / self.clock_rate
 
     def spawn(self, work: Coroutine[Any, Any, Any], name: str) -> asyncio.Task[Any]:
         """Run ``work`` as a task of this process."""
-        with self._loop.acting(self):
+        with self._loop.as_process(self):
             task = self._loop.create_task(work, name=f"{self.name} {name}")
         self.tasks.append(task)
         return task
@@ -118,12 +118,12 @@ class Process:
         """Kill the process immediately."""
         if self.alive:
             self.alive = False
-            self._loop.bury(self)
+            self._loop.retain_dead_process(self)
             for told in self.on_kill:
                 told()
 
 
-class _Acting:
+class _ProcessContext:
     """Context manager that assigns all newly scheduled calls to one process."""
 
     __slots__ = ("_before", "_loop", "_process")
@@ -159,7 +159,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         self._heap: list[tuple[float, int, Process, Callback | None]] = []
         """Scheduled calls: (time, order, process, callback). A callback of None stands for a pass of that process."""
         self._order = 0
-        self._grave: list[Any] = []
+        self._retained: list[Any] = []
         self._stopping = False
         self._closed = False
 
@@ -177,18 +177,18 @@ class SimLoop(asyncio.AbstractEventLoop):
             while heap and not self._stopping and heap[0][0] <= end:
                 at, _, process, handle = pop(heap)
                 if not process.alive:
-                    self._grave.append(handle)
+                    self._retained.append(handle)
                     continue
                 if at > self.now:
                     self.now = at
                 if handle is None:
                     process.due = False
                     if not process.paused:
-                        self._pass(process)
+                        self._run_ready_callbacks(process)
                 elif not handle.is_cancelled:
                     process.ready.append(handle)
                     if not process.due and not process.paused:
-                        self._pass(process)
+                        self._run_ready_callbacks(process)
                 if until is not None and until():
                     return
             if not self._stopping:
@@ -196,7 +196,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         finally:
             asyncio._set_running_loop(None)
 
-    def _pass(self, process: Process) -> None:
+    def _run_ready_callbacks(self, process: Process) -> None:
         before, self.current = self.current, process
         ready = process.ready
         try:
@@ -209,16 +209,16 @@ class SimLoop(asyncio.AbstractEventLoop):
                 except (SystemExit, KeyboardInterrupt):
                     raise
                 except BaseException as error:
-                    self._failed(handle, error)
+                    self._report_callback_error(handle, error)
                 if not process.alive:
-                    self._grave.append(handle)
+                    self._retained.append(handle)
                     return
         finally:
             self.current = before
         if ready:
             self.wake(process)
 
-    def _failed(self, handle: Callback, error: BaseException) -> None:
+    def _report_callback_error(self, handle: Callback, error: BaseException) -> None:
         called = asyncio.Handle(handle.callback, handle.args, self, handle.context)
         self.call_exception_handler({"message": f"Exception in callback {called}", "exception": error})
 
@@ -236,7 +236,7 @@ class SimLoop(asyncio.AbstractEventLoop):
             if not process.due:
                 self.wake(process)
         else:
-            self._grave.append(handle)
+            self._retained.append(handle)
 
     def at(self, when: float, process: Process, callback: Callable[..., Any], *args: Any) -> None:
         """Schedule ``callback`` in ``process`` at the virtual time ``when`` (s)."""
@@ -248,19 +248,19 @@ class SimLoop(asyncio.AbstractEventLoop):
         """Schedule ``callback`` in the simulator's own process after ``seconds`` of virtual time."""
         self.at(self.now + seconds, self.world, callback, *args)
 
-    def acting(self, process: Process) -> _Acting:
+    def as_process(self, process: Process) -> _ProcessContext:
         """Return a context in which all scheduled calls belong to ``process``."""
-        return _Acting(self, process)
+        return _ProcessContext(self, process)
 
-    def bury(self, process: Process) -> None:
+    def retain_dead_process(self, process: Process) -> None:
         """Keep references to a dead process's tasks and callbacks, so that their finalizers do not run."""
-        self._grave.append((process, list(process.ready), list(asyncio.all_tasks(self))))
+        self._retained.append((process, list(process.ready), list(asyncio.all_tasks(self))))
         process.ready.clear()
 
     def finish(self) -> None:
         """Mark the loop as closed, so that finalizers can no longer schedule calls."""
         self._closed = True
-        self._grave.append(self._heap)
+        self._retained.append(self._heap)
         self._heap = []
 
     def drop(self) -> None:
@@ -269,13 +269,13 @@ class SimLoop(asyncio.AbstractEventLoop):
         hook, sys.unraisablehook = sys.unraisablehook, lambda _: None
         asyncio._set_running_loop(self)
         try:
-            self._end_coroutines()
-            self._grave.clear()
+            self._close_coroutines()
+            self._retained.clear()
         finally:
             asyncio._set_running_loop(None)
             sys.unraisablehook = hook
 
-    def _end_coroutines(self) -> None:
+    def _close_coroutines(self) -> None:
         """Close every task's coroutine, including tasks created during cleanup, before garbage collection does."""
         ended: list[asyncio.Task[Any]] = []
         while left := asyncio.all_tasks(self).difference(ended):
@@ -314,7 +314,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         handle = Callback(callback, args, context, when)
         if not self._closed:
             self._order += 1
-            at = process.universal(when) + ROUNDING_S
+            at = process.to_virtual_time(when) + TIMER_SLACK_S
             heapq.heappush(self._heap, (at if at > self.now else self.now, self._order, process, handle))
         return handle
 

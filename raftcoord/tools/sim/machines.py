@@ -46,7 +46,7 @@ class Machine:
     """Whether a disk error has been injected, which allows the node to halt."""
 
     @property
-    def runs(self) -> bool:
+    def is_running(self) -> bool:
         """Whether its process is running."""
         return self.process is not None and self.process.alive
 
@@ -56,7 +56,7 @@ class Machine:
 
 
 @dataclass
-class Points:
+class CrashPoints:
     """Pending crashes. ``armed`` maps (process name, crash point) to (hits to skip, whether to cut the power)."""
 
     armed: Final[dict[tuple[str, str], tuple[int, bool]]] = field(default_factory=dict)
@@ -64,7 +64,7 @@ class Points:
     """The number of kills at each crash point."""
 
 
-def serving(participants: Iterable[str], instances: Mapping[str, int]) -> dict[str, str]:
+def assign_participant_machines(participants: Iterable[str], instances: Mapping[str, int]) -> dict[str, str]:
     """Return participant names keyed by machine name, with one machine per participant instance."""
     return {
         name if number == 1 else f"{name}.{number}": name
@@ -87,7 +87,7 @@ class MessageFaults:
     repeated: int = 0
     flipped: int = 0
 
-    def flip(self, params: list[Any]) -> list[Any]:
+    def maybe_corrupt_chunk(self, params: list[Any]) -> list[Any]:
         """Return the parameters of a chunk, possibly with a flipped bit."""
         if not self.flip_rate or self.rng.random() >= self.flip_rate or len(params) != 2 or not params[1]:
             return params
@@ -101,20 +101,22 @@ class MessageFaults:
 class FaultyConsensus(Consensus):
     """A Consensus that applies ``MessageFaults`` to incoming messages."""
 
-    mischief: MessageFaults
+    message_faults: MessageFaults
 
-    def introduce_to(self, node: NodeName) -> dict[str, Any]:
+    def build_hello(self, node: NodeName) -> dict[str, Any]:
         """Return the hello that this node would send to ``node``, so that a rogue peer can impersonate it."""
         return self._peers.introduce(node)
 
     def on_message(self, node: int, message: dict[str, Any]) -> None:
         """Handle a peer message, occasionally twice."""
         super().on_message(node, message)
-        mischief = self.mischief
+        mischief = self.message_faults
         if mischief.repeat_rate and mischief.rng.random() < mischief.repeat_rate:
             mischief.repeated += 1
             super().on_message(node, message)
 
     def on_copy(self, node: int, step: str, params: list[Any], reply: Callable[[Any], None]) -> None:
         """Handle a ledger copy request, occasionally corrupting the chunk first."""
-        super().on_copy(node, step, self.mischief.flip(params) if step == "copy_chunk" else params, reply)
+        super().on_copy(
+            node, step, self.message_faults.maybe_corrupt_chunk(params) if step == "copy_chunk" else params, reply
+        )

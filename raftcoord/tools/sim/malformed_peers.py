@@ -37,9 +37,9 @@ _REGULAR: Final = b"\x00"
 UNKNOWN_COMMAND: Final = 99
 """A kind of command that no release writes."""
 
-_BEFORE_LEAVING_S: Final = 0.1
+_DISCONNECT_DELAY_S: Final = 0.1
 
-_LIE_MS: Final = 172_800_000
+_FORGED_CLOCK_OFFSET_MS: Final = 172_800_000
 """How far a rogue peer's reported clock may be ahead of the member it impersonates (ms): two days."""
 
 
@@ -49,7 +49,7 @@ def note(what: str) -> bytes:
     return b""
 
 
-class _Deaf:
+class _NullHandler:
     """A connection handler that ignores all messages."""
 
     def on_open(self, conn: Connection) -> None:
@@ -69,30 +69,30 @@ class _Deaf:
         """Ignore the disconnect."""
 
 
-def _entry(*commands: Any) -> bytes:
+def _encode_entry(*commands: Any) -> bytes:
     return bytes(msgpack.packb([FORMAT, 1, 7, 1, list(commands)]))
 
 
-_BEYOND: Final = (
-    _entry([1, b"short", 1, [], "", "", 0]),
-    _entry([9, "a", "1a" * 16, "", "", limits.TIME_MS_MAX + 1]),
-    _entry([10, [[bytes(16), ["b"] * (limits.BRANCHES_MAX + 1)]], "ops", "gone", 0]),
-    _entry([11, 1, 2, "ops", 0]),
-    _entry([12, [], "ops", -1]),
+_OUT_OF_BOUNDS_ENTRIES: Final = (
+    _encode_entry([1, b"short", 1, [], "", "", 0]),
+    _encode_entry([9, "a", "1a" * 16, "", "", limits.TIME_MS_MAX + 1]),
+    _encode_entry([10, [[bytes(16), ["b"] * (limits.BRANCHES_MAX + 1)]], "ops", "gone", 0]),
+    _encode_entry([11, 1, 2, "ops", 0]),
+    _encode_entry([12, [], "ops", -1]),
 )
 """Commands that differ from valid ones in one field only."""
 
 
-def _wrong_numbers(rng: random.Random, term: int, last: int, last_term: int) -> Any:
+def _make_impossible_message(rng: random.Random, term: int, last: int, last_term: int) -> Any:
     """Return a well-formed message with impossible values, which would do permanent harm if accepted."""
     later = term + 5  # no log has an entry of that term
     bad = rng.choice(
         (
-            _REGULAR + _entry([UNKNOWN_COMMAND, b"x"]),
-            _REGULAR + _entry([3, (1 << 48) - 1]),  # a horizon that no clock can reach
-            _REGULAR + _BEYOND[last % len(_BEYOND)],
+            _REGULAR + _encode_entry([UNKNOWN_COMMAND, b"x"]),
+            _REGULAR + _encode_entry([3, (1 << 48) - 1]),  # a horizon that no clock can reach
+            _REGULAR + _OUT_OF_BOUNDS_ENTRIES[last % len(_OUT_OF_BOUNDS_ENTRIES)],
             _REGULAR + PICKLE,
-            b"\x07" + _entry(),
+            b"\x07" + _encode_entry(),
         )
     )
     return rng.choice(
@@ -108,13 +108,13 @@ def _wrong_numbers(rng: random.Random, term: int, last: int, last_term: int) -> 
     )
 
 
-def _rows(rng: random.Random) -> Any:
+def _make_malformed_message(rng: random.Random) -> Any:
     """Return a random malformed peer message."""
     return rng.choice(
         (
             [[7, [PICKLE]]],  # a pickle as a proposal
-            [[7, [_entry([UNKNOWN_COMMAND, b"x"])]]],  # a command of an unknown kind
-            [[7, [_entry([1, b"short", 1, [], "", "", 0])]]],  # a decision with an invalid txid
+            [[7, [_encode_entry([UNKNOWN_COMMAND, b"x"])]]],  # a command of an unknown kind
+            [[7, [_encode_entry([1, b"short", 1, [], "", "", 0])]]],  # a decision with an invalid txid
             [[7, [b"\x95\x01"]]],  # truncated
             [["add", "127.0.0.9:1"]],  # PySyncObj's administrative commands
             [["remove", "n1"]],
@@ -130,23 +130,23 @@ def _rows(rng: random.Random) -> Any:
     )
 
 
-def visit(world: World, name: str, value: float) -> None:
+def start_rogue_peer(world: World, name: str, value: float) -> None:
     """Start a rogue peer that connects to node ``name``."""
     rng = random.Random(f"{world.seed}/stranger {value}")
     process, _ = world.client("stranger")
-    process.spawn(_visit(world, name, rng), "visit")
+    process.spawn(_run_rogue_peer(world, name, rng), "visit")
 
 
-async def _visit(world: World, name: str, rng: random.Random) -> None:
+async def _run_rogue_peer(world: World, name: str, rng: random.Random) -> None:
     node = world.config.node(name)
     with suppress(RaftcoordError, OSError):
         if rng.random() < 0.6:
-            await _as_a_peer(world, name, rng)
+            await _impersonate_peer(world, name, rng)
         else:
-            await _as_nobody(rng.choice((node.peer.port, node.client.port)), node.peer.host, rng)
+            await _send_garbage(rng.choice((node.peer.port, node.client.port)), node.peer.host, rng)
 
 
-async def _as_nobody(port: int, host: str, rng: random.Random) -> None:
+async def _send_garbage(port: int, host: str, rng: random.Random) -> None:
     loop = asyncio.get_running_loop()
     transport, _ = await loop.create_connection(asyncio.Protocol, host, port)
     transport.write(
@@ -161,11 +161,11 @@ async def _as_nobody(port: int, host: str, rng: random.Random) -> None:
             )
         )
     )
-    await asyncio.sleep(_BEFORE_LEAVING_S)
+    await asyncio.sleep(_DISCONNECT_DELAY_S)
     transport.abort()
 
 
-async def _as_a_peer(world: World, name: str, rng: random.Random) -> None:
+async def _impersonate_peer(world: World, name: str, rng: random.Random) -> None:
     others = [other for other in world.nodes if other != name and world.machines[other].consensus is not None]
     machine = world.machines[rng.choice(others)] if others else None
     consensus = None if machine is None else machine.consensus
@@ -175,9 +175,9 @@ async def _as_a_peer(world: World, name: str, rng: random.Random) -> None:
     conn, _ = await dial.connect(
         node.peer.host,
         node.peer.port,
-        _Deaf(),
+        _NullHandler(),
         role=ROLE,
-        details=consensus.introduce_to(NodeName(name)),
+        details=consensus.build_hello(NodeName(name)),
         max_frame_bytes=limits.PEER_FRAME_BYTES_MAX,
         label="stranger",
         timeout=1.0,
@@ -185,35 +185,37 @@ async def _as_a_peer(world: World, name: str, rng: random.Random) -> None:
     for _ in range(rng.randint(1, 3)):  # the first refused message ends the connection
         wall_ms = world.env(machine).wall_ms()
         rows = (
-            _rows(rng)
+            _make_malformed_message(rng)
             if rng.random() < 0.5
-            else _wrong_numbers(rng, consensus.term, consensus.applied_index, consensus.applied_term)
+            else _make_impossible_message(rng, consensus.term, consensus.applied_index, consensus.applied_term)
         )
-        clock = rng.choice((wall_ms, wall_ms + _LIE_MS, 0, "now"))  # must be ignored in rejected messages
+        clock = rng.choice(
+            (wall_ms, wall_ms + _FORGED_CLOCK_OFFSET_MS, 0, "now")
+        )  # must be ignored in rejected messages
         conn.notify("raft", [rows, clock])
-    await asyncio.sleep(_BEFORE_LEAVING_S)
+    await asyncio.sleep(_DISCONNECT_DELAY_S)
     conn.close("enough")
 
 
 # -- impostors: a second identity under a participant's name -----------------------------------------------------------
 
-_STAYS_S: Final = 0.2
+_CONNECT_INTERVAL_S_MAX: Final = 0.2
 
 
-def pretend(world: World, bank: str, value: float) -> None:
+def start_impostor(world: World, bank: str, value: float) -> None:
     """Connect to every node as participant ``bank``, but with a different identity.
 
     The ledger binds each name to one identity, so even a lagging node must reject the connection.
     """
     rng = random.Random(f"{world.seed}/twin {value}")
     process, _ = world.client("twin")
-    process.spawn(_pretend(world, bank, rng), "pretend")
+    process.spawn(_run_impostor(world, bank, rng), "pretend")
 
 
-async def _pretend(world: World, bank: str, rng: random.Random) -> None:
+async def _run_impostor(world: World, bank: str, rng: random.Random) -> None:
     identity = rng.randbytes(16).hex()
     for name in rng.sample(list(world.nodes), len(world.nodes)):
-        if not _bound(world, bank):  # an unbound name is legitimately given to the first identity
+        if not _is_name_bound(world, bank):  # an unbound name is legitimately given to the first identity
             return
         node = world.config.node(name)
         conn: Connection | None = None
@@ -221,7 +223,7 @@ async def _pretend(world: World, bank: str, rng: random.Random) -> None:
             conn, _ = await dial.connect(
                 node.client.host,
                 node.client.port,
-                _Deaf(),
+                _NullHandler(),
                 role="participant",
                 details={"name": bank, "instance": f"twin {identity}", "identity": identity},
                 max_frame_bytes=limits.CLIENT_FRAME_BYTES_MAX,
@@ -231,9 +233,9 @@ async def _pretend(world: World, bank: str, rng: random.Random) -> None:
         if conn is not None:
             conn.close("it was admitted")
             world.broken(f"{name} admitted a second state of {bank}")
-        await asyncio.sleep(rng.random() * _STAYS_S)
+        await asyncio.sleep(rng.random() * _CONNECT_INTERVAL_S_MAX)
 
 
-def _bound(world: World, bank: str) -> bool:
+def _is_name_bound(world: World, bank: str) -> bool:
     ledgers = (world.machines[name].consensus for name in world.nodes)
     return any(consensus is not None and bank in consensus.ledger.participants for consensus in ledgers)

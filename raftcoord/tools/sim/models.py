@@ -30,7 +30,7 @@ from raftcoord.core.tables.table import Command
 from raftcoord.core.tables.version import CAUSES, DIGESTS, RaiseVersion
 from raftcoord.types import State, TxId, Verdict
 
-LAST: Final = 1 << 62
+END_OF_LOG: Final = 1 << 62
 """A sentinel index greater than that of any log entry."""
 
 M = TypeVar("M", bound="TableModel")
@@ -52,7 +52,7 @@ class TableModel(abc.ABC):
         """Apply the next committed command, which may belong to any table. Return its result or None."""
         return None
 
-    def follow(self, members: Members) -> None:  # noqa: B027 - only MembersModel overrides this
+    def apply_membership(self, members: Members) -> None:  # noqa: B027 - only MembersModel overrides this
         """Apply a membership change."""
 
     @abc.abstractmethod
@@ -101,7 +101,7 @@ class MembersModel(TableModel):
         super().__init__(models)
         self.members: Members | None = None
 
-    def follow(self, members: Members) -> None:
+    def apply_membership(self, members: Members) -> None:
         self.members = members
 
     def expected(self) -> Any:
@@ -254,7 +254,7 @@ class HorizonModel(TableModel):
 
     def ms_after(self, index: int) -> int:
         """Return the horizon as of log entry ``index`` (ms)."""
-        return self._moves[bisect_right(self._moves, (index, LAST)) - 1][1]
+        return self._moves[bisect_right(self._moves, (index, END_OF_LOG)) - 1][1]
 
     def expected(self) -> Any:
         return {"horizon": self.ms}
@@ -291,7 +291,7 @@ class DecisionsModel(TableModel):
             case Decide(txid, verdict, branches):
                 forgets_ms = self.models[HorizonModel].ms
                 if (txid not in self.decided or txid in self.lost) and txid.ms >= forgets_ms:
-                    asked = self.models[LocksModel].asked(txid) if verdict is Verdict.ABORT else frozenset()
+                    asked = self.models[LocksModel].possibly_prepared(txid) if verdict is Verdict.ABORT else frozenset()
                     made = self.decided[txid] = ModelDecision(verdict, asked.union(branches), term, index)
                     if made.branches:
                         self.outstanding[txid] = set(made.branches)
@@ -299,7 +299,7 @@ class DecisionsModel(TableModel):
             case Complete(acks):
                 for txid, branches in acks:
                     for branch in branches:
-                        self._done(txid, branch, index)
+                        self._complete_branch(txid, branch, index)
             case Close(pairs):
                 for txid, branches in pairs:
                     for branch in branches:
@@ -309,7 +309,7 @@ class DecisionsModel(TableModel):
                 for txid, branches in pairs:
                     for branch in [branch for branch in branches if (txid, branch) in recorded]:
                         self._close(txid, branch, index)
-                        self._done(txid, branch, index)
+                        self._complete_branch(txid, branch, index)
         return None
 
     def lower(self, low_ms: int, high_ms: int, index: int) -> bool:
@@ -325,15 +325,15 @@ class DecisionsModel(TableModel):
     def _close(self, txid: TxId, branch: str, index: int) -> None:
         if branch in self.outstanding.get(txid, set()) and self.decided[txid].verdict is Verdict.COMMIT:
             self.closed.setdefault(txid, {})[branch] = index
-            self._done(txid, branch, index)
+            self._complete_branch(txid, branch, index)
 
-    def _done(self, txid: TxId, branch: str, index: int) -> None:
+    def _complete_branch(self, txid: TxId, branch: str, index: int) -> None:
         left = self.outstanding.get(txid, set())
         if branch in left:
             left.remove(branch)
             self.acknowledged.setdefault(txid, {})[branch] = index
 
-    def open_branches(self, txid: TxId, index: int = LAST) -> set[str]:
+    def open_branches(self, txid: TxId, index: int = END_OF_LOG) -> set[str]:
         """Return the branches that were not complete after entry ``index``."""
         known = self.decided.get(txid)
         if known is None or known.index > index:
@@ -341,14 +341,14 @@ class DecisionsModel(TableModel):
         done = self.acknowledged.get(txid)
         if done is None:
             return set(known.branches)
-        return {branch for branch in known.branches if done.get(branch, LAST) > index or branch not in done}
+        return {branch for branch in known.branches if done.get(branch, END_OF_LOG) > index or branch not in done}
 
-    def closed_branches(self, txid: TxId, index: int = LAST) -> set[str]:
+    def closed_branches(self, txid: TxId, index: int = END_OF_LOG) -> set[str]:
         """Return the branches that an operator had closed by entry ``index``."""
         closed = self.closed.get(txid)
         return set() if closed is None else {branch for branch, at in closed.items() if at <= index}
 
-    def state(self, txid: TxId, index: int = LAST) -> State:
+    def state(self, txid: TxId, index: int = END_OF_LOG) -> State:
         """Return the state of ``txid`` on every node that has applied the entries up to ``index``."""
         known = self.decided.get(txid)
         if known is not None and (known.index > index or self.lost.get(txid, index + 1) <= index):
@@ -363,7 +363,7 @@ class DecisionsModel(TableModel):
             return State.UNDECIDED
         return State.COMMITTED if known.verdict is Verdict.COMMIT else State.ABORTED
 
-    def difference_of(self, ledger: Ledger, txid: TxId, index: int = LAST) -> str:
+    def describe_difference(self, ledger: Ledger, txid: TxId, index: int = END_OF_LOG) -> str:
         """Describe how ``ledger`` differs from the model for ``txid`` as of entry ``index``, or return ""."""
         state, found = self.state(txid, index), ledger.decision(txid)
         good = ledger.state(txid) is state and (found is None) == (state in (State.FORGOTTEN, State.UNDECIDED))
@@ -376,7 +376,7 @@ class DecisionsModel(TableModel):
 
     def difference(self, ledger: Ledger, txids: Iterable[TxId]) -> Difference | None:
         for txid in txids:
-            if wrong := self.difference_of(ledger, txid):
+            if wrong := self.describe_difference(ledger, txid):
                 return txid, wrong
         missing = self.expected() - self.found(ledger)
         return (min(missing), "does not list as open what the log leaves open") if missing else None
@@ -405,12 +405,12 @@ class TicketModel:
         self.token = 0
         self.lost = False
 
-    def awaits(self, other: TicketModel) -> bool:
+    def is_blocked_by(self, other: TicketModel) -> bool:
         """Return whether this request must wait for ``other``, an earlier conflicting request."""
         both_shared = self.shared and other.shared
         return not other.lost and other.since < self.since and not both_shared and bool(self.names & other.names)
 
-    def hold(self, token: int) -> None:
+    def grant(self, token: int) -> None:
         """Grant the locks. A submitted transaction leaves its flow, because it proceeds without its program."""
         self.token = token
         if self.branches:
@@ -431,45 +431,45 @@ class LocksModel(TableModel):
     def apply(self, command: Command, term: int, index: int) -> None:
         match command:
             case Acquire():
-                if self._is_taken(command):
-                    self.renewed[command.lease] = self._next(index)
+                if self._accepts_request(command):
+                    self.renewed[command.lease] = self._next_sequence_number(index)
                     made = TicketModel(command, self.number)
                     self.tickets.append(made)
-                    if not any(map(made.awaits, self.tickets)):
-                        made.hold(self.number)
+                    if not any(map(made.is_blocked_by, self.tickets)):
+                        made.grant(self.number)
                     elif made.wounds:
-                        self._lose([other for other in self.tickets if self._is_wounded(other, made)])
-                        self._go_on(index)
-                    while ring := self._ring(made.flow):
-                        victim = self._youngest(ring)
-                        self._lose([ticket for ticket in self.tickets if ticket.flow == victim and not ticket.token])
-                        self._go_on(index)
+                        self._revoke([other for other in self.tickets if self._is_wounded(other, made)])
+                        self._grant_unblocked(index)
+                    while ring := self._find_deadlock_cycle(made.flow):
+                        victim = self._youngest_flow(ring)
+                        self._revoke([ticket for ticket in self.tickets if ticket.flow == victim and not ticket.token])
+                        self._grant_unblocked(index)
             case Release():
                 gone = {(command.lease, number) for number in command.numbers}
-                self._keep([each for each in self.tickets if each.txid or each.lost or each.key not in gone])
+                self._retain_tickets([each for each in self.tickets if each.txid or each.lost or each.key not in gone])
             case Renew():
                 if command.lease in self.renewed and not self._is_transaction(command.lease):
-                    self.renewed[command.lease] = self._next(index)
+                    self.renewed[command.lease] = self._next_sequence_number(index)
                     mine = range(command.below)
                     gone = {(command.lease, number) for number in mine if number not in command.numbers}
-                    self._keep([ticket for ticket in self.tickets if ticket.key not in gone])
+                    self._retain_tickets([ticket for ticket in self.tickets if ticket.key not in gone])
             case Expire(leases):
                 for lease, renewed in leases:
                     if self.renewed.get(lease) == renewed and not self._is_transaction(lease):
-                        self._keep([ticket for ticket in self.tickets if ticket.key[0] != lease])
-                        self._go_on(index)
+                        self._retain_tickets([ticket for ticket in self.tickets if ticket.key[0] != lease])
+                        self._grant_unblocked(index)
             case Break(name, _, newest):
                 held = [ticket for ticket in self.tickets if 0 < ticket.token <= newest and name in ticket.names]
-                self._lose([ticket for ticket in held if ticket.txid is None or self._is_decided(ticket.txid)])
+                self._revoke([ticket for ticket in held if ticket.txid is None or self._is_decided(ticket.txid)])
         self._end_transactions()
-        self._go_on(index)
+        self._grant_unblocked(index)
         self.tokens.update((ticket.txid, ticket.token) for ticket in self.tickets if ticket.txid and ticket.token)
 
-    def asked(self, txid: TxId) -> frozenset[str]:
+    def possibly_prepared(self, txid: TxId) -> frozenset[str]:
         """Return the participants that may have received a prepare request, because the transaction had its locks."""
         return next((each.branches for each in self.tickets if each.txid == txid and each.token), frozenset())
 
-    def _is_taken(self, command: Acquire) -> bool:
+    def _accepts_request(self, command: Acquire) -> bool:
         if any(ticket.key == (command.lease, command.number) for ticket in self.tickets):
             return False
         if command.branches is None:
@@ -493,37 +493,37 @@ class LocksModel(TableModel):
                 if ticket.txid not in still_open or not ticket.token:
                     continue
             left.append(ticket)
-        self._keep(left)
+        self._retain_tickets(left)
 
     def _is_wounded(self, other: TicketModel, by: TicketModel) -> bool:
-        return by.awaits(other) and other.wounds and self._began(other) > self._began(by)
+        return by.is_blocked_by(other) and other.wounds and self._flow_start(other) > self._flow_start(by)
 
-    def _began(self, ticket: TicketModel) -> int:
+    def _flow_start(self, ticket: TicketModel) -> int:
         """Return the sequence number of the oldest live request in the ticket's flow."""
         same = [each.since for each in self.tickets if each.flow and each.flow == ticket.flow and not each.lost]
         return min(same, default=ticket.since)
 
-    def _next(self, index: int) -> int:
+    def _next_sequence_number(self, index: int) -> int:
         self.number = max(index, self.number + 1)
         return self.number
 
-    def _keep(self, tickets: list[TicketModel]) -> None:
+    def _retain_tickets(self, tickets: list[TicketModel]) -> None:
         self.tickets = tickets
         self.renewed = {lease: self.renewed[lease] for lease in {ticket.key[0] for ticket in tickets}}
 
-    def _lose(self, tickets: list[TicketModel]) -> None:
+    def _revoke(self, tickets: list[TicketModel]) -> None:
         for ticket in tickets:
             ticket.token, ticket.lost = 0, True
 
-    def _go_on(self, index: int) -> None:
+    def _grant_unblocked(self, index: int) -> None:
         for ticket in self.tickets:
-            if not ticket.token and not ticket.lost and not any(map(ticket.awaits, self.tickets)):
-                ticket.hold(self._next(index))
+            if not ticket.token and not ticket.lost and not any(map(ticket.is_blocked_by, self.tickets)):
+                ticket.grant(self._next_sequence_number(index))
 
-    def _ring(self, flow: int) -> set[int]:
+    def _find_deadlock_cycle(self, flow: int) -> set[int]:
         """Return the flows that form a deadlock with ``flow``, directly or through others."""
         waits = [ticket for ticket in self.tickets if not ticket.token and not ticket.lost]
-        edges = {(ticket.flow, other.flow) for ticket in waits for other in self.tickets if ticket.awaits(other)}
+        edges = {(ticket.flow, other.flow) for ticket in waits for other in self.tickets if ticket.is_blocked_by(other)}
         edges = {edge for edge in edges if 0 not in edge}
         reached, reaching = ({flow}, {flow})
         for _ in edges:
@@ -532,7 +532,7 @@ class LocksModel(TableModel):
         ring = reached & reaching
         return ring if len(ring) > 1 or (flow, flow) in edges else set()
 
-    def _youngest(self, ring: set[int]) -> int:
+    def _youngest_flow(self, ring: set[int]) -> int:
         first = {
             flow: min(ticket.since for ticket in self.tickets if ticket.flow == flow and not ticket.lost)
             for flow in ring
@@ -564,7 +564,7 @@ class LedgerModel:
         """Apply the next log entry."""
         if data[:1] == engine.MEMBERS:
             for model in self._models.values():
-                model.follow(members_in(data))
+                model.apply_membership(members_in(data))
         elif data[:1] == engine.REGULAR:
             for command in open_entry(data[1:]).commands():
                 self.apply(command, term, index)
@@ -580,7 +580,7 @@ class LedgerModel:
         return next((one for one in found if one is not None), None)
 
 
-def replayed(entries: Sequence[bytes], log: Sequence[tuple[int, int]], upto: int) -> LedgerModel:
+def replay_log(entries: Sequence[bytes], log: Sequence[tuple[int, int]], upto: int) -> LedgerModel:
     """Return a new model with the entries up to ``upto`` applied. ``log`` holds each entry's (term, checksum)."""
     model = LedgerModel()
     for index in range(2, upto + 1):

@@ -31,11 +31,11 @@ class Nemesis:
         self._latency_s = (world.network.latency_s, world.network.jitter_s)
         for fault in plan:
             if fault.at == 0.0:  # a property of the machines, set before the start
-                self._begin(fault)
+                self._inject(fault)
             else:
-                self.at(fault.at, self._begin, fault)
+                self.at(fault.at, self._inject, fault)
 
-    def _begin(self, fault: Fault) -> None:
+    def _inject(self, fault: Fault) -> None:
         kind = KINDS[fault.kind]
         if self.is_healed or (kind.scene == DATABASES and self._databases is None):
             return
@@ -56,7 +56,7 @@ class Nemesis:
         """Schedule a callback at the virtual time ``when`` (s)."""
         self.world.loop.at(when, self.world.loop.world, what, *args)
 
-    def counting(self, what: str) -> Callable[[], None]:
+    def make_counter_callback(self, what: str) -> Callable[[], None]:
         """Return a callback that increments the ``injected`` counter named ``what``."""
         return partial(self.injected.update, [what])
 
@@ -72,11 +72,11 @@ class Nemesis:
         """Hold back all messages between ``name`` and the others."""
         self.clog([pair for other in others for pair in ((name, other), (other, name))], until)
 
-    def others(self, name: str) -> list[str]:
+    def other_machines(self, name: str) -> list[str]:
         """Return the names of all machines except ``name``."""
         return [other for other in self.world.machines if other != name]
 
-    def usual_latency(self) -> None:
+    def restore_latency(self) -> None:
         """Restore the normal latency of the links."""
         self.network.latency_s, self.network.jitter_s = self._latency_s
 
@@ -88,7 +88,7 @@ class Nemesis:
         consensus = {name: self.world.machines[name].consensus for name in self.world.nodes}
         return [name for name, each in consensus.items() if each is not None and each.is_leader]
 
-    def down(self, name: str, until: float, *, power_cut: bool) -> None:
+    def kill_until(self, name: str, until: float, *, power_cut: bool) -> None:
         """Kill a process, or cut the power of its machine, and start it again at ``until``."""
         if self.world.kill(name, power_cut=power_cut):
             self.at(until, self.world.start, name)
@@ -106,7 +106,7 @@ class Nemesis:
     def _move_clock(self, name: str, ms: int) -> None:
         self.world.set_clock(name, self.world.machines[name].offset_ms + ms)
 
-    def give_right_file(self, name: str) -> None:
+    def restore_config(self, name: str) -> None:
         """Restart a node that has a wrong cluster.yaml with the correct one."""
         machine = self.world.machines[name]
         if machine.names is not None:
@@ -121,13 +121,13 @@ class Nemesis:
         self.is_healed = True
         world = self.world
         world.points.armed.clear()
-        world.mischief.repeat_rate = world.mischief.flip_rate = 0.0
+        world.message_faults.repeat_rate = world.message_faults.flip_rate = 0.0
         for adversary in self.adversaries:
             adversary.stop()
         self.network.unclog_all()
-        self.usual_latency()
+        self.restore_latency()
         for service in self.network.services.values():
-            service.trouble.clear()
+            service.failure_rates.clear()
         world.waiting.clear()
         for name in world.clients:
             world.set_clock(name, 0)
@@ -141,7 +141,7 @@ class Nemesis:
             if machine.runner is not None:
                 machine.runner.sync_s = world.sync_s
             world.resume(name)
-            self.give_right_file(name)
+            self.restore_config(name)
             world.start(name)
         if self._databases is not None:
             self._databases.heal()

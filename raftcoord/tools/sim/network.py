@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 LATENCY_S_MIN: Final = 0.0001
 KEEPALIVE_S: Final = 25.0
 """The time until the kernel notices that the other machine has silently gone (s)."""
-_LATE_S: Final = 0.01
+_LATE_THRESHOLD_S: Final = 0.01
 """Data counts as late if it is read this long after it was sent (s)."""
 
 
@@ -43,13 +43,13 @@ class Pipe:
     def __init__(self, src: str, dst: str) -> None:
         self.src = src
         self.dst = dst
-        self.held: deque[tuple[End, bytes | None]] = deque()
+        self.held: deque[tuple[SimTransport, bytes | None]] = deque()
         self.held_bytes = 0
         self.last_at = 0.0
         self.sent_at: deque[float] = deque()
 
 
-class End(asyncio.Transport):
+class SimTransport(asyncio.Transport):
     """One end of a connection, as the asyncio transport of its process."""
 
     def __init__(self, network: Network, process: Process, address: tuple[str, int], role: str) -> None:
@@ -57,7 +57,7 @@ class End(asyncio.Transport):
         self.process = process
         self.role = role
         """"dialed" or "accepted", with the port number."""
-        self.other: End
+        self.other: SimTransport
         self.out: Pipe
         self.protocol: asyncio.Protocol | None = None
         self.gone = False
@@ -74,13 +74,13 @@ class End(asyncio.Transport):
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
         if not self._closing and self.process.alive:
-            self._network.written(self, bytes(data))
+            self._network.handle_write(self, bytes(data))
 
     def close(self) -> None:
         if not self._closing and self.process.alive:
             self._closing = True
             self._network.send(self, None)
-            self.process.call(self.lost, None)
+            self.process.call(self.on_connection_lost, None)
 
     def abort(self) -> None:
         if not self.gone and self.process.alive:
@@ -108,11 +108,11 @@ class End(asyncio.Transport):
     def resume_reading(self) -> None:
         unread, self._unread = self._unread or [], None
         for data in unread:
-            self.process.call(self.received, data)
+            self.process.call(self.on_data, data)
 
     # -- network callbacks, run in the process that owns this end ------------------------------------------------------
 
-    def received(self, data: bytes | None) -> None:
+    def on_data(self, data: bytes | None) -> None:
         """Deliver incoming data to the protocol. None signals end of stream."""
         if self.gone or self._closing:
             return
@@ -121,19 +121,19 @@ class End(asyncio.Transport):
         elif self._unread is not None:
             self._unread.append(data)
         elif data is not None:
-            self._network.read(self.other.out)
+            self._network.record_read(self.other.out)
             self.protocol.data_received(data)
         elif not self.protocol.eof_received():
             self.close()
 
-    def connected(self, protocol: asyncio.Protocol) -> None:
+    def on_connected(self, protocol: asyncio.Protocol) -> None:
         """Attach ``protocol`` to the new connection and deliver any data that has already arrived."""
         self.protocol = protocol
         protocol.connection_made(self)
         for data in self._early:
-            self.received(data)
+            self.on_data(data)
 
-    def lost(self, error: Exception | None) -> None:
+    def on_connection_lost(self, error: Exception | None) -> None:
         """Mark the connection as closed and notify the protocol."""
         if not self.gone:
             self.gone = self._closing = True
@@ -141,7 +141,7 @@ class End(asyncio.Transport):
             if self.protocol is not None:
                 self.protocol.connection_lost(error)
 
-    def press(self) -> None:
+    def update_flow_control(self) -> None:
         """Pause or resume the protocol's writing according to the size of the send buffer."""
         if self.gone or self.protocol is None:
             return
@@ -181,15 +181,15 @@ class Network:
 
     def __init__(self, loop: SimLoop, rng: random.Random) -> None:
         self.listeners: dict[tuple[str, int], Listener] = {}
-        self.ends: dict[End, None] = {}
+        self.ends: dict[SimTransport, None] = {}
         """All open connection endpoints."""
-        self.dark: set[str] = set()
+        self.powered_off: set[str] = set()
         """Machines without power. They do not even send a reset."""
         self.digest = 0
         """A checksum of all delivered data with its times, which identifies the run."""
-        self.on_write: Callable[[End, bytes], None] = lambda end, data: None
+        self.on_write: Callable[[SimTransport, bytes], None] = lambda end, data: None
         """Called before a process sends data. It may kill the process."""
-        self.after_write: Callable[[End, bytes], None] = lambda end, data: None
+        self.after_write: Callable[[SimTransport, bytes], None] = lambda end, data: None
         self.services: dict[str, WebService] = {}
         """HTTP services, keyed by participant name."""
         self.latency_s = 0.0005
@@ -215,11 +215,15 @@ class Network:
         self.listeners[address] = Listener(self, process, address, factory)
         return self.listeners[address]
 
-    async def connect(self, process: Process, factory: Callable[[], Any], host: str, port: int) -> tuple[End, Any]:
+    async def connect(
+        self, process: Process, factory: Callable[[], Any], host: str, port: int
+    ) -> tuple[SimTransport, Any]:
         """Connect ``process`` to ``host`` and ``port``, like asyncio's ``create_connection``."""
-        future: asyncio.Future[tuple[End, Any]] = self._loop.create_future()
+        future: asyncio.Future[tuple[SimTransport, Any]] = self._loop.create_future()
         machine = self.machine_of(host, port)
-        self.carry(process.name, machine, lambda: self._arrive(process, future, factory, (host, port), machine))
+        self.send_packet(
+            process.name, machine, lambda: self._handle_connect(process, future, factory, (host, port), machine)
+        )
         return await future
 
     def machine_of(self, host: str, port: int) -> str:
@@ -227,40 +231,40 @@ class Network:
         listener = self.listeners.get((host, port))
         return listener.process.name if listener is not None else f"{host}:{port}"
 
-    def _arrive(
+    def _handle_connect(
         self, process: Process, future: asyncio.Future[Any], factory: Any, address: tuple[str, int], machine: str
     ) -> None:
-        if machine in self.dark:
+        if machine in self.powered_off:
             return
         listener = self.listeners.get(address)
         if listener is None or not listener.process.alive:
             refused = ConnectionRefusedError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED))
-            self.carry(machine, process.name, lambda: process.call(_fail, future, refused))
+            self.send_packet(machine, process.name, lambda: process.call(_fail_future, future, refused))
             return
         there = listener.process
-        far = End(self, there, (process.name, 0), f"accepted {address[1]}")
-        near = End(self, process, address, f"dialed {address[1]}")
+        far = SimTransport(self, there, (process.name, 0), f"accepted {address[1]}")
+        near = SimTransport(self, process, address, f"dialed {address[1]}")
         far.other, near.other = near, far
         far.out, near.out = Pipe(machine, process.name), Pipe(process.name, machine)
         self.ends[far] = self.ends[near] = None
 
         def accept() -> None:
-            far.connected(listener.factory())
-            self.carry(machine, process.name, lambda: process.call(connected))
+            far.on_connected(listener.factory())
+            self.send_packet(machine, process.name, lambda: process.call(connected))
 
         def connected() -> None:
             if far.gone and near.gone:
-                _fail(future, ConnectionResetError(errno.ECONNRESET, os.strerror(errno.ECONNRESET)))
+                _fail_future(future, ConnectionResetError(errno.ECONNRESET, os.strerror(errno.ECONNRESET)))
             elif future.done():
                 self.break_connection(far)
             else:
                 protocol = factory()
                 future.set_result((near, protocol))
-                near.connected(protocol)
+                near.on_connected(protocol)
 
         there.call(accept)
 
-    def carry(self, src: str, dst: str, what: Callable[[], None]) -> None:
+    def send_packet(self, src: str, dst: str, what: Callable[[], None]) -> None:
         """Send a connectionless packet, and call ``what`` when it arrives."""
         if (src, dst) in self._clogged:
             self._syns.setdefault((src, dst), []).append(what)
@@ -272,13 +276,13 @@ class Network:
 
     # -- data ----------------------------------------------------------------------------------------------------------
 
-    def written(self, end: End, data: bytes) -> None:
+    def handle_write(self, end: SimTransport, data: bytes) -> None:
         """Send data written by a process, calling the write hooks before and after."""
         self.on_write(end, data)
         self.send(end, data)
         self.after_write(end, data)
 
-    def send(self, end: End, data: bytes | None) -> None:
+    def send(self, end: SimTransport, data: bytes | None) -> None:
         """Send data, or the end of the stream (None)."""
         pipe = end.out
         pipe.sent_at.append(self._loop.now)
@@ -287,33 +291,35 @@ class Network:
                 self._waiting.setdefault((pipe.src, pipe.dst), []).append(pipe)
             pipe.held.append((end, data))
             pipe.held_bytes += len(data or b"")
-            end.press()
+            end.update_flow_control()
             return
         pipe.last_at = max(pipe.last_at, self._loop.now + self._delay())
         self._loop.at(pipe.last_at, self._loop.world, self._deliver, end.other, data)
 
-    def _deliver(self, end: End, data: bytes | None) -> None:
+    def _deliver(self, end: SimTransport, data: bytes | None) -> None:
         if end.gone:
             return
         process = end.process
         if not process.alive:
-            if process.name not in self.dark and not end.other.gone:
+            if process.name not in self.powered_off and not end.other.gone:
                 self._reset(end.other, 0.0)
             return
         if data is not None:
             self.digest = zlib.crc32(data, self.digest ^ int(self._loop.now * 1e6) & 0xFFFFFFFF)
-        process.call(end.received, data)
+        process.call(end.on_data, data)
 
-    def read(self, pipe: Pipe) -> None:
+    def record_read(self, pipe: Pipe) -> None:
         """Record that the oldest write in ``pipe`` has been read, and track it if it was late."""
         sent_at = pipe.sent_at.popleft()
-        if self._loop.now - sent_at > _LATE_S:
+        if self._loop.now - sent_at > _LATE_THRESHOLD_S:
             self._late.append((self._loop.now, sent_at, pipe))
 
     def sent_since(self, src: str, dst: str, read_since: float) -> float:
         """Return the earliest possible send time of data from ``src`` that ``dst`` read after ``read_since``."""
         recent = takewhile(lambda late: late[0] >= read_since, reversed(self._late))
-        return min([read_since - _LATE_S, *(at for _, at, pipe in recent if (pipe.src, pipe.dst) == (src, dst))])
+        return min(
+            [read_since - _LATE_THRESHOLD_S, *(at for _, at, pipe in recent if (pipe.src, pipe.dst) == (src, dst))]
+        )
 
     # -- faults --------------------------------------------------------------------------------------------------------
 
@@ -330,7 +336,7 @@ class Network:
             return
         del self._clogged[src, dst]
         for packet in self._syns.pop((src, dst), ()):
-            self.carry(src, dst, packet)
+            self.send_packet(src, dst, packet)
         for pipe in self._waiting.pop((src, dst), ()):
             self._drain(pipe)
 
@@ -343,7 +349,7 @@ class Network:
         end, data = pipe.held.popleft()
         pipe.held_bytes -= len(data or b"")
         if end.process.alive and not end.gone:
-            end.process.call(end.press)
+            end.process.call(end.update_flow_control)
         self._deliver(end.other, data)
         self._loop.after(self._delay(), self._drain, pipe)
 
@@ -353,37 +359,37 @@ class Network:
             self._clogged[src, dst] = 1
             self.unclog(src, dst)
 
-    def break_connection(self, end: End) -> None:
+    def break_connection(self, end: SimTransport) -> None:
         """Reset the connection at both endpoints. In-flight data is lost."""
         self._reset(end, 0.0)
         self._reset(end.other, self._delay())
 
-    def _reset(self, end: End, delay_s: float) -> None:
+    def _reset(self, end: SimTransport, delay_s: float) -> None:
         self.ends.pop(end, None)
         error = ConnectionResetError(errno.ECONNRESET, os.strerror(errno.ECONNRESET))
-        self._loop.after(delay_s, end.process.call, end.lost, error)
+        self._loop.after(delay_s, end.process.call, end.on_connection_lost, error)
 
-    def killed(self, process: Process, *, dark: bool) -> None:
+    def on_process_killed(self, process: Process, *, dark: bool) -> None:
         """Close the connections of a killed process.
 
         If ``dark`` is true, the machine has lost power, and peers see the disconnect only after power returns.
         """
         if dark:
-            self.dark.add(process.name)
+            self.powered_off.add(process.name)
         for end in [end for end in self.ends if end.process is process]:
             if not dark:
                 self._hang_up(end)
             else:
                 self._loop.after(KEEPALIVE_S, self._hang_up, end)
 
-    def lit(self, machine: str) -> None:
+    def restore_power(self, machine: str) -> None:
         """Restore a machine's power and reset its half-open connections."""
-        self.dark.discard(machine)
+        self.powered_off.discard(machine)
         for end in [end for end in self.ends if end.process.name == machine and not end.process.alive]:
             self._loop.after(0.2 + self._rng.random() * 0.5, self._hang_up, end)
 
-    def _hang_up(self, end: End) -> None:
-        if end in self.ends and end.process.name not in self.dark:
+    def _hang_up(self, end: SimTransport) -> None:
+        if end in self.ends and end.process.name not in self.powered_off:
             end.gone = True
             del self.ends[end]
             if end.other.gone:
@@ -393,11 +399,11 @@ class Network:
             else:
                 self._reset(end.other, self._delay())
 
-    def forget(self, end: End) -> None:
+    def forget(self, end: SimTransport) -> None:
         """Stop tracking a closed endpoint."""
         self.ends.pop(end, None)
 
 
-def _fail(future: asyncio.Future[Any], error: Exception) -> None:
+def _fail_future(future: asyncio.Future[Any], error: Exception) -> None:
     if not future.done():
         future.set_exception(error)

@@ -19,23 +19,23 @@ from raftcoord.consensus.group import Group
 from raftcoord.consensus.proposals import NEVER
 from raftcoord.limits import NodeBounds
 
-_DRIFT: Final = 0.8
+_CLOCK_RATE_MIN: Final = 0.8
 """Lower bound on a node's clock rate, relative to virtual time."""
 
-_LATE_S: Final = 1.0
+_DEADLINE_SLACK_S: Final = 1.0
 _STALL_S: Final = 0.2
-_BOUNDS_EVERY: Final = 16
-_ROOM: Final = 600
+_BOUNDS_CHECK_INTERVAL_STEPS: Final = 16
+_BOUNDS_SLACK: Final = 600
 """Slack in the memory bounds, for entries or decisions that are still being written to disk."""
 
 _NO_VOTERS: Final[tuple[frozenset[int], float]] = (frozenset(), 0.0)
-_NOBODY: Final = (0, float("-inf"))
+_NO_LEADER: Final = (0, float("-inf"))
 """The (term, last contact time) placeholder for a node without a leader."""
 
-_TELL_A_TERM: Final = frozenset({"append_entries", "pre_vote_reply", "next_node_idx"})
+_TERM_UPDATING_MESSAGES: Final = frozenset({"append_entries", "pre_vote_reply", "next_node_idx"})
 """Messages whose term the receiver adopts if it is higher. A request for a vote is not one of them."""
 
-Must = Callable[[bool, str, str], None]
+AssertInvariant = Callable[[bool, str, str], None]
 
 
 class NodeChecks:
@@ -47,7 +47,7 @@ class NodeChecks:
     def __init__(
         self,
         nodes: Sequence[str],
-        must: Must,
+        must: AssertInvariant,
         now: Callable[[], float],
         election: tuple[float, float],
         bounds: NodeBounds,
@@ -65,10 +65,10 @@ class NodeChecks:
         self._acked: dict[tuple[str, int], float] = {}  # (leader, peer) -> time of the last acknowledgement
         self._led_since: dict[str, tuple[int, float, float]] = {}  # (term, leader since, last check)
         self._terms: dict[str, int] = {}
-        self._looked: dict[str, float] = {}
+        self._checked_at: dict[str, float] = {}
         self._stalled: dict[str, float] = {}  # when a suspended process continued
-        self._deaf: set[str] = set()  # nodes that are not admitted (H16) and ignore all messages
-        self._told: dict[str, int] = {}  # highest term that each node has received
+        self._unadmitted: set[str] = set()  # nodes that are not admitted (H16) and ignore all messages
+        self._highest_term_received: dict[str, int] = {}  # highest term that each node has received
         self._requested: dict[str, int] = {}  # highest term in vote requests, which it may have adopted
         self._asked: dict[
             tuple[str, int], tuple[int, int, float]
@@ -77,24 +77,24 @@ class NodeChecks:
         self._changed: dict[
             str, tuple[frozenset[int], float]
         ] = {}  # the voters according to a node's log, and since when
-        self._looks = 0
-        self._unplaced: dict[str, set[bytes]] = {}
+        self._step_count = 0
+        self._to_resend: dict[str, set[bytes]] = {}
         """Entries that were in flight to a leader when a copy of the ledger was installed."""
         self._place: dict[str, tuple[int | None, int]] = {}
         self._applied: dict[str, int] = {}  # the applied index after the last step
 
-    def born(self, name: str) -> None:
+    def on_node_started(self, name: str) -> None:
         """Reset the state tracked for a node that has just started."""
         self._led_by.pop(name, None)
-        self._told.pop(name, None)
+        self._highest_term_received.pop(name, None)
         self._requested.pop(name, None)
         self._led_since.pop(name, None)
-        self._unplaced.pop(name, None)
+        self._to_resend.pop(name, None)
         for table in (self._granted, self._voted, self._sent, self._acked, self._asked):
             for key in [key for key in table if key[0] == name]:
                 del table[key]
 
-    def linked(self, name: str, peer: int, up: bool) -> None:
+    def on_link_changed(self, name: str, peer: int, up: bool) -> None:
         """Record a link state change, which may drop messages.
 
         A node that loses the link to its leader counts as leaderless until a leader contacts it again.
@@ -103,37 +103,39 @@ class NodeChecks:
         if not up and self._leader.get(name) == peer and name in self._led_by:
             self._led_by[name] = (self._led_by[name][0], float("-inf"))
 
-    def copied(self, name: str, replica: Group) -> None:
+    def on_copy_installed(self, name: str, replica: Group) -> None:
         """Record the in-flight proposals that a node must resend after installing a ledger copy.
 
         The copy may have replaced the entries that would have completed those proposals.
         """
         flying = replica.proposals.flying.values()
-        self._unplaced[name] = {batch.entry for batch in flying if batch.only_term is None}
+        self._to_resend[name] = {batch.entry for batch in flying if batch.only_term is None}
         self._place.pop(name, None)
 
-    def heard(self, name: str, sender: int, message: dict[str, Any]) -> None:
+    def on_receive(self, name: str, sender: int, message: dict[str, Any]) -> None:
         """Record a Raft message that node ``name`` has received."""
-        if name in self._deaf:
+        if name in self._unadmitted:
             return
-        if message["type"] in _TELL_A_TERM:
-            self._told[name] = max(self._told.get(name, 0), message["term"])
+        if message["type"] in _TERM_UPDATING_MESSAGES:
+            self._highest_term_received[name] = max(self._highest_term_received.get(name, 0), message["term"])
         match message["type"]:
             case "append_entries":
                 term = message["term"]
-                own = max(self._terms.get(name, 0), self._told.get(name, 0), self._requested.get(name, 0))
-                if term >= max(self._led_by.get(name, _NOBODY)[0], own):  # otherwise the sender is a stale leader
+                own = max(
+                    self._terms.get(name, 0), self._highest_term_received.get(name, 0), self._requested.get(name, 0)
+                )
+                if term >= max(self._led_by.get(name, _NO_LEADER)[0], own):  # otherwise the sender is a stale leader
                     self._led_by[name] = (term, self._now())
                     self._leader[name] = sender
             case "resignation" if (f"n{sender}", message["term"]) in self._elected:
                 self._successor[name] = (message["term"] + 1, message["successor"])
-                if (message["term"], sender) == (self._led_by.get(name, _NOBODY)[0], self._leader.get(name)):
+                if (message["term"], sender) == (self._led_by.get(name, _NO_LEADER)[0], self._leader.get(name)):
                     self._led_by[name] = (message["term"], float("-inf"))
             case "pre_vote_reply" if message["granted"]:
                 self._granted.setdefault((name, message["asked"]), set()).add(sender)
             case "request_vote":
-                known = max(self._terms.get(name, 0), self._told.get(name, 0))
-                self._asked[name, message["term"]] = (known, *self._led_by.get(name, _NOBODY))
+                known = max(self._terms.get(name, 0), self._highest_term_received.get(name, 0))
+                self._asked[name, message["term"]] = (known, *self._led_by.get(name, _NO_LEADER))
                 self._requested[name] = max(self._requested.get(name, 0), message["term"])
             case "response_vote":
                 self._voted.setdefault((name, message["term"]), set()).add(sender)
@@ -142,17 +144,17 @@ class NodeChecks:
                 if message["reset"]:
                     self._sent.pop((name, sender), None)
 
-    def sends(self, name: str, replica: Group, to: int, message: dict[str, Any]) -> None:
+    def on_send(self, name: str, replica: Group, to: int, message: dict[str, Any]) -> None:
         """Check a Raft message that node ``name`` is sending."""
         match message["type"]:
             case "append_entries" if message["entries"]:
-                self._entries(name, to, message)
-            case "propose" if name in self._unplaced:
-                self._unplaced[name].difference_update(message["entries"])
+                self._check_no_resend(name, to, message)
+            case "propose" if name in self._to_resend:
+                self._to_resend[name].difference_update(message["entries"])
             case "response_vote":
-                known, term, at = self._asked.get((name, message["term"]), (0, *_NOBODY))
+                known, term, at = self._asked.get((name, message["term"]), (0, *_NO_LEADER))
                 # A node that is already in that term does not abandon a leader with its vote.
-                good = message["term"] <= max(term, known) or self._now() - at >= self._election_min * _DRIFT
+                good = message["term"] <= max(term, known) or self._now() - at >= self._election_min * _CLOCK_RATE_MIN
                 self._must(good, "deposed", f"{name} votes for n{to} although it hears the leader of term {term}")
             case "request_vote" if len(replica.raft.voters) > 1:
                 self._led_by.pop(name, None)  # a candidate has no leader, whatever messages are in flight
@@ -166,7 +168,7 @@ class NodeChecks:
                     "would vote for it",
                 )
 
-    def _entries(self, name: str, to: int, message: dict[str, Any]) -> None:
+    def _check_no_resend(self, name: str, to: int, message: dict[str, Any]) -> None:
         term, highest = self._sent.get((name, to), (0, 0))
         first, last = message["entries"][0][1], message["entries"][-1][1]
         if term == message["term"]:
@@ -175,41 +177,44 @@ class NodeChecks:
             )
         self._sent[name, to] = (message["term"], max(last, highest if term == message["term"] else 0))
 
-    def _handed_over(self, name: str, replica: Group) -> None:
+    def _check_proposals_resent(self, name: str, replica: Group) -> None:
         place = (replica.reachable_leader, replica.raft.term)
         before, self._place[name] = self._place.get(name), place
         if place != before or place[0] is None:
             return  # the node forwards its proposals in its next step
-        waiting = self._unplaced.pop(name) & {batch.entry for batch in replica.proposals.flying.values()}
+        waiting = self._to_resend.pop(name) & {batch.entry for batch in replica.proposals.flying.values()}
         self._must(
             not waiting or place[0] == replica.node,
             "handed over",
             f"{name} has installed a copy, and does not hand over again {len(waiting)} entries that fly",
         )
 
-    def look(self, name: str, replica: Group, local: float) -> None:
+    def check_step(self, name: str, replica: Group, local: float) -> None:
         """Run the checks after a node's step. ``local`` is the time on the node's clock (s)."""
-        if name in self._unplaced:
-            self._handed_over(name, replica)
-        self._answered(name, replica)
+        if name in self._to_resend:
+            self._check_proposals_resent(name, replica)
+        self._check_proposals_answered(name, replica)
         raft, now = replica.raft, self._now()
         self._terms[name] = raft.term
         if self._changed.get(name, _NO_VOTERS)[0] != raft.voters:
             self._changed[name] = (raft.voters, now)
-        (self._deaf.discard if raft.admitted else self._deaf.add)(name)
+        (self._unadmitted.discard if raft.admitted else self._unadmitted.add)(name)
         if raft.is_leader:
-            self._leads(name, raft, now)
+            self._check_leader(name, raft, now)
         else:
             self._led_since.pop(name, None)
-        if now - self._looked.get(name, 0.0) > _STALL_S:
+        if now - self._checked_at.get(name, 0.0) > _STALL_S:
             self._stalled[name] = now
-        self._looked[name] = now
-        self._looks += 1
-        if self._looks % _BOUNDS_EVERY == 0 and now - self._stalled.get(name, 0.0) > _LATE_S:
-            self._in_time(name, replica, local)
-            self._bounded(name, replica)
+        self._checked_at[name] = now
+        self._step_count += 1
+        if (
+            self._step_count % _BOUNDS_CHECK_INTERVAL_STEPS == 0
+            and now - self._stalled.get(name, 0.0) > _DEADLINE_SLACK_S
+        ):
+            self._check_deadlines(name, replica, local)
+            self._check_memory_bounds(name, replica)
 
-    def _answered(self, name: str, replica: Group) -> None:
+    def _check_proposals_answered(self, name: str, replica: Group) -> None:
         before, self._applied[name] = self._applied.get(name, 0), replica.applied_index
         before = max(before, replica.log.first_index)
         if before >= replica.applied_index or not replica.proposals.flying:
@@ -218,7 +223,7 @@ class NodeChecks:
         for data, index, _ in replica.log.between(before, replica.applied_index):
             self._must(data[1:] not in waiting, "late", f"{name} has applied its entry {index} and has not answered")
 
-    def _leads(self, name: str, raft: Engine, now: float) -> None:
+    def _check_leader(self, name: str, raft: Engine, now: float) -> None:
         term = raft.term
         if (name, term) not in self._elected:  # checked once, because the voters may change during the term
             self._elected.add((name, term))
@@ -228,7 +233,7 @@ class NodeChecks:
         if known != term or now - looked > _STALL_S:  # a suspended process could not step down
             since = now
         self._led_since[name] = (term, since, now)
-        patience = max(self._election_max, raft.patience_s(raft.id)) / _DRIFT + 0.2
+        patience = max(self._election_max, raft.patience_s(raft.id)) / _CLOCK_RATE_MIN + 0.2
         if now - since > patience:
             own, acked = raft.id, self._acked
             near = [peer for peer in raft.voters if peer != own and now - acked.get((name, peer), since) <= patience]
@@ -239,24 +244,24 @@ class NodeChecks:
                 what = f"{name} leads in term {term} and has heard no majority for {patience:.2f} s"
                 self._must(False, "cut off", what)
 
-    def _in_time(self, name: str, replica: Group, local: float) -> None:
+    def _check_deadlines(self, name: str, replica: Group, local: float) -> None:
         for batch in (*replica.proposals.flying.values(), *replica.proposals.gathering):
             self._must(
-                batch.deadline == NEVER or batch.deadline > local - _LATE_S,
+                batch.deadline == NEVER or batch.deadline > local - _DEADLINE_SLACK_S,
                 "late",
-                f"a proposal of {name} has no answer {_LATE_S:g} s after its deadline",
+                f"a proposal of {name} has no answer {_DEADLINE_SLACK_S:g} s after its deadline",
             )
 
-    def _bounded(self, name: str, replica: Group) -> None:
+    def _check_memory_bounds(self, name: str, replica: Group) -> None:
         log, ledger, bounds = replica.log, replica.ledger, self._bounds
         kept = replica.applied_index - log.first_index
         self._must(
-            kept <= bounds.log_tail_entries + 8 * bounds.log_compact_slack + _ROOM,
+            kept <= bounds.log_tail_entries + 8 * bounds.log_compact_slack + _BOUNDS_SLACK,
             "bounds",
             f"{name} keeps {kept} applied entries in memory",
         )
         self._must(
-            ledger.memory_count <= bounds.memory_decisions_max + _ROOM,
+            ledger.memory_count <= bounds.memory_decisions_max + _BOUNDS_SLACK,
             "bounds",
             f"{name} keeps {ledger.memory_count} decisions in memory",
         )

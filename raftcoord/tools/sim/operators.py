@@ -30,14 +30,14 @@ if TYPE_CHECKING:
     from raftcoord.tools.sim.world import World
 
 
-_PAUSE_S: Final = 0.2
+_RETRY_INTERVAL_S: Final = 0.2
 _TIMEOUT_S: Final = 2.0
-_SOON_S: Final = 1.0
+_REFUSAL_SLACK_S: Final = 1.0
 """The time that a node may take beyond ``NodeBounds.ask_members_ms``, by its own clock (s)."""
 
 _TICK_S: Final = 0.1
 
-STRANGE: Final = "n9"
+UNKNOWN_NODE_NAME: Final = "n9"
 """A name that no member ever has."""
 
 
@@ -49,16 +49,16 @@ def replace(world: World, name: str) -> None:
 
 async def _replace(world: World, name: str, client: AsyncClient) -> None:
     """Retry until a committed membership lists the node as a voter. An uncommitted change could still be lost."""
-    while not _votes(world.machines[name]):
+    while not _is_voter(world.machines[name]):
         try:
             await client.replace_node(name, timeout=_TIMEOUT_S)
             world.log(name, "is replaced")
         except RaftcoordError as error:
             world.log("operator", str(error))
-        await asyncio.sleep(_PAUSE_S)
+        await asyncio.sleep(_RETRY_INTERVAL_S)
 
 
-def _votes(machine: Machine) -> bool:
+def _is_voter(machine: Machine) -> bool:
     """Return whether the node is a voter in the committed membership that it has applied."""
     consensus = machine.consensus
     members = None if consensus is None else consensus.ledger.members
@@ -66,7 +66,7 @@ def _votes(machine: Machine) -> bool:
     return member is not None and member.voter
 
 
-def leave(world: World, name: str, value: float) -> None:
+def remove_and_rejoin(world: World, name: str, value: float) -> None:
     """Start an operator that removes node ``name`` and adds it back with an empty disk.
 
     ``value``, from 0 to 1, selects whether the old node is killed, keeps running or restarts with its old data.
@@ -76,12 +76,12 @@ def leave(world: World, name: str, value: float) -> None:
     if value < 0.3:
         world.kill(name, power_cut=value < 0.15)
     process, client = world.client("operator")
-    process.spawn(_leave(world, name, client, value), "leave")
+    process.spawn(_remove_and_rejoin(world, name, client, value), "leave")
 
 
-async def _leave(world: World, name: str, client: AsyncClient, value: float) -> None:
+async def _remove_and_rejoin(world: World, name: str, client: AsyncClient, value: float) -> None:
     rng = random.Random(f"{world.seed}/leave {name} {value}")
-    await _until_done(world, client, "remove", name)
+    await _retry_membership_change(world, client, "remove", name)
     await asyncio.sleep(rng.random() * 0.5)
     if value > 0.6:
         world.kill(name, power_cut=value > 0.8)
@@ -89,15 +89,15 @@ async def _leave(world: World, name: str, client: AsyncClient, value: float) -> 
         await asyncio.sleep(rng.random())
     world.kill(name)
     shutil.rmtree(world.next_directory(name), ignore_errors=True)
-    world.wiped(name, removed=True)
+    world.report_wiped(name, removed=True)
     world.machines[name].names = None  # with a wrong cluster.yaml, an empty node would bootstrap a new cluster
     world.start(name)
     await asyncio.sleep(rng.random() * 0.5)
-    await _until_done(world, client, "add", name)
+    await _retry_membership_change(world, client, "add", name)
     world.changing.discard(name)
 
 
-async def _until_done(world: World, client: AsyncClient, step: str, name: str) -> None:
+async def _retry_membership_change(world: World, client: AsyncClient, step: str, name: str) -> None:
     """Retry the idempotent add or remove command until the membership reflects it."""
     while True:
         try:
@@ -109,23 +109,23 @@ async def _until_done(world: World, client: AsyncClient, step: str, name: str) -
                 return
         except RaftcoordError as error:
             world.log("operator", str(error))
-        await asyncio.sleep(_PAUSE_S)
+        await asyncio.sleep(_RETRY_INTERVAL_S)
 
 
-def other_names(nodes: Sequence[str], name: str, rng: random.Random) -> tuple[str, ...]:
+def draw_wrong_node_names(nodes: Sequence[str], name: str, rng: random.Random) -> tuple[str, ...]:
     """Return node names for a wrong cluster.yaml, with nodes added, missing or replaced."""
     others = [node for node in nodes if node != name]
     gone = rng.choice(others)
     left = [node for node in others if node != gone]
-    return tuple(rng.choice(([*nodes, STRANGE], [name, *left], [name, *left, STRANGE], [name])))
+    return tuple(rng.choice(([*nodes, UNKNOWN_NODE_NAME], [name, *left], [name, *left, UNKNOWN_NODE_NAME], [name])))
 
 
-def config_of(config: Config, names: Sequence[str]) -> Config:
+def config_with_nodes(config: Config, names: Sequence[str]) -> Config:
     """Return a copy of ``config`` that lists the given node names."""
     known = {str(node.name): node for node in config.nodes}
     first = config.nodes[0]
     addresses = (Address("127.0.0.99", first.peer.port), Address("127.0.0.99", first.client.port))
-    strange = NodeConfig(NodeName(STRANGE), *addresses, first.data_dir.parent / STRANGE)
+    strange = NodeConfig(NodeName(UNKNOWN_NODE_NAME), *addresses, first.data_dir.parent / UNKNOWN_NODE_NAME)
     return with_other(config, nodes=tuple(known.get(name, strange) for name in sorted(names)))
 
 
@@ -147,7 +147,7 @@ async def start(world: World, machine: Machine) -> None:
         late = loop.call_later(_TICK_S, wait, ticks - 1)
 
     if wrong:
-        wait(round((world.small_limits.node.ask_members_ms / 1000 + _SOON_S) / _TICK_S))
+        wait(round((world.small_limits.node.ask_members_ms / 1000 + _REFUSAL_SLACK_S) / _TICK_S))
     try:
         await node.start()
     except ConfigError as error:
@@ -172,7 +172,7 @@ async def start(world: World, machine: Machine) -> None:
 
 
 _TRIES_MAX: Final = 60
-_BEHIND_S: Final = 4.0
+_ISOLATION_S_MAX: Final = 4.0
 """Maximum isolation time of a follower (s). It lasts until nodes accept txids above the lowered horizon."""
 
 
@@ -189,10 +189,10 @@ def move_horizon(world: World, name: str, ahead_ms: int) -> None:
 def lower_horizon(world: World) -> None:
     """Start an operator that lowers the horizon, with a bounded number of retries."""
     process, client = world.client("operator")
-    process.spawn(_lower(world, client), "lower")
+    process.spawn(_retry_lower_horizon(world, client), "lower")
 
 
-def leave_behind(world: World) -> None:
+def isolate_follower(world: World) -> None:
     """Isolate a follower temporarily, so that it keeps serving requests with a stale horizon."""
     rng = world.rng(f"left behind {world.loop.now}")
     followers = [name for name in world.nodes if (node := world.machines[name].consensus) and not node.is_leader]
@@ -202,11 +202,11 @@ def leave_behind(world: World) -> None:
     for name in world.nodes:
         if name != behind:
             world.network.clog(name, behind)
-            until = world.loop.now + _BEHIND_S * rng.uniform(0.3, 1.0)
+            until = world.loop.now + _ISOLATION_S_MAX * rng.uniform(0.3, 1.0)
             world.loop.at(until, world.loop.world, world.network.unclog, name, behind)
 
 
-async def _lower(world: World, client: AsyncClient) -> None:
+async def _retry_lower_horizon(world: World, client: AsyncClient) -> None:
     for _ in range(_TRIES_MAX):
         after_ms = world.now_ms + world.ahead_max_ms + world.small_limits.clocks.future_ms_max
         try:
@@ -215,7 +215,7 @@ async def _lower(world: World, client: AsyncClient) -> None:
             return
         except RaftcoordError as error:
             world.log("operator", str(error))
-        await asyncio.sleep(_PAUSE_S)
+        await asyncio.sleep(_RETRY_INTERVAL_S)
 
 
 def close_branches(world: World, bank: str, value: float) -> None:
@@ -225,19 +225,21 @@ def close_branches(world: World, bank: str, value: float) -> None:
     """
     rng = random.Random(f"{world.seed}/close {value}")
     process, client = world.client("closing")
-    process.spawn(_close(world, client, bank, rng), "close")
+    process.spawn(_close_outstanding_branches(world, client, bank, rng), "close")
 
 
-async def _close(world: World, client: Any, bank: str, rng: random.Random) -> None:
+async def _close_outstanding_branches(world: World, client: Any, bank: str, rng: random.Random) -> None:
     running = [consensus for name in world.nodes if (consensus := world.machines[name].consensus) is not None]
     if not running:
         return
-    waiting = [decision for decision in rng.choice(running).ledger.open_decisions() if _waits(decision, bank)]
+    waiting = [
+        decision for decision in rng.choice(running).ledger.open_decisions() if _is_commit_outstanding(decision, bank)
+    ]
     async with client:
         for decision in waiting[:3]:
             with suppress(RaftcoordError):
                 await client.close_branches({decision.txid: [bank]}, "operator", "it does not come back", timeout=2.0)
 
 
-def _waits(decision: Decision, bank: str) -> bool:
+def _is_commit_outstanding(decision: Decision, bank: str) -> bool:
     return decision.verdict is Verdict.COMMIT and bank in decision.outstanding

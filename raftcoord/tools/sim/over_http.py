@@ -17,7 +17,7 @@ from raftcoord.participants.interface import Participant
 from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.tools.sim.banks import bank, conserved
 from raftcoord.tools.sim.loop import SimLoop
-from raftcoord.tools.sim.services import ServedOverHttp, WebService
+from raftcoord.tools.sim.services import SimHttpParticipant, WebService
 from raftcoord.tools.sim.simulation import Settings
 
 __all__ = ["settings"]
@@ -32,13 +32,13 @@ def over_http(directory: Path, env: Env) -> Participant:
         state.mkdir()
         made = cast("SqliteParticipant", bank(state, env))
         services[name] = WebService(made, random.Random(env.rng.getrandbits(64)), loop)
-    return ServedOverHttp(services[name], env, loop.current)
+    return SimHttpParticipant(services[name], env, loop.current)
 
 
 def audit(participants: Mapping[str, Participant]) -> str:
     """Check that the accounts hold the original total."""
     return conserved(
-        {name: made.state if isinstance(made, ServedOverHttp) else made for name, made in participants.items()}
+        {name: made.state if isinstance(made, SimHttpParticipant) else made for name, made in participants.items()}
     )
 
 

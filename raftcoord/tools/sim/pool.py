@@ -37,7 +37,7 @@ WORKERS_MAX: Final = 256
 _START_S_MAX: Final = 300.0
 """Time limit for a worker's startup or shutdown (s). Both are slow on a busy machine."""
 _CHUNK_MAX: Final = 8
-_LOOK_S: Final = 0.25
+_POLL_INTERVAL_S: Final = 0.25
 _GRACE_S: Final = 3.0
 """Grace period for a terminated worker to remove its files (s)."""
 
@@ -54,7 +54,7 @@ class SeedJob(NamedTuple):
     around: Callable[[], AbstractContextManager[Any]] = nullcontext
 
 
-class Ended(NamedTuple):
+class JobResult(NamedTuple):
     """The result of one seed. ``failure`` explains a missing result, and is "" otherwise."""
 
     seed: int
@@ -64,19 +64,19 @@ class Ended(NamedTuple):
 
 def run_seeds(
     job: SeedJob, seeds: Sequence[int], *, workers: int | None = None, seed_s_max: float = SEED_S_MAX
-) -> Iterator[Ended]:
+) -> Iterator[JobResult]:
     """Run every seed and yield each result as it arrives.
 
     ``workers`` is the number of processes (default: one per core). ``seed_s_max`` is the time limit per seed (s),
     excluding time spent waiting for a CPU. Raises ConfigError before the first run if the job is invalid.
     """
-    wanted = _cores() if workers is None else workers
+    wanted = _count_cores() if workers is None else workers
     if not 1 <= wanted <= WORKERS_MAX:
         raise ConfigError(f"the number of workers must be from 1 to {WORKERS_MAX}, got {wanted}")
     return _Pool(job, seeds, wanted, seed_s_max).results()
 
 
-def _cores() -> int:
+def _count_cores() -> int:
     counted = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
     return min(counted, WORKERS_MAX)
 
@@ -88,42 +88,42 @@ class _Pool:
         self._next = 0
         self._chunk = max(1, min(_CHUNK_MAX, len(seeds) // (workers * 4)))
         self._wanted = min(workers, len(seeds))
-        self._again: deque[int] = deque()
+        self._requeued: deque[int] = deque()
         """Seeds to reassign because their worker died."""
         self._seed_s_max = seed_s_max
         self._workers: list[SeedWorker] = []
 
-    def results(self) -> Iterator[Ended]:
+    def results(self) -> Iterator[JobResult]:
         """Start the workers and yield their results, replacing any worker that dies or hangs."""
         try:
             for _ in range(self._wanted):
-                self._hire()
+                self._spawn_worker()
             while self._workers:
-                heard = connection.wait([worker.conn for worker in self._workers], _LOOK_S)
+                heard = connection.wait([worker.conn for worker in self._workers], _POLL_INTERVAL_S)
                 for worker in list(self._workers):
                     if worker.conn in heard:
-                        yield from self._hear(worker)
+                        yield from self._receive_from(worker)
                         continue
                     patience_s = self._seed_s_max if worker.ready and worker.todo else _START_S_MAX
-                    if worker.waited_s <= patience_s:
+                    if worker.idle_s <= patience_s:
                         continue
                     if worker.dismissed:
                         worker.end()
                         self._workers.remove(worker)
                     else:
-                        yield self._lose(worker, f"took longer than {patience_s:g} s")
+                        yield self._replace_worker(worker, f"took longer than {patience_s:g} s")
         finally:
             for worker in self._workers:
-                worker.dismiss()
+                worker.request_exit()
             for worker in self._workers:
                 worker.end()
 
-    def _hire(self) -> None:
+    def _spawn_worker(self) -> None:
         worker = SeedWorker(self._job)
         self._workers.append(worker)
         worker.start()
 
-    def _hear(self, worker: SeedWorker) -> Iterator[Ended]:
+    def _receive_from(self, worker: SeedWorker) -> Iterator[JobResult]:
         try:
             message = json.loads(worker.conn.recv_bytes())
         except (EOFError, OSError):
@@ -131,36 +131,36 @@ class _Pool:
             if worker.dismissed:  # normal exit: the worker has returned all its results
                 self._workers.remove(worker)
             else:
-                yield self._lose(worker, f"ended its process with exit code {code}")
+                yield self._replace_worker(worker, f"ended its process with exit code {code}")
             return
         if "trouble" in message:
             raise ConfigError(message["trouble"])
         if "result" in message:
-            yield Ended(worker.todo.popleft(), message["result"])
+            yield JobResult(worker.todo.popleft(), message["result"])
         worker.ready = True
-        worker.heard()
+        worker.reset_idle_timer()
         if not worker.todo:
-            worker.give(self._take())
+            worker.assign(self._next_chunk())
 
-    def _take(self) -> list[int]:
-        if self._again:
-            return [self._again.popleft()]
+    def _next_chunk(self) -> list[int]:
+        if self._requeued:
+            return [self._requeued.popleft()]
         taken = self._seeds[self._next : self._next + self._chunk]
         self._next += len(taken)
         return list(taken)
 
-    def _lose(self, worker: SeedWorker, why: str) -> Ended:
+    def _replace_worker(self, worker: SeedWorker, why: str) -> JobResult:
         """Replace a dead or hung worker, and return a failure for the seed that it was running."""
-        worker.dismiss()
+        worker.request_exit()
         worker.end()
         self._workers.remove(worker)
         if not worker.todo:
             raise RaftcoordError(f"a worker {why} while it was idle; see its error output for the reason")
         seed = worker.todo.popleft()
-        self._again.extend(worker.todo)
-        if self._again or self._next < len(self._seeds):
-            self._hire()
-        return Ended(seed, None, why)
+        self._requeued.extend(worker.todo)
+        if self._requeued or self._next < len(self._seeds):
+            self._spawn_worker()
+        return JobResult(seed, None, why)
 
 
 class SeedWorker:
@@ -169,18 +169,18 @@ class SeedWorker:
     def __init__(self, job: SeedJob) -> None:
         context = multiprocessing.get_context("spawn")
         self.conn, self._theirs = context.Pipe()
-        self.process = context.Process(target=_work, args=(self._theirs, job), daemon=True)
+        self.process = context.Process(target=_worker_main, args=(self._theirs, job), daemon=True)
         self.ready = False
         self.dismissed = False
         self.todo: deque[int] = deque()
-        self.heard()
+        self.reset_idle_timer()
 
-    def heard(self) -> None:
+    def reset_idle_timer(self) -> None:
         """Restart the worker's inactivity timer."""
         self._since, self._queued_s = time.monotonic(), queued_s(self.process.pid)
 
     @property
-    def waited_s(self) -> float:
+    def idle_s(self) -> float:
         """Seconds since the worker's last message, excluding time spent waiting for a CPU."""
         return time.monotonic() - self._since - (queued_s(self.process.pid) - self._queued_s)
 
@@ -194,14 +194,14 @@ class SeedWorker:
             self._theirs.close()
             signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
-    def give(self, seeds: list[int]) -> None:
+    def assign(self, seeds: list[int]) -> None:
         """Send seeds to the worker. An empty list makes the worker exit."""
         self.todo.extend(seeds)
         self.dismissed = not seeds
         with suppress(OSError):  # the worker has died, which the pool detects on its next read
             self.conn.send_bytes(json.dumps(seeds).encode())
 
-    def dismiss(self) -> None:
+    def request_exit(self) -> None:
         """Send SIGTERM to the worker, unless Ctrl-C arrived before it was started."""
         if self.process.pid is not None:
             self.process.terminate()
@@ -227,27 +227,27 @@ def queued_s(pid: int | None) -> float:
 # -- in the worker -----------------------------------------------------------------------------------------------------
 
 
-def _work(conn: connection.Connection, job: SeedJob) -> None:
-    signal.signal(signal.SIGTERM, _told_to_end)
+def _worker_main(conn: connection.Connection, job: SeedJob) -> None:
+    signal.signal(signal.SIGTERM, _handle_sigterm)
     warnings.filterwarnings("ignore", "coroutine .* was never awaited")  # a killed process leaves such coroutines
     sys.unraisablehook = lambda _: None  # silence finalizer errors when the worker exits mid-simulation
 
-    def say(what: str, value: Any) -> None:
+    def send(what: str, value: Any) -> None:
         conn.send_bytes(json.dumps({what: value}).encode())
 
     try:
         with job.around():
-            say("ready", True)
+            send("ready", True)
             while seeds := json.loads(conn.recv_bytes()):
                 for seed in seeds:
-                    say("result", job.run(seed))
+                    send("result", job.run(seed))
     except ConfigError as error:
-        say("trouble", str(error))
+        send("trouble", str(error))
     except (EOFError, BrokenPipeError):
         return  # the parent is gone
     except Exception as error:
-        say("trouble", f"{job.blamed} failed: {type(error).__name__}: {error}")
+        send("trouble", f"{job.blamed} failed: {type(error).__name__}: {error}")
 
 
-def _told_to_end(number: int, frame: FrameType | None) -> None:
+def _handle_sigterm(number: int, frame: FrameType | None) -> None:
     sys.exit(1)  # not os._exit, because cleanup handlers must remove the simulation's files

@@ -23,7 +23,7 @@ from raftcoord.databases.programs import ConnectionLost, Result, SqlError, State
 from raftcoord.databases.registry import named
 from raftcoord.databases.session import AsyncDriverSession, BaseSession, DriverSession
 from raftcoord.errors import Aborted, Declined, InDoubt, RaftcoordError
-from raftcoord.tools.sim.blocking import Blocking
+from raftcoord.tools.sim.blocking import BlockingRunner
 from raftcoord.tools.sim.database import READ, UPDATE, SimConnection
 from raftcoord.tools.sim.loop import Process
 from raftcoord.types import Branch, Payload, TxId, Verdict
@@ -31,10 +31,10 @@ from raftcoord.types import Branch, Payload, TxId, Verdict
 if TYPE_CHECKING:
     from raftcoord.tools.sim.database_world import DatabaseWorld
 
-_ANSWER_S: Final = limits.RESOURCE_ANSWER_MS / 1000
+_STATEMENT_TIMEOUT_S: Final = limits.RESOURCE_ANSWER_MS / 1000
 
 
-class _Base(BaseSession):
+class _SimSession(BaseSession):
     """Base class of the simulated driver sessions."""
 
     connection: SimConnection
@@ -53,7 +53,7 @@ class _Base(BaseSession):
         return False
 
 
-class ProgramSession(_Base, AsyncDriverSession):
+class ProgramSession(_SimSession, AsyncDriverSession):
     """A program's database session. ``point(label)`` is called at each crash point."""
 
     def __init__(self, connection: SimConnection, branch: Branch, point: Callable[[str], None]) -> None:
@@ -87,10 +87,10 @@ class ReaderSession(ProgramSession):
         await self.execute(Statement("ROLLBACK"))
 
 
-class ResolverSession(_Base, DriverSession):
+class ResolverSession(_SimSession, DriverSession):
     """A resolver's synchronous database session, which waits through ``blocking``."""
 
-    def __init__(self, connection: SimConnection, branch: Branch, blocking: Blocking) -> None:
+    def __init__(self, connection: SimConnection, branch: Branch, blocking: BlockingRunner) -> None:
         super().__init__(connection, branch)
         self._blocking = blocking
 
@@ -99,12 +99,12 @@ class ResolverSession(_Base, DriverSession):
 
     def execute(self, statement: Statement) -> Result:
         """Execute a statement. Disconnect if the server does not respond in time, as timeouts.py does."""
-        return self._blocking.wait(self._ask(statement))
+        return self._blocking.wait(self._execute_with_timeout(statement))
 
-    async def _ask(self, statement: Statement) -> Result:
+    async def _execute_with_timeout(self, statement: Statement) -> Result:
         try:
             # A simulation is never interrupted, so no cancellation can be lost.
-            return await asyncio.wait_for(self.connection.ask(statement), _ANSWER_S)  # noqa: TID251
+            return await asyncio.wait_for(self.connection.ask(statement), _STATEMENT_TIMEOUT_S)  # noqa: TID251
         except TimeoutError:
             self.connection.hang_up()
             raise ConnectionLost("the simulated database did not answer") from None
@@ -119,7 +119,7 @@ class ResolverSession(_Base, DriverSession):
 # -- programs -------------------------------------------------------------------------------------------------------
 
 
-_GAP_S: Final = 0.4
+_TRANSACTION_INTERVAL_S: Final = 0.4
 """Mean interval between a program's transactions (s)."""
 
 
@@ -133,26 +133,26 @@ class Program:
         self._rng = rng
         self._pool: dict[str, SimConnection] = {}
 
-    async def live(self) -> None:
+    async def run_until_stopped(self) -> None:
         """Run transactions in a loop until the workload stops."""
         while not self._databases.stopped:
-            await asyncio.sleep(self._rng.expovariate(1 / _GAP_S))
+            await asyncio.sleep(self._rng.expovariate(1 / _TRANSACTION_INTERVAL_S))
             tx = self._client.transaction(timeout=self._rng.choice((0.3, 1.0, 3.0)))
             txid = tx._coordinator.minted  # not through tx.txid: reading that changes how the block commits
             if self._databases.joins and self._rng.random() < self._databases.joins:
                 with suppress(RaftcoordError):  # the resolvers finish any remaining branches
                     await self._call_services(txid)
                 continue
-            self._databases.living.begun(txid, tx._coordinator.timeout)
-            block = asyncio.create_task(self._transaction(tx, txid))
+            self._databases.living.on_block_started(txid, tx._coordinator.timeout)
+            block = asyncio.create_task(self._run_transaction(tx, txid))
             await asyncio.wait((block,))
             outcome = "cancelled" if block.cancelled() else block.result()
             if outcome not in ("committed", "InDoubt"):
                 self._databases.living.given_up(txid, sorted(tx._coordinator._calls.called))
-            self._databases.living.ended(txid)
-            self._databases.counted(self._process.name, txid, outcome)
+            self._databases.living.on_block_ended(txid)
+            self._databases.record_outcome(self._process.name, txid, outcome)
 
-    async def _transaction(self, tx: AsyncTransaction, txid: TxId) -> str:
+    async def _run_transaction(self, tx: AsyncTransaction, txid: TxId) -> str:
         rng = self._rng
         names = rng.sample(list(self._databases.servers), 2 if rng.random() < 0.85 else 1)
         amount = rng.randrange(1, 100) if len(names) == 2 else 0
@@ -161,7 +161,7 @@ class Program:
         try:
             async with tx:
                 for name, part in zip(names, (amount, -amount), strict=False):
-                    session = self._session(name)
+                    session = self._open_session(name)
                     await tx.enlist_session(session)
                     work = READ if name == reading else f"{UPDATE}{0 if reading else part}"
                     await session.execute(Statement(work, reads=name == reading))
@@ -180,10 +180,10 @@ class Program:
         except InDoubt:
             return "InDoubt"
         except Aborted:
-            self._databases.effects.aborted(txid)
+            self._databases.effects.on_reported_aborted(txid)
             return "Aborted"
         except RaftcoordError as error:
-            self._databases.effects.aborted(txid)
+            self._databases.effects.on_reported_aborted(txid)
             return type(error).__name__
         self._databases.effects.committed(txid, [*(name for name in names if name != reading), *calls])
         return "committed"
@@ -216,12 +216,12 @@ class Program:
         for _ in range(3):
             with suppress(RaftcoordError):
                 await self._client.ask(FINISH, txid, names, timeout=1.0)
-                effects.finished(txid, names)
-                self._databases.counted(self._process.name, txid, "finished by its services")
+                effects.check_finished(txid, names)
+                self._databases.record_outcome(self._process.name, txid, "finished by its services")
                 return
 
     async def _join(self, gid: Gid, amount: int) -> None:
-        session = self._session(gid.branch)
+        session = self._open_session(gid.branch)
         try:
             await session.run(session.dialect.add_owner(Owner(gid.cluster, gid.branch).join_flag))
             await session.run(session.dialect.begin(gid, checked=False))
@@ -230,7 +230,7 @@ class Program:
         finally:
             session.hang_up()
 
-    def _session(self, name: str) -> ProgramSession:
+    def _open_session(self, name: str) -> ProgramSession:
         """Return a session for server ``name``, sometimes reusing the previous connection."""
         connection = self._pool.pop(name, None)
         if connection is None or not connection.open or self._rng.random() < 0.5:
@@ -238,7 +238,9 @@ class Program:
                 connection.hang_up()
             connection = self._databases.servers[name].connect(self._process, "program")
         self._pool[name] = connection
-        return ProgramSession(connection, Branch(name), lambda label: self._databases.point(self._process, label))
+        return ProgramSession(
+            connection, Branch(name), lambda label: self._databases.on_crash_point(self._process, label)
+        )
 
 
 async def _cancel_repeatedly() -> None:
@@ -261,7 +263,7 @@ class _OutOfStock(Exception):
 # -- readers --------------------------------------------------------------------------------------------------------
 
 
-_SNAPSHOT_GAP_S: Final = 0.1
+_SNAPSHOT_INTERVAL_S: Final = 0.1
 """Mean interval between a reader's snapshots (s)."""
 
 
@@ -285,16 +287,16 @@ class SnapshotReader:
         self._client = client
         self._rng = rng
 
-    async def live(self) -> None:
+    async def run_until_stopped(self) -> None:
         """Read and check snapshots in a loop until the workload stops."""
         while not self._databases.stopped:
-            await asyncio.sleep(self._rng.expovariate(1 / _SNAPSHOT_GAP_S))
+            await asyncio.sleep(self._rng.expovariate(1 / _SNAPSHOT_INTERVAL_S))
             try:
                 shown = await self._read()
             except (RaftcoordError, SqlError, ConnectionLost):
-                self._databases.read_together(self._process.name, {})
+                self._databases.check_snapshot(self._process.name, {})
             else:
-                self._databases.read_together(self._process.name, shown)
+                self._databases.check_snapshot(self._process.name, shown)
 
     async def _read(self) -> dict[str, int]:
         """Return each database's balance. The values are valid only if the snapshot block exits without an error."""

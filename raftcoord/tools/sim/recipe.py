@@ -21,7 +21,7 @@ from raftcoord.tools.sim.faults import KINDS
 from raftcoord.tools.sim.simulation import Settings
 
 NODES_ALLOWED: Final = (3, 5)
-DURATION_S: Final = (1.0, 600.0)
+DURATION_RANGE_S: Final = (1.0, 600.0)
 """Minimum and maximum duration (virtual s). Faults start after 0.6 s, and the whole plan is generated up front."""
 
 
@@ -42,7 +42,7 @@ class Recipe:
 
     def made(self) -> Settings:
         """Build the Settings that this recipe describes. Raises ConfigError if they are invalid."""
-        made = named(self.settings) if self.settings else Settings()
+        made = import_object(self.settings) if self.settings else Settings()
         if callable(made):
             made = _call(self.settings, made)
         if not isinstance(made, Settings):
@@ -51,7 +51,7 @@ class Recipe:
         made = replace(made, **{name: value for name, value in given.items() if value is not None})  # type: ignore[arg-type]
         if made.nodes not in NODES_ALLOWED:
             raise ConfigError(f"a simulation must have {' or '.join(map(str, NODES_ALLOWED))} nodes, got {made.nodes}")
-        shortest, longest = DURATION_S
+        shortest, longest = DURATION_RANGE_S
         if not shortest <= made.duration_s <= longest:
             raise ConfigError(
                 f"the duration must be from {shortest:g} to {longest:g} virtual seconds, got {made.duration_s:g}"
@@ -63,7 +63,7 @@ class Recipe:
         """Return the context manager for the simulations. Raises ConfigError."""
         if not self.around:
             return nullcontext()
-        made = named(self.around)
+        made = import_object(self.around)
         if not callable(made):
             raise ConfigError(f"{self.around} is {made!r:.80}; name a callable that returns a context manager")
         entered = _call(self.around, made)
@@ -84,7 +84,7 @@ def check_kinds(kinds: Sequence[str]) -> None:
         raise ConfigError(f"unknown fault {unknown[0]!r}; choose from: {', '.join(KINDS)}")
 
 
-def named(name: str) -> Any:
+def import_object(name: str) -> Any:
     """Import the object ``module:attribute``. Raises ConfigError."""
     module_name, colon, path = name.partition(":")
     if not (module_name and colon and path) or module_name.startswith("."):
@@ -152,7 +152,7 @@ def read_plan(path: Path) -> Plan:
             "duration_s": int() | float() as duration_s,
             "faults": list(rows),
         }:
-            faults = [_fault(f"{path}: fault {at}", row) for at, row in enumerate(rows, 1)]
+            faults = [_parse_fault(f"{path}: fault {at}", row) for at, row in enumerate(rows, 1)]
             return Plan(seed, nodes, float(duration_s), tuple(sorted(faults)))
     raise ConfigError(
         f"{path} is not a plan; expected a file from `raftcoord sim run`, with the keys seed, nodes, duration_s and "
@@ -160,7 +160,7 @@ def read_plan(path: Path) -> Plan:
     )
 
 
-def _fault(where: str, row: Any) -> Fault:
+def _parse_fault(where: str, row: Any) -> Fault:
     if not isinstance(row, dict) or not set(row) <= set(Fault._fields):
         raise ConfigError(f"{where} has unknown keys; the valid keys are {', '.join(Fault._fields)}")
     match {"who": [], "value": 0.0, "label": "", **row}:

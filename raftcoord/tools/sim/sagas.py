@@ -24,8 +24,8 @@ from raftcoord.types import Payload, TxId, Vote
 __all__ = ["settings"]
 
 _ACCOUNTS: Final = tuple(f"s{number}" for number in range(3))
-_OPENING: Final = 300
-"""Small enough that a bank sometimes refuses a step."""
+_OPENING_BALANCE: Final = 300
+"""The opening balance is low, so that a bank sometimes refuses a step."""
 
 _SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS accounts (name TEXT PRIMARY KEY, amount INTEGER);
@@ -41,8 +41,10 @@ class SteppingBank(Participant):
         directory.mkdir(parents=True, exist_ok=True)
         self._db = sqlite3.connect(directory / "stepping.db", isolation_level=None, check_same_thread=False)
         self._db.executescript(_SCHEMA)
-        self._keep("identity", env.rng.randbytes(16).hex())
-        self._db.executemany("INSERT OR IGNORE INTO accounts VALUES (?, ?)", [(name, _OPENING) for name in _ACCOUNTS])
+        self._set_default("identity", env.rng.randbytes(16).hex())
+        self._db.executemany(
+            "INSERT OR IGNORE INTO accounts VALUES (?, ?)", [(name, _OPENING_BALANCE) for name in _ACCOUNTS]
+        )
 
     def total(self) -> int:
         """Return the sum of all balances."""
@@ -51,15 +53,15 @@ class SteppingBank(Participant):
 
     def identity(self) -> str:
         """Return the identity that was generated when the database file was created."""
-        return self._keep("identity", "")
+        return self._set_default("identity", "")
 
     def join(self, cluster: str) -> None:
         """Store the cluster id without checking it, because a simulation has only one cluster."""
-        self._keep("cluster", cluster)
+        self._set_default("cluster", cluster)
 
     def prepare(self, txid: TxId, payload: Payload) -> Vote:
         """Apply the step to the account immediately, and vote."""
-        state, before = self._look(txid)
+        state, before = self._load_branch(txid)
         match TABLE[state, Ask.PREPARE].action:
             case Action.REFUSE:
                 return Vote.no(table.refusal(state, txid))
@@ -68,32 +70,32 @@ class SteppingBank(Participant):
             case Action.VOTE:
                 match payload:
                     case {"name": str(name), "amount": int(amount)}:
-                        if self._amount(name) + amount < 0:
+                        if self._read_balance(name) + amount < 0:
                             return Vote.no(f"{name} has less than {-amount}")
                         with self._transaction():
-                            self._move(name, amount)
-                            self._note(txid, BranchState.PREPARED, payload)
+                            self._adjust_balance(name, amount)
+                            self._store_branch(txid, BranchState.PREPARED, payload)
                     case _:
                         return Vote.no("write a name and an amount")
         return Vote.yes({"moved": abs(payload["amount"])})
 
     def commit(self, txid: TxId) -> None:
         """Mark the step as committed. ``prepare`` has already updated the balance."""
-        state, _ = self._look(txid)
+        state, _ = self._load_branch(txid)
         if TABLE[state, Ask.COMMIT].action is Action.NOT_PREPARED:
             raise NotPrepared(table.not_prepared(state, txid))
-        self._note(txid, BranchState.COMMITTED)
+        self._store_branch(txid, BranchState.COMMITTED)
 
     def abort(self, txid: TxId) -> None:
         """Compensate the step by reversing its balance change."""
-        state, payload = self._look(txid)
+        state, payload = self._load_branch(txid)
         action = TABLE[state, Ask.ABORT].action
         if action is Action.ALREADY_COMMITTED:
             raise AlreadyCommitted(table.already_committed(txid))
         with self._transaction():
             if action is Action.UNDO:
-                self._move(payload["name"], -payload["amount"])
-            self._note(txid, BranchState.ABORTED)
+                self._adjust_balance(payload["name"], -payload["amount"])
+            self._store_branch(txid, BranchState.ABORTED)
 
     def prepared(self) -> Collection[TxId]:
         """Return the steps that may still be undone."""
@@ -113,22 +115,22 @@ class SteppingBank(Participant):
             raise
         self._db.execute("COMMIT")
 
-    def _keep(self, name: str, value: str) -> str:
+    def _set_default(self, name: str, value: str) -> str:
         """Store ``value`` unless ``name`` is already set, and return the stored value."""
         self._db.execute("INSERT OR IGNORE INTO own VALUES (?, ?)", (name, value))
         return str(self._db.execute("SELECT value FROM own WHERE name = ?", (name,)).fetchone()[0])
 
-    def _look(self, txid: TxId) -> tuple[BranchState, Any]:
+    def _load_branch(self, txid: TxId) -> tuple[BranchState, Any]:
         row = self._db.execute("SELECT state, payload FROM branches WHERE txid = ?", (str(txid),)).fetchone()
         return (BranchState.UNKNOWN, None) if row is None else (BranchState(row[0]), json.loads(row[1]))
 
-    def _note(self, txid: TxId, state: BranchState, payload: Payload = None) -> None:
+    def _store_branch(self, txid: TxId, state: BranchState, payload: Payload = None) -> None:
         self._db.execute("REPLACE INTO branches VALUES (?, ?, ?)", (str(txid), state.value, json.dumps(payload)))
 
-    def _amount(self, name: str) -> int:
+    def _read_balance(self, name: str) -> int:
         return int(self._db.execute("SELECT amount FROM accounts WHERE name = ?", (name,)).fetchone()[0])
 
-    def _move(self, name: str, amount: int) -> None:
+    def _adjust_balance(self, name: str, amount: int) -> None:
         """Add ``amount`` to the balance. Compensation can make it negative if the money was already spent."""
         self._db.execute("UPDATE accounts SET amount = amount + ? WHERE name = ?", (amount, name))
 
@@ -147,7 +149,7 @@ def steps(banks: Sequence[str], rng: random.Random) -> dict[str, Payload]:
 def audit(participants: Mapping[str, Participant]) -> str:
     """Check that the banks hold the original total."""
     banks = [made for made in participants.values() if isinstance(made, SteppingBank)]
-    total, expected = sum(bank.total() for bank in banks), len(banks) * len(_ACCOUNTS) * _OPENING
+    total, expected = sum(bank.total() for bank in banks), len(banks) * len(_ACCOUNTS) * _OPENING_BALANCE
     return "" if total == expected else f"the banks hold {total}, and had {expected}"
 
 

@@ -19,7 +19,7 @@ from raftcoord.errors import check
 from raftcoord.tools.sim.faults import KINDS
 from raftcoord.tools.sim.liveness import LIVENESS_S
 from raftcoord.tools.sim.loop import Killed
-from raftcoord.tools.sim.pool import SEED_S_MAX, Ended, SeedJob, run_seeds
+from raftcoord.tools.sim.pool import SEED_S_MAX, JobResult, SeedJob, run_seeds
 from raftcoord.tools.sim.recipe import Recipe
 from raftcoord.tools.sim.simulation import Settings, Simulation
 
@@ -34,10 +34,10 @@ def hunt(
     """
     recipe.check()
     job = SeedJob(partial(_run, recipe), recipe.around, recipe.surroundings)
-    return _results(run_seeds(job, seeds, workers=workers, seed_s_max=seed_s_max))
+    return _convert_results(run_seeds(job, seeds, workers=workers, seed_s_max=seed_s_max))
 
 
-def _results(ended: Iterator[Ended]) -> Iterator[SeedResult]:
+def _convert_results(ended: Iterator[JobResult]) -> Iterator[SeedResult]:
     with closing(ended):  # type: ignore[type-var]
         for seed, result, failure in ended:
             yield SeedResult(seed, failure=failure) if failure else SeedResult(**result)
@@ -154,9 +154,9 @@ class Summary:
     def verdict(self) -> str:
         """The result in one line."""
         seeds = "1 seed" if self.seeds == 1 else f"{self.seeds:,} seeds"
-        failed = "; ".join(f"seed {each.seed} {each.failure}" for each in _sorted(self.failed)[:3])
+        failed = "; ".join(f"seed {each.seed} {each.failure}" for each in _sort_by_seed(self.failed)[:3])
         if self.broken:
-            first = _sorted(self.broken)[0]
+            first = _sort_by_seed(self.broken)[0]
             about = f" of {first.txid}" if first.txid else ""
             also = f"; without a verdict: {len(self.failed)}" if failed else ""
             return (
@@ -177,7 +177,7 @@ class Summary:
     def by_invariant(self) -> dict[str, list[int]]:
         """The failing seeds, keyed by violated invariant."""
         found: dict[str, list[int]] = {}
-        for result in _sorted(self.broken):
+        for result in _sort_by_seed(self.broken):
             found.setdefault(result.invariant, []).append(result.seed)
         return dict(sorted(found.items()))
 
@@ -204,10 +204,10 @@ class Summary:
             "seeds_broken": len(self.broken),
             "seeds_without_a_verdict": len(self.failed),
             "violations": self.by_invariant,
-            "failures": {str(each.seed): each.failure for each in _sorted(self.failed)},
-            "injected": _ordered(self.injected, list(KINDS)),
-            "outcomes": _ordered(self.outcomes),
-            "states": _ordered(self.states),
+            "failures": {str(each.seed): each.failure for each in _sort_by_seed(self.failed)},
+            "injected": _order_counts(self.injected, list(KINDS)),
+            "outcomes": _order_counts(self.outcomes),
+            "states": _order_counts(self.states),
             "decisions": self.decisions,
             "settled_s": self.settled(),
             "liveness_s": LIVENESS_S,
@@ -216,10 +216,10 @@ class Summary:
         }
 
 
-def _sorted(results: Sequence[SeedResult]) -> list[SeedResult]:
+def _sort_by_seed(results: Sequence[SeedResult]) -> list[SeedResult]:
     return sorted(results, key=lambda result: result.seed)
 
 
-def _ordered(counted: Counter[str], first: Sequence[str] = ()) -> dict[str, int]:
+def _order_counts(counted: Counter[str], first: Sequence[str] = ()) -> dict[str, int]:
     names = [name for name in first if counted[name]]
     return {name: counted[name] for name in (*names, *sorted(set(counted) - set(names)))}

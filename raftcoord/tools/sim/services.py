@@ -21,15 +21,15 @@ from raftcoord.participants.http.participant import HttpParticipant
 from raftcoord.participants.interface import AlreadyCommitted, NotPrepared
 from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.rpc.http_service import Service, ServiceFailed
-from raftcoord.tools.sim.blocking import Blocking
+from raftcoord.tools.sim.blocking import BlockingRunner
 from raftcoord.tools.sim.loop import Process, SimLoop
 from raftcoord.types import TxId
 
-_USUAL_S: Final = 0.002
+_NORMAL_DELAY_S_MAX: Final = 0.002
 """Maximum one-way delay without faults (s)."""
-_SLOW_S: Final = 3.0
-_LOOK_MS: Final = 3
-_NONSENSE: Final[tuple[dict[str, Any] | list[Any], ...]] = (
+_SLOW_DELAY_S_MAX: Final = 3.0
+_POLL_INTERVAL_MS: Final = 3
+_MALFORMED_RESPONSES: Final[tuple[dict[str, Any] | list[Any], ...]] = (
     {},
     [],
     {"txid": "0" * 32, "vote": "yes", "state": "committed"},
@@ -38,7 +38,7 @@ _NONSENSE: Final[tuple[dict[str, Any] | list[Any], ...]] = (
 )
 
 
-class WebAnswer(NamedTuple):
+class WebResponse(NamedTuple):
     """The status and body of an HTTP response."""
 
     status: int
@@ -48,52 +48,61 @@ class WebAnswer(NamedTuple):
 class WebService:
     """A simulated HTTP service. ``trouble`` maps each failure mode to its probability per request.
 
-    ``_unheard`` holds prepared transactions whose response was lost. The worker finds them in its next sweep (SWEEP_S).
+    ``_response_lost`` holds prepared txids whose response was lost. The worker finds them in its next sweep (SWEEP_S).
     """
 
     def __init__(self, state: SqliteParticipant, rng: random.Random, loop: SimLoop) -> None:
         self.state = state
-        self.trouble: dict[str, float] = {}
+        self.failure_rates: dict[str, float] = {}
         self._loop = loop
         self._rng = rng
-        self._on_the_way = 0
-        self._unheard: set[TxId] = set()
+        self._in_flight = 0
+        self._response_lost: set[TxId] = set()
 
-    def unsettled(self) -> str:
+    def describe_pending_work(self) -> str:
         """Describe any in-flight request or prepared transaction, or return "" if there is none."""
-        if self._on_the_way:
+        if self._in_flight:
             return "has requests on the way"
-        left = set(self.state.prepared()) - self._unheard
+        left = set(self.state.prepared()) - self._response_lost
         return f"has {min(left)} prepared" if left else ""
 
-    async def ask(self, verb: str, question: dict[str, Any], timeout_s: float) -> WebAnswer:
+    async def send_request(self, verb: str, question: dict[str, Any], timeout_s: float) -> WebResponse:
         """Send a request and return the response. The request may arrive twice, or after the timeout."""
         asker, answered = self._loop.current, self._loop.create_future()
-        failing = next((kind for kind, rate in self.trouble.items() if self._rng.random() < rate), "")
+        failing = next((kind for kind, rate in self.failure_rates.items() if self._rng.random() < rate), "")
         for _ in range(2 if failing == "repeats" else 1):
-            self._on_the_way += 1
-            self._after(failing, self._loop.world, self._arrive, verb, question, failing, asker, answered)
+            self._in_flight += 1
+            self._schedule_with_delay(
+                failing, self._loop.world, self._receive_request, verb, question, failing, asker, answered
+            )
         try:
             async with asyncio.timeout(timeout_s):
-                return cast("WebAnswer", await answered)
+                return cast("WebResponse", await answered)
         except TimeoutError:
             raise ServiceFailed(f"it was not answered within {timeout_s:.3g} s") from None
 
-    def _after(self, failing: str, process: Process, what: Callable[..., None], *args: Any) -> None:
+    def _schedule_with_delay(self, failing: str, process: Process, what: Callable[..., None], *args: Any) -> None:
         slow = failing in ("slow", "repeats") and self._rng.random() < 0.5
-        self._loop.at(self._loop.now + self._rng.random() * (_SLOW_S if slow else _USUAL_S), process, what, *args)
+        self._loop.at(
+            self._loop.now + self._rng.random() * (_SLOW_DELAY_S_MAX if slow else _NORMAL_DELAY_S_MAX),
+            process,
+            what,
+            *args,
+        )
 
-    def _arrive(self, verb: str, question: dict[str, Any], failing: str, asker: Process, answered: Any) -> None:
-        self._on_the_way -= 1
+    def _receive_request(
+        self, verb: str, question: dict[str, Any], failing: str, asker: Process, answered: Any
+    ) -> None:
+        self._in_flight -= 1
         is_done = failing != "fails" or self._rng.random() < 0.5
-        answer: Any = self.answer(verb, question) if is_done else {}
+        answer: Any = self.handle_request(verb, question) if is_done else {}
         if verb == "prepare" and (answered.done() or not asker.alive):
-            self._unheard.add(TxId.parse(question["txid"]))
+            self._response_lost.add(TxId.parse(question["txid"]))
         if failing == "nonsense":
-            answer = self._rng.choice(_NONSENSE)
-        result = WebAnswer(500 if failing == "fails" else 200, json.dumps(answer).encode())
+            answer = self._rng.choice(_MALFORMED_RESPONSES)
+        result = WebResponse(500 if failing == "fails" else 200, json.dumps(answer).encode())
 
-        def hear() -> None:
+        def deliver_response() -> None:
             if answered.done():
                 return
             if failing == "hangs up":
@@ -101,9 +110,9 @@ class WebService:
             else:
                 answered.set_result(result)
 
-        self._after(failing, asker, hear)
+        self._schedule_with_delay(failing, asker, deliver_response)
 
-    def answer(self, verb: str, question: dict[str, Any]) -> dict[str, Any]:
+    def handle_request(self, verb: str, question: dict[str, Any]) -> dict[str, Any]:
         """Execute a request. See participants/http/protocol.py."""
         state = self.state
         if verb == "join":
@@ -125,11 +134,11 @@ class WebService:
         return {"txid": str(txid), "state": "committed" if verb == "commit" else "aborted"}
 
 
-_CALL: Final[ContextVar[Blocking]] = ContextVar("call")
-"""The ``Blocking`` runner of the current HTTP call."""
+_CURRENT_CALL: Final[ContextVar[BlockingRunner]] = ContextVar("call")
+"""The ``BlockingRunner`` runner of the current HTTP call."""
 
 
-class _Calls(Executor):
+class _SimExecutor(Executor):
     """Replaces the thread pool: each call gets a separate stack in ``process``."""
 
     def __init__(self, process: Process) -> None:
@@ -138,15 +147,15 @@ class _Calls(Executor):
     def submit(self, fn: Callable[..., Any], /, *args: Any, **_: Any) -> Future[Any]:
         """Start the call. The caller ignores the future."""
 
-        def work(blocking: Blocking) -> None:
-            _CALL.set(blocking)
+        def work(blocking: BlockingRunner) -> None:
+            _CURRENT_CALL.set(blocking)
             fn(*args)
 
-        self._process.spawn(Blocking(work).run(), "call")
+        self._process.spawn(BlockingRunner(work).run(), "call")
         return Future()
 
 
-class _WayThere(Service):
+class _SimServiceClient(Service):
     """The transport to a simulated service.
 
     Requests outside a transaction complete immediately, because they would block the worker's only thread.
@@ -154,29 +163,29 @@ class _WayThere(Service):
 
     def __init__(self, there: WebService) -> None:
         super().__init__("http://127.0.0.1/tcc", b"")
-        self._there = there
+        self._web_service = there
 
     def _call(
         self, what: str, method: str, path: str, body: bytes, headers: Mapping[str, str], timeout_s: float
     ) -> tuple[int, http.client.HTTPMessage, bytes]:
         verb, question = path.rpartition("/")[2], json.loads(body or b"{}")
-        blocking = _CALL.get(None)
+        blocking = _CURRENT_CALL.get(None)
         if blocking is None:
-            return 200, http.client.HTTPMessage(), json.dumps(self._there.answer(verb, question)).encode()
-        status, answer = blocking.wait(self._there.ask(verb, question, timeout_s))
+            return 200, http.client.HTTPMessage(), json.dumps(self._web_service.handle_request(verb, question)).encode()
+        status, answer = blocking.wait(self._web_service.send_request(verb, question, timeout_s))
         return status, http.client.HTTPMessage(), answer
 
 
-class ServedOverHttp(HttpParticipant):
+class SimHttpParticipant(HttpParticipant):
     """An HttpParticipant connected to a simulated service. ``state`` exposes the service's data to the checks."""
 
     look_s: ClassVar = 0.0
 
     def __init__(self, there: WebService, env: Env, process: Process) -> None:
-        super().__init__(_WayThere(there), calls=_Calls(process), wall_ms=env.wall_ms)
+        super().__init__(_SimServiceClient(there), calls=_SimExecutor(process), wall_ms=env.wall_ms)
         self.state = there.state
 
     def due_ms(self) -> int | None:
         """Return the next poll time, slightly delayed so that virtual time advances while a response is pending."""
         due_ms = super().due_ms()
-        return None if due_ms is None else due_ms + _LOOK_MS
+        return None if due_ms is None else due_ms + _POLL_INTERVAL_MS

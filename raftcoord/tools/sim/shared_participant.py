@@ -17,7 +17,7 @@ from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.types import Payload, TxId, Vote
 
 
-class _Shared:
+class _SharedDatabase:
     """One database, which stays open until an instance closes it. It uses the clock and random generator of the current
     instance.
     """
@@ -27,7 +27,7 @@ class _Shared:
         self._env = env
         self._participant: SqliteParticipant | None = None
 
-    def used_by(self, env: Env) -> SqliteParticipant:
+    def open_for(self, env: Env) -> SqliteParticipant:
         """Return the shared participant, switched to the calling instance's ``env``."""
         self._env = env
         if self._participant is None:
@@ -43,7 +43,7 @@ class _Shared:
             participant.close()
 
 
-_SHARED: Final[WeakValueDictionary[Path, _Shared]] = WeakValueDictionary()
+_DATABASES_BY_PATH: Final[WeakValueDictionary[Path, _SharedDatabase]] = WeakValueDictionary()
 """Shared databases, keyed by path, because only one participant may open a file. Paths are unique per simulation."""
 
 
@@ -53,35 +53,35 @@ class SharedParticipant(Participant):
     def __init__(self, path: Path, env: Env, accounts: Mapping[str, int]) -> None:
         path.parent.mkdir(parents=True, exist_ok=True)
         self._env = env
-        self._shared = _SHARED.setdefault(path, _Shared(path, env))
-        self._used().open_accounts_once(accounts)
+        self._shared = _DATABASES_BY_PATH.setdefault(path, _SharedDatabase(path, env))
+        self._open_database().open_accounts_once(accounts)
 
-    def _used(self) -> SqliteParticipant:
-        return self._shared.used_by(self._env)
+    def _open_database(self) -> SqliteParticipant:
+        return self._shared.open_for(self._env)
 
     def total(self) -> int:
         """Return the sum of all committed amounts."""
-        return self._used().total()
+        return self._open_database().total()
 
     def identity(self) -> str:
         """Return the identity of the database."""
-        return self._used().identity()
+        return self._open_database().identity()
 
     def join(self, cluster: str) -> None:
-        self._used().join(cluster)
+        self._open_database().join(cluster)
 
     def prepare(self, txid: TxId, payload: Payload) -> Vote:
-        return self._used().prepare(txid, payload)
+        return self._open_database().prepare(txid, payload)
 
     def commit(self, txid: TxId) -> None:
-        self._used().commit(txid)
+        self._open_database().commit(txid)
 
     def abort(self, txid: TxId) -> None:
-        self._used().abort(txid)
+        self._open_database().abort(txid)
 
     def prepared(self) -> Collection[TxId]:
         """Return the prepared transactions of all instances."""
-        return self._used().prepared()
+        return self._open_database().prepared()
 
     def close(self) -> None:
         """Close the database. The other instances open it again."""

@@ -22,17 +22,17 @@ from raftcoord.telemetry.events import Observer, Observers
 from raftcoord.tools.sim import malformed_peers
 from raftcoord.tools.sim.banks import bank, conserved, transfers, vault
 from raftcoord.tools.sim.database_world import DatabaseWorld
-from raftcoord.tools.sim.events import Began, See, listening, observers
+from raftcoord.tools.sim.events import Began, See, capture_logs, create_observers
 from raftcoord.tools.sim.fault import Fault
 from raftcoord.tools.sim.faults import KINDS, draw, draw_for_databases, draw_for_services
-from raftcoord.tools.sim.invariants import CLOCKS_WITHIN_S, Invariants
-from raftcoord.tools.sim.liveness import Cast, LivenessCheck
+from raftcoord.tools.sim.invariants import PEER_CLOCK_TTL_S, Invariants
+from raftcoord.tools.sim.liveness import LivenessCheck, SimComponents
 from raftcoord.tools.sim.lock_programs import NAMES, LockPrograms
 from raftcoord.tools.sim.loop import SimLoop
-from raftcoord.tools.sim.machines import serving
+from raftcoord.tools.sim.machines import assign_participant_machines
 from raftcoord.tools.sim.nemesis import Nemesis
 from raftcoord.tools.sim.node_checks import NodeChecks
-from raftcoord.tools.sim.small_limits import SmallLimits, one_machine, small_limits
+from raftcoord.tools.sim.small_limits import SmallLimits, patch_host_properties, small_limits
 from raftcoord.tools.sim.synced_disks import Violation
 from raftcoord.tools.sim.workload import Audit, MakePayloads, Workload
 from raftcoord.tools.sim.world import MakeParticipant, World
@@ -82,7 +82,7 @@ class Settings:
     @property
     def machines(self) -> list[str]:
         """The names of the participants' machines."""
-        return list(serving(self.participants, self.instances))
+        return list(assign_participant_machines(self.participants, self.instances))
 
 
 @dataclass
@@ -134,7 +134,7 @@ class Simulation:
 
             return Traced(self._seed, self._settings, self._plan).report
         began = time.perf_counter()
-        events = observers()
+        events = create_observers()
         with apart(events if self._observers else None) as root:
             report = self._run(root, small_limits(self._seed), events)
         report.wall_s = time.perf_counter() - began
@@ -146,11 +146,11 @@ class Simulation:
         malformed_peers.executed.clear()
         names = [f"n{number}" for number in range(1, settings.nodes + 1)]
 
-        def violated(violation: Violation) -> None:
+        def on_violation(violation: Violation) -> None:
             report.violation = violation
             world.loop.stop()
 
-        invariants = Invariants(names, settings.participants, violated, events)
+        invariants = Invariants(names, settings.participants, on_violation, events)
         world = World(
             self._seed,
             root,
@@ -166,11 +166,11 @@ class Simulation:
             events=events,
         )
         for see in self._observers:
-            events.attach(_shown(world.loop, see))
+            events.attach(_adapt_observer(world.loop, see))
         invariants.locking = frozenset(name for name, make in settings.participants.items() if make in (bank, vault))
         invariants.sagas = settings.sagas
         invariants.retention_ms = world.config.retention_ms
-        invariants.clocks = lambda reader: world.clocks(reader, CLOCKS_WITHIN_S)
+        invariants.clocks = lambda reader: world.clocks(reader, PEER_CLOCK_TTL_S)
         timing = world.config.timing
         election = (timing.election_ms_min / 1000, timing.election_ms_max / 1000)
         invariants.node_checks = NodeChecks(names, invariants.must, lambda: world.loop.now, election, chosen.node)
@@ -199,19 +199,19 @@ class Simulation:
         lockers = LockPrograms(world, invariants, settings.locks) if settings.locks else None
         workload.locks = NAMES if settings.locks else ()
         try:
-            self._live(Cast(world, invariants, nemesis, workload, databases, lockers), report)
+            self._run_phases(SimComponents(world, invariants, nemesis, workload, databases, lockers), report)
         finally:
             report.injected = dict(nemesis.injected)
             report.outcomes = workload.outcomes | ({} if databases is None else databases.outcomes)
             if lockers is not None:
                 report.outcomes |= lockers.outcomes
-            report.states = _states(world, invariants) | ({} if databases is None else databases.states)
+            report.states = _collect_coverage(world, invariants) | ({} if databases is None else databases.states)
             report.virtual_s = world.loop.now
             report.digest = world.network.digest
             world.close()
         return report
 
-    def _live(self, cast: Cast, report: Report) -> None:
+    def _run_phases(self, cast: SimComponents, report: Report) -> None:
         world, workload, databases, end = cast.world, cast.workload, cast.databases, self._settings.duration_s
         world.run(world.start_all)
         world.run(workload.start)
@@ -233,11 +233,11 @@ class Simulation:
             healing.audit()
 
 
-def _shown(loop: SimLoop, see: See) -> Observer:
+def _adapt_observer(loop: SimLoop, see: See) -> Observer:
     return lambda event: see(loop.now, loop.current.name, event)
 
 
-def _states(world: World, invariants: Invariants) -> dict[str, int]:
+def _collect_coverage(world: World, invariants: Invariants) -> dict[str, int]:
     """Return coverage counters, which show whether the run reached the states worth testing."""
     return {
         "leaders elected": len(invariants.leaders),
@@ -247,8 +247,8 @@ def _states(world: World, invariants: Invariants) -> dict[str, int]:
         "lives of nodes": sum(world.machines[name].lives for name in world.nodes),
         "lives of participants": sum(world.machines[name].lives for name in world.serves),
         "moves of the horizon": invariants.horizon.retirements,
-        "messages heard twice": world.mischief.repeated,
-        "chunks of copies damaged": world.mischief.flipped,
+        "messages heard twice": world.message_faults.repeated,
+        "chunks of copies damaged": world.message_faults.flipped,
         **{f"killed at {label}": count for label, count in sorted(world.points.passed.items())},
     }
 
@@ -265,7 +265,7 @@ def apart(events: Observers | None) -> Iterator[Path]:
     was_enabled = gc.isenabled()
     gc.disable()  # the garbage collector would release objects at unpredictable times
     try:
-        with one_machine(), listening(events):
+        with patch_host_properties(), capture_logs(events):
             yield root
     finally:
         shutil.rmtree(root, ignore_errors=True)

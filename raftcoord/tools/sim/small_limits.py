@@ -19,7 +19,7 @@ _PROCESS_ID: Final = 4711
 """The process id of every simulated process. Nodes report it, and the real one would differ in each run."""
 
 
-class _Disk(NamedTuple):
+class _FakeDiskUsage(NamedTuple):
     """A constant ``shutil.disk_usage`` result, which keeps disk-full error messages deterministic."""
 
     free: int = 1 << 40
@@ -96,10 +96,13 @@ def small_limits(seed: int) -> SmallLimits:
 
 
 @contextmanager
-def one_machine() -> Iterator[None]:
+def patch_host_properties() -> Iterator[None]:
     """Patch the host's process id and free disk space with constants while the context is active."""
     with ExitStack() as stack:
-        for where, name, value in ((os, "getpid", lambda: _PROCESS_ID), (shutil, "disk_usage", lambda path: _Disk())):
+        for where, name, value in (
+            (os, "getpid", lambda: _PROCESS_ID),
+            (shutil, "disk_usage", lambda path: _FakeDiskUsage()),
+        ):
             stack.callback(setattr, where, name, getattr(where, name))
             setattr(where, name, value)
         yield

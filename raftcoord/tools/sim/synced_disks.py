@@ -19,13 +19,13 @@ from raftcoord.core.tables.table import Command
 from raftcoord.storage.node_db import Stored, Write
 from raftcoord.telemetry.events import Observers
 from raftcoord.tools.sim.disk import SimNodeDb
-from raftcoord.tools.sim.events import observers
-from raftcoord.tools.sim.models import DecisionsModel, HorizonModel, LedgerModel, replayed
+from raftcoord.tools.sim.events import create_observers
+from raftcoord.tools.sim.models import DecisionsModel, HorizonModel, LedgerModel, replay_log
 from raftcoord.tools.sim.node_checks import NodeChecks
 from raftcoord.types import TxId
 
 _ANCHOR_TERM: Final = 0
-_RECENT: Final = 12
+_RECENT_TXIDS_MAX: Final = 12
 
 
 class Violation(Exception):
@@ -53,13 +53,13 @@ class _SyncedDisk:
         return index < len(self.terms) and self.terms[index] == term
 
 
-class SyncedDisks:
+class DurabilityChecker:
     """Checks the durability of all nodes' disks. Calls ``on_violation`` once, with the first violation."""
 
     def __init__(
         self, nodes: Sequence[str], on_violation: Callable[[Violation], None], events: Observers | None = None
     ) -> None:
-        self.events = events or observers()
+        self.events = events or create_observers()
         self.ledger_model = LedgerModel()
         self.model, self.horizon = self.ledger_model[DecisionsModel], self.ledger_model[HorizonModel]
         self.log: list[tuple[int, int]] = [(0, 0), (_ANCHOR_TERM, 0)]
@@ -71,7 +71,7 @@ class SyncedDisks:
         self.copies_installed = self.disks_lost = 0
         self.wiped: set[str] = set()
         """Nodes that have lost their disk and were not accepted again yet."""
-        self.taken_in: set[str] = set()
+        self.admitted_identities: set[str] = set()
         """Every node identity that has appeared in a logged membership."""
         self._on_violation = on_violation
         self._disks = {name: _SyncedDisk() for name in nodes}
@@ -80,9 +80,9 @@ class SyncedDisks:
         self._identity: dict[str, str] = {}
         self._introduced: dict[str, dict[str, str]] = {name: {} for name in nodes}
         """The peer identities on each node's disk, keyed by node and peer name."""
-        self._partaking: set[str] = set()
+        self._active_identities: set[str] = set()
         """Identities that have voted, campaigned or acknowledged entries."""
-        self._recent: deque[TxId] = deque(maxlen=_RECENT)
+        self._recent: deque[TxId] = deque(maxlen=_RECENT_TXIDS_MAX)
         """The transactions that the last committed commands decided or completed."""
         self._failed: dict[str, Write] = {}
         """Each node's last failed write, which may or may not be on disk."""
@@ -109,7 +109,7 @@ class SyncedDisks:
         if write.truncate_from is not None:
             del disk.terms[write.truncate_from :]
         for data, index, term in write.append:
-            self._learn(index, term, data, disk.terms[-1], name)
+            self._record_entry(index, term, data, disk.terms[-1], name)
             disk.terms.append(term)
         if write.hard_state is not None:
             disk.hard = write.hard_state
@@ -119,13 +119,13 @@ class SyncedDisks:
         """Record a failed write, after which the node halts."""
         self._failed[name] = write
 
-    def _learn(self, index: int, term: int, data: bytes, previous: int, name: str) -> None:
+    def _record_entry(self, index: int, term: int, data: bytes, previous: int, name: str) -> None:
         """Record an entry found on a node's disk, confirmed or not, and check Raft's log matching property."""
         entry = (zlib.crc32(data), previous)
         if self._known.setdefault((index, term), entry) != entry:
             self.violate("log matching", f"{name} stored another entry {index} of term {term} than a node before it")
         if data[:1] == engine.MEMBERS:
-            self.taken_in.update(member.identity for member in members_in(data).members)
+            self.admitted_identities.update(member.identity for member in members_in(data).members)
 
     def on_installed(self, name: str, index: int, term: int) -> None:
         """Check and record a ledger copy that replaces a node's log up to (index, term)."""
@@ -148,7 +148,7 @@ class SyncedDisks:
         self.disks_lost += 1
         self.wiped.add(name)
 
-    def on_born(self, name: str, db: SimNodeDb, consensus: Consensus) -> None:
+    def on_node_opened(self, name: str, db: SimNodeDb, consensus: Consensus) -> None:
         """Check that a restarted node still has all the data that it had synced."""
         disk, stored = self._disks[name], db.load()
         self._identity[name], self._introduced[name] = stored.node_uuid.hex(), dict(stored.peers)
@@ -168,7 +168,7 @@ class SyncedDisks:
             "nothing lost",
             f"{name} had synced (term, vote) {disk.hard} and finds {(stored.term, stored.vote)} after a crash",
         )
-        self._adopt(name, stored)
+        self._record_disk_state(name, stored)
         raft = consensus.group.raft
         begins = (raft.term, raft.vote, raft.log.last_index)
         # A copy of the ledger can have a later term than the node knew. The node has not voted in that term.
@@ -177,11 +177,11 @@ class SyncedDisks:
             begins == has, "nothing lost", f"{name} begins with (term, vote, last index) {begins}, its disk has {has}"
         )
         if self.node_checks is not None:
-            self.node_checks.born(name)
+            self.node_checks.on_node_started(name)
         self._seen.pop(name, None)
         self.compare(name, consensus.ledger, stored.applied_index)
 
-    def _adopt(self, name: str, stored: Stored) -> None:
+    def _record_disk_state(self, name: str, stored: Stored) -> None:
         """Record the present content of the disk, which can include writes that were never confirmed."""
         disk = self._disks[name]
         disk.hard = (stored.term, stored.vote)
@@ -189,10 +189,10 @@ class SyncedDisks:
         known = [self.log[at][0] if at < len(self.log) else 0 for at in range(1, anchor)]
         disk.terms = [0, *known, *(row.term for row in stored.log)]
         for before, row in zip(stored.log, stored.log[1:], strict=False):
-            self._learn(row.index, row.term, row.data, before.term, name)
+            self._record_entry(row.index, row.term, row.data, before.term, name)
 
     @property
-    def all_took_part(self) -> bool:
+    def is_bootstrapped(self) -> bool:
         """Whether every node has stored a term.
 
         Until then the cluster is still bootstrapping and needs all nodes, so no disk may be lost.
@@ -201,15 +201,15 @@ class SyncedDisks:
 
     # -- node identities -----------------------------------------------------------------------------------------------
 
-    def takes_part(self, name: str, by: str) -> None:
+    def check_may_vote(self, name: str, by: str) -> None:
         """Check that a node may vote or acknowledge: it is a member, or all peers have stored its identity (H16)."""
         identity = self._identity[name]
-        if identity in self.taken_in:
+        if identity in self.admitted_identities:
             return
         self.must(name not in self.wiped, "one leader", f"{name} has lost its disk, is not a member, and sends {by}")
-        if identity in self._partaking:
+        if identity in self._active_identities:
             return
-        self._partaking.add(identity)
+        self._active_identities.add(identity)
         strangers = [
             other
             for other, known in self._introduced.items()
@@ -221,7 +221,7 @@ class SyncedDisks:
 
     # -- the ledger ----------------------------------------------------------------------------------------------------
 
-    def touched(self, command: Command) -> None:
+    def track_recent(self, command: Command) -> None:
         """Remember the transactions that a committed command changes, for ``compare_recent``."""
         match command:
             case Decide(txid):
@@ -233,7 +233,7 @@ class SyncedDisks:
         """Compare the recently changed transactions in a node's ledger with the model, as of entry ``applied``."""
         recent = dict.fromkeys(self._recent)  # a transaction can be listed several times
         for txid in recent if applied < len(self.log) else ():
-            if wrong := self.model.difference_of(ledger, txid, applied):
+            if wrong := self.model.describe_difference(ledger, txid, applied):
                 self.violate("snapshot = replay", f"{name} {wrong}, up to entry {applied}", txid)
 
     def compare(self, name: str, ledger: Ledger, applied: int) -> None:
@@ -242,7 +242,7 @@ class SyncedDisks:
             self.violate("verified", f"{name} has applied {applied}, and only {len(self.log) - 1} are committed")
             return
         is_last = applied == len(self.log) - 1
-        replay = self.ledger_model if is_last else replayed(self.entries, self.log, applied)
+        replay = self.ledger_model if is_last else replay_log(self.entries, self.log, applied)
         found = replay.difference(ledger, self.model.decided)
         if found is not None:
             txid, what = found

@@ -31,14 +31,14 @@ from raftcoord.tools.sim.fault import Fault
 from raftcoord.tools.sim.simulation import Report, Settings, Simulation
 from raftcoord.types import TxId, Vote, VoteKind
 
-_OF_THIS_MACHINE: Final = re.compile(r"; [\d,]+ bytes are free on its disk(?=\.)")
+_HOST_SPECIFIC_TEXT: Final = re.compile(r"; [\d,]+ bytes are free on its disk(?=\.)")
 """Matches host-specific disk details in error messages, which would differ between runs."""
 
 LINES_MAX: Final = 20_000
 """Maximum number of timeline lines per run. Later lines are dropped."""
 
 
-class Line(NamedTuple):
+class TimelineEntry(NamedTuple):
     """A timeline entry at virtual time ``at`` (s). Entries marked ``always`` appear in every transaction's view."""
 
     at: float
@@ -57,16 +57,16 @@ class Traced:
     """Runs a simulation and records its timeline."""
 
     def __init__(self, seed: int, settings: Settings, plan: Sequence[Fault] | None = None) -> None:
-        self.lines: list[Line] = []
+        self.lines: list[TimelineEntry] = []
         self._root = ""
         self._entries: dict[int, bytes] = {}
         """The committed entries, by index."""
         self._applied: dict[str, int] = {}
         """The last entry that each node has applied."""
         simulation = Simulation(seed, settings, plan=plan)
-        simulation.observe(self._see)
+        simulation.observe(self._on_event)
         self.report = simulation.run()
-        self._conclude(self.report)
+        self._finish_timeline(self.report)
 
     def everything(self) -> list[str]:
         """Return the full timeline as text lines."""
@@ -76,22 +76,22 @@ class Traced:
         """Return the timeline of one transaction, together with faults, elections, starts and kills."""
         return [line.text(named=False) for line in self.lines if line.always or _is_about(line, txid)]
 
-    def _conclude(self, report: Report) -> None:
+    def _finish_timeline(self, report: Report) -> None:
         if len(self.lines) >= LINES_MAX:
-            self.lines.append(Line(report.virtual_s, "timeline", f"ends after {LINES_MAX} lines", None, True))
+            self.lines.append(TimelineEntry(report.virtual_s, "timeline", f"ends after {LINES_MAX} lines", None, True))
         broken = report.violation
         if broken is not None:
-            self.lines.append(Line(report.virtual_s, "BROKEN", str(broken), broken.txid, True))
+            self.lines.append(TimelineEntry(report.virtual_s, "BROKEN", str(broken), broken.txid, True))
         report.timeline = self.everything()
 
-    def _see(self, at: float, acting: str, event: object) -> None:
+    def _on_event(self, at: float, acting: str, event: object) -> None:
         """Append the timeline lines for a simulation event (see events.py)."""
-        for who, what, txid, always in self._told(acting, event):
+        for who, what, txid, always in self._describe_event(acting, event):
             if len(self.lines) < LINES_MAX:
                 what = " ".join(what.replace(self._root, "").removeprefix(f"{who}: ").split())
-                self.lines.append(Line(at, who, _OF_THIS_MACHINE.sub("", what), txid, always))
+                self.lines.append(TimelineEntry(at, who, _HOST_SPECIFIC_TEXT.sub("", what), txid, always))
 
-    def _told(self, acting: str, event: object) -> Iterable[tuple[str, str, TxId | None, bool]]:
+    def _describe_event(self, acting: str, event: object) -> Iterable[tuple[str, str, TxId | None, bool]]:
         match event:
             case Began(root):
                 self._root = f"{root}/"
@@ -104,36 +104,36 @@ class Traced:
                 named = ", ".join(sorted(branches)) or "nobody"
                 yield acting, f"sees it decided: {verdict.name} for {named}", txid, False
             case BranchAnswered(participant, request, reply):
-                yield participant, _answer(request, reply), request.txid, False
+                yield participant, _describe_reply(request, reply), request.txid, False
             case EntryCommitted(index, term, entry):
                 self._entries[index] = entry
-                for command in _commands(entry):
-                    for txid, what in _in_words(command):
+                for command in _decode_commands(entry):
+                    for txid, what in _describe_command(command):
                         yield "log", f"entry {index} of term {term} is committed: {what}", txid, False
             case Born(node, index) | AtNode(node, LedgerCopied(index)):
                 self._applied[node] = index
             case AtNode(node, Applied(index)):
-                yield from self._applies(node, index)
+                yield from self._describe_applied_entries(node, index)
             case AtNode(node, LeaderChanged(leader, term)) if leader == node:
                 yield node, f"leads in term {term}", None, True
 
-    def _applies(self, node: str, upto: int) -> Iterable[tuple[str, str, TxId | None, bool]]:
+    def _describe_applied_entries(self, node: str, upto: int) -> Iterable[tuple[str, str, TxId | None, bool]]:
         for index in range(self._applied.get(node, upto) + 1, upto + 1):
-            for command in _commands(self._entries.get(index, b"")):
+            for command in _decode_commands(self._entries.get(index, b"")):
                 if isinstance(command, Decide):
                     yield node, f"applies entry {index}: {command.verdict.name}", command.txid, False
         self._applied[node] = upto
 
 
-def _is_about(line: Line, txid: TxId | None) -> bool:
+def _is_about(line: TimelineEntry, txid: TxId | None) -> bool:
     return txid is not None and (line.txid == txid or str(txid) in line.what)
 
 
-def _commands(entry: bytes) -> Iterable[Command]:
+def _decode_commands(entry: bytes) -> Iterable[Command]:
     return open_entry(entry[1:]).commands() if entry[:1] == engine.REGULAR else ()
 
 
-def _in_words(command: Command) -> list[tuple[TxId | None, str]]:
+def _describe_command(command: Command) -> list[tuple[TxId | None, str]]:
     match command:
         case Decide(txid, verdict, branches, reason, branch):
             why = f", because {f'{branch}: ' if branch else ''}{reason}" if reason else ""
@@ -148,7 +148,7 @@ def _in_words(command: Command) -> list[tuple[TxId | None, str]]:
             return [(getattr(command, "txid", None), str(command))]
 
 
-def _answer(request: Request, reply: Reply) -> str:
+def _describe_reply(request: Request, reply: Reply) -> str:
     match request, reply:
         case Prepare(), Vote(VoteKind.YES):
             return "is prepared and votes yes"

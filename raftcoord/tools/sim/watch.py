@@ -32,19 +32,19 @@ from raftcoord.telemetry.events import (
     Turning,
 )
 from raftcoord.tools.sim.events import AtNode
-from raftcoord.tools.sim.services import ServedOverHttp
+from raftcoord.tools.sim.services import SimHttpParticipant
 from raftcoord.types import Payload, TxId, Vote
 
 if TYPE_CHECKING:
     from raftcoord.tools.sim.invariants import Invariants
 
-Point = Callable[[str], None]
+CrashPointHook = Callable[[str], None]
 
 
-_MOMENTS: Final = {Turning: "before-stage", Applying: "before-apply", Applied: "after-apply"}
+_CRASH_POINT_BY_EVENT: Final = {Turning: "before-stage", Applying: "before-apply", Applied: "after-apply"}
 
 
-class NodeWindow:
+class NodeObserver:
     """Forwards a node's events to ``watcher``, then to ``events``, and finally calls ``point`` at crash points.
 
     The order matters, because ``point`` can kill the process. The watcher's exceptions are reported to ``broken``,
@@ -57,7 +57,7 @@ class NodeWindow:
         consensus: Consensus,
         watcher: Invariants,
         events: Observers,
-        point: Point,
+        point: CrashPointHook,
         broken: Callable[[str], None],
     ) -> None:
         name, now = node.config.name, asyncio.get_running_loop().time
@@ -66,25 +66,25 @@ class NodeWindow:
         self._point = point
         self._broken = broken
 
-        def look(event: object) -> None:
+        def check_step(event: object) -> None:
             watcher.on_step(name, consensus.group, now())
             if stuck := node.delivery.idle_in_flight:
                 broken(f"{name} has nothing to deliver, and counts deliveries under way: {stuck}")
 
-        def begun(txid: TxId) -> None:
+        def check_submit(txid: TxId) -> None:
             known = txid in node.transactions.running or consensus.ledger.decision(txid) is not None
-            watcher.on_begun(name, txid, known)
+            watcher.on_transaction_started(name, txid, known)
 
-        self._shown: dict[type, Callable[[Any], None]] = {
-            Turned: look,
-            Applied: look,
+        self._handlers: dict[type, Callable[[Any], None]] = {
+            Turned: check_step,
+            Applied: check_step,
             Sending: lambda event: watcher.on_messages(name, consensus.group, event.messages),
-            MessageReceived: lambda event: watcher.on_heard(name, event.sender, event.message),
+            MessageReceived: lambda event: watcher.on_message_received(name, event.sender, event.message),
             LinkChanged: lambda event: watcher.on_link(name, event.peer, event.up),
             Proposed: lambda event: watcher.on_proposed(name, event.command),
-            LedgerCopied: lambda event: watcher.on_copied(name, consensus.group),
-            Submitting: lambda event: begun(event.txid),
-            Asking: lambda event: watcher.on_asking(
+            LedgerCopied: lambda event: watcher.on_ledger_copied(name, consensus.group),
+            Submitting: lambda event: check_submit(event.txid),
+            Asking: lambda event: watcher.on_prepare_sent(
                 name, event.txid, event.branch, consensus.ledger.decision(event.txid) is not None
             ),
         }
@@ -92,7 +92,7 @@ class NodeWindow:
     def __call__(self, event: object) -> None:
         """Handle one node event."""
         kind = type(event)
-        show = self._shown.get(kind)
+        show = self._handlers.get(kind)
         if show is not None:
             try:
                 show(event)
@@ -100,7 +100,7 @@ class NodeWindow:
                 self._broken(f"an observer failed on {event!r:.200}: {error!r}")
         if self._events.wanted:
             self._events.tell(AtNode(self._name, event))
-        label = _MOMENTS.get(kind)
+        label = _CRASH_POINT_BY_EVENT.get(kind)
         if label is not None:
             self._point(label)
 
@@ -108,9 +108,9 @@ class NodeWindow:
 class WatchedParticipant(Participant):
     """Wraps a participant and reports its requests and replies to the invariant checker."""
 
-    def __init__(self, name: str, real: Participant, point: Point, watcher: Invariants) -> None:
+    def __init__(self, name: str, real: Participant, point: CrashPointHook, watcher: Invariants) -> None:
         self.real = real
-        self._state = real.state if isinstance(real, ServedOverHttp) else real  # the state that the checks inspect
+        self._state = real.state if isinstance(real, SimHttpParticipant) else real  # the state that the checks inspect
         self._name = name
         self._point = point
         self._watcher = watcher
@@ -133,12 +133,12 @@ class WatchedParticipant(Participant):
     def prepared(self) -> Collection[TxId]:
         """Return the prepared txids, and report them so that the checker sees what survived a disk failure."""
         found = self.real.prepared()
-        self._watcher.on_answered(self._name, (), self._state.prepared())
+        self._watcher.on_replies(self._name, (), self._state.prepared())
         return found
 
     def run(self, batch: Sequence[Request]) -> Sequence[tuple[Request, Reply]]:
         """Run a batch on the wrapped participant, with a crash point before and after."""
-        self._watcher.on_asked(self._name, batch)
+        self._watcher.on_requests_received(self._name, batch)
         if self._state is not self.real:  # a service may finish long before its response arrives
             self._watcher.on_failed_batch(self._name, batch)
         kinds = sorted({"prepare" if isinstance(request, Prepare) else "commit" for request in batch})
@@ -150,7 +150,7 @@ class WatchedParticipant(Participant):
             self._watcher.on_failed_batch(self._name, batch)
             raise
         if replies:
-            self._watcher.on_answered(self._name, replies, self._state.prepared())
+            self._watcher.on_replies(self._name, replies, self._state.prepared())
         for kind in kinds:
             self._point(f"after-{kind}")
         return replies

@@ -18,8 +18,8 @@ from raftcoord.client.transport.deadlines import GRACE_S
 from raftcoord.errors import InDoubt, LocalProtocolError, Overloaded, RaftcoordError, Unavailable
 from raftcoord.participants.interface import Participant
 from raftcoord.tools.history.operations import CallKind, RecordedCall
-from raftcoord.tools.sim.banks import sharing
-from raftcoord.tools.sim.events import note
+from raftcoord.tools.sim.banks import make_overlapping_transfer
+from raftcoord.tools.sim.events import emit_note
 from raftcoord.tools.sim.invariants import Invariants
 from raftcoord.tools.sim.loop import Process
 from raftcoord.tools.sim.world import World
@@ -28,11 +28,11 @@ from raftcoord.types import Payload, TxId, Verdict
 MakePayloads = Callable[[Sequence[str], random.Random], Mapping[str, Payload]]
 Audit = Callable[[Mapping[str, Participant]], str]
 
-_RECENT: Final = 24
-_NEAR_MS: Final = 1_000
+_RECENT_TXIDS_MAX: Final = 24
+_HORIZON_DISTANCE_MS_MAX: Final = 1_000
 """Maximum distance from the horizon of the txids that clients query to test that boundary (ms)."""
 
-_LATE_S: Final = 2.0
+_RESPONSE_SLACK_S: Final = 2.0
 """Extra time, beyond timeout and grace period, that a client may wait for a suspended node or its identity (s)."""
 
 _OWN_BRANCHES: Final = ("pg", "my")
@@ -58,7 +58,7 @@ class Workload:
         self._world = world
         self._invariants = invariants
         self._gap_s = gap_s
-        self._recent: deque[TxId] = deque(maxlen=_RECENT)
+        self._recent: deque[TxId] = deque(maxlen=_RECENT_TXIDS_MAX)
         self._sent_at_once: list[TxId] = []
         self._stopped = False
         self._open = 0
@@ -70,7 +70,7 @@ class Workload:
         """Start the clients."""
         for name in self._names:
             process, client = self._world.client(name)
-            process.spawn(self._live(name, process, client, self._world.rng(f"{name} work")), "work")
+            process.spawn(self._run_client(name, process, client, self._world.rng(f"{name} work")), "work")
 
     def stop(self) -> None:
         """Stop sending new requests."""
@@ -80,13 +80,13 @@ class Workload:
         """Complete the decisions that callers left unfinished, as a restarted program must."""
         if not self.idle or self._finishing:
             return
-        left = [txid for txid in self._invariants.model.outstanding if self._is_ours(txid)]
+        left = [txid for txid in self._invariants.model.outstanding if self._has_outstanding_own_branch(txid)]
         if left:
             self._finishing = True
             process, client = self._world.client("finisher")
             process.spawn(self._complete_all(client, left), "finish")
 
-    def _is_ours(self, txid: TxId) -> bool:
+    def _has_outstanding_own_branch(self, txid: TxId) -> bool:
         return bool(self._invariants.model.outstanding[txid] & set(_OWN_BRANCHES))
 
     async def _complete_all(self, client: AsyncClient, txids: list[TxId]) -> None:
@@ -99,30 +99,37 @@ class Workload:
         """Whether all requests have ended."""
         return self._stopped and not self._open
 
-    async def _live(self, name: str, process: Process, client: AsyncClient, rng: random.Random) -> None:
+    async def _run_client(self, name: str, process: Process, client: AsyncClient, rng: random.Random) -> None:
         often = (
             self._transfer,
             self._transfer,
             self._transfer,
             self._transfer,
-            self._drive,
-            self._drive,
-            self._ask,
-            self._ask,
+            self._coordinate_as_caller,
+            self._coordinate_as_caller,
+            self._query_recent,
+            self._query_recent,
         )
-        kinds = (*often, self._repeat, self._repeat, self._mistake, self._burst, self._ask_at_the_horizon)
+        kinds = (
+            *often,
+            self._reuse_txid,
+            self._reuse_txid,
+            self._commit_unprepared_branch,
+            self._send_burst,
+            self._query_near_horizon,
+        )
         while True:
             await asyncio.sleep(rng.expovariate(1 / self._gap_s))
             if self._stopped:
                 return
-            task = process.spawn(self._counted(rng.choice(kinds)(name, client, rng)), "request")
+            task = process.spawn(self._track_in_flight(rng.choice(kinds)(name, client, rng)), "request")
             if rng.random() < (0.3 if self.locks else 0.05):  # the program exits without awaiting the response
                 await asyncio.sleep(rng.random() * 0.02)
                 task.cancel()
             elif rng.random() < 0.7:
                 await asyncio.wait((task,))
 
-    async def _counted(self, work: Awaitable[None]) -> None:
+    async def _track_in_flight(self, work: Awaitable[None]) -> None:
         self._open += 1
         try:
             await work
@@ -132,7 +139,7 @@ class Workload:
     # -- client actions ------------------------------------------------------------------------------------------------
 
     async def _transfer(self, name: str, client: AsyncClient, rng: random.Random) -> None:
-        txid = self._mint(name, rng)
+        txid = self._new_txid(name, rng)
         payloads = self._payloads(self._world.banks, rng)
         self._invariants.submitted[txid] = tuple(payloads)
         await self._submit(name, client, rng, txid, payloads)
@@ -148,19 +155,19 @@ class Workload:
             how["locks"] = rng.sample(self.locks, rng.choice((1, 1, 2)))
             self._invariants.locks[txid] = frozenset(how["locks"])
             if txid[-1] % 2:
-                payloads = self._fenced(payloads, how["locks"])
+                payloads = self._add_fences(payloads, how["locks"])
         outcome = await self._request(name, "submit", txid, None, timeout, lambda: submit(payloads, **how))
         if outcome is not None and outcome.committed:
             self._invariants.on_submitted(name, txid, payloads)
 
-    def _fenced(self, payloads: Mapping[str, Payload], locks: Sequence[str]) -> dict[str, Payload]:
+    def _add_fences(self, payloads: Mapping[str, Payload], locks: Sequence[str]) -> dict[str, Payload]:
         """Return the payloads with a fence operation for each lock, using a placeholder for the token."""
         fences = [{"op": "fence", "key": lock, "token": {"$lock": "token"}} for lock in locks]
         banks = self._invariants.locking
         return {name: [*fences, *payload] if name in banks else payload for name, payload in payloads.items()}
 
-    async def _drive(self, name: str, client: AsyncClient, rng: random.Random) -> None:
-        txid = self._mint(name, rng)
+    async def _coordinate_as_caller(self, name: str, client: AsyncClient, rng: random.Random) -> None:
+        txid = self._new_txid(name, rng)
         verdict = Verdict.COMMIT if rng.random() < 0.7 else Verdict.ABORT
         if rng.random() < 0.5:
             await asyncio.sleep(rng.random() * 0.05)  # the first phase, during which others can ask for an ABORT
@@ -177,24 +184,24 @@ class Workload:
             await asyncio.sleep(rng.random() * 0.5)
             await self.complete(client, txid, 2.0)
 
-    async def _burst(self, name: str, client: AsyncClient, rng: random.Random) -> None:
+    async def _send_burst(self, name: str, client: AsyncClient, rng: random.Random) -> None:
         """Send a burst of decisions, either in one batch or faster than the ledger is flushed."""
         if rng.random() < 0.7:
-            await self._at_once(name, client, rng)
+            await self._send_commit_batch(name, client, rng)
             return
         for _ in range(rng.randrange(5, 30)):
             asyncio.get_running_loop().create_task(
-                self._counted(self._one_of_many(name, client, self._mint(name, rng)))
+                self._track_in_flight(self._send_burst_abort(name, client, self._new_txid(name, rng)))
             )
             await asyncio.sleep(rng.uniform(0.0005, 0.003))
 
-    async def _at_once(self, name: str, client: AsyncClient, rng: random.Random) -> None:
+    async def _send_commit_batch(self, name: str, client: AsyncClient, rng: random.Random) -> None:
         """Send several COMMITs in one write, so that the node proposes them together (node/decisions.py).
 
         One txid may occur twice, or may have been sent before. Another program may propose ABORT for one at
         the same time.
         """
-        txids = [self._mint(name, rng)]  # only one goes into ``_recent``, so transfers are not evicted
+        txids = [self._new_txid(name, rng)]  # only one goes into ``_recent``, so transfers are not evicted
         txids += [TxId.new(txids[0].ms, rng.randbytes(10)) for _ in range(rng.randrange(2, 8))]
         rng.shuffle(txids)
         if rng.random() < 0.3:
@@ -203,7 +210,7 @@ class Workload:
             txids.insert(rng.randrange(len(txids)), again)
         self._sent_at_once.append(rng.choice(txids))
         timeout = rng.uniform(0.2, 3.0)
-        async with self._world.another_client(rng.choice(self._world.nodes)) as other:
+        async with self._world.create_extra_client(rng.choice(self._world.nodes)) as other:
             asked = [(name, client, txid, Verdict.COMMIT) for txid in txids]
             if rng.random() < 0.5:
                 with suppress(RaftcoordError):
@@ -211,7 +218,7 @@ class Workload:
                 asked.insert(0, ("another", other, rng.choice(txids), Verdict.ABORT))
             await asyncio.gather(*[self._decide(*each, timeout, rng) for each in asked])
 
-    async def _one_of_many(self, name: str, client: AsyncClient, txid: TxId) -> None:
+    async def _send_burst_abort(self, name: str, client: AsyncClient, txid: TxId) -> None:
         await self._request(
             name,
             "decide",
@@ -229,7 +236,7 @@ class Workload:
         with suppress(RaftcoordError):
             await client.complete(txid, branches, timeout=timeout)
 
-    async def _ask(self, name: str, client: AsyncClient, rng: random.Random) -> None:
+    async def _query_recent(self, name: str, client: AsyncClient, rng: random.Random) -> None:
         if not self._recent:
             return
         txid = rng.choice(self._recent)
@@ -242,7 +249,7 @@ class Workload:
         else:
             await self._request(name, "status", txid, None, timeout, lambda: client.status(txid, timeout=timeout))
 
-    async def _ask_at_the_horizon(self, name: str, client: AsyncClient, rng: random.Random) -> None:
+    async def _query_near_horizon(self, name: str, client: AsyncClient, rng: random.Random) -> None:
         """Query a transaction just below or above the horizon."""
         horizon_ms = self._invariants.horizon.ms
         if not horizon_ms:
@@ -251,7 +258,7 @@ class Workload:
         if ahead_ms % 3 == 0:  # the first millisecond above the horizon
             ahead_ms = 0
         txid = TxId.new(horizon_ms + ahead_ms, rng.randbytes(10))
-        near = [known for known in self._recent if abs(known.ms - horizon_ms) < _NEAR_MS]
+        near = [known for known in self._recent if abs(known.ms - horizon_ms) < _HORIZON_DISTANCE_MS_MAX]
         if near and rng.random() < 0.5:
             txid = min(near, key=lambda known: abs(known.ms - horizon_ms))
         if rng.random() < 0.3:
@@ -259,42 +266,42 @@ class Workload:
         else:
             await self._request(name, "status", txid, None, 1.0, lambda: client.status(txid, timeout=1.0))
 
-    async def _repeat(self, name: str, client: AsyncClient, rng: random.Random) -> None:
+    async def _reuse_txid(self, name: str, client: AsyncClient, rng: random.Random) -> None:
         """Reuse a txid at another node with a different payload. The transaction must not run twice."""
         submitted = [txid for txid in self._recent if txid in self._invariants.submitted]
         if not submitted or rng.random() < 0.5:
-            await self._twins(name, client, rng)
+            await self._submit_same_txid_concurrently(name, client, rng)
             return
         txid = rng.choice(submitted[-3:])
         self._invariants.on_reuse(txid)
         await self._submit_elsewhere(rng, txid, self._payloads(self._world.banks, rng))
 
-    async def _twins(self, name: str, client: AsyncClient, rng: random.Random) -> None:
+    async def _submit_same_txid_concurrently(self, name: str, client: AsyncClient, rng: random.Random) -> None:
         """Submit the same txid from two clients concurrently, possibly with different participants.
 
         At most one COMMIT can result.
         """
-        txid = self._mint(name, rng)
+        txid = self._new_txid(name, rng)
         self._invariants.on_reuse(txid)
         payloads = self._payloads(self._world.banks, rng)
         kind = rng.random()
         theirs = payloads if kind < 0.3 else self._payloads(self._world.banks, rng)
         if kind > 0.6:
-            theirs = sharing(payloads, self._world.banks, rng) or theirs
+            theirs = make_overlapping_transfer(payloads, self._world.banks, rng) or theirs
         other = asyncio.get_running_loop().create_task(self._submit_elsewhere(rng, txid, theirs))
         await self._submit(name, client, rng, txid, payloads)
         await other
 
     async def _submit_elsewhere(self, rng: random.Random, txid: TxId, payloads: Mapping[str, Payload]) -> None:
-        async with self._world.another_client(rng.choice(self._world.nodes)) as other:
+        async with self._world.create_extra_client(rng.choice(self._world.nodes)) as other:
             await self._submit("another", other, rng, txid, payloads)
 
-    async def _mistake(self, name: str, client: AsyncClient, rng: random.Random) -> None:
+    async def _commit_unprepared_branch(self, name: str, client: AsyncClient, rng: random.Random) -> None:
         """Occasionally commit a branch that was never prepared. The ledger must record this as damage."""
         if rng.random() < 0.8:
             return
-        txid = self._mint(name, rng)
-        self._invariants.careless.add(txid)
+        txid = self._new_txid(name, rng)
+        self._invariants.committed_unprepared.add(txid)
         branches = (rng.choice(self._world.banks),)
         await self._request(
             name,
@@ -318,47 +325,47 @@ class Workload:
     ) -> Any:
         """Send a request, then record and check its response and duration. Return the response, or None on error."""
         since, began = len(self._invariants.log) - 1, self._world.loop.now
-        operation = RecordedCall(name, CallKind(kind), txid, self._event(), asked)
+        operation = RecordedCall(name, CallKind(kind), txid, self._next_event_number(), asked)
         self.records.append(operation)
         answer = None
-        self._note(name, f"asks: {kind}{f' {asked.name}' if asked is not None else ''}", txid)
+        self._log_event(name, f"asks: {kind}{f' {asked.name}' if asked is not None else ''}", txid)
         try:
             answer = await send()
             outcome = str(answer.state)
-            self._note(name, f"receives: {answer.state} (term {answer.term}, index {answer.index})", txid)
-            operation.complete(self._event(), answer.state, answer.term, answer.index)
+            self._log_event(name, f"receives: {answer.state} (term {answer.term}, index {answer.index})", txid)
+            operation.complete(self._next_event_number(), answer.state, answer.term, answer.index)
             self._invariants.on_answer(name, txid, answer.state, answer.term, answer.index, since)
         except (Unavailable, Overloaded, LocalProtocolError) as error:
             outcome = type(error).__name__
-            self._note(name, f"receives: {outcome}: {error}", txid)
+            self._log_event(name, f"receives: {outcome}: {error}", txid)
             if kind in ("status", "resolve") and isinstance(error, LocalProtocolError):
-                self._invariants.on_hidden(name, txid, str(error), since)
+                self._invariants.on_query_rejected(name, txid, str(error), since)
             if kind != "decide" or not isinstance(error, LocalProtocolError):
-                operation.not_attempted(self._event())
+                operation.not_attempted(self._next_event_number())
                 if kind == "submit" or asked is Verdict.COMMIT:  # after a refused ABORT, another program may commit
-                    self._invariants.on_untouched(txid)
+                    self._invariants.on_not_attempted(txid)
         except InDoubt as error:
             outcome = "InDoubt"
-            self._note(name, f"receives: {outcome}: {error}", txid)
+            self._log_event(name, f"receives: {outcome}: {error}", txid)
         except asyncio.CancelledError:
             outcome = "gave up"
-            self._note(name, f"gives up: {kind}", txid)
+            self._log_event(name, f"gives up: {kind}", txid)
         self.outcomes[f"{kind} {outcome}"] = self.outcomes.get(f"{kind} {outcome}", 0) + 1
         took = self._world.loop.now - began
-        in_time = took <= timeout + GRACE_S + _LATE_S
+        in_time = took <= timeout + GRACE_S + _RESPONSE_SLACK_S
         what = f"{name} has waited {took:.2f} s for its {kind}, whose timeout was {timeout:.2f} s"
         self._invariants.must(in_time, "late", what, txid)
         return answer
 
-    def _note(self, name: str, what: str, txid: TxId) -> None:
+    def _log_event(self, name: str, what: str, txid: TxId) -> None:
         """Add a client's request or response to the timeline."""
-        note(self._world.events, name, what, txid)
+        emit_note(self._world.events, name, what, txid)
 
-    def _event(self) -> int:
+    def _next_event_number(self) -> int:
         self._events += 1
         return self._events
 
-    def _mint(self, name: str, rng: random.Random) -> TxId:
+    def _new_txid(self, name: str, rng: random.Random) -> TxId:
         """Generate a txid from the client machine's clock."""
         ahead_ms = self._world.machines[name].offset_ms
         txid = TxId.new(self._world.now_ms + ahead_ms, rng.randbytes(10))

@@ -25,13 +25,19 @@ from raftcoord.participants.interface import Participant, ParticipantFailed
 from raftcoord.participants.worker import Worker
 from raftcoord.telemetry.events import Observers
 from raftcoord.tools.sim import operators
-from raftcoord.tools.sim.disk import SimDisk, SimNodeDb, SimRunner, image_of_participant
-from raftcoord.tools.sim.events import Born, note
+from raftcoord.tools.sim.disk import SimDisk, SimNodeDb, SimRunner, write_participant_crash_image
+from raftcoord.tools.sim.events import Born, emit_note
 from raftcoord.tools.sim.loop import Killed, Process, SimLoop
-from raftcoord.tools.sim.machines import FaultyConsensus, Machine, MessageFaults, Points, serving
-from raftcoord.tools.sim.network import End, Network
+from raftcoord.tools.sim.machines import (
+    CrashPoints,
+    FaultyConsensus,
+    Machine,
+    MessageFaults,
+    assign_participant_machines,
+)
+from raftcoord.tools.sim.network import Network, SimTransport
 from raftcoord.tools.sim.small_limits import SmallLimits
-from raftcoord.tools.sim.watch import NodeWindow, WatchedParticipant
+from raftcoord.tools.sim.watch import NodeObserver, WatchedParticipant
 from raftcoord.types import NodeName
 
 if TYPE_CHECKING:
@@ -41,7 +47,7 @@ EPOCH_MS: Final = 1_700_000_000_000
 """The wall time at the beginning of every simulation (ms)."""
 
 CLUSTER: Final = "sim"
-_RESTART_S: Final = 0.2
+_RESTART_DELAY_S: Final = 0.2
 """Delay before a participant that has exited is restarted (s)."""
 
 _SYNC_S: Final = 0.0005
@@ -78,12 +84,12 @@ class World:
     ) -> None:
         self.seed = seed
         self.small_limits = small_limits
-        self.loop = SimLoop(self.rng("loop"), self._unhandled)  # type: ignore[abstract]
+        self.loop = SimLoop(self.rng("loop"), self._on_unhandled_error)  # type: ignore[abstract]
         self.network = Network(self.loop, self.rng("network"))
-        self.points = Points()
+        self.points = CrashPoints()
         armed = self.points.armed
-        self.network.on_write = lambda end, data: self._at_write("before-send", end) if armed else None
-        self.network.after_write = lambda end, data: self._at_write("after-send", end) if armed else None
+        self.network.on_write = lambda end, data: self._hit_send_crash_point("before-send", end) if armed else None
+        self.network.after_write = lambda end, data: self._hit_send_crash_point("after-send", end) if armed else None
         self.waiting: set[str] = set()
         """Machines that are not switched on yet."""
         self.changing: set[str] = set()
@@ -92,7 +98,7 @@ class World:
         """Nodes whose removal an operator has ever started."""
         self.watcher = watcher
         self.sync_s = _SYNC_S
-        self.mischief = MessageFaults(self.rng("mischief"))
+        self.message_faults = MessageFaults(self.rng("mischief"))
         self.events = events
         self._root = root
         self.broken = on_error
@@ -104,7 +110,7 @@ class World:
             for at, name in enumerate(names, 1)
         )
         self.config = SimConfig(CLUSTER, members, Timing(), small_limits.retention_ms or limits.RETENTION_MS_DEFAULT)
-        self.serves = serving(participants, instances or {})
+        self.serves = assign_participant_machines(participants, instances or {})
         """The participant name that each machine serves."""
         self.machines = {name: Machine(name, root) for name in (*names, *self.serves)}
         self.nodes = list(map(str, names))
@@ -120,7 +126,7 @@ class World:
 
     def log(self, who: str, what: str) -> None:
         """Add a cluster-wide event about process ``who`` to the timeline."""
-        note(self.events, who, what, aloud=True)
+        emit_note(self.events, who, what, aloud=True)
 
     def rng(self, purpose: str) -> random.Random:
         """Return an independent random generator, seeded from the simulation's seed and ``purpose``."""
@@ -131,18 +137,18 @@ class World:
     def start(self, name: str) -> None:
         """Start the machine's process, unless it is already running or its first start is delayed."""
         machine = self.machines[name]
-        if machine.runs or name in self.waiting:
+        if machine.is_running or name in self.waiting:
             return
         machine.lives += 1
         process = machine.process = Process(
             self.loop, name, clock_offset_s=machine.clock_offset_s, clock_rate=machine.clock_rate
         )
-        self.network.lit(name)
+        self.network.restore_power(name)
         directory = self._directory(name, machine.lives)
         machine.directory = directory
         env = self.env(machine)
         self.log(name, f"starts (life {machine.lives})")
-        with self.loop.acting(process):
+        with self.loop.as_process(process):
             if name in self.serves:
                 self._start_participant(machine, process, directory, env)
             else:
@@ -179,26 +185,26 @@ class World:
         disk.on_installed = lambda info: self.watcher.on_installed(name, info.index, info.term)
 
         def halt(error: Exception) -> NoReturn:
-            self._halted(machine, process, error)
+            self._on_halt(machine, process, error)
 
-        point = disk.journal.point = self._point_of(process)
+        point = disk.journal.point = self._make_crash_hook(process)
         rng = self.rng(f"{name} {machine.lives} disk")
         machine.runner = runner = SimRunner(self.loop, process, rng, self.sync_s, point, quick_share=0.3)
-        config = self._config_of(directory, machine.names)
+        config = self._build_config(directory, machine.names)
         machine.consensus = FaultyConsensus(
             config, name, db, env, on_halt=halt, runner=runner, bounds=self.small_limits.node
         )
-        machine.consensus.mischief = self.mischief
+        machine.consensus.message_faults = self.message_faults
         machine.node = Node(config, name, machine.consensus, db, env, on_halt=halt, bounds=self.small_limits.node)
-        window = NodeWindow(machine.node, machine.consensus, self.watcher, self.events, point, self.broken)
+        window = NodeObserver(machine.node, machine.consensus, self.watcher, self.events, point, self.broken)
         machine.node.events.attach(window, holds=True)  # no virtual time passes while it observes
         if self.events.wanted:
             self.events.tell(Born(name, machine.consensus.applied_index))
-        self.watcher.on_born(name, db, machine.consensus)
+        self.watcher.on_node_opened(name, db, machine.consensus)
         process.spawn(operators.start(self, machine), "start")
 
-    def _config_of(self, directory: Path, names: tuple[str, ...] | None) -> Config:
-        config = self.config if names is None else operators.config_of(self.config, names)
+    def _build_config(self, directory: Path, names: tuple[str, ...] | None) -> Config:
+        config = self.config if names is None else operators.config_with_nodes(self.config, names)
         return replace(
             config, nodes=tuple(replace(node, data_dir=directory.parent / node.name) for node in config.nodes)
         )
@@ -207,7 +213,7 @@ class World:
         directory.mkdir(parents=True, exist_ok=True)
         name = self.serves[machine.name]
         machine.participant = self._participants[name](directory, env)
-        watched = WatchedParticipant(name, machine.participant, self._point_of(process), self.watcher)
+        watched = WatchedParticipant(name, machine.participant, self._make_crash_hook(process), self.watcher)
         addresses = [node.client for node in self.config.nodes]
         machine.worker = Worker(watched, name, addresses, env)
         process.spawn(self._serve(machine.name, machine.worker), "worker")
@@ -218,7 +224,7 @@ class World:
             await worker.run()
         except (StorageError, ParticipantFailed) as error:
             self.log(name, f"ends: {error}")
-            self.loop.after(_RESTART_S, self.start, name)
+            self.loop.after(_RESTART_DELAY_S, self.start, name)
             self.kill(name)
             raise Killed from None
         except RaftcoordError as error:
@@ -242,7 +248,7 @@ class World:
             endpoints, cluster_name=CLUSTER, name=name, env=env, prefer=prefer, learn_members=not at
         )
 
-    def another_client(self, at: str) -> AsyncClient:
+    def create_extra_client(self, at: str) -> AsyncClient:
         """Create an extra client in the current process, connected to node ``at``. Use it with ``async with``."""
         node = self.config.node(at)
         machine = self.machines.setdefault("another", Machine("another", self._root))
@@ -253,14 +259,14 @@ class World:
     def env(self, machine: Machine) -> Env:
         """Return the clocks and random generator for the machine's current process."""
         return Env(
-            lambda: self._true_ms(machine) + machine.offset_ms,
+            lambda: self._unskewed_wall_ms(machine) + machine.offset_ms,
             self.rng(f"{machine.name} {machine.lives}"),
             self.small_limits.clocks,
             lambda: self.small_limits.busy_s(self.loop.now),
-            lambda: self._true_ms(machine) / 1000,
+            lambda: self._unskewed_wall_ms(machine) / 1000,
         )
 
-    def _true_ms(self, machine: Machine) -> int:
+    def _unskewed_wall_ms(self, machine: Machine) -> int:
         """Return the machine's wall-clock time without its injected offset (ms)."""
         process = machine.process
         local = process.local(self.loop.now) if process is not None else self.loop.now
@@ -281,7 +287,9 @@ class World:
         """
         read_since = self.loop.now - within_s / self.machines[reader].clock_rate
         since = {name: self.network.sent_since(name, reader, read_since) for name in self.nodes}
-        return [self._true_ms(self.machines[name]) + self.machines[name].ahead_ms(at) for name, at in since.items()]
+        return [
+            self._unskewed_wall_ms(self.machines[name]) + self.machines[name].ahead_ms(at) for name, at in since.items()
+        ]
 
     def kill(self, name: str, *, power_cut: bool = False) -> bool:
         """Kill the machine's process, and return whether it was running.
@@ -294,16 +302,16 @@ class World:
             return False
         self.log(name, "loses its power" if power_cut else "is killed")
         process.kill()
-        self.network.killed(process, dark=power_cut)
+        self.network.on_process_killed(process, dark=power_cut)
         target = self.next_directory(name)
         if machine.db is not None and machine.disk is not None:
-            machine.disk.image(target, self.rng(f"{name} {machine.lives} image"), power_cut=power_cut)
+            machine.disk.write_crash_image(target, self.rng(f"{name} {machine.lives} image"), power_cut=power_cut)
             machine.db.abandon()
             machine.db = machine.node = machine.consensus = None
         elif machine.participant is not None:
             rng = self.rng(f"{name} {machine.lives} image")
             if target != machine.directory:
-                image_of_participant(machine.participant, machine.directory, target, rng, power_cut=power_cut)
+                write_participant_crash_image(machine.participant, machine.directory, target, rng, power_cut=power_cut)
             with suppress(Exception):
                 machine.participant.close()
             machine.participant = machine.worker = None
@@ -323,7 +331,7 @@ class World:
             self.log(name, "continues")
             process.resume()
 
-    def wiped(self, name: str, *, removed: bool = False) -> None:
+    def report_wiped(self, name: str, *, removed: bool = False) -> None:
         """Report that a stopped machine's disk was wiped. ``removed`` means that the node has left the cluster."""
         self.log(name, "is emptied" if removed else "has lost its disk")
         self.watcher.on_wiped(name, removed=removed)
@@ -340,16 +348,16 @@ class World:
 
     # -- crash points and errors ---------------------------------------------------------------------------------------
 
-    def _point_of(self, process: Process) -> Callable[[str], None]:
+    def _make_crash_hook(self, process: Process) -> Callable[[str], None]:
         armed = self.points.armed
 
         def point(label: str) -> None:
             if armed:
-                self.at_point(process, label)
+                self.hit_crash_point(process, label)
 
         return point
 
-    def at_point(self, process: Process, label: str) -> None:
+    def hit_crash_point(self, process: Process, label: str) -> None:
         """Kill ``process`` if a crash is due at the crash point ``label``."""
         armed = self.points.armed
         key = (process.name, label)
@@ -365,20 +373,20 @@ class World:
         self.kill(process.name, power_cut=power_cut)
         raise Killed
 
-    def _at_write(self, moment: str, end: End) -> None:
+    def _hit_send_crash_point(self, moment: str, end: SimTransport) -> None:
         kind = "peer" if end.role.endswith(str(_PEER_PORT)) else "reply"
         if kind == "reply" and end.other.process.name in self.serves:
             kind = "participant"
-        self.at_point(end.process, f"{moment}-{kind}")
+        self.hit_crash_point(end.process, f"{moment}-{kind}")
 
-    def _halted(self, machine: Machine, process: Process, error: Exception) -> NoReturn:
+    def _on_halt(self, machine: Machine, process: Process, error: Exception) -> NoReturn:
         self.log(machine.name, f"halts: {error}")
         expected = isinstance(error, StorageError) and machine.faulty
         self.watcher.on_halt(machine.name, error, expected=expected)
         self.kill(machine.name)
         raise Killed
 
-    def _unhandled(self, process: Process | None, error: BaseException | None, message: str) -> None:
+    def _on_unhandled_error(self, process: Process | None, error: BaseException | None, message: str) -> None:
         name = process.name if process is not None else "?"
         if not isinstance(error, RaftcoordError) or name not in self.serves:
             self.broken(f"{name}: {message}: {error!r}")

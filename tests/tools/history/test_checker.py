@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from raftcoord.errors import Halt
-from raftcoord.tools.history.checker import Judgement, judge
+from raftcoord.tools.history.checker import HistoryReport, judge
 from raftcoord.tools.history.operations import CallKind, Ending, RecordedCall
 from raftcoord.tools.history.rules import HistoryViolation
 from raftcoord.types import State, TxId, Verdict
@@ -48,7 +48,7 @@ def asked(called: float, at: float, state: State, term: int = 0, index: int = 0,
     return told(opened(CallKind.STATUS, called, client=7, txid=txid), at, state, term, index)
 
 
-def judged(*operations: RecordedCall, unseen_resolves: bool = False, horizon_ms: int = 0) -> Judgement:
+def judged(*operations: RecordedCall, unseen_resolves: bool = False, horizon_ms: int = 0) -> HistoryReport:
     return judge(operations, unseen_resolves=unseen_resolves, horizon_ms=horizon_ms)
 
 
@@ -272,8 +272,8 @@ def test_call_cannot_end_twice() -> None:
 
 
 def test_empty_history_is_valid() -> None:
-    assert judged() == Judgement((), 0, 0)
-    assert judged(submitted(2, COMMITTED), asked(2, 3, COMMITTED)) == Judgement((), 2, 1)
+    assert judged() == HistoryReport((), 0, 0)
+    assert judged(submitted(2, COMMITTED), asked(2, 3, COMMITTED)) == HistoryReport((), 2, 1)
 
 
 def test_every_broken_transaction_is_reported() -> None:

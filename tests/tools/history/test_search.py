@@ -27,7 +27,7 @@ NOT_SEARCHED = "invalid record"
 """Inconsistent records are not valid search input. test_checker.py covers them."""
 
 
-def judged(history: History) -> checker.Judgement:
+def judged(history: History) -> checker.HistoryReport:
     operations, unseen_resolves, horizon_ms = history
     return checker.judge(operations, unseen_resolves=unseen_resolves, horizon_ms=horizon_ms)
 

@@ -13,7 +13,7 @@ from raftcoord.tools.lab.diagram import SequenceDiagram
 from raftcoord.tools.lab.page import LabFindings, cost_rows
 from raftcoord.tools.lab.play import play
 from raftcoord.tools.lab.scenario import FAULTS, draw
-from raftcoord.tools.lab.study import Fate, Prices, bill, judge
+from raftcoord.tools.lab.study import ProtocolMeasurements, TransactionResult, count_costs, judge
 from tests.support.paths import ROOT
 
 DOCS = ROOT / "docs"
@@ -47,18 +47,20 @@ COSTS = re.findall(r"^\| `([\w-]+)` \| ([^\n]* / \d[^\n]*) \|$", PAGE.partition(
 def test_commit_costs_match_docs() -> None:
     findings = LabFindings(list(PROTOCOLS.values()), range(1), (), {})
     for protocol in findings.protocols:
-        findings.prices[protocol.name] = Prices(bill(protocol), bill(protocol, refused=True), ())
+        findings.prices[protocol.name] = ProtocolMeasurements(
+            count_costs(protocol), count_costs(protocol, refused=True), ()
+        )
     assert [[name, *cells.split(" | ")] for name, cells in COSTS] == cost_rows(findings)
 
 
-def fate_of(name: str, run: NamedRun) -> tuple[Fate, int]:
+def fate_of(name: str, run: NamedRun) -> tuple[TransactionResult, int]:
     """Return the transaction's result and the number of messages."""
     course = play(PROTOCOLS[name], draw(run.seed, run.kinds), letters=True)
     (fate,) = (each for each in judge(course).fates if each.transaction == run.transaction)
     return fate, sum(letter.transaction == run.transaction for letter in course.letters)
 
 
-def in_words(fate: Fate, messages: int, run: NamedRun) -> str:
+def in_words(fate: TransactionResult, messages: int, run: NamedRun) -> str:
     """Format a result as a cell of the documented table."""
     if run.faults == "none":
         return f"{fate.word}, {messages} messages"

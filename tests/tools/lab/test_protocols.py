@@ -14,7 +14,7 @@ from raftcoord.tools.lab.machine import COMMITTED, Begin, ComeBack, Hear, Sites,
 from raftcoord.tools.lab.play import play
 from raftcoord.tools.lab.protocols.paxos_commit import PaxosSite
 from raftcoord.tools.lab.scenario import Scenario, alone, draw
-from raftcoord.tools.lab.study import Ruling, bill, judge
+from raftcoord.tools.lab.study import RunResult, count_costs, judge
 from raftcoord.tools.sim.fault import Fault
 from tests.support.sources import SIDE_EFFECTS, imports, tree_of
 from tests.tools.lab.injected_bugs import ALL, CONTRADICTING, CRASHES, UNFORCED_COMMIT, UNFORCED_VOTE, Mistake
@@ -24,7 +24,7 @@ every_protocol = pytest.mark.parametrize("protocol", PROTOCOLS.values(), ids=lam
 every_table = pytest.mark.parametrize("protocol", TABLES, ids=lambda protocol: protocol.name)
 
 
-def ruling(protocol: CommitProtocol, seed: int, faults: tuple[str, ...]) -> Ruling:
+def ruling(protocol: CommitProtocol, seed: int, faults: tuple[str, ...]) -> RunResult:
     return judge(play(protocol, draw(seed, faults)))
 
 
@@ -36,7 +36,7 @@ def test_commit_costs_match_paper(protocol: CommitProtocol) -> None:
     assert protocol.commit is not None
     messages, forced, delays = protocol.commit
     for participants in (2, 5) if protocol.is_own_code else (2, 3, 5, 9):
-        assert bill(protocol, participants) == (messages.count(participants), forced.count(participants), delays)
+        assert count_costs(protocol, participants) == (messages.count(participants), forced.count(participants), delays)
 
 
 @pytest.mark.parametrize("name", ["2pc", "2pc-pa"])
@@ -44,7 +44,7 @@ def test_abort_costs_match_paper(name: str) -> None:
     said = PROTOCOLS[name].abort
     assert said is not None
     for participants in (2, 3, 5):
-        counted = bill(PROTOCOLS[name], participants, refused=True)
+        counted = count_costs(PROTOCOLS[name], participants, refused=True)
         assert counted is not None
         assert counted[:2] == (said.messages.count(participants), said.forced.count(participants))
 

@@ -18,7 +18,7 @@ from tests.consensus.injected_bugs import Plant, replacing
 _propose = LeaseExpiry._propose
 
 
-def _by_its_own_clock(self: Any, command: Any) -> None:
+def _expire_without_replication(self: Any, command: Any) -> None:
     """Expire leases on the leader only, without replicating the command."""
     replica = self._replica
     if isinstance(command, Expire):
@@ -27,7 +27,7 @@ def _by_its_own_clock(self: Any, command: Any) -> None:
         _propose(self, command)
 
 
-def _counted_here(self: Any, index: int) -> int:
+def _use_local_counter(self: Any, index: int) -> int:
     """Number tokens with a counter that restarts with the process."""
     self.number = self.pending.fields["lock_number"] = getattr(self, "_counted", 0) + 1
     self._counted = self.number
@@ -37,20 +37,20 @@ def _counted_here(self: Any, index: int) -> int:
 _wait = LockQueue._wait
 
 
-def _only_the_first_leader(self: Any, key: Any, *how: Any) -> None:
+def _drop_waiters_after_first_term(self: Any, key: Any, *how: Any) -> None:
     """Stop notifying waiters after the first term, so that they wait until their request times out."""
     _wait(self, key, *how)
     if self._replica.term > 1:
         self._waiting.pop(key, None)
 
 
-def _whom_this_node_likes(self: LockTable, circle: set[int], index: int) -> None:
+def _pick_arbitrary_victim(self: LockTable, circle: set[int], index: int) -> None:
     """Choose the deadlock victim differently on each node."""
     victim = sorted(circle)[id(self) // 16 % len(circle)]
-    self._lose(self._waiting(victim), TicketState.DEADLOCK, "deadlock", index)
+    self._revoke(self._waiting(victim), TicketState.DEADLOCK, "deadlock", index)
 
 
-def _after_half_of_its_time(self: Any) -> None:
+def _expire_at_half_ttl(self: Any) -> None:
     """Expire leases after half of their TTL."""
     leases = self._replica.ledger[LockTable].leases
     whole = dict(leases)
@@ -62,40 +62,42 @@ def _after_half_of_its_time(self: Any) -> None:
 _look = LeaseExpiry._look
 
 
-def _at_once(self: Any, locks: Any) -> None:
+def _skip_lock_wait(self: Any, locks: Any) -> None:
     connected = (branch for branch in self._request.payloads if self._owner.sessions.pick(branch))
     self.start(frozenset(connected))
 
 
-def _as_the_renewing_task_says(self: Any) -> bool:
+def _is_lost_ignoring_clock(self: Any) -> bool:
     """Rely on the renewal task to detect a lost lock, although that task may be suspended too."""
     return bool(self._token) and bool(self._why)
 
 
-def _from_its_answer(self: Any, sent_at: float) -> None:
+def _renew_from_response_time(self: Any, sent_at: float) -> None:
     _renewed(self, self._locking.now())
 
 
 _renewed = AsyncLock.renewed
 
 
-def _with_no_token(payload: Any, token: int) -> Any:
+def _omit_token(payload: Any, token: int) -> Any:
     return payload_with_token(payload, 0)
 
 
 PLANTS: dict[str, Plant] = {
-    "a lease ends by the leader's clock": replacing((LeaseExpiry, "_propose", _by_its_own_clock)),
-    "a token is not from the log": replacing((LockTable, "_next", _counted_here)),
-    "who waits is forgotten when the leader changes": replacing((LockQueue, "_wait", _only_the_first_leader)),
-    "each node has a victim of its own": replacing((LockTable, "_end_deadlock", _whom_this_node_likes)),
-    "a participant is given no token": replacing((transactions, "payload_with_token", _with_no_token)),
+    "a lease ends by the leader's clock": replacing((LeaseExpiry, "_propose", _expire_without_replication)),
+    "a token is not from the log": replacing((LockTable, "_next_sequence_number", _use_local_counter)),
+    "who waits is forgotten when the leader changes": replacing((LockQueue, "_wait", _drop_waiters_after_first_term)),
+    "each node has a victim of its own": replacing((LockTable, "_end_deadlock", _pick_arbitrary_victim)),
+    "a participant is given no token": replacing((transactions, "payload_with_token", _omit_token)),
 }
 
 AMONG_PROGRAMS: dict[str, Plant] = {
-    "a program does not look at its clock": replacing((AsyncLock, "lost", property(_as_the_renewing_task_says))),
-    "a lease counts from the answer to its renewal": replacing((AsyncLock, "renewed", _from_its_answer)),
-    "a lease ends after half of its time": replacing((LeaseExpiry, "_look", _after_half_of_its_time)),
-    "a transaction does not wait for its locks": replacing((transactions.RunningTransaction, "await_locks", _at_once)),
+    "a program does not look at its clock": replacing((AsyncLock, "lost", property(_is_lost_ignoring_clock))),
+    "a lease counts from the answer to its renewal": replacing((AsyncLock, "renewed", _renew_from_response_time)),
+    "a lease ends after half of its time": replacing((LeaseExpiry, "_look", _expire_at_half_ttl)),
+    "a transaction does not wait for its locks": replacing(
+        (transactions.RunningTransaction, "await_locks", _skip_lock_wait)
+    ),
 }
 
 
@@ -103,15 +105,17 @@ def _no_longer_than_undecided(self: LockTable, rule: Any, command: Any, term: in
     result = _apply_and_release(self, rule, command, term, index)
     for txid in tuple(self.transactions) if isinstance(command, Decide) else ():
         if self.ledger[Decisions].open_decision(txid) is not None:
-            self._end_tickets(str(txid), list(self._of_lease[str(txid)]), index)
+            self._end_tickets(str(txid), list(self._by_lease[str(txid)]), index)
     return result
 
 
 def _no_longer_than_undecided_in_the_model(self: LocksModel) -> None:
-    self._keep([ticket for ticket in self.tickets if ticket.txid is None or not self._is_decided(ticket.txid)])
+    self._retain_tickets(
+        [ticket for ticket in self.tickets if ticket.txid is None or not self._is_decided(ticket.txid)]
+    )
 
 
-def _ends_like_a_programs(self: Any, command: Any) -> None:
+def _expire_instead_of_abort(self: Any, command: Any) -> None:
     """Expire a transaction's lease instead of aborting the transaction."""
     if isinstance(command, Decide):
         lease = self._replica.ledger[LockTable].transactions[command.txid]
@@ -119,7 +123,7 @@ def _ends_like_a_programs(self: Any, command: Any) -> None:
     _propose(self, command)
 
 
-def _also_when_it_is_decided(self: LockTable, command: Any) -> bool:
+def _allow_decided_transaction(self: LockTable, command: Any) -> bool:
     return command.lease not in self.leases if command.branches is not None else _may_take(self, command)
 
 
@@ -137,12 +141,12 @@ TRANSACTIONS: dict[str, tuple[int, Plant]] = {
     "the locks of a transaction are free when its time is up": (
         15,
         replacing(
-            (LeaseExpiry, "_propose", _ends_like_a_programs),
-            (LockTable, "_of_program", lambda self, lease: self.leases.get(lease)),
+            (LeaseExpiry, "_propose", _expire_instead_of_abort),
+            (LockTable, "_program_lease", lambda self, lease: self.leases.get(lease)),
             (LocksModel, "_is_transaction", lambda self, lease: False),
         ),
     ),
-    "what is decided takes locks": (30, replacing((LockTable, "_may_take", _also_when_it_is_decided))),
+    "what is decided takes locks": (30, replacing((LockTable, "_may_take", _allow_decided_transaction))),
 }
 """Each bug with a seed that finds it.
 

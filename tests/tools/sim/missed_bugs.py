@@ -19,7 +19,7 @@ from raftcoord.consensus.pysyncobj.raft import Raft
 from raftcoord.core import outcome_queries
 from raftcoord.core.outcome_queries import ReadBarrier
 from raftcoord.core.protocols import two_phase
-from raftcoord.core.protocols.two_phase import Ballot, Coordinator, Deliver, Meaning
+from raftcoord.core.protocols.two_phase import Ballot, Coordinator, Deliver, ProposalOutcome
 from raftcoord.core.tables.decisions import Decisions
 from raftcoord.core.tables.locks import LockTable
 from raftcoord.core.tables.table import TableChange
@@ -105,17 +105,17 @@ plant("learners count for a majority", (Raft, "_held_by_majority", _held_by_any_
 # -- the ledger -------------------------------------------------------------------------------------------------------
 
 
-def _filled_without_participants(copy: Any, node_db: Path, cluster_name: str) -> Any:
+def _copy_without_participants(copy: Any, node_db: Path, cluster_name: str) -> Any:
     head = _fill(copy, node_db, cluster_name)
     copy.execute("DELETE FROM participants")
     return head
 
 
 _fill = snapshot._fill
-plant("a ledger copy without the participants", (snapshot, "_fill", _filled_without_participants))
+plant("a ledger copy without the participants", (snapshot, "_fill", _copy_without_participants))
 
 
-def _shed_at_once(self: Any, stored_index: int, rows_max: int) -> None:
+def _evict_before_flush(self: Any, stored_index: int, rows_max: int) -> None:
     taken, self.pending = self.pending, TableChange()
     try:
         _shed(self, 1 << 62, rows_max)
@@ -130,7 +130,11 @@ def _applied_and_shed(self: Any, now: float) -> None:
 
 _shed = Decisions.shed
 _apply = Group.apply
-plant("the ledger is shed before it is stored", (Decisions, "shed", _shed_at_once), (Group, "apply", _applied_and_shed))
+plant(
+    "the ledger is shed before it is stored",
+    (Decisions, "shed", _evict_before_flush),
+    (Group, "apply", _applied_and_shed),
+)
 
 
 def _stored_whatever_came_since(self: Any, change: TableChange) -> None:
@@ -156,14 +160,14 @@ UNSEEN["who aborts for a coordinator that is gone tells nobody, and the locks ar
 _EARLY_MS: Final = 50
 
 
-def _final_a_little_early(txid: TxId, applied: Any) -> Any:
+def _report_forgotten_early(txid: TxId, applied: Any) -> Any:
     known = _final(txid, applied)
     early = known is None and txid.ms < applied.ledger.horizon_ms + _EARLY_MS
     return outcome_queries.forgotten_status(txid, applied) if early else known
 
 
 _final = outcome_queries.final_status
-plant("FORGOTTEN is told 50 ms early", (outcome_queries, "final_status", _final_a_little_early))
+plant("FORGOTTEN is told 50 ms early", (outcome_queries, "final_status", _report_forgotten_early))
 
 
 def _recorded_or_below_the_horizon(txid: TxId, applied: Any) -> Any:
@@ -177,7 +181,7 @@ plant(
 )
 
 
-def _looked_without_a_majority(applied: Any, txid: TxId, branch: str | None = None) -> Any:
+def _ignore_barrier_failure(applied: Any, txid: TxId, branch: str | None = None) -> Any:
     known = outcome_queries.final_status(txid, applied)
     if known is None:
         try:
@@ -185,10 +189,10 @@ def _looked_without_a_majority(applied: Any, txid: TxId, branch: str | None = No
         except Unavailable:
             term, index = applied.applied_term, applied.applied_index
         known = outcome_queries.final_status(txid, applied) or outcome_queries.undecided_status(term, index)
-    return outcome_queries.as_seen_by(branch, known, txid, applied)
+    return outcome_queries.status_for_caller(branch, known, txid, applied)
 
 
-plant("UNDECIDED when the barrier fails", (outcome_queries, "status", _looked_without_a_majority))
+plant("UNDECIDED when the barrier fails", (outcome_queries, "status", _ignore_barrier_failure))
 plant("a decided or running txid runs again", (outcome_queries, "check_new", lambda *_: None))
 plant(
     "the commit of another transaction is told",
@@ -196,11 +200,11 @@ plant(
 )
 
 
-def _past_with_the_horizon(txid: TxId, applied: Any) -> bool:
+def _is_expired_off_by_one(txid: TxId, applied: Any) -> bool:
     return txid.ms <= applied.ledger.horizon_ms or applied.ledger.in_gap(txid)
 
 
-plant("the horizon is off by a millisecond", (outcome_queries, "is_expired", _past_with_the_horizon))
+plant("the horizon is off by a millisecond", (outcome_queries, "is_expired", _is_expired_off_by_one))
 
 # -- two-phase commit -------------------------------------------------------------------------------------------------
 
@@ -210,20 +214,20 @@ plant(
 )
 
 
-def _tells_all_branches(self: Any, result: Any) -> Any:
+def _abort_shared_branches(self: Any, result: Any) -> Any:
     """Send ABORT even to a branch shared with another transaction that committed under the same txid."""
     effects, proposed = _conclude(self, result), self._proposed
-    if two_phase._meaning(proposed, result, self._digest) is not Meaning.ANOTHERS:
+    if two_phase._classify_result(proposed, result, self._digest) is not ProposalOutcome.ANOTHERS:
         return effects
     others = [effect for effect in effects if not isinstance(effect, Deliver)]
     return [*others, Deliver(Verdict.ABORT, proposed.branches)] if proposed.branches else others
 
 
 _conclude = Coordinator._conclude
-plant("a branch of the commit that stands is told to abort", (Coordinator, "_conclude", _tells_all_branches))
+plant("a branch of the commit that stands is told to abort", (Coordinator, "_conclude", _abort_shared_branches))
 
 
-def _overdue_twice(self: Any, outcome: Any) -> None:
+def _leak_in_flight_count(self: Any, outcome: Any) -> None:
     """Keep counting a delivery to an unresponsive instance as in flight."""
     if self._delivery.sessions.pick(self._name, but=outcome.session) is not None:
         self.in_flight += 1
@@ -231,7 +235,7 @@ def _overdue_twice(self: Any, outcome: Any) -> None:
 
 
 _overdue = _Route._overdue
-plant("an overdue delivery keeps its place", (_Route, "_overdue", _overdue_twice))
+plant("an overdue delivery keeps its place", (_Route, "_overdue", _leak_in_flight_count))
 
 
 def _any_session(self: Any, name: str, *, but: Any = None) -> Any:
@@ -243,13 +247,13 @@ UNSEEN["a closed session is picked"] = Unseen(
     replacing((Sessions, "pick", _any_session)),
     "a closing connection leaves the table in the next pass of the loop, and refuses by itself whatever is "
     "asked in between",
-    "tests/node/test_sessions.py::test_a_session_that_is_closing_is_not_picked",
+    "tests/node/test_sessions.py::test_closing_session_is_not_picked",
 )
 
 # -- participants -----------------------------------------------------------------------------------------------------
 
 
-def _answered_and_kept(self: Any, error: Any) -> None:
+def _keep_failed_batch_in_memory(self: Any, error: Any) -> None:
     """Report a failed write to all callers, but keep its changes in memory."""
     answered = [request for request, _ in self._replies]
     answered += [request for waiting in self._waiting.values() for request in waiting.requests]
@@ -257,10 +261,10 @@ def _answered_and_kept(self: Any, error: Any) -> None:
     self._waiting.clear()
 
 
-plant("memory keeps what a full disk refused", (SqliteParticipant, "_undo_batch", _answered_and_kept))
+plant("memory keeps what a full disk refused", (SqliteParticipant, "_undo_batch", _keep_failed_batch_in_memory))
 
 
-def _held_with_the_first(self: Any, txid: TxId, keys: Iterable[str]) -> bool:
+def _lock_first_key_only(self: Any, txid: TxId, keys: Iterable[str]) -> bool:
     wanted = tuple(dict.fromkeys(keys))
     held = _lock(self, txid, wanted)
     if not held and self.owner(wanted[0]) == txid:
@@ -270,4 +274,4 @@ def _held_with_the_first(self: Any, txid: TxId, keys: Iterable[str]) -> bool:
 
 
 _lock = Locks.acquire
-plant("locks are granted with the first key", (Locks, "acquire", _held_with_the_first))
+plant("locks are granted with the first key", (Locks, "acquire", _lock_first_key_only))

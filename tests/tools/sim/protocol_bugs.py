@@ -23,9 +23,9 @@ from raftcoord.core.protocols import two_phase
 from raftcoord.core.protocols.two_phase import (
     Ballot,
     Coordinator,
-    Meaning,
     Phase,
     PrepareDeadline,
+    ProposalOutcome,
     ProposeDecide,
     Reply,
 )
@@ -77,7 +77,7 @@ def _decision(txid: Any, proposal: Any, replica: Any) -> Decision:
 # -- deciding ---------------------------------------------------------------------------------------------------------
 
 
-def _answered_when_proposed(self: Any, command: Any, deadline: float, done: Callable[[Any], None]) -> None:
+def _reply_before_commit(self: Any, command: Any, deadline: float, done: Callable[[Any], None]) -> None:
     if not isinstance(command, Decide):
         _propose(self, command, deadline, done)
         return
@@ -87,7 +87,7 @@ def _answered_when_proposed(self: Any, command: Any, deadline: float, done: Call
 
 
 _propose = consensus.Consensus.propose
-plant("reply before commit", (consensus.Consensus, "propose", _answered_when_proposed))
+plant("reply before commit", (consensus.Consensus, "propose", _reply_before_commit))
 
 
 _propose_together = consensus.Consensus.propose_together
@@ -123,7 +123,7 @@ together(
 )
 
 
-def _sent_before_a_quick_sync(self: Any, ready: Any, write: Any, now: float) -> None:
+def _send_before_inline_sync(self: Any, ready: Any, write: Any, now: float) -> None:
     if self._runner.is_quick:
         self._send(ready.after_sync)
         ready = ready._replace(after_sync=[])
@@ -131,36 +131,40 @@ def _sent_before_a_quick_sync(self: Any, ready: Any, write: Any, now: float) -> 
 
 
 _sync = Host._sync
-plant("a quick disk is not waited for", (Host, "_sync", _sent_before_a_quick_sync))
+plant("a quick disk is not waited for", (Host, "_sync", _send_before_inline_sync))
 
 
-def _delivered_before(self: Any, proposal: ProposeDecide) -> None:
+def _deliver_before_decision(self: Any, proposal: ProposeDecide) -> None:
     for branch in proposal.branches:
         self._owner.delivery.deliver(self._request.txid, proposal.verdict, branch)
     _run_propose(self, proposal)
 
 
 _run_propose = RunningTransaction._propose
-plant("deliver before it is decided", (RunningTransaction, "_propose", _delivered_before))
+plant("deliver before it is decided", (RunningTransaction, "_propose", _deliver_before_decision))
 
 
-def _silence_is_yes(self: Any, event: Any) -> Any:
-    if isinstance(event, PrepareDeadline) and self.phase is Phase.PREPARING and not self._first(Ballot.ABSENT):
+def _treat_timeout_as_yes(self: Any, event: Any) -> Any:
+    if (
+        isinstance(event, PrepareDeadline)
+        and self.phase is Phase.PREPARING
+        and not self._first_branch_with(Ballot.ABSENT)
+    ):
         named = tuple(name for name, ballot in self.ballots.items() if ballot in (Ballot.ASKED, Ballot.YES))
         return self._propose(ProposeDecide(Verdict.COMMIT, named, "", ""))
     return _handle(self, event)
 
 
 _handle = Coordinator.handle
-plant("commit on a timed-out vote", (Coordinator, "handle", _silence_is_yes))
+plant("commit on a timed-out vote", (Coordinator, "handle", _treat_timeout_as_yes))
 table(
     "the proposal is delivered, not what stands",
     two_phase.REPLIES,
-    {(Verdict.COMMIT, Meaning.ABORTED): (Reply, Verdict.COMMIT)},
+    {(Verdict.COMMIT, ProposalOutcome.ABORTED): (Reply, Verdict.COMMIT)},
 )
 
 
-def _taken_for_abort(self: Any, proposal: ProposeDecide, result: Any) -> None:
+def _treat_unknown_as_abort(self: Any, proposal: ProposeDecide, result: Any) -> None:
     if not isinstance(result, DecideResult):
         proposal = ProposeDecide(Verdict.ABORT, (), "no majority confirmed it in time", "")
         made = _decision(self._request.txid, proposal, self._owner.replica)
@@ -169,11 +173,11 @@ def _taken_for_abort(self: Any, proposal: ProposeDecide, result: Any) -> None:
 
 
 _decided = RunningTransaction._decided
-plant("not known is taken for an abort", (RunningTransaction, "_decided", _taken_for_abort))
+plant("not known is taken for an abort", (RunningTransaction, "_decided", _treat_unknown_as_abort))
 plant("not known is told as unavailable", (proposals, "NotKnown", lambda: Unavailable(proposals.NEVER_HANDED_OVER)))
 
 
-def _unrecorded(which: Callable[[ProposeDecide], bool]) -> Callable[[Any, ProposeDecide], None]:
+def _skip_recording_if(which: Callable[[ProposeDecide], bool]) -> Callable[[Any, ProposeDecide], None]:
     def propose(self: Any, proposal: ProposeDecide) -> None:
         if not which(proposal):
             _run_propose(self, proposal)
@@ -189,12 +193,12 @@ plant(
     (
         RunningTransaction,
         "_propose",
-        _unrecorded(lambda proposal: proposal.verdict is Verdict.COMMIT and not proposal.branches),
+        _skip_recording_if(lambda proposal: proposal.verdict is Verdict.COMMIT and not proposal.branches),
     ),
 )
 plant(
     "an abort is not recorded",
-    (RunningTransaction, "_propose", _unrecorded(lambda proposal: proposal.verdict is Verdict.ABORT)),
+    (RunningTransaction, "_propose", _skip_recording_if(lambda proposal: proposal.verdict is Verdict.ABORT)),
 )
 
 # -- asking -----------------------------------------------------------------------------------------------------------
@@ -209,39 +213,42 @@ plant(
 )
 
 
-def _passed_at_once(self: Any, deadline: float, done: Callable[[Any], None]) -> None:
+def _skip_barrier(self: Any, deadline: float, done: Callable[[Any], None]) -> None:
     done((self.applied_term, self.applied_index))
 
 
-plant("a barrier skipped", (consensus.Consensus, "barrier", _passed_at_once))
+plant("a barrier skipped", (consensus.Consensus, "barrier", _skip_barrier))
 
 
-def _settled_here(
+def _resolve_without_proposing(
     applied: Any, txid: Any, now_ms: int, branch: str | None = None, who: str = "", digest: str = ""
 ) -> Any:
     yield from ()
     presumed = TxnStatus(State.ABORTED, "presumed abort", "", applied.applied_term, applied.applied_index)
-    return outcome_queries.as_seen_by(branch, outcome_queries.final_status(txid, applied) or presumed, txid, applied)
+    return outcome_queries.status_for_caller(
+        branch, outcome_queries.final_status(txid, applied) or presumed, txid, applied
+    )
 
 
-plant("resolve without proposing", (outcome_queries, "resolve", _settled_here))
+plant("resolve without proposing", (outcome_queries, "resolve", _resolve_without_proposing))
 
 
-def _named_or_not(known: TxnStatus, txid: Any, branch: str, applied: Any) -> TxnStatus:
+def _ignore_branch_list(known: TxnStatus, txid: Any, branch: str, applied: Any) -> TxnStatus:
     return known._replace(state=State.ABORTED, branch="") if known.state is State.FORGOTTEN else known
 
 
-plant("a commit is told to a branch that it does not name", (outcome_queries, "for_branch", _named_or_not))
+plant("a commit is told to a branch that it does not name", (outcome_queries, "for_branch", _ignore_branch_list))
 
 
-def _as_of_now(txid: Any, applied: Any) -> Any:
+def _report_last_applied_entry(txid: Any, applied: Any) -> Any:
     known = _recorded(txid, applied)
     return known and known._replace(term=applied.applied_term, index=applied.applied_index)
 
 
 _recorded = outcome_queries.recorded_status
 plant(
-    "an answer names the last applied entry instead of the decision's", (outcome_queries, "recorded_status", _as_of_now)
+    "an answer names the last applied entry instead of the decision's",
+    (outcome_queries, "recorded_status", _report_last_applied_entry),
 )
 
 # -- the ledger -------------------------------------------------------------------------------------------------------
@@ -272,12 +279,14 @@ deciding("a forgotten txid is decided anew", _decided_anew)
 plant("an open commit is forgotten", (Decision, "retirable", property(lambda self: True)))
 
 
-def _in_seconds(self: Any, replica: Any, timers: Any, env: Any, retention_ms: int, stored: Any, bounds: Any) -> None:
+def _use_wrong_retention_unit(
+    self: Any, replica: Any, timers: Any, env: Any, retention_ms: int, stored: Any, bounds: Any
+) -> None:
     _retirement(self, replica, timers, env, retention_ms // 1000, stored, bounds)
 
 
 _retirement = HorizonAdvancer.__init__
-plant("the horizon moved too early", (HorizonAdvancer, "__init__", _in_seconds))
+plant("the horizon moved too early", (HorizonAdvancer, "__init__", _use_wrong_retention_unit))
 plant(
     "the horizon moved by a wrong clock",
     (HorizonAdvancer, "clock_agrees", lambda self: True),
@@ -285,26 +294,26 @@ plant(
 )
 
 
-def _all_at_the_first(self: Any, txid: Any, branch: str, **_: bool) -> None:
+def _complete_on_first_ack(self: Any, txid: Any, branch: str, **_: bool) -> None:
     decision = self._replica.ledger.decision(txid)
     for each in decision.outstanding if decision is not None else ():
         _add(self, txid, each)
 
 
-def _of_another(self: Any, txid: Any, branch: str, **_: bool) -> None:
+def _credit_ack_to_wrong_branch(self: Any, txid: Any, branch: str, **_: bool) -> None:
     decision = self._replica.ledger.decision(txid)
     others = [name for name in decision.outstanding if name != branch] if decision is not None else []
     _add(self, txid, others[0] if others else branch)
 
 
 _add = Completion.add
-plant("complete before the last acknowledgement", (Completion, "add", _all_at_the_first))
-plant("an acknowledgement taken from another branch", (Completion, "add", _of_another))
+plant("complete before the last acknowledgement", (Completion, "add", _complete_on_first_ack))
+plant("an acknowledgement taken from another branch", (Completion, "add", _credit_ack_to_wrong_branch))
 plant("the request to abort a branch has no name", (port_rpc, "_METHOD", {Verdict.COMMIT: "commit"}))
 plant("acknowledgements are not recorded", (Completion, "add", lambda self, txid, branch, **_: None))
 
 
-def _driven_as_seen(self: Any, txid: Any, branch: str) -> bool:
+def _redeliver_timeout_as_abort(self: Any, txid: Any, branch: str) -> bool:
     seen = self._outstanding(txid, branch)
     if seen is None or not self._sessions.pick(branch):
         return False
@@ -313,10 +322,10 @@ def _driven_as_seen(self: Any, txid: Any, branch: str) -> bool:
     return True
 
 
-plant("a redelivery that aborts what timed out", (Recovery, "_deliver", _driven_as_seen))
+plant("a redelivery that aborts what timed out", (Recovery, "_deliver", _redeliver_timeout_as_abort))
 
 
-def _admitted_whoever(self: Any, name: str, value: object) -> str:
+def _admit_any_identity(self: Any, name: str, value: object) -> str:
     """Admit any identity under a participant's name."""
     with suppress(LocalProtocolError, Unavailable):
         _check_admission(self, name, value)
@@ -324,7 +333,7 @@ def _admitted_whoever(self: Any, name: str, value: object) -> str:
 
 
 _check_admission = Admission.check
-plant("a second state of a participant is admitted", (Admission, "check", _admitted_whoever))
+plant("a second state of a participant is admitted", (Admission, "check", _admit_any_identity))
 
 # -- participants -----------------------------------------------------------------------------------------------------
 
@@ -345,17 +354,17 @@ table(
 )
 
 
-def _times_out(self: Any, batch: Any, now_ms: int) -> None:
+def _expire_prepared_branches(self: Any, batch: Any, now_ms: int) -> None:
     for txid in [txid for txid in self._prepared if txid.ms < now_ms - 1_500]:
         self._end(txid, Verdict.ABORT, now_ms)
     _serve_batch(self, batch, now_ms)
 
 
 _serve_batch = SqliteParticipant._serve_batch
-plant("a prepared branch times out by itself", (SqliteParticipant, "_serve_batch", _times_out))
+plant("a prepared branch times out by itself", (SqliteParticipant, "_serve_batch", _expire_prepared_branches))
 
 
-def _written_later(self: Any, changes: Any) -> None:
+def _defer_write(self: Any, changes: Any) -> None:
     """Defer the write of a batch with a yes vote until the next batch."""
     if late := self.__dict__.pop("late", None):
         _write(self, late)
@@ -366,41 +375,41 @@ def _written_later(self: Any, changes: Any) -> None:
 
 
 _write = AccountsFile.write
-plant("a yes vote before its commit", (AccountsFile, "write", _written_later))
+plant("a yes vote before its commit", (AccountsFile, "write", _defer_write))
 
 
-def _connected_unsynced(path: Path) -> Any:
+def _connect_without_sync(path: Path) -> Any:
     db = _connect(path)
     db.execute("PRAGMA synchronous = OFF")
     return db
 
 
 _connect = accounts._connect
-plant("a yes vote before its sync", (accounts, "_connect", _connected_unsynced))
+plant("a yes vote before its sync", (accounts, "_connect", _connect_without_sync))
 
 
-def _loaded_unlocked(self: Any) -> None:
+def _load_without_locks(self: Any) -> None:
     _load(self)
     self._locks = Locks()
 
 
 _load = SqliteParticipant._load
-plant("locks are lost with the process", (SqliteParticipant, "_load", _loaded_unlocked))
+plant("locks are lost with the process", (SqliteParticipant, "_load", _load_without_locks))
 
 # -- consensus and storage --------------------------------------------------------------------------------------------
 
 
-def _votes_at_once(self: Any, messages: Any) -> Any:
+def _vote_before_sync(self: Any, messages: Any) -> Any:
     at_once, after_sync = _sorted(self, messages)
     votes = [pair for pair in after_sync if pair[1]["type"] == "response_vote"]
     return at_once + votes, [pair for pair in after_sync if pair not in votes]
 
 
 _sorted = Raft._sorted
-plant("a vote before its sync", (Raft, "_sorted", _votes_at_once))
+plant("a vote before its sync", (Raft, "_sorted", _vote_before_sync))
 
 
-def _counts_itself_at_once(self: Any) -> int:
+def _count_unsynced_entries(self: Any) -> int:
     return _commit_up_to(self, [self.log.last_index, *_matches(self)], any_term=False)
 
 
@@ -418,7 +427,7 @@ def _commit_up_to(self: Any, held: list[int], *, any_term: bool) -> int:
     return index if index > self.commit_index and may else int(self.commit_index)
 
 
-plant("the leader counts what it has not synced", (Raft, "_held_by_majority", _counts_itself_at_once))
+plant("the leader counts what it has not synced", (Raft, "_held_by_majority", _count_unsynced_entries))
 plant("entries of older terms are committed by counting", (Raft, "_held_by_majority", _counts_any_term))
 
 
@@ -438,7 +447,7 @@ plant(
 _log_of = consensus.log_of
 
 
-def _applies_what_it_has(self: Any) -> None:
+def _apply_uncommitted(self: Any) -> None:
     if self.is_leader:
         _apply_committed(self)
         return
@@ -447,49 +456,49 @@ def _applies_what_it_has(self: Any) -> None:
 
 
 _apply_committed = Raft._SyncObj__applyLogEntries
-plant("a follower applies what is not committed", (Raft, "_SyncObj__applyLogEntries", _applies_what_it_has))
+plant("a follower applies what is not committed", (Raft, "_SyncObj__applyLogEntries", _apply_uncommitted))
 
 
-def _born_alike(self: Any, *args: Any, **named: Any) -> None:
+def _reuse_boot_id(self: Any, *args: Any, **named: Any) -> None:
     _replica(self, *args, **named)
     self.boot = 1
 
 
 _replica = Group.__init__
-plant("every life numbers its proposals alike", (Group, "__init__", _born_alike))
+plant("every life numbers its proposals alike", (Group, "__init__", _reuse_boot_id))
 plant(
     "a copy replaces an acknowledged tail",
     (Group, "needs_copy", lambda self, index, term: index > self.applied_index),
 )
 
 
-def _filled_without_open(copy: Any, node_db: Path, cluster_name: str) -> Any:
+def _copy_without_open_decisions(copy: Any, node_db: Path, cluster_name: str) -> Any:
     head = _fill(copy, node_db, cluster_name)
     copy.execute("DELETE FROM decisions WHERE flags = 3")
     return head
 
 
 _fill = snapshot._fill
-plant("a ledger copy without the open decisions", (snapshot, "_fill", _filled_without_open))
+plant("a ledger copy without the open decisions", (snapshot, "_fill", _copy_without_open_decisions))
 
 
-def _stored_late(self: Any, w: Any) -> None:
+def _store_decisions_late(self: Any, w: Any) -> None:
     """Store the applied index now, but the decisions only with the next commit."""
     late, self.late = getattr(self, "late", NO_CHANGES), w.changes or NO_CHANGES
     _store(self, w._replace(changes=late))
 
 
 _store = NodeDb._store
-plant("the applied index before the decisions", (NodeDb, "_store", _stored_late))
+plant("the applied index before the decisions", (NodeDb, "_store", _store_decisions_late))
 
 
-def _never_full_again(self: Any, synced: bool) -> None:
+def _leave_sync_disabled(self: Any, synced: bool) -> None:
     if not synced:
         _sync_commits(self, synced)
 
 
 _sync_commits = NodeDb._sync_commits
-plant("a sync that is left out after one that was not needed", (NodeDb, "_sync_commits", _never_full_again))
+plant("a sync that is left out after one that was not needed", (NodeDb, "_sync_commits", _leave_sync_disabled))
 
 
 # -- numbers and entries that no node would send ----------------------------------------------------------------------

@@ -13,24 +13,24 @@ from raftcoord.tools.sim.sagas import SteppingBank
 from tests.consensus.injected_bugs import Plant, replacing
 
 
-def _all_at_once(self: Any) -> Any:
+def _prepare_all_steps(self: Any) -> Any:
     waiting = [step for step, ballot in self.ballots.items() if ballot is Ballot.WAITING]
     for step in waiting:
-        self._note(step, BallotEvent.CONNECTED)
+        self._store_branch(step, BallotEvent.CONNECTED)
     return [SendPrepare(step) for step in waiting]
 
 
-def _whatever_was_decided(self: Any, step: str) -> Any:
+def _continue_after_abort(self: Any, step: str) -> Any:
     return filled(self._request.payloads[step], self._results)
 
 
-def _forgotten(self: Any, txid: Any) -> None:
+def _abort_without_undo(self: Any, txid: Any) -> None:
     """Acknowledge the abort without compensating the step."""
-    self._note(txid, BranchState.ABORTED)
+    self._store_branch(txid, BranchState.ABORTED)
 
 
 PLANTS: dict[str, Plant] = {
-    "all steps are begun at once": replacing((Saga, "_ask_next", _all_at_once)),
-    "a saga goes on after its abort": replacing((RunningTransaction, "_payload_of_step", _whatever_was_decided)),
-    "a step is not taken back": replacing((SteppingBank, "abort", _forgotten)),
+    "all steps are begun at once": replacing((Saga, "_prepare_next_step", _prepare_all_steps)),
+    "a saga goes on after its abort": replacing((RunningTransaction, "_payload_of_step", _continue_after_abort)),
+    "a step is not taken back": replacing((SteppingBank, "abort", _abort_without_undo)),
 }

@@ -141,12 +141,17 @@ BUGS: dict[str, InjectedBug] = {
     "released": InjectedBug(replacing((Calls, "_release_later", lambda self, names: None)), settings=BLOCKS),
     "one holder": InjectedBug(
         replacing(
-            (LockTable, "_is_free", lambda self, ticket: True), (TicketModel, "awaits", lambda self, other: False)
+            (LockTable, "_is_free", lambda self, ticket: True),
+            (TicketModel, "is_blocked_by", lambda self, other: False),
         ),
         settings=LOCKS,
     ),
     "tokens grow": InjectedBug(
-        replacing((LockTable, "_next", _lower_each_time), (LocksModel, "_next", _lower_each_time)), settings=LOCKS
+        replacing(
+            (LockTable, "_next_sequence_number", _lower_each_time),
+            (LocksModel, "_next_sequence_number", _lower_each_time),
+        ),
+        settings=LOCKS,
     ),
 }
 """The bugs, keyed by the invariant that catches each."""

@@ -14,9 +14,9 @@ from raftcoord.core.tables.version import NEWEST, RaiseVersion
 from raftcoord.participants.interface import Abort, Commit, Prepare
 from raftcoord.storage.node_db import Stored
 from raftcoord.storage.records import Entry
-from raftcoord.tools.sim.branches import Branches
-from raftcoord.tools.sim.lock_programs import LockPrograms, _Holding
-from raftcoord.tools.sim.synced_disks import SyncedDisks, Violation
+from raftcoord.tools.sim.branches import BranchChecker
+from raftcoord.tools.sim.lock_programs import LockPrograms, _HeldLock
+from raftcoord.tools.sim.synced_disks import DurabilityChecker, Violation
 from raftcoord.types import NodeName, TxId, Vote
 
 OLD, NEW = (TxId.new(1_700_000_000_000 + at, bytes(10)) for at in (0, 1))
@@ -26,33 +26,33 @@ PAYLOAD = [{"op": "add", "key": "a1", "amount": 1}]
 @pytest.mark.parametrize("told", [True, False])
 def test_failed_abort_write_may_have_released_accounts(told: bool) -> None:
     found: list[Violation] = []
-    branches = Branches(["n1"], ["bank"], found.append)
+    branches = BranchChecker(["n1"], ["bank"], found.append)
     branches.locking = frozenset({"bank"})
-    branches.on_answered("bank", [(Prepare(OLD, PAYLOAD, 0), Vote.yes())], [OLD])
+    branches.on_replies("bank", [(Prepare(OLD, PAYLOAD, 0), Vote.yes())], [OLD])
     if told:
         branches.on_failed_batch("bank", [Abort(OLD)])
     # The abort was stored, so after a restart the bank votes yes on the next transaction before the redelivery.
-    branches.on_answered("bank", [(Prepare(NEW, PAYLOAD, 0), Vote.yes())], [NEW])
+    branches.on_replies("bank", [(Prepare(NEW, PAYLOAD, 0), Vote.yes())], [NEW])
     assert [violation.invariant for violation in found] == ([] if told else ["together"])
 
 
 def test_two_yes_votes_on_one_account_are_a_violation() -> None:
     found: list[Violation] = []
-    branches = Branches(["n1"], ["bank"], found.append)
+    branches = BranchChecker(["n1"], ["bank"], found.append)
     branches.locking = frozenset({"bank"})
-    branches.on_answered("bank", [(Prepare(OLD, PAYLOAD, 0), Vote.yes())], [OLD])
+    branches.on_replies("bank", [(Prepare(OLD, PAYLOAD, 0), Vote.yes())], [OLD])
     branches.on_failed_batch("bank", [Abort(OLD)])
-    branches.on_answered("bank", [(Prepare(NEW, PAYLOAD, 0), Vote.yes())], [OLD, NEW])
+    branches.on_replies("bank", [(Prepare(NEW, PAYLOAD, 0), Vote.yes())], [OLD, NEW])
     assert [violation.invariant for violation in found] == ["together"]
 
 
-def prepared(payload: object) -> tuple[Branches, list[Violation]]:
+def prepared(payload: object) -> tuple[BranchChecker, list[Violation]]:
     """Set up a bank that has voted yes on ``payload`` for NEW, which holds a lock with token 7."""
     found: list[Violation] = []
-    branches = Branches(["n1", "n2"], ["bank"], found.append)
+    branches = BranchChecker(["n1", "n2"], ["bank"], found.append)
     branches.ledger_model.apply(RaiseVersion(NEWEST), 1, 6)
     branches.ledger_model.apply(Acquire(str(NEW), 1, "p", 1_000, ("a",), False, 5, 0, branches=("bank",)), 1, 7)
-    branches.on_answered("bank", [(Prepare(NEW, payload, 0), Vote.yes())], [NEW])
+    branches.on_replies("bank", [(Prepare(NEW, payload, 0), Vote.yes())], [NEW])
     return branches, found
 
 
@@ -76,9 +76,9 @@ def test_duplicate_run_is_a_violation_unless_txid_reused() -> None:
     branches.on_reuse(OLD)
     for txid in (OLD, NEW):
         branches.submitted[txid] = ("bank",)
-        branches.on_asking("n1", txid, "bank", known=False)
+        branches.on_prepare_sent("n1", txid, "bank", known=False)
         assert not found
-        branches.on_asking("n2", txid, "bank", known=False)
+        branches.on_prepare_sent("n2", txid, "bank", known=False)
     assert [(violation.invariant, violation.txid) for violation in found] == [("runs once", NEW)]
 
 
@@ -87,12 +87,12 @@ def test_failed_write_may_have_readmitted_wiped_node(stored: bool) -> None:
     found: list[Violation] = []
     identities = {NodeName(f"n{number}"): str(number) * 32 for number in (1, 2, 3)}
     members = founded({name: (int(name[1]), identity, "peer:1", "client:1") for name, identity in identities.items()})
-    disks = SyncedDisks(list(identities), found.append)
+    disks = DurabilityChecker(list(identities), found.append)
     disks.on_wiped("n2", removed=False)
     disks._identity["n2"] = identities[NodeName("n2")]
     log = [Entry(NO_OP, 1, 0), Entry(MEMBERS + encode(members) if stored else NO_OP, 2, 1)]
-    disks._adopt("n1", Stored(1, None, log, 1, 0, {}, bytes(16), {}))  # what n1 finds when it starts again
-    disks.takes_part("n2", "an acknowledgement")
+    disks._record_disk_state("n1", Stored(1, None, log, 1, 0, {}, bytes(16), {}))  # what n1 finds when it starts again
+    disks.check_may_vote("n2", "an acknowledgement")
     assert [violation.invariant for violation in found] == ([] if stored else ["one leader"])
 
 
@@ -100,11 +100,11 @@ def test_failed_write_may_have_readmitted_wiped_node(stored: bool) -> None:
 @pytest.mark.parametrize("stored", [True, False])
 def test_failed_commit_write_counts_if_stored(request_: Commit | Abort, stored: bool) -> None:
     found: list[Violation] = []
-    branches = Branches(["n1"], ["bank"], found.append)
-    branches.on_answered("bank", [(Prepare(OLD, PAYLOAD, 0), Vote.yes())], [OLD])
+    branches = BranchChecker(["n1"], ["bank"], found.append)
+    branches.on_replies("bank", [(Prepare(OLD, PAYLOAD, 0), Vote.yes())], [OLD])
     branches.on_failed_batch("bank", [request_])
-    branches.on_answered("bank", [], [] if stored else [OLD])  # after its restart
-    assert branches.carried_out(OLD, "bank") == (stored and isinstance(request_, Commit))
+    branches.on_replies("bank", [], [] if stored else [OLD])  # after its restart
+    assert branches.has_committed(OLD, "bank") == (stored and isinstance(request_, Commit))
     assert not found
 
 
@@ -113,4 +113,4 @@ def test_preemption_is_assumed_while_all_nodes_are_down(wound: bool) -> None:
     world: Any = SimpleNamespace(machines={})
     lock: Any = SimpleNamespace(names=["a"])
     lockers = LockPrograms(world, SimpleNamespace(), 1)
-    assert lockers._was_wounded(_Holding("k1", lock, False, 1, wound)) == wound
+    assert lockers._was_wounded(_HeldLock("k1", lock, False, 1, wound)) == wound

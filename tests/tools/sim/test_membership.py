@@ -7,7 +7,7 @@ import random
 import pytest
 
 from raftcoord.tools.sim.fault import Fault
-from raftcoord.tools.sim.operators import STRANGE, other_names
+from raftcoord.tools.sim.operators import UNKNOWN_NODE_NAME, draw_wrong_node_names
 from raftcoord.tools.sim.simulation import Settings
 from raftcoord.tools.sim.timeline import Traced
 
@@ -37,6 +37,6 @@ def test_node_rejects_wrong_config_then_recovers() -> None:
 def test_wrong_config_lists_different_nodes() -> None:
     rng = random.Random(1)
     nodes = ["n1", "n2", "n3"]
-    drawn = {other_names(nodes, "n2", rng) for _ in range(100)}
+    drawn = {draw_wrong_node_names(nodes, "n2", rng) for _ in range(100)}
     assert all("n2" in names and set(names) != set(nodes) for names in drawn)
-    assert {STRANGE in names for names in drawn} == {True, False}
+    assert {UNKNOWN_NODE_NAME in names for names in drawn} == {True, False}

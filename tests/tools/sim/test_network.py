@@ -29,7 +29,7 @@ class Line:
         self.network = Network(self.loop, random.Random(2))
         self.ear = Ear()
         a, b = Process(self.loop, "a"), Process(self.loop, "b")
-        with self.loop.acting(b):
+        with self.loop.as_process(b):
             self.network.listen(b, lambda: self.ear, "127.0.0.2", 1)
         self.dialing = a.spawn(self.network.connect(a, asyncio.Protocol, "127.0.0.2", 1), "dial")
         self.pass_time()

@@ -12,7 +12,7 @@ from raftcoord.tools.sim import Settings, Simulation
 pytestmark = pytest.mark.nightly
 
 FOUND = {
-    120: "tests/consensus/test_append_rejections.py::test_a_refusal_never_takes_a_leader_forward",
+    120: "tests/consensus/test_append_rejections.py::test_rejection_never_advances_next_index",
     2000008: "a clock's offset outlives its measurement (tests/tools/sim/missed_bugs.py)",
     4000015: "the same",
     2120000814: "an alarm of the simulator's own, when a clock was set twice in one moment",
@@ -24,13 +24,11 @@ FOUND = {
     1305889685: "the same: a leader resigned for a node that had been asked to vote in a later term",
     1305889715: "the same: a slow disk reported its error after the last fault, and nobody started the node again",
     20000082: "the same: nobody started a participant again whose disk failed while it joined the cluster",
-    46002026: "tests/consensus/test_group.py::test_a_deposed_leader_does_not_hand_over_a_lowered_horizon",
+    46002026: "tests/consensus/test_group.py::test_deposed_leader_does_not_forward_lowered_horizon",
     48000739: "an alarm of the simulator's own: it expected a lowered horizon to be handed over again after a copy",
     49009705: "the same: it ignored that a delayed heartbeat reports a clock as it was before it was set back",
     348507007: "the same",
-    51002185: (
-        "tests/consensus/test_membership_storms.py::test_a_node_answers_what_it_proposed_before_its_log_gave_it_an_id"
-    ),
+    51002185: ("tests/consensus/test_membership_storms.py::test_proposal_made_before_node_has_id_completes"),
     54000528: "an alarm of the simulator's own: it overlooked members that were stored by a write that failed",
     66005731: "the same: it tried to flip a bit in a segment of the journal that had no batch yet",
 }

@@ -9,7 +9,7 @@ import pytest
 from raftcoord.consensus.engine import NO_OP
 from raftcoord.storage.node_db import NodeDb, Write
 from raftcoord.storage.records import Entry
-from raftcoord.tools.sim.synced_disks import SyncedDisks, Violation
+from raftcoord.tools.sim.synced_disks import DurabilityChecker, Violation
 
 LOG = Write(append=[Entry(NO_OP, 2, 1), Entry(NO_OP, 3, 2)], hard_state=(3, None))
 REPLACEMENT = Write(truncate_from=3, append=[Entry(NO_OP, 3, 1)])
@@ -18,7 +18,7 @@ REPLACEMENT = Write(truncate_from=3, append=[Entry(NO_OP, 3, 1)])
 def broken(directory: Path, stored: list[Write], confirmed: Write, failed: Write | None = None) -> list[str]:
     """Return the invariants violated by a node that restarts with the writes ``stored`` on disk."""
     found: list[Violation] = []
-    disks = SyncedDisks(["n1"], found.append)
+    disks = DurabilityChecker(["n1"], found.append)
     disks.on_stored("n1", confirmed)
     if failed is not None:
         disks.on_failed("n1", failed)
@@ -31,7 +31,7 @@ def broken(directory: Path, stored: list[Write], confirmed: Write, failed: Write
     raft = SimpleNamespace(term=data.term, vote=data.vote, log=SimpleNamespace(last_index=data.log[-1].index))
     consensus: Any = SimpleNamespace(group=SimpleNamespace(raft=raft), ledger=None)
     disks.compare = lambda *_: None  # these tests have no ledger
-    disks.on_born("n1", db, consensus)
+    disks.on_node_opened("n1", db, consensus)
     db.close()
     return [violation.invariant for violation in found]
 

@@ -35,7 +35,7 @@ VOTED: Final = "voted yes"
 
 _ASK: Final = Says("ask", Whom.OTHERS)
 
-_AFTER_THE_VOTE: Final[Transitions] = {
+_COMMON_TRANSITIONS: Final[Transitions] = {
     (VOTED, "all yes"): Transition(COMMITTED, log="lazy"),
     (VOTED, "no"): Transition(ABORTED, log="lazy"),
     (VOTED, "commit"): Transition(COMMITTED, log="lazy"),
@@ -51,7 +51,7 @@ _AFTER_THE_VOTE: Final[Transitions] = {
 COORDINATOR: Final[Transitions] = {
     (INITIAL, "start"): Transition(VOTED, Says("prepare", Whom.PARTICIPANTS, awaits="yes"), "forced", PATIENCE_S),
     (VOTED, "restart"): Transition(VOTED, Says("ask", Whom.PARTICIPANTS, awaits="yes"), waits_s=RETRY_S),
-    **_AFTER_THE_VOTE,
+    **_COMMON_TRANSITIONS,
 }
 
 PARTICIPANT: Final[Transitions] = {
@@ -59,5 +59,5 @@ PARTICIPANT: Final[Transitions] = {
     (INITIAL, "cannot prepare"): Transition(ABORTED, Says("no", Whom.OTHERS), "forced"),
     (INITIAL, "no"): Transition(ABORTED, log="lazy"),
     (VOTED, "restart"): Transition(VOTED, Says("ask", Whom.OTHERS, awaits="yes"), waits_s=RETRY_S),
-    **_AFTER_THE_VOTE,
+    **_COMMON_TRANSITIONS,
 }

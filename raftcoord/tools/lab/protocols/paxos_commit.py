@@ -130,30 +130,30 @@ class PaxosSite:
     def handle(self, event: SiteEvent) -> list[SiteEffect]:
         match event:
             case Begin():
-                return self._leads("start")
+                return self._step_leader("start")
             case TimeIsUp():
-                return self._leads("timeout")
+                return self._step_leader("timeout")
             case ComeBack(record):
                 self._disk = record
             case Hear("ask", sender):
-                return self._leads("ask", sender)
+                return self._step_leader("ask", sender)
             case Hear("yes" | "no" as vote, participant):
-                return self._hear_vote(participant, vote)
+                return self._handle_vote(participant, vote)
             case Hear("1a", leader, ballot):
                 return self._promise(leader, ballot)
             case Hear("2a", leader, (ballot, votes)):
                 return self._accept(leader, ballot, votes)
             case Hear("1b", acceptor, (ballot, accepted)) if ballot == self._ballot:
                 self._promises[acceptor] = accepted
-                return self._leads("a majority has promised") if self._is_majority(self._promises) else []
+                return self._step_leader("a majority has promised") if self._is_majority(self._promises) else []
             case Hear("2b", acceptor, (ballot, votes)) if ballot == self._ballot:
                 self._votes[acceptor] = votes
-                return self._count()
+                return self._count_votes()
         return []
 
     # -- the acceptor -------------------------------------------------------------------------------------------------
 
-    def _hear_vote(self, participant: str, vote: str) -> list[SiteEffect]:
+    def _handle_vote(self, participant: str, vote: str) -> list[SiteEffect]:
         """Handle a vote (message 2a of ballot 0). Reply once all votes have arrived, or on a no vote."""
         if self._disk.promised > 0:
             return []
@@ -178,10 +178,10 @@ class PaxosSite:
 
     # -- the leader ---------------------------------------------------------------------------------------------------
 
-    def _leads(self, event: str, sender: str = "") -> list[SiteEffect]:
-        return list(self._with_ballots(self._leader.happens(event, sender=sender)))
+    def _step_leader(self, event: str, sender: str = "") -> list[SiteEffect]:
+        return list(self._attach_ballots(self._leader.happens(event, sender=sender)))
 
-    def _with_ballots(self, effects: Iterable[SiteEffect]) -> Iterator[SiteEffect]:
+    def _attach_ballots(self, effects: Iterable[SiteEffect]) -> Iterator[SiteEffect]:
         for effect in effects:
             match effect:
                 case Become(state) if state == ASKING:
@@ -210,15 +210,15 @@ class PaxosSite:
             for name in self._sites.participants
         }
 
-    def _count(self) -> list[SiteEffect]:
+    def _count_votes(self) -> list[SiteEffect]:
         chosen = {"yes": 0, "no": 0}
         for name in self._sites.participants:
             said = [votes.get(name) for votes in self._votes.values()]
             for vote in chosen:
                 chosen[vote] += self._is_majority([each for each in said if each == vote])
         if chosen["no"]:
-            return self._leads("no is chosen for one")
-        return self._leads("yes is chosen for all") if chosen["yes"] == len(self._sites.participants) else []
+            return self._step_leader("no is chosen for one")
+        return self._step_leader("yes is chosen for all") if chosen["yes"] == len(self._sites.participants) else []
 
     def _is_majority(self, some: Iterable[object]) -> bool:
         return len(list(some)) > len(self._acceptors) // 2

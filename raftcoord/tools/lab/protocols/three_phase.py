@@ -44,13 +44,13 @@ RETURNED: Final = "returned"
 
 _ASK: Final = Says("ask", Whom.OTHERS, awaits="was down")
 
-_DECIDED: Final[Transitions] = {
+_DECIDED_TRANSITIONS: Final[Transitions] = {
     (state, event): Transition(state, Says(word, Whom.SENDER))
     for state, word in ((COMMITTED, "commit"), (ABORTED, "abort"))
     for event in ("ask", "be waiting", "be precommitted")
 }
 
-_OUT_OF_TOUCH: Final[Transitions] = {
+_RECOVERY_TRANSITIONS: Final[Transitions] = {
     (RETURNED, "commit"): Transition(COMMITTED, log="forced"),
     (RETURNED, "abort"): Transition(ABORTED, log="forced"),
     (RETURNED, "ask"): Transition(RETURNED, Says("was down", Whom.SENDER)),
@@ -76,8 +76,8 @@ COORDINATOR: Final[Transitions] = {
     (WAITING, "commit"): Transition(COMMITTED, log="forced"),
     (PRECOMMITTED, "abort"): Transition(ABORTED, log="forced"),
     (PRECOMMITTED, "commit"): Transition(COMMITTED, log="forced"),
-    **_OUT_OF_TOUCH,
-    **_DECIDED,
+    **_RECOVERY_TRANSITIONS,
+    **_DECIDED_TRANSITIONS,
 }
 
 PARTICIPANT: Final[Transitions] = {
@@ -115,6 +115,6 @@ PARTICIPANT: Final[Transitions] = {
     (COMMITTING, "timeout"): Transition(COMMITTED, Says("commit", Whom.OTHERS), "forced"),
     (COMMITTING, "abort"): Transition(ABORTED, Says("abort", Whom.OTHERS), "forced"),
     (COMMITTING, "commit"): Transition(COMMITTED, Says("commit", Whom.OTHERS), "forced"),
-    **_OUT_OF_TOUCH,
-    **_DECIDED,
+    **_RECOVERY_TRANSITIONS,
+    **_DECIDED_TRANSITIONS,
 }

@@ -36,7 +36,7 @@ from raftcoord.tools.lab.machine import (
 COLLECTING: Final = "collecting"
 RESERVED: Final = "reserved"
 
-TRIES_S: Final = VOTES_S / 3
+PREPARE_RETRY_S: Final = VOTES_S / 3
 """Interval between prepare attempts (s). Three attempts fit into the other protocols' vote timeout."""
 RESERVATION_S: Final = 2.0
 """How long a reservation lasts (s)."""
@@ -45,11 +45,13 @@ _CONFIRM: Final = Says("commit", Whom.PARTICIPANTS, awaits="ack")
 _CANCEL: Final = Says("abort", Whom.WILLING, awaits="ack")
 
 COORDINATOR: Final[Transitions] = {
-    (INITIAL, "start"): Transition(COLLECTING, Says("prepare", Whom.PARTICIPANTS, awaits="yes"), waits_s=TRIES_S),
+    (INITIAL, "start"): Transition(
+        COLLECTING, Says("prepare", Whom.PARTICIPANTS, awaits="yes"), waits_s=PREPARE_RETRY_S
+    ),
     #
     (COLLECTING, "all yes"): Transition(COMMITTED, _CONFIRM, "forced", RETRY_S),
     (COLLECTING, "no"): Transition(ABORTED, _CANCEL, waits_s=RETRY_S),
-    (COLLECTING, "timeout"): Transition(COLLECTING, Says("prepare", Whom.SILENT), waits_s=TRIES_S),
+    (COLLECTING, "timeout"): Transition(COLLECTING, Says("prepare", Whom.SILENT), waits_s=PREPARE_RETRY_S),
     (COLLECTING, "timeout 3"): Transition(ABORTED, _CANCEL, waits_s=RETRY_S),
     #
     (COMMITTED, "timeout"): Transition(COMMITTED, Says("commit", Whom.SILENT), waits_s=RETRY_S),
