@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from raftcoord_cli.options import FILE, Number, Output, confirm, when, with_cluster, with_yes
+from raftcoord_cli.options import FILE, Number, Output, confirm, format_time, with_cluster, with_yes
 from raftcoord_cli.tables import Column, PrintedTable
 
 if TYPE_CHECKING:
@@ -32,7 +32,7 @@ def backup(file: Path, node: str | None, config: Config, output: Output) -> None
     """
     from raftcoord.admin.backup import archive
 
-    source = _source(node, config)
+    source = _choose_backup_source(node, config)
     made, newest_ms = archive.write(source.directory, file)
     if not source.runs:
         click.echo(
@@ -42,22 +42,23 @@ def backup(file: Path, node: str | None, config: Config, output: Output) -> None
     entry, size_mb = f"up to entry {made.index} of term {made.term}", file.stat().st_size / 1e6
     output.outcome(
         {**made._asdict(), "file": str(file), "newest_decision_ms": newest_ms, "node_runs": source.runs},
-        f"{file}: cluster {made.cluster_name} {entry}, from node {made.node} ({size_mb:,.1f} MB); {_newest(newest_ms)}",
+        f"{file}: cluster {made.cluster_name} {entry}, from node {made.node} ({size_mb:,.1f} MB); "
+        f"{_describe_newest_decision(newest_ms)}",
     )
 
 
-def _newest(newest_ms: int) -> str:
-    return f"the newest decision was made at {when(newest_ms)}" if newest_ms else "it has no decisions"
+def _describe_newest_decision(newest_ms: int) -> str:
+    return f"the newest decision was made at {format_time(newest_ms)}" if newest_ms else "it has no decisions"
 
 
-def _source(name: str | None, config: Config) -> Source:
+def _choose_backup_source(name: str | None, config: Config) -> Source:
     """Return the named node or, by default, the local node with the newest ledger, since others may be stale."""
     from raftcoord.admin.backup.archive import inspect_node
     from raftcoord.errors import ConfigError, CorruptionError, StorageError
 
     if name is not None:
         return inspect_node(config.node(name).data_dir)
-    if not (here := _directories_here(config)):
+    if not (here := _local_data_dirs(config)):
         raise ConfigError(
             f"no node in {config.path} has data on this machine. Run this command on a machine where a node has been "
             "started"
@@ -75,20 +76,20 @@ def _source(name: str | None, config: Config) -> Source:
     return max(found)
 
 
-def _directories_here(config: Config) -> list[Path]:
+def _local_data_dirs(config: Config) -> list[Path]:
     from raftcoord.storage.files import has_node
 
     return [node.data_dir for node in config.nodes if has_node(node.data_dir)]
 
 
-def _left_here(config: Config) -> list[Path]:
+def _surviving_data_dirs(config: Config) -> list[Path]:
     """Return the local data directories, including any that an interrupted recovery moved aside.
 
     After such an interruption, a supervisor may have restarted the node in an empty directory.
     """
     from raftcoord.storage.files import founded_in
 
-    left = _directories_here(config)
+    left = _local_data_dirs(config)
     for node in config.nodes:
         if not founded_in([node.data_dir])[0]:
             left += sorted(node.data_dir.parent.glob(f"{node.data_dir.name}.before-*"))
@@ -129,33 +130,35 @@ def restore(file: Path, node: str | None, check: bool, ahead: float, yes: bool, 
     with archive.opened(file) as (manifest, copy):
         entry = f"up to entry {manifest.index} of term {manifest.term}"
         newest_ms = recovery.newest_ms(copy)
-        made_at = f"made {when(manifest.made_at_ms)} from node {manifest.node}"
-        what = f"cluster {manifest.cluster_name} {entry}, {made_at}; {_newest(newest_ms)}"
+        made_at = f"made {format_time(manifest.made_at_ms)} from node {manifest.node}"
+        what = f"cluster {manifest.cluster_name} {entry}, {made_at}; {_describe_newest_decision(newest_ms)}"
         if check:
             output.result({**manifest._asdict(), "newest_decision_ms": newest_ms}, f"{file} is complete: {what}")
             return
-        _must_be_ours(manifest.cluster_name, config)
-        name = _own_node(config, node)
+        _check_cluster_name(manifest.cluster_name, config)
+        name = _choose_target_node(config, node)
         head = check_snapshot(copy, manifest.copy, cluster_name=manifest.cluster_name, cluster=manifest.cluster)
         others = _other_nodes(config, name, head.fields["members"], head.index)
         output.progress(what)
         empty = _is_empty_node(config.node(name).data_dir)
-        if left := [each for each in _directories_here(config) if not (empty and each.name == name)]:
+        if left := [each for each in _local_data_dirs(config) if not (empty and each.name == name)]:
             click.echo(
                 f"{left[0]} contains node data that may be more recent than the backup; inspect it with: raftcoord "
                 "recover --check",
                 err=True,
             )
         confirm(
-            f"start a new cluster from this backup on node {name}? Later decisions are lost. {_abandoned(others)}", yes
+            f"start a new cluster from this backup on node {name}? Later decisions are lost. "
+            f"{_old_nodes_warning(others)}",
+            yes,
         )
         guard.check_down(config, name, head.fields["members"], _warn)  # a node may have started during the prompt
         now_ms = recovery.checked_now_ms(_now_ms(), copy)
         until_ms = recovery.latest_lost_ms(now_ms, round(ahead * 1000))
         made = recovery.recover_cluster(
-            config, name, copy, until_ms, _aside(config, name) if empty else None, now_ms=now_ms
+            config, name, copy, until_ms, _archive_path(config, name) if empty else None, now_ms=now_ms
         )
-        _tell(made, (), others, config, output)
+        _print_recovery(made, (), others, config, output)
 
 
 @click.command()
@@ -179,7 +182,7 @@ def recover(
     from raftcoord.admin.backup import guard, recovery, survivors
     from raftcoord.storage.known_members import local_nodes
 
-    found = _surveyed(directories, config)
+    found = _inspect_directories(directories, config)
     best = survivors.latest(found)
     if here := survivors.majority(found, best):
         click.echo(
@@ -190,35 +193,38 @@ def recover(
             err=True,
         )
     if check:
-        value = {"survivors": [_json(each) for each in found], "latest": str(best.directory)}
-        output.result(value, lambda: _table(found, best))
+        value = {"survivors": [_survivor_json(each) for each in found], "latest": str(best.directory)}
+        output.result(value, lambda: _survivors_table(found, best))
         return
-    _must_be_ours(best.cluster_name, config)
+    _check_cluster_name(best.cluster_name, config)
     for each in found:
-        knows = f"node {each.node} in {each.directory} has entries up to {each.last.index} of term {each.last.term}"
-        output.progress(f"{knows}{', the latest' if each is best else ''}")
-    name = best.node if best.node in [node.name for node in local_nodes(config)] else _own_node(config, None)
+        summary = f"node {each.node} in {each.directory} has entries up to {each.last.index} of term {each.last.term}"
+        output.progress(f"{summary}{', the latest' if each is best else ''}")
+    name = best.node if best.node in [node.name for node in local_nodes(config)] else _choose_target_node(config, None)
     others = _other_nodes(config, name, best.members, best.applied)
     lost = "Decisions stored only on the lost nodes cannot be recovered."
-    confirm(f"start a new cluster on node {name} with the data of node {best.node}? {lost} {_abandoned(others)}", yes)
+    confirm(
+        f"start a new cluster on node {name} with the data of node {best.node}? {lost} {_old_nodes_warning(others)}",
+        yes,
+    )
     guard.check_down(config, name, best.members, _warn)  # a node may have started during the prompt
-    moved = _aside(config, name)
+    moved = _archive_path(config, name)
     with survivors.scratch_for(config.node(name).data_dir) as place:
         copied = survivors.copy_ledger(best, found, place)
         now_ms = recovery.checked_now_ms(_now_ms(), copied.ledger)
         until_ms = recovery.latest_lost_ms(now_ms, round(ahead * 1000))
         made = recovery.recover_cluster(config, name, copied.ledger, until_ms, moved, now_ms=now_ms)
-    _tell(made, copied.uncertain, others, config, output)
+    _print_recovery(made, copied.uncertain, others, config, output)
 
 
-def _surveyed(directories: tuple[Path, ...], config: Config) -> list[Survivor]:
+def _inspect_directories(directories: tuple[Path, ...], config: Config) -> list[Survivor]:
     """Inspect each data directory, skipping corrupt or unreadable directories with a warning."""
     from raftcoord.admin.backup import survivors
     from raftcoord.errors import ConfigError, CorruptionError, StorageError
     from raftcoord.storage.known_members import is_grown, other_members
 
     found = []
-    for directory in directories or _left_here(config):
+    for directory in directories or _surviving_data_dirs(config):
         try:
             found.append(survivors.survey(directory))
         except (CorruptionError, StorageError) as error:
@@ -236,7 +242,7 @@ def _surveyed(directories: tuple[Path, ...], config: Config) -> list[Survivor]:
     return found
 
 
-def _must_be_ours(cluster_name: str, config: Config) -> None:
+def _check_cluster_name(cluster_name: str, config: Config) -> None:
     from raftcoord.errors import ConfigError
 
     if cluster_name != config.cluster:
@@ -250,7 +256,7 @@ def _warn(text: str) -> None:
     click.echo(text, err=True)
 
 
-def _own_node(config: Config, given: str | None) -> str:
+def _choose_target_node(config: Config, given: str | None) -> str:
     """Return the name of the node that receives the data, after checking that it can run from this directory."""
     from raftcoord.errors import ConfigError
     from raftcoord.storage.known_members import joined_name, local_nodes
@@ -270,7 +276,7 @@ def _other_nodes(config: Config, name: str, members: Members | None, applied: in
     return [node for node in (known if is_grown(config) else config.nodes) if node.name != name]
 
 
-def _abandoned(others: list[NodeConfig]) -> str:
+def _old_nodes_warning(others: list[NodeConfig]) -> str:
     names = f", including {', '.join(f'{node.name} on {node.peer.host}' for node in others)}" if others else ""
     return f"The old nodes must never be started again{names}."
 
@@ -287,7 +293,7 @@ def _is_empty_node(directory: Path) -> bool:
     return not (found.cluster or found.proposed or found.members)
 
 
-def _aside(config: Config, name: str) -> Path | None:
+def _archive_path(config: Config, name: str) -> Path | None:
     """Return the path to which a node's existing data is moved, or None if it has no data."""
     target = config.node(name).data_dir
     return target.with_name(f"{target.name}.before-{_now_ms() // 1000}") if target.exists() else None
@@ -317,13 +323,13 @@ def _now_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
-def _json(survivor: Survivor) -> dict[str, object]:
-    told = {**survivor._asdict(), "directory": str(survivor.directory), "last": survivor.last._asdict()}
-    del told["terms"], told["members"]
-    return told
+def _survivor_json(survivor: Survivor) -> dict[str, object]:
+    fields = {**survivor._asdict(), "directory": str(survivor.directory), "last": survivor.last._asdict()}
+    del fields["terms"], fields["members"]
+    return fields
 
 
-def _table(found: list[Survivor], best: Survivor) -> PrintedTable:
+def _survivors_table(found: list[Survivor], best: Survivor) -> PrintedTable:
     table = PrintedTable([Column("directory"), Column("node"), Column("last entry"), Column("term"), Column("members")])
     for each in found:
         cells = (each.directory, each.node, each.last.index, each.last.term, ", ".join(each.nodes))
@@ -331,24 +337,26 @@ def _table(found: list[Survivor], best: Survivor) -> PrintedTable:
     return table
 
 
-def _tell(
+def _print_recovery(
     made: RecoveredCluster, uncertain: tuple[Decide, ...], others: list[NodeConfig], config: Config, output: Output
 ) -> None:
     lines = []
     if uncertain:  # first, because there may be thousands after a power failure
         lines.append("These are the last proposed outcomes. The recorded outcomes may differ:")
-        lines += [f"  {each.txid} {_outcome(each)} {', '.join(each.branches)}".rstrip() for each in uncertain]
+        lines += [f"  {each.txid} {_format_outcome(each)} {', '.join(each.branches)}".rstrip() for each in uncertain]
     lines.append(f"Node {made.node} is now the only node of the cluster.")
     if made.moved is not None:
         lines.append(f"Its earlier data is in {made.moved}.")
     lines += ["Next:", *_next_steps(made.node, others, config)]
     lines.append(
-        f"Transactions older than {when(made.gap.until_ms)} that have no outcome are not resolved automatically. "
+        f"Transactions older than {format_time(made.gap.until_ms)} that have no outcome are not resolved "
+        "automatically. "
         "Check their other branches, then record each outcome: raftcoord txn record"
     )
     lines.append("A service that joined one of them commits only if you name it with --branch; check its caller's log.")
     lines.append(
-        f"New transactions begin at {when(made.gap.until_ms)}. An earlier txid could have been created before the "
+        f"New transactions begin at {format_time(made.gap.until_ms)}. An earlier txid could have been created "
+        "before the "
         "recovery by a client whose clock was ahead (--ahead)."
     )
     if config.resources:
@@ -363,11 +371,11 @@ def _tell(
         "lost_until_ms": made.gap.until_ms,
         "add": [node.name for node in others],
         "uncertain": [
-            {"txid": str(each.txid), "outcome": _outcome(each), "branches": each.branches} for each in uncertain
+            {"txid": str(each.txid), "outcome": _format_outcome(each), "branches": each.branches} for each in uncertain
         ],
     }
     output.outcome(value, "\n".join(lines))
 
 
-def _outcome(proposed: Decide) -> str:
+def _format_outcome(proposed: Decide) -> str:
     return "committed" if proposed.verdict else "aborted"

@@ -17,31 +17,31 @@ from raftcoord_cli.tables import Column, PrintedTable, table_of
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from raftcoord.tools.bench.databases import Compared
+    from raftcoord.tools.bench.databases import Comparison
     from raftcoord.tools.bench.growth import GrowthReport
-    from raftcoord.tools.bench.measurement import BenchOptions, BenchReport, Measured
+    from raftcoord.tools.bench.measurement import BenchOptions, BenchReport, Measurement
 
-_DROPPED_FIRST: Final = 10
+_HIGHEST_DROP_PRIORITY: Final = 10
 """The ``drop`` value of columns that a narrow table leaves out before all others."""
 
-_QUANTITY: Final = re.compile(r"([0-9]{1,18})([kM]?)")
-_FACTORS: Final = {"": 1, "k": 1_000, "M": 1_000_000}
+_QUANTITY_PATTERN: Final = re.compile(r"([0-9]{1,18})([kM]?)")
+_SUFFIX_MULTIPLIERS: Final = {"": 1, "k": 1_000, "M": 1_000_000}
 
 
-def _seconds(what: str) -> Callable[[Function], Function]:
+def _seconds_option(what: str) -> Callable[[Function], Function]:
     return click.option("--seconds", "--duration", "seconds", type=Number(0, min_open=True), help=what)
 
 
-_SECONDS: Final = _seconds("Duration of each measurement. [default: 5]")
-_NODES: Final = click.option("--nodes", type=int, help="Number of nodes: 1, 3, 5 or 7. [default: 3]")
-_TLS: Final = click.option("--tls", is_flag=True, default=None, help="Use TLS; needs the 'tls' extra.")
-_DELAY: Final = click.option(
+_SECONDS_OPTION: Final = _seconds_option("Duration of each measurement. [default: 5]")
+_NODES_OPTION: Final = click.option("--nodes", type=int, help="Number of nodes: 1, 3, 5 or 7. [default: 3]")
+_TLS_OPTION: Final = click.option("--tls", is_flag=True, default=None, help="Use TLS; needs the 'tls' extra.")
+_DELAY_OPTION: Final = click.option(
     "--delay",
     "delay_ms",
     type=Number(0),
     help="Simulated network delay between nodes, in milliseconds. [default: 0]",
 )
-_ROUND_TRIP: Final = click.option(
+_ROUND_TRIP_OPTION: Final = click.option(
     "--round-trip",
     "round_trip_ms",
     type=Number(0),
@@ -52,9 +52,9 @@ _with_measurement = with_options(
     click.option(
         "--in-flight", type=int, multiple=True, help="Number of concurrent calls. Repeatable. [default: 1, 64, 512]"
     ),
-    _SECONDS,
-    _NODES,
-    _TLS,
+    _SECONDS_OPTION,
+    _NODES_OPTION,
+    _TLS_OPTION,
 )
 
 
@@ -70,7 +70,7 @@ def bench() -> None:
     type=click.Path(),
     help="Measure this running cluster instead of a temporary local one.",
 )
-@_DELAY
+@_DELAY_OPTION
 @_with_measurement
 @with_output
 def decide(config: Path | None, output: Output, **given: Any) -> None:
@@ -87,7 +87,10 @@ def decide(config: Path | None, output: Output, **given: Any) -> None:
     if config is not None and any(given[name] is not None for name in ("nodes", "tls", "delay_ms")):
         raise click.UsageError("--nodes, --tls and --delay apply to a temporary cluster and cannot be combined with -c")
     running = None if config is None else Config.load(config)
-    _finish(cluster.decide(_options(given), running, lambda measured: _tell(output, measured)), output)
+    _print_report(
+        cluster.bench_decide(_make_options(given), running, lambda measured: _print_measurement(output, measured)),
+        output,
+    )
 
 
 @bench.command()
@@ -113,7 +116,9 @@ def clusters(output: Output, **given: Any) -> None:
 
     if given["rate_per_s"] is not None and given["in_flight"]:
         raise click.UsageError("--rate and --in-flight cannot be combined; use only one of them")
-    _finish(cluster.clusters(_options(given), lambda measured: _tell(output, measured)), output)
+    _print_report(
+        cluster.bench_clusters(_make_options(given), lambda measured: _print_measurement(output, measured)), output
+    )
 
 
 @bench.command()
@@ -132,7 +137,9 @@ def transfer(output: Output, **given: Any) -> None:
     """
     from raftcoord.tools.bench import cluster
 
-    _finish(cluster.transfer(_options(given), lambda measured: _tell(output, measured)), output)
+    _print_report(
+        cluster.bench_transfer(_make_options(given), lambda measured: _print_measurement(output, measured)), output
+    )
 
 
 @bench.command()
@@ -146,11 +153,13 @@ def locks(output: Output, **given: Any) -> None:
     """
     from raftcoord.tools.bench import cluster
 
-    _finish(cluster.locks(_options(given), lambda measured: _tell(output, measured)), output)
+    _print_report(
+        cluster.bench_locks(_make_options(given), lambda measured: _print_measurement(output, measured)), output
+    )
 
 
 @bench.command()
-@with_options(_TLS, _NODES, _SECONDS)
+@with_options(_TLS_OPTION, _NODES_OPTION, _SECONDS_OPTION)
 @with_output
 def calls(output: Output, **given: Any) -> None:
     """Measure service calls inside a transaction.
@@ -160,12 +169,14 @@ def calls(output: Output, **given: Any) -> None:
     """
     from raftcoord.tools.bench import service_calls
 
-    _finish(service_calls.calls(_options(given), lambda measured: _tell(output, measured)), output)
+    _print_report(
+        service_calls.bench_calls(_make_options(given), lambda measured: _print_measurement(output, measured)), output
+    )
 
 
 @bench.command()
 @click.option("--nodes", type=int, help="Number of nodes: 3, 5 or 7. [default: 3]")
-@_seconds("Duration in seconds, at most 60. [default: 5]")
+@_seconds_option("Duration in seconds, at most 60. [default: 5]")
 @with_output
 def hops(output: Output, **given: Any) -> None:
     """Show where the time of a single decision goes.
@@ -175,9 +186,9 @@ def hops(output: Output, **given: Any) -> None:
 
     p50 us, p90 us: the median and 90th percentile of the stage's duration, in microseconds.
     """
-    from raftcoord.tools.bench.hops import hops
+    from raftcoord.tools.bench.hops import bench_hops
 
-    report = hops(**_given(given))
+    report = bench_hops(**_drop_unset(given))
     output.result(report.to_json(), lambda: _hops_table(report))
 
 
@@ -200,9 +211,9 @@ def hops(output: Output, **given: Any) -> None:
     type=click.IntRange(1),
     help="Number of processes to spread the threads over. [default: one per core]",
 )
-@_seconds("Seconds to measure each kind of transfer. [default: 6]")
-@_NODES
-@_ROUND_TRIP
+@_seconds_option("Seconds to measure each kind of transfer. [default: 6]")
+@_NODES_OPTION
+@_ROUND_TRIP_OPTION
 @with_output
 def databases(output: Output, **given: Any) -> None:
     """Compare coordinated and plain transfers between two databases.
@@ -228,8 +239,8 @@ def databases(output: Output, **given: Any) -> None:
     """
     from raftcoord.tools.bench import databases
 
-    options = _options({"seconds": 6.0} | _given(given))
-    report = databases.databases(options, lambda compared: output.progress(_sentence(compared)))
+    options = _make_options({"seconds": 6.0} | _drop_unset(given))
+    report = databases.bench_databases(options, lambda compared: output.progress(_format_comparison(compared)))
     output.result(report.to_json(), lambda: _databases_table(report))
 
 
@@ -237,7 +248,7 @@ def databases(output: Output, **given: Any) -> None:
 @click.option("--kills", type=click.IntRange(1), help="Number of times to kill the leader. [default: 20]")
 @click.option("--nodes", type=int, help="Number of nodes: 3, 5 or 7. [default: 3]")
 @click.option("--seed", type=int, help="Random seed for the orders and the kill times. [default: 1]")
-@_DELAY
+@_DELAY_OPTION
 @with_output
 def failover(output: Output, **given: Any) -> int:
     """Measure how long clients wait after the leader is killed.
@@ -248,22 +259,25 @@ def failover(output: Output, **given: Any) -> int:
     from raftcoord.tools.bench import cluster
 
     with EventPrinter(output) as printer:
-        report = cluster.failover(**_given(given), on_event=printer)
+        report = cluster.bench_failover(**_drop_unset(given), on_event=printer)
     return show_report(report, output)
 
 
-def _quantity(ctx: click.Context, parameter: click.Parameter, value: str | None) -> int | None:
+def _parse_quantity(ctx: click.Context, parameter: click.Parameter, value: str | None) -> int | None:
     if value is None:
         return None
-    found = _QUANTITY.fullmatch(value)
+    found = _QUANTITY_PATTERN.fullmatch(value)
     if found is None:
         raise click.BadParameter(f"{value!r} is not a whole number; write it as 50000, 50k or 10M", ctx, parameter)
-    return int(found[1]) * _FACTORS[found[2]]
+    return int(found[1]) * _SUFFIX_MULTIPLIERS[found[2]]
 
 
 @bench.command()
 @click.option(
-    "--decisions", metavar="NUMBER", callback=_quantity, help="Number of decisions, from 1k to 100M. [default: 1M]"
+    "--decisions",
+    metavar="NUMBER",
+    callback=_parse_quantity,
+    help="Number of decisions, from 1k to 100M. [default: 1M]",
 )
 @click.option("--nodes", type=int, help="Number of nodes: 3, 5 or 7. [default: 3]")
 @with_output
@@ -279,13 +293,13 @@ def growth(output: Output, **given: Any) -> int:
 
     Ctrl-C shows the figures so far, and removes all processes and files. Exit code 130.
     """
-    from raftcoord.tools.bench.growth import GrowthOptions, growth
+    from raftcoord.tools.bench.growth import GrowthOptions, bench_growth
 
-    options = GrowthOptions(**_given(given))
+    options = GrowthOptions(**_drop_unset(given))
     with EventPrinter(output) as printer:
-        report = growth(options, printer)
+        report = bench_growth(options, printer)
     output.result(report.to_json(), lambda: _growth_table(report))
-    for line in _after_growth(report):
+    for line in _describe_recoveries(report):
         output.progress(line)
     return INTERRUPTED if report.interrupted else 0
 
@@ -303,7 +317,7 @@ def growth(output: Output, **given: Any) -> int:
     "--messages",
     metavar="NUMBER",
     multiple=True,
-    callback=lambda ctx, parameter, values: tuple(_quantity(ctx, parameter, each) for each in values),
+    callback=lambda ctx, parameter, values: tuple(_parse_quantity(ctx, parameter, each) for each in values),
     help="Number of queued messages, at most 1M. Repeatable. [default: 20k]",
 )
 @click.option("--keys", type=click.IntRange(1), help="Number of distinct keys. [default: one per message]")
@@ -323,16 +337,16 @@ def outbox(output: Output, **given: Any) -> None:
 
     ratio: the relay's rate divided by the batched rate, as the median of the pairs.
     """
-    from raftcoord.tools.bench.outbox import RelayRate, outbox
+    from raftcoord.tools.bench.outbox import RelayRate, bench_outbox
 
-    def tell(rate: RelayRate) -> None:
+    def print_progress(rate: RelayRate) -> None:
         output.progress(f"{rate.broker}, {rate.messages:,} messages: ratio {rate.ratio:.2f}")
 
-    report = outbox(**_given(given), on_result=tell)
+    report = bench_outbox(**_drop_unset(given), on_result=print_progress)
     output.result(report.to_json(), lambda: _outbox_table(report))
 
 
-_DATABASE: Final = click.option(
+_DATABASE_OPTION: Final = click.option(
     "--database",
     "names",
     type=click.Choice(("postgresql", "mariadb", "mysql", "sqlite")),
@@ -343,7 +357,7 @@ _DATABASE: Final = click.option(
 
 
 @bench.command()
-@_DATABASE
+@_DATABASE_OPTION
 @click.option(
     "--workers", type=int, multiple=True, help="Number of threads that place orders. Repeatable. [default: 1, 8]"
 )
@@ -361,8 +375,8 @@ _DATABASE: Final = click.option(
 @click.option(
     "--provider", type=Number(0), help="Duration of a charge, in milliseconds. [default: 0; 200 with --popular]"
 )
-@_SECONDS
-@_ROUND_TRIP
+@_SECONDS_OPTION
+@_ROUND_TRIP_OPTION
 @with_output
 def orders(output: Output, names: Sequence[str], provider: float | None, *, popular: bool, **given: Any) -> None:
     """Compare orders with hand-written SQL.
@@ -375,32 +389,32 @@ def orders(output: Output, names: Sequence[str], provider: float | None, *, popu
 
     ratio: orders/s divided by plain/s. CPU us: the processor time of an order in microseconds, for all processes.
     """
-    from raftcoord.tools.bench.orders import OrderRates, orders
+    from raftcoord.tools.bench.orders import OrderRates, bench_orders
 
-    def tell(rates: OrderRates) -> None:
+    def print_progress(rates: OrderRates) -> None:
         output.progress(f"{rates.database}, {rates.case}, {rates.workers} workers: ratio {rates.ratio:.2f}")
 
     options, provider_ms = (
-        _options({"workers": (1, 8)} | _given(given)),
+        _make_options({"workers": (1, 8)} | _drop_unset(given)),
         200 * popular if provider is None else provider,
     )
-    report = orders(options, names, provider_ms, popular=popular, on_result=tell)
+    report = bench_orders(options, names, provider_ms, popular=popular, on_result=print_progress)
     output.result(report.to_json(), lambda: _orders_table(report))
 
 
 @bench.command()
-@_DATABASE
+@_DATABASE_OPTION
 @click.option(
     "--backlog",
     "backlogs",
     metavar="NUMBER",
     multiple=True,
-    callback=lambda ctx, parameter, values: tuple(_quantity(ctx, parameter, each) for each in values),
+    callback=lambda ctx, parameter, values: tuple(_parse_quantity(ctx, parameter, each) for each in values),
     help="Number of queued tasks, from 100 to 1M. Repeatable. [default: 20k, 200k]",
 )
 @click.option("--pairs", type=click.IntRange(1, 100), help="Pairs of measurements. [default: 3]")
-@_seconds("The longest duration of each measurement. [default: 2]")
-@_ROUND_TRIP
+@_seconds_option("The longest duration of each measurement. [default: 2]")
+@_ROUND_TRIP_OPTION
 @with_output
 def tasks(
     output: Output, names: Sequence[str], seconds: float | None, round_trip_ms: float | None, **given: Any
@@ -416,20 +430,20 @@ def tasks(
     start ms: the median time from a commit to the start of its task in a separate worker, without a backlog.
     in process: the same with worker=True.
     """
-    from raftcoord.tools.bench.tasks import TaskRates, tasks
+    from raftcoord.tools.bench.tasks import TaskRates, bench_tasks
 
-    def tell(rates: TaskRates) -> None:
+    def print_progress(rates: TaskRates) -> None:
         output.progress(f"{rates.database}, {rates.backlog:,} tasks: ratio {rates.ratio:.2f}")
 
-    options = _options({"seconds": seconds or 2.0, "round_trip_ms": round_trip_ms})
-    report = tasks(options, names, **_given(given), on_result=tell)
+    options = _make_options({"seconds": seconds or 2.0, "round_trip_ms": round_trip_ms})
+    report = bench_tasks(options, names, **_drop_unset(given), on_result=print_progress)
     output.result(report.to_json(), lambda: _tasks_table(report))
 
 
 @bench.command()
 @click.option("--workers", type=int, multiple=True, help="Number of concurrent buyers. Repeatable. [default: 1, 8]")
-@_SECONDS
-@_NODES
+@_SECONDS_OPTION
+@_NODES_OPTION
 @with_output
 def services(output: Output, **given: Any) -> None:
     """Compare joined services with separate commits.
@@ -444,27 +458,33 @@ def services(output: Output, **given: Any) -> None:
     ratio: joined checkouts/s divided by separate ones. CPU us: the CPU time of a checkout in microseconds, in total and
     by process type. The command needs the packages Django, gunicorn, psycopg and requests.
     """
-    from raftcoord.tools.bench.services import CheckoutRates, services
+    from raftcoord.tools.bench.services import CheckoutRates, bench_services
 
-    def tell(rates: CheckoutRates) -> None:
+    def print_progress(rates: CheckoutRates) -> None:
         output.progress(f"{rates.case}, {rates.workers} workers: ratio {rates.ratio:.2f}")
 
-    report = services(_options({"workers": (1, 8)} | _given(given)), tell)
+    report = bench_services(_make_options({"workers": (1, 8)} | _drop_unset(given)), print_progress)
     output.result(report.to_json(), lambda: _services_table(report))
 
 
 def _services_table(report: BenchReport) -> PrintedTable:
     roles = ("services", "databases", "nodes")
     drops = {"checkouts/s": 0, "ratio": 0, "of single turns": 5, "failed": 1, "p50 ms": 2, "p99 ms": 4, "CPU us": 3}
-    columns = [Column("case"), Column("workers", right=True), Column("kind"), *_figures(drops), *_cpu_columns(roles)]
+    columns = [
+        Column("case"),
+        Column("workers", right=True),
+        Column("kind"),
+        *_numeric_columns(drops),
+        *_cpu_columns(roles),
+    ]
     rows = []
     for each in report.results:
-        compared = (_ratio(each.ratio), f"{each.ratio_min:.2f} to {each.ratio_max:.2f}", str(each.failed))
+        compared = (_format_number(each.ratio), f"{each.ratio_min:.2f} to {each.ratio_max:.2f}", str(each.failed))
         for kind, rate, more in (("separate", each.separate, ("", "", "")), ("joined", each.joined, compared)):
-            latencies = (_ratio(rate.latency_ms_p50), _ratio(rate.latency_ms_p99))
+            latencies = (_format_number(rate.latency_ms_p50), _format_number(rate.latency_ms_p99))
             cpu = _cpu_cells(rate.cpu_us_per_operation, roles)
             rows.append((each.case, str(each.workers), kind, f"{rate.rate_per_s:,.1f}", *more, *latencies, *cpu))
-    return _known(columns, rows)
+    return _compact_table(columns, rows)
 
 
 def _orders_table(report: BenchReport) -> PrintedTable:
@@ -474,13 +494,26 @@ def _orders_table(report: BenchReport) -> PrintedTable:
     for each in report.results:
         ours = each.coordinated
         rates = (f"{ours.rate_per_s:,.1f}", f"{each.plain.rate_per_s:,.1f}")
-        ratios = (_ratio(each.ratio), f"{each.ratio_min:.2f} to {each.ratio_max:.2f}")
-        costs = (_ratio(ours.latency_ms_p50), _ratio(ours.latency_ms_p99), *_cpu_cells(ours.cpu_us_per_operation, ()))
+        ratios = (_format_number(each.ratio), f"{each.ratio_min:.2f} to {each.ratio_max:.2f}")
+        costs = (
+            _format_number(ours.latency_ms_p50),
+            _format_number(ours.latency_ms_p99),
+            *_cpu_cells(ours.cpu_us_per_operation, ()),
+        )
         losses = (str(each.failed), str(each.refunds))
         rows.append(
-            (each.database, each.case, str(each.workers), *rates, *ratios, *costs, *losses, _ratio(each.round_trip_ms))
+            (
+                each.database,
+                each.case,
+                str(each.workers),
+                *rates,
+                *ratios,
+                *costs,
+                *losses,
+                _format_number(each.round_trip_ms),
+            )
         )
-    return _known([Column("database"), Column("case", wrap=True), *_figures(drops)], rows)
+    return _compact_table([Column("database"), Column("case", wrap=True), *_numeric_columns(drops)], rows)
 
 
 def _tasks_table(report: BenchReport) -> PrintedTable:
@@ -488,24 +521,24 @@ def _tasks_table(report: BenchReport) -> PrintedTable:
     rows = []
     for each in report.results:
         figures = (f"{figure:,.0f}" for figure in (each.backlog, each.worker_per_s, each.plain_per_s))
-        ratios = (_ratio(each.ratio), f"{each.ratio_min:.2f} to {each.ratio_max:.2f}")
+        ratios = (_format_number(each.ratio), f"{each.ratio_min:.2f} to {each.ratio_max:.2f}")
         memory = f"{each.resident_bytes / 1e6:,.0f}" if each.resident_bytes else ""
         starts = (f"{each.other_process.ms_p50:.1f}", f"{each.same_process.ms_p50:.1f}")
-        rows.append((each.database, *figures, *ratios, memory, *starts, _ratio(each.round_trip_ms)))
-    return _known([Column("database"), *_figures(drops | {"in process": 4, "RTT ms": 1})], rows)
+        rows.append((each.database, *figures, *ratios, memory, *starts, _format_number(each.round_trip_ms)))
+    return _compact_table([Column("database"), *_numeric_columns(drops | {"in process": 4, "RTT ms": 1})], rows)
 
 
 def _outbox_table(report: BenchReport) -> PrintedTable:
     drops = {"messages": 0, "keys": 3, "relay/s": 0, "batched/s": 1, "ratio": 0, "of single pairs": 2}
-    table = PrintedTable([Column("broker"), *_figures(drops)])
+    table = PrintedTable([Column("broker"), *_numeric_columns(drops)])
     for each in report.results:
         figures = (f"{figure:,.0f}" for figure in (each.messages, each.keys, each.relay_per_s, each.batched_per_s))
-        table.add(each.broker, *figures, _ratio(each.ratio), f"{each.ratio_min:.2f} to {each.ratio_max:.2f}")
+        table.add(each.broker, *figures, _format_number(each.ratio), f"{each.ratio_min:.2f} to {each.ratio_max:.2f}")
     return table
 
 
 def _hops_table(report: BenchReport) -> PrintedTable:
-    table = PrintedTable([Column("step", wrap=True), *_figures({"p50 us": 0, "p90 us": 0})])
+    table = PrintedTable([Column("step", wrap=True), *_numeric_columns({"p50 us": 0, "p90 us": 0})])
     for hop in report.results:
         table.add(hop.what, f"{hop.us_p50:,.0f}", f"{hop.us_p90:,.0f}")
     table.add("all steps", f"{sum(hop.us_p50 for hop in report.results):,.0f}", "")
@@ -519,10 +552,10 @@ def _growth_table(report: GrowthReport) -> PrintedTable:
         sizes = (step.resident_bytes, step.resident_bytes_per_million, step.disk_bytes, step.disk_bytes_per_million)
         megabytes = (" ".join(f"{size / 1e6:,.0f}" for size in each.values()) for each in sizes)
         rows.append((f"{step.decisions:,}", f"{step.rate_per_s:,.0f}", *megabytes))
-    return _known(_figures({"decisions": 0, **drops}), rows)
+    return _compact_table(_numeric_columns({"decisions": 0, **drops}), rows)
 
 
-def _after_growth(report: GrowthReport) -> Iterator[str]:
+def _describe_recoveries(report: GrowthReport) -> Iterator[str]:
     for back, what in ((report.restart, "started again"), (report.copy, "emptied and replaced")):
         if back is not None:
             pause = f"the longest client pause was {back.longest_pause_s:.2f} s"
@@ -531,26 +564,26 @@ def _after_growth(report: GrowthReport) -> Iterator[str]:
         yield "interrupted; the benchmark's processes were stopped and its files removed"
 
 
-def _given(options: dict[str, Any]) -> dict[str, Any]:
+def _drop_unset(options: dict[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in options.items() if value not in (None, ())}
 
 
-def _options(options: dict[str, Any]) -> BenchOptions:
+def _make_options(options: dict[str, Any]) -> BenchOptions:
     from raftcoord.tools.bench.measurement import BenchOptions
 
-    return BenchOptions(**_given(options))
+    return BenchOptions(**_drop_unset(options))
 
 
-def _tell(output: Output, measured: Measured) -> None:
+def _print_measurement(output: Output, measured: Measurement) -> None:
     load = f", {measured.in_flight} in flight" if measured.in_flight else ""
     output.progress(f"{measured.what}{load}: {measured.rate_per_s:,.0f}/s")
 
 
-def _finish(report: BenchReport, output: Output) -> None:
-    output.result(report.to_json(), lambda: _table(report))
+def _print_report(report: BenchReport, output: Output) -> None:
+    output.result(report.to_json(), lambda: _measurements_table(report))
 
 
-def _table(report: BenchReport) -> PrintedTable:
+def _measurements_table(report: BenchReport) -> PrintedTable:
     roles = ("leader", "followers", "clients", "participants")
     drops = {"in flight": 0, "rate/s": 0, "p50 ms": 1, "p99 ms": 3, "max ms": 4, "CPU us": 2}
     rows = []
@@ -558,16 +591,16 @@ def _table(report: BenchReport) -> PrintedTable:
         latencies = (f"{ms:.2f}" for ms in (each.latency_ms_p50, each.latency_ms_p99, each.latency_ms_max))
         cpu = _cpu_cells(each.cpu_us_per_operation, roles)
         rows.append((each.what, str(each.in_flight or ""), f"{each.rate_per_s:,.0f}", *latencies, *cpu))
-    return _known([Column("what", wrap=True), *_figures(drops), *_cpu_columns(roles)], rows)
+    return _compact_table([Column("what", wrap=True), *_numeric_columns(drops), *_cpu_columns(roles)], rows)
 
 
-def _figures(drops: Mapping[str, int]) -> list[Column]:
+def _numeric_columns(drops: Mapping[str, int]) -> list[Column]:
     return [Column(name, drop, right=True) for name, drop in drops.items()]
 
 
 def _cpu_columns(roles: Sequence[str]) -> list[Column]:
     """Return the per-role CPU columns, which are the first to be dropped on a narrow screen."""
-    return _figures({f"{role} us": _DROPPED_FIRST + number for number, role in enumerate(roles)})
+    return _numeric_columns({f"{role} us": _HIGHEST_DROP_PRIORITY + number for number, role in enumerate(roles)})
 
 
 def _cpu_cells(cpu_us: Mapping[str, float], roles: Sequence[str]) -> list[str]:
@@ -575,22 +608,22 @@ def _cpu_cells(cpu_us: Mapping[str, float], roles: Sequence[str]) -> list[str]:
     return [f"{us:,.0f}" if us else "" for us in (sum(cpu_us.values()), *(cpu_us.get(role) for role in roles))]
 
 
-def _known(columns: Sequence[Column], rows: Sequence[Sequence[str]]) -> PrintedTable:
+def _compact_table(columns: Sequence[Column], rows: Sequence[Sequence[str]]) -> PrintedTable:
     """Build a table, omitting columns that are empty in every row."""
     known = [number for number in range(len(columns)) if any(row[number] for row in rows)]
     return table_of([columns[number] for number in known], ([row[number] for number in known] for row in rows))
 
 
-def _sentence(compared: Compared) -> str:
+def _format_comparison(compared: Comparison) -> str:
     plain, coordinated = compared.plain.rate_per_s, compared.coordinated.rate_per_s
-    without_nodes = _ratio(compared.ratio_without_nodes)
+    without_nodes = _format_number(compared.ratio_without_nodes)
     return (
         f"{compared.pair}, {compared.workers} workers: coordinated {coordinated:,.0f}/s, plain {plain:,.0f}/s, "
         f"ratio {compared.ratio:.2f}{without_nodes and f', without nodes {without_nodes}'}"
     )
 
 
-def _ratio(ratio: float) -> str:
+def _format_number(ratio: float) -> str:
     return "" if math.isnan(ratio) else f"{ratio:.2f}"
 
 
@@ -607,16 +640,22 @@ def _databases_table(report: BenchReport) -> PrintedTable:
         "p99 ms": 5,
         "CPU us": 4,
     }
-    columns = [Column("pair"), Column("workers", right=True), Column("kind"), *_figures(drops), *_cpu_columns(roles)]
+    columns = [
+        Column("pair"),
+        Column("workers", right=True),
+        Column("kind"),
+        *_numeric_columns(drops),
+        *_cpu_columns(roles),
+    ]
     rows = []
     for each in report.results:
         turns = f"{each.ratio_min:.2f} to {each.ratio_max:.2f}"
-        ratios = (_ratio(each.ratio), turns, _ratio(each.ratio_without_nodes))
+        ratios = (_format_number(each.ratio), turns, _format_number(each.ratio_without_nodes))
         for kind, rate, beside in (("plain", each.plain, ("", "", "")), ("coordinated", each.coordinated, ratios)):
             latencies = (f"{rate.latency_ms_p50:.2f}", f"{rate.latency_ms_p99:.2f}")
-            trips = (str(each.round_trips.get(kind, "")), _ratio(each.round_trip_ms))
+            trips = (str(each.round_trips.get(kind, "")), _format_number(each.round_trip_ms))
             cpu = _cpu_cells(rate.cpu_us_per_operation, roles)
             rows.append(
                 (each.pair, str(each.workers), kind, f"{rate.rate_per_s:,.0f}", *beside, *trips, *latencies, *cpu)
             )
-    return _known(columns, rows)
+    return _compact_table(columns, rows)

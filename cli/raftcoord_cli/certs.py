@@ -12,7 +12,7 @@ from raftcoord_cli.options import (
     confirm,
     connect,
     connect_async,
-    counted,
+    format_count,
     with_cluster,
     with_days,
     with_yes,
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from raftcoord.tls.authority import Authority
     from raftcoord.tls.listing import CredentialsRow
 
-_LOOK_S: Final = 3.0
+_STATUS_TIMEOUT_S: Final = 3.0
 
 
 @click.group(cls=Commands)
@@ -67,7 +67,7 @@ def init(new_authority: bool, config: Config, output: Output) -> None:
     written = "\n".join(f"  {path}" for path in issued)
     output.result(
         {"directory": str(config.tls), "issued": [str(path) for path in issued]},
-        f"issued {counted(len(issued), 'certificate')}:\n"
+        f"issued {format_count(len(issued), 'certificate')}:\n"
         f"{written}\n"
         f"{config.tls}/authority.pem can issue more certificates; keep it only on the machine where you issue them\n"
         "next: raftcoord up -d; for a program: raftcoord certs issue client:NAME"
@@ -111,11 +111,11 @@ def issue(who: tuple[str, ...], days: int, token: bool, config: Config, output: 
         issued = [authority.issue_token(each, days=days) for each in wanted]
     else:
         issued = [authority.issue(each, days=days, hosts=hosts_of(config, each)) for each in wanted]
-    told = _reloaded(config) if token or any(each.role is Role.NODE for each in wanted) else ""
+    told = _reload_local_nodes(config) if token or any(each.role is Role.NODE for each in wanted) else ""
     for node in other_members(config):
         if token or Principal(Role.NODE, node.name) in wanted:
             file = "tokens" if token else f"node.{node.name}.pem"
-            told += f"\ncopy {_directory(config) / file} into the certs folder of {node.name} on {node.peer.host}"
+            told += f"\ncopy {_certs_directory(config) / file} into the certs folder of {node.name} on {node.peer.host}"
     written = "\n".join(f"issued {path}" for path in issued)
     output.result(
         {"issued": [str(path) for path in issued]},
@@ -142,7 +142,7 @@ def renew(every: bool, days: int, config: Config, output: Output) -> None:
     from raftcoord.tls.expiry import expiring
     from raftcoord.tls.listing import held_elsewhere
 
-    directory = _directory(config)
+    directory = _certs_directory(config)
     authority = authority_of(config)
     asyncio.run(_send_revocations(config, authority))  # a restored directory may lack revocations
     issued = authority.renew(days, only_due=not every)
@@ -151,7 +151,7 @@ def renew(every: bool, days: int, config: Config, output: Output) -> None:
     due = [name for name in names if f"node:{name}" not in valid]
     lines = [f"issued {path}" for path in issued]
     if issued:
-        lines.append(f"If a file is used in another directory, copy it there{_reloaded(config)}")
+        lines.append(f"If a file is used in another directory, copy it there{_reload_local_nodes(config)}")
     lines += [f"next: raftcoord node invite {name} --renew" for name in due]
     lines += [f"{each.what}; {each.fix}" for each in expiring(directory) if each.who == "authority"]
     value = {"issued": [str(path) for path in issued], "invite": due}
@@ -185,11 +185,11 @@ def revoke(who: tuple[str, ...], older: bool, resend: bool, config: Config, outp
     theirs = ", ".join(each for each, count in counts.items() if count)
     none = ", ".join(each for each, count in counts.items() if not count)
     told = [f"there was nothing to revoke for {none}; raftcoord certs show lists who has credentials"] if none else []
-    if {*wanted} - {each.principal for name in (ISSUED, REVOKED) for each in read(_directory(config), name)}:
+    if {*wanted} - {each.principal for name in (ISSUED, REVOKED) for each in read(_certs_directory(config), name)}:
         told.append("If a later copy of this directory issued them, only `raftcoord certs rotate` invalidates them")
     if count := sum(counts.values()):
-        what = counted(count, "certificate or token", "certificates and tokens")
-        told.append(f"revoked {what} of {theirs}{_reloaded(config)}")
+        what = format_count(count, "certificate or token", "certificates and tokens")
+        told.append(f"revoked {what} of {theirs}{_reload_local_nodes(config)}")
     lacking = asyncio.run(_send_revocations(config, authority))
     told += [f"node {name} has not confirmed the revocations: {why}" for name, why in lacking.items()]
     told.append(
@@ -213,12 +213,12 @@ async def _send_revocations(config: Config, authority: Authority) -> dict[str, s
 
     try:
         async with connect_async(config, "certs") as client:
-            found = await revocations.compare(client, _directory(config))
+            found = await revocations.compare(client, _certs_directory(config))
             authority.add_revoked(found.revoked)
             lacking = await revocations.send(client, found)
     except ConfigError as error:  # this operator's certificate may be among the revoked ones
         lacking = {node.name: str(error) for node in members_of(config)}
-    here = with_data(config) if config.data_dir.parent == _directory(config).parent else []
+    here = with_data(config) if config.data_dir.parent == _certs_directory(config).parent else []
     return {name: why for name, why in lacking.items() if name not in here}
 
 
@@ -232,9 +232,9 @@ def show(config: Config, output: Output) -> int:
     from raftcoord.storage.known_members import members_of
     from raftcoord.tls.listing import held_elsewhere, listed
 
-    rows = listed(_directory(config))
-    rows += held_elsewhere(_directory(config), [node.name for node in members_of(config)])
-    output.result({"credentials": [row.to_json() for row in rows]}, lambda: _shown(rows))
+    rows = listed(_certs_directory(config))
+    rows += held_elsewhere(_certs_directory(config), [node.name for node in members_of(config)])
+    output.result({"credentials": [row.to_json() for row in rows]}, lambda: _render_credentials(rows))
     return 2 if any(row.fault for row in rows) else 0
 
 
@@ -253,7 +253,7 @@ def rotate(yes: bool, config: Config, output: Output) -> None:
     authority = authority_of(config)
     number = authority.next_step
     if number > 1:
-        silent = _must_be_ready(config, authority)
+        silent = _check_ready_to_rotate(config, authority)
         asked = (
             (f" {', '.join(silent)} did not respond; make sure that the files are installed there too.")
             if silent
@@ -266,28 +266,28 @@ def rotate(yes: bool, config: Config, output: Output) -> None:
     invited = [
         node for node in members_of(config) if f"node.{node.name}.pem" not in [each.name for each in step.written]
     ]
-    what = _STEPS[step.number - 1]
+    what = _ROTATION_STEPS[step.number - 1]
     files = "\n".join(f"  {path}" for path in step.written)
     output.result(
         {"step": step.number, "written": [str(path) for path in step.written]},
         f"step {step.number} of 3: {what}\n"
         f"{files}\n"
-        f"copy each file to the machine that uses it{_reloaded(config)}"
+        f"copy each file to the machine that uses it{_reload_local_nodes(config)}"
         + "".join(f"\nnext: raftcoord node invite {node.name} --renew" for node in invited)
         + ("" if step.number == 3 else "\nthen: raftcoord certs rotate"),
     )
 
 
-def _must_be_ready(config: Config, authority: Authority) -> list[str]:
+def _check_ready_to_rotate(config: Config, authority: Authority) -> list[str]:
     """Raise LocalProtocolError if the next rotation step would lock out a node. Return the unresponsive nodes."""
     from raftcoord.errors import LocalProtocolError
 
     with connect(config, "certs") as client:
-        told = client.nodes(timeout=_LOOK_S)
+        told = client.nodes(timeout=_STATUS_TIMEOUT_S)
     found = {
-        name: said["certificate"] for name, said in told.items() if isinstance(said, dict) and "certificate" in said
+        name: info["certificate"] for name, info in told.items() if isinstance(info, dict) and "certificate" in info
     }
-    late = [name for name, said in found.items() if not authority.is_ready(said["issuer"], said["authorities"])]
+    late = [name for name, info in found.items() if not authority.is_ready(info["issuer"], info["authorities"])]
     if late:
         files = ", ".join(f"node.{name}.pem" for name in late)
         raise LocalProtocolError(
@@ -298,14 +298,14 @@ def _must_be_ready(config: Config, authority: Authority) -> list[str]:
     return [name for name in told if name not in found]
 
 
-_STEPS: Final = (
+_ROTATION_STEPS: Final = (
     "these files now trust both the old and the new authority",
     "these certificates were reissued by the new authority",
     "these files trust only the new authority; delete the old one",
 )
 
 
-def _reloaded(config: Config) -> str:
+def _reload_local_nodes(config: Config) -> str:
     """Make the local nodes reload their certificates, and return a message that lists them."""
     from raftcoord.processes.local_cluster import LocalCluster
 
@@ -313,7 +313,7 @@ def _reloaded(config: Config) -> str:
     return f"\nreloaded by the nodes on this machine: {', '.join(names)}" if names else ""
 
 
-def _directory(config: Config) -> Path:
+def _certs_directory(config: Config) -> Path:
     from raftcoord.errors import ConfigError
 
     if config.tls is None:
@@ -323,7 +323,7 @@ def _directory(config: Config) -> Path:
     return config.tls
 
 
-def _shown(rows: list[CredentialsRow]) -> Group:
+def _render_credentials(rows: list[CredentialsRow]) -> Group:
     from rich.console import Group
 
     table = PrintedTable([Column("who"), Column("valid until"), Column("file"), Column("", wrap=True)])

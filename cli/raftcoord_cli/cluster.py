@@ -10,18 +10,18 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from raftcoord_cli.errors import INTERRUPTED, UNAVAILABLE
-from raftcoord_cli.options import FILE, Number, Output, connect_async, console, counted, with_cluster, with_output
-from raftcoord_cli.reports import reading
+from raftcoord_cli.options import FILE, Number, Output, connect_async, console, format_count, with_cluster, with_output
+from raftcoord_cli.reports import make_loading_reporter
 
 if TYPE_CHECKING:
     from raftcoord.config import Config
     from raftcoord.processes.local_cluster import LocalCluster
-    from raftcoord_cli.view import View
+    from raftcoord_cli.view import ClusterView
 
 _RESOLVER: Final = "resolver"
-_LOOK_S: Final = 0.2
+_POLL_INTERVAL_S: Final = 0.2
 
-_VOTING_S: Final = 2.0
+_VOTER_TIMEOUT_S: Final = 2.0
 """How long to wait for a started node to become a voter before reporting it as missing."""
 
 _COLOURS: Final = ("cyan", "yellow", "green", "magenta", "blue", "bright_cyan", "bright_yellow")
@@ -52,9 +52,9 @@ _COLOURS: Final = ("cyan", "yellow", "green", "magenta", "blue", "bright_cyan", 
 @with_output
 def init(nodes: str, name: str, http: bool, force: bool, path: Path, output: Output) -> None:
     """Write a cluster.yaml for local nodes on free ports. Nothing is started."""
-    from raftcoord_cli.cluster_file import write_new
+    from raftcoord_cli.cluster_file import write_new_config
 
-    config = write_new(path, int(nodes), name, http=http, force=force)
+    config = write_new_config(path, int(nodes), name, http=http, force=force)
     members = [{"name": node.name, "peer": str(node.peer), "client": str(node.client)} for node in config.nodes]
     file = "" if path == Path("cluster.yaml") else f" -c {path}"
     output.result(
@@ -91,31 +91,31 @@ def up(detach: bool, tls: bool, restart: bool, config: Config, output: Output) -
         raise click.UsageError("pass either --detach or --restart, not both")
     check_access(config.data_dir)
     if tls:
-        config = _secured(config, output)
+        config = _enable_tls(config, output)
     cluster = LocalCluster(config)
     for resource in config.resources:
         resource.url()  # fails if a variable is not set, before anything is started
     names = [str(node.name) for node in local_nodes(config)]
-    logs = [_Log(name, cluster.log_path(name)) for name in names]
+    logs = [_LogTail(name, cluster.log_path(name)) for name in names]
     if config.resources:
-        logs.append(_Log(_RESOLVER, cluster.resolver.log_path))
+        logs.append(_LogTail(_RESOLVER, cluster.resolver.log_path))
     output.progress(f"starting the nodes of {config.path}: {', '.join(names)}")
     assert config.path is not None
     with locked_directory(config.path.parent) if restart else nullcontext():  # at boot, programs start them too
-        started = cluster.start_all(on_reading=reading(output))
+        started = cluster.start_all(on_reading=make_loading_reporter(output))
         try:
             resolver_started = cluster.start_resolver()
         except BaseException as error:  # including Ctrl-C
             stopped = cluster.stop_nodes(started)
             if isinstance(error, KeyboardInterrupt):
-                error.add_note(_ended(stopped))
+                error.add_note(_format_stopped(stopped))
             raise
     if restart:
         _supervise(config.path, logs, output)
         return 0
     if detach:
         try:
-            _report(config, cluster, started, output)
+            _report_startup(config, cluster, started, output)
         except KeyboardInterrupt as interrupt:
             interrupt.add_note("the nodes keep running; raftcoord down stops them")
             raise
@@ -125,7 +125,7 @@ def up(detach: bool, tls: bool, restart: bool, config: Config, output: Output) -
     ending = [*([_RESOLVER] if resolver_started else []), *started]
     output.progress(f"{stays}Ctrl-C stops {', '.join(ending) or 'only this view'}")
     try:
-        asyncio.run(_Foreground(config, cluster, logs, output).watch())
+        asyncio.run(_ForegroundMonitor(config, cluster, logs, output).watch())
     except KeyboardInterrupt:
         return INTERRUPTED
     finally:
@@ -133,7 +133,7 @@ def up(detach: bool, tls: bool, restart: bool, config: Config, output: Output) -
             cluster.resolver.keep_stopped()
         stopped = [_RESOLVER] if resolver_started and cluster.resolver.stop() else []
         stopped += cluster.stop_nodes(started)
-        output.line({"stopped": stopped}, _ended(stopped))
+        output.line({"stopped": stopped}, _format_stopped(stopped))
     return 0
 
 
@@ -174,15 +174,15 @@ def status(config: Config, output: Output) -> int:
 
     from raftcoord.client.members import remember_answers
     from raftcoord.tls.expiry import expiring
-    from raftcoord_cli.view import look
+    from raftcoord_cli.view import fetch_view
 
-    async def ask() -> View:
+    async def query_nodes() -> ClusterView:
         async with connect_async(config, "status") as client:
-            return await look(client, config)
+            return await fetch_view(client, config)
 
-    view = replace(asyncio.run(ask()), expiring=expiring(config.tls))
+    view = replace(asyncio.run(query_nodes()), expiring=expiring(config.tls))
     remember_answers(config, view.answers)
-    output.result(view.to_json(), view.shown)
+    output.result(view.to_json(), view.render)
     return 0 if view.leader else UNAVAILABLE
 
 
@@ -206,7 +206,7 @@ def top(every: float, count: int | None, config: Config, output: Output) -> None
     asyncio.run(show_live(config, every, count) if is_live else print_views(config, every, count or 1, output))
 
 
-def _supervise(path: Path, logs: list[_Log], output: Output) -> None:
+def _supervise(path: Path, logs: list[_LogTail], output: Output) -> None:
     """Show the logs and restart dead processes until Ctrl-C or SIGTERM, whichever program has started them."""
     from raftcoord._internal.env import monotonic
     from raftcoord.config import Config
@@ -222,10 +222,10 @@ def _supervise(path: Path, logs: list[_Log], output: Output) -> None:
             for line in log.new_lines():
                 output.line({"node": log.node, "line": line}, f"{log.node:>8} | {line}")
     stopped = LocalCluster(Config.load(path)).stop_all()
-    output.line({"stopped": stopped}, _ended(stopped))
+    output.line({"stopped": stopped}, _format_stopped(stopped))
 
 
-def _secured(config: Config, output: Output) -> Config:
+def _enable_tls(config: Config, output: Output) -> Config:
     """Enable TLS, issue any missing certificates, and return the updated configuration."""
     from raftcoord.processes.certificates import is_authority_elsewhere, prepare, with_tls
     from raftcoord.processes.local_cluster import LocalCluster
@@ -234,44 +234,44 @@ def _secured(config: Config, output: Output) -> Config:
     config = with_tls(config)
     assert config.tls is not None
     if not is_authority_elsewhere(config) and (issued := prepare(config)):
-        output.progress(f"issued {counted(len(issued), 'certificate')} in {config.tls}")
+        output.progress(f"issued {format_count(len(issued), 'certificate')} in {config.tls}")
         LocalCluster(config).reload()  # nodes that are already running
     if late := [row.who for row in listed(config.tls) if row.fault or row.is_late]:
         output.progress(f"invalid, or expiring soon: {', '.join(late)}; run raftcoord certs show for details")
     return config
 
 
-def _ended(stopped: list[str]) -> str:
+def _format_stopped(stopped: list[str]) -> str:
     return f"stopped: {', '.join(stopped)}" if stopped else "nothing was stopped"
 
 
-def _report(config: Config, cluster: LocalCluster, started: list[str], output: Output) -> None:
+def _report_startup(config: Config, cluster: LocalCluster, started: list[str], output: Output) -> None:
     import asyncio
 
     from raftcoord.api.leader import Leader, not_voting
     from raftcoord.storage.known_members import local_nodes
-    from raftcoord_cli.view import View, ended, wait_for_leader
+    from raftcoord_cli.view import ClusterView, stopped_nodes, wait_for_leader
 
-    async def lead() -> tuple[Leader, View]:
+    async def wait_for_voters() -> tuple[Leader, ClusterView]:
         async with connect_async(config, "up") as client:
             leader = await wait_for_leader(client, config, cluster)
-            until = asyncio.get_running_loop().time() + _VOTING_S
+            until = asyncio.get_running_loop().time() + _VOTER_TIMEOUT_S
             while True:
-                view = View(config.cluster, await client.nodes())
+                view = ClusterView(config.cluster, await client.nodes())
                 if not_voting(view.answers).keys().isdisjoint(started) or asyncio.get_running_loop().time() >= until:
                     return leader, view
-                await asyncio.sleep(_LOOK_S)
+                await asyncio.sleep(_POLL_INTERVAL_S)
 
-    leader, view = asyncio.run(lead())
+    leader, view = asyncio.run(wait_for_voters())
     pids = {node.name: cluster.pid(node.name) for node in local_nodes(config)}
     value = {"cluster": config.cluster, "started": started, "leader": leader.name, "term": leader.term, "pids": pids}
     watched = ", ".join(resource.name for resource in config.resources)
     if watched:
         value["resolver"] = cluster.resolver.pid
     already = "" if len(started) == len(pids) else f" ({len(pids) - len(started)} ran already)"
-    value["missing"] = missing = view.missing(ended(config, cluster))
+    value["missing"] = missing = view.explain_non_voters(stopped_nodes(config, cluster))
     count = len(view.answers)
-    voting = f"{count - len(missing)} of {count} nodes vote" if missing else counted(count, "node")
+    voting = f"{count - len(missing)} of {count} nodes vote" if missing else format_count(count, "node")
     scheme = "https" if config.tls else "http"
     page = next((f"{scheme}://{node.http}/" for node in config.nodes if node.http and node.name not in missing), None)
     if page:
@@ -285,7 +285,7 @@ def _report(config: Config, cluster: LocalCluster, started: list[str], output: O
     )
 
 
-class _Log:
+class _LogTail:
     """Tails a node's log file."""
 
     def __init__(self, node: str, path: Path) -> None:
@@ -295,10 +295,10 @@ class _Log:
         self.new_lines = Follow(path).new_lines
 
 
-class _Foreground:
+class _ForegroundMonitor:
     """Prints logs, node exits and leader changes until all nodes have exited or the user interrupts."""
 
-    def __init__(self, config: Config, cluster: LocalCluster, logs: list[_Log], output: Output) -> None:
+    def __init__(self, config: Config, cluster: LocalCluster, logs: list[_LogTail], output: Output) -> None:
         self._config = config
         self._cluster = cluster
         self._logs = logs
@@ -324,39 +324,39 @@ class _Foreground:
 
         from raftcoord.api.leader import Leader
         from raftcoord.errors import RaftcoordError
-        from raftcoord_cli.view import View
+        from raftcoord_cli.view import ClusterView
 
         leader: Leader | None = None
         async with connect_async(self._config, "up") as client:
             while True:
                 self._show_logs()
-                self._show_ends()
+                self._show_exits()
                 if not any(self._running.values()):
                     raise RaftcoordError("all nodes have exited; check their logs: raftcoord node logs NAME")
-                now = View(self._config.cluster, await client.nodes(timeout=1.0)).leader
+                now = ClusterView(self._config.cluster, await client.nodes(timeout=1.0)).leader
                 if now is not None and now != leader:
                     leader = now
-                    self._line("cluster", f"{leader.name} leads in term {leader.term}", "white")
-                await asyncio.sleep(_LOOK_S)
+                    self._print_line("cluster", f"{leader.name} leads in term {leader.term}", "white")
+                await asyncio.sleep(_POLL_INTERVAL_S)
 
     def _show_logs(self) -> None:
         for log in self._logs:
             for line in log.new_lines():
-                self._line(log.node, line, self._colours.get(log.node, "white"))
+                self._print_line(log.node, line, self._colours.get(log.node, "white"))
 
-    def _show_ends(self) -> None:
+    def _show_exits(self) -> None:
         for name, was_running in self._running.items():
             runs = self._cluster.pid(name) is not None
             if runs != was_running:
                 self._running[name] = runs
-                self._line(
+                self._print_line(
                     name, "is running again" if runs else f"has exited; restart it: raftcoord node start {name}", "red"
                 )
 
         if self._resolver_runs and self._cluster.resolver.pid is None:
             self._resolver_runs = False
-            self._line(_RESOLVER, "has exited; restart it: raftcoord up, or raftcoord resolver run", "red")
+            self._print_line(_RESOLVER, "has exited; restart it: raftcoord up, or raftcoord resolver run", "red")
 
-    def _line(self, who: str, text: str, colour: str) -> None:
+    def _print_line(self, who: str, text: str, colour: str) -> None:
         styled = click.style(f"{who:>8}", fg=colour)
         self._output.line({"node": who, "line": text}, f"{styled} | {text}")

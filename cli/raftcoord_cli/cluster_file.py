@@ -18,7 +18,7 @@ from raftcoord.processes.ports import free_ports
 from raftcoord.storage.started import list_path
 from raftcoord.types import checked_name
 
-NAME: Final = "demo"
+DEFAULT_CLUSTER_NAME: Final = "demo"
 """The cluster name to use if the directory name is not a valid one."""
 
 _TEMPLATE: Final = """\
@@ -63,7 +63,7 @@ allow_remote: false
 #  - {{name: orders, url: "mariadb://app:${{MY_PASSWORD}}@127.0.0.1:3306/shop"}}
 """
 
-_NUMBERS: Final = {
+_NODE_COUNT_PHRASES: Final = {
     1: "one raftcoord node",
     3: "three raftcoord nodes",
     5: "five raftcoord nodes",
@@ -71,26 +71,26 @@ _NUMBERS: Final = {
 }
 
 
-def commented(cluster: str, addresses: Iterable[Sequence[Address]]) -> str:
+def render_config(cluster: str, addresses: Iterable[Sequence[Address]]) -> str:
     """Render cluster.yaml for nodes n1, n2, ..., given each node's peer, client and optional HTTP address."""
     nodes = [
         f"  - name: n{number}\n"
         + "".join(f"    {kind}: {address}\n" for kind, address in zip(("peer", "client", "http"), places, strict=False))
         for number, places in enumerate(addresses, 1)
     ]
-    return _TEMPLATE.format(cluster=cluster, number=_NUMBERS[len(nodes)], nodes="".join(nodes))
+    return _TEMPLATE.format(cluster=cluster, number=_NODE_COUNT_PHRASES[len(nodes)], nodes="".join(nodes))
 
 
-def write_new(path: Path, nodes: int, cluster: str = "", *, http: bool = False, force: bool = False) -> Config:
+def write_new_config(path: Path, nodes: int, cluster: str = "", *, http: bool = False, force: bool = False) -> Config:
     """Write a configuration for ``nodes`` nodes on free loopback ports, and return it.
 
     The cluster name defaults to the directory name. Raises LocalProtocolError for an invalid name, and ConfigError if
     ``path`` is not writable, or exists and ``force`` is not set.
     """
-    name = checked_name(cluster, "cluster") if cluster else _name_of(path.absolute().parent)
+    name = checked_name(cluster, "cluster") if cluster else _default_name(path.absolute().parent)
     kinds = 3 if http else 2
     free = [Address("127.0.0.1", port) for port in free_ports(kinds * nodes)]
-    text = commented(name, [free[first : first + kinds] for first in range(0, len(free), kinds)])
+    text = render_config(name, [free[first : first + kinds] for first in range(0, len(free), kinds)])
     config = Config.parse(text, path)
     try:
         if not force and os.path.lexists(path):
@@ -106,8 +106,8 @@ def write_new(path: Path, nodes: int, cluster: str = "", *, http: bool = False, 
     return config
 
 
-def _name_of(directory: Path) -> str:
+def _default_name(directory: Path) -> str:
     try:
         return checked_name(directory.name, "cluster")
     except LocalProtocolError:
-        return NAME
+        return DEFAULT_CLUSTER_NAME

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from raftcoord_cli.errors import BROKEN, UNAVAILABLE, USAGE
-from raftcoord_cli.options import Commands, Output, connect, counted, when, with_cluster, with_who, with_why
+from raftcoord_cli.options import Commands, Output, connect, format_count, format_time, with_cluster, with_who, with_why
 from raftcoord_cli.tables import Column, PrintedTable, table_of
 
 if TYPE_CHECKING:
@@ -21,10 +21,10 @@ if TYPE_CHECKING:
     from raftcoord.config import Config
 
 _STYLES: Final = {"OK": "green", "NOTE": "cyan", "WARNING": "yellow", "ERROR": "bold red"}
-SENTENCE = "what was forgotten stays forgotten"
+CONFIRMATION_PHRASE = "what was forgotten stays forgotten"
 
 
-def _files(ctx: click.Context, parameter: click.Parameter, given: tuple[str, ...]) -> dict[str, Path]:
+def _parse_participant_files(ctx: click.Context, parameter: click.Parameter, given: tuple[str, ...]) -> dict[str, Path]:
     found = {}
     for each in given:
         name, separator, file = each.partition("=")
@@ -43,7 +43,7 @@ def _files(ctx: click.Context, parameter: click.Parameter, given: tuple[str, ...
     "files",
     multiple=True,
     metavar="NAME=FILE",
-    callback=_files,
+    callback=_parse_participant_files,
     help="The file of a local SQLite participant to audit. Requires --audit. Repeatable.",
 )
 @click.option(
@@ -74,23 +74,23 @@ def doctor(audit: bool, strict: bool, files: dict[str, Path], config: Config, ou
             "--strict cannot be combined with --audit, because an audit does not run the health checks"
         )
     if audit:
-        return _audited(config, files, output)
+        return _run_audit(config, files, output)
     if files:
         raise click.UsageError("--participant goes with --audit")
     from raftcoord.admin.doctor.findings import DAMAGE, LEADER, REACHABLE, Severity
     from raftcoord.admin.doctor.nodes import as_strict
     from raftcoord.admin.doctor.runner import examine
 
-    def tell(text: str) -> None:
+    def print_line(text: str) -> None:
         if not output.as_json:
             click.echo(text, err=True)
 
-    report = examine(config, tell)
+    report = examine(config, print_line)
     if strict:
         report = report._replace(rows=[as_strict(row) for row in report.rows])
     found = {verdict.name.lower(): report.count(verdict) for verdict in Severity}
     rows = [row.to_json() for rows in report.by_subject().values() for row in rows]
-    output.result({"cluster": config.cluster, "rows": rows, "counted": found}, lambda: _shown(report))
+    output.result({"cluster": config.cluster, "rows": rows, "counted": found}, lambda: _render_report(report))
     if report.fails(DAMAGE):
         return BROKEN
     if report.fails(REACHABLE, LEADER):
@@ -127,7 +127,10 @@ def horizon() -> None:
     help=("The latest time that a client's clock showed while it was ahead, such as 2026-01-31T12:00:00+0000."),
 )
 @click.option(
-    "--say", metavar="SENTENCE", default="", help=f"Confirm that you accept the consequences by passing '{SENTENCE}'."
+    "--say",
+    metavar="SENTENCE",
+    default="",
+    help=f"Confirm that you accept the consequences by passing '{CONFIRMATION_PHRASE}'.",
 )
 @with_why
 @with_cluster
@@ -142,28 +145,29 @@ def lower(who: str, after: object, say: str, why: str, config: Config, output: O
     """
     from datetime import datetime
 
-    if say != SENTENCE:
+    if say != CONFIRMATION_PHRASE:
         raise click.UsageError(
             "this command permanently blocks every txid that was created so far or is created in the next six "
             "minutes. It does not restore forgotten outcomes. If a client's clock was ahead, set --after to the "
             "latest time that the clock showed; otherwise, that client's transactions could run twice. To confirm, "
-            f"add: --say '{SENTENCE}'"
+            f"add: --say '{CONFIRMATION_PHRASE}'"
         )
     after_ms = int(after.timestamp() * 1000) if isinstance(after, datetime) else 0
     with connect(config, "horizon") as client:
         found = client.lower_horizon(who, after_ms=after_ms, why=why)
     output.result(
         found,
-        f"the horizon was lowered from {when(found['was_ms'])} to {when(found['horizon_ms'])}; new txids are "
+        f"the horizon was lowered from {format_time(found['was_ms'])} to {format_time(found['horizon_ms'])}; "
+        "new txids are "
         "refused until then",
     )
 
 
-def _audited(config: Config, files: dict[str, Path], output: Output) -> int:
+def _run_audit(config: Config, files: dict[str, Path], output: Output) -> int:
     """Run the audit, print its findings and a summary, and return the exit code."""
     from raftcoord.admin.doctor import audit
 
-    def tell(found: audit.AuditFinding) -> None:
+    def print_line(found: audit.AuditFinding) -> None:
         text = (
             f"{found.txid} {found.branch}: {found.shown}; the ledger records: {found.ledger}\n"
             f"    to fix it: {found.fix}"
@@ -176,13 +180,13 @@ def _audited(config: Config, files: dict[str, Path], output: Output) -> int:
             "or set RAFTCOORD_RESOURCES",
             err=True,
         )
-    report = audit.audit(config, files, tell)
+    report = audit.audit(config, files, print_line)
     for name, why in report.unheard.items():
         output.progress(f"{name} was not compared: {why}")
     output.line(
         asdict(report),
-        f"{counted(report.contradictions, 'contradiction')}; "
-        f"{counted(report.agree, 'branch agrees', 'branches agree')}, {report.lost} wait for an operator, "
+        f"{format_count(report.contradictions, 'contradiction')}; "
+        f"{format_count(report.agree, 'branch agrees', 'branches agree')}, {report.lost} wait for an operator, "
         f"{report.unknown} are no longer known on one side",
     )
     if report.contradictions:
@@ -190,7 +194,7 @@ def _audited(config: Config, files: dict[str, Path], output: Output) -> int:
     return UNAVAILABLE if report.unheard else USAGE if report.lost else 0
 
 
-def _shown(report: DoctorReport) -> Group:
+def _render_report(report: DoctorReport) -> Group:
     from rich.console import Group
     from rich.text import Text
 
@@ -199,19 +203,19 @@ def _shown(report: DoctorReport) -> Group:
 
     parts: list[Text | Table] = []
     for subject, rows in report.by_subject().items():
-        parts += [Text(subject, style="bold"), _table(rows)]
+        parts += [Text(subject, style="bold"), _checks_table(rows)]
     found = {verdict.name: report.count(verdict) for verdict in Severity}
     check(
         sum(found.values()) == len(report.rows),
         f"the number of checks, {len(report.rows)}, does not match the counts {found}",
     )
-    counts = (counted(count, name.lower(), "ok" if name == "OK" else "") for name, count in found.items())
+    counts = (format_count(count, name.lower(), "ok" if name == "OK" else "") for name, count in found.items())
     last = f"{len(report.rows)} checks: {', '.join(counts)}"
     style = next(name for name in ("ERROR", "WARNING", "OK") if found[name] or name == "OK")
     return Group(*parts, Text(last, style=_STYLES[style]))
 
 
-def _table(rows: list[Row]) -> Table:
+def _checks_table(rows: list[Row]) -> Table:
     from rich.table import Table
     from rich.text import Text
 
@@ -231,4 +235,4 @@ def _audit_log_table(rows: list[ActRow]) -> PrintedTable | str:
     if not rows:
         return "the audit log is empty"
     columns = [Column("when"), Column("who"), Column("what", wrap=True), Column("why", wrap=True)]
-    return table_of(columns, ((when(row.at_ms), row.who or "?", row.what, row.why) for row in rows))
+    return table_of(columns, ((format_time(row.at_ms), row.who or "?", row.what, row.why) for row in rows))

@@ -19,18 +19,18 @@ if TYPE_CHECKING:
     from raftcoord.tools.demos.interactive import InteractiveDemo
     from raftcoord.tools.drills.series import SeriesRow
 
-_SEED: Final = click.option("--seed", type=int, help="Random seed for orders and faults. [default: 1]")
-_NODES: Final = click.option(
+_SEED_OPTION: Final = click.option("--seed", type=int, help="Random seed for orders and faults. [default: 1]")
+_NODES_OPTION: Final = click.option(
     "--nodes",
     type=int,
     help="Number of nodes: 3, 5 or 7. The drill databases-crash-matrix also accepts 1. [default: 3]",
 )
-_KEEP: Final = click.option("--keep", is_flag=True, help="Keep the files and logs even if every check passed.")
-_REPORTS: Final = (
+_KEEP_OPTION: Final = click.option("--keep", is_flag=True, help="Keep the files and logs even if every check passed.")
+_REPORT_OPTIONS: Final = (
     click.option("--report", type=FILE, help="Write a report with plots to this HTML file."),
     click.option("--junit", type=FILE, help="Write the verdicts to this file as JUnit XML, for a build server."),
 )
-_FAULTS: Final = (
+_FAULT_OPTIONS: Final = (
     click.option(
         "--duration", "--seconds", "duration_s", type=Number(1), help="Seconds of fault injection. [default: 15]"
     ),
@@ -39,7 +39,7 @@ _FAULTS: Final = (
     ),
     click.option("--rate", type=Number(0, min_open=True), help="Orders per second. [default: 200]"),
 )
-_STAGING: Final = (
+_CLUSTER_OPTIONS: Final = (
     click.option(
         "--cluster", type=FILE, help="The cluster.yaml of a running cluster to use instead of a temporary one."
     ),
@@ -52,7 +52,7 @@ _STAGING: Final = (
         "replaced with the node's name and host. Requires --cluster. Repeatable.",
     ),
 )
-_TRANSFERS: Final = (
+_TRANSFER_OPTIONS: Final = (
     click.option("--transfers", type=click.IntRange(1), help="Number of orders to pay. [default: 2000]"),
     click.option("--workers", type=click.IntRange(1), help="Number of concurrent programs. [default: 8]"),
     click.option(
@@ -61,7 +61,7 @@ _TRANSFERS: Final = (
         help="A CSV or TSV file of payment orders, repeated as needed. By default, orders are generated.",
     ),
 )
-_CRASHES: Final = (
+_CRASH_OPTIONS: Final = (
     click.option(
         "--pair",
         "pairs",
@@ -91,10 +91,10 @@ _CRASHES: Final = (
         help="Number of concurrent programs, each with its own databases. [default: 3]",
     ),
 )
-_MYSQL: Final = click.option(
+_MYSQL_OPTION: Final = click.option(
     "--mysql", is_flag=True, help="Use MySQL instead of MariaDB, and kill the MySQL server too."
 )
-_NAMED: Final = "raftcoord.drills"
+_DRILLS_META_KEY: Final = "raftcoord.drills"
 
 
 @click.command()
@@ -130,7 +130,7 @@ def demo(output: Output, databases: bool, hold: bool, tls: bool, **given: Any) -
     All processes and files are removed at the end. Exit code 0: every promise held; 6: one was broken.
     """
     from raftcoord.tools.demos.demo import DemoOptions, run_databases_demo, run_demo
-    from raftcoord.tools.demos.interactive import hold_demo
+    from raftcoord.tools.demos.interactive import run_interactive_demo
 
     if hold and (databases or any(given[name] is not None for name in ("orders", "count", "in_flight"))):
         raise click.UsageError(
@@ -141,24 +141,24 @@ def demo(output: Output, databases: bool, hold: bool, tls: bool, **given: Any) -
     )
     with EventPrinter(output) as printer:
         if hold:
-            report = hold_demo(options, lambda held: _show_held(held, output, printer), printer)
+            report = run_interactive_demo(options, lambda held: _print_dashboard_url(held, output, printer), printer)
         else:
             report = (run_databases_demo if databases else run_demo)(options, printer)
     return show_report(report, output)
 
 
-class _Run(click.Command):
+class _DrillRunCommand(click.Command):
     """A command whose --help describes only the drills named on the command line, and their options."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Record the named drills first, because --help exits before click parses the arguments."""
         from raftcoord.tools.drills.catalog import DRILLS
 
-        ctx.meta[_NAMED] = [DRILLS[each] for each in args if each in DRILLS]
+        ctx.meta[_DRILLS_META_KEY] = [DRILLS[each] for each in args if each in DRILLS]
         return super().parse_args(ctx, args)
 
     def format_help_text(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        named = ctx.meta.get(_NAMED)
+        named = ctx.meta.get(_DRILLS_META_KEY)
         if not named:
             super().format_help_text(ctx, formatter)
             return
@@ -170,7 +170,7 @@ class _Run(click.Command):
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         from raftcoord.tools.drills.options import FLAGS
 
-        named = ctx.meta.get(_NAMED)
+        named = ctx.meta.get(_DRILLS_META_KEY)
         taken = {option for each in named for option in each.takes} if named else set(FLAGS)
         records = [
             record
@@ -206,18 +206,28 @@ def ls(output: Output) -> None:
     output.result({"drills": drills}, "\n".join(f"{each['name']:<{width}}  {each['summary']}" for each in drills))
 
 
-def _complete(ctx: click.Context, parameter: click.Parameter, incomplete: str) -> list[str]:
+def _complete_drill(ctx: click.Context, parameter: click.Parameter, incomplete: str) -> list[str]:
     from raftcoord.tools.drills.catalog import DRILLS
-    from raftcoord.tools.drills.series import ALL
+    from raftcoord.tools.drills.series import ALL_DRILLS
 
-    return [name for name in (*DRILLS, ALL) if name.startswith(incomplete)]
+    return [name for name in (*DRILLS, ALL_DRILLS) if name.startswith(incomplete)]
 
 
-@drill.command(cls=_Run)
-@click.argument("names", nargs=-1, metavar="[NAMES]", shell_complete=_complete)
+@drill.command(cls=_DrillRunCommand)
+@click.argument("names", nargs=-1, metavar="[NAMES]", shell_complete=_complete_drill)
 @click.option("--file", "files", multiple=True, type=FILE, help="A YAML file that defines a custom drill. Repeatable.")
 @click.option("--dry-run", is_flag=True, help="Validate the options and show the plan without running it.")
-@with_options(*_FAULTS, *_STAGING, *_TRANSFERS, *_CRASHES, _MYSQL, _SEED, _NODES, _KEEP, *_REPORTS)
+@with_options(
+    *_FAULT_OPTIONS,
+    *_CLUSTER_OPTIONS,
+    *_TRANSFER_OPTIONS,
+    *_CRASH_OPTIONS,
+    _MYSQL_OPTION,
+    _SEED_OPTION,
+    _NODES_OPTION,
+    _KEEP_OPTION,
+    *_REPORT_OPTIONS,
+)
 @with_output
 def run(names: tuple[str, ...], files: tuple[Path, ...], dry_run: bool, output: Output, **given: Any) -> int:
     """Run drills on temporary clusters, or on the running cluster of --cluster.
@@ -258,7 +268,7 @@ def databases() -> None:
 
 
 @databases.command()
-@with_options(*_CRASHES, _MYSQL, _NODES, _KEEP, *_REPORTS)
+@with_options(*_CRASH_OPTIONS, _MYSQL_OPTION, _NODES_OPTION, _KEEP_OPTION, *_REPORT_OPTIONS)
 @with_output
 def crashes(output: Output, **given: Any) -> int:
     """Kill a program, or a database server, at every point of a transaction.
@@ -270,7 +280,7 @@ def crashes(output: Output, **given: Any) -> int:
 
 
 @databases.command()
-@with_options(*_TRANSFERS, _MYSQL, _SEED, _NODES, _KEEP, *_REPORTS)
+@with_options(*_TRANSFER_OPTIONS, _MYSQL_OPTION, _SEED_OPTION, _NODES_OPTION, _KEEP_OPTION, *_REPORT_OPTIONS)
 @with_output
 def transfers(output: Output, **given: Any) -> int:
     """Pay orders between databases while programs, nodes and the resolver are killed.
@@ -291,22 +301,22 @@ def _run(
     from raftcoord.tools.drills.report_files import ReportFile
 
     written = [
-        (given.pop("report", None), html_report.page),
-        (given.pop("junit", None), lambda ran: report_files.junit(ran.to_json())),
+        (given.pop("report", None), html_report.render_page),
+        (given.pop("junit", None), lambda ran: report_files.render_junit(ran.to_json())),
     ]
     options = DrillOptions(**{name: value for name, value in given.items() if value not in (None, ())})
-    plan = series.planned(names, options, map(load, own))
-    single = len(plan.drills) == 1 and series.ALL not in names
+    plan = series.plan_series(names, options, map(load, own))
+    single = len(plan.drills) == 1 and series.ALL_DRILLS not in names
     with contextlib.ExitStack() as stack:
-        files = [(stack.enter_context(ReportFile(path)), made_of) for path, made_of in written if path is not None]
+        files = [(stack.enter_context(ReportFile(path)), render) for path, render in written if path is not None]
         if dry_run:
             return show_plan(plan, output)
         with EventPrinter(output) as printer:
             ran = series.run(plan, printer, lambda report: None if single else output.progress(report_text(report)))
         if not (single and ran.error):
             code = show_report(ran.reports[0], output) if single else show_series(ran, output)
-        for file, made_of in files:
-            file.write(made_of(ran))
+        for file, render in files:
+            file.write(render(ran))
     if single and ran.error:
         raise ran.error
     return code
@@ -328,17 +338,17 @@ def report(files: tuple[Path, ...], page: Path | None, junit: Path | None, outpu
     from raftcoord.tools.drills import report_text as words
     from raftcoord.tools.drills.report_files import ReportFile
 
-    results = report_files.joined(files)
-    for path, made_of in ((page, report_files.page), (junit, report_files.junit)):
+    results = report_files.merge_reports(files)
+    for path, render in ((page, report_files.render_page), (junit, report_files.render_junit)):
         if path is not None:
             with ReportFile(path) as file:
-                file.write(made_of(results))
-    output.result(results, lambda: _joined_table(report_files.rows(results)))
-    output.progress(f"\n{words.counted(results)}")
-    return _joined_code(results["drills"])
+                file.write(render(results))
+    output.result(results, lambda: _merged_table(report_files.summary_rows(results)))
+    output.progress(f"\n{words.format_verdict_counts(results)}")
+    return _merged_exit_code(results["drills"])
 
 
-def _joined_code(runs: list[dict[str, Any]]) -> int:
+def _merged_exit_code(runs: list[dict[str, Any]]) -> int:
     if any(run["held"] is False for run in runs):
         return BROKEN
     if any(run["verdict"].startswith("INTERRUPTED") for run in runs):
@@ -346,16 +356,16 @@ def _joined_code(runs: list[dict[str, Any]]) -> int:
     return int(any(run["held"] is None for run in runs))
 
 
-def _joined_table(rows: Iterable[tuple[str, SeriesRow]]) -> PrintedTable:
+def _merged_table(rows: Iterable[tuple[str, SeriesRow]]) -> PrintedTable:
     return table_of([Column("file", wrap=True), *DRILL_COLUMNS], ((file, *row) for file, row in rows))
 
 
-def _show_held(held: InteractiveDemo, output: Output, printer: EventPrinter) -> None:
+def _print_dashboard_url(held: InteractiveDemo, output: Output, printer: EventPrinter) -> None:
     """Print the dashboard URL. In JSON mode it goes to stderr, because stdout is reserved for the result."""
     if output.as_json:
         click.echo(json.dumps(held._asdict()), err=True)
         return
-    printer.say(
+    printer.print_line(
         f"\n  Watch and inject faults:       {held.dashboard}\n"
         f"  Watch from another terminal:   raftcoord top -c {held.config}\n"
         "  Stop and show the audit:       Ctrl-C\n"

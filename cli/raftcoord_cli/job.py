@@ -11,8 +11,18 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from raftcoord_cli.options import Commands, Output, confirm, connect, counted, when, with_cluster, with_who, with_yes
-from raftcoord_cli.reports import safe
+from raftcoord_cli.options import (
+    Commands,
+    Output,
+    confirm,
+    connect,
+    format_count,
+    format_time,
+    with_cluster,
+    with_who,
+    with_yes,
+)
+from raftcoord_cli.reports import sanitize_line
 
 if TYPE_CHECKING:
     from raftcoord.admin.job_changes import Changes, Page
@@ -20,7 +30,7 @@ if TYPE_CHECKING:
     from raftcoord.config import Config
     from raftcoord.steps.history import AttemptRow, JobRow, RequestHistory
 
-_STATES: Final = {
+_STATE_DESCRIPTIONS: Final = {
     "open": "called; will be undone unless its transaction or a retry commits",
     "undoing": "must be undone",
     "recheck": "not found at the provider; the lookup will be retried",
@@ -28,10 +38,12 @@ _STATES: Final = {
     "held": "held for an operator",
     "given-up": "given up",
 }
-_LEDGER_S: Final = 2.0
-_SKIPPED_LINES: Final = 20
-_CHECK_PROVIDER: Final = "Check the provider's records before you do its work by hand"
-_WAIT_FOR_TRY: Final = "Before you do its work by hand, wait until `raftcoord job show` no longer reports that try"
+_STATUS_TIMEOUT_S: Final = 2.0
+_SKIPPED_LINES_MAX: Final = 20
+_CHECK_PROVIDER_HINT: Final = "Check the provider's records before you do its work by hand"
+_WAIT_FOR_WORKER_HINT: Final = (
+    "Before you do its work by hand, wait until `raftcoord job show` no longer reports that try"
+)
 
 
 def _with_filters(command: Callable[..., None]) -> Callable[..., None]:
@@ -98,14 +110,14 @@ def ls(every: bool, limit: int, filters: dict[str, Any], config: Config, output:
     """
     nothing = "matches" if filters else "is unfinished" if every else "is failing or overdue"
     filters = filters or {"only_problems": not every}
-    with _homes(config) as homes:
+    with _open_home_databases(config) as homes:
         rows, totals = homes.unfinished(limit + 1, **filters), homes.totals(**filters)
     lines, total = [_job_line(row) for row in rows[:limit]], sum(each.total for each in totals)
     if has_more := len(rows) > limit:
         lines.append(f"{limit} of {total} jobs are listed; increase --limit, or add a filter such as --function")
     lines += [
-        f"total for {each.kind} {safe(each.name)} in {each.resource}: "
-        f"{counted(each.total, 'job')}, {each.overdue} overdue, {each.held} held"
+        f"total for {each.kind} {sanitize_line(each.name)} in {each.resource}: "
+        f"{format_count(each.total, 'job')}, {each.overdue} overdue, {each.held} held"
         for each in totals
     ]
     counts = {"more": has_more, "total": total, "functions": [each._asdict() for each in totals]}
@@ -123,7 +135,7 @@ def show(selection: Selection, config: Config, output: Output) -> None:
     """
     from raftcoord.admin.jobs import details
 
-    with _homes(config) as homes:
+    with _open_home_databases(config) as homes:
         found = sorted(details(homes.select(selection, allows_finished=True)), key=lambda each: each[0].at_ms)
     lines = []
     for row, values in found:
@@ -161,15 +173,17 @@ def retry(selection: Selection, by_name: bool, yes: bool, config: Config, output
             "a held job can be retried only by its ID; to restart all held jobs that match a filter, use `raftcoord "
             "job release`"
         )
-    with _homes(config) as homes:
+    with _open_home_databases(config) as homes:
         for row in map(homes.find, selection.ids):
             if (row.kind, row.state) == ("step", "held"):
-                confirm(f"repeat the held undo of step {safe(row.name)}, although it may take effect twice?", yes)
+                confirm(
+                    f"repeat the held undo of step {sanitize_line(row.name)}, although it may take effect twice?", yes
+                )
         if selection.ids:
             count = homes.retry(selection.ids, by_name=by_name)
         else:
             count = jobs.change(homes.select(selection), job_changes.retry).count
-    text = f"{counted(count, 'job is', 'jobs are')} due now" if count else "no matching job is waiting for a retry"
+    text = f"{format_count(count, 'job is', 'jobs are')} due now" if count else "no matching job is waiting for a retry"
     output.result({"retried": count}, text)
 
 
@@ -184,8 +198,8 @@ def hold(selection: Selection, config: Config, output: Output) -> None:
     """
     from raftcoord.admin import job_changes
 
-    with _homes(config) as homes:
-        _change(homes.select(selection), job_changes.hold, "held", output, _WAIT_FOR_TRY)
+    with _open_home_databases(config) as homes:
+        _apply_change(homes.select(selection), job_changes.hold, "held", output, _WAIT_FOR_WORKER_HINT)
 
 
 @job.command()
@@ -201,11 +215,11 @@ def release(selection: Selection, yes: bool, config: Config, output: Output) -> 
 
     if set(selection.states) - {"held"}:
         raise click.UsageError("only held jobs can be released; omit --state")
-    with _homes(config) as homes:
+    with _open_home_databases(config) as homes:
         pages = homes.select(selection._replace(states=["held"]))
         if pages and not (selection.ids or yes):
-            confirm(f"release and run {_summary(pages)}?", yes)
-        _change(pages, job_changes.release, "released", output)
+            confirm(f"release and run {_summarize_jobs(pages)}?", yes)
+        _apply_change(pages, job_changes.release, "released", output)
 
 
 @job.command("give-up")
@@ -224,28 +238,32 @@ def give_up(selection: Selection, who: str, why: str, yes: bool, config: Config,
 
     if not why.strip():
         raise click.UsageError("--why needs a reason")
-    with _homes(config) as homes:
+    with _open_home_databases(config) as homes:
         if (pages := homes.select(selection)) and not yes:
-            confirm(f"permanently give up {_summary(pages)}, and erase the stored values?", yes)
+            confirm(f"permanently give up {_summarize_jobs(pages)}, and erase the stored values?", yes)
         if len(selection.ids) != 1:
-            _change(pages, partial(job_changes.give_up, who=who, why=why), "given up", output)
+            _apply_change(pages, partial(job_changes.give_up, who=who, why=why), "given up", output)
             return
         row = homes.give_up(pages[0].ids[0], who, why)
     if row.running:
-        _warn_of_try(row.id, _CHECK_PROVIDER)
+        _warn_job_running(row.id, _CHECK_PROVIDER_HINT)
     output.result(row._asdict(), f"{row.id}  {_job_text(row)}")
 
 
-def _summary(pages: list[Page]) -> str:
+def _summarize_jobs(pages: list[Page]) -> str:
     from raftcoord.admin.jobs import rows_of
 
     counts = Counter(f"of {row.kind} {row.name}{' that may be running' * row.running}" for row in rows_of(pages))
-    parts = ", ".join(f"{count} {safe(what)}" for what, count in counts.most_common())
-    return f"{counted(counts.total(), 'job')} ({parts})"
+    parts = ", ".join(f"{count} {sanitize_line(what)}" for what, count in counts.most_common())
+    return f"{format_count(counts.total(), 'job')} ({parts})"
 
 
-def _change(
-    pages: list[Page], action: Callable[[Page, Changes], None], done: str, output: Output, advice: str = _CHECK_PROVIDER
+def _apply_change(
+    pages: list[Page],
+    action: Callable[[Page, Changes], None],
+    done: str,
+    output: Output,
+    advice: str = _CHECK_PROVIDER_HINT,
 ) -> None:
     from raftcoord.admin.job_changes import Changes
     from raftcoord.admin.jobs import change
@@ -254,20 +272,20 @@ def _change(
     try:
         change(pages, action, changes)
     except BaseException:
-        click.echo(f"at least {counted(changes.count, 'job was', 'jobs were')} {done} before this error", err=True)
+        click.echo(f"at least {format_count(changes.count, 'job was', 'jobs were')} {done} before this error", err=True)
         raise
     finally:
         for job_id in changes.running:
-            _warn_of_try(job_id, advice)
-    lines = [f"{counted(changes.count, 'job was', 'jobs were')} {done}"]
-    lines += [f"skipped: job {job_id} {why}" for job_id, why in changes.skipped.items()][:_SKIPPED_LINES]
-    if len(changes.skipped) > _SKIPPED_LINES:
+            _warn_job_running(job_id, advice)
+    lines = [f"{format_count(changes.count, 'job was', 'jobs were')} {done}"]
+    lines += [f"skipped: job {job_id} {why}" for job_id, why in changes.skipped.items()][:_SKIPPED_LINES_MAX]
+    if len(changes.skipped) > _SKIPPED_LINES_MAX:
         lines.append(f"{len(changes.skipped)} jobs were skipped in total")
     result = {done.replace(" ", "_"): changes.count, "running": changes.running, "skipped": changes.skipped}
     output.result(result, "\n".join(lines))
 
 
-def _warn_of_try(job_id: str, advice: str) -> None:
+def _warn_job_running(job_id: str, advice: str) -> None:
     click.echo(
         f"warning: a worker has already picked up job {job_id}, so the job may still take effect. {advice}", err=True
     )
@@ -275,7 +293,7 @@ def _warn_of_try(job_id: str, advice: str) -> None:
 
 def explain_key(key: str, scope: str | None, config: Config, output: Output) -> None:
     """Print the attempts, steps, undos and tasks of the requests with ``key``."""
-    with _homes(config) as homes:
+    with _open_home_databases(config) as homes:
         found = homes.history(key, scope)
     found = [each._replace(attempts=[_with_outcome(row, each, config) for row in each.attempts]) for each in found]
     nothing = (
@@ -287,12 +305,12 @@ def explain_key(key: str, scope: str | None, config: Config, output: Output) -> 
 
 
 @contextmanager
-def _homes(config: Config) -> Iterator[Homes]:
+def _open_home_databases(config: Config) -> Iterator[Homes]:
     from raftcoord.admin.jobs import homes_of
 
     with homes_of(config) as homes:
         for name, error in homes.unreachable.items():
-            click.echo(f"warning: {name} was not searched: {safe(error)}", err=True)
+            click.echo(f"warning: {name} was not searched: {sanitize_line(error)}", err=True)
         yield homes
 
 
@@ -305,7 +323,7 @@ def _with_outcome(attempt: AttemptRow, history: RequestHistory, config: Config) 
         return attempt
     try:
         with connect(config, "txn") as client:
-            answer = client.status(attempt.txid, timeout=_LEDGER_S)
+            answer = client.status(attempt.txid, timeout=_STATUS_TIMEOUT_S)
     except (Unavailable, Overloaded):
         return attempt._replace(reason="the cluster has no quorum, or cannot be reached")
     if answer.state in (State.COMMITTED, State.ABORTED):
@@ -318,35 +336,41 @@ def _with_outcome(attempt: AttemptRow, history: RequestHistory, config: Config) 
 
 
 def _history_lines(key: str, history: RequestHistory) -> Iterator[str]:
-    scope = f", scope {safe(history.scope)}" * bool(history.scope)
-    yield f"key {safe(key)}{scope} in {history.resource}: {'COMMITTED' if history.is_committed else 'no commit found'}"
+    scope = f", scope {sanitize_line(history.scope)}" * bool(history.scope)
+    yield (
+        f"key {sanitize_line(key)}{scope} in {history.resource}: "
+        f"{'COMMITTED' if history.is_committed else 'no commit found'}"
+    )
     for attempt in history.attempts:
-        reason = f": {safe(attempt.reason)}" * bool(attempt.reason)
-        yield f"  {when(attempt.at_ms)}  attempt {attempt.txid}  {attempt.state}{reason}"
+        reason = f": {sanitize_line(attempt.reason)}" * bool(attempt.reason)
+        yield f"  {format_time(attempt.at_ms)}  attempt {attempt.txid}  {attempt.state}{reason}"
         yield from (f"      job {row.id}  {_job_text(row)}" for row in history.jobs if row.txid == attempt.txid)
 
 
 def _job_line(row: JobRow) -> str:
-    return f"job {row.id}  {when(row.at_ms)}  {f'key {safe(row.key)}  ' * bool(row.key)}{_job_text(row)}"
+    return (
+        f"job {row.id}  {format_time(row.at_ms)}  {f'key {sanitize_line(row.key)}  ' * bool(row.key)}{_job_text(row)}"
+    )
 
 
 def _job_text(row: JobRow) -> str:
     from raftcoord import limits
     from raftcoord._internal.env import wall_ms
 
-    parts = [f"{row.kind} {safe(row.name)}: {_STATES.get(row.state, row.state)}"]
+    parts = [f"{row.kind} {sanitize_line(row.name)}: {_STATE_DESCRIPTIONS.get(row.state, row.state)}"]
     if row.state in ("undone", "done"):
-        return f"{parts[0]} at {when(row.changed_ms)}" + f", after {counted(row.failures, 'failure')}" * bool(
-            row.failures
+        return (
+            f"{parts[0]} at {format_time(row.changed_ms)}"
+            + f", after {format_count(row.failures, 'failure')}" * bool(row.failures)
         )
     if row.failures:
-        parts.append(counted(row.failures, "failure"))
+        parts.append(format_count(row.failures, "failure"))
     if row.running:
         parts.append("a try may be running")
     if row.due_ms is not None and row.due_ms < wall_ms() - limits.OVERDUE_MS:
-        parts.append(f"overdue since {when(row.due_ms)}; check that a worker is running and keeps up")
+        parts.append(f"overdue since {format_time(row.due_ms)}; check that a worker is running and keeps up")
     elif row.due_ms is not None and not row.running:
-        parts.append(f"due at {when(row.due_ms)}")
+        parts.append(f"due at {format_time(row.due_ms)}")
     if row.last_error:
-        parts.append(safe(row.last_error))
+        parts.append(sanitize_line(row.last_error))
     return "; ".join(parts)

@@ -13,7 +13,7 @@ from raftcoord_cli.options import Number, Output, with_cluster, with_days, with_
 if TYPE_CHECKING:
     from raftcoord.config import Config
 
-_VARIABLE: Final = "RAFTCOORD_JOIN_TOKEN"
+_TOKEN_ENV_VAR: Final = "RAFTCOORD_JOIN_TOKEN"
 _PORT: Final = click.IntRange(1, 65_535)
 _TOKEN_FILE_BYTES_MAX: Final = 8192
 
@@ -132,7 +132,7 @@ def join(
 
     if detach and no_start:
         raise click.UsageError("pass either --detach or --no-start, not both")
-    parsed = JoinToken.parse(_token_text(token, token_file))
+    parsed = JoinToken.parse(_read_token(token, token_file))
     config, name, renewed = joiner.join(parsed, directory, AddressOptions(**addresses))
     if renewed:
         cluster, data = LocalCluster(config), config.node(name).data_dir
@@ -155,13 +155,13 @@ def join(
         run(config, name, lambda ready: output.line({"node": name, "ready": True}, ready))
 
 
-def _token_text(words: tuple[str, ...], file: IO[bytes] | None) -> str:
+def _read_token(words: tuple[str, ...], file: IO[bytes] | None) -> str:
     from raftcoord._internal.text_files import decoded
 
     if words and file is not None:
         raise click.UsageError("pass either TOKEN or --token-file, not both")
     if file is not None:
         return decoded(file.read(_TOKEN_FILE_BYTES_MAX), Path(getattr(file, "name", "-")))
-    if text := "".join(words) or os.environ.get(_VARIABLE):
+    if text := "".join(words) or os.environ.get(_TOKEN_ENV_VAR):
         return text
-    raise click.UsageError(f"the token is missing; pass it as TOKEN, with --token-file or in {_VARIABLE}")
+    raise click.UsageError(f"the token is missing; pass it as TOKEN, with --token-file or in {_TOKEN_ENV_VAR}")

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from raftcoord_cli.errors import BROKEN, INTERNAL, INTERRUPTED
-from raftcoord_cli.options import FILE, Commands, Output, import_from_here, with_output
+from raftcoord_cli.options import FILE, Commands, Output, add_cwd_to_path, with_output
 from raftcoord_cli.reports import ProgressBar
-from raftcoord_cli.sim import kinds_in, seed_in, seeds_in
+from raftcoord_cli.sim import parse_fault_kinds, parse_seed, parse_seed_range
 from raftcoord_cli.tables import Column, PrintedTable, table_of
 
 if TYPE_CHECKING:
@@ -21,19 +21,27 @@ if TYPE_CHECKING:
     from raftcoord.tools.lab.diagram import SequenceDiagram
     from raftcoord.tools.lab.page import LabFindings
 
-_FAULTS: Final = click.option(
+_FAULTS_OPTION: Final = click.option(
     "--faults",
     default="all",
     metavar="KIND,...",
     help="The faults to inject: kill, power, outage, split, pause or slow. Also accepts 'all' and 'none'. [default: "
     "all]",
 )
-_SVG: Final = click.option("--svg", type=FILE, help="Also write the diagram to this image file.")
-_DROPS: Final = {"p50": 2, "p99": 1, "held up": 3, "committed": 4, "aborted": 5, "without need": 6, "undecided": 7}
+_SVG_OPTION: Final = click.option("--svg", type=FILE, help="Also write the diagram to this image file.")
+_DROP_PRIORITIES: Final = {
+    "p50": 2,
+    "p99": 1,
+    "held up": 3,
+    "committed": 4,
+    "aborted": 5,
+    "without need": 6,
+    "undecided": 7,
+}
 """Drop priorities for columns on a narrow screen."""
 
 
-def _complete(ctx: click.Context, parameter: click.Parameter, incomplete: str) -> list[str]:
+def _complete_protocol(ctx: click.Context, parameter: click.Parameter, incomplete: str) -> list[str]:
     from raftcoord.tools.lab.catalog import PROTOCOLS
 
     return [name for name in PROTOCOLS if name.startswith(incomplete)]
@@ -45,7 +53,7 @@ def lab() -> None:
 
 
 @lab.command()
-@click.argument("names", nargs=-1, metavar="[PROTOCOL]...", shell_complete=_complete)
+@click.argument("names", nargs=-1, metavar="[PROTOCOL]...", shell_complete=_complete_protocol)
 @click.option(
     "--seeds",
     "span",
@@ -53,7 +61,7 @@ def lab() -> None:
     metavar="A:B",
     help="The seeds to run, from A up to but not including B. [default: 0:100]",
 )
-@_FAULTS
+@_FAULTS_OPTION
 @click.option("--report", type=FILE, help="Write a report with plots and diagrams to this HTML file.")
 @click.option("--workers", type=int, help="Number of processes. [default: one per core]")
 @with_output
@@ -82,8 +90,8 @@ def run(
     from raftcoord.tools.lab.page import LabFindings
     from raftcoord.tools.lab.study import measure
 
-    protocols = [_protocol(name) for name in dict.fromkeys(names or PROTOCOLS)]
-    seeds, kinds = seeds_in(span), _kinds(faults)
+    protocols = [_load_protocol(name) for name in dict.fromkeys(names or PROTOCOLS)]
+    seeds, kinds = parse_seed_range(span), _parse_faults(faults)
     records = {protocol.name: study.Record(protocol.name) for protocol in protocols}
     findings = LabFindings(protocols, seeds, kinds, records)
     results = study.study(list(records), seeds, kinds, workers=workers)
@@ -102,8 +110,8 @@ def run(
             results.close()  # type: ignore[attr-defined]
         if file is not None:
             file.write(page.page(findings))
-    output.result(findings.to_json(), lambda: _table(page.HEADS, page.rows(findings)))
-    _tell(findings, output)
+    output.result(findings.to_json(), lambda: _results_table(page.HEADS, page.rows(findings)))
+    _print_details(findings, output)
     own = records.get("raftcoord")
     if own is not None and own.worst is not None and own.worst.severity[0]:
         return BROKEN
@@ -113,10 +121,10 @@ def run(
 
 
 @lab.command()
-@click.argument("name", metavar="PROTOCOL", shell_complete=_complete)
+@click.argument("name", metavar="PROTOCOL", shell_complete=_complete_protocol)
 @click.argument("seed")
-@_FAULTS
-@_SVG
+@_FAULTS_OPTION
+@_SVG_OPTION
 @with_output
 def replay(name: str, seed: str, faults: str, svg: Path | None, output: Output) -> int:
     """Run one SEED of a protocol again, and show its worst transaction.
@@ -130,9 +138,9 @@ def replay(name: str, seed: str, faults: str, svg: Path | None, output: Output) 
     from raftcoord.tools.lab.scenario import draw
     from raftcoord.tools.lab.study import judge
 
-    protocol = _protocol(name)
-    scenario = draw(seed_in(seed), _kinds(faults))
-    with _picture(svg) as draws:
+    protocol = _load_protocol(name)
+    scenario = draw(parse_seed(seed), _parse_faults(faults))
+    with _open_svg(svg) as draws:
         course = play(protocol, scenario, letters=True)
         ruling = judge(course)
         diagram = SequenceDiagram(course, ruling.worst.transaction)
@@ -144,7 +152,11 @@ def replay(name: str, seed: str, faults: str, svg: Path | None, output: Output) 
         "seed": scenario.seed,
         "faults": [str(fault) for fault in scenario.faults],
         "transactions": {
-            fate.transaction: {"outcome": fate.word, "what": story(fate), "messages": messages[fate.transaction]}
+            fate.transaction: {
+                "outcome": fate.verdict_label,
+                "what": story(fate),
+                "messages": messages[fate.transaction],
+            }
             for fate in ruling.fates
         },
         "shown": ruling.worst.transaction,
@@ -166,8 +178,8 @@ def replay(name: str, seed: str, faults: str, svg: Path | None, output: Output) 
 
 
 @lab.command()
-@click.argument("name", required=False, default="", metavar="[PROTOCOL]", shell_complete=_complete)
-@_SVG
+@click.argument("name", required=False, default="", metavar="[PROTOCOL]", shell_complete=_complete_protocol)
+@_SVG_OPTION
 @with_output
 def explain(name: str, svg: Path | None, output: Output) -> None:
     """Show a protocol's source, obligations, state table and an example commit.
@@ -185,8 +197,8 @@ def explain(name: str, svg: Path | None, output: Output) -> None:
     from raftcoord.tools.lab.play import play
     from raftcoord.tools.lab.scenario import alone
 
-    protocol = _protocol(name)
-    with _picture(svg) as draws:
+    protocol = _load_protocol(name)
+    with _open_svg(svg) as draws:
         diagram = SequenceDiagram(play(protocol, alone(2), steady=True), "t1")
         draws(diagram)
     tables = rules(protocol)
@@ -205,24 +217,24 @@ def explain(name: str, svg: Path | None, output: Output) -> None:
     output.result(value, "\n".join(text))
 
 
-def _protocol(name: str) -> CommitProtocol:
+def _load_protocol(name: str) -> CommitProtocol:
     from raftcoord.tools.lab.catalog import protocol_named
 
     if ":" in name:
-        import_from_here()
+        add_cwd_to_path()
     return protocol_named(name)
 
 
-def _kinds(faults: str) -> tuple[str, ...]:
+def _parse_faults(faults: str) -> tuple[str, ...]:
     from raftcoord.tools.lab.scenario import FAULTS, check_faults
 
-    kinds = kinds_in(faults, FAULTS)
+    kinds = parse_fault_kinds(faults, FAULTS)
     check_faults(kinds)
     return kinds
 
 
 @contextlib.contextmanager
-def _picture(path: Path | None) -> Iterator[Callable[[SequenceDiagram], None]]:
+def _open_svg(path: Path | None) -> Iterator[Callable[[SequenceDiagram], None]]:
     """Open the SVG file before the run starts, and yield a function that writes a diagram to it."""
     from raftcoord.tools.drills.report_files import ReportFile
 
@@ -233,12 +245,12 @@ def _picture(path: Path | None) -> Iterator[Callable[[SequenceDiagram], None]]:
         yield lambda diagram: file.write(diagram.svg(alone=True))
 
 
-def _table(heads: Sequence[str], rows: Sequence[Sequence[str]]) -> PrintedTable:
-    columns = [Column(heads[0]), *(Column(head, _DROPS.get(head, 0), right=True) for head in heads[1:])]
+def _results_table(heads: Sequence[str], rows: Sequence[Sequence[str]]) -> PrintedTable:
+    columns = [Column(heads[0]), *(Column(head, _DROP_PRIORITIES.get(head, 0), right=True) for head in heads[1:])]
     return table_of(columns, rows)
 
 
-def _tell(findings: LabFindings, output: Output) -> None:
+def _print_details(findings: LabFindings, output: Output) -> None:
     """Print details that are not in the table: the worst runs, and runs that ended early."""
     from raftcoord.tools.lab.page import differences, replay_command, story
 

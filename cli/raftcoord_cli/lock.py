@@ -13,7 +13,16 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from raftcoord_cli.options import Commands, Number, Output, complete_resource, connect, when, with_cluster, with_who
+from raftcoord_cli.options import (
+    Commands,
+    Number,
+    Output,
+    complete_resource,
+    connect,
+    format_time,
+    with_cluster,
+    with_who,
+)
 from raftcoord_cli.tables import Column, PrintedTable
 
 if TYPE_CHECKING:
@@ -24,10 +33,10 @@ if TYPE_CHECKING:
     from raftcoord.client.locks import Lock
     from raftcoord.config import Config
 
-TOKEN: Final = "RAFTCOORD_LOCK_TOKEN"
+TOKEN_ENV_VAR: Final = "RAFTCOORD_LOCK_TOKEN"
 """The environment variable that passes the fencing token to the command."""
 
-_LOOK_S: Final = 0.1
+_POLL_INTERVAL_S: Final = 0.1
 
 _COLUMNS: Final = (
     Column("lock", wrap=True),
@@ -38,7 +47,7 @@ _COLUMNS: Final = (
 )
 
 
-class _Lock(Commands):
+class _LockGroup(Commands):
     """Accepts ``lock NAME -- COMMAND`` as a short form of ``lock run NAME -- COMMAND``."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
@@ -60,7 +69,7 @@ class _Lock(Commands):
         return super().resolve_command(ctx, args)
 
 
-@click.group(cls=_Lock)
+@click.group(cls=_LockGroup)
 def lock() -> None:
     """Run a command under a lock, and manage locks.
 
@@ -133,19 +142,19 @@ def _run(command: tuple[str, ...], held: Lock, output: Output) -> int:
     """
     from raftcoord.errors import ConfigError
 
-    asked: list[int] = []  # raising instead could release the lock while the command is starting
+    received: list[int] = []  # raising instead could release the lock while the command is starting
 
-    def note(number: int, frame: object) -> None:
-        if number != signal.SIGHUP or number not in asked:  # closing a terminal may send it twice
-            asked.append(number)
+    def record_signal(number: int, frame: object) -> None:
+        if number != signal.SIGHUP or number not in received:  # closing a terminal may send it twice
+            received.append(number)
 
     for number in (signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGHUP):
         if signal.getsignal(number) != signal.SIG_IGN:
-            signal.signal(number, note)
+            signal.signal(number, record_signal)
     # At a terminal the command stays in our process group. In its own group it could not read, and Ctrl-Z would
     # not stop it.
     group = None if os.isatty(0) or os.isatty(1) or _is_in_foreground() else 0
-    environment = {**os.environ, TOKEN: str(held.token)}
+    environment = {**os.environ, TOKEN_ENV_VAR: str(held.token)}
     try:
         process = subprocess.Popen(
             command, env=environment, stdout=sys.stderr if output.as_json else None, process_group=group
@@ -157,18 +166,18 @@ def _run(command: tuple[str, ...], held: Lock, output: Output) -> int:
         while code is None and passed_on < 2:
             held.check()
             with contextlib.suppress(subprocess.TimeoutExpired):
-                code = process.wait(_LOOK_S)
-            if code is None and len(asked) > passed_on:
-                from_terminal = asked[passed_on] in (
+                code = process.wait(_POLL_INTERVAL_S)
+            if code is None and len(received) > passed_on:
+                from_terminal = received[passed_on] in (
                     signal.SIGINT,
                     signal.SIGQUIT,
                 )  # the terminal signals the whole group
                 if group is not None or not from_terminal:
-                    _signal(process, group, asked[passed_on])
+                    _send_signal(process, group, received[passed_on])
                 passed_on += 1
     finally:
         if process.poll() is None:
-            _signal(process, group, signal.SIGKILL)
+            _send_signal(process, group, signal.SIGKILL)
             process.wait()
     if code is None:
         raise KeyboardInterrupt
@@ -190,7 +199,7 @@ def _is_in_foreground() -> bool:
         os.close(terminal)
 
 
-def _signal(process: subprocess.Popen[bytes], group: int | None, number: int) -> None:
+def _send_signal(process: subprocess.Popen[bytes], group: int | None, number: int) -> None:
     """Signal the command, or its process group if it has its own.
 
     A process of another user, started by sudo, cannot be signalled.
@@ -232,22 +241,22 @@ def ls(name: str | None, limit: int, config: Config, output: Output) -> None:
     with connect(config, "lock ls") as client:
         page = client.held_locks(name, limit=limit)
     rows = {"locks": [row._asdict() for row in page.rows], "more": page.is_cut}
-    output.result(rows, lambda: _listed(page) if page.rows else "no locks")
+    output.result(rows, lambda: _render_locks(page) if page.rows else "no locks")
 
 
-def _listed(page: Page[LockRow]) -> RenderableType:
+def _render_locks(page: Page[LockRow]) -> RenderableType:
     from rich.console import Group
 
     more = "more locks exist; specify a lock name, or increase --limit"
-    return Group(_table(page.rows), *[more] * page.is_cut)
+    return Group(_locks_table(page.rows), *[more] * page.is_cut)
 
 
-def _table(rows: Iterable[LockRow]) -> PrintedTable:
+def _locks_table(rows: Iterable[LockRow]) -> PrintedTable:
     table = PrintedTable(_COLUMNS)
     for row in rows:
-        said = row.lost or ("shared" if row.shared else "")
+        remark = row.lost or ("shared" if row.shared else "")
         program = f"{row.program}: transaction {row.txid}" if row.txid else row.program
-        table.add(", ".join(row.names), program, row.token or "waits", when(row.at_ms), said)
+        table.add(", ".join(row.names), program, row.token or "waits", format_time(row.at_ms), remark)
     return table
 
 

@@ -8,25 +8,25 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from raftcoord_cli.errors import IN_DOUBT, UNAVAILABLE
-from raftcoord_cli.options import Output, confirm, counted, with_cluster, with_yes
+from raftcoord_cli.options import Output, confirm, format_count, with_cluster, with_yes
 
 if TYPE_CHECKING:
     from raftcoord.config import Config
     from raftcoord.resolver.lost import Choices, Plan, Survey
 
-_TRACES: Final = {
+_TRACE_DESCRIPTIONS: Final = {
     "committed": "committed",
     "prepared": "prepared",
     "absent": "no branch and no marker (not used, rolled back, or its marker was deleted)",
     "no_markers": "unknown (the markers do not go back that far)",
     "unreadable": "cannot be read",
 }
-_NO_MARKER: Final = (
+_NO_MARKER_WARNING: Final = (
     "Without a marker, the outcome is unknown. The client may have been told that the transaction committed, and a "
     "participant or an unlisted database may have committed its part. Check those and the application's log. Commit "
     "only if every database that the transaction wrote to is shown as prepared."
 )
-_NOT_READ: Final = "Participants, and databases that are not shown here, were not checked and are not changed."
+_UNCHECKED_WARNING: Final = "Participants, and databases that are not shown here, were not checked and are not changed."
 
 
 @click.command()
@@ -73,17 +73,17 @@ def finish_lost(
     from raftcoord.types import Verdict, checked_cluster_id
 
     cluster, resources = checked_cluster_id(cluster), named(config)
-    chosen = _choices(cluster, commit, roll_back)
+    chosen = _parse_choices(cluster, commit, roll_back)
     _check_lost(config, cluster, has_choices=bool(chosen))
     survey = lost.Survey(resources, cluster, lost.txids_of(chosen))
     plans = lost.plans(survey, chosen)
     is_unknown = any(plan.evidence.prepared and not plan.evidence.markers for plan in plans)
-    warnings = [_NO_MARKER] * is_unknown + [_NOT_READ] * bool(plans)
-    for line in (*_evidence(survey, plans), *warnings):
+    warnings = [_NO_MARKER_WARNING] * is_unknown + [_UNCHECKED_WARNING] * bool(plans)
+    for line in (*_format_evidence(survey, plans), *warnings):
         click.echo(line, err=output.as_json)
     verdicts, ended = [verdict for plan in plans for verdict in plan.verdicts.values()], []
     if verdicts and not check:
-        commits = counted(verdicts.count(Verdict.COMMIT), "branch", "branches")
+        commits = format_count(verdicts.count(Verdict.COMMIT), "branch", "branches")
         question = f"Commit {commits} and roll back {verdicts.count(Verdict.ABORT)}?"
         confirm(f"{question} Continue only if cluster {cluster} will never run again.", yes)
         ended = list(lost.carry_out(resources, cluster, plans, chosen))
@@ -98,7 +98,7 @@ def finish_lost(
     return UNAVAILABLE if survey.unreadable else IN_DOUBT if left else 0
 
 
-def _choices(cluster: str, commit: tuple[str, ...], roll_back: tuple[str, ...]) -> Choices:
+def _parse_choices(cluster: str, commit: tuple[str, ...], roll_back: tuple[str, ...]) -> Choices:
     from raftcoord.databases import gid as gids
     from raftcoord.types import TxId, Verdict
 
@@ -129,7 +129,7 @@ def _check_lost(config: Config, cluster: str, *, has_choices: bool) -> None:
         )
 
 
-def _evidence(survey: Survey, plans: list[Plan]) -> Iterator[str]:
+def _format_evidence(survey: Survey, plans: list[Plan]) -> Iterator[str]:
     from raftcoord._internal.env import wall_ms
     from raftcoord.api.times import span_text
     from raftcoord.resolver.lost import ACTIONS
@@ -137,7 +137,7 @@ def _evidence(survey: Survey, plans: list[Plan]) -> Iterator[str]:
     yield from (click.style(error, fg="red") for error in survey.unreadable.values())
     for plan in plans:
         yield f"transaction {plan.txid}, begun {span_text(max(0, wall_ms() - plan.txid.ms))} ago"
-        yield from (f"  {name}: {_TRACES[trace]}" for name, trace in sorted(plan.evidence.traces.items()))
+        yield from (f"  {name}: {_TRACE_DESCRIPTIONS[trace]}" for name, trace in sorted(plan.evidence.traces.items()))
         yield from (f"  {gid.branch}: prepared in an unlisted database" for gid in sorted(plan.evidence.unlisted))
         yield click.style(f"  -> {plan.action}: {plan.why}", bold=True)
         for gid, (verdict, why) in plan.joined.items():

@@ -16,7 +16,7 @@ from typing import Any, Final, NoReturn
 import click
 
 from raftcoord_cli.errors import report, report_interrupt, report_usage, wants_json
-from raftcoord_cli.options import Commands, summary
+from raftcoord_cli.options import Commands, command_summary
 
 _SECTIONS: Final = {
     "Start": {"demo": "drill", "shell": "shell", "init": "cluster", "up": "cluster", "down": "cluster"},
@@ -43,14 +43,16 @@ _SECTIONS: Final = {
     "Test and measure": {"drill": "drill", "report": "drill", "bench": "bench"},
 }
 """Each command's module, grouped and ordered as in the help."""
-_RARE: Final = {"horizon": "doctor", "sim": "sim", "lab": "lab"}
+_RARE_COMMANDS: Final = {"horizon": "doctor", "sim": "sim", "lab": "lab"}
 """Commands that the help lists only by name, because they serve clock repair and raftcoord development."""
-_COMMANDS: Final = {name: module for section in (*_SECTIONS.values(), _RARE) for name, module in section.items()}
+_COMMANDS: Final = {
+    name: module for section in (*_SECTIONS.values(), _RARE_COMMANDS) for name, module in section.items()
+}
 _ALIASES: Final = {"acts": "audit-log"}
 """Former command names, which still work but are hidden from the help."""
 
 
-class Root(Commands):
+class RootGroup(Commands):
     """The root command group, which imports commands on demand."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
@@ -58,13 +60,13 @@ class Root(Commands):
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """List the commands in sections."""
-        commands = self.each_command(ctx)
+        commands = self.load_commands(ctx)
         width = max(map(len, _COMMANDS))
         for title, names in _SECTIONS.items():
             with formatter.section(title):
-                formatter.write_dl([(name.ljust(width), summary(commands[name])) for name in names])
+                formatter.write_dl([(name.ljust(width), command_summary(commands[name])) for name in names])
         formatter.write_paragraph()
-        formatter.write_text(f"Rarely needed: {', '.join(_RARE)}. Each command has --help.")
+        formatter.write_text(f"Rarely needed: {', '.join(_RARE_COMMANDS)}. Each command has --help.")
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         """Import and return the command."""
@@ -99,11 +101,11 @@ class Root(Commands):
         sys.exit(code if isinstance(code, int) else 0)
 
 
-def _version(ctx: click.Context, parameter: click.Parameter, asked: bool) -> None:
+def _print_version(ctx: click.Context, parameter: click.Parameter, asked: bool) -> None:
     if asked and not ctx.resilient_parsing:
         from importlib.metadata import version
 
-        number, commit = version("raftcoord"), _commit()
+        number, commit = version("raftcoord"), _installed_commit()
         json_wanted = ctx.params.get("output") == "json"
         shown = f"raftcoord {number}{f' (commit {commit[:10]})' if commit else ''}"
         known = {"raftcoord": number} | ({"commit": commit} if commit else {})
@@ -111,7 +113,7 @@ def _version(ctx: click.Context, parameter: click.Parameter, asked: bool) -> Non
         ctx.exit()
 
 
-def _commit() -> str:
+def _installed_commit() -> str:
     """Return the git commit from which pip installed raftcoord, or "" for other installations."""
     from importlib.metadata import distribution
 
@@ -122,8 +124,8 @@ def _commit() -> str:
         return ""
 
 
-@click.group(cls=Root, context_settings={"help_option_names": ["-h", "--help"]})
-@click.option("--version", is_flag=True, expose_value=False, callback=_version, help="Show the version and exit.")
+@click.group(cls=RootGroup, context_settings={"help_option_names": ["-h", "--help"]})
+@click.option("--version", is_flag=True, expose_value=False, callback=_print_version, help="Show the version and exit.")
 @click.option(
     "-o",
     "--output",

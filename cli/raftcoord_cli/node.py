@@ -13,17 +13,17 @@ import click
 
 from raftcoord_cli.joining import invite, join
 from raftcoord_cli.options import Commands, Output, complete_node, confirm, connect, with_cluster, with_why, with_yes
-from raftcoord_cli.reports import reading
+from raftcoord_cli.reports import make_loading_reporter
 
 if TYPE_CHECKING:
     from raftcoord.client.synchronous import Client
     from raftcoord.config import Config
     from raftcoord.processes.local_cluster import LocalCluster
 
-_FOLLOW_S = 0.2
-_LOOK_S: Final = 0.2
+_FOLLOW_INTERVAL_S = 0.2
+_POLL_INTERVAL_S: Final = 0.2
 
-_CATCH_UP_S: Final = 600.0
+_CATCH_UP_TIMEOUT_S: Final = 600.0
 """How long the command waits for a new member to catch up. The member keeps catching up after a timeout."""
 
 _TIMEOUT_S: Final = 15.0
@@ -40,8 +40,8 @@ def node() -> None:
 def start(name: str, config: Config, output: Output) -> None:
     """Start node NAME in the background and wait until it is ready."""
     _check_local(config, name)
-    cluster = _cluster(config)
-    cluster.start(name, on_reading=reading(output))
+    cluster = _local_cluster(config)
+    cluster.start(name, on_reading=make_loading_reporter(output))
     output.result({"node": name, "pid": cluster.pid(name)}, f"node {name} is ready (pid {cluster.pid(name)})")
 
 
@@ -53,7 +53,7 @@ def stop(name: str, config: Config, output: Output) -> None:
 
     This also works for a node that was removed from cluster.yaml.
     """
-    was_running = _cluster(config).stop(name)
+    was_running = _local_cluster(config).stop(name)
     output.result(
         {"node": name, "was_running": was_running}, f"node {name} {'is stopped' if was_running else 'was not running'}"
     )
@@ -67,7 +67,7 @@ def kill(name: str, config: Config, output: Output) -> None:
 
     This simulates a crash of the process, not a power failure: the system still writes data that it has accepted.
     """
-    _signalled(name, config, output, lambda cluster, name: cluster.kill(name), "killed")
+    _signal_node(name, config, output, lambda cluster, name: cluster.kill(name), "killed")
 
 
 @node.command()
@@ -78,7 +78,7 @@ def pause(name: str, config: Config, output: Output) -> None:
 
     To resume it, run: raftcoord node resume NAME.
     """
-    _signalled(name, config, output, lambda cluster, name: cluster.pause(name), "paused")
+    _signal_node(name, config, output, lambda cluster, name: cluster.pause(name), "paused")
 
 
 @node.command()
@@ -86,7 +86,7 @@ def pause(name: str, config: Config, output: Output) -> None:
 @with_cluster
 def resume(name: str, config: Config, output: Output) -> None:
     """Resume the paused node NAME (SIGCONT)."""
-    _signalled(name, config, output, lambda cluster, name: cluster.resume(name), "running")
+    _signal_node(name, config, output, lambda cluster, name: cluster.resume(name), "running")
 
 
 @node.command()
@@ -102,7 +102,7 @@ def logs(name: str, lines: int, follow: bool, config: Config, output: Output) ->
     from raftcoord.errors import ConfigError
 
     _check_local(config, name)
-    path = _cluster(config).log_path(name)
+    path = _local_cluster(config).log_path(name)
     following = Follow(path)
     try:
         if not files(path):
@@ -117,7 +117,7 @@ def logs(name: str, lines: int, follow: bool, config: Config, output: Output) ->
     while follow and not output.as_json:
         for line in following.new_lines():
             click.echo(line)
-        time.sleep(_FOLLOW_S)
+        time.sleep(_FOLLOW_INTERVAL_S)
 
 
 @node.command()
@@ -164,7 +164,7 @@ def add(name: str, here: bool, why: str, config: Config, output: Output) -> None
     if config.tls is None:  # with TLS, an invited node is not in the file
         config.node(name)
     with connect(config, "add") as client:
-        _until_it_votes(client, name, client.add_node(name, why=why, timeout=_TIMEOUT_S), output)
+        _wait_until_voter(client, name, client.add_node(name, why=why, timeout=_TIMEOUT_S), output)
     if here:
         from raftcoord.processes.local_cluster import LocalCluster
 
@@ -193,7 +193,9 @@ def remove(name: str, yes: bool, why: str, config: Config, output: Output) -> No
         if is_grown(config):
             remember_answers(config, client.nodes())
             advice = f"run `raftcoord certs revoke node:{name}`"
-    output.result(done, f"node {name} is no longer a member; the members are {_described(done)}. Stop it, and {advice}")
+    output.result(
+        done, f"node {name} is no longer a member; the members are {_format_members(done)}. Stop it, and {advice}"
+    )
 
 
 @node.command()
@@ -211,7 +213,7 @@ def replace(name: str, yes: bool, why: str, config: Config, output: Output) -> N
         config.node(name)
     confirm(f"replace node {name} and abandon its old data permanently?", yes)
     with connect(config, "replace") as client:
-        _until_it_votes(client, name, client.replace_node(name, why=why, timeout=_TIMEOUT_S), output)
+        _wait_until_voter(client, name, client.replace_node(name, why=why, timeout=_TIMEOUT_S), output)
 
 
 @click.command()
@@ -253,13 +255,13 @@ def _check_upgraded(client: Client, version: int) -> None:
     )
 
 
-def _signalled(
+def _signal_node(
     name: str, config: Config, output: Output, action: Callable[[LocalCluster, str], bool], done: str
 ) -> None:
     from raftcoord.errors import ConfigError
 
     _check_local(config, name)
-    if not action(_cluster(config), name):
+    if not action(_local_cluster(config), name):
         raise ConfigError(
             f"node {name} is not running on this machine; start it with: raftcoord node start {name} -c {config.path}"
         )
@@ -275,7 +277,7 @@ def _check_local(config: Config, name: str) -> None:
             raise ConfigError(f"node {name} runs on {each.peer.host}; run this command there, in the node's directory")
 
 
-def _cluster(config: Config) -> LocalCluster:
+def _local_cluster(config: Config) -> LocalCluster:
     from raftcoord._internal.permissions import check_access
     from raftcoord.processes.local_cluster import LocalCluster
 
@@ -283,22 +285,23 @@ def _cluster(config: Config) -> LocalCluster:
     return LocalCluster(config)
 
 
-def _until_it_votes(client: Client, name: str, done: dict[str, Any], output: Output) -> None:
+def _wait_until_voter(client: Client, name: str, done: dict[str, Any], output: Output) -> None:
     """Wait until the member becomes a voter, printing its progress."""
     from raftcoord.errors import Unavailable
 
     of_replacement: dict[str, Any] = {key: done[key] for key in ("identity", "enrolled_by") if key in done}
 
-    if not _votes(done, name):
+    if not _is_voter(done, name):
         output.progress(f"node {name} is a member and is receiving the ledger (epoch {done['epoch']})")
-    end, shown = time.monotonic() + _CATCH_UP_S, ""
-    while not _votes(done, name):
+    end, shown = time.monotonic() + _CATCH_UP_TIMEOUT_S, ""
+    while not _is_voter(done, name):
         if time.monotonic() > end:
             raise Unavailable(
-                f"node {name} is a member but has not caught up after {_CATCH_UP_S:g} s; it will vote once it catches "
+                f"node {name} is a member but has not caught up after {_CATCH_UP_TIMEOUT_S:g} s; it will vote "
+                "once it catches "
                 "up. Check its progress with: raftcoord status"
             )
-        time.sleep(_LOOK_S)
+        time.sleep(_POLL_INTERVAL_S)
         statuses: list[dict[str, Any]] = [
             dict(each) for each in client.nodes(timeout=2.0).values() if isinstance(each, dict)
         ]
@@ -307,21 +310,21 @@ def _until_it_votes(client: Client, name: str, done: dict[str, Any], output: Out
             key=lambda status: int(status["epoch"]),
             default=done,
         )
-        far = next((f"{status['applied_index']:,}" for status in statuses if status["node"] == name), "?")
+        applied = next((f"{status['applied_index']:,}" for status in statuses if status["node"] == name), "?")
         line = (
-            f"node {name} has applied {far} of "
+            f"node {name} has applied {applied} of "
             f"{max((status['commit_index'] for status in statuses), default=0):,} entries"
         )
         if line != shown:
             output.progress(line)
             shown = line
     result: dict[str, Any] = {"node": name, "epoch": done["epoch"], "members": done["members"], **of_replacement}
-    output.result(result, f"node {name} is a voting member; the members are {_described(done)}")
+    output.result(result, f"node {name} is a voting member; the members are {_format_members(done)}")
 
 
-def _votes(status: dict[str, Any], name: str) -> bool:
+def _is_voter(status: dict[str, Any], name: str) -> bool:
     return any(member["name"] == name and member["voter"] for member in status["members"])
 
 
-def _described(status: dict[str, Any]) -> str:
+def _format_members(status: dict[str, Any]) -> str:
     return ", ".join(sorted(member["name"] + ("" if member["voter"] else " (learner)") for member in status["members"]))

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 import click
 
-from raftcoord_cli.errors import USAGE, give_up_stdout
+from raftcoord_cli.errors import USAGE, discard_stdout
 
 if TYPE_CHECKING:
     from rich.console import Console, RenderableType
@@ -35,12 +35,12 @@ _WIDTH_WITHOUT_TERMINAL = 10_000
 _SUMMARY_LENGTH_MAX: Final = 1_000
 """A length limit high enough that click never truncates a command's summary."""
 
-_WITH_FILE: Final = ("up", "down", "node", "certs", "backup", "restore", "recover", "drill", "bench")
+_COMMANDS_NEEDING_FILE: Final = ("up", "down", "node", "certs", "backup", "restore", "recover", "drill", "bench")
 
-_SERVICES: Final = ("worker", "resolver run", "outbox run", "participant run", "participant http")
+_SERVICE_COMMANDS: Final = ("worker", "resolver run", "outbox run", "participant run", "participant http")
 """Long-running commands that wait for a cluster URL to respond, since they may boot before the nodes."""
 
-_ADVICE: Final = {"restart": "; use 'node stop', and then 'node start'"}
+_COMMAND_HINTS: Final = {"restart": "; use 'node stop', and then 'node start'"}
 """Hints for commands that users expect from other tools, where the closest match would do something else."""
 
 
@@ -54,7 +54,7 @@ class Number(click.FloatRange):
         return number
 
 
-_FILE: Final = "raftcoord.file"
+_CONFIG_META_KEY: Final = "raftcoord.file"
 """The click context key for a non-default ``-c`` path."""
 
 
@@ -73,7 +73,7 @@ class Output:
                 click.echo(text)
             else:
                 text = _print(text())
-            _name_file(text)
+            _print_config_hint(text)
 
     def outcome(self, value: dict[str, Any], text: str) -> None:
         """Print the result of a completed action. If stdout fails, use stderr and leave the exit code unchanged."""
@@ -81,7 +81,7 @@ class Output:
             self.result(value, text)
             sys.stdout.flush()
         except OSError as error:
-            give_up_stdout()
+            discard_stdout()
             click.echo(f"{text} (standard output cannot be written: {error.strerror})", err=True)
 
     def line(self, value: dict[str, Any], text: str) -> None:
@@ -121,7 +121,7 @@ def with_options(*options: Callable[[Function], Function]) -> Callable[[Function
     return decorate
 
 
-def import_from_here() -> None:
+def add_cwd_to_path() -> None:
     """Add the current directory to sys.path, as ``python -m`` does, so that user modules can be imported."""
     here = str(Path.cwd())
     if here not in sys.path:
@@ -149,26 +149,26 @@ def _print(shown: RenderableType) -> str:
     return text
 
 
-def _name_file(text: str) -> None:
+def _print_config_hint(text: str) -> None:
     """If ``text`` suggests commands, remind the user to pass the same ``-c``, so that they target this cluster."""
     context = click.get_current_context(silent=True)
-    path = None if context is None else context.meta.get(_FILE)
+    path = None if context is None else context.meta.get(_CONFIG_META_KEY)
     if path is not None and re.search(r"\braftcoord [a-z]", text):
         where = " on this node" if any((each / "joined").exists() for each in (path, path.parent)) else ""
         click.echo(f"add -c {shlex.quote(str(path))} when you run the suggested commands{where}", err=True)
 
 
-def _load(ctx: click.Context, parameter: click.Parameter, value: Path) -> Config:
+def _load_config(ctx: click.Context, parameter: click.Parameter, value: Path) -> Config:
     from raftcoord.config import Config
 
     is_given = ctx.get_parameter_source(parameter.name or "") is click.core.ParameterSource.COMMANDLINE
     if is_given and value.absolute() != Path("cluster.yaml").absolute():
-        ctx.meta[_FILE] = value
+        ctx.meta[_CONFIG_META_KEY] = value
     if ctx.params.get("check") and _command_names(ctx) == ["restore"] and not is_given:
         return cast("Config", None)  # a backup can be checked on any machine
     if is_given or ctx.resilient_parsing or _needs_file(ctx):
         return Config.load(value)
-    return _from_environment(ctx, value)
+    return _config_from_environment(ctx, value)
 
 
 def _command_names(ctx: click.Context) -> list[str]:
@@ -178,7 +178,7 @@ def _command_names(ctx: click.Context) -> list[str]:
 def _needs_file(ctx: click.Context) -> bool:
     """Return whether the command manages local processes or files, and therefore cannot work from a URL."""
     names = _command_names(ctx)
-    return bool(names) and names[0] in _WITH_FILE and names not in (["node", "remove"], ["node", "replace"])
+    return bool(names) and names[0] in _COMMANDS_NEEDING_FILE and names not in (["node", "remove"], ["node", "replace"])
 
 
 def _discover(ctx: click.Context, url: str) -> Config:
@@ -192,7 +192,7 @@ def _discover(ctx: click.Context, url: str) -> Config:
     try:
         return discover(url)
     except Unavailable:
-        if " ".join(_command_names(ctx)) not in _SERVICES or ctx.params.get("once"):
+        if " ".join(_command_names(ctx)) not in _SERVICE_COMMANDS or ctx.params.get("once"):
             raise
     logs.to_stderr("%(asctime)s %(levelname)s %(message)s")
     config = wait_for(
@@ -204,7 +204,7 @@ def _discover(ctx: click.Context, url: str) -> Config:
     return config
 
 
-def _from_environment(ctx: click.Context, path: Path) -> Config:
+def _config_from_environment(ctx: click.Context, path: Path) -> Config:
     from dataclasses import replace
 
     from raftcoord.api import environment
@@ -219,17 +219,17 @@ def _from_environment(ctx: click.Context, path: Path) -> Config:
     return config
 
 
-def _load_several(ctx: click.Context, parameter: click.Parameter, value: tuple[Path, ...]) -> tuple[Config, ...]:
+def _load_configs(ctx: click.Context, parameter: click.Parameter, value: tuple[Path, ...]) -> tuple[Config, ...]:
     from raftcoord.config import load_clusters
 
-    return load_clusters(value) if len(value) > 1 else (_load(ctx, parameter, value[0]),)
+    return load_clusters(value) if len(value) > 1 else (_load_config(ctx, parameter, value[0]),)
 
 
-def _output(ctx: click.Context, parameter: click.Parameter, value: str | None) -> Output:
+def _make_output(ctx: click.Context, parameter: click.Parameter, value: str | None) -> Output:
     return Output((value or ctx.find_root().params.get("output")) == "json")
 
 
-def _metrics(ctx: click.Context, parameter: click.Parameter, value: str | None) -> Address | None:
+def _parse_metrics_address(ctx: click.Context, parameter: click.Parameter, value: str | None) -> Address | None:
     from raftcoord.config import Address
 
     return None if value is None else Address.parse(value)
@@ -238,7 +238,7 @@ def _metrics(ctx: click.Context, parameter: click.Parameter, value: str | None) 
 with_metrics = click.option(
     "--metrics",
     metavar="HOST:PORT",
-    callback=_metrics,
+    callback=_parse_metrics_address,
     help="Serve metrics for Prometheus at this address, such as 127.0.0.1:9464. Needs the 'http' extra.",
 )
 
@@ -253,12 +253,12 @@ def with_config(function: Function) -> Function:
         show_default=True,
         envvar="RAFTCOORD_CONFIG",
         show_envvar=True,
-        callback=_load,
+        callback=_load_config,
         help="The cluster configuration file.",
     )(function)
 
 
-class _OnePath(click.Path):
+class _UnsplitPath(click.Path):
     """A path that is not split at colons if it comes from the environment."""
 
     def split_envvar_value(self, rv: str) -> list[str]:
@@ -271,13 +271,13 @@ def with_configs(function: Function) -> Function:
         "-c",
         "--config",
         "configs",
-        type=_OnePath(path_type=Path),
+        type=_UnsplitPath(path_type=Path),
         multiple=True,
         default=[Path("cluster.yaml")],
         show_default=True,
         envvar="RAFTCOORD_CONFIG",
         show_envvar=True,
-        callback=_load_several,
+        callback=_load_configs,
         help="The cluster configuration file. Repeat the option for several clusters.",
     )(function)
 
@@ -325,7 +325,7 @@ def with_output(function: Function) -> Function:
         "-o",
         "--output",
         type=click.Choice(["text", "json"]),
-        callback=_output,
+        callback=_make_output,
         help="The output format. [default: text]",
     )(function)
 
@@ -335,14 +335,14 @@ def with_cluster(function: Function) -> Function:
     return with_config(with_output(function))
 
 
-def when(at_ms: int) -> str:
+def format_time(at_ms: int) -> str:
     """Format a ledger timestamp."""
     from raftcoord.api.times import clock_text
 
     return clock_text(at_ms)
 
 
-def counted(number: int, one: str, many: str = "") -> str:
+def format_count(number: int, one: str, many: str = "") -> str:
     """Format a count with the singular or plural noun, as in "1 node" or "3 nodes"."""
     return f"{number} {one if number == 1 else many or f'{one}s'}"
 
@@ -368,7 +368,7 @@ class Commands(click.Group):
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """List the commands, including each group's subcommands in its summary."""
-        rows = [(name, summary(command)) for name, command in self.each_command(ctx).items()]
+        rows = [(name, command_summary(command)) for name, command in self.load_commands(ctx).items()]
         with formatter.section("Commands"):
             formatter.write_dl(rows)
 
@@ -388,7 +388,7 @@ class Commands(click.Group):
             from raftcoord.errors import did_you_mean
 
             known = self.list_commands(ctx)
-            nearest = _ADVICE.get(name) or self._below(ctx, name) or did_you_mean(name, known)
+            nearest = _COMMAND_HINTS.get(name) or self._suggest_subcommand(ctx, name) or did_you_mean(name, known)
             nearest = nearest or f"; there are {', '.join(known)}"
             raise click.UsageError(f"there is no command {name!r}{nearest}", ctx)
         found, command, rest = super().resolve_command(ctx, args)
@@ -396,25 +396,25 @@ class Commands(click.Group):
             _check_repeated_options(command, name, rest, ctx)
         return found, command, rest
 
-    def each_command(self, ctx: click.Context) -> dict[str, click.Command]:
+    def load_commands(self, ctx: click.Context) -> dict[str, click.Command]:
         """Import and return all commands, keyed by name."""
         found = {name: self.get_command(ctx, name) for name in self.list_commands(ctx)}
         return {name: command for name, command in found.items() if command is not None}
 
-    def has_below(self, ctx: click.Context, option: str) -> bool:
+    def has_nested_option(self, ctx: click.Context, option: str) -> bool:
         """Return whether any command in this group or its subgroups has ``option``."""
         return any(
-            command.has_below(ctx, option)
+            command.has_nested_option(ctx, option)
             if isinstance(command, Commands)
             else any(option in parameter.opts for parameter in command.params)
-            for command in self.each_command(ctx).values()
+            for command in self.load_commands(ctx).values()
         )
 
-    def _below(self, ctx: click.Context, name: str) -> str:
+    def _suggest_subcommand(self, ctx: click.Context, name: str) -> str:
         """Suggest the full command for a subcommand typed without its group, as in "; did you mean 'node kill'?"."""
         groups = [
             key
-            for key, command in self.each_command(ctx).items()
+            for key, command in self.load_commands(ctx).items()
             if isinstance(command, click.Group) and name in command.commands
         ]
         *others, last = [repr(f"{group} {name}") for group in groups] or [""]
@@ -449,7 +449,7 @@ def _check_repeated_options(command: click.Command, name: str, args: list[str], 
         )
 
 
-def summary(command: click.Command) -> str:
+def command_summary(command: click.Command) -> str:
     """Return the first sentence of a command's help, followed by its subcommands if it is a group."""
     text = command.get_short_help_str(_SUMMARY_LENGTH_MAX).removesuffix(".")
     return f"{text}: {', '.join(command.commands)}" if isinstance(command, click.Group) else text

@@ -15,7 +15,7 @@ from raftcoord_cli.options import (
     Number,
     Output,
     complete_resource,
-    counted,
+    format_count,
     with_cluster,
     with_options,
 )
@@ -169,7 +169,8 @@ def ls(resource: str, config: Config, output: Output) -> None:
 
     found = waiting(config, resource)
     lines = [
-        f"{each.topic}: {counted(each.messages, 'message')}, the oldest waiting for {span_text(each.oldest_s * 1000)}"
+        f"{each.topic}: {format_count(each.messages, 'message')}, the oldest waiting for "
+        f"{span_text(each.oldest_s * 1000)}"
         for each in found
     ]
     output.result({"topics": [each._asdict() for each in found]}, "\n".join(lines) or "nothing waits")

@@ -15,8 +15,8 @@ from raftcoord_cli.options import (
     Output,
     confirm,
     connect,
-    counted,
-    when,
+    format_count,
+    format_time,
     with_cluster,
     with_configs,
     with_metrics,
@@ -167,7 +167,9 @@ def check(url: str, payload: str, run: str, watch: str, secret_file: Path | None
             output.progress(_shown(each))
     held, broken, left_out = (sum(each.held is how for each in found) for how in (True, False, None))
     verdict = (
-        f"BROKEN: {counted(broken, 'obligation')}; {held} held" if broken else f"HELD: {counted(held, 'obligation')}"
+        f"BROKEN: {format_count(broken, 'obligation')}; {held} held"
+        if broken
+        else f"HELD: {format_count(held, 'obligation')}"
     )
     if left_out:
         verdict += f"; {left_out} could not be checked"
@@ -248,7 +250,7 @@ def _table(rows: list[ParticipantRow]) -> PrintedTable | str:
     )
     for row in rows:
         by = f"{row.who}, instead of {row.before[:8]}" if row.who else "first admission" if row.identity else "-"
-        since = when(row.at_ms) if row.identity else "-"
+        since = format_time(row.at_ms) if row.identity else "-"
         refused = ", ".join(identity[:8] for identity in row.refused) or "-"
         table.add(row.name, row.identity[:8] or "not known", since, by, str(row.sessions), refused)
     return table

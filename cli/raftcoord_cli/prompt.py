@@ -15,17 +15,17 @@ from typing import Any, Final
 
 from raftcoord.errors import RaftcoordError
 
-_FIRST_LINES: Final = ("import asyncio, raftcoord", "from raftcoord import *")
+_STARTUP_STATEMENTS: Final = ("import asyncio, raftcoord", "from raftcoord import *")
 """Statements to execute before the first prompt."""
 
 
-def converse(names: dict[str, Any]) -> None:
+def run_repl(names: dict[str, Any]) -> None:
     """Run statements from the terminal or a pipe until EOF, with ``names`` as predefined variables."""
     if sys.stdin.isatty():
-        _complete(names)
+        _enable_completion(names)
     with asyncio.Runner() as runner:
         prompt = _Prompt(names, runner)
-        for line in _FIRST_LINES:
+        for line in _STARTUP_STATEMENTS:
             prompt.push(line)
         try:
             prompt.interact(banner="", exitmsg="")
@@ -34,7 +34,7 @@ def converse(names: dict[str, Any]) -> None:
                 runner.run(names["arc"].close())
 
 
-def _complete(names: dict[str, Any]) -> None:
+def _enable_completion(names: dict[str, Any]) -> None:
     try:
         import readline
         import rlcompleter

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 import click
 
 from raftcoord_cli.errors import BROKEN, INTERRUPTED, exit_code
-from raftcoord_cli.options import Output, console, when
+from raftcoord_cli.options import Output, console, format_time
 from raftcoord_cli.tables import Column, PrintedTable, table_of
 
 if TYPE_CHECKING:
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 _PROGRESS_EVERY_S: Final = 5.0
 """Interval between progress lines when the output is not a terminal and cannot be updated in place."""
 
-_VIOLATIONS_SHOWN: Final = 10
+_VIOLATIONS_SHOWN_MAX: Final = 10
 
 DRILL_COLUMNS: Final = (
     Column("drill"),
@@ -38,7 +38,7 @@ DRILL_COLUMNS: Final = (
 )
 """Columns for the summary table of a drill series."""
 
-_LINE_MAX: Final = 5_000
+_LINE_LENGTH_MAX: Final = 5_000
 """Maximum length of a line about a transaction. It allows for 64 branch names."""
 
 
@@ -71,14 +71,14 @@ class EventPrinter:
             self._last_progress_s = 0.0
         line = f"{event.at_s:6.1f} s  {event.text}"
         if event.kind != "progress":
-            self.say(line)
+            self.print_line(line)
         elif self._status is not None:
             self._status.update(line)
         elif event.at_s >= self._last_progress_s + _PROGRESS_EVERY_S:
             self._last_progress_s = event.at_s
-            self.say(line)
+            self.print_line(line)
 
-    def say(self, line: str) -> None:
+    def print_line(self, line: str) -> None:
         """Print a permanent line above the status line."""
         if self._status is not None:
             self._status.console.print(line, markup=False)
@@ -86,14 +86,14 @@ class EventPrinter:
             click.echo(line)
 
 
-def reading(output: Output) -> Callable[[str, str], None]:
+def make_loading_reporter(output: Output) -> Callable[[str, str], None]:
     """Return a callback that prints a starting node's loading progress to stderr, keeping stdout for the result."""
 
-    def tell(what: str, text: str) -> None:
+    def print_progress(what: str, text: str) -> None:
         node = what.removeprefix("node ")
         click.echo(json.dumps({"node": node, "reading": text}) if output.as_json else f"{what}: {text}", err=True)
 
-    return tell
+    return print_progress
 
 
 def verdict_text(held: bool, verdict: str) -> str:
@@ -103,9 +103,9 @@ def verdict_text(held: bool, verdict: str) -> str:
 
 def figures_text(figures: Mapping[str, int | float]) -> str:
     """Format the figures with labels and units, one per line."""
-    from raftcoord.tools.drills.report_text import listed
+    from raftcoord.tools.drills.report_text import format_figures
 
-    rows = listed(figures)
+    rows = format_figures(figures)
     width = max((len(row.label) for row in rows), default=0)
     return "\n".join(f"{label:<{width}}  {value}" for label, value in rows)
 
@@ -113,17 +113,22 @@ def figures_text(figures: Mapping[str, int | float]) -> str:
 def violations_text(violations: Sequence[Any]) -> str:
     """Format the first few violations, followed by a count of the rest."""
     lines = [
-        f"  {each.kind}{f' {each.txid}' if each.txid else ''}: {each.what}" for each in violations[:_VIOLATIONS_SHOWN]
+        f"  {each.kind}{f' {each.txid}' if each.txid else ''}: {each.what}"
+        for each in violations[:_VIOLATIONS_SHOWN_MAX]
     ]
-    if len(violations) > _VIOLATIONS_SHOWN:
-        lines.append(f"  and {len(violations) - _VIOLATIONS_SHOWN} more")
+    if len(violations) > _VIOLATIONS_SHOWN_MAX:
+        lines.append(f"  and {len(violations) - _VIOLATIONS_SHOWN_MAX} more")
     return "\n".join(lines)
 
 
-def _explained(violations: Sequence[Any]) -> str:
+def _format_first_history(violations: Sequence[Any]) -> str:
     """Format the history of the first violating transaction that has one."""
     why = next((each.why for each in violations if each.why is not None), None)
-    return "" if why is None else _under(f"History of transaction {why.txid}", why_text(why).splitlines())
+    return (
+        ""
+        if why is None
+        else _format_section(f"History of transaction {why.txid}", format_explanation(why).splitlines())
+    )
 
 
 def show_report(report: DrillReport, output: Output) -> int:
@@ -132,44 +137,44 @@ def show_report(report: DrillReport, output: Output) -> int:
     next_steps = more.get("next_steps", ())
     if output.as_json:
         output.result(report.to_json(), "")
-        return _code(report)
+        return _report_exit_code(report)
     if more.get("rows"):
-        output.result({}, lambda: _cases(more["rows"]))
+        output.result({}, lambda: _crash_matrix_table(more["rows"]))
     untested = [click.style(f"not tested: {each}", fg="yellow") for each in more.get("not_tested", ())]
     parts = [
         *(
-            _drill(report)
+            _report_sections(report)
             if "did" not in more
-            else [_under("Actions", more["did"]), violations_text(report.violations)]
+            else [_format_section("Actions", more["did"]), violations_text(report.violations)]
         ),
         *untested,
-        _under("Next steps", (*_activation(), *next_steps) if next_steps else ()),
+        _format_section("Next steps", (*_venv_activation_hint(), *next_steps) if next_steps else ()),
         "\n" + verdict_text(report.held, report.verdict),
     ]
     click.echo("\n".join(part for part in parts if part))
-    return _code(report)
+    return _report_exit_code(report)
 
 
-def _drill(report: DrillReport) -> list[str]:
+def _report_sections(report: DrillReport) -> list[str]:
     """Return the text sections of a drill report: claim, actions, result, figures and rerun command."""
     from raftcoord.tools.drills import report_text as words
 
     about = report.details
-    found = [*words.found(report), *violations_text(report.violations).splitlines()]
+    found = [*words.describe_findings(report), *violations_text(report.violations).splitlines()]
     if report.directory is not None:
         found.append(f"the files, the logs and history.jsonl are in {report.directory}")
     repeat = [about.command, f"seed {report.seed}, {about.machine}"] if about.command else []
     return [
-        _under("Claim", [about.claim] if about.claim else []),
-        _under("Actions", words.done(report)),
-        _under("Result", found),
-        _explained(report.violations),
-        _under("Figures", figures_text(report.figures).splitlines()),
-        _under("To repeat it", repeat),
+        _format_section("Claim", [about.claim] if about.claim else []),
+        _format_section("Actions", words.describe_actions(report)),
+        _format_section("Result", found),
+        _format_first_history(report.violations),
+        _format_section("Figures", figures_text(report.figures).splitlines()),
+        _format_section("To repeat it", repeat),
     ]
 
 
-def _code(report: DrillReport | SeriesReport) -> int:
+def _report_exit_code(report: DrillReport | SeriesReport) -> int:
     if report.broken:
         return BROKEN
     return INTERRUPTED if report.interrupted else 0
@@ -177,7 +182,7 @@ def _code(report: DrillReport | SeriesReport) -> int:
 
 def report_text(report: DrillReport) -> str:
     """Format the violations and verdict of one drill in a series."""
-    broken = violations_text(report.violations), _explained(report.violations)
+    broken = violations_text(report.violations), _format_first_history(report.violations)
     return "\n".join(filter(None, (*broken, verdict_text(report.held, report.verdict), "")))
 
 
@@ -192,7 +197,7 @@ def show_series(series: SeriesReport, output: Output) -> int:
                 click.echo(f"{run.verdict.lower()}: {run.name}: {run.why}")
         if series.not_begun:
             click.echo(f"not begun: {', '.join(series.not_begun)}")
-    return _code(series) or (0 if series.error is None else exit_code(series.error))
+    return _report_exit_code(series) or (0 if series.error is None else exit_code(series.error))
 
 
 def show_plan(plan: SeriesPlan, output: Output) -> int:
@@ -208,17 +213,17 @@ def show_plan(plan: SeriesPlan, output: Output) -> int:
     return 0
 
 
-def _activation() -> tuple[str, ...]:
+def _venv_activation_hint() -> tuple[str, ...]:
     """Return the command that activates this virtual environment, if ``raftcoord`` is not on PATH."""
     activate = Path(sys.prefix, "bin", "activate")
     return () if shutil.which("raftcoord") or not activate.exists() else (f". {activate}",)
 
 
-def _under(title: str, lines: Sequence[str]) -> str:
+def _format_section(title: str, lines: Sequence[str]) -> str:
     return "\n".join(["", title, *(f"  {line}".rstrip() for line in lines)]) if lines else ""
 
 
-def _cases(rows: Sequence[Mapping[str, Any]]) -> PrintedTable:
+def _crash_matrix_table(rows: Sequence[Mapping[str, Any]]) -> PrintedTable:
     """Build the crash matrix table."""
     table = PrintedTable(
         [
@@ -247,49 +252,52 @@ class ProgressBar:
 
     def __init__(self, output: Output, count: int | None, title: str = "") -> None:
         self._silent = output.as_json
-        self._shown: Progress | None = None
+        self._progress: Progress | None = None
         if not self._silent and sys.stdout.isatty():
             from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
             text, bar = TextColumn("{task.description}"), (BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
-            self._shown = Progress(*((text, *bar) if title else (*bar, text)), console=console(), transient=True)
-            self._task = self._shown.add_task(title, total=count)
+            self._progress = Progress(*((text, *bar) if title else (*bar, text)), console=console(), transient=True)
+            self._task = self._progress.add_task(title, total=count)
 
     def __enter__(self) -> Self:
-        if self._shown is not None:
-            self._shown.start()
+        if self._progress is not None:
+            self._progress.start()
         return self
 
     def __exit__(self, *_: object) -> None:
-        if self._shown is not None:
-            self._shown.stop()
+        if self._progress is not None:
+            self._progress.stop()
 
     def step(self, text: str) -> None:
         """Advance by one step, and replace the text."""
-        if self._shown is not None:
-            self._shown.update(self._task, advance=1, description=text)
+        if self._progress is not None:
+            self._progress.update(self._task, advance=1, description=text)
 
-    def say(self, line: str, *, in_pipes: bool = True) -> None:
+    def print_line(self, line: str, *, in_pipes: bool = True) -> None:
         """Print a line above the bar."""
-        if self._shown is not None:
-            self._shown.console.print(line, markup=False)
+        if self._progress is not None:
+            self._progress.console.print(line, markup=False)
         elif in_pipes and not self._silent:
             click.echo(line)
 
 
-def safe(text: str) -> str:
+def sanitize_line(text: str) -> str:
     """Reduce untrusted text to a single line without control characters."""
     from raftcoord._internal.sanitize import sanitize
 
-    return sanitize(text, _LINE_MAX)
+    return sanitize(text, _LINE_LENGTH_MAX)
 
 
-def why_text(found: Why) -> str:
+def format_explanation(found: Why) -> str:
     """Format a transaction's explanation, its timeline, and notes on missing information."""
     width = max((len(moment.node) for moment in found.timeline), default=0)
     parts = (
-        map(safe, found.sentences),
-        (f"{when(each.at_ms)}  {safe(each.node or '-'):<{width}}  {safe(each.text)}" for each in found.timeline),
-        map(safe, found.unknown),
+        map(sanitize_line, found.sentences),
+        (
+            f"{format_time(each.at_ms)}  {sanitize_line(each.node or '-'):<{width}}  {sanitize_line(each.text)}"
+            for each in found.timeline
+        ),
+        map(sanitize_line, found.unknown),
     )
     return "\n\n".join(filter(None, map("\n".join, parts)))

@@ -14,7 +14,7 @@ from raftcoord_cli.options import (
     Output,
     complete_resource,
     confirm,
-    counted,
+    format_count,
     with_cluster,
     with_configs,
     with_metrics,
@@ -103,7 +103,7 @@ def ls(config: Config, output: Output) -> int:
         }
         for each in found
     ]
-    output.result({"resources": rows}, lambda: _shown(found))
+    output.result({"resources": rows}, lambda: _render_resources(found))
     return UNAVAILABLE if any(each.trouble for each in found) else 0
 
 
@@ -140,14 +140,15 @@ def unlock_copy(name: str, yes: bool, config: Config, output: Output) -> None:
         click.echo(f"{gid} will be committed, because its transaction is committed in {names}", err=True)
     if others:
         click.echo(
-            f"{counted(len(others), 'branch', 'branches')} will be rolled back, because no commit marker was found. "
+            f"{format_count(len(others), 'branch', 'branches')} will be rolled back, because no commit marker "
+            "was found. "
             "However, the other cluster may have reported a commit to the application. If this database is the "
             "original and not a copy, run this command instead: raftcoord resource finish-lost",
             err=True,
         )
     if found:
         clusters = ", ".join(sorted({each.gid.cluster for each in found}))
-        what = f"{counted(len(others), 'branch', 'branches')} of cluster {clusters} in {resource.shown()}"
+        what = f"{format_count(len(others), 'branch', 'branches')} of cluster {clusters} in {resource.shown()}"
         what += f", and commit {len(proven)}" if proven else ""
         confirm(f"Roll back {what}? Continue only if this database is a copy that the other cluster does not use.", yes)
     if not yes and committed_elsewhere(config.resources, others):
@@ -160,7 +161,7 @@ def unlock_copy(name: str, yes: bool, config: Config, output: Output) -> None:
             raise Unavailable(f"{gid} was not committed: {error}. Nothing was rolled back")
     ended = roll_back(resource, others) if others else 0
     rows = [{"gid": str(each.gid), "cluster": each.gid.cluster} for each in found]
-    text = f"{name}: rolled back {counted(ended, 'branch', 'branches')} of other clusters"
+    text = f"{name}: rolled back {format_count(ended, 'branch', 'branches')} of other clusters"
     text += f", and committed {len(proven)}" if proven else ""
     output.result(
         {"name": name, "found": rows, "rolled_back": ended, "committed": len(proven)},
@@ -171,7 +172,7 @@ def unlock_copy(name: str, yes: bool, config: Config, output: Output) -> None:
 resource.add_command(finish_lost)
 
 
-def _shown(found: list[ListedResource]) -> Group:
+def _render_resources(found: list[ListedResource]) -> Group:
     from rich.console import Group
     from rich.text import Text
 
@@ -181,11 +182,11 @@ def _shown(found: list[ListedResource]) -> Group:
         line = head if head.startswith(f"resource {each.name} ") else f"{each.name} ({each.where}): {head}"
         parts.append(Text(line, style="red" if each.trouble else "bold"))
         if each.branches:
-            parts.append(_table(each))
+            parts.append(_branches_table(each))
     return Group(*parts)
 
 
-def _table(each: ListedResource) -> PrintedTable:
+def _branches_table(each: ListedResource) -> PrintedTable:
     table = PrintedTable(
         [
             Column("txid"),
@@ -241,7 +242,9 @@ def run(once: bool, safety: float, metrics: Address | None, configs: tuple[Confi
         serve.serve(configs, lambda line: output.line(next(ready), line), safety_s=safety, metrics=metrics)
         return 0
     found = serve.once(configs, safety_s=safety)
-    output.result({"resources": [_looked_json(each) for each in found]}, "\n".join(map(_looked_text, found)))
+    output.result(
+        {"resources": [_resolver_result_json(each) for each in found]}, "\n".join(map(_format_resolver_result, found))
+    )
     if any(each.seen is not None and each.seen.damaged for each in found):
         return BROKEN
     if any(each.seen is None for each in found):
@@ -249,7 +252,7 @@ def run(once: bool, safety: float, metrics: Address | None, configs: tuple[Confi
     return IN_DOUBT if any(each.seen is not None and each.seen.left for each in found) else 0
 
 
-def _looked_json(each: OnceResult) -> dict[str, object]:
+def _resolver_result_json(each: OnceResult) -> dict[str, object]:
     seen = {} if each.seen is None else each.seen.to_json()
     return {
         "name": each.name,
@@ -260,7 +263,7 @@ def _looked_json(each: OnceResult) -> dict[str, object]:
     }
 
 
-def _looked_text(each: OnceResult) -> str:
+def _format_resolver_result(each: OnceResult) -> str:
     from raftcoord.resolver.sweep import by_reason
 
     head = f"{each.name} ({each.where})"

@@ -14,9 +14,9 @@ import click
 from raftcoord_cli.options import Output, connect, with_output
 
 _BANKS: Final = ("bank-a", "bank-b")
-_OPENED: Final = {"alice": 100, "bob": 100}
+_OPENING_BALANCES: Final = {"alice": 100, "bob": 100}
 
-_TEMPORARY: Final = """\
+_TEMPORARY_BANNER: Final = """\
 A cluster of one node and two banks, which stops at the end of this prompt (Ctrl-D). Try:
 
   rc.submit(pay(25))       alice, at bank-a, pays bob, at bank-b: see balances()
@@ -25,14 +25,14 @@ A cluster of one node and two banks, which stops at the end of this prompt (Ctrl
                            the response is lost, so the outcome is in doubt: ask
                            rc.resolve("TXID")"""
 
-_OWN_CLUSTER: Final = """\
+_USER_CLUSTER_BANNER: Final = """\
 A client of your cluster. Transactions that you submit here are real. Try:
 
   rc.nodes()                 the status of each node
   rc.transactions(limit=5)   the newest outcomes
   rc.why("TXID").sentences   the state of a transaction, explained"""
 
-_BOTH: Final = "rc is a Client, and arc is an AsyncClient. Press Tab to complete names, or call help(rc)."
+_COMMON_BANNER: Final = "rc is a Client, and arc is an AsyncClient. Press Tab to complete names, or call help(rc)."
 
 
 @click.command()
@@ -50,16 +50,16 @@ def shell(path: Path | None, output: Output) -> None:
     `rc` is the client, `await` works at the prompt, and Tab completes names. The cluster has two sample banks. With -c,
     `rc` is a client of your own cluster, without the banks. Statements can also come from a pipe.
     """
-    from raftcoord_cli.prompt import converse
+    from raftcoord_cli.prompt import run_repl
 
-    with _temporary_cluster() if path is None else _own_cluster(path) as names:
-        banner = f"{_TEMPORARY if path is None else _OWN_CLUSTER}\n\n{_BOTH}\n"
+    with _temporary_cluster() if path is None else _connect_to_cluster(path) as names:
+        banner = f"{_TEMPORARY_BANNER if path is None else _USER_CLUSTER_BANNER}\n\n{_COMMON_BANNER}\n"
         output.line({"names": sorted(names)}, banner)
-        converse(names)
+        run_repl(names)
 
 
 @contextmanager
-def _own_cluster(path: Path) -> Iterator[dict[str, Any]]:
+def _connect_to_cluster(path: Path) -> Iterator[dict[str, Any]]:
     from raftcoord.client.asynchronous import AsyncClient
     from raftcoord.config import Config
 
@@ -81,7 +81,7 @@ def _temporary_cluster() -> Iterator[dict[str, Any]]:
             testing.cluster()
         )  # entered last, so that the cluster stops before the banks close
         for name, bank in banks.items():
-            bank.open_accounts(_OPENED)
+            bank.open_accounts(_OPENING_BALANCES)
             cluster.serve(bank, name)
 
         client = cluster.client()

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from raftcoord_cli.errors import BROKEN, INTERNAL, INTERRUPTED
-from raftcoord_cli.options import FILE, Commands, Number, Output, import_from_here, with_options, with_output
+from raftcoord_cli.options import FILE, Commands, Number, Output, add_cwd_to_path, with_options, with_output
 from raftcoord_cli.reports import ProgressBar, verdict_text
 
 if TYPE_CHECKING:
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from raftcoord.tools.sim.recipe import Recipe
     from raftcoord.tools.sim.seed_runner import Summary
 
-_EXPLAINED_MAX: Final = 3
+_EXPLANATIONS_MAX: Final = 3
 """Maximum number of violated invariants to explain with a minimal case. Seeds are listed for all of them."""
 
 _DIGITS_MAX: Final = 18
@@ -55,7 +55,7 @@ _with_recipe = with_options(
         help="A Settings object that defines the simulated participants and clients.",
     ),
 )
-"""The options that define a simulation, which ``_recipe`` reads."""
+"""The options that define a simulation, which ``_build_recipe`` reads."""
 
 
 @click.group(cls=Commands)
@@ -89,27 +89,27 @@ def run(span: str, workers: int | None, output: Output, **given: Any) -> int:
     """
     from raftcoord.tools.sim.seed_runner import Summary, hunt
 
-    seeds, recipe = seeds_in(span), _recipe(**given)
+    seeds, recipe = parse_seed_range(span), _build_recipe(**given)
     results = hunt(recipe, seeds, workers=workers)
     summary = Summary()
     interrupted = False
     cases: list[Case] = []
-    doubts: list[str] = []
+    unexplained: list[str] = []
     try:
         with ProgressBar(output, len(seeds), "seeds") as bar:
             for result in results:
                 summary.add(result)
                 if not result.held:
                     why = result.failure or f"{result.invariant}: {result.what}"
-                    bar.say(f"seed {result.seed}: {why}", in_pipes=False)
+                    bar.print_line(f"seed {result.seed}: {why}", in_pipes=False)
                 broken = len(summary.broken) + len(summary.failed)
                 bar.step(f"seeds, {broken} broken" if broken else "seeds")
-        _explain(summary, recipe, cases, doubts)
+        _explain(summary, recipe, cases, unexplained)
     except KeyboardInterrupt:
         interrupted = True
     finally:
         results.close()  # type: ignore[attr-defined]
-    _report(output, summary, cases, doubts, recipe, interrupted)
+    _print_report(output, summary, cases, unexplained, recipe, interrupted)
     if interrupted:
         return INTERRUPTED
     return BROKEN if summary.broken else INTERNAL if summary.failed else 0
@@ -134,7 +134,7 @@ def replay(seed: str, trace: bool, path: Path | None, output: Output, **given: A
     from raftcoord.tools.sim.recipe import check_plan, plan_to_json, read_plan
     from raftcoord.tools.sim.timeline import Traced
 
-    number, recipe = seed_in(seed), _recipe(**given)
+    number, recipe = parse_seed(seed), _build_recipe(**given)
     plan = None
     if path is not None:
         found = read_plan(path)
@@ -170,54 +170,54 @@ def replay(seed: str, trace: bool, path: Path | None, output: Output, **given: A
     return 0 if report.held else BROKEN
 
 
-def _recipe(
+def _build_recipe(
     nodes: int | None, faults: str | None, duration_s: float | None, around: str | None, settings: str | None
 ) -> Recipe:
     from raftcoord.tools.sim.faults import KINDS
     from raftcoord.tools.sim.recipe import Recipe
 
-    kinds = None if faults is None else kinds_in(faults, KINDS)
+    kinds = None if faults is None else parse_fault_kinds(faults, KINDS)
     if around or settings:
-        import_from_here()
+        add_cwd_to_path()
     recipe = Recipe(nodes, duration_s, kinds, around or "", settings or "")
     recipe.check()
     return recipe
 
 
-def _explain(summary: Summary, recipe: Recipe, cases: list[Case], doubts: list[str]) -> None:
-    """Shrink the lowest failing seed for each invariant, appending results to ``cases`` and errors to ``doubts``."""
+def _explain(summary: Summary, recipe: Recipe, cases: list[Case], unexplained: list[str]) -> None:
+    """Shrink the lowest failing seed per invariant, adding results to ``cases`` and errors to ``unexplained``."""
     from raftcoord.errors import RaftcoordError
     from raftcoord.tools.sim.case import explain
 
-    for seeds in list(summary.by_invariant.values())[:_EXPLAINED_MAX]:
+    for seeds in list(summary.by_invariant.values())[:_EXPLANATIONS_MAX]:
         try:
             cases.append(explain(seeds[0], recipe))
         except RaftcoordError as error:
-            doubts.append(str(error))
+            unexplained.append(str(error))
 
 
-def _report(
-    output: Output, summary: Summary, cases: list[Case], doubts: list[str], recipe: Recipe, interrupted: bool
+def _print_report(
+    output: Output, summary: Summary, cases: list[Case], unexplained: list[str], recipe: Recipe, interrupted: bool
 ) -> None:
     from raftcoord.tools.sim.case import built_from
 
     verdict = f"interrupted; so far {summary.verdict}" if interrupted else summary.verdict
-    files = [_keep(case) for case in cases]
+    files = [_save_plan(case) for case in cases]
     if output.as_json:
-        told = [case.to_json() | {"file": file} for case, file in zip(cases, files, strict=True)]
-        value = {**summary.to_json(), "interrupted": interrupted, "raftcoord": built_from(), "cases": told}
-        output.result({**value, "unexplained": doubts, "verdict": verdict}, "")
+        data = [case.to_json() | {"file": file} for case, file in zip(cases, files, strict=True)]
+        value = {**summary.to_json(), "interrupted": interrupted, "raftcoord": built_from(), "cases": data}
+        output.result({**value, "unexplained": unexplained, "verdict": verdict}, "")
         return
     if summary.seeds:
-        output.result({}, lambda: _table(summary))
+        output.result({}, lambda: _summary_table(summary))
     for case, file in zip(cases, files, strict=True):
-        click.echo("\n".join(_told(case, file, recipe)))
-    for doubt in doubts:
+        click.echo("\n".join(_format_case(case, file, recipe)))
+    for doubt in unexplained:
         click.echo(doubt)
     click.echo(verdict_text(summary.held, verdict))
 
 
-def _keep(case: Case) -> str:
+def _save_plan(case: Case) -> str:
     """Write the plan to a file for ``replay --plan``."""
     handle, name = tempfile.mkstemp(prefix=f"raftcoord-sim-{case.seed}-", suffix=".json")
     with os.fdopen(handle, "w", encoding="utf-8") as file:
@@ -225,7 +225,7 @@ def _keep(case: Case) -> str:
     return name
 
 
-def _told(case: Case, file: str, recipe: Recipe) -> list[str]:
+def _format_case(case: Case, file: str, recipe: Recipe) -> list[str]:
     from raftcoord.tools.sim.case import built_from, command
 
     shrunk = command(
@@ -246,47 +246,47 @@ def _told(case: Case, file: str, recipe: Recipe) -> list[str]:
     ]
 
 
-def _table(summary: Summary) -> Table:
+def _summary_table(summary: Summary) -> Table:
     from rich import box
     from rich.table import Table
 
-    told = summary.to_json()
-    settled = ", ".join(f"{name} {value:.2f}" for name, value in told["settled_s"].items())
+    data = summary.to_json()
+    settled = ", ".join(f"{name} {value:.2f}" for name, value in data["settled_s"].items())
     table = Table(box=box.SIMPLE_HEAD, pad_edge=False, show_header=False)
     rows = {
-        "seeds": f"{told['seeds']:,}: {_counted(summary.parts())}",
-        **{f"broke: {name}": _listed(seeds) for name, seeds in told["violations"].items()},
-        **{f"seed {seed}": why for seed, why in told["failures"].items()},
-        "decisions": f"{told['decisions']:,}",
-        "faults": _counted(told["injected"]),
+        "seeds": f"{data['seeds']:,}: {_format_counts(summary.parts())}",
+        **{f"broke: {name}": _format_seeds(seeds) for name, seeds in data["violations"].items()},
+        **{f"seed {seed}": why for seed, why in data["failures"].items()},
+        "decisions": f"{data['decisions']:,}",
+        "faults": _format_counts(data["injected"]),
         "never injected": ", ".join(summary.unseen) or "-",
-        "outcomes": _counted(told["outcomes"]),
-        **({"states": _counted(told["states"])} if told["states"] else {}),
-        "virtual time": f"{told['virtual_s']:,.0f} s",
+        "outcomes": _format_counts(data["outcomes"]),
+        **({"states": _format_counts(data["states"])} if data["states"] else {}),
+        "virtual time": f"{data['virtual_s']:,.0f} s",
         "machine time": f"{summary.wall_s:,.1f} s of one core",
-        "settled after": f"{settled or '-'} s (bound {told['liveness_s']:g})",
+        "settled after": f"{settled or '-'} s (bound {data['liveness_s']:g})",
     }
     for name, value in rows.items():
         table.add_row(name, value)
     return table
 
 
-def _listed(seeds: list[int], shown: int = 12) -> str:
+def _format_seeds(seeds: list[int], shown: int = 12) -> str:
     more = f" and {len(seeds) - shown} more" if len(seeds) > shown else ""
     return f"{len(seeds)}: seed {', '.join(map(str, seeds[:shown]))}{more}"
 
 
-def _counted(counted: dict[str, int]) -> str:
+def _format_counts(counted: dict[str, int]) -> str:
     return ", ".join(f"{name} {count:,}" for name, count in counted.items()) or "-"
 
 
-def kinds_in(text: str, known: Iterable[str]) -> tuple[str, ...]:
+def parse_fault_kinds(text: str, known: Iterable[str]) -> tuple[str, ...]:
     """Parse ``all``, ``none`` or a comma-separated list of fault kinds, without validating the names."""
     named = {"all": tuple(known), "none": ()}
     return named[text] if text in named else tuple(dict.fromkeys(kind.strip() for kind in text.split(",")))
 
 
-def seed_in(text: str) -> int:
+def parse_seed(text: str) -> int:
     """Parse a seed. Raises ConfigError."""
     if not (text.isascii() and text.isdigit() and len(text) <= _DIGITS_MAX):
         from raftcoord.errors import ConfigError
@@ -295,14 +295,14 @@ def seed_in(text: str) -> int:
     return int(text)
 
 
-def seeds_in(span: str) -> range:
+def parse_seed_range(span: str) -> range:
     """Parse ``A:B``, the seeds from A to B - 1. Raises ConfigError."""
     from raftcoord.errors import ConfigError
 
     first, colon, end = span.partition(":")
     if not colon:
         raise ConfigError(f"{span!r} is not a range of seeds; expected --seeds A:B, as in 0:1000")
-    seeds = range(seed_in(first), seed_in(end))
+    seeds = range(parse_seed(first), parse_seed(end))
     if not seeds:
         raise ConfigError(f"the seed range {span} is empty; the end must be greater than the start")
     return seeds

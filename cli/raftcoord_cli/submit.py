@@ -21,15 +21,15 @@ if TYPE_CHECKING:
     from raftcoord.config import Config
     from raftcoord.types import NoOutcome, Outcome, TxId
 
-_STEPS = '{"steps": [{"orders": {"customer": "alice"}}, {"payment": {...}}]}'
+_SAGA_EXAMPLE = '{"steps": [{"orders": {"customer": "alice"}}, {"payment": {...}}]}'
 _EXAMPLE = '{"branches": {"bank-a": [{"op": "add", "key": "alice", "amount": -10, "min": 0}], "bank-b": [...]}}'
 
 _DIGITS_MAX = 20
 _REASONS_MAX: Final = 1_000
 """Maximum number of distinct abort reasons to track. This bounds memory when each names a different account."""
-_UNDECODED: Final = re.compile("([\udc80-\udcff])")
+_SURROGATE_PATTERN: Final = re.compile("([\udc80-\udcff])")
 
-_CALLED: Final = {
+_EXIT_CODE_LABELS: Final = {
     INTERNAL: "failed",
     IN_DOUBT: "in doubt",
     UNAVAILABLE: "not attempted",
@@ -120,7 +120,9 @@ def submit(
             raise click.UsageError('--txid applies to a single transaction; with --many, add a "txid" to each line')
         if locks:
             raise click.UsageError('--lock applies to a single transaction; with --many, add "locks" to each line')
-        return _submit_all(_Lines(file), {"concurrency": concurrency, "timeout": timeout, "wait": wait}, config, output)
+        return _submit_all(
+            _TransactionReader(file), {"concurrency": concurrency, "timeout": timeout, "wait": wait}, config, output
+        )
     is_saga, work, written = read_work(file)
     named = {"locks": (*written, *locks)} if written or locks else {}
     if is_saga and named:
@@ -141,11 +143,11 @@ def submit(
         if txid is None:  # the txid is new, so its decision cannot be lost
             raise Unavailable(RECOVERED) from None
         raise
-    output.outcome(_value(outcome), _text(outcome))
+    output.outcome(_outcome_json(outcome), _format_outcome(outcome))
     return 0 if outcome.committed else ABORTED
 
 
-def _value(outcome: Outcome) -> dict[str, Any]:
+def _outcome_json(outcome: Outcome) -> dict[str, Any]:
     return {
         "txid": str(outcome.txid),
         "state": str(outcome.state),
@@ -159,7 +161,7 @@ def _value(outcome: Outcome) -> dict[str, Any]:
     }
 
 
-def _text(outcome: Outcome, shorten: Callable[[str], str] = str) -> str:
+def _format_outcome(outcome: Outcome, shorten: Callable[[str], str] = str) -> str:
     """Format an outcome, passing its abort reason through ``shorten``."""
     from raftcoord._internal.sanitize import sanitize
 
@@ -171,7 +173,7 @@ def _text(outcome: Outcome, shorten: Callable[[str], str] = str) -> str:
 # -- many ---------------------------------------------------------------------------------------------------------
 
 
-class _Line(NamedTuple):
+class _InputLine(NamedTuple):
     number: int
     txid: TxId
     work: Any
@@ -179,7 +181,7 @@ class _Line(NamedTuple):
     locks: tuple[str, ...]
 
 
-class _Lines:
+class _TransactionReader:
     """Lazily reads transactions from a JSON Lines file. ``open`` holds those that await a result.
 
     A seekable file is validated and counted before anything is sent. For other input, ``count`` is None and reading
@@ -188,8 +190,8 @@ class _Lines:
 
     def __init__(self, file: IO[str]) -> None:
         self._file = file
-        self._name = _name_of(file)
-        self.open: deque[_Line] = deque()
+        self._name = _display_name(file)
+        self.open: deque[_InputLine] = deque()
         self.count: int | None = None
         if file.seekable():
             given: dict[TxId, int] = {}
@@ -203,7 +205,7 @@ class _Lines:
             self.open.append(line)
             yield line.txid, line.work, line.locks
 
-    def _read(self, given: dict[TxId, int] | None = None) -> Iterator[_Line]:
+    def _read(self, given: dict[TxId, int] | None = None) -> Iterator[_InputLine]:
         """Parse the lines. If ``given`` is set, track txids in it and reject duplicates, which would never run."""
         from raftcoord.errors import LocalProtocolError
         from raftcoord.types import TxId
@@ -218,21 +220,21 @@ class _Lines:
                             f"{self._name}:{number}: found a list; write one transaction on each line, without the "
                             f"brackets and the commas between them: {_EXAMPLE}"
                         )
-                    value = _parsed(text, self._name, number)
+                    value = _parse_json(text, self._name, number)
                     written = value.pop("txid", None) if isinstance(value, dict) else None
-                    _, work, locks = _work_of(value, f"{self._name}:{number}")
+                    _, work, locks = _parse_transaction(value, f"{self._name}:{number}")
                     txid = TxId.new() if written is None else TxId.parse(written)
                     if written is not None and given is not None and given.setdefault(txid, number) != number:
                         _refuse(
                             f"{self._name}:{number}: line {given[txid]} already uses this txid; each txid must be "
                             "unique"
                         )
-                    yield _Line(number, txid, work, locks)
+                    yield _InputLine(number, txid, work, locks)
         except LocalProtocolError as error:
             _refuse(f"{self._name}:{number}: {error}")
 
 
-class _Reasons:
+class _ReasonCounter:
     """Shows each reason in full once, and counts the lines that have it."""
 
     def __init__(self) -> None:
@@ -253,48 +255,54 @@ class _Reasons:
         return f"; most frequent reasons: {', '.join(most)}" if most else ""
 
 
-def _submit_all(lines: _Lines, how: dict[str, Any], config: Config, output: Output) -> int:
+def _submit_all(lines: _TransactionReader, options: dict[str, Any], config: Config, output: Output) -> int:
     """Run all transactions in ``lines``. Returns the exit code."""
     began = time.monotonic()
-    ended, reasons = Counter[int](), _Reasons()
+    ended, reasons = Counter[int](), _ReasonCounter()
     try:
         with ProgressBar(output, lines.count) as bar, connect(config, "submit") as client:
-            for result in client.submit_many(lines, **how):
+            for result in client.submit_many(lines, **options):
                 line = lines.open.popleft()
-                code, value, text = _ending(line, result, partial(reasons.shorten, line.number))
+                code, value, text = _classify_result(line, result, partial(reasons.shorten, line.number))
                 ended[code] += 1
                 if output.as_json:
                     output.line({"line": line.number, **value}, "")
                 elif code:
-                    bar.say(f"line {line.number}: {text}")
-                bar.step(_summary(ended, None))
+                    bar.print_line(f"line {line.number}: {text}")
+                bar.step(_format_totals(ended, None))
     except BaseException as error:
         more = (
             f', and {len(lines.open)} more may have been decided: raftcoord txn ls; lines with a "txid" can be '
             "submitted again"
         )
-        error.add_note(_summary(ended, lines.count) + more * bool(lines.open))
+        error.add_note(_format_totals(ended, lines.count) + more * bool(lines.open))
         raise
-    output.progress(f"{_summary(ended, lines.count)}, in {time.monotonic() - began:.1f} s{reasons.summary()}")
-    return next((code for code in _CALLED if ended[code]), 0)
+    output.progress(f"{_format_totals(ended, lines.count)}, in {time.monotonic() - began:.1f} s{reasons.summary()}")
+    return next((code for code in _EXIT_CODE_LABELS if ended[code]), 0)
 
 
-def _ending(line: _Line, result: Outcome | NoOutcome, shorten: Callable[[str], str]) -> tuple[int, dict[str, Any], str]:
+def _classify_result(
+    line: _InputLine, result: Outcome | NoOutcome, shorten: Callable[[str], str]
+) -> tuple[int, dict[str, Any], str]:
     """Return the exit code, JSON value and text for a line's result. ``shorten`` abbreviates repeated reasons."""
     from raftcoord._internal.sanitize import sanitize
     from raftcoord.types import Outcome
 
     if isinstance(result, Outcome):
-        return 0 if result.committed else ABORTED, _value(result), _text(result, shorten)
+        return 0 if result.committed else ABORTED, _outcome_json(result), _format_outcome(result, shorten)
     error = result.error
     code = exit_code(error)
-    told = {"kind": type(error).__name__, "message": str(error), "exit_code": code}
-    return code, {"txid": str(line.txid), "error": told}, f"{_CALLED[code]}: {shorten(sanitize(error, 1000))}"
+    details = {"kind": type(error).__name__, "message": str(error), "exit_code": code}
+    return (
+        code,
+        {"txid": str(line.txid), "error": details},
+        f"{_EXIT_CODE_LABELS[code]}: {shorten(sanitize(error, 1000))}",
+    )
 
 
-def _summary(ended: Counter[int], count: int | None) -> str:
+def _format_totals(ended: Counter[int], count: int | None) -> str:
     of = "" if count is None else f" of {count:,}"
-    others = "".join(f", {ended[code]:,} {called}" for code, called in _CALLED.items() if ended[code])
+    others = "".join(f", {ended[code]:,} {called}" for code, called in _EXIT_CODE_LABELS.items() if ended[code])
     return f"{ended[0]:,}{of} committed{others}"
 
 
@@ -306,27 +314,28 @@ def read_work(file: IO[str]) -> tuple[bool, Any, tuple[str, ...]]:
 
     Raises ConfigError with line and column.
     """
-    name = _name_of(file)
+    name = _display_name(file)
     text = file.read()
     _check_encoding(text, name)
     if not text.strip():
         _refuse(f"{name} is empty; expected a transaction, such as {_EXAMPLE}")
-    return _work_of(_parsed(text, name), name)
+    return _parse_transaction(_parse_json(text, name), name)
 
 
-def _work_of(value: object, where: str) -> tuple[bool, Any, tuple[str, ...]]:
+def _parse_transaction(value: object, where: str) -> tuple[bool, Any, tuple[str, ...]]:
     """Validate a parsed transaction and return (is_saga, steps or branches, locks)."""
     if isinstance(value, dict) and "steps" in value:
         if set(value) != {"steps"} or not isinstance(value["steps"], list):
             _refuse(
-                f"{where}: a saga must have the single key 'steps', which lists its steps in order, such as {_STEPS}"
+                f"{where}: a saga must have the single key 'steps', which lists its steps in order, such as "
+                f"{_SAGA_EXAMPLE}"
             )
         return True, value["steps"], ()
-    locks = _locks_of(value.pop("locks"), where) if isinstance(value, dict) and "locks" in value else ()
-    return False, _branches_of(value, where), locks
+    locks = _parse_locks(value.pop("locks"), where) if isinstance(value, dict) and "locks" in value else ()
+    return False, _parse_branches(value, where), locks
 
 
-def _locks_of(value: object, where: str) -> tuple[str, ...]:
+def _parse_locks(value: object, where: str) -> tuple[str, ...]:
     from raftcoord.api.locks import lock_names
     from raftcoord.errors import LocalProtocolError
 
@@ -336,26 +345,28 @@ def _locks_of(value: object, where: str) -> tuple[str, ...]:
         _refuse(f"{where}: 'locks': {error}")
 
 
-def _name_of(file: IO[str]) -> str:
+def _display_name(file: IO[str]) -> str:
     name = getattr(file, "name", "-")
     return "standard input" if name in ("-", "<stdin>") else str(Path(name))
 
 
 def _check_encoding(text: str, where: str) -> None:
     """Refuse bytes that are not UTF-8, which were read as lone surrogates."""
-    before, found, _ = _UNDECODED.split(text, 1) if _UNDECODED.search(text) else (text, "", "")
+    before, found, _ = _SURROGATE_PATTERN.split(text, 1) if _SURROGATE_PATTERN.search(text) else (text, "", "")
     if found:
         more = before.count("\n")
         _refuse(f"{where}{f':{more + 1}' if more else ''}: not UTF-8; save it as UTF-8 text")
 
 
-def _parsed(text: str, name: str, line: int | None = None) -> Any:
+def _parse_json(text: str, name: str, line: int | None = None) -> Any:
     """Parse JSON, using the file ``name`` and optional ``line`` number in error messages."""
     where = name if line is None else f"{name}:{line}"
     try:
-        return json.loads(text, object_pairs_hook=_object, parse_constant=_no_constant, parse_int=_integer)
+        return json.loads(
+            text, object_pairs_hook=_reject_duplicate_keys, parse_constant=_reject_constant, parse_int=_parse_integer
+        )
     except json.JSONDecodeError as error:
-        what = _mistake(text, error)
+        what = _describe_json_error(text, error)
         _refuse(f"{name}:{(line or 1) + error.lineno - 1}:{error.colno}: {what}")
     except RecursionError:
         _refuse(f"{where}: the JSON is nested too deeply; expected a transaction, such as {_EXAMPLE}")
@@ -363,7 +374,7 @@ def _parsed(text: str, name: str, line: int | None = None) -> Any:
         _refuse(f"{where}: {error}")
 
 
-def _mistake(text: str, error: json.JSONDecodeError) -> str:
+def _describe_json_error(text: str, error: json.JSONDecodeError) -> str:
     """Describe a JSON syntax error and how to fix it."""
     before, after = text[: error.pos].rstrip(), text[error.pos :].lstrip()
     if before.endswith(",") and after[:1] in ("}", "]"):
@@ -376,7 +387,7 @@ def _mistake(text: str, error: json.JSONDecodeError) -> str:
     return f"not JSON: {error.msg}; write {_EXAMPLE}"
 
 
-def _branches_of(value: object, where: str) -> dict[str, Any]:
+def _parse_branches(value: object, where: str) -> dict[str, Any]:
     if isinstance(value, list):
         _refuse(f"{where}: found a list; to run many transactions, write one on each line and add --many")
     if not isinstance(value, dict) or set(value) != {"branches"} or not isinstance(value["branches"], dict):
@@ -388,7 +399,7 @@ def _branches_of(value: object, where: str) -> dict[str, Any]:
     return branches
 
 
-def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+def _reject_duplicate_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     value = dict(pairs)
     if len(value) < len(pairs):
         keys = [key for key, _ in pairs]
@@ -397,7 +408,7 @@ def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     return value
 
 
-def _integer(digits: str) -> int:
+def _parse_integer(digits: str) -> int:
     if len(digits) > _DIGITS_MAX:
         raise ValueError(
             f"an integer of {len(digits)} digits is too large; amounts must be integers (cents) of at most 64 bits"
@@ -405,7 +416,7 @@ def _integer(digits: str) -> int:
     return int(digits)
 
 
-def _no_constant(text: str) -> NoReturn:
+def _reject_constant(text: str) -> NoReturn:
     raise ValueError(f"{text} is not a JSON number; amounts must be integers (cents)")
 
 

@@ -15,8 +15,8 @@ if TYPE_CHECKING:
     from rich.console import Console, ConsoleOptions, RenderResult
     from rich.text import Text
 
-_GAP: Final = 2
-_WRAPPED_MIN: Final = 16
+_COLUMN_GAP: Final = 2
+_WRAP_WIDTH_MIN: Final = 16
 """Minimum width of a wrapped column. Columns are dropped rather than made narrower."""
 
 
@@ -39,24 +39,24 @@ class PrintedTable:
 
     def add(self, *cells: object, style: str = "") -> None:
         """Add a row. ``cells`` are in the order of the columns."""
-        self.rows.append((tuple(_printable(str(cell)) for cell in cells), style))
+        self.rows.append((tuple(_escape_control_chars(str(cell)) for cell in cells), style))
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         """Yield the table's lines, fitted to the console width."""
         from rich.text import Text
 
-        shown, widths = self._fitted(options.max_width)
-        if sum(widths) + _GAP * (len(widths) - 1) > options.max_width:
-            yield from self._stacked(options.max_width)
+        shown, widths = self._fit_columns(options.max_width)
+        if sum(widths) + _COLUMN_GAP * (len(widths) - 1) > options.max_width:
+            yield from self._render_stacked(options.max_width)
             return
         yield Text()
-        yield self._line([self.columns[number].name for number in shown], shown, widths, "bold")
-        yield Text("-" * (sum(widths) + _GAP * (len(widths) - 1)), "dim")
+        yield self._render_line([self.columns[number].name for number in shown], shown, widths, "bold")
+        yield Text("-" * (sum(widths) + _COLUMN_GAP * (len(widths) - 1)), "dim")
         for cells, style in self.rows:
-            folded = [_folded(cells[number], width) for number, width in zip(shown, widths, strict=True)]
+            folded = [_wrap_text(cells[number], width) for number, width in zip(shown, widths, strict=True)]
             for line in range(max(map(len, folded), default=0)):
                 texts = [each[line] if line < len(each) else "" for each in folded]
-                yield self._line(texts, shown, widths, style)
+                yield self._render_line(texts, shown, widths, style)
         dropped = [column.name or "remarks" for number, column in enumerate(self.columns) if number not in shown]
         if dropped:
             yield Text(
@@ -65,15 +65,15 @@ class PrintedTable:
                 "dim",
             )
 
-    def _fitted(self, width: int) -> tuple[list[int], list[int]]:
+    def _fit_columns(self, width: int) -> tuple[list[int], list[int]]:
         """Return the indexes and widths of the columns to show. Required columns alone may exceed ``width``."""
         shown = list(range(len(self.columns)))
         while True:
             widths = [self._width(number) for number in shown]
-            excess = sum(widths) + _GAP * (len(shown) - 1) - width
+            excess = sum(widths) + _COLUMN_GAP * (len(shown) - 1) - width
             for place, number in sorted(enumerate(shown), key=lambda each: -widths[each[0]]):
                 if self.columns[number].wrap and excess > 0:
-                    least = min(widths[place], max(_WRAPPED_MIN, len(self.columns[number].name)))
+                    least = min(widths[place], max(_WRAP_WIDTH_MIN, len(self.columns[number].name)))
                     less = min(excess, widths[place] - least)
                     widths[place] -= less
                     excess -= less
@@ -87,7 +87,7 @@ class PrintedTable:
 
         return max(cell_len(text) for text in (self.columns[number].name, *(cells[number] for cells, _ in self.rows)))
 
-    def _line(self, texts: Sequence[str], shown: Sequence[int], widths: Sequence[int], style: str) -> Text:
+    def _render_line(self, texts: Sequence[str], shown: Sequence[int], widths: Sequence[int], style: str) -> Text:
         from rich.cells import cell_len
         from rich.text import Text
 
@@ -95,16 +95,16 @@ class PrintedTable:
         for text, number, width in zip(texts, shown, widths, strict=True):
             space = " " * (width - cell_len(text))
             padded.append(space + text if self.columns[number].right else text + space)
-        return Text((" " * _GAP).join(padded).rstrip(), style, no_wrap=True)
+        return Text((" " * _COLUMN_GAP).join(padded).rstrip(), style, no_wrap=True)
 
-    def _stacked(self, width: int) -> Iterator[Text]:
+    def _render_stacked(self, width: int) -> Iterator[Text]:
         from rich.text import Text
 
         for cells, style in self.rows:
             yield Text()
             for column, cell in zip(self.columns, cells, strict=True):
                 named = f"{column.name}: {cell}" if column.name else cell
-                yield from (Text(line, style, no_wrap=True) for line in _folded(named, width))
+                yield from (Text(line, style, no_wrap=True) for line in _wrap_text(named, width))
 
 
 def table_of(columns: Sequence[Column], rows: Iterable[Iterable[object]]) -> PrintedTable:
@@ -115,7 +115,7 @@ def table_of(columns: Sequence[Column], rows: Iterable[Iterable[object]]) -> Pri
     return table
 
 
-def _folded(text: str, width: int) -> list[str]:
+def _wrap_text(text: str, width: int) -> list[str]:
     """Wrap ``text`` to ``width``, splitting words that are too long."""
     from rich.cells import cell_len, chop_cells
 
@@ -130,7 +130,7 @@ def _folded(text: str, width: int) -> list[str]:
     return lines
 
 
-def _printable(text: str) -> str:
+def _escape_control_chars(text: str) -> str:
     """Escape control characters, which could move the cursor. Some cells contain text from other programs."""
     from raftcoord._internal.sanitize import is_printable
 

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftcoord._internal.sanitize import sanitize
 from raftcoord.api.times import span_text
-from raftcoord_cli.options import Output, connect_async, console, when
+from raftcoord_cli.options import Output, connect_async, console, format_time
 
 if TYPE_CHECKING:
     from rich.console import Console, ConsoleOptions, RenderResult
@@ -28,14 +28,14 @@ if TYPE_CHECKING:
     from raftcoord.api.explain import Why
     from raftcoord.client.asynchronous import AsyncClient
     from raftcoord.config import Config
-    from raftcoord_cli.view import NodeAnswers, View
+    from raftcoord_cli.view import ClusterView, NodeAnswers
 
-ORDERS: Final = ("newest first", "waiting, oldest first")
-_KEYS: Final = "s order   p pause   up/down choose   enter why   q quit"
-_KEYS_OF_ONE: Final = "up/down scroll   esc back   q quit"
-_LINE_MAX: Final = 2_000
+SORT_ORDERS: Final = ("newest first", "waiting, oldest first")
+_LIST_KEY_HELP: Final = "s order   p pause   up/down choose   enter why   q quit"
+_DETAIL_KEY_HELP: Final = "up/down scroll   esc back   q quit"
+_LINE_LENGTH_MAX: Final = 2_000
 
-_WHOLE_TXIDS_FROM: Final = 72
+_FULL_TXID_WIDTH_MIN: Final = 72
 """Minimum terminal width for showing full txids. Below it, they would crowd out the rest of the line."""
 
 _KEY_PATTERN: Final = re.compile(rb"\x1b\[[0-9;]*[A-Za-z~]|\x1bO.|.", re.DOTALL)
@@ -59,7 +59,7 @@ class TopScreen:
     ``rows`` and ``why``.
     """
 
-    view: View | None = None
+    view: ClusterView | None = None
     rows: list[Row] = field(default_factory=list)
     now_ms: int = 0
     why: Why | None = None
@@ -71,7 +71,7 @@ class TopScreen:
     scrolled: int = 0
 
     @property
-    def is_still(self) -> bool:
+    def is_frozen(self) -> bool:
         """Whether the list is frozen because the screen is paused or a row is selected."""
         return self.is_paused or self.chosen is not None
 
@@ -85,7 +85,7 @@ class TopScreen:
             elif key in ("up", "down"):
                 self.scrolled = max(0, self.scrolled + (1 if key == "down" else -1))
         elif key == "s":
-            self.order, self.chosen, self.rows = (self.order + 1) % len(ORDERS), None, []
+            self.order, self.chosen, self.rows = (self.order + 1) % len(SORT_ORDERS), None, []
         elif key == "p":
             self.is_paused, self.chosen = not self.is_paused, None
         elif key == "back":
@@ -108,24 +108,24 @@ class TopScreen:
             return
         height = console.size.height - 1  # reserve a line for the key help
         if self.opened:
-            lines = [part for line in self._one() for part in line.wrap(console, options.max_width)]
+            lines = [part for line in self._render_detail() for part in line.wrap(console, options.max_width)]
             self.scrolled = min(self.scrolled, max(0, len(lines) - height))
-            lines, keys = lines[self.scrolled :], _KEYS_OF_ONE
+            lines, keys = lines[self.scrolled :], _DETAIL_KEY_HELP
         else:
-            above = console.render_lines(self.view.shown(), options.update(height=None), pad=False)[:height]
+            above = console.render_lines(self.view.render(), options.update(height=None), pad=False)[:height]
             for segments in above:
                 yield from (*segments, Segment.line())
-            height, keys = height - len(above), _KEYS
-            lines = self._list(max(0, height - 2), options.max_width)
+            height, keys = height - len(above), _LIST_KEY_HELP
+            lines = self._render_list(max(0, height - 2), options.max_width)
         lines = lines[: max(0, height)]
         yield from lines
         yield from (Text() for _ in range(height - len(lines)))
         yield Text(f"{'PAUSED   ' if self.is_paused else ''}{keys}", "reverse", no_wrap=True, end="")
 
-    def _list(self, room: int, width: int) -> list[Text]:
+    def _render_list(self, room: int, width: int) -> list[Text]:
         from rich.text import Text
 
-        title = f"transactions, {ORDERS[self.order]}"
+        title = f"transactions, {SORT_ORDERS[self.order]}"
         if not self.rows:
             return [Text(), Text(f"{title}: none", "bold")]
         chosen = -1 if self.chosen is None else self.chosen
@@ -135,32 +135,32 @@ class TopScreen:
             about = row["reason"] or (f"waits for {', '.join(row['outstanding'])}" if row["outstanding"] else "")
             ago = span_text(self.now_ms - row["at_ms"])
             txid = str(row["txid"])
-            txid = txid if width >= _WHOLE_TXIDS_FROM else f"\N{HORIZONTAL ELLIPSIS}{txid[-6:]}"
-            line = Text(sanitize(f"{txid}  {row['state'].name:<9}  {ago:>7}  {about}", _LINE_MAX), no_wrap=True)
+            txid = txid if width >= _FULL_TXID_WIDTH_MIN else f"\N{HORIZONTAL ELLIPSIS}{txid[-6:]}"
+            line = Text(sanitize(f"{txid}  {row['state'].name:<9}  {ago:>7}  {about}", _LINE_LENGTH_MAX), no_wrap=True)
             line.truncate(width, overflow="ellipsis")
             line.stylize("reverse" if number == chosen else "yellow" if row["outstanding"] else "")
             lines.append(line)
         return lines
 
-    def _one(self) -> list[Text]:
+    def _render_detail(self) -> list[Text]:
         from rich.text import Text
 
         if self.why is None or str(self.why.txid) != self.opened:
             return [Text(f"querying the nodes about {self.opened}")]
         lines = [Text(f"transaction {self.opened}", "bold"), Text()]
-        lines += [Text(sanitize(sentence, _LINE_MAX)) for sentence in self.why.sentences]
+        lines += [Text(sanitize(sentence, _LINE_LENGTH_MAX)) for sentence in self.why.sentences]
         lines.append(Text())
         for moment in self.why.timeline:
             lines.append(
                 Text(
-                    f"{when(moment.at_ms)[11:]}  {sanitize(moment.node or '-', 40):<4}  "
-                    f"{sanitize(moment.text, _LINE_MAX)}"
+                    f"{format_time(moment.at_ms)[11:]}  {sanitize(moment.node or '-', 40):<4}  "
+                    f"{sanitize(moment.text, _LINE_LENGTH_MAX)}"
                 )
             )
-        return [*lines, Text(), *(Text(sanitize(line, _LINE_MAX), "dim") for line in self.why.unknown)]
+        return [*lines, Text(), *(Text(sanitize(line, _LINE_LENGTH_MAX), "dim") for line in self.why.unknown)]
 
 
-def keys_in(typed: bytes) -> list[str]:
+def decode_keys(typed: bytes) -> list[str]:
     """Decode terminal input into "up", "down", "why", "back" or printable characters, ignoring other keys."""
     found = (_KEY_NAMES.get(key, key.decode("ascii", "ignore")) for key in _KEY_PATTERN.findall(typed))
     return [key for key in found if key in _KEY_NAMES.values() or (len(key) == 1 and key.isprintable())]
@@ -191,7 +191,7 @@ class Keyboard:
         typed = os.read(sys.stdin.fileno(), 1024)
         if not typed:  # the terminal was closed
             asyncio.get_running_loop().remove_reader(sys.stdin)
-        for key in keys_in(typed):
+        for key in decode_keys(typed):
             self._press(key)
 
 
@@ -199,12 +199,12 @@ async def print_views(config: Config, every: float, count: int, output: Output) 
     """Print the cluster status ``count`` times, ``every`` seconds apart."""
 
     async with connect_async(config, "top") as client:
-        views = _Views(client, config)
+        views = _StatusPoller(client, config)
         for number in range(count):
             if number:
                 await asyncio.sleep(every)
             view = await views.next()
-            output.result(view.to_json(), view.shown)
+            output.result(view.to_json(), view.render)
 
 
 async def show_live(config: Config, every: float, count: int | None) -> None:
@@ -213,70 +213,70 @@ async def show_live(config: Config, every: float, count: int | None) -> None:
 
     from raftcoord_cli.top_screen import Keyboard, TopScreen
 
-    shown, changed, pressed = TopScreen(), asyncio.Event(), asyncio.Event()
+    screen, changed, pressed = TopScreen(), asyncio.Event(), asyncio.Event()
 
     def press(key: str) -> None:
-        shown.press(key)
+        screen.press(key)
         changed.set()
         pressed.set()
 
-    async def keep_looking(client: AsyncClient) -> None:
-        views, looked = _Views(client, config), 0
-        while looked != count:
+    async def poll_nodes(client: AsyncClient) -> None:
+        views, polls = _StatusPoller(client, config), 0
+        while polls != count:
             pressed.clear()
-            if not shown.is_paused:
-                shown.view = await views.next()
-                looked += 1
-            await _update_list(client, shown)
+            if not screen.is_paused:
+                screen.view = await views.next()
+                polls += 1
+            await _update_list(client, screen)
             changed.set()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(every):
                     await pressed.wait()
 
     async with connect_async(config, "top") as client:
-        with Live(shown, console=console(), screen=True, auto_refresh=False) as live, Keyboard(press):
-            looking = asyncio.create_task(keep_looking(client))
-            looking.add_done_callback(lambda _: changed.set())
+        with Live(screen, console=console(), screen=True, auto_refresh=False) as live, Keyboard(press):
+            polling = asyncio.create_task(poll_nodes(client))
+            polling.add_done_callback(lambda _: changed.set())
             try:
-                while not (shown.is_over or looking.done()):
+                while not (screen.is_over or polling.done()):
                     live.refresh()
                     await changed.wait()
                     changed.clear()
             finally:
-                looking.cancel()
-        if looking.done():
-            looking.result()
+                polling.cancel()
+        if polling.done():
+            polling.result()
 
 
-async def _update_list(client: AsyncClient, shown: TopScreen) -> None:
+async def _update_list(client: AsyncClient, screen: TopScreen) -> None:
     """Refresh the list or the detail view, keeping the old content if no node responds."""
     from raftcoord.client.overdue import waiting
     from raftcoord.errors import RaftcoordError
     from raftcoord.types import TxId
 
     with contextlib.suppress(RaftcoordError):
-        if shown.opened:
-            shown.why = await client.why(shown.opened)
-        elif not shown.is_still or not shown.rows:
-            order = shown.order
+        if screen.opened:
+            screen.why = await client.why(screen.opened)
+        elif not screen.is_frozen or not screen.rows:
+            order = screen.order
             rows = (await waiting(client)).rows[:_ROWS_MAX] if order else await client.transactions(limit=_ROWS_MAX)
-            if order == shown.order and not (shown.is_still and shown.rows):  # no key was pressed since the request
-                shown.rows, shown.now_ms = rows, TxId.new().ms
+            if order == screen.order and not (screen.is_frozen and screen.rows):  # no key was pressed since the request
+                screen.rows, screen.now_ms = rows, TxId.new().ms
 
 
-class _Views:
+class _StatusPoller:
     """Polls the nodes and computes the throughput since the previous poll."""
 
     def __init__(self, client: AsyncClient, config: Config) -> None:
         self._client = client
         self._config = config
         self._answers: NodeAnswers = {}
-        self._looked_s = 0.0
+        self._polled_s = 0.0
 
-    async def next(self) -> View:
-        from raftcoord_cli.view import look, pace_between
+    async def next(self) -> ClusterView:
+        from raftcoord_cli.view import fetch_view, throughput_between
 
-        view, now_s = await look(self._client, self._config), asyncio.get_running_loop().time()
-        pace = pace_between(self._answers, view.answers, now_s - self._looked_s)
-        self._answers, self._looked_s = view.answers, now_s
+        view, now_s = await fetch_view(self._client, self._config), asyncio.get_running_loop().time()
+        pace = throughput_between(self._answers, view.answers, now_s - self._polled_s)
+        self._answers, self._polled_s = view.answers, now_s
         return replace(view, pace=pace)

@@ -15,13 +15,13 @@ from raftcoord_cli.options import (
     Output,
     confirm,
     connect,
-    counted,
-    when,
+    format_count,
+    format_time,
     with_cluster,
     with_who,
     with_yes,
 )
-from raftcoord_cli.reports import safe, why_text
+from raftcoord_cli.reports import format_explanation, sanitize_line
 from raftcoord_cli.tables import Column, PrintedTable
 
 if TYPE_CHECKING:
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 _TXID_DIGITS: Final = 32
 _PAGE_ROWS: Final = 500
 
-_WAIT_S: Final = 600.0
+_LONG_POLL_S: Final = 600.0
 """Timeout for each long-poll request when the command itself has no timeout."""
 
 
@@ -76,7 +76,7 @@ def ls(state: str | None, limit: int, before: str | None, heuristic: bool, confi
         return
     with connect(config, "txn") as client:
         rows = client.transactions(state, limit=limit, before=before)
-    output.result({"transactions": [_json(row) for row in rows]}, lambda: _table(rows))
+    output.result({"transactions": [_row_json(row) for row in rows]}, lambda: _transactions_table(rows))
 
 
 @txn.command()
@@ -94,22 +94,25 @@ def show(txid: str, config: Config, output: Output) -> int:
         row = client.show(txid)
         damages = client.damages(txid).shown
         answer = client.status(txid) if row is None else None
-        told = client.why(txid)
-    votes = told.votes
+        details = client.why(txid)
+    votes = details.votes
     more: dict[str, Any] = {"votes": [vote._asdict() for vote in votes]}
     if damages:
         more["damages"] = [_damage_json(damage) for damage in damages]
-    below = "".join(f"\n{'vote':>12}  {vote.branch}: {safe(vote.text())}" for vote in votes)
+    below = "".join(f"\n{'vote':>12}  {vote.branch}: {sanitize_line(vote.text())}" for vote in votes)
     below += "".join(f"\n{'damage':>12}  {_damage_text(damage)}" for damage in damages)
     if row is not None:
-        shown = "\n".join(f"{name:>12}  {safe(value)}" for name, value in _shown(row).items())
-        output.result({**_json(row), **more}, shown + below)
+        shown = "\n".join(f"{name:>12}  {sanitize_line(value)}" for name, value in _display_fields(row).items())
+        output.result({**_row_json(row), **more}, shown + below)
         return 0
     assert answer is not None
     unknown = (
         answer.reason
         if answer.state is State.FORGOTTEN
-        else f"no outcome is recorded. For the next step, run `raftcoord txn why {answer.txid}`{_hint(told)}"
+        else (
+            "no outcome is recorded. For the next step, run `raftcoord txn why "
+            f"{answer.txid}`{_other_cluster_hint(details)}"
+        )
     )
     output.result(
         {"txid": str(answer.txid), "state": str(answer.state), "term": answer.term, "index": answer.index, **more},
@@ -145,10 +148,10 @@ def why(txid: str | None, key: str | None, scope: str | None, config: Config, ou
         raise LocalProtocolError(f"{error}. To look up an idempotency key, use --key") from None
     with connect(config, "txn") as client:
         found = client.why(parsed)
-    output.result(found.to_json(), why_text(found) + _hint(found))
+    output.result(found.to_json(), format_explanation(found) + _other_cluster_hint(found))
 
 
-def _hint(found: Why) -> str:
+def _other_cluster_hint(found: Why) -> str:
     """Return a hint to check other clusters if no node has a record of the transaction, otherwise ""."""
     from raftcoord.types import State
 
@@ -193,10 +196,10 @@ def watch(txid: str, after: int | None, timeout: float | None, config: Config, o
     if after is not None:
         raise click.UsageError("--after cannot be combined with a complete TXID")
     with connect(config, "txn watch", prefer="any") as client:
-        answer = client.outcome(txid, timeout=timeout or _WAIT_S)
+        answer = client.outcome(txid, timeout=timeout or _LONG_POLL_S)
         while timeout is None and answer.state is State.UNDECIDED:
-            answer = client.outcome(txid, timeout=_WAIT_S)
-    return _answered(answer, output)
+            answer = client.outcome(txid, timeout=_LONG_POLL_S)
+    return _print_outcome(answer, output)
 
 
 @txn.command()
@@ -213,7 +216,7 @@ def resolve(txid: str, timeout: float, config: Config, output: Output) -> int:
     with connect(config, "txn") as client:
         if config.resources:
             _check_resolvable(client, txid, timeout)
-        return _answered(client.resolve(txid, timeout=timeout), output)
+        return _print_outcome(client.resolve(txid, timeout=timeout), output)
 
 
 def _check_resolvable(client: Client, given: str, timeout: float) -> None:
@@ -232,7 +235,7 @@ def _check_resolvable(client: Client, given: str, timeout: float) -> None:
         )
 
 
-def _answered(answer: Answer, output: Output) -> int:
+def _print_outcome(answer: Answer, output: Output) -> int:
     """Print the state of a transaction. Returns the exit code."""
     from raftcoord._internal.abort_reasons import LOST_CODE
     from raftcoord.types import State
@@ -244,7 +247,7 @@ def _answered(answer: Answer, output: Output) -> int:
         "term": answer.term,
         "index": answer.index,
     }
-    why = f": {safe(answer.reason)}" if answer.reason else ""
+    why = f": {sanitize_line(answer.reason)}" if answer.reason else ""
     output.outcome(value, f"{answer.state} {answer.txid} (term {answer.term}, index {answer.index}){why}")
     is_lost = answer.code == LOST_CODE
     return IN_DOUBT if is_lost else {State.ABORTED: ABORTED, State.UNDECIDED: IN_DOUBT}.get(answer.state, 0)
@@ -285,8 +288,8 @@ def acknowledge(
                 )
                 # Exclude damage reported during the prompt, which the user has not seen.
                 count = client.acknowledge_all(who, upto_ms=found.shown[0].at_ms, branch=of)
-        said = f"acknowledged by {who}: {counted(count, 'damaged branch', 'damaged branches')}"
-        output.result({"acknowledged": count}, said)
+        message = f"acknowledged by {who}: {format_count(count, 'damaged branch', 'damaged branches')}"
+        output.result({"acknowledged": count}, message)
         return
     if txid is None or branch is None or of is not None:
         raise click.UsageError("specify either TXID and BRANCH, or --all; --of can be used only with --all")
@@ -294,7 +297,7 @@ def acknowledge(
         damage = client.acknowledge(txid, branch, who)
     first = "" if damage.acknowledged_by == who else f" earlier; {who} is not recorded"
     output.result(
-        _damage_json(damage), f"acknowledged by {safe(damage.acknowledged_by)}{first}: {_damage_text(damage)}"
+        _damage_json(damage), f"acknowledged by {sanitize_line(damage.acknowledged_by)}{first}: {_damage_text(damage)}"
     )
 
 
@@ -324,22 +327,23 @@ def close(
         if txid is not None:
             parsed = TxId.parse(txid)
             closed = client.close_branches({parsed: [branch]}, who, why)
-            said = "is closed" if closed else "is not outstanding: there is nothing to close"
-            output.result({"closed": closed}, f"branch {branch} of {parsed} {said}")
+            message = "is closed" if closed else "is not outstanding: there is nothing to close"
+            output.result({"closed": closed}, f"branch {branch} of {parsed} {message}")
             return
-        waiting = _waiting_for(client, branch)
+        waiting = _txids_waiting_for(client, branch)
         if waiting:
-            confirm(f"stop waiting for branch {branch} of {counted(len(waiting), 'transaction')}?", yes)
+            confirm(f"stop waiting for branch {branch} of {format_count(len(waiting), 'transaction')}?", yes)
         closed = 0
         for start in range(0, len(waiting), _PAGE_ROWS):
             closed += client.close_branches(dict.fromkeys(waiting[start : start + _PAGE_ROWS], (branch,)), who, why)
-    said = f"closed branch {branch} of {counted(closed, 'transaction')}"
+    message = f"closed branch {branch} of {format_count(closed, 'transaction')}"
     output.result(
-        {"closed": closed}, said if waiting else f"no transaction is waiting for branch {branch!r}; nothing was closed"
+        {"closed": closed},
+        message if waiting else f"no transaction is waiting for branch {branch!r}; nothing was closed",
     )
 
 
-def _waiting_for(client: Client, branch: str) -> list[TxId]:
+def _txids_waiting_for(client: Client, branch: str) -> list[TxId]:
     """Return the open transactions that are waiting for ``branch``."""
     found: list[TxId] = []
     before: TxId | None = None
@@ -392,7 +396,7 @@ def record(
             _check_services(config, client.cluster_id(), txid, branches, without)
         if verdict is Verdict.ABORT and config.resources:
             _check_no_marker(config, client.cluster_id(), txid)
-        return _answered(client.record_outcome(txid, verdict, branches, who, why), output)
+        return _print_outcome(client.record_outcome(txid, verdict, branches, who, why), output)
 
 
 def _check_services(
@@ -435,15 +439,15 @@ def _check_no_marker(config: Config, cluster: str, given: str) -> None:
         click.echo(f"warning: {name} could not be checked, and its branch may already be committed: {error}", err=True)
 
 
-def _json(row: Mapping[str, Any]) -> dict[str, Any]:
+def _row_json(row: Mapping[str, Any]) -> dict[str, Any]:
     return {**row, "txid": str(row["txid"]), "state": str(row["state"])}
 
 
-def _shown(row: Mapping[str, Any]) -> dict[str, str]:
+def _display_fields(row: Mapping[str, Any]) -> dict[str, str]:
     shown = {
         "txid": str(row["txid"]),
         "state": str(row["state"]),
-        "decided": when(row["at_ms"]),
+        "decided": format_time(row["at_ms"]),
         "branches": ", ".join(row["branches"]) or "-",
         "outstanding": ", ".join(row["outstanding"]) or "none",
         "reason": row["reason"] or "-",
@@ -452,14 +456,14 @@ def _shown(row: Mapping[str, Any]) -> dict[str, str]:
     }
     if row.get("closed"):
         shown["closed"] = "; ".join(
-            f"{closing['branch']} by {closing['who']} at {when(closing['at_ms'])}: {closing['why']}"
+            f"{closing['branch']} by {closing['who']} at {format_time(closing['at_ms'])}: {closing['why']}"
             for closing in row["closed"]
         )
     running = row.get("running")
     return {**shown, "running": ", ".join(f"{name}: {phase}" for name, phase in running.items())} if running else shown
 
 
-def _table(rows: list[Any]) -> PrintedTable | str:
+def _transactions_table(rows: list[Any]) -> PrintedTable | str:
     if not rows:
         return "no transactions"
     table = PrintedTable(
@@ -476,8 +480,8 @@ def _table(rows: list[Any]) -> PrintedTable | str:
         lists = (", ".join(row["branches"]) or "-", ", ".join(row["outstanding"]) or "-")
         style = "dim" if str(row["state"]) == "ABORTED" else ""
         by = f"{row['branch']}: " if row["branch"] and row["reason"] else ""
-        reason = safe(f"{by}{row['reason']}")
-        table.add(str(row["txid"]), str(row["state"]), when(row["at_ms"]), *lists, reason, style=style)
+        reason = sanitize_line(f"{by}{row['reason']}")
+        table.add(str(row["txid"]), str(row["state"]), format_time(row["at_ms"]), *lists, reason, style=style)
     return table
 
 
@@ -486,8 +490,13 @@ def _damage_json(damage: DamageRow) -> dict[str, Any]:
 
 
 def _damage_text(damage: DamageRow) -> str:
-    seen = f"acknowledged by {safe(damage.acknowledged_by)}" if damage.acknowledged_by else "not acknowledged yet"
-    return f"{damage.txid} {safe(damage.branch)}: {safe(damage.what)} ({when(damage.at_ms)}; {seen})"
+    seen = (
+        f"acknowledged by {sanitize_line(damage.acknowledged_by)}" if damage.acknowledged_by else "not acknowledged yet"
+    )
+    return (
+        f"{damage.txid} {sanitize_line(damage.branch)}: {sanitize_line(damage.what)} "
+        f"({format_time(damage.at_ms)}; {seen})"
+    )
 
 
 def _damages_text(found: DamagePage) -> str:
@@ -507,5 +516,8 @@ def _outcome_line(each: WatchedOutcome | OutcomesMissed) -> str:
     if isinstance(each, OutcomesMissed):
         return f"missed: the outcomes recorded after index {each.after} and up to {each.upto} are no longer in the log"
     because = f"{each.branch}: {each.reason}" if each.branch and each.reason else each.reason
-    told = because or ", ".join(each.branches)
-    return f"{when(each.at_ms)}  {each.index}  {each.txid}  {each.state.name}{f'  {safe(told)}' if told else ''}"
+    details = because or ", ".join(each.branches)
+    return (
+        f"{format_time(each.at_ms)}  {each.index}  {each.txid}  "
+        f"{each.state.name}{f'  {sanitize_line(details)}' if details else ''}"
+    )

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from raftcoord.tls.expiry import Expiring
 
 LEADER_TIMEOUT_S: Final = 30.0
-_LOOK_S: Final = 0.05
+_POLL_INTERVAL_S: Final = 0.05
 
 _LINE_LENGTH_MAX: Final = 1_000
 """Maximum length of a message from a node, which may quote other programs."""
@@ -38,7 +38,7 @@ NodeAnswers = Mapping[str, "NodeStatus | RaftcoordError"]
 
 
 @dataclass(frozen=True, slots=True)
-class View:
+class ClusterView:
     """A snapshot of the cluster's status.
 
     Attributes:
@@ -53,7 +53,7 @@ class View:
     answers: NodeAnswers
     held: frozenset[str] = frozenset()
     resolver: int | None = None
-    pace: ClusterPace | None = None
+    pace: ClusterThroughput | None = None
     is_grown: bool = False
     expiring: Sequence[Expiring] = ()
 
@@ -70,7 +70,12 @@ class View:
                 nodes.append({"name": name, "reachable": True, "member": self._is_member(name), **status})
             else:
                 nodes.append(
-                    {"name": name, "reachable": False, "member": self._is_member(name), "why": self._why(name, status)}
+                    {
+                        "name": name,
+                        "reachable": False,
+                        "member": self._is_member(name),
+                        "why": self._unreachable_reason(name, status),
+                    }
                 )
         value = {
             "cluster": self.cluster,
@@ -83,18 +88,20 @@ class View:
         }
         return value if self.resolver is None else {**value, "resolver": self.resolver or None}
 
-    def shown(self) -> Group:
+    def render(self) -> Group:
         """Render the node table, followed by any problems."""
         from rich.console import Group
         from rich.text import Text
 
         unreachable = [
-            (name, self._why(name, status)) for name, status in self.answers.items() if not isinstance(status, dict)
+            (name, self._unreachable_reason(name, status))
+            for name, status in self.answers.items()
+            if not isinstance(status, dict)
         ]
-        not_members = dict(self._not_members())
+        not_members = dict(self._non_members())
         others = [each for each in not_voting(self.answers).items() if each[0] not in not_members]
         names_of: dict[str, list[str]] = {}  # group identical messages about a wiped node
-        for name, why in [*self._refused(), *others]:
+        for name, why in [*self._peer_refusals(), *others]:
             names_of.setdefault(why, []).append(name)
         grouped = [(", ".join(names), why) for why, names in names_of.items()]
         if self.is_grown and self.leader is None:
@@ -120,9 +127,11 @@ class View:
         lines += [Text(sanitize(problem.text, _LINE_LENGTH_MAX), "red") for problem in problems]
         has_none = any(problem.kind is ProblemKind.NO_RESOLVER for problem in problems)
         if self.resolver or (self.resolver is not None and not has_none):
-            lines.append(_resolver_line(self.resolver, self._reported_ms()))
+            lines.append(_resolver_line(self.resolver, self._resolver_report_age_ms()))
         pace = [] if self.pace is None else [Text(self.pace.text())]
-        return Group(Text(f"cluster {self.cluster}: {self.sentence()}", style="bold"), *pace, self._table(), *lines)
+        return Group(
+            Text(f"cluster {self.cluster}: {self.describe_leader()}", style="bold"), *pace, self._table(), *lines
+        )
 
     def _warnings(self) -> Iterator[Text]:
         """Yield warnings about damage, old transactions, the horizon, certificates and versions."""
@@ -132,7 +141,7 @@ class View:
         from raftcoord.client.overdue import LATE_MS
         from raftcoord.tls.keyring import expiry_text, is_late, node_renewal
 
-        statuses = dict(self._answering())
+        statuses = dict(self._reachable_nodes())
         if damages := max((status["damages"] for status in statuses.values()), default=0):
             yield Text(
                 f"unacknowledged damaged branches: {damages}; list them with `raftcoord txn ls --heuristic`", "red"
@@ -173,7 +182,7 @@ class View:
         if len(statuses) == len(self.answers) and (what := not_raised(statuses)):
             yield Text(f"{what} (raftcoord upgrade)")
 
-    def missing(self, ended: Collection[str]) -> dict[str, str]:
+    def explain_non_voters(self, ended: Collection[str]) -> dict[str, str]:
         """Return the reason why each non-voting node is not a voter. ``ended`` lists the nodes that have exited."""
         found = {
             name: f"has exited; check its log: raftcoord node logs {name}"
@@ -185,24 +194,24 @@ class View:
             for name, status in self.answers.items()
             if not isinstance(status, dict)
         }
-        for name, why in (*self._not_members(), *not_voting(self.answers).items()):
+        for name, why in (*self._non_members(), *not_voting(self.answers).items()):
             found.setdefault(name, why)
         return found
 
-    def _refused(self) -> list[tuple[str, str]]:
+    def _peer_refusals(self) -> list[tuple[str, str]]:
         """Return (reporting node, reason) for each peer that is refused because its data is new."""
-        links = ((name, peer) for name, status in self._answering() for peer in status["peers"].values())
+        links = ((name, peer) for name, status in self._reachable_nodes() for peer in status["peers"].values())
         return [(name, peer["why"]) for name, peer in links if peer.get("refused") and peer["why"]]
 
     def _is_member(self, name: str) -> bool | None:
         """Return whether the node is in the newest reported membership, or None if no membership is reported."""
         newest = max(
-            (status for _, status in self._answering()), key=lambda status: status.get("epoch", 0), default=None
+            (status for _, status in self._reachable_nodes()), key=lambda status: status.get("epoch", 0), default=None
         )
         members = None if newest is None else newest.get("members")
         return any(member["name"] == name for member in members) if members else None
 
-    def _not_members(self) -> Iterator[tuple[str, str]]:
+    def _non_members(self) -> Iterator[tuple[str, str]]:
         """Yield each node in cluster.yaml that is not a member, with advice.
 
         Without a leader, such a node must keep running: if its removal is unfinished, it may be the only electable
@@ -213,17 +222,17 @@ class View:
                 fix = advice.for_non_member(name, self.is_grown)
                 yield name, f"is not a member; {fix if self.leader else 'keep it running until there is a leader'}"
 
-    def _reported_ms(self) -> int | None:
+    def _resolver_report_age_ms(self) -> int | None:
         """Return the age of the latest resolver report, or None if there is none."""
         reports = (
             each
-            for _, status in self._answering()
+            for _, status in self._reachable_nodes()
             for each in status.get("reports", ())
             if each["branch"] in status["resources"]
         )
         return min((each["ago_ms"] for each in reports), default=None)
 
-    def _answering(self) -> list[tuple[str, NodeStatus]]:
+    def _reachable_nodes(self) -> list[tuple[str, NodeStatus]]:
         return [(name, status) for name, status in self.answers.items() if isinstance(status, dict)]
 
     def _table(self) -> PrintedTable:
@@ -244,7 +253,7 @@ class View:
                     name,
                     sanitize(status["role"]),
                     *map(str, numbers),
-                    _span(status["uptime_s"]),
+                    _format_uptime(status["uptime_s"]),
                     connected,
                     style=style,
                 )
@@ -253,37 +262,37 @@ class View:
                 table.add(name, "paused" if name in self.held else away, *"-" * 7, style="red")
         return table
 
-    def sentence(self) -> str:
+    def describe_leader(self) -> str:
         """Return a sentence that names the leader or explains why there is none."""
         leader = self.leader
         if leader is not None:
             return f"{leader.name} leads in term {leader.term}"
         awaited = "; ".join(f"{name} {why}" for name, why in waiting(self.answers).items())
-        reachable = f"no leader, {len(self._answering())} of {len(self.answers)} nodes reachable"
+        reachable = f"no leader, {len(self._reachable_nodes())} of {len(self.answers)} nodes reachable"
         return f"{reachable}; {sanitize(awaited, _LINE_LENGTH_MAX)}" if awaited and not self.is_grown else reachable
 
-    def _why(self, name: str, error: object) -> str:
+    def _unreachable_reason(self, name: str, error: object) -> str:
         return f"paused; to resume: raftcoord node resume {name}" if name in self.held else str(error)
 
 
-async def look(client: AsyncClient, config: Config) -> View:
+async def fetch_view(client: AsyncClient, config: Config) -> ClusterView:
     """Query the nodes and return a snapshot of the cluster's status."""
     from raftcoord.processes.local_cluster import LocalCluster
 
     if config.url:
-        return View(config.cluster, await client.nodes())
+        return ClusterView(config.cluster, await client.nodes())
     local, grown = LocalCluster(config), is_grown(config)
     answers = await client.nodes()
     silent = [str(node.name) for node in config.nodes if not isinstance(answers.get(node.name), dict)]
     with contextlib.suppress(ConfigError):  # the PID files belong to another user
         held = frozenset(name for name in silent if local.paused(name))
-        return View(
+        return ClusterView(
             config.cluster, answers, held, (local.resolver.pid or 0) if config.resources else None, is_grown=grown
         )
-    return View(config.cluster, answers, is_grown=grown)
+    return ClusterView(config.cluster, answers, is_grown=grown)
 
 
-def ended(config: Config, local: LocalCluster) -> list[str]:
+def stopped_nodes(config: Config, local: LocalCluster) -> list[str]:
     """Return the local nodes that are not running."""
     return [node.name for node in local_nodes(config) if local.pid(node.name) is None]
 
@@ -293,17 +302,19 @@ async def wait_for_leader(client: AsyncClient, config: Config, local: LocalClust
     loop = asyncio.get_running_loop()
     deadline = loop.time() + LEADER_TIMEOUT_S
     while True:
-        view = View(config.cluster, await client.nodes(timeout=1.0))
+        view = ClusterView(config.cluster, await client.nodes(timeout=1.0))
         if view.leader is not None:
             return view.leader
         if loop.time() >= deadline:
-            missing = "; ".join(f"{name} {why}" for name, why in view.missing(ended(config, local)).items())
+            missing = "; ".join(
+                f"{name} {why}" for name, why in view.explain_non_voters(stopped_nodes(config, local)).items()
+            )
             look = (
                 "a majority of the nodes must be connected to each other; check: raftcoord status, raftcoord node "
                 f"logs {local_nodes(config)[0].name}"
             )
-            raise Unavailable(f"{view.sentence()} after {LEADER_TIMEOUT_S:g} s; {missing or look}")
-        await asyncio.sleep(_LOOK_S)
+            raise Unavailable(f"{view.describe_leader()} after {LEADER_TIMEOUT_S:g} s; {missing or look}")
+        await asyncio.sleep(_POLL_INTERVAL_S)
 
 
 def _resolver_line(pid: int, reported_ms: int | None) -> Text:
@@ -319,14 +330,14 @@ def _resolver_line(pid: int, reported_ms: int | None) -> Text:
     return Text(f"resolver: not started locally; {advice}", style="yellow")
 
 
-def _span(seconds: float) -> str:
+def _format_uptime(seconds: float) -> str:
     whole = int(seconds)
     if whole < 3600:
         return f"{whole // 60}:{whole % 60:02}"
     return f"{whole // 3600}:{whole % 3600 // 60:02}:{whole % 60:02}"
 
 
-class ClusterPace(NamedTuple):
+class ClusterThroughput(NamedTuple):
     """Throughput between two snapshots. Latencies cover node-coordinated transactions, and are None without any."""
 
     committed_per_s: float
@@ -342,7 +353,7 @@ class ClusterPace(NamedTuple):
         return f"{rates}, within {self.ms_p50:,.0f} ms (p50), {self.ms_p99:,.0f} ms (p99)"
 
 
-def pace_between(before: Mapping[str, Any], now: Mapping[str, Any], seconds: float) -> ClusterPace | None:
+def throughput_between(before: Mapping[str, Any], now: Mapping[str, Any], seconds: float) -> ClusterThroughput | None:
     """Compute the throughput between two sets of node statuses.
 
     Return None unless some node responded both times without restarting.
@@ -350,7 +361,7 @@ def pace_between(before: Mapping[str, Any], now: Mapping[str, Any], seconds: flo
     pairs = [
         (before[name], status)
         for name, status in now.items()
-        if isinstance(status, dict) and isinstance(before.get(name), dict) and _is_later(before[name], status)
+        if isinstance(status, dict) and isinstance(before.get(name), dict) and _are_comparable(before[name], status)
     ]
     if not pairs or seconds <= 0:
         return None
@@ -364,10 +375,10 @@ def pace_between(before: Mapping[str, Any], now: Mapping[str, Any], seconds: flo
             strict=True,
         )
     ]
-    return ClusterPace(committed / seconds, aborted / seconds, quantile_ms(ran, 0.5), quantile_ms(ran, 0.99))
+    return ClusterThroughput(committed / seconds, aborted / seconds, quantile_ms(ran, 0.5), quantile_ms(ran, 0.99))
 
 
-def _is_later(before: Mapping[str, Any], now: Mapping[str, Any]) -> bool:
+def _are_comparable(before: Mapping[str, Any], now: Mapping[str, Any]) -> bool:
     """Return whether both statuses come from the same process and include transaction counters."""
     counts = ("committed", "aborted")
     return (

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from raftcoord_cli.options import Output, complete_resource, import_from_here, with_cluster
+from raftcoord_cli.options import Output, add_cwd_to_path, complete_resource, with_cluster
 from raftcoord_cli.outbox import headers_by_topic, targets_by_topic, warn_without_webhook, with_targets
 
 if TYPE_CHECKING:
@@ -74,7 +74,7 @@ def worker(
         raise click.UsageError(
             "--secret-file and --timeout apply to relays, but no relay is configured; add --to TOPIC=URL"
         )
-    import_from_here()
+    add_cwd_to_path()
     for module in modules:
         import_application(module)
     served = {}

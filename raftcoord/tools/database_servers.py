@@ -23,9 +23,9 @@ from raftcoord.databases.programs import Statement
 from raftcoord.processes.local_process import look_at, wait
 from raftcoord.processes.ports import free_ports
 
-START_S = 40.0
+START_TIMEOUT_S = 40.0
 PR_SET_PDEATHSIG = 1
-ROOM_IN_MEMORY = 8 << 30
+SHM_FREE_BYTES_MIN = 8 << 30
 """Free space in /dev/shm required to store databases there. It allows for three servers plus other programs."""
 
 
@@ -41,10 +41,10 @@ def missing(*, variants: bool = False) -> dict[str, str]:
     return found
 
 
-def _quick_directory() -> str:
+def _fast_temp_directory() -> str:
     """Return /dev/shm if it has room, otherwise /tmp. Deleting hundreds of on-disk databases takes a minute."""
     memory = Path("/dev/shm")
-    roomy = memory.is_dir() and shutil.disk_usage(memory).free >= ROOM_IN_MEMORY
+    roomy = memory.is_dir() and shutil.disk_usage(memory).free >= SHM_FREE_BYTES_MIN
     return str(memory) if roomy else "/tmp"
 
 
@@ -85,7 +85,9 @@ class DatabaseServer:
         assert kind is not None, f"{name} has no server"
         kind.find()
         (self.port,) = free_ports(1)
-        self.directory = Path(tempfile.mkdtemp(prefix="raftcoord-db-", dir="/tmp" if durable else _quick_directory()))
+        self.directory = Path(
+            tempfile.mkdtemp(prefix="raftcoord-db-", dir="/tmp" if durable else _fast_temp_directory())
+        )
         self._process: subprocess.Popen[bytes] | None = None
         try:
             self.recipe = kind.recipe(self.directory, self.port, durable, settings or {})
@@ -147,7 +149,7 @@ class DatabaseServer:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
         self._process.wait()
-        wait(lambda: not any(look_at(pid) for pid in forked), START_S)
+        wait(lambda: not any(look_at(pid) for pid in forked), START_TIMEOUT_S)
 
     def stop(self) -> None:
         """Stop the server and delete its directory."""
@@ -160,7 +162,7 @@ class DatabaseServer:
         shutil.rmtree(self.directory, ignore_errors=True)
 
     def _wait(self, condition: Callable[[], bool]) -> None:
-        deadline = time.monotonic() + START_S
+        deadline = time.monotonic() + START_TIMEOUT_S
         while not condition():
             assert self._process is not None
             if self._process.poll() is not None or time.monotonic() > deadline:

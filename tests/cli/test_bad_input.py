@@ -71,26 +71,26 @@ def test_reused_txid_is_rejected(site: Site) -> None:
     assert "Give this one a new txid" in says
 
 
-def framed(body: bytes) -> bytes:
+def frame(body: bytes) -> bytes:
     return len(body).to_bytes(4, "big") + body
 
 
 def request(*message: object) -> bytes:
-    return framed(msgpack.packb(message))
+    return frame(msgpack.packb(message))
 
 
 MALFORMED = {
-    "not MessagePack": framed(b"\xc1"),
+    "not MessagePack": frame(b"\xc1"),
     "another protocol": b"GET / HTTP/1.1\r\n\r\n",
     "too long": (1 << 30).to_bytes(4, "big") + b"x",
-    "cut off": framed(b"x" * 100)[:50],
-    "nested deeply": framed(b"\x91" * 5000 + b"\x00"),
+    "cut off": frame(b"x" * 100)[:50],
+    "nested deeply": frame(b"\x91" * 5000 + b"\x00"),
     "before the hello": request(0, 1, "submit", []),
     "an answer to nothing": request(1, 7, None, 1),
 }
 
 
-def answer_to(address: Address, sent: bytes) -> bytes:
+def send_raw(address: Address, sent: bytes) -> bytes:
     """Send raw bytes and return everything received until the node closes the connection."""
     with socket.create_connection(
         (address.host, address.port), timeout=limits.ConnectionBounds.hello_ms_max / 2000
@@ -114,7 +114,7 @@ def test_malformed_frame_closes_connection_and_logs_once(site: Site, port: str) 
     log = site.cluster.log_path("n1")
     for sent in MALFORMED.values():
         before = log.read_text()
-        assert answer_to(address, sent) == b""
+        assert send_raw(address, sent) == b""
         (line,) = until(lambda before=before: log.read_text()[len(before) :].splitlines(), "a line in the log")
         assert f"WARNING raftcoord.rpc: n1 {port}" in line
         assert "closed the connection of 127.0.0.1" in line
@@ -123,7 +123,7 @@ def test_malformed_frame_closes_connection_and_logs_once(site: Site, port: str) 
 @pytest.mark.parametrize("port", ["client", "peer"])
 def test_hello_with_wrong_version_is_rejected(site: Site, port: str) -> None:
     hello = request(0, 1, "hello", [PROTOCOL_VERSION + 1, "client", {}])
-    answer = answer_to(getattr(site.config.nodes[0], port), hello)
+    answer = send_raw(getattr(site.config.nodes[0], port), hello)
     code, message, _ = msgpack.unpackb(answer[4:])[2]
     assert code == "wrong_version"
     assert message.endswith("use the same raftcoord release on both")

@@ -9,8 +9,8 @@ import pytest
 from click.testing import CliRunner, Result
 
 from raftcoord.tools.bench import growth
-from raftcoord.tools.bench.databases import Compared, Rate
-from raftcoord.tools.bench.growth import Comeback, GrowthOptions, GrowthReport, GrowthStep
+from raftcoord.tools.bench.databases import Comparison, Throughput
+from raftcoord.tools.bench.growth import GrowthOptions, GrowthReport, GrowthStep, NodeRecovery
 from raftcoord.tools.bench.measurement import BenchReport
 from raftcoord.tools.drills.report import OnEvent
 from raftcoord_cli import bench
@@ -30,10 +30,10 @@ def asked(monkeypatch: pytest.MonkeyPatch) -> list[GrowthOptions]:
 
     def grow(options: GrowthOptions, on_event: OnEvent) -> GrowthReport:
         found.append(options)
-        back = Comeback("n2", 3.25, 0.06)
+        back = NodeRecovery("n2", 3.25, 0.06)
         return GrowthReport(options.nodes, [STEP], back, interrupted=options.nodes == 5)
 
-    monkeypatch.setattr(growth, "growth", grow)
+    monkeypatch.setattr(growth, "bench_growth", grow)
     return found
 
 
@@ -69,7 +69,7 @@ def test_decisions_option_accepts_k_and_m_suffixes(written: str, decisions: int,
 def test_invalid_growth_options_fail_early(
     arguments: tuple[str, ...], says: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(growth, "measured_on", lambda *_: pytest.fail("it was started"))
+    monkeypatch.setattr(growth, "run_benchmark", lambda *_: pytest.fail("it was started"))
     result = run("growth", *arguments)
     assert (result.exit_code, result.stdout) == (2, "")
     assert says in result.stderr
@@ -95,16 +95,16 @@ def test_interrupted_growth_shows_results_and_exits_130(asked: list[GrowthOption
 
 def test_database_table_omits_unknown_ratio() -> None:
     plain, coordinated = (
-        Rate(100, 1.0, 100.0, 1.0, 1.0, {"clients": 62.0}),
-        Rate(40, 1.0, 40.0, 2.0, 2.0, {"nodes": 9.0}),
+        Throughput(100, 1.0, 100.0, 1.0, 1.0, {"clients": 62.0}),
+        Throughput(40, 1.0, 40.0, 2.0, 2.0, {"nodes": 9.0}),
     )
-    compared = Compared("mixed", 8, 2, plain, coordinated, 0.4, 0.3, 0.5, 0.62)
-    assert bench._sentence(compared).endswith("ratio 0.40, without nodes 0.62")
+    compared = Comparison("mixed", 8, 2, plain, coordinated, 0.4, 0.3, 0.5, 0.62)
+    assert bench._format_comparison(compared).endswith("ratio 0.40, without nodes 0.62")
     table = bench._databases_table(BenchReport("databases", 3, [compared]))
     assert [column.name for column in table.columns[4:7]] == ["ratio", "of single turns", "without nodes"]
     assert table.rows[1][0][4:7] == ("0.40", "0.30 to 0.50", "0.62")
     plain, coordinated = (replace(rate, cpu_us_per_operation={}) for rate in (plain, coordinated))
-    unknown = Compared("mixed", 8, 2, plain, coordinated, 0.4, 0.3, 0.5)
-    assert bench._sentence(unknown).endswith("ratio 0.40")
+    unknown = Comparison("mixed", 8, 2, plain, coordinated, 0.4, 0.3, 0.5)
+    assert bench._format_comparison(unknown).endswith("ratio 0.40")
     names = [column.name for column in bench._databases_table(BenchReport("databases", 3, [unknown])).columns]
     assert names[3:] == ["transfers/s", "ratio", "of single turns", "p50 ms", "p99 ms"]

@@ -21,11 +21,11 @@ from click.testing import CliRunner, Result
 from raftcoord.processes.local_cluster import write_local_config
 from raftcoord.tools.database_servers import children_of
 from raftcoord_cli.main import main
-from raftcoord_cli.options import Commands, summary
+from raftcoord_cli.options import Commands, command_summary
 from tests.support.shell import PROGRAM, Ended, process
 from tests.support.until import until
 
-DESIGNED = {
+CORE_COMMANDS = {
     *("demo", "init", "up", "down", "status", "top", "submit", "doctor", "participant run", "resolver run"),
     *("node start", "node stop", "node kill", "node pause", "node resume", "node logs", "node run", "node replace"),
     *(
@@ -47,7 +47,7 @@ DESIGNED = {
 }
 
 
-class Found(NamedTuple):
+class CommandPath(NamedTuple):
     """A command and its path in the command tree."""
 
     path: tuple[str, ...]
@@ -57,8 +57,8 @@ class Found(NamedTuple):
         return " ".join(self.path) or "raftcoord"
 
 
-def walk(command: click.Command = main, path: tuple[str, ...] = ()) -> Iterator[Found]:
-    yield Found(path, command)
+def walk(command: click.Command = main, path: tuple[str, ...] = ()) -> Iterator[CommandPath]:
+    yield CommandPath(path, command)
     if isinstance(command, click.Group):
         context = click.Context(command)
         for name in command.list_commands(context):
@@ -67,10 +67,10 @@ def walk(command: click.Command = main, path: tuple[str, ...] = ()) -> Iterator[
             yield from walk(below, (*path, name))
 
 
-EVERY = list(walk())
-GROUPS = [found for found in EVERY if isinstance(found.command, click.Group)]
-LEAVES = [found for found in EVERY if not isinstance(found.command, click.Group)]
-every = pytest.mark.parametrize("found", EVERY, ids=str)
+ALL_COMMANDS = list(walk())
+GROUPS = [found for found in ALL_COMMANDS if isinstance(found.command, click.Group)]
+LEAVES = [found for found in ALL_COMMANDS if not isinstance(found.command, click.Group)]
+every = pytest.mark.parametrize("found", ALL_COMMANDS, ids=str)
 every_group = pytest.mark.parametrize("found", GROUPS, ids=str)
 every_leaf = pytest.mark.parametrize("found", LEAVES, ids=str)
 
@@ -95,26 +95,26 @@ def run(*arguments: str, columns: int = 80) -> Result:
     return result
 
 
-def refused(*arguments: str) -> str:
+def usage_error(*arguments: str) -> str:
     """Assert a usage error in both text and JSON mode, and return its one-line message."""
     result = run(*arguments)
     assert (result.exit_code, result.stdout) == (2, ""), result.output
     (line,) = result.stderr.splitlines()
     assert line.startswith("error: "), line
     assert "bug in raftcoord" not in line, line
-    told = run("-o", "json", *arguments)
-    assert (told.exit_code, told.stderr) == (2, ""), told.output
-    error = json.loads(told.stdout)["error"]
+    json_result = run("-o", "json", *arguments)
+    assert (json_result.exit_code, json_result.stderr) == (2, ""), json_result.output
+    error = json.loads(json_result.stdout)["error"]
     assert (error["exit_code"], f"error: {error['message']}") == (2, line)
     return line
 
 
 def test_core_commands_exist() -> None:
-    assert {str(found) for found in LEAVES} >= DESIGNED
+    assert {str(found) for found in LEAVES} >= CORE_COMMANDS
 
 
 @every
-def test_help_is_not_truncated(found: Found) -> None:
+def test_help_is_not_truncated(found: CommandPath) -> None:
     for option in ("--help", "-h"):
         result = run(*found.path, option)
         assert result.exit_code == 0
@@ -123,37 +123,41 @@ def test_help_is_not_truncated(found: Found) -> None:
 
 
 @every_leaf
-def test_every_command_has_summary_and_json_option(found: Found) -> None:
+def test_every_command_has_summary_and_json_option(found: CommandPath) -> None:
     assert "-o, --output [text|json]" in run(*found.path, "--help").stdout
-    assert 10 < len(summary(found.command)) <= 100, summary(found.command)
+    assert 10 < len(command_summary(found.command)) <= 100, command_summary(found.command)
 
 
 @every_group
-def test_group_help_lists_full_summaries(found: Found) -> None:
+def test_group_help_lists_full_summaries(found: CommandPath) -> None:
     assert isinstance(found.command, Commands), "use @click.group(cls=Commands)"
     shown = " ".join(run(*found.path, "--help").stdout.split())
     for below in walk(found.command):
         if len(below.path) == 1:
-            about = "" if below.path[0] in ("horizon", "sim", "lab") else f" {' '.join(summary(below.command).split())}"
+            about = (
+                ""
+                if below.path[0] in ("horizon", "sim", "lab")
+                else f" {' '.join(command_summary(below.command).split())}"
+            )
             assert f"{below.path[0]}{about}" in shown
 
 
 @every_group
-def test_group_without_command_shows_help(found: Found) -> None:
+def test_group_without_command_shows_help(found: CommandPath) -> None:
     result = run(*found.path)
     assert (result.exit_code, result.stderr) == (2, "")
     assert result.stdout == run(*found.path, "--help").stdout
 
 
 @every_group
-def test_unknown_command_suggests_closest_match(found: Found) -> None:
+def test_unknown_command_suggests_closest_match(found: CommandPath) -> None:
     path = " ".join(("raftcoord", *found.path))
     for below in walk(found.command):
         if len(below.path) == 1:
             (name,) = below.path
             typed = f"{name}s"
-            assert f"there is no command {typed!r}; did you mean" in refused(*found.path, typed)
-    assert refused(*found.path, "qqqqqq").endswith(f"; see {path} --help")
+            assert f"there is no command {typed!r}; did you mean" in usage_error(*found.path, typed)
+    assert usage_error(*found.path, "qqqqqq").endswith(f"; see {path} --help")
 
 
 @pytest.mark.parametrize(
@@ -161,61 +165,67 @@ def test_unknown_command_suggests_closest_match(found: Found) -> None:
     [("kill", "'node kill'"), ("start", "'node start'"), ("watch", "'txn watch'")],
 )
 def test_bare_subcommand_suggests_its_group(typed: str, meant: str) -> None:
-    assert refused(typed, "n1").endswith(f"there is no command {typed!r}; did you mean {meant}? See raftcoord --help")
+    assert usage_error(typed, "n1").endswith(
+        f"there is no command {typed!r}; did you mean {meant}? See raftcoord --help"
+    )
 
 
 def test_restart_does_not_suggest_restore() -> None:
     """``restore`` is the closest name, but it would recreate the cluster."""
-    assert "'node stop', and then 'node start'" in refused("restart")
+    assert "'node stop', and then 'node start'" in usage_error("restart")
 
 
 @pytest.mark.parametrize("words", [("-c", "cluster.yaml", "status"), ("node", "--config", "cluster.yaml", "ls")])
 def test_option_before_command_is_rejected_with_hint(words: tuple[str, ...]) -> None:
-    assert "must come after the command; see raftcoord" in refused(*words)
+    assert "must come after the command; see raftcoord" in usage_error(*words)
 
 
 @every
-def test_unknown_option_suggests_closest_match(found: Found) -> None:
+def test_unknown_option_suggests_closest_match(found: CommandPath) -> None:
     path = " ".join(("raftcoord", *found.path))
-    assert refused(*found.path, "--hlep").endswith(
+    assert usage_error(*found.path, "--hlep").endswith(
         f"there is no option '--hlep'; did you mean '--help'? See {path} --help"
     )
     for option in found.command.params:
         if isinstance(option, click.Option):
             typed = f"{max(option.opts, key=len)}s"
-            assert f"there is no option {typed!r}; did you mean '" in refused(*found.path, typed)
+            assert f"there is no option {typed!r}; did you mean '" in usage_error(*found.path, typed)
 
 
-def word_for(argument: click.Argument) -> str:
+def placeholder_for(argument: click.Argument) -> str:
     return argument.type.choices[0] if isinstance(argument.type, click.Choice) else "-"
 
 
 @every_leaf
-def test_too_many_and_too_few_arguments_are_refused(found: Found) -> None:
+def test_too_many_and_too_few_arguments_are_refused(found: CommandPath) -> None:
     required = [each for each in found.command.params if isinstance(each, click.Argument) and each.required]
     if required:
-        assert "missing argument" in refused(*found.path)
+        assert "missing argument" in usage_error(*found.path)
     if not any(isinstance(each, click.Argument) and each.nargs == -1 for each in found.command.params):
-        given = [word_for(each) for each in found.command.params if isinstance(each, click.Argument)]
-        options = [word for each in found.command.params for word in needed(each)]
-        assert "unexpected extra argument" in refused(*found.path, *options, *given, "one-too-many")
+        given = [placeholder_for(each) for each in found.command.params if isinstance(each, click.Argument)]
+        options = [word for each in found.command.params for word in required_arguments(each)]
+        assert "unexpected extra argument" in usage_error(*found.path, *options, *given, "one-too-many")
 
 
-def needed(parameter: click.Parameter) -> list[str]:
+def required_arguments(parameter: click.Parameter) -> list[str]:
     """Return placeholder arguments if ``parameter`` is a required option."""
     required = isinstance(parameter, click.Option) and parameter.required
     return [parameter.opts[0], "x"] if required else []
 
 
-WRONG = {"integer": ("x", "1.5", "", "9" * 5000), "float": ("x", "", "nan", "inf", "-inf", "-1"), "choice": ("x", "")}
+INVALID_VALUES = {
+    "integer": ("x", "1.5", "", "9" * 5000),
+    "float": ("x", "", "nan", "inf", "-inf", "-1"),
+    "choice": ("x", ""),
+}
 
 
-def wrong_values() -> Iterator[tuple[Found, click.Option, str]]:
+def wrong_values() -> Iterator[tuple[CommandPath, click.Option, str]]:
     for found in LEAVES:
         for option in found.command.params:
             if isinstance(option, click.Option) and not option.is_flag:
                 kind = option.type.name.removesuffix(" range")
-                yield from ((found, option, value) for value in WRONG.get(kind, ()))
+                yield from ((found, option, value) for value in INVALID_VALUES.get(kind, ()))
 
 
 @pytest.mark.parametrize(
@@ -223,22 +233,22 @@ def wrong_values() -> Iterator[tuple[Found, click.Option, str]]:
     [pytest.param(*each, id=f"{each[0]} {each[1].opts[0]} {each[2][:9] or 'empty'}") for each in wrong_values()],
 )
 def test_invalid_value_fails_before_command_runs(
-    found: Found, option: click.Option, value: str, monkeypatch: pytest.MonkeyPatch
+    found: CommandPath, option: click.Option, value: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def runs(**_: object) -> None:
         raise AssertionError(f"{found} runs with {option.opts[0]}={value}")
 
     monkeypatch.setattr(found.command, "callback", runs)
-    others = [word for each in found.command.params if each is not option for word in needed(each)]
+    others = [word for each in found.command.params if each is not option for word in required_arguments(each)]
     arguments = ["-" for each in found.command.params if isinstance(each, click.Argument) and each.required]
     name = max(option.opts, key=len)
-    line = refused(*found.path, *others, f"{name}={value}", *arguments)
+    line = usage_error(*found.path, *others, f"{name}={value}", *arguments)
     assert name in line
     assert len(line) < 300, "a wrong value is shown cut"
 
 
 @every_leaf
-def test_ctrl_c_exits_130_for_every_command(found: Found, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ctrl_c_exits_130_for_every_command(found: CommandPath, monkeypatch: pytest.MonkeyPatch) -> None:
     def interrupted(*_: object, **__: object) -> None:
         raise KeyboardInterrupt
 
@@ -246,14 +256,14 @@ def test_ctrl_c_exits_130_for_every_command(found: Found, monkeypatch: pytest.Mo
     monkeypatch.setattr(found.command, "parse_args", lambda context, args: [])
     result = run(*found.path)
     assert (result.exit_code, result.stderr.strip(), result.stdout) == (130, "interrupted", "")
-    told = run("-o", "json", *found.path)
-    assert (told.exit_code, json.loads(told.stdout)["error"]["kind"]) == (130, "Interrupted")
+    json_result = run("-o", "json", *found.path)
+    assert (json_result.exit_code, json.loads(json_result.stdout)["error"]["kind"]) == (130, "Interrupted")
 
 
 # -- completion and the version
 
 
-def completed(shell: str, *words: str) -> Ended:
+def run_completion(shell: str, *words: str) -> Ended:
     environment = {
         **os.environ,
         "_RAFTCOORD_COMPLETE": shell,
@@ -265,9 +275,9 @@ def completed(shell: str, *words: str) -> Ended:
 
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
 def test_completion_works_in_each_shell(shell: str) -> None:
-    source = completed(f"{shell}_source")
+    source = run_completion(f"{shell}_source")
     assert (source.code, "_raftcoord_completion" in source.stdout) == (0, True), source.stderr
-    done = completed(f"{shell}_complete", "raftcoord", "txn", "ls", "--state", "abo")
+    done = run_completion(f"{shell}_complete", "raftcoord", "txn", "ls", "--state", "abo")
     assert (done.code, "aborted" in done.stdout) == (0, True), done.stderr
 
 
@@ -286,7 +296,7 @@ def test_commands_and_options_are_completed(words: list[str], expected: str) -> 
 
 
 def test_completion_for_unknown_shell_fails_cleanly() -> None:
-    assert completed("tcsh_source").code == 1
+    assert run_completion("tcsh_source").code == 1
 
 
 def test_version_supports_text_and_json() -> None:
@@ -326,10 +336,10 @@ def test_long_running_commands_exit_130_on_ctrl_c(arguments: tuple[str, ...], fi
         else:
             until(lambda: process.poll() is not None or children_of(process.pid), "it starts a process")
         process.send_signal(signal.SIGINT)
-        said, also = process.communicate(timeout=60)
-    assert process.returncode == 130, said + also
-    assert "Traceback" not in also
-    assert "interrupted" in said + also
+        stdout, stderr = process.communicate(timeout=60)
+    assert process.returncode == 130, stdout + stderr
+    assert "Traceback" not in stderr
+    assert "interrupted" in stdout + stderr
 
 
 def test_ctrl_c_during_imports_exits_130(tmp_path: Path) -> None:

@@ -14,13 +14,13 @@ from raftcoord import testing
 from tests.support.shell import PROGRAM, Ended, Terminal, process, raftcoord
 
 
-def told(typed: str, directory: Path, *arguments: str) -> Ended:
+def run_shell(typed: str, directory: Path, *arguments: str) -> Ended:
     return process("shell", *arguments, stdin=typed, env={**os.environ, "TMPDIR": str(directory)})
 
 
 @pytest.mark.nightly
 def test_banner_examples_work(tmp_path: Path) -> None:
-    done = told(
+    done = run_shell(
         "rc.submit(pay(25)).state\n"
         "balances()\n"
         "rc.submit(pay(500)).reason\n"
@@ -33,12 +33,12 @@ def test_banner_examples_work(tmp_path: Path) -> None:
         tmp_path,
     )
     assert done.code == 0
-    said = [re.sub("^(>>> )+", "", line) for line in done.stdout.partition("Tab to complete")[2].splitlines()[2:]]
-    assert said[0] == "<State.COMMITTED: 1>"
-    assert said[1] == "{'bank-a': {'alice': 75, 'bob': 100}, 'bank-b': {'alice': 100, 'bob': 125}}"
-    assert "account 'alice' has a balance of 75" in said[2]
-    assert said[3] == "True"
-    assert said[4] == "<State.COMMITTED: 1>"
+    lines = [re.sub("^(>>> )+", "", line) for line in done.stdout.partition("Tab to complete")[2].splitlines()[2:]]
+    assert lines[0] == "<State.COMMITTED: 1>"
+    assert lines[1] == "{'bank-a': {'alice': 75, 'bob': 100}, 'bank-b': {'alice': 100, 'bob': 125}}"
+    assert "account 'alice' has a balance of 75" in lines[2]
+    assert lines[3] == "True"
+    assert lines[4] == "<State.COMMITTED: 1>"
     assert re.fullmatch(r"InDoubt: the outcome of transaction .*", done.stderr.strip())
     assert list(tmp_path.iterdir()) == []
 
@@ -46,7 +46,7 @@ def test_banner_examples_work(tmp_path: Path) -> None:
 def test_shell_with_config_has_no_sample_banks(tmp_path: Path) -> None:
     with testing.cluster() as cluster:
         path = str(cluster.config.path)
-        done = told("len(rc.nodes())\n'pay' in globals()\n", tmp_path, "-c", path)
+        done = run_shell("len(rc.nodes())\n'pay' in globals()\n", tmp_path, "-c", path)
     assert "Transactions that you submit here are real" in done.stdout
     assert ">>> 1\n" in done.stdout
     assert ">>> False\n" in done.stdout

@@ -26,7 +26,7 @@ def run(*arguments: str) -> Result:
     return result
 
 
-def json_of(*arguments: str, code: int = 0) -> dict[str, Any]:
+def run_json(*arguments: str, code: int = 0) -> dict[str, Any]:
     result = run(*arguments, "-o", "json")
     assert (result.exit_code, result.stderr) == (code, ""), result.output
     value: dict[str, Any] = json.loads(result.stdout)
@@ -85,27 +85,27 @@ def test_invalid_sim_options_are_rejected(
     (line,) = result.stderr.splitlines()
     assert line.startswith("error: ")
     assert says in line
-    assert json_of(*arguments, code=2)["error"]["kind"] == "ConfigError"
+    assert run_json(*arguments, code=2)["error"]["kind"] == "ConfigError"
 
 
 @pytest.mark.parametrize("duration", ["nan", "inf", "-1"])
 def test_invalid_duration_is_usage_error(duration: str) -> None:
-    error = json_of("run", "--seeds", "0:2", "--duration", duration, code=2)["error"]
+    error = run_json("run", "--seeds", "0:2", "--duration", duration, code=2)["error"]
     assert (error["kind"], "--duration" in error["message"]) == ("Usage", True)
 
 
 def test_sim_faults_lists_all_kinds() -> None:
-    assert [each["name"] for each in json_of("faults")["faults"]] == list(KINDS)
-    told = run("faults").stdout
-    assert all(f"\n{kind} " in f"\n{told}" for kind in KINDS)
+    assert [each["name"] for each in run_json("faults")["faults"]] == list(KINDS)
+    output = run("faults").stdout
+    assert all(f"\n{kind} " in f"\n{output}" for kind in KINDS)
 
 
 def test_replay_reproduces_run_digest() -> None:
     given = ("--duration", "1", "--faults", "kill,crash-at")
-    one = json_of("run", "--seeds", "3:4", "--workers", "1", *given)
+    one = run_json("run", "--seeds", "3:4", "--workers", "1", *given)
     assert (one["held"], one["seeds"], one["seeds_held"], one["cases"]) == (True, 1, 1, [])
     assert set(one["injected"]) <= {"kill", "crash-at"}
-    again = json_of("replay", "3", *given)
+    again = run_json("replay", "3", *given)
     assert (again["held"], again["verdict"]) == (True, "HELD: every promise kept")
     assert int(one["digest"], 16) == int(again["digest"], 16) ^ (3 * 0x9E3779B1 & 0xFFFFFFFF)
     assert again["raftcoord"].startswith("raftcoord ")
@@ -124,24 +124,24 @@ def test_sim_run_prints_table_and_verdict() -> None:
 def test_violation_exits_6_with_replay_commands(planted: str) -> None:
     result = run("run", "--seeds", "1:2", "--workers", "1", "--duration", "1", "--with", planted)
     assert result.exit_code == 6
-    told = result.stdout
-    assert "seed 1 broke a promise: " in told
-    assert "(raftcoord 0." in told
-    assert f"Python {platform.python_version()}" in told
-    assert "The failure requires 0 of the seed's " in told
-    assert "leads in term " in told
-    assert told.splitlines()[-1].startswith("BROKEN: 1 of 1 seed; seed 1: ")
-    whole, shrunk = (line.split() for line in told.splitlines() if line.startswith("  raftcoord sim replay "))
+    output = result.stdout
+    assert "seed 1 broke a promise: " in output
+    assert "(raftcoord 0." in output
+    assert f"Python {platform.python_version()}" in output
+    assert "The failure requires 0 of the seed's " in output
+    assert "leads in term " in output
+    assert output.splitlines()[-1].startswith("BROKEN: 1 of 1 seed; seed 1: ")
+    whole, shrunk = (line.split() for line in output.splitlines() if line.startswith("  raftcoord sim replay "))
     assert whole == ["raftcoord", "sim", "replay", "1", "--duration", "1.0", "--with", planted]
     file = Path(shrunk[-1])
     try:
         assert shrunk[:-1] == ["raftcoord", "sim", "replay", "1", "--with", planted, "--plan"]
-        again = json_of(*shrunk[2:], code=6)
+        again = run_json(*shrunk[2:], code=6)
         assert again["plan"]["faults"] == []
-        assert again["invariant"] in told
+        assert again["invariant"] in output
         traced = run(*shrunk[2:], "--trace")
         assert traced.exit_code == 6
-        assert len(traced.stdout) > len(told)
+        assert len(traced.stdout) > len(output)
         assert traced.stdout.splitlines()[-1].startswith("BROKEN: ")
         other = run("replay", "2", "--with", planted, "--plan", str(file))
         assert other.exit_code == 2
@@ -157,12 +157,12 @@ def test_ctrl_c_prints_partial_summary() -> None:
     command = [sys.executable, "-c", f"import os, signal\n{INTERRUPTING}\n{program}", *words]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, cwd=ROOT) as process:
         try:
-            told, errors = process.communicate(timeout=60)
+            output, errors = process.communicate(timeout=60)
         finally:
             process.kill()
     assert (process.returncode, errors) == (130, "")
-    assert told.splitlines()[-1].startswith("interrupted; so far HELD: ")
-    assert "Traceback" not in told
+    assert output.splitlines()[-1].startswith("interrupted; so far HELD: ")
+    assert "Traceback" not in output
 
 
 INTERRUPTING = """

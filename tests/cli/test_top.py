@@ -16,8 +16,8 @@ from rich.console import Console
 
 from raftcoord import Client, TxId, Verdict, testing
 from raftcoord.types import State
-from raftcoord_cli.top_screen import TopScreen, keys_in
-from raftcoord_cli.view import View
+from raftcoord_cli.top_screen import TopScreen, decode_keys
+from raftcoord_cli.view import ClusterView
 from tests.support.shell import PROGRAM, Terminal
 
 COMMAND = [*PROGRAM, "top"]
@@ -38,7 +38,7 @@ def lines_of(screen: TopScreen, width: int, height: int) -> list[str]:
 @pytest.mark.parametrize(("width", "height"), [(80, 24), (40, 10), (200, 60), (20, 3)])
 @pytest.mark.parametrize("count", [0, 3, 100])
 def test_screen_fits_terminal_and_shows_key_help(width: int, height: int, count: int) -> None:
-    screen = TopScreen(View("demo", {}), [row("\x1b[2J no money " * 30) for _ in range(count)])
+    screen = TopScreen(ClusterView("demo", {}), [row("\x1b[2J no money " * 30) for _ in range(count)])
     for _ in range(count):
         screen.press("down")
     lines = lines_of(screen, width, height)
@@ -49,24 +49,24 @@ def test_screen_fits_terminal_and_shows_key_help(width: int, height: int, count:
 
 def test_narrow_screen_abbreviates_txid() -> None:
     waits = row()
-    screen = TopScreen(View("demo", {}), [waits], now_ms=41_000)
+    screen = TopScreen(ClusterView("demo", {}), [waits], now_ms=41_000)
     assert f"…{str(waits['txid'])[-6:]}  ABORTED       41 s  waits for bank-b" in lines_of(screen, 48, 24)
     assert any(line.startswith(str(waits["txid"])) for line in lines_of(screen, 80, 24))
 
 
 def test_list_freezes_while_row_is_selected() -> None:
-    screen = TopScreen(View("demo", {}), [row(), row()])
-    assert not screen.is_still
-    for key in keys_in(b"\x1b[Bj\x1bOBx"):
+    screen = TopScreen(ClusterView("demo", {}), [row(), row()])
+    assert not screen.is_frozen
+    for key in decode_keys(b"\x1b[Bj\x1bOBx"):
         screen.press(key)
-    assert (screen.is_still, screen.chosen) == (True, 1)
+    assert (screen.is_frozen, screen.chosen) == (True, 1)
     screen.press("why")
     assert screen.opened == str(screen.rows[1]["txid"])
-    for key in keys_in(b"\x1b"):
+    for key in decode_keys(b"\x1b"):
         screen.press(key)
     assert (screen.opened, screen.chosen) == ("", 1)
     screen.press("back")
-    assert not screen.is_still
+    assert not screen.is_frozen
 
 
 @pytest.fixture(scope="module")

@@ -20,7 +20,7 @@ from tests.support.shell import raftcoord
 KINDS = {"postgresql": PostgreSqlBank, "mariadb": MariaDbBank}
 
 
-def prepared(bank: Bank, cluster: str) -> Gid:
+def prepare_branch(bank: Bank, cluster: str) -> Gid:
     """Prepare a branch that adds 1, then disconnect as if the program had exited."""
     gid = gids.make(cluster, TxId.new(), "bank")
     session = drivers.session(bank.connect(), gid.branch)
@@ -42,14 +42,14 @@ def test_unlock_copy_rolls_back_foreign_branches(
     assert config.path is not None
     with config.path.open("a") as file:
         file.write(f"resources: [{{name: bank, url: '{bank.url}'}}]\n")
-    told = [CLUSTER]
-    monkeypatch.setattr("raftcoord.resolver.listing.cluster_of", lambda _: told[0])
+    cluster_id = [CLUSTER]
+    monkeypatch.setattr("raftcoord.resolver.listing.cluster_of", lambda _: cluster_id[0])
     command = ("resource", "unlock-copy", "bank", "-c", str(config.path))
     for cluster in (CLUSTER, OTHER_CLUSTER):
         bank.other.run(bank.dialect.add_owner(Owner(cluster, "bank")))
-    used = prepared(bank, OTHER_CLUSTER)
+    used = prepare_branch(bank, OTHER_CLUSTER)
     assert bank.other.run(bank.dialect.commit_prepared(used)) is BranchStatus.COMMITTED
-    foreign = prepared(bank, OTHER_CLUSTER)
+    foreign = prepare_branch(bank, OTHER_CLUSTER)
 
     refused = raftcoord(*command, "-y")
     assert refused.code == 2
@@ -68,13 +68,13 @@ def test_unlock_copy_rolls_back_foreign_branches(
     asked = raftcoord(*command)
     assert asked.code == 2
     assert f"Roll back 1 branch of cluster {OTHER_CLUSTER}" in asked.stderr
-    told[0] = ""
+    cluster_id[0] = ""
     assert "Start the nodes" in raftcoord(*command, "-y").stderr
-    told[0] = OTHER_CLUSTER
+    cluster_id[0] = OTHER_CLUSTER
     assert "nothing was changed" in raftcoord(*command, "-y").stdout
     assert foreign in [each.gid for each in bank.other.run(bank.dialect.list_prepared(None))]
 
-    told[0] = CLUSTER
+    cluster_id[0] = CLUSTER
     ended = raftcoord(*command, "-y")
     assert (ended.code, ended.stdout.strip()) == (0, "bank: rolled back 1 branch of other clusters")
     assert foreign not in [each.gid for each in bank.other.run(bank.dialect.list_prepared(None))]

@@ -42,7 +42,7 @@ def run(*arguments: str, stdin: str | bytes | None = None, **environment: str) -
     return result
 
 
-def refusal(*arguments: str, code: int = 2, stdin: str | bytes | None = None) -> str:
+def error_message(*arguments: str, code: int = 2, stdin: str | bytes | None = None) -> str:
     """Run a command, assert that it fails with ``code`` and empty stdout, and return its error message."""
     result = run(*arguments, stdin=stdin)
     assert (result.exit_code, result.stdout) == (code, ""), result.output
@@ -93,7 +93,7 @@ def test_each_error_has_its_exit_code(error: Exception, code: int) -> None:
 def test_missing_config_error_includes_path(tmp_path: Path) -> None:
     absent = str(tmp_path / "absent.yaml")
     for command in (("status",), ("up", "-d"), ("down",), ("node", "kill", "n1"), ("txn", "ls"), ("submit", "-")):
-        assert f"there is no file {absent}" in refusal(*command, "-c", absent, stdin=ONE_BRANCH)
+        assert f"there is no file {absent}" in error_message(*command, "-c", absent, stdin=ONE_BRANCH)
 
 
 def test_invalid_config_error_includes_location(config: str) -> None:
@@ -132,13 +132,13 @@ def test_config_path_is_read_from_environment(config: str) -> None:
     ],
 )
 def test_invalid_transaction_fails_before_sending(config: str, text: str | bytes, says: str) -> None:
-    assert says in refusal("submit", "-", "-c", config, stdin=text)
+    assert says in error_message("submit", "-", "-c", config, stdin=text)
 
 
 def test_transaction_file_error_includes_path(config: str, tmp_path: Path) -> None:
     file = tmp_path / "pay.json"
     file.write_text("{")
-    assert refusal("submit", str(file), "-c", config).startswith(f"{file}:1:2: not JSON")
+    assert error_message("submit", str(file), "-c", config).startswith(f"{file}:1:2: not JSON")
     result = run("submit", str(tmp_path / ("deep" * 30) / "absent.json"), "-c", config)
     assert result.exit_code == 2
     assert "/absent.json'" in result.stderr, "a long path is cut in the middle"
@@ -146,9 +146,9 @@ def test_transaction_file_error_includes_path(config: str, tmp_path: Path) -> No
 
 @pytest.mark.parametrize("txid", ["x", "0" * 32, "z" * 32])
 def test_invalid_txid_is_rejected(config: str, txid: str) -> None:
-    assert "is not a txid" in refusal("submit", "-", "--txid", txid, "-c", config, stdin=ONE_BRANCH)
-    assert "is not a txid" in refusal("txn", "show", txid, "-c", config)
-    assert "is not a txid" in refusal("txn", "resolve", txid, "-c", config)
+    assert "is not a txid" in error_message("submit", "-", "--txid", txid, "-c", config, stdin=ONE_BRANCH)
+    assert "is not a txid" in error_message("txn", "show", txid, "-c", config)
+    assert "is not a txid" in error_message("txn", "resolve", txid, "-c", config)
 
 
 @pytest.mark.parametrize(
@@ -163,7 +163,7 @@ def test_invalid_txid_is_rejected(config: str, txid: str) -> None:
     ],
 )
 def test_usage_error_suggests_fix(arguments: tuple[str, ...], says: str) -> None:
-    assert says in refusal(*arguments)
+    assert says in error_message(*arguments)
 
 
 @pytest.mark.parametrize("timeout", ["0", "-1", "601", "soon"])
@@ -172,20 +172,20 @@ def test_out_of_range_timeout_is_rejected(config: str, timeout: str) -> None:
 
 
 def test_invalid_numbers_are_reported() -> None:
-    assert "'soon' is not a number; see" in refusal("lock", "a", "--timeout", "soon", "--", "true")
-    assert "'few' is not a whole number; see" in refusal("lock", "ls", "--limit", "few")
+    assert "'soon' is not a number; see" in error_message("lock", "a", "--timeout", "soon", "--", "true")
+    assert "'few' is not a whole number; see" in error_message("lock", "ls", "--limit", "few")
 
 
 def test_unreachable_cluster_exits_5(config: str) -> None:
     for command in (("submit", "-"), ("txn", "resolve", str(TXID))):
-        refusal(*command, "--timeout", "0.2", "-c", config, code=5, stdin=ONE_BRANCH)
+        error_message(*command, "--timeout", "0.2", "-c", config, code=5, stdin=ONE_BRANCH)
     error = json_error("submit", "-", "--timeout", "0.2", "-c", config, stdin=ONE_BRANCH)
     assert (error["kind"], error["exit_code"]) == ("Unavailable", 5)
 
 
 @pytest.mark.parametrize("command", [("ls",), ("why", str(TXID))])
 def test_stopped_cluster_error_suggests_status(config: str, command: tuple[str, ...]) -> None:
-    says = refusal("txn", *command, "-c", config, code=5)
+    says = error_message("txn", *command, "-c", config, code=5)
     assert "`raftcoord status` to see which nodes are down, and start them" in says
     assert says.count("127.0.0.1") <= 3, "each address once"
     assert says.count("Connection refused") == 3
@@ -202,11 +202,11 @@ def test_status_explains_each_unreachable_node(config: str) -> None:
 
 def test_stopped_node_cannot_be_signalled(config: str) -> None:
     for verb in ("kill", "pause", "resume"):
-        says = refusal("node", verb, "n1", "-c", config)
+        says = error_message("node", verb, "n1", "-c", config)
         assert says == f"node n1 is not running on this machine; start it with: raftcoord node start n1 -c {config}"
     assert run("node", "stop", "n1", "-c", config).stdout == "node n1 was not running\n"
-    assert "there is no node 'n9'" in refusal("node", "kill", "n9", "-c", config)
-    assert "a log is created only when" in refusal("node", "logs", "n1", "-c", config)
+    assert "there is no node 'n9'" in error_message("node", "kill", "n9", "-c", config)
+    assert "a log is created only when" in error_message("node", "logs", "n1", "-c", config)
 
 
 def test_node_logs_shows_last_lines(config: str) -> None:
@@ -229,8 +229,8 @@ def test_participant_run_validates_accounts(config: str, monkeypatch: pytest.Mon
     monkeypatch.setattr("raftcoord.participants.serve.serve_accounts", serve_accounts)
     base = ("participant", "run", "--db", "a.db", "-c", config)
     for wrong in ("alice", "alice=", "=5", "alice=1.5", "alice=--5", "alice=1_0", "alice=" + "9" * 5000):
-        assert "KEY=AMOUNT" in refusal(*base, "--name", "bank-a", "--open", wrong)
-    assert "given twice" in refusal(*base, "--name", "bank-a", "--open", "alice=1", "--open", "alice=2")
+        assert "KEY=AMOUNT" in error_message(*base, "--name", "bank-a", "--open", wrong)
+    assert "given twice" in error_message(*base, "--name", "bank-a", "--open", "alice=1", "--open", "alice=2")
     assert called == []
     result = run(*base, "--name", "bank-a", "--open", "alice=100", "--open", "bob=-5", "-o", "json")
     assert (result.exit_code, json.loads(result.stdout)) == (0, {"participant": "bank-a", "ready": True})
@@ -259,7 +259,7 @@ def test_invalid_participant_name_creates_no_file(config: str, tmp_path: Path) -
     ],
 )
 def test_invalid_drill_and_bench_options_are_rejected(arguments: tuple[str, ...], says: str) -> None:
-    assert says in refusal(*arguments)
+    assert says in error_message(*arguments)
 
 
 def test_drill_ls_lists_drills() -> None:
@@ -303,7 +303,7 @@ def test_in_doubt_error_suggests_resolve(config: str, monkeypatch: pytest.Monkey
         raise errors.InDoubt(TXID, "no node answered in time")
 
     monkeypatch.setattr("raftcoord.client.synchronous.Client.submit", submit)
-    assert f"raftcoord txn resolve {TXID}" in refusal("submit", "-", "-c", config, stdin=ONE_BRANCH, code=4)
+    assert f"raftcoord txn resolve {TXID}" in error_message("submit", "-", "-c", config, stdin=ONE_BRANCH, code=4)
     assert json_error("submit", "-", "-c", config, stdin=ONE_BRANCH)["txid"] == str(TXID)
 
 
@@ -312,7 +312,7 @@ def test_internal_error_hides_traceback_by_default(config: str, monkeypatch: pyt
         raise KeyError("surprise")
 
     monkeypatch.setattr(LocalCluster, "stop_all", stop_all)
-    assert "KeyError: 'surprise'; this is a bug in raftcoord" in refusal("down", "-c", config, code=1)
+    assert "KeyError: 'surprise'; this is a bug in raftcoord" in error_message("down", "-c", config, code=1)
     assert json_error("down", "-c", config)["kind"] == "Internal"
     shown = CliRunner().invoke(main, ["down", "-c", config], env={"RAFTCOORD_TRACEBACK": "1"})
     assert shown.exit_code == 1
@@ -326,7 +326,7 @@ def test_error_message_includes_notes(config: str, monkeypatch: pytest.MonkeyPat
         raise error
 
     monkeypatch.setattr(LocalCluster, "stop_all", stop_all)
-    assert refusal("down", "-c", config, code=5) == "no leader; the files are kept in /tmp/x"
+    assert error_message("down", "-c", config, code=5) == "no leader; the files are kept in /tmp/x"
 
 
 def test_ctrl_c_exits_130_with_one_line(config: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -355,7 +355,7 @@ def test_ctrl_c_during_submit_suggests_resolve(config: str, monkeypatch: pytest.
 
 def test_non_database_file_is_rejected_and_unchanged(config: str) -> None:
     before = Path(config).read_bytes()
-    says = refusal("participant", "run", "--name", "bank-a", "--db", config, "-c", config)
+    says = error_message("participant", "run", "--name", "bank-a", "--db", config, "-c", config)
     assert says == (
         f"{config} is not a SQLite database, and was not changed; give this participant its own file with --db"
     )
@@ -367,10 +367,10 @@ def test_unknown_name_suggests_closest_match(config: str, monkeypatch: pytest.Mo
     monkeypatch.setattr("raftcoord.resolver.listing.cluster_of", lambda _: pytest.fail("a node is asked"))
     path = Path(config)
     path.write_text(path.read_text() + "resources:\n  - name: ledger\n    url: postgresql://localhost/ledger\n")
-    assert "there is no node 'n11' in" in refusal("node", "stop", "n11", "-c", config)
-    assert refusal("node", "stop", "n11", "-c", config).endswith("; did you mean 'n1'?")
-    assert refusal("resource", "init", "ledgr", "-c", config).endswith("; did you mean 'ledger'?")
-    assert refusal("drill", "run", "kil-leader").endswith("; did you mean 'kill-leader'?")
+    assert "there is no node 'n11' in" in error_message("node", "stop", "n11", "-c", config)
+    assert error_message("node", "stop", "n11", "-c", config).endswith("; did you mean 'n1'?")
+    assert error_message("resource", "init", "ledgr", "-c", config).endswith("; did you mean 'ledger'?")
+    assert error_message("drill", "run", "kil-leader").endswith("; did you mean 'kill-leader'?")
 
 
 def test_resource_init_continues_after_failure(config: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -430,7 +430,7 @@ def test_shell_completes_nodes_resources_and_drills(config: str) -> None:
 
 
 def test_bench_rejects_nodes_option_with_config(config: str) -> None:
-    assert "and cannot be combined with -c" in refusal("bench", "decide", "-c", config, "--nodes", "5")
+    assert "and cannot be combined with -c" in error_message("bench", "decide", "-c", config, "--nodes", "5")
 
 
 @pytest.mark.parametrize(
@@ -464,7 +464,7 @@ def test_deleted_working_directory_is_reported(
     gone.mkdir()
     monkeypatch.chdir(gone)
     gone.rmdir()
-    assert "the current directory was deleted" in refusal(*command)
+    assert "the current directory was deleted" in error_message(*command)
 
 
 def test_drill_help_shows_only_its_options() -> None:

@@ -13,7 +13,7 @@ from raftcoord.api.times import BOUNDS_MS
 from raftcoord.errors import Unavailable
 from raftcoord.processes.local_cluster import write_local_config
 from raftcoord_cli import view
-from raftcoord_cli.view import pace_between
+from raftcoord_cli.view import throughput_between
 
 
 def test_leader_timeout_explains_missing_nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -36,7 +36,7 @@ def test_leader_timeout_explains_missing_nodes(tmp_path: Path, monkeypatch: pyte
 def test_releases_are_shown_only_if_they_differ() -> None:
     def warnings(*releases: str) -> list[str]:
         answers: Any = {f"n{at}": {"damages": 0, "version": name} for at, name in enumerate(releases, 1)}
-        return [line.plain for line in view.View("demo", answers)._warnings()]
+        return [line.plain for line in view.ClusterView("demo", answers)._warnings()]
 
     assert warnings("0.2.0", "0.2.0", "0.2.0") == []
     assert warnings("0.2.0", "0.1.0", "0.2.0") == ["the nodes run different releases: n1 0.2.0, n2 0.1.0, n3 0.2.0"]
@@ -51,7 +51,7 @@ def node(committed: int, *, pid: int = 1, ran: int = 0, applied: int = 0) -> dic
 def test_throughput_counts_each_decision_once() -> None:
     before = {"n1": node(100), "n2": node(90)}
     now = {"n1": node(300, ran=5), "n2": node(290, ran=15)}
-    pace = pace_between(before, now, 2.0)
+    pace = throughput_between(before, now, 2.0)
     assert pace is not None
     assert pace.committed_per_s == 100
     assert pace.ms_p50 == 8.5
@@ -60,12 +60,12 @@ def test_throughput_counts_each_decision_once() -> None:
 
 def test_throughput_ignores_restarted_node() -> None:
     away = Unavailable("gone")
-    assert pace_between({}, {"n1": node(5)}, 1.0) is None
-    assert pace_between({"n1": node(900, pid=1), "n2": away}, {"n1": node(5, pid=2), "n2": node(7)}, 1.0) is None
+    assert throughput_between({}, {"n1": node(5)}, 1.0) is None
+    assert throughput_between({"n1": node(900, pid=1), "n2": away}, {"n1": node(5, pid=2), "n2": node(7)}, 1.0) is None
 
 
 def test_throughput_ignores_node_catching_up() -> None:
     before = {"n1": node(900, applied=900), "n2": node(0, applied=100)}
-    pace = pace_between(before, {"n1": node(920, applied=920), "n2": node(820, applied=920)}, 1.0)
+    pace = throughput_between(before, {"n1": node(920, applied=920), "n2": node(820, applied=920)}, 1.0)
     assert pace is not None
     assert pace.committed_per_s == 20

@@ -29,7 +29,7 @@ PROT_WRITE, PROT_EXEC = 2, 4
 SHM_EXEC: Final = 0o100000
 
 
-class Compared(ctypes.Structure):
+class ArgComparison(ctypes.Structure):
     """libseccomp's ``struct scmp_arg_cmp``, a condition on a system call argument."""
 
     _fields_ = [("arg", ctypes.c_uint), ("op", ctypes.c_int), ("a", ctypes.c_uint64), ("b", ctypes.c_uint64)]
@@ -70,10 +70,10 @@ class Filter:
     def __init__(self, otherwise: int) -> None:
         self._filter = library.seccomp_init(otherwise)
 
-    def add(self, action: int, call: str, *compared: Compared) -> None:
+    def add(self, action: int, call: str, *compared: ArgComparison) -> None:
         number = library.seccomp_syscall_resolve_name(call.encode())
         if number >= 0:  # negative if this architecture lacks the call
-            array = (Compared * len(compared))(*compared)
+            array = (ArgComparison * len(compared))(*compared)
             done = library.seccomp_rule_add_array(self._filter, action, number, len(compared), array)
             assert done == 0, (call, done)
 
@@ -94,15 +94,15 @@ def confine(unit: Path) -> None:
     rest = Filter(ALLOW)
     if settings(unit, "MemoryDenyWriteExecute") == ["yes"]:
         both = PROT_WRITE | PROT_EXEC
-        rest.add(REFUSE | errno.EPERM, "mmap", Compared(2, MASKED, both, both))
+        rest.add(REFUSE | errno.EPERM, "mmap", ArgComparison(2, MASKED, both, both))
         for call in ("mprotect", "pkey_mprotect"):
-            rest.add(REFUSE | errno.EPERM, call, Compared(2, MASKED, PROT_EXEC, PROT_EXEC))
-        rest.add(REFUSE | errno.EPERM, "shmat", Compared(2, MASKED, SHM_EXEC, SHM_EXEC))
+            rest.add(REFUSE | errno.EPERM, call, ArgComparison(2, MASKED, PROT_EXEC, PROT_EXEC))
+        rest.add(REFUSE | errno.EPERM, "shmat", ArgComparison(2, MASKED, SHM_EXEC, SHM_EXEC))
     families = {
         getattr(socket, name) for setting in settings(unit, "RestrictAddressFamilies") for name in setting.split()
     }
     for family in set(range(FAMILIES)) - families:
-        rest.add(REFUSE | errno.EAFNOSUPPORT, "socket", Compared(0, EQUAL, family, 0))
+        rest.add(REFUSE | errno.EAFNOSUPPORT, "socket", ArgComparison(0, EQUAL, family, 0))
     rest.load()
     allowed.load()
 

@@ -24,7 +24,7 @@ from raftcoord.api.roster import NodeAddress
 from raftcoord.tls.keyring import keyring_for
 
 
-class Deciding:
+class DecisionLoop:
     """A client that makes decisions in a background thread."""
 
     def __init__(self, path: str) -> None:
@@ -49,8 +49,8 @@ class Deciding:
         """Return and reset the decided txids and the longest stall, including a stall still in progress."""
         with self._lock:
             longest_s = max(self._longest_s, monotonic() - self._last_s)
-            told, self._decided, self._longest_s = self._decided, [], 0.0
-        return {"longest_s": longest_s, "decided": told}
+            decided, self._decided, self._longest_s = self._decided, [], 0.0
+        return {"longest_s": longest_s, "decided": decided}
 
 
 def leader(client: Client) -> str:
@@ -74,7 +74,7 @@ def outcomes(path: str, txids: list[str]) -> dict[str, list[str]]:
 def main(path: str, count: int) -> None:
     """Serve commands until stdin is closed."""
     asking = Client.from_config(path)
-    clients = [Deciding(path) for _ in range(count)]
+    clients = [DecisionLoop(path) for _ in range(count)]
     answers: dict[str, Callable[[list[str]], Any]] = {
         "leader": lambda _: leader(asking),
         "report": lambda _: [client.report() for client in clients],

@@ -29,11 +29,11 @@ PACKAGES = {"ip": "iproute2", "vde_switch": "vde-switch", "wirefilter": "vde-wir
 
 def skip_without_machines(programs: Sequence[str] = tuple(PACKAGES)) -> None:
     """Skip the test, with a reason for the summary, if network namespaces are unavailable."""
-    if reason := _why_not(programs):
+    if reason := _unavailable_reason(programs):
         pytest.skip(f"NOT TESTED: nodes in network namespaces: {reason}")
 
 
-def _why_not(programs: Sequence[str]) -> str:
+def _unavailable_reason(programs: Sequence[str]) -> str:
     if os.name != "posix" or os.geteuid() != 0:
         return "only root makes network namespaces"
     missing = [PACKAGES[program] for program in programs if shutil.which(program) is None]
@@ -55,28 +55,28 @@ class Machines:
         self._running: list[subprocess.Popen[str]] = []
         self._open = contextlib.ExitStack()
 
-    def _place(self, name: str) -> str:
+    def _namespace(self, name: str) -> str:
         return f"rc{os.getpid()}-{name}"
 
     def __enter__(self) -> Self:
         with contextlib.ExitStack() as made:
-            self._make(made, self._switch)
+            self._add_namespace(made, self._switch)
             _ip("-n", self._switch, "link", "add", "switch", "type", "bridge")
             _ip("-n", self._switch, "link", "set", "switch", "up")
             for name, address in self.addresses.items():
-                place = self._place(name)
-                self._make(made, place)
-                _ip("-n", self._switch, "link", "add", name, "type", "veth", "peer", "name", "eth0", "netns", place)
+                namespace = self._namespace(name)
+                self._add_namespace(made, namespace)
+                _ip("-n", self._switch, "link", "add", name, "type", "veth", "peer", "name", "eth0", "netns", namespace)
                 _ip("-n", self._switch, "link", "set", name, "master", "switch", "up")
-                _ip("-n", place, "address", "add", f"{address}/24", "dev", "eth0")
+                _ip("-n", namespace, "address", "add", f"{address}/24", "dev", "eth0")
                 for device in ("lo", "eth0"):
-                    _ip("-n", place, "link", "set", device, "up")
+                    _ip("-n", namespace, "link", "set", device, "up")
             self._open = made.pop_all()
         return self
 
-    def _make(self, made: contextlib.ExitStack, place: str) -> None:
-        _ip("netns", "add", place)
-        made.callback(_ip, "netns", "delete", place)
+    def _add_namespace(self, made: contextlib.ExitStack, namespace: str) -> None:
+        _ip("netns", "add", namespace)
+        made.callback(_ip, "netns", "delete", namespace)
 
     def __exit__(self, *_: object) -> None:
         for process in self._running:
@@ -91,7 +91,7 @@ class Machines:
     def run(self, name: str, command: Sequence[str], output: IO[Any] | int, **more: Any) -> subprocess.Popen[str]:
         """Start ``command`` on the machine ``name``."""
         process = subprocess.Popen(
-            ["ip", "netns", "exec", self._place(name), *command],
+            ["ip", "netns", "exec", self._namespace(name), *command],
             stdin=subprocess.PIPE,
             stdout=output,
             stderr=subprocess.STDOUT if output is not subprocess.PIPE else None,
@@ -108,7 +108,7 @@ class Machines:
     def destroy(self, name: str) -> None:
         """Unplug the machine and kill all its processes, including background processes."""
         self.unplug(name)
-        while pids := _ip("netns", "pids", self._place(name)).split():
+        while pids := _ip("netns", "pids", self._namespace(name)).split():
             for pid in pids:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(int(pid), signal.SIGKILL)
@@ -119,9 +119,9 @@ class Machines:
 
     def move(self, name: str, address: str) -> None:
         """Change the machine's IP address."""
-        place = self._place(name)
-        _ip("-n", place, "address", "flush", "dev", "eth0")
-        _ip("-n", place, "address", "add", f"{address}/24", "dev", "eth0")
+        namespace = self._namespace(name)
+        _ip("-n", namespace, "address", "flush", "dev", "eth0")
+        _ip("-n", namespace, "address", "add", f"{address}/24", "dev", "eth0")
         self.addresses[name] = address
 
     @contextlib.contextmanager

@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.nightly, pytest.mark.cluster]
 
 NODES = ("n1", "n2", "n3")
 CLIENTS = 8
-VANISHED = int(os.environ.get("RAFTCOORD_VANISHED", "6"))
+UNPLUG_COUNT = int(os.environ.get("RAFTCOORD_VANISHED", "6"))
 """Number of times to unplug the leader's machine."""
 
 PAUSE_S_MAX = 5.0
@@ -71,7 +71,7 @@ def cluster(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Cluster]
         yield Cluster(machines, tmp_path, open_files, request.param)
 
 
-class Pauses:
+class StallTracker:
     """Tracks each client's longest time without a decision."""
 
     def __init__(self, cluster: Cluster) -> None:
@@ -90,11 +90,11 @@ class Pauses:
 
 def test_clients_fail_over_when_leader_is_unplugged(cluster: Cluster) -> None:
     pauses_s: list[float] = []
-    for _ in range(VANISHED):
+    for _ in range(UNPLUG_COUNT):
         leader = cluster.leader()
-        until(Pauses(cluster).have_ended, "every client decides")
+        until(StallTracker(cluster).have_ended, "every client decides")
         cluster.machines.unplug(leader)
-        pauses = Pauses(cluster)
+        pauses = StallTracker(cluster)
         until(pauses.have_ended, "every client decides without the leader's machine", PAUSE_S_MAX)
         pauses_s += pauses.longest_s
         assert cluster.leader(other_than=leader)
@@ -102,7 +102,7 @@ def test_clients_fail_over_when_leader_is_unplugged(cluster: Cluster) -> None:
     pauses_s.sort()
     told = ", ".join(f"p{share} {pauses_s[len(pauses_s) * share // 100] * 1000:.0f}" for share in (50, 90, 99))
     print(
-        f"\nthe first decision of {CLIENTS} clients after the leader's machine had vanished {VANISHED} "
+        f"\nthe first decision of {CLIENTS} clients after the leader's machine had vanished {UNPLUG_COUNT} "
         f"times (ms): {told}"
     )
 

@@ -38,7 +38,7 @@ def test_pod_rejoins_with_new_ip_address(tmp_path: Path) -> None:
     with ExitStack() as open_files, Machines([*pods, "operator"]) as machines:
         log = open_files.enter_context((tmp_path / "log").open("w"))
 
-        def name_them() -> None:
+        def write_hosts_file() -> None:
             hosts.write_text("".join(f"{machines.addresses[pod]} {node.peer.host}\n" for pod, node in pods.items()))
 
         def run(machine: str, command: Sequence[str], output: IO[str] | int) -> subprocess.Popen[str]:
@@ -50,7 +50,7 @@ def test_pod_rejoins_with_new_ip_address(tmp_path: Path) -> None:
             nodes = json.loads(answer).get("nodes", [])
             return [sum(peer["up"] for peer in node.get("peers", {}).values()) for node in nodes] == [2, 2, 2]
 
-        name_them()
+        write_hosts_file()
         running = {pod: run(pod, commands.node(path, node.name), log) for pod, node in pods.items()}
         until(all_are_connected, "every node is connected to the others")
 
@@ -58,6 +58,6 @@ def test_pod_rejoins_with_new_ip_address(tmp_path: Path) -> None:
         assert running["pod0"].wait(30) == 0
         assert not all_are_connected()
         machines.move("pod0", "10.71.0.50")
-        name_them()
+        write_hosts_file()
         run("pod0", commands.node(path, pods["pod0"].name), log)
         until(all_are_connected, "every node is connected to the others")

@@ -26,19 +26,19 @@ from raftcoord.rpc.codes import RpcError
 from raftcoord.tools.bench.measurement import (
     BenchOptions,
     BenchReport,
-    Done,
-    Measured,
+    DoneCallback,
+    Measurement,
     Operation,
     check_delay,
-    coroutine,
     measure,
-    measured_on,
+    operation_from_coroutine,
+    run_benchmark,
 )
 from raftcoord.tools.bench.usage import CpuMeter
 from raftcoord.tools.drills.cluster import ClusterPlan, DrillCluster, spread_banks
 from raftcoord.tools.drills.faults.nodes import kill_leader
-from raftcoord.tools.drills.node_link import NodeLink, leader_among, links_to
-from raftcoord.tools.drills.orders import Generated
+from raftcoord.tools.drills.node_link import NodeLink, create_links, wait_for_leader
+from raftcoord.tools.drills.orders import OrderGenerator
 from raftcoord.tools.drills.report import DrillReport, OnEvent
 from raftcoord.tools.drills.runner import run
 from raftcoord.tools.drills.trial import Trial, run_trial
@@ -47,31 +47,31 @@ from raftcoord.types import State, TxId, Verdict
 KILLS_MAX: Final = 10_000
 CALL_TIMEOUT_MS: Final = 10_000
 _ACCOUNTS: Final = 10_000
-_FOLLOWER_S: Final = 3.0
+_FOLLOWER_CONNECT_TIMEOUT_S: Final = 3.0
 """Timeout for connecting to a follower, which may be further away than the leader."""
 _FAILOVER_RATE_PER_S: Final = 200.0
 _FAILOVER_REST_S: Final = (0.3, 0.8)
 _FAILOVER_HOLD_S: Final = (0.8, 1.2)
 
-_CLUSTERS: Final = (1, 2, 4)
-_TURNS: Final = 5
+_CLUSTER_COUNTS: Final = (1, 2, 4)
+_ROUNDS: Final = 5
 """Number of measurement rounds for each cluster count."""
 
 Request = tuple[str, list[Any]]
-OnResult = Callable[[Measured], None]
+OnResult = Callable[[Measurement], None]
 
 
-def requests_to(links: Sequence[NodeLink], request: Callable[[], Request]) -> Operation:
+def make_request_operation(links: Sequence[NodeLink], request: Callable[[], Request]) -> Operation:
     """Return an operation that sends ``request()`` to ``links`` round-robin and expects COMMITTED."""
-    turn = itertools.cycle(links)
+    round_robin = itertools.cycle(links)
 
-    def begin(done: Done) -> None:
-        link = next(turn)
+    def begin(done: DoneCallback) -> None:
+        link = next(round_robin)
         if link.connection is None:
             done(Unavailable(f"node {link.name} cannot be reached; start it"))
             return
 
-        def answered(error: RpcError | None, result: Any) -> None:
+        def on_response(error: RpcError | None, result: Any) -> None:
             if error is not None:
                 lost = error.code == codes.CONNECTION_LOST
                 again = f"{error.message}; look at `raftcoord status`, and run it again"
@@ -85,17 +85,17 @@ def requests_to(links: Sequence[NodeLink], request: Callable[[], Request]) -> Op
             else:
                 done(None)
 
-        link.connection.call(*request(), answered)
+        link.connection.call(*request(), on_response)
 
     return begin
 
 
-def decision() -> Request:
+def make_decide_request() -> Request:
     """Return a request that commits a new txid without branches."""
     return "decide", [TxId.new(), int(Verdict.COMMIT), [], "", CALL_TIMEOUT_MS]
 
 
-def decide(
+def bench_decide(
     options: BenchOptions, config: Config | None = None, on_result: OnResult = lambda measured: None
 ) -> BenchReport:
     """Benchmark branchless decisions on the cluster in ``config``, or on a throwaway cluster.
@@ -105,25 +105,26 @@ def decide(
     """
 
     async def measure_on(links: Sequence[NodeLink], cluster: LocalCluster) -> BenchReport:
-        leader_name = (await leader_among(links)).name
+        leader_name = (await wait_for_leader(links)).name
         leader = next(link for link in links if link.name == leader_name)
         others = [link for link in links if link is not leader]
         follower = await wait_until(
-            lambda: next((link for link in others if link.connection), None), _FOLLOWER_S if others else 0
+            lambda: next((link for link in others if link.connection), None),
+            _FOLLOWER_CONNECT_TIMEOUT_S if others else 0,
         )
-        meter = CpuMeter.of_cluster(cluster, leader_name)
+        meter = CpuMeter.for_cluster(cluster, leader_name)
         results = []
         for number in options.in_flight:
             for link, role in ((leader, "leader"), (follower, "follower")):
                 if link is None or (role == "follower" and number > 1):
                     continue
-                what, operation = f"decide through the {role}", requests_to([link], decision)
+                what, operation = f"decide through the {role}", make_request_operation([link], make_decide_request)
                 results.append(await measure(what, link.name, operation, number, options.seconds, meter))
                 on_result(results[-1])
         return BenchReport("decide", len(links), tuple(results))
 
-    async def on_running(config: Config) -> BenchReport:
-        links = tuple(links_to(config, options.seed).values())
+    async def measure_running_cluster(config: Config) -> BenchReport:
+        links = tuple(create_links(config, options.seed).values())
         for link in links:
             link.start()
         try:
@@ -133,12 +134,12 @@ def decide(
                 await link.stop()
 
     if config is not None:
-        return run(on_running(config), fast=True)
+        return run(measure_running_cluster(config), fast=True)
     plan = ClusterPlan(options.nodes, options.seed, clients=0, tls=options.tls, delay_s=options.delay_ms / 1000)
-    return measured_on(plan, lambda cluster: measure_on(tuple(cluster.links.values()), cluster.local))
+    return run_benchmark(plan, lambda cluster: measure_on(tuple(cluster.links.values()), cluster.local))
 
 
-def clusters(options: BenchOptions, on_result: OnResult = lambda measured: None) -> BenchReport:
+def bench_clusters(options: BenchOptions, on_result: OnResult = lambda measured: None) -> BenchReport:
     """Benchmark 1, 2 and 4 throwaway clusters running side by side.
 
     Each cluster receives ``options.rate_per_s`` transactions per second. If that is 0, the total concurrency is the
@@ -152,38 +153,40 @@ def clusters(options: BenchOptions, on_result: OnResult = lambda measured: None)
     async def work(first: DrillCluster) -> BenchReport:
         async with AsyncExitStack() as stack:
             running = [first]
-            for number in range(2, max(_CLUSTERS) + 1):
+            for number in range(2, max(_CLUSTER_COUNTS) + 1):
                 directory = first.directory / f"cluster-{number}"
                 directory.mkdir()
                 running.append(DrillCluster(directory, plan))
-                stack.callback(running[-1].end)
+                stack.callback(running[-1].shut_down)
                 await stack.enter_async_context(running[-1].running())
             nodes = [(cluster.local, (await cluster.leader()).name) for cluster in running]
             results = []
             for in_flight in (0,) if options.rate_per_s else options.in_flight:
-                turns: dict[int, list[Measured]] = {count: [] for count in _CLUSTERS}
-                for count in _CLUSTERS * _TURNS:
-                    operation = coroutine(_committing([cluster.clients[0] for cluster in running[:count]]))
-                    meter, seconds = CpuMeter.of_clusters(nodes[:count]), options.seconds / _TURNS
+                rounds: dict[int, list[Measurement]] = {count: [] for count in _CLUSTER_COUNTS}
+                for count in _CLUSTER_COUNTS * _ROUNDS:
+                    operation = operation_from_coroutine(
+                        _make_committer([cluster.clients[0] for cluster in running[:count]])
+                    )
+                    meter, seconds = CpuMeter.for_clusters(nodes[:count]), options.seconds / _ROUNDS
                     what = f"{count} cluster{'s' * (count > 1)}"
                     rate_per_s = count * options.rate_per_s
-                    turns[count].append(
+                    rounds[count].append(
                         await measure(what, "the leaders", operation, in_flight, seconds, meter, rate_per_s=rate_per_s)
                     )
-                for each in turns.values():
-                    results.append(_together(each))
+                for each in rounds.values():
+                    results.append(_merge_measurements(each))
                     on_result(results[-1])
             return BenchReport("clusters", options.nodes, tuple(results))
 
-    return measured_on(plan, work)
+    return run_benchmark(plan, work)
 
 
-def _committing(clients: Sequence[AsyncClient]) -> Callable[[], Coroutine[Any, Any, None]]:
+def _make_committer(clients: Sequence[AsyncClient]) -> Callable[[], Coroutine[Any, Any, None]]:
     """Return a function that commits a two-branch transaction through ``clients``, round-robin."""
-    turn, branches = itertools.cycle(clients), ("orders", "stock")
+    round_robin, branches = itertools.cycle(clients), ("orders", "stock")
 
     async def commit() -> None:
-        client, txid = next(turn), TxId.new()
+        client, txid = next(round_robin), TxId.new()
         outcome = await client.decide(txid, Verdict.COMMIT, branches, timeout=CALL_TIMEOUT_MS / 1000)
         if not outcome:
             raise RaftcoordError(f"a transaction was not committed ({outcome.reason}); run the benchmark again")
@@ -192,32 +195,32 @@ def _committing(clients: Sequence[AsyncClient]) -> Callable[[], Coroutine[Any, A
     return commit
 
 
-def _together(turns: Sequence[Measured]) -> Measured:
+def _merge_measurements(rounds: Sequence[Measurement]) -> Measurement:
     """Merge repeated measurements, taking the median of each percentile."""
-    answers, seconds = sum(each.answers for each in turns), sum(each.seconds for each in turns)
+    answers, seconds = sum(each.answers for each in rounds), sum(each.seconds for each in rounds)
     used_us = {
-        role: sum(each.cpu_us_per_operation[role] * each.answers for each in turns) / answers
-        for role in turns[0].cpu_us_per_operation
-        if all(role in each.cpu_us_per_operation for each in turns)
+        role: sum(each.cpu_us_per_operation[role] * each.answers for each in rounds) / answers
+        for role in rounds[0].cpu_us_per_operation
+        if all(role in each.cpu_us_per_operation for each in rounds)
     }
     return replace(
-        turns[0],
+        rounds[0],
         seconds=seconds,
         answers=answers,
         rate_per_s=answers / seconds,
-        latency_ms_p50=median(each.latency_ms_p50 for each in turns),
-        latency_ms_p99=median(each.latency_ms_p99 for each in turns),
-        latency_ms_max=max(each.latency_ms_max for each in turns),
+        latency_ms_p50=median(each.latency_ms_p50 for each in rounds),
+        latency_ms_p99=median(each.latency_ms_p99 for each in rounds),
+        latency_ms_max=max(each.latency_ms_max for each in rounds),
         cpu_us_per_operation=used_us,
     )
 
 
-def transfer(options: BenchOptions, on_result: OnResult = lambda measured: None) -> BenchReport:
+def bench_transfer(options: BenchOptions, on_result: OnResult = lambda measured: None) -> BenchReport:
     """Benchmark transactions over two SQLite participants on a throwaway cluster.
 
     Requests go to the leader, or to all nodes round-robin if ``options.prefer`` is "any".
     """
-    source = Generated(options.seed, banks=1, accounts=_ACCOUNTS)
+    source = OrderGenerator(options.seed, banks=1, accounts=_ACCOUNTS)
     opening, orders = source.opening(), source.orders()
     plan = ClusterPlan(options.nodes, options.seed, opening, spread_banks(opening, 1), clients=0, tls=options.tls)
 
@@ -227,31 +230,35 @@ def transfer(options: BenchOptions, on_result: OnResult = lambda measured: None)
     async def work(cluster: DrillCluster) -> BenchReport:
         leader = (await cluster.leader()).name
         links = [link for link in cluster.links.values() if options.prefer != LEADER or link.name == leader]
-        meter = CpuMeter.of_cluster(cluster.local, leader, [process.pid for process in cluster.participants.values()])
+        meter = CpuMeter.for_cluster(cluster.local, leader, [process.pid for process in cluster.participants.values()])
         through = ", ".join(link.name for link in links)
-        return await _measured("transfer", "transfer", through, requests_to(links, request), options, meter, on_result)
+        return await _measure_each_concurrency(
+            "transfer", "transfer", through, make_request_operation(links, request), options, meter, on_result
+        )
 
-    return measured_on(plan, work)
+    return run_benchmark(plan, work)
 
 
-def locks(options: BenchOptions, on_result: OnResult = lambda measured: None) -> BenchReport:
+def bench_locks(options: BenchOptions, on_result: OnResult = lambda measured: None) -> BenchReport:
     """Benchmark uncontended locks on a throwaway cluster. Acquiring and releasing a lock takes two proposals."""
     numbers = itertools.count()
 
     async def work(cluster: DrillCluster) -> BenchReport:
-        meter = CpuMeter.of_cluster(cluster.local, (await cluster.leader()).name)
+        meter = CpuMeter.for_cluster(cluster.local, (await cluster.leader()).name)
         async with AsyncClient.from_config(cluster.config) as client:
 
             async def lock() -> None:
                 async with client.lock(f"lock {next(numbers)}"):
                     pass
 
-            return await _measured("locks", "lock and unlock", "the client", coroutine(lock), options, meter, on_result)
+            return await _measure_each_concurrency(
+                "locks", "lock and unlock", "the client", operation_from_coroutine(lock), options, meter, on_result
+            )
 
-    return measured_on(ClusterPlan(options.nodes, options.seed, clients=0, tls=options.tls), work)
+    return run_benchmark(ClusterPlan(options.nodes, options.seed, clients=0, tls=options.tls), work)
 
 
-async def _measured(
+async def _measure_each_concurrency(
     benchmark: str,
     what: str,
     through: str,
@@ -268,7 +275,7 @@ async def _measured(
     return BenchReport(benchmark, options.nodes, tuple(results))
 
 
-def failover(
+def bench_failover(
     kills: int = 20,
     nodes: int = 3,
     seed: int = 1,
@@ -284,16 +291,16 @@ def failover(
         raise ConfigError(f"the number of kills must be from 1 to {KILLS_MAX}, got {kills}")
     if nodes not in (3, 5, 7):
         raise ConfigError(f"a failover needs 3, 5 or 7 nodes, not {nodes}")
-    source = Generated(seed, banks=1)
+    source = OrderGenerator(seed, banks=1)
     opening = source.opening()
     rng = random.Random(seed)
 
     async def work(trial: Trial) -> DrillReport:
-        async with asyncio.TaskGroup() as group, trial.showing_progress():
-            group.create_task(trial.load.at_rate(source.orders(), _FAILOVER_RATE_PER_S, in_flight_max=256))
+        async with asyncio.TaskGroup() as group, trial.report_progress():
+            group.create_task(trial.load.run_at_rate(source.orders(), _FAILOVER_RATE_PER_S, in_flight_max=256))
             while len(trial.faults) < kills and not trial.broken:
                 await asyncio.sleep(rng.uniform(*_FAILOVER_REST_S))
-                await trial.strike(kill_leader, rng.uniform(*_FAILOVER_HOLD_S))
+                await trial.run_fault(kill_leader, rng.uniform(*_FAILOVER_HOLD_S))
             trial.load.stop()
         return await trial.finish("bench failover")
 

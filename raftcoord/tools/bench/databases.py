@@ -29,11 +29,19 @@ from raftcoord.errors import ConfigError, RaftcoordError
 from raftcoord.processes.commands import python
 from raftcoord.resolver.listing import cluster_of
 from raftcoord.tools.bench import transfer_process
-from raftcoord.tools.bench.measurement import BenchOptions, BenchReport, measured_on
+from raftcoord.tools.bench.measurement import BenchOptions, BenchReport, run_benchmark
 from raftcoord.tools.bench.round_trips import CountingProxy, delayed_config, delayed_url, measure_round_trip_ms
 from raftcoord.tools.bench.transfer_process import ACCOUNTS, COORDINATED, PLAIN
 from raftcoord.tools.bench.transferrers import BRANCHES, drivers_for
-from raftcoord.tools.bench.usage import CLIENTS, DATABASES, NODES, CpuMeter, node_pids, per_operation_us, used_between
+from raftcoord.tools.bench.usage import (
+    CLIENTS,
+    DATABASES,
+    NODES,
+    CpuMeter,
+    cpu_time_between,
+    node_pids,
+    per_operation_us,
+)
 from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.tools.drills.client_history import percentile
 from raftcoord.tools.drills.cluster import ClusterPlan, DrillCluster
@@ -48,16 +56,16 @@ KINDS: Final = {
     "mysql": ("mysql", "mysql"),
 }
 WARM_UP_S: Final = 0.5
-_COUNT_S: Final = 0.2
+_ROUND_TRIP_SAMPLE_S: Final = 0.2
 _ROUND_S: Final = 1.0
 """Approximate time for which one variant runs before switching to the other."""
 
-_ROUND: Final = (PLAIN, COORDINATED, COORDINATED, PLAIN)
-_CENTS: Final = 10**9
+_VARIANT_ORDER: Final = (PLAIN, COORDINATED, COORDINATED, PLAIN)
+_OPENING_CENTS: Final = 10**9
 
 
 @dataclass(frozen=True, slots=True)
-class Rate:
+class Throughput:
     """Throughput and latency for one benchmark variant.
 
     ``cpu_us_per_operation`` is keyed by process role (see usage.py), and is empty if CPU time is unavailable.
@@ -72,7 +80,7 @@ class Rate:
 
 
 @dataclass(frozen=True, slots=True)
-class Compared:
+class Comparison:
     """Plain and coordinated results for one database pair and worker count.
 
     Attributes:
@@ -85,8 +93,8 @@ class Compared:
     pair: str
     workers: int
     processes: int
-    plain: Rate
-    coordinated: Rate
+    plain: Throughput
+    coordinated: Throughput
     ratio: float
     ratio_min: float
     ratio_max: float
@@ -98,7 +106,9 @@ class Compared:
     """Client-side latency of ``SELECT 1``, measured before the load starts."""
 
 
-def databases(options: BenchOptions, on_result: Callable[[Compared], None] = lambda compared: None) -> BenchReport:
+def bench_databases(
+    options: BenchOptions, on_result: Callable[[Comparison], None] = lambda compared: None
+) -> BenchReport:
     """Compare plain and coordinated transfers. Raises ConfigError if a server or driver is not installed."""
     pairs = [pair for pair in options.pairs if drivers_for(options.driver, KINDS[pair])]
     if len(pairs) < len(options.pairs) and options.pairs != BenchOptions().pairs:
@@ -114,15 +124,15 @@ def databases(options: BenchOptions, on_result: Callable[[Compared], None] = lam
                     for kind, branch in zip(KINDS[pair], BRANCHES, strict=True)
                 ]
                 for bank in banks:  # as `raftcoord resource init` does; otherwise each transfer would look up the owner
-                    bank.banks.belong_to(cluster_of(cluster.config))
-                round_trips = _round_trips(cluster, options.driver, banks)
+                    bank.banks.register_owner(cluster_of(cluster.config))
+                round_trips = _count_round_trips(cluster, options.driver, banks)
                 for workers in options.workers:
                     compared = _compare(cluster, options, pair, workers, banks, stop)
                     results.append(replace(compared, driver=options.driver, round_trips=round_trips))
                     on_result(results[-1])
         return BenchReport("databases", options.nodes, tuple(results))
 
-    return measured_on(
+    return run_benchmark(
         ClusterPlan(options.nodes, seed=1, clients=0),
         lambda cluster: in_thread(lambda stop: compare_all(cluster, stop)),
     )
@@ -139,7 +149,7 @@ class Bank:
         try:
             self._server.start()
             self.banks = make_banks(self._server, branch)
-            self.banks.open({Branch(branch): {str(account): _CENTS for account in range(ACCOUNTS)}})
+            self.banks.open({Branch(branch): {str(account): _OPENING_CENTS for account in range(ACCOUNTS)}})
         except BaseException:
             self.close()
             raise
@@ -155,7 +165,7 @@ class Bank:
     def count(self) -> tuple[int, int]:
         """Return the count and sum of the payments. Raises RaftcoordError if they do not match the balances."""
         ((payments, moved),) = self.banks.rows("SELECT count(*), coalesce(sum(cents), 0) FROM payments")
-        gained, prepared = self.banks.cents() - ACCOUNTS * _CENTS, self.banks.prepared()
+        gained, prepared = self.banks.balance_cents() - ACCOUNTS * _OPENING_CENTS, self.banks.prepared()
         if moved != gained or prepared:
             raise RaftcoordError(
                 f"the payments total {moved} cents, the accounts gained {gained}, and {len(prepared)} branches are "
@@ -165,7 +175,7 @@ class Bank:
 
 
 @dataclass(frozen=True, slots=True)
-class Turn:
+class RoundResult:
     """Raw results of one measurement round: per-operation latencies, duration, and CPU time keyed by role."""
 
     took_ms: Sequence[float]
@@ -204,10 +214,10 @@ class _Workers:
         }
         self._meter = CpuMeter(pids, forking=(DATABASES,))
 
-    def measure(self, kind: str, seconds: float) -> Turn:
+    def measure(self, kind: str, seconds: float) -> RoundResult:
         """Run transfers in all processes concurrently. Raises RaftcoordError if a process fails."""
 
-        def ask(process: subprocess.Popen[str]) -> list[float]:
+        def request_round(process: subprocess.Popen[str]) -> list[float]:
             assert process.stdin is not None
             assert process.stdout is not None
             with suppress(BrokenPipeError):  # the process has exited; its stderr is reported below
@@ -221,11 +231,11 @@ class _Workers:
 
         cpu_before_s, began_s = self._meter.read(), perf_counter()
         with ThreadPoolExecutor(len(self._processes)) as pool:
-            told = list(pool.map(ask, self._processes))
-        ran_s, used_s = perf_counter() - began_s, used_between(cpu_before_s, self._meter.read())
+            responses = list(pool.map(request_round, self._processes))
+        ran_s, used_s = perf_counter() - began_s, cpu_time_between(cpu_before_s, self._meter.read())
         if kind == PLAIN:
             used_s.pop(NODES, None)  # plain transfers do not use the nodes
-        return Turn([each for took in told for each in took], ran_s, used_s)
+        return RoundResult([each for took in responses for each in took], ran_s, used_s)
 
     def close(self) -> None:
         """Kill the worker processes."""
@@ -234,7 +244,7 @@ class _Workers:
             process.communicate()
 
 
-def _round_trips(cluster: DrillCluster, driver: str, banks: Sequence[Bank]) -> dict[str, float]:
+def _count_round_trips(cluster: DrillCluster, driver: str, banks: Sequence[Bank]) -> dict[str, float]:
     """Count round trips per branch in a separate one-worker run, because the proxies would skew the timings."""
     found = {}
     with ExitStack() as stack:
@@ -242,9 +252,9 @@ def _round_trips(cluster: DrillCluster, driver: str, banks: Sequence[Bank]) -> d
         urls = [proxy.url for proxy in proxies]
         worker = stack.enter_context(closing(_Workers(cluster, [1], "count", banks, driver, cluster.config_path, urls)))
         for kind in (PLAIN, COORDINATED):
-            worker.measure(kind, _COUNT_S)  # the first transactions on a connection check the database
+            worker.measure(kind, _ROUND_TRIP_SAMPLE_S)  # the first transactions on a connection check the database
             before = sum(proxy.round_trips for proxy in proxies)
-            branches = len(worker.measure(kind, _COUNT_S).took_ms) * len(proxies)
+            branches = len(worker.measure(kind, _ROUND_TRIP_SAMPLE_S).took_ms) * len(proxies)
             found[kind] = round((sum(proxy.round_trips for proxy in proxies) - before) / branches, 1)
     return found
 
@@ -256,52 +266,52 @@ def _compare(
     workers: int,
     banks: Sequence[Bank],
     stop: threading.Event,
-) -> Compared:
+) -> Comparison:
     processes = min(workers, options.processes or os.cpu_count() or 1)
     threads = [workers // processes + (number < workers % processes) for number in range(processes)]
-    before = _counted(banks)
-    measured: dict[str, list[Turn]] = {PLAIN: [], COORDINATED: []}
+    before = _count_transfers(banks)
+    measured: dict[str, list[RoundResult]] = {PLAIN: [], COORDINATED: []}
     ratios = []
     with ExitStack() as stack:
         config = delayed_config(stack, cluster.config, options.round_trip_ms)
         urls = [delayed_url(stack, bank.banks.url, options.round_trip_ms) for bank in banks]
         round_trip_ms = measure_round_trip_ms(*urls)
-        at_work = _Workers(cluster, threads, f"{pair}-{workers}", banks, options.driver, config, urls)
-        stack.callback(at_work.close)
-        counted = sum(len(at_work.measure(kind, WARM_UP_S).took_ms) for kind in measured)
+        worker_pool = _Workers(cluster, threads, f"{pair}-{workers}", banks, options.driver, config, urls)
+        stack.callback(worker_pool.close)
+        counted = sum(len(worker_pool.measure(kind, WARM_UP_S).took_ms) for kind in measured)
         rounds = max(1, round(options.seconds / _ROUND_S / 2))
         for _ in range(rounds):
-            turns: dict[str, list[Turn]] = {PLAIN: [], COORDINATED: []}
-            for kind in _ROUND:
+            turns: dict[str, list[RoundResult]] = {PLAIN: [], COORDINATED: []}
+            for kind in _VARIANT_ORDER:
                 if stop.is_set():
                     raise RaftcoordError("the benchmark was interrupted")
-                turns[kind].append(at_work.measure(kind, options.seconds / rounds / 2))
+                turns[kind].append(worker_pool.measure(kind, options.seconds / rounds / 2))
             for plain_turn, coordinated_turn in zip(turns[PLAIN], turns[COORDINATED], strict=True):
                 ratios.append(_ratio(coordinated_turn.rate_per_s, plain_turn.rate_per_s))
             for kind, found in turns.items():
                 measured[kind] += found
-    plain, coordinated = rate_of(measured[PLAIN]), rate_of(measured[COORDINATED])
-    if _counted(banks) - before != counted + plain.transfers + coordinated.transfers:
+    plain, coordinated = aggregate_rounds(measured[PLAIN]), aggregate_rounds(measured[COORDINATED])
+    if _count_transfers(banks) - before != counted + plain.transfers + coordinated.transfers:
         raise RaftcoordError(
             "the payments in the databases differ from the payments that were counted. This is a bug in raftcoord; "
             "please report it"
         )
     ratio, without_nodes = _ratio(coordinated.rate_per_s, plain.rate_per_s), ratio_without_nodes(plain, coordinated)
     all_ratios = ratio, min(ratios), max(ratios), without_nodes
-    return Compared(pair, workers, processes, plain, coordinated, *all_ratios, round_trip_ms=round_trip_ms)
+    return Comparison(pair, workers, processes, plain, coordinated, *all_ratios, round_trip_ms=round_trip_ms)
 
 
-def rate_of(turns: Sequence[Turn]) -> Rate:
+def aggregate_rounds(turns: Sequence[RoundResult]) -> Throughput:
     """Aggregate the rounds of one variant. CPU time is included only if every round has it."""
     took_ms = [each for turn in turns for each in turn.took_ms]
     seconds = sum(turn.seconds for turn in turns)
     roles = turns[0].used_s if all(turn.used_s for turn in turns) else ()
     used_s = {role: sum(turn.used_s[role] for turn in turns) for role in roles}
     p50, p99 = percentile(took_ms, 50), percentile(took_ms, 99)
-    return Rate(len(took_ms), seconds, len(took_ms) / seconds, p50, p99, per_operation_us(used_s, len(took_ms)))
+    return Throughput(len(took_ms), seconds, len(took_ms) / seconds, p50, p99, per_operation_us(used_s, len(took_ms)))
 
 
-def _counted(banks: Sequence[Bank]) -> int:
+def _count_transfers(banks: Sequence[Bank]) -> int:
     """Return the number of stored transfers. Raises RaftcoordError if the two banks disagree."""
     (paid, moved), (received, gained) = (bank.count() for bank in banks)
     if paid != received or moved + gained:
@@ -312,7 +322,7 @@ def _counted(banks: Sequence[Bank]) -> int:
     return paid
 
 
-def ratio_without_nodes(plain: Rate, coordinated: Rate) -> float:
+def ratio_without_nodes(plain: Throughput, coordinated: Throughput) -> float:
     """Return plain divided by coordinated CPU time per transfer, excluding the nodes, or NaN if unknown."""
     plain_us, coordinated_us = (
         sum(us for role, us in rate.cpu_us_per_operation.items() if role != NODES) for rate in (plain, coordinated)

@@ -24,8 +24,8 @@ from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.transport.leader import LEADER
 from raftcoord.errors import ConfigError, InDoubt, Overloaded, RaftcoordError, Unavailable
 from raftcoord.limits import COPY_SPARE_BYTES
-from raftcoord.tools.bench.cluster import Request, decision, requests_to
-from raftcoord.tools.bench.measurement import STALL_S, ClosedLoop, as_json, measured_on
+from raftcoord.tools.bench.cluster import Request, make_decide_request, make_request_operation
+from raftcoord.tools.bench.measurement import STALL_TIMEOUT_S, ClosedLoop, as_json, run_benchmark
 from raftcoord.tools.bench.usage import disk_bytes, node_pids, resident_bytes
 from raftcoord.tools.drills.cluster import READY_TIMEOUT_S, ClusterPlan, DrillCluster
 from raftcoord.tools.drills.node_link import LEADER_TIMEOUT_S, NodeLink
@@ -39,22 +39,22 @@ STEPS: Final = 10
 DECISION_BYTES: Final = 100
 """Disk budget per branchless decision in node.db. The measured size is 79 bytes."""
 
-NODE_BYTES: Final = 160 << 20
+NODE_OVERHEAD_BYTES: Final = 160 << 20
 """Upper bound for a node's other files: the tail of its Raft log and the write-ahead log."""
 
-BACK_TIMEOUT_S: Final = 4 * 3600.0
+CATCH_UP_TIMEOUT_S: Final = 4 * 3600.0
 """Timeout for a node to catch up. It is enough to copy 100 million decisions."""
 
 _IN_FLIGHT: Final = 512
-_AGAIN_S: Final = 0.05
+_RETRY_DELAY_S: Final = 0.05
 """Delay before retrying with a new leader."""
 
-_PROGRESS_S: Final = 0.5
+_PROGRESS_INTERVAL_S: Final = 0.5
 _DECIDE_EVERY_S: Final = 0.01
 """Delay between the stall monitor's decisions, so that it adds little load."""
 
 _DECIDE_TIMEOUT_S: Final = 5.0
-_KILL_AGAIN_S: Final = 0.1
+_KILL_RETRY_S: Final = 0.1
 _MILLION: Final = 1_000_000
 
 
@@ -79,7 +79,7 @@ class GrowthOptions:
     def disk_bytes(self) -> int:
         """The disk space required: one ledger per node, plus a temporary copy at each end of a transfer."""
         ledgers = self.nodes + 2
-        return ledgers * self.decisions * DECISION_BYTES + self.nodes * NODE_BYTES + COPY_SPARE_BYTES
+        return ledgers * self.decisions * DECISION_BYTES + self.nodes * NODE_OVERHEAD_BYTES + COPY_SPARE_BYTES
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,7 +100,7 @@ class GrowthStep:
 
 
 @dataclass(frozen=True, slots=True)
-class Comeback:
+class NodeRecovery:
     """How long a node took to recover, and the longest stall that a client saw during that time."""
 
     node: str
@@ -117,21 +117,21 @@ class GrowthReport:
 
     nodes: int
     steps: list[GrowthStep] = field(default_factory=list)
-    restart: Comeback | None = None
-    copy: Comeback | None = None
+    restart: NodeRecovery | None = None
+    copy: NodeRecovery | None = None
     interrupted: bool = False
 
     def to_json(self) -> dict[str, Any]:
         return {"benchmark": "growth", **as_json(asdict(self))}
 
 
-def growth(options: GrowthOptions, on_event: OnEvent = lambda event: None) -> GrowthReport:
+def bench_growth(options: GrowthOptions, on_event: OnEvent = lambda event: None) -> GrowthReport:
     """Run the growth benchmark. On Ctrl-C, return the completed steps, or re-raise if there are none."""
     check_disk(options, Path(tempfile.gettempdir()))
     report = GrowthReport(options.nodes)
     plan = ClusterPlan(options.nodes, seed=1, clients=1, prefer=LEADER)
     try:
-        measured_on(plan, lambda cluster: Filling(cluster, options.decisions, report, on_event).run())
+        run_benchmark(plan, lambda cluster: GrowthBenchmark(cluster, options.decisions, report, on_event).run())
     except KeyboardInterrupt:
         if not report.steps:
             raise
@@ -150,7 +150,7 @@ def check_disk(options: GrowthOptions, directory: Path) -> None:
         )
 
 
-class Filling:
+class GrowthBenchmark:
     """Fills the ledger, then restarts a node, and writes ``report``."""
 
     def __init__(self, cluster: DrillCluster, decisions: int, report: GrowthReport, on_event: OnEvent) -> None:
@@ -159,7 +159,7 @@ class Filling:
         self._report = report
         self._on_event = on_event
         self._began_s = perf_counter()
-        self._empty = self._sizes()
+        self._empty = self._measure_sizes()
 
     async def run(self) -> None:
         made = 0
@@ -170,26 +170,26 @@ class Filling:
             made = goal
         leader = await self._cluster.leader()
         follower = next(name for name in self._cluster.nodes if name != leader.name)
-        self._report.restart = await self._comeback(follower, emptied=False)
-        self._report.copy = await self._comeback(follower, emptied=True)
+        self._report.restart = await self._measure_recovery(follower, emptied=False)
+        self._report.copy = await self._measure_recovery(follower, emptied=True)
 
-    def _tell(self, kind: EventKind, text: str) -> None:
+    def _emit(self, kind: EventKind, text: str) -> None:
         self._on_event(Event(perf_counter() - self._began_s, kind, text))
 
     @contextlib.asynccontextmanager
-    async def _progress(self, text: Callable[[], str]) -> AsyncIterator[None]:
+    async def _report_progress(self, text: Callable[[], str]) -> AsyncIterator[None]:
         """Emit a progress event twice a second during the block."""
 
-        async def tell() -> None:
+        async def emit_progress() -> None:
             while True:
-                await asyncio.sleep(_PROGRESS_S)
-                self._tell("progress", text())
+                await asyncio.sleep(_PROGRESS_INTERVAL_S)
+                self._emit("progress", text())
 
-        telling = asyncio.create_task(tell())
+        progress_task = asyncio.create_task(emit_progress())
         try:
             yield
         finally:
-            telling.cancel()
+            progress_task.cancel()
 
     # -- filling ----------------------------------------------------------------------------------------------------
 
@@ -198,47 +198,47 @@ class Filling:
 
         Unacknowledged decisions are not counted, so the ledger may end up with a few more.
         """
-        patient_until_s = perf_counter() + STALL_S
+        deadline_s = perf_counter() + STALL_TIMEOUT_S
         while made < goal:
-            loop = await self._through_leader(made, goal)
+            loop = await self._send_decisions(made, goal)
             made += loop.answered
             if loop.answered:
-                patient_until_s = perf_counter() + STALL_S
+                deadline_s = perf_counter() + STALL_TIMEOUT_S
             if loop.failed is not None:
-                if perf_counter() > patient_until_s or not isinstance(loop.failed, Unavailable | Overloaded | InDoubt):
+                if perf_counter() > deadline_s or not isinstance(loop.failed, Unavailable | Overloaded | InDoubt):
                     raise loop.failed
-                await asyncio.sleep(_AGAIN_S)
+                await asyncio.sleep(_RETRY_DELAY_S)
 
-    async def _through_leader(self, made: int, goal: int) -> ClosedLoop:
+    async def _send_decisions(self, made: int, goal: int) -> ClosedLoop:
         """Send the remaining decisions to the current leader, stopping at the first failure."""
         leader = await self._cluster.leader()
         begun = itertools.count(1)
 
         def request() -> Request:
             loop.stopped = next(begun) >= goal - made
-            return decision()
+            return make_decide_request()
 
-        loop = ClosedLoop(requests_to([self._cluster.links[NodeName(leader.name)]], request))
+        loop = ClosedLoop(make_request_operation([self._cluster.links[NodeName(leader.name)]], request))
         for _ in range(min(_IN_FLIGHT, goal - made)):
             loop.begin()
-        async with self._progress(lambda: f"{made + loop.answered:,} of {self._decisions:,} decisions"):
+        async with self._report_progress(lambda: f"{made + loop.answered:,} of {self._decisions:,} decisions"):
             answered = 0
-            while not await wait_until(lambda: not loop.open, STALL_S):
+            while not await wait_until(lambda: not loop.open, STALL_TIMEOUT_S):
                 if loop.answered == answered:
-                    raise Unavailable(f"no decision was made for {STALL_S:g} s; check the nodes' logs")
+                    raise Unavailable(f"no decision was made for {STALL_TIMEOUT_S:g} s; check the nodes' logs")
                 answered = loop.answered
         return loop
 
     def _add_step(self, decisions: int, more: int, seconds: float) -> None:
-        sizes = self._sizes()
+        sizes = self._measure_sizes()
         grown = [
             {name: (size - before[name]) * _MILLION / decisions for name, size in now.items() if name in before}
             for now, before in zip(sizes, self._empty, strict=True)
         ]
         self._report.steps.append(GrowthStep(decisions, seconds, more / seconds, *sizes, *grown))
-        self._tell("step", f"{decisions:,} decisions, the last {more:,} at {more / seconds:,.0f}/s")
+        self._emit("step", f"{decisions:,} decisions, the last {more:,} at {more / seconds:,.0f}/s")
 
-    def _sizes(self) -> tuple[dict[str, int], dict[str, int]]:
+    def _measure_sizes(self) -> tuple[dict[str, int], dict[str, int]]:
         """Return the memory and disk usage in bytes, each keyed by node name."""
         cluster = self._cluster.local
         resident = {name: resident_bytes(pid) for name, pid in node_pids(cluster).items()}
@@ -247,65 +247,67 @@ class Filling:
 
     # -- a node returns ---------------------------------------------------------------------------------------------
 
-    async def _comeback(self, name: str, *, emptied: bool) -> Comeback:
+    async def _measure_recovery(self, name: str, *, emptied: bool) -> NodeRecovery:
         """Kill and restart a follower, and time its recovery.
 
         If ``emptied`` is set, the node is also wiped and replaced, and timing starts at the replacement.
         """
         cluster = self._cluster
         then = "its data is deleted, and it gets a copy of the ledger" if emptied else "it starts again"
-        self._tell("fault", f"kill -9 of {name}, a follower; {then}")
-        pauses, watch_s = PauseWatch(cluster.clients[0]), perf_counter()
+        self._emit("fault", f"kill -9 of {name}, a follower; {then}")
+        pauses, watch_s = StallMonitor(cluster.clients[0]), perf_counter()
         watching = asyncio.create_task(pauses.run())
         try:
-            async with self._progress(lambda: f"{name} is not back after {perf_counter() - watch_s:.0f} s"):
+            async with self._report_progress(lambda: f"{name} is not back after {perf_counter() - watch_s:.0f} s"):
                 index = await self._applied_index()
                 await cluster.kill(name)
                 if emptied:
                     await cluster.wipe(name)
                     await start_interruptibly(cluster, name)
-                    await cluster.refused_by(name)
+                    await cluster.wait_for_refusal(name)
                     index = await self._applied_index()
                 began_s = perf_counter()
                 if emptied:
                     await cluster.change_members("replace", name)
                 else:
                     await start_interruptibly(cluster, name)
-                await self._caught_up(name, index)
-                back = Comeback(name, perf_counter() - began_s, pauses.longest_s())
+                await self._wait_until_caught_up(name, index)
+                back = NodeRecovery(name, perf_counter() - began_s, pauses.longest_s())
         finally:
             watching.cancel()
-        self._tell("heal", f"{name} was back after {back.seconds:,.1f} s; longest pause {back.longest_pause_s:.2f} s")
+        self._emit("heal", f"{name} was back after {back.seconds:,.1f} s; longest pause {back.longest_pause_s:.2f} s")
         return back
 
     async def _applied_index(self) -> int:
         """Return the leader's applied index."""
         leader = await self._cluster.leader()
-        node = await self._cluster.links[NodeName(leader.name)].ask("node", timeout_s=LEADER_TIMEOUT_S)
+        node = await self._cluster.links[NodeName(leader.name)].request("node", timeout_s=LEADER_TIMEOUT_S)
         return int(node["applied_index"])
 
-    async def _caught_up(self, name: str, index: int) -> None:
+    async def _wait_until_caught_up(self, name: str, index: int) -> None:
         """Wait until the node is a voter and has applied the log up to ``index``."""
         link = NodeLink(self._cluster.config.node(name), random.Random(1))
 
         async def position() -> tuple[str, int]:
-            if crashed := self._cluster.crashed():
+            if crashed := self._cluster.crashed_nodes():
                 raise RaftcoordError(f"node {crashed[0]} exited unexpectedly; check its log")
             with contextlib.suppress(RaftcoordError):  # the node is unresponsive while it loads the snapshot
-                node = await link.ask("node")
+                node = await link.request("node")
                 return node["role"], node["applied_index"]
             return "", 0
 
         async def is_member() -> bool:
             return (await position())[0] not in ("", "waiting")
 
-        async def is_back() -> bool:
+        async def is_caught_up() -> bool:
             role, applied_index = await position()
             return role in ("leader", "follower") and applied_index >= index
 
         link.start()
         try:
-            if not (await wait_until(is_member, READY_TIMEOUT_S) and await wait_until(is_back, BACK_TIMEOUT_S)):
+            if not (
+                await wait_until(is_member, READY_TIMEOUT_S) and await wait_until(is_caught_up, CATCH_UP_TIMEOUT_S)
+            ):
                 raise RaftcoordError(f"node {name} did not restart; check its log")
         finally:
             await link.stop()
@@ -319,13 +321,13 @@ async def start_interruptibly(cluster: DrillCluster, name: str) -> None:
     except asyncio.CancelledError:
         while not starting.done():
             await cluster.kill(name)
-            await asyncio.wait([starting], timeout=_KILL_AGAIN_S)
+            await asyncio.wait([starting], timeout=_KILL_RETRY_S)
         starting.exception()  # discard the startup error caused by the kill
         raise
     starting.result()
 
 
-class PauseWatch:
+class StallMonitor:
     """Detects cluster stalls by making one decision at a time until cancelled."""
 
     def __init__(self, client: AsyncClient) -> None:

@@ -22,8 +22,8 @@ from raftcoord.config import Config
 from raftcoord.errors import ConfigError, Unavailable
 from raftcoord.node.main import Overrides, main
 from raftcoord.telemetry.events import Applied, MessageReceived, Proposed, Sending, Synced, Syncing
-from raftcoord.tools.bench.cluster import decision, requests_to
-from raftcoord.tools.bench.measurement import BenchReport, measure, measured_on
+from raftcoord.tools.bench.cluster import make_decide_request, make_request_operation
+from raftcoord.tools.bench.measurement import BenchReport, measure, run_benchmark
 from raftcoord.tools.drills.client_history import percentile
 from raftcoord.tools.drills.cluster import ClusterPlan, DrillCluster
 from raftcoord.types import NodeName
@@ -39,7 +39,7 @@ class HopEnd(NamedTuple):
     at_leader: bool
 
 
-STEPS: Final = (
+HOPS: Final = (
     HopEnd("client to leader: the request is read and checked", "Proposed", True),
     HopEnd("the leader sends the entry to a follower", "Sending", True),
     HopEnd("leader to follower: the entry is read and checked", "MessageReceived", False),
@@ -49,10 +49,10 @@ STEPS: Final = (
     HopEnd("follower to leader: the acknowledgement is read", "MessageReceived", True),
     HopEnd("the leader commits and applies the entry", "Applied", True),
 )
-_SYNCED: Final = 5
+_SYNCED_INDEX: Final = 5
 """Index of the follower's Synced timestamp in a decision's trace, where index 0 is the client's call."""
 
-ANSWERED: Final = "leader to client: the answer is read"
+RESPONSE_HOP: Final = "leader to client: the answer is read"
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,7 +64,7 @@ class Hop:
     us_p90: float
 
 
-def hops(seconds: float = 5.0, nodes: int = 3) -> BenchReport:
+def bench_hops(seconds: float = 5.0, nodes: int = 3) -> BenchReport:
     """Trace individual decisions through a throwaway cluster for ``seconds``."""
     if not 0.1 <= seconds <= SECONDS_MAX:
         raise ConfigError(f"the duration must be from 0.1 to {SECONDS_MAX:g} s, got {seconds:g}")
@@ -74,97 +74,101 @@ def hops(seconds: float = 5.0, nodes: int = 3) -> BenchReport:
     async def work(cluster: DrillCluster) -> BenchReport:
         leader = NodeName((await cluster.leader()).name)
         calls: list[tuple[float, float]] = []
-        operation = requests_to([cluster.links[leader]], decision)
+        operation = make_request_operation([cluster.links[leader]], make_decide_request)
         await measure("decide", leader, operation, 1, seconds, calls=calls)
         await asyncio.to_thread(cluster.local.stop_nodes, cluster.nodes)
         directory = cluster.config.data_dir
-        notes = {
-            name: [(at, what) for at, what in json.loads(notes_of(directory, name).read_text())]
+        events = {
+            name: [(at, what) for at, what in json.loads(trace_path(directory, name).read_text())]
             for name in cluster.nodes
         }
-        return BenchReport("hops", nodes, tuple(followed(calls, notes.pop(leader), tuple(notes.values()))))
+        return BenchReport(
+            "hops", nodes, tuple(compute_hop_latencies(calls, events.pop(leader), tuple(events.values())))
+        )
 
-    return measured_on(ClusterPlan(nodes, seed=1, clients=0, node_module=__name__), work)
+    return run_benchmark(ClusterPlan(nodes, seed=1, clients=0, node_module=__name__), work)
 
 
-def followed(calls: Iterable[tuple[float, float]], leader: Notes, followers: Sequence[Notes]) -> Iterable[Hop]:
+def compute_hop_latencies(
+    calls: Iterable[tuple[float, float]], leader: EventTrace, followers: Sequence[EventTrace]
+) -> Iterable[Hop]:
     """Yield latency statistics for each hop, given the (start, end) time of each call.
 
     Raises Unavailable if no call can be traced.
     """
-    at_leader, at_followers = _by_event(leader), [_by_event(notes) for notes in followers]
-    ways = []
+    at_leader, at_followers = _group_by_event(leader), [_group_by_event(events) for events in followers]
+    traces = []
     for called, answered in calls:
-        found = (_way(called, answered, at_leader, follower) for follower in at_followers)
-        if known := [way for way in found if way is not None]:
-            ways.append(min(known, key=lambda way: way[_SYNCED]))  # the follower that synced first
-    if not ways:
+        found = (_trace_call(called, answered, at_leader, follower) for follower in at_followers)
+        if known := [trace for trace in found if trace is not None]:
+            traces.append(min(known, key=lambda trace: trace[_SYNCED_INDEX]))  # the follower that synced first
+    if not traces:
         raise Unavailable(
             "no decision could be traced between the nodes; run the benchmark again when the machine is less busy"
         )
-    names = (*(step.what for step in STEPS), ANSWERED)
-    for name, spent in zip(names, zip(*map(_spans, ways), strict=True), strict=True):
+    names = (*(step.what for step in HOPS), RESPONSE_HOP)
+    for name, spent in zip(names, zip(*map(_durations_us, traces), strict=True), strict=True):
         yield Hop(name, percentile(spent, 50), percentile(spent, 90))
 
 
-def _by_event(notes: Notes) -> Mapping[str, list[float]]:
-    times: dict[str, list[float]] = {step.event: [] for step in STEPS}
-    for at, what in notes:
+def _group_by_event(events: EventTrace) -> Mapping[str, list[float]]:
+    times: dict[str, list[float]] = {step.event: [] for step in HOPS}
+    for at, what in events:
         times[what].append(at)
     return times
 
 
-def _way(
+def _trace_call(
     called: float, answered: float, leader: Mapping[str, list[float]], follower: Mapping[str, list[float]]
 ) -> list[float] | None:
     """Return the timestamps of the call, each hop and the response, or None if this follower was not involved."""
-    way = [called]
-    for step in STEPS:
+    trace = [called]
+    for step in HOPS:
         times = (leader if step.at_leader else follower)[step.event]
-        place = bisect_left(times, way[-1])
+        place = bisect_left(times, trace[-1])
         if place == len(times) or times[place] > answered:
             return None
-        way.append(times[place])
-    return [*way, answered]
+        trace.append(times[place])
+    return [*trace, answered]
 
 
-def _spans(way: Sequence[float]) -> list[float]:
-    return [(until - since) * 1e6 for since, until in pairwise(way)]
+def _durations_us(trace: Sequence[float]) -> list[float]:
+    return [(until - since) * 1e6 for since, until in pairwise(trace)]
 
 
 # -- the nodes: ``python -m raftcoord.tools.bench.hops CLUSTER_YAML NAME`` ---------------------------------------------
 
 
-NOTED: Final[dict[type, str]] = {
+TRACED_EVENTS: Final[dict[type, str]] = {
     event: event.__name__ for event in (Proposed, Sending, MessageReceived, Syncing, Synced, Applied)
 }
 
-_NOTES_MAX: Final = 2_000_000
+_TRACE_EVENTS_MAX: Final = 2_000_000
 """Capacity of the event ring buffer, enough for a minute of sequential decisions."""
 
-Notes = list[tuple[float, str]]
+EventTrace = list[tuple[float, str]]
 """Ordered (timestamp, event name) pairs. Timestamps use perf_counter, which all processes on a machine share."""
 
 
-def notes_of(directory: Path, name: str) -> Path:
+def trace_path(directory: Path, name: str) -> Path:
     """Return the path of a node's trace file. ``directory`` is the cluster's data_dir."""
     return directory / f"{name}.hops.json"
 
 
 def run(arguments: list[str]) -> int:
     """Run a node that timestamps decision events and writes them to its trace file on exit."""
-    notes: deque[tuple[float, str]] = deque(maxlen=_NOTES_MAX)
+    events: deque[tuple[float, str]] = deque(maxlen=_TRACE_EVENTS_MAX)
 
-    def note(event: object) -> None:
-        if (name := NOTED.get(type(event))) is not None:
-            notes.append((perf_counter(), name))
+    def record_event(event: object) -> None:
+        if (name := TRACED_EVENTS.get(type(event))) is not None:
+            events.append((perf_counter(), name))
 
-    code = main(arguments, Overrides(observer=note, observes_all=True))
+    code = main(arguments, Overrides(observer=record_event, observes_all=True))
     try:
-        path = notes_of(Config.load(arguments[0]).data_dir, arguments[1])
+        path = trace_path(Config.load(arguments[0]).data_dir, arguments[1])
     except (ConfigError, IndexError):  # main() has already reported the error
         return code
-    path.write_text(json.dumps(list(notes)), encoding="utf-8")
+    path.write_text(json.dumps(list(events)), encoding="utf-8")
     return code
 
 

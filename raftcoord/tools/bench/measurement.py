@@ -17,10 +17,10 @@ from typing import Any, Final, TypeVar
 from raftcoord._internal.loops import wait_until
 from raftcoord.client.transport.leader import LEADER, is_following
 from raftcoord.errors import ConfigError, RaftcoordError, Unavailable
-from raftcoord.tools.bench.usage import CpuMeter, per_operation_us, used_between
+from raftcoord.tools.bench.usage import CpuMeter, cpu_time_between, per_operation_us
 from raftcoord.tools.drills.client_history import percentile
 from raftcoord.tools.drills.cluster import ClusterPlan, DrillCluster
-from raftcoord.tools.drills.report import rounded
+from raftcoord.tools.drills.report import round_for_json
 from raftcoord.tools.drills.runner import run_on_cluster
 
 IN_FLIGHT_MAX: Final = 4_096
@@ -37,10 +37,10 @@ ROUND_TRIP_MS_MAX: Final = 20.0
 RATE_MAX: Final = 100_000.0
 PAIRS: Final = ("postgresql", "mariadb", "mixed", "mysql")
 WARM_UP_S: Final = 0.5
-PACE_S: Final = 0.005
+PACING_INTERVAL_S: Final = 0.005
 """Interval at which a fixed-rate load starts operations."""
 
-STALL_S: Final = 15.0
+STALL_TIMEOUT_S: Final = 15.0
 """Timeout for outstanding responses at the end of a measurement."""
 
 _T = TypeVar("_T")
@@ -134,11 +134,11 @@ def as_json(value: Any) -> Any:
         case list():
             return [as_json(each) for each in value]
         case _:
-            return rounded(value)
+            return round_for_json(value)
 
 
 @dataclass(frozen=True, slots=True)
-class Measured:
+class Measurement:
     """The result of one measurement. ``through`` names the nodes or client that handled the calls.
 
     ``cpu_us_per_operation`` is keyed by process role (see usage.py), and is empty if CPU time is unavailable.
@@ -156,7 +156,7 @@ class Measured:
     cpu_us_per_operation: Mapping[str, float] = field(default_factory=dict)
 
     @classmethod
-    def of(
+    def from_samples(
         cls,
         what: str,
         through: str,
@@ -164,7 +164,7 @@ class Measured:
         seconds: float,
         took_ms: Sequence[float],
         used_s: Mapping[str, float] | None = None,
-    ) -> Measured:
+    ) -> Measurement:
         """Compute statistics from per-operation latencies (``took_ms``) and per-role CPU time (``used_s``)."""
         count = len(took_ms)
         latencies = percentile(took_ms, 50), percentile(took_ms, 99), max(took_ms, default=math.nan)
@@ -173,8 +173,8 @@ class Measured:
         )
 
 
-Done = Callable[[RaftcoordError | None], None]
-Operation = Callable[[Done], None]
+DoneCallback = Callable[[RaftcoordError | None], None]
+Operation = Callable[[DoneCallback], None]
 """A function that starts an operation and later invokes its callback with the error, or None on success."""
 
 
@@ -211,11 +211,11 @@ class ClosedLoop:
             if self.calls is not None:
                 self.calls.append((began_s, perf_counter()))
             if not self.stopped and self.failed is None:
-                self._continue()
+                self._start_next()
 
         self._operation(done)
 
-    def _continue(self) -> None:
+    def _start_next(self) -> None:
         self.begin()
 
 
@@ -229,7 +229,7 @@ class PacedLoop(ClosedLoop):
         self._begun = 0
 
     def start(self, in_flight: int) -> None:
-        """Start all operations that are due, and schedule the next check after PACE_S."""
+        """Start all operations that are due, and schedule the next check after PACING_INTERVAL_S."""
         if self.stopped or self.failed is not None:
             return
         due = int((perf_counter() - self._began_s) * self._rate_per_s)
@@ -240,18 +240,18 @@ class PacedLoop(ClosedLoop):
             self.failed = Unavailable(
                 f"this machine cannot run {self._rate_per_s:,.0f} transactions per second; use a lower --rate"
             )
-        asyncio.get_running_loop().call_later(PACE_S, self.start, in_flight)
+        asyncio.get_running_loop().call_later(PACING_INTERVAL_S, self.start, in_flight)
 
-    def _continue(self) -> None:
+    def _start_next(self) -> None:
         """Do nothing, because the timer starts the next operation."""
 
 
-def coroutine(work: Callable[[], Coroutine[Any, Any, None]]) -> Operation:
+def operation_from_coroutine(work: Callable[[], Coroutine[Any, Any, None]]) -> Operation:
     """Wrap a coroutine function as an Operation that runs in a task."""
     running: set[asyncio.Task[None]] = set()  # the event loop has only weak references
 
-    def begin(done: Done) -> None:
-        def ended(task: asyncio.Task[None]) -> None:
+    def begin(done: DoneCallback) -> None:
+        def on_task_done(task: asyncio.Task[None]) -> None:
             running.discard(task)
             if not task.cancelled():
                 error = task.exception()
@@ -259,7 +259,7 @@ def coroutine(work: Callable[[], Coroutine[Any, Any, None]]) -> Operation:
 
         task = asyncio.get_running_loop().create_task(work())
         running.add(task)
-        task.add_done_callback(ended)
+        task.add_done_callback(on_task_done)
 
     return begin
 
@@ -273,7 +273,7 @@ async def measure(
     meter: CpuMeter | None = None,
     calls: list[tuple[float, float]] | None = None,
     rate_per_s: float = 0.0,
-) -> Measured:
+) -> Measurement:
     """Warm up, then measure ``operation`` for ``seconds``, or longer if no call has finished by then.
 
     The load is either ``in_flight`` concurrent calls or, if set, a fixed ``rate_per_s``. See ClosedLoop for ``calls``.
@@ -287,19 +287,22 @@ async def measure(
     loop.calls = calls
     cpu_before_s, began_s = meter.read(), perf_counter()
     await wait_until(lambda: loop.failed is not None, seconds)
-    await wait_until(lambda: bool(calls) or loop.failed is not None, STALL_S)
+    await wait_until(lambda: bool(calls) or loop.failed is not None, STALL_TIMEOUT_S)
     loop.calls = None
-    ran_s, used_s = perf_counter() - began_s, used_between(cpu_before_s, meter.read())
+    ran_s, used_s = perf_counter() - began_s, cpu_time_between(cpu_before_s, meter.read())
     loop.stopped = True
-    if not await wait_until(lambda: loop.open == 0 or loop.failed is not None, STALL_S):
+    if not await wait_until(lambda: loop.open == 0 or loop.failed is not None, STALL_TIMEOUT_S):
         raise Unavailable(
-            f"{loop.open} calls have had no response for {STALL_S:g} s; run `raftcoord status` to check the nodes"
+            f"{loop.open} calls have had no response for {STALL_TIMEOUT_S:g} s; run `raftcoord status` to "
+            "check the nodes"
         )
     if loop.failed is not None:
         raise loop.failed
-    return Measured.of(what, through, in_flight, ran_s, [(ended - began) * 1000 for began, ended in calls], used_s)
+    return Measurement.from_samples(
+        what, through, in_flight, ran_s, [(ended - began) * 1000 for began, ended in calls], used_s
+    )
 
 
-def measured_on(plan: ClusterPlan, work: Callable[[DrillCluster], Coroutine[Any, Any, _T]]) -> _T:
+def run_benchmark(plan: ClusterPlan, work: Callable[[DrillCluster], Coroutine[Any, Any, _T]]) -> _T:
     """Run ``work`` on a throwaway cluster, using uvloop if it is installed."""
     return run_on_cluster(plan, work, fast=True)

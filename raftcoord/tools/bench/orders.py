@@ -11,14 +11,14 @@ from typing import Final
 
 from raftcoord.databases.session import execute
 from raftcoord.errors import ConfigError, RaftcoordError, Unavailable
-from raftcoord.tools.bench.databases import Rate, Turn, rate_of
-from raftcoord.tools.bench.measurement import STALL_S, WARM_UP_S, BenchOptions, BenchReport
-from raftcoord.tools.bench.shops import CHARGE_FIRST, DISTINCT, STOCK_FIRST, Site, on_sites
+from raftcoord.tools.bench.databases import RoundResult, Throughput, aggregate_rounds
+from raftcoord.tools.bench.measurement import STALL_TIMEOUT_S, WARM_UP_S, BenchOptions, BenchReport
+from raftcoord.tools.bench.shops import CHARGE_FIRST, DISTINCT, STOCK_FIRST, ShopDatabase, run_on_databases
 from raftcoord.tools.bench.transfer_process import COORDINATED, PLAIN
-from raftcoord.tools.bench.usage import CLIENTS, DATABASES, NODES, CpuMeter, node_pids, used_between
+from raftcoord.tools.bench.usage import CLIENTS, DATABASES, NODES, CpuMeter, cpu_time_between, node_pids
 
 PROVIDER_MS_MAX: Final = 500.0
-_TAIL_S: Final = 0.25
+_TASK_GRACE_S: Final = 0.25
 """Grace period for tasks after the last order. Any further lag is added to the round's duration."""
 
 
@@ -30,8 +30,8 @@ class OrderRates:
     case: str
     workers: int
     provider_ms: float
-    plain: Rate
-    coordinated: Rate
+    plain: Throughput
+    coordinated: Throughput
     ratio: float
     ratio_min: float
     ratio_max: float
@@ -41,7 +41,7 @@ class OrderRates:
     """Client-side latency of ``SELECT 1``, measured before the load starts."""
 
 
-def orders(
+def bench_orders(
     options: BenchOptions,
     databases: Sequence[str],
     provider_ms: float = 0.0,
@@ -56,18 +56,18 @@ def orders(
     if not 0 <= provider_ms <= PROVIDER_MS_MAX:
         raise ConfigError(f"--provider must be from 0 to {PROVIDER_MS_MAX:g} ms")
 
-    def measure(site: Site) -> Iterator[OrderRates]:
+    def measure(site: ShopDatabase) -> Iterator[OrderRates]:
         for workers in options.workers:
             for case in (STOCK_FIRST, CHARGE_FIRST) if popular else (DISTINCT,):
                 yield _compare(site, options, workers, provider_ms, case)
 
-    return on_sites("orders", databases, options.round_trip_ms, measure, on_result)
+    return run_on_databases("orders", databases, options.round_trip_ms, measure, on_result)
 
 
 class _Buyers:
     """The shop processes for one variant, each with a task worker. ``threads`` gives the buyers per process."""
 
-    def __init__(self, stack: ExitStack, site: Site, kind: str, threads: Sequence[int]) -> None:
+    def __init__(self, stack: ExitStack, site: ShopDatabase, kind: str, threads: Sequence[int]) -> None:
         self._site = site
         self._shops = {stack.enter_context(site.process(kind)): count for count in threads}
         self.placed = self.failed = self.refunds = 0
@@ -75,40 +75,40 @@ class _Buyers:
         clients = [shop.pid for shop in self._shops]
         self._meter = CpuMeter({CLIENTS: clients, DATABASES: site.pids, NODES: nodes}, forking=(DATABASES,))
         for shop in self._shops:
-            shop.ask("open")
+            shop.call("open")
 
-    def turn(self, seconds: float, provider_ms: float, case: str) -> Turn:
+    def run_round(self, seconds: float, provider_ms: float, case: str) -> RoundResult:
         cpu_before_s, began_s, took_ms = self._meter.read(), perf_counter(), []
         for shop, threads in self._shops.items():
             shop.send("orders", threads, seconds, provider_ms / 1000, case)
         for shop in self._shops:
-            took, failed, refunds = shop.answer()
+            took, failed, refunds = shop.receive()
             took_ms += took
             self.failed += failed
             self.refunds += refunds
         self.placed += len(took_ms)
         ended_s = perf_counter()
-        while sum(shop.ask("started") for shop in self._shops) < self.placed:
-            if perf_counter() > ended_s + STALL_S + seconds:
+        while sum(shop.call("started") for shop in self._shops) < self.placed:
+            if perf_counter() > ended_s + STALL_TIMEOUT_S + seconds:
                 raise Unavailable("the tasks do not keep up with the orders; measure with fewer --workers")
             self._site.pause(0.02)
-        ran_s = max(ended_s, perf_counter() - _TAIL_S) - began_s
-        return Turn(took_ms, ran_s, used_between(cpu_before_s, self._meter.read()))
+        ran_s = max(ended_s, perf_counter() - _TASK_GRACE_S) - began_s
+        return RoundResult(took_ms, ran_s, cpu_time_between(cpu_before_s, self._meter.read()))
 
 
-def _compare(site: Site, options: BenchOptions, workers: int, provider_ms: float, case: str) -> OrderRates:
+def _compare(site: ShopDatabase, options: BenchOptions, workers: int, provider_ms: float, case: str) -> OrderRates:
     processes = min(workers, options.processes or os.cpu_count() or 1)
     threads = [workers // processes + (number < workers % processes) for number in range(processes)]
     rounds = max(1, round(options.seconds / max(1.0, provider_ms / 50)))  # fit 20 sequential calls into a round
     execute(site.session, "DELETE FROM orders", "UPDATE items SET sold = 0 WHERE sold > 0")
     with ExitStack() as stack:
         plain, ours = (_Buyers(stack, site, kind, threads) for kind in (PLAIN, COORDINATED))
-        turns: dict[_Buyers, list[Turn]] = {plain: [], ours: []}
+        turns: dict[_Buyers, list[RoundResult]] = {plain: [], ours: []}
         for buyers in turns:
-            buyers.turn(min(WARM_UP_S, options.seconds), 0, DISTINCT)
+            buyers.run_round(min(WARM_UP_S, options.seconds), 0, DISTINCT)
         for number in range(rounds):
             for buyers in (ours, plain) if number % 2 else (plain, ours):
-                turns[buyers].append(buyers.turn(options.seconds / rounds, provider_ms, case))
+                turns[buyers].append(buyers.run_round(options.seconds / rounds, provider_ms, case))
     counts = "SELECT (SELECT count(*) FROM orders), sum(sold) FROM items"
     ((stored, sold),) = execute(site.session, counts, reads=True).rows
     if not stored == sold == plain.placed + ours.placed:
@@ -117,7 +117,7 @@ def _compare(site: Site, options: BenchOptions, workers: int, provider_ms: float
             "report it"
         )
     single = [own.rate_per_s / other.rate_per_s for own, other in zip(turns[ours], turns[plain], strict=True)]
-    rates = rate_of(turns[plain]), rate_of(turns[ours])
+    rates = aggregate_rounds(turns[plain]), aggregate_rounds(turns[ours])
     ratios = rates[1].rate_per_s / rates[0].rate_per_s, min(single), max(single)
     return OrderRates(
         site.name, case, workers, provider_ms, *rates, *ratios, ours.failed, ours.refunds, site.round_trip_ms

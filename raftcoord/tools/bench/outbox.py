@@ -31,13 +31,13 @@ from raftcoord.outbox.targets.urls import BrokerUrl
 from raftcoord.processes.local_process import wait
 from raftcoord.processes.ports import free_ports
 from raftcoord.tools.bench.measurement import BenchReport
-from raftcoord.tools.bench.plain_senders import BY_SCHEME, Send
+from raftcoord.tools.bench.plain_senders import SENDERS_BY_SCHEME, Send
 from raftcoord.tools.database_servers import DatabaseServer, _die_with_parent
 
 MESSAGES_MAX: Final = 1_000_000
 _BODY_BYTES: Final = 200
 _POLL_S: Final = 0.02
-_WAIT_S: Final = 60.0
+_TIMEOUT_S: Final = 60.0
 """Timeout for a broker to start, and for the relay to make progress."""
 _SERVERS: Final = {
     "redis": ("redis-server", "--bind", "127.0.0.1", "--save", "", "--appendonly", "yes", "--appendfsync", "always"),
@@ -60,7 +60,7 @@ class RelayRate:
     ratio_max: float
 
 
-def outbox(
+def bench_outbox(
     targets: Sequence[str] = (),
     messages: Sequence[int] = (20_000,),
     keys: int = MESSAGES_MAX,
@@ -71,7 +71,7 @@ def outbox(
     if not all(1 <= count <= MESSAGES_MAX for count in messages):
         raise ConfigError(f"--messages must be from 1 to {MESSAGES_MAX}")
     for target in targets:
-        _check(target)
+        _check_broker_url(target)
     installed = [scheme for scheme, command in _SERVERS.items() if shutil.which(command[0]) and find_spec(scheme)]
     if not targets and not installed:
         raise ConfigError("no broker was found: install redis-server or nats-server and its client, or use --to URL")
@@ -84,19 +84,19 @@ def outbox(
         stack.callback(server.stop)
         server.start()
         backlog = _Backlog(server.url(), stack.enter_context(closing(drivers.connect(server.url()))))
-        for target in targets or [stack.enter_context(_temporary(scheme)) for scheme in installed]:
+        for target in targets or [stack.enter_context(_temporary_broker(scheme)) for scheme in installed]:
             for count in messages:
                 results.append(_compare(backlog, target, count, min(keys, count), pairs))
                 on_result(results[-1])
     return BenchReport("outbox", 0, results)
 
 
-def _check(target: str) -> None:
+def _check_broker_url(target: str) -> None:
     """Reject broker URLs that the baseline senders cannot handle, or that name one of the user's topics."""
     url = BrokerUrl(target, "the broker")
     has_topic = url.scheme in ("kafka", "nats") and url.path.strip("/")
     if (
-        url.scheme not in BY_SCHEME
+        url.scheme not in SENDERS_BY_SCHEME
         or has_topic
         or url.options
         or url.hosts[1:]
@@ -110,13 +110,16 @@ def _check(target: str) -> None:
 
 
 def _compare(backlog: _Backlog, target: str, messages: int, keys: int, pairs: int) -> RelayRate:
-    broker, plain_sender = BY_SCHEME[target.partition(":")[0]]
+    broker, plain_sender = SENDERS_BY_SCHEME[target.partition(":")[0]]
     relay, batched = list[float](), list[float]()
     for pair in range(pairs):
         topic = f"raftcoord-bench-{secrets.token_hex(6)}"
         try:
             with plain_sender(target, topic) as send:
-                turns = [(batched, partial(backlog.batched_s, send)), (relay, partial(backlog.relay_s, target, topic))]
+                turns = [
+                    (batched, partial(backlog.time_batched_drain, send)),
+                    (relay, partial(backlog.time_relay_drain, target, topic)),
+                ]
                 for rates, empty in reversed(turns) if pair % 2 else turns:
                     backlog.fill(topic, messages, keys)
                     rates.append(messages / empty())
@@ -146,7 +149,7 @@ class _Backlog:
             f"FROM generate_series(1, {messages}) n",
         )
 
-    def batched_s(self, send: Send) -> float:
+    def time_batched_drain(self, send: Send) -> float:
         send([(0, "first-batched", "k", "1")])
         read = (
             f"SELECT number, id, message_key, body FROM {self._table} ORDER BY number LIMIT {OutboxBounds().page_rows}"
@@ -158,7 +161,7 @@ class _Backlog:
             execute(self._session, f"DELETE FROM {self._table} WHERE number IN ({numbers})")
         return time.monotonic() - began
 
-    def relay_s(self, target: str, topic: str) -> float:
+    def time_relay_drain(self, target: str, topic: str) -> float:
         adapter, stop = broker_for(target), threading.Event()
         try:
             adapter.send(OutboxMessage(0, "first-relay", topic, "k", "1", 0))
@@ -180,18 +183,18 @@ class _Backlog:
         while (found := execute(self._session, f"{sql}{first}", reads=True).rows[0][0]) is not None:
             if found != first:
                 first, moved_at = found, time.monotonic()
-            elif time.monotonic() > moved_at + _WAIT_S:
+            elif time.monotonic() > moved_at + _TIMEOUT_S:
                 error = last_errors.read(self._session).get(topic)
                 raise Unavailable(f"the relay has stalled: {error.text if error else 'see the log of the broker'}")
             time.sleep(_POLL_S)
 
 
 @contextmanager
-def _temporary(scheme: str) -> Iterator[str]:
+def _temporary_broker(scheme: str) -> Iterator[str]:
     """Run a broker, and yield its URL."""
     (port,) = free_ports(1)
 
-    def listens() -> bool:
+    def is_listening() -> bool:
         with socket.socket() as probe:
             return probe.connect_ex(("127.0.0.1", port)) == 0
 
@@ -207,7 +210,7 @@ def _temporary(scheme: str) -> Iterator[str]:
         ) as process,
     ):
         try:
-            if not wait(listens, _WAIT_S):
+            if not wait(is_listening, _TIMEOUT_S):
                 raise Unavailable(f"{_SERVERS[scheme][0]} has not started: start a broker yourself, and use --to URL")
             yield f"{scheme}://127.0.0.1:{port}"
         finally:

@@ -22,7 +22,7 @@ Send = Callable[[Page], None]
 
 
 @contextmanager
-def _redis(url: str, topic: str) -> Iterator[Send]:
+def _redis_sender(url: str, topic: str) -> Iterator[Send]:
     def send(page: Page) -> None:
         pipeline = client.pipeline(transaction=False)
         for _, message_id, key, body in page:
@@ -38,16 +38,16 @@ def _redis(url: str, topic: str) -> Iterator[Send]:
 
 
 @contextmanager
-def _kafka(url: str, topic: str) -> Iterator[Send]:
+def _kafka_sender(url: str, topic: str) -> Iterator[Send]:
     kafka, admin = import_module("confluent_kafka"), import_module("confluent_kafka.admin")
 
-    def delivered(error: Any, _: object) -> None:
+    def on_delivery(error: Any, _: object) -> None:
         if error is not None:
             raise kafka.KafkaException(error)
 
     def send(page: Page) -> None:
         for _, message_id, key, body in page:
-            producer.produce(topic, body.encode(), key.encode(), headers={"id": message_id}, on_delivery=delivered)
+            producer.produce(topic, body.encode(), key.encode(), headers={"id": message_id}, on_delivery=on_delivery)
         if producer.flush(ANSWER_S):
             raise TimeoutError
 
@@ -62,7 +62,7 @@ def _kafka(url: str, topic: str) -> Iterator[Send]:
 
 
 @contextmanager
-def _nats(url: str, topic: str) -> Iterator[Send]:
+def _nats_sender(url: str, topic: str) -> Iterator[Send]:
     async def send(page: Page) -> None:
         async with asyncio.timeout(ANSWER_S):
             waiting = []
@@ -86,7 +86,7 @@ def _nats(url: str, topic: str) -> Iterator[Send]:
 
 
 @contextmanager
-def _rabbitmq(url: str, topic: str) -> Iterator[Send]:
+def _rabbitmq_sender(url: str, topic: str) -> Iterator[Send]:
     pika = import_module("aio_pika")
 
     async def send(page: Page) -> None:
@@ -121,10 +121,10 @@ def _event_loop() -> Iterator[LoopThread]:
         loop.stop()
 
 
-BY_SCHEME: Final[dict[str, tuple[str, Callable[[str, str], AbstractContextManager[Send]]]]] = {
-    "redis": ("Redis", _redis),
-    "nats": ("NATS", _nats),
-    "kafka": ("Kafka", _kafka),
-    "amqp": ("RabbitMQ", _rabbitmq),
+SENDERS_BY_SCHEME: Final[dict[str, tuple[str, Callable[[str, str], AbstractContextManager[Send]]]]] = {
+    "redis": ("Redis", _redis_sender),
+    "nats": ("NATS", _nats_sender),
+    "kafka": ("Kafka", _kafka_sender),
+    "amqp": ("RabbitMQ", _rabbitmq_sender),
 }
 """Each broker's display name and sender factory, keyed by URL scheme."""

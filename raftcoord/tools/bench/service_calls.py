@@ -21,7 +21,7 @@ from raftcoord.participants.serve import serve_http
 from raftcoord.processes.commands import python
 from raftcoord.processes.ports import free_ports
 from raftcoord.rpc.http_service import Service
-from raftcoord.tools.bench.measurement import BenchOptions, BenchReport, Measured, measured_on
+from raftcoord.tools.bench.measurement import BenchOptions, BenchReport, Measurement, run_benchmark
 from raftcoord.tools.drills.cluster import ClusterPlan, DrillCluster
 from raftcoord.types import TxId
 
@@ -29,28 +29,28 @@ _NAME: Final = "service"
 _PAYLOAD: Final = {"item": "tea", "amount": 1}
 
 
-def calls(options: BenchOptions, on_result: Callable[[Measured], None] = lambda measured: None) -> BenchReport:
+def bench_calls(options: BenchOptions, on_result: Callable[[Measurement], None] = lambda measured: None) -> BenchReport:
     """Benchmark sequential service calls on a throwaway cluster."""
 
     async def work(cluster: DrillCluster) -> BenchReport:
         (port,) = free_ports(1)
         url = f"http://127.0.0.1:{port}"
-        cluster.program("service", python(__name__, "service", str(port)))
-        cluster.program("adapter", python(__name__, "adapter", url, str(cluster.config_path)))
+        cluster.add_program("service", python(__name__, "service", str(port)))
+        cluster.add_program("adapter", python(__name__, "adapter", url, str(cluster.config_path)))
         await cluster.start("service")
         await cluster.start("adapter")
-        results = await asyncio.to_thread(_measured, cluster.config, url, options.seconds)
+        results = await asyncio.to_thread(_measure_calls, cluster.config, url, options.seconds)
         for each in results:
             on_result(each)
         return BenchReport("calls", len(cluster.nodes), results)
 
-    return measured_on(ClusterPlan(options.nodes, options.seed, clients=0, tls=options.tls), work)
+    return run_benchmark(ClusterPlan(options.nodes, options.seed, clients=0, tls=options.tls), work)
 
 
-def _measured(config: Config, url: str, seconds: float) -> tuple[Measured, ...]:
+def _measure_calls(config: Config, url: str, seconds: float) -> tuple[Measurement, ...]:
     with Client.from_config(config) as client, closing(Service(url, b"")) as service:
 
-        def ask() -> float:
+        def request_directly() -> float:
             began_s = perf_counter()
             service.ask("POST", "prepare", {"txid": str(TxId.new()), "payload": _PAYLOAD})
             return perf_counter() - began_s
@@ -67,23 +67,23 @@ def _measured(config: Config, url: str, seconds: float) -> tuple[Measured, ...]:
             return perf_counter() - began_s
 
         return (
-            _repeated("the request without a transaction", ask, seconds),
-            _repeated("tx.call", call, seconds),
-            _repeated("a transaction with tx.call", commit, seconds),
+            _measure_repeatedly("the request without a transaction", request_directly, seconds),
+            _measure_repeatedly("tx.call", call, seconds),
+            _measure_repeatedly("a transaction with tx.call", commit, seconds),
         )
 
 
-def _repeated(what: str, work: Callable[[], float], seconds: float) -> Measured:
+def _measure_repeatedly(what: str, work: Callable[[], float], seconds: float) -> Measurement:
     """Call ``work`` repeatedly and summarize the durations, in seconds, that it returns."""
     for _ in range(50):
         work()
     began_s, took_ms = perf_counter(), list[float]()
     while perf_counter() - began_s < seconds:
         took_ms.append(work() * 1000)
-    return Measured.of(what, "the client", 1, perf_counter() - began_s, took_ms)
+    return Measurement.from_samples(what, "the client", 1, perf_counter() - began_s, took_ms)
 
 
-class _CalledService(BaseHTTPRequestHandler):
+class _StubServiceHandler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
     disable_nagle_algorithm = True
     wbufsize = -1  # send each response as one packet
@@ -93,17 +93,17 @@ class _CalledService(BaseHTTPRequestHandler):
         given = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
         match self.path:
             case "/prepare":
-                self._answer({"txid": given["txid"], "vote": "yes", "result": {"id": 1}})
+                self._send_json({"txid": given["txid"], "vote": "yes", "result": {"id": 1}})
             case "/join":
-                self._answer({**given, **self.joined})
+                self._send_json({**given, **self.joined})
                 self.joined.update(given | self.joined)
             case _:
-                self._answer({"txid": given["txid"], "state": "committed" if self.path == "/commit" else "aborted"})
+                self._send_json({"txid": given["txid"], "state": "committed" if self.path == "/commit" else "aborted"})
 
     def do_GET(self) -> None:
-        self._answer({"identity": self.joined["identity"], "prepared": []})
+        self._send_json({"identity": self.joined["identity"], "prepared": []})
 
-    def _answer(self, answer: dict[str, Any]) -> None:
+    def _send_json(self, answer: dict[str, Any]) -> None:
         body = json.dumps(answer).encode()
         self.send_response(200)
         self.send_header("Content-Length", str(len(body)))
@@ -119,7 +119,7 @@ def _main(role: str, *given: str) -> None:
         url, config = given
         serve_http(url, b"", _NAME, Config.load(config), lambda line: print(line, flush=True))
         return
-    server = ThreadingHTTPServer(("127.0.0.1", int(given[0])), _CalledService)
+    server = ThreadingHTTPServer(("127.0.0.1", int(given[0])), _StubServiceHandler)
     print("raftcoord service tea ready", flush=True)
     server.serve_forever()
 

@@ -33,7 +33,7 @@ class ServicePlan(NamedTuple):
     database: dict[str, Any]
 
 
-def _application(plan: ServicePlan) -> Any:
+def _create_application(plan: ServicePlan) -> Any:
     from django.conf import settings
     from django.core.wsgi import get_wsgi_application
 
@@ -75,7 +75,7 @@ def _routes(plan: ServicePlan) -> list[Any]:
     http.trust_env = False
     http.mount("http://", requests.adapters.HTTPAdapter(pool_maxsize=plan.threads))
 
-    def take(request: Any) -> Any:
+    def reserve_item(request: Any) -> Any:
         cart = json.loads(request.body)
         Item.objects.filter(id=cart[plan.name]).update(sold=models.F("sold") + 1)
         Entry.objects.create(ref=cart["ref"])
@@ -90,7 +90,7 @@ def _routes(plan: ServicePlan) -> list[Any]:
         return JsonResponse({})
 
     if plan.name != ORDERS:
-        return [path(SEPARATE, transaction.atomic(take)), path(JOINED, atomic(join=True)(take))]
+        return [path(SEPARATE, transaction.atomic(reserve_item)), path(JOINED, atomic(join=True)(reserve_item))]
     views = {SEPARATE: transaction.atomic(checkout), JOINED: atomic(attempts=1)(checkout)}  # retries hide failures
     return [path(kind, view, {"kind": kind}) for kind, view in views.items()]
 
@@ -108,7 +108,7 @@ def _serve(plan: ServicePlan) -> None:
                 self.cfg.set("control_socket_disable", True)
 
         def load(self) -> Any:
-            return _application(plan)
+            return _create_application(plan)
 
     daemon.exit_with_parent()
     Server().run()

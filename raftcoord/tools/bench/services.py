@@ -29,18 +29,18 @@ from raftcoord.processes import daemon
 from raftcoord.processes.commands import python
 from raftcoord.processes.local_process import wait
 from raftcoord.tools.bench import service_process
-from raftcoord.tools.bench.databases import Rate, Turn, rate_of
-from raftcoord.tools.bench.measurement import STALL_S, BenchOptions, BenchReport, measured_on
+from raftcoord.tools.bench.databases import RoundResult, Throughput, aggregate_rounds
+from raftcoord.tools.bench.measurement import STALL_TIMEOUT_S, BenchOptions, BenchReport, run_benchmark
 from raftcoord.tools.bench.service_process import JOINED, NAMES, ORDERS, PAYMENT, SEPARATE, STOCK, ServicePlan
 from raftcoord.tools.bench.shops import ITEMS
-from raftcoord.tools.bench.usage import DATABASES, NODES, CpuMeter, node_pids, used_between
+from raftcoord.tools.bench.usage import DATABASES, NODES, CpuMeter, cpu_time_between, node_pids
 from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.tools.drills.cluster import ClusterPlan, DrillCluster
 from raftcoord.tools.drills.runner import in_thread
 
 DISTINCT, HOT = "distinct rows", "one hot row"
 SERVICES: Final = "services"
-_START_S: Final = 60.0
+_START_TIMEOUT_S: Final = 60.0
 _WARM_UP_S: Final = 2.0
 
 
@@ -50,15 +50,17 @@ class CheckoutRates:
 
     case: str
     workers: int
-    separate: Rate
-    joined: Rate
+    separate: Throughput
+    joined: Throughput
     ratio: float
     ratio_min: float
     ratio_max: float
     failed: int
 
 
-def services(options: BenchOptions, on_result: Callable[[CheckoutRates], None] = lambda rates: None) -> BenchReport:
+def bench_services(
+    options: BenchOptions, on_result: Callable[[CheckoutRates], None] = lambda rates: None
+) -> BenchReport:
     """Compare joined and separate commits. Raises ConfigError if PostgreSQL or a package is not installed."""
     if missing := [name for name in ("django", "gunicorn", "psycopg", "requests") if find_spec(name) is None]:
         raise ConfigError(f"this benchmark needs more packages; run: pip install {' '.join(missing)}")
@@ -76,17 +78,17 @@ def services(options: BenchOptions, on_result: Callable[[CheckoutRates], None] =
         return BenchReport(SERVICES, options.nodes, results)
 
     plan = ClusterPlan(options.nodes, seed=1, clients=0)
-    return measured_on(plan, lambda cluster: in_thread(lambda stop: compare_all(cluster, stop)))
+    return run_benchmark(plan, lambda cluster: in_thread(lambda stop: compare_all(cluster, stop)))
 
 
 def _compare(shop: _Shop, case: str, workers: int, seconds: float) -> CheckoutRates:
-    turns: dict[str, list[Turn]] = {SEPARATE: [], JOINED: []}
+    turns: dict[str, list[RoundResult]] = {SEPARATE: [], JOINED: []}
     rounds, failed_before = max(1, round(seconds)), len(shop.failed)
     for number in range(rounds):
         for kind in (JOINED, SEPARATE) if number % 2 else (SEPARATE, JOINED):
-            turns[kind].append(shop.turn(kind, case, workers, seconds / rounds))
+            turns[kind].append(shop.run_round(kind, case, workers, seconds / rounds))
     single = [own.rate_per_s / other.rate_per_s for own, other in zip(turns[JOINED], turns[SEPARATE], strict=True)]
-    separate, joined = rate_of(turns[SEPARATE]), rate_of(turns[JOINED])
+    separate, joined = aggregate_rounds(turns[SEPARATE]), aggregate_rounds(turns[JOINED])
     ratios = joined.rate_per_s / separate.rate_per_s, min(single), max(single)
     return CheckoutRates(case, workers, separate, joined, *ratios, len(shop.failed) - failed_before)
 
@@ -152,28 +154,28 @@ class _Shop:
 
     def warm_up(self, buyers: int, seconds: float) -> None:
         """Wait until the services have started their resolvers and opened their connections."""
-        if not wait(lambda: bool(self.turn(JOINED, DISTINCT, buyers, 0).took_ms), _START_S):
+        if not wait(lambda: bool(self.run_round(JOINED, DISTINCT, buyers, 0).took_ms), _START_TIMEOUT_S):
             raise self._error("the services did not start")
         for kind in (SEPARATE, JOINED):
-            self.turn(kind, DISTINCT, buyers, seconds)
+            self.run_round(kind, DISTINCT, buyers, seconds)
 
-    def turn(self, kind: str, case: str, buyers: int, seconds: float) -> Turn:
+    def run_round(self, kind: str, case: str, buyers: int, seconds: float) -> RoundResult:
         """Run one measurement round, in which each buyer checks out at least once."""
         cpu_before_s, began_s = self._meter.read(), perf_counter()
         with ThreadPoolExecutor(buyers) as pool:
             took_ms = list(
                 itertools.chain(*pool.map(lambda _: self._buy(kind, case, began_s + seconds), range(buyers)))
             )
-        ran_s, used_s = perf_counter() - began_s, used_between(cpu_before_s, self._meter.read())
+        ran_s, used_s = perf_counter() - began_s, cpu_time_between(cpu_before_s, self._meter.read())
         if self._stop.is_set():
             raise RaftcoordError("the benchmark was interrupted")
         if kind == SEPARATE:
             used_s.pop(NODES, None)
-        return Turn(took_ms, ran_s, used_s)
+        return RoundResult(took_ms, ran_s, used_s)
 
     def _buy(self, kind: str, case: str, until_s: float) -> list[float]:
         took_ms, ended_s = [], -math.inf
-        with closing(http.client.HTTPConnection("127.0.0.1", self._ports[ORDERS], timeout=_START_S)) as link:
+        with closing(http.client.HTTPConnection("127.0.0.1", self._ports[ORDERS], timeout=_START_TIMEOUT_S)) as link:
             while ended_s < until_s:
                 number, began_s, status = next(self._numbers), perf_counter(), None
                 cart = {"ref": str(number), STOCK: 0 if case == HOT else number % ITEMS, PAYMENT: number % ITEMS}
@@ -199,7 +201,7 @@ class _Shop:
         def column(name: str, query: str) -> list[object]:
             return [row[0] for row in execute(self._sessions[name], query, reads=True).rows]
 
-        is_settled = wait(lambda: not column(ORDERS, "SELECT gid FROM pg_prepared_xacts"), STALL_S)
+        is_settled = wait(lambda: not column(ORDERS, "SELECT gid FROM pg_prepared_xacts"), STALL_TIMEOUT_S)
         orders, stock, payment = (column(name, "SELECT ref FROM entries ORDER BY ref") for name in NAMES)
         in_doubt = {ref for ref, status in self.failed.items() if status in (None, 202)}
         if not (

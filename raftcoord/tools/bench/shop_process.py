@@ -34,10 +34,10 @@ from raftcoord.types import TxId
 
 _THREADS: Final = 8
 """Matches the default thread count of raftcoord's worker."""
-_BATCH: Final = 100
+_BATCH_SIZE: Final = 100
 _FILL_ROWS: Final = 1_000
-_GATHER_S: Final = 0.05
-_WAIT_S: Final = 60.0
+_IDLE_DELAY_S: Final = 0.05
+_TIMEOUT_S: Final = 60.0
 
 
 class Shop(abc.ABC):
@@ -53,7 +53,7 @@ class Shop(abc.ABC):
         self._started = 0
         self._first_at = 0.0
         self._starts: dict[str, float] = {}
-        self._counting = threading.Lock()
+        self._lock = threading.Lock()
 
     @abc.abstractmethod
     def start_worker(self) -> None:
@@ -64,7 +64,7 @@ class Shop(abc.ABC):
         """Add tasks until ``backlog`` are waiting."""
 
     @abc.abstractmethod
-    def _order(self, key: str, item: int, provider_s: float, case: str) -> None: ...
+    def _place_order(self, key: str, item: int, provider_s: float, case: str) -> None: ...
 
     def open(self) -> None:
         """Start running the tasks that orders schedule."""
@@ -79,7 +79,7 @@ class Shop(abc.ABC):
             while True:
                 began_s, item = monotonic(), random.randrange(ITEMS) if case == DISTINCT else 0
                 try:
-                    self._order(secrets.token_hex(16), item, provider_s, case)
+                    self._place_order(secrets.token_hex(16), item, provider_s, case)
                     took_ms.append((monotonic() - began_s) * 1000)
                 except RaftcoordError as error:
                     if not (isinstance(error, Aborted) or is_retryable(error)):
@@ -106,15 +106,15 @@ class Shop(abc.ABC):
 
     def wait_for_tasks(self, number: int) -> dict[str, float]:
         """Wait until ``number`` tasks have started, and return their start times keyed by name."""
-        until = monotonic() + _WAIT_S
+        until = monotonic() + _TIMEOUT_S
         while self._started < number:
             if monotonic() > until:
-                raise Unavailable(f"no task has started for {_WAIT_S:g} s")
+                raise Unavailable(f"no task has started for {_TIMEOUT_S:g} s")
             sleep(0.005)
         return dict(self._starts)
 
-    def _mail(self, name: str = "") -> None:
-        with self._counting:
+    def _record_task_start(self, name: str = "") -> None:
+        with self._lock:
             self._starts[name] = monotonic()
             self._first_at = self._first_at or self._starts[name]
             self._started += 1
@@ -125,23 +125,23 @@ class Shop(abc.ABC):
             driver, statements = self._database.synchronous_driver(), self._database.statements
             assert driver is not None
             made = self._local.connection = driver.connect(self._url)
-            made.cursor().execute(statements.lock_wait(round(_WAIT_S * 1000)))
+            made.cursor().execute(statements.lock_wait(round(_TIMEOUT_S * 1000)))
             if statements.steps.for_update:  # gap locks would make the plain workers wait for each other
                 made.cursor().execute("SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
             made.commit()
         return self._local.connection
 
-    def _sql(self, cursor: Any, sql: str, *values: object) -> None:
+    def _execute(self, cursor: Any, sql: str, *values: object) -> None:
         cursor.execute(sql if self._database.server is None else sql.replace("?", "%s"), values)
 
     def _buy(self, cursor: Any, key: str, item: int, case: str, pay: Callable[[], str]) -> None:
         paid = pay() if case == CHARGE_FIRST else ""
-        self._sql(cursor, "UPDATE items SET sold = sold + 1 WHERE id = ?", item)
-        self._sql(cursor, "INSERT INTO orders VALUES (?, ?)", key, paid or pay())
+        self._execute(cursor, "UPDATE items SET sold = sold + 1 WHERE id = ?", item)
+        self._execute(cursor, "INSERT INTO orders VALUES (?, ?)", key, paid or pay())
 
     def _add_rows(self, into: str, waiting: str, backlog: int, row: Callable[[], str]) -> None:
         with closing(drivers.connect(self._url)) as session:
-            session.answer_s = _WAIT_S
+            session.answer_s = _TIMEOUT_S
             ((found,),) = execute(session, f"SELECT count(*) FROM {waiting}", reads=True).rows
             for count in range(found, backlog, _FILL_ROWS):
                 rows = ", ".join(row() for _ in range(min(_FILL_ROWS, backlog - count)))
@@ -165,7 +165,7 @@ class CoordinatedShop(Shop):
             self._refunds.append(paid)
 
         def confirm(key: str, name: str) -> None:
-            self._mail(name)
+            self._record_task_start(name)
 
         self._charge, self._confirm = step(name="charge")(_pay), task(name="confirm")(confirm)
         self._charge.undo(refund)
@@ -179,7 +179,7 @@ class CoordinatedShop(Shop):
 
     def schedule(self, name: str) -> float:
         """Commit one task, and return the time at which the commit finished."""
-        self._client.run(lambda tx: tx.after_commit(self._confirm, name), timeout=_WAIT_S)
+        self._client.run(lambda tx: tx.after_commit(self._confirm, name), timeout=_TIMEOUT_S)
         return monotonic()
 
     def fill(self, backlog: int) -> None:
@@ -197,7 +197,7 @@ class CoordinatedShop(Shop):
             into, f"{table.name} WHERE {waiting}", backlog, lambda: f"('{TxId.new()}', {store.now_ms()}, {rest})"
         )
 
-    def _order(self, key: str, item: int, provider_s: float, case: str) -> None:
+    def _place_order(self, key: str, item: int, provider_s: float, case: str) -> None:
         def buy(tx: Attempt) -> str:
             if self._database.server and drivers.session(self._connection(), BRANCH).is_closed():  # after a timeout
                 del self._local.connection
@@ -220,7 +220,7 @@ class PlainShop(Shop):
             threading.Thread(target=self._work, args=(1,), daemon=True).start()
 
     def open(self) -> None:
-        threading.Thread(target=self._work, args=(_BATCH,), daemon=True).start()
+        threading.Thread(target=self._work, args=(_BATCH_SIZE,), daemon=True).start()
 
     def fill(self, backlog: int) -> None:
         self._add_rows("jobs", "jobs", backlog, lambda: f"('{TxId.new()}', 'order')")
@@ -233,26 +233,26 @@ class PlainShop(Shop):
             if self._database.statements.steps.for_update:  # MySQL and MariaDB forbid LIMIT in an IN subquery
                 cursor.execute(first)
                 if rows := [each for (each,) in cursor.fetchall()]:
-                    self._sql(cursor, f"DELETE FROM jobs WHERE id IN ({', '.join('?' * len(rows))})", *rows)
+                    self._execute(cursor, f"DELETE FROM jobs WHERE id IN ({', '.join('?' * len(rows))})", *rows)
             else:
                 chosen = f"= ANY (ARRAY({first}))" if self._database.server else f"IN ({first})"
                 cursor.execute(f"DELETE FROM jobs WHERE id {chosen} RETURNING id")
                 rows = cursor.fetchall()
             for _ in rows:
-                self._mail()
+                self._record_task_start()
             self._connection().commit()
             if len(rows) < count:
-                sleep(_GATHER_S)
+                sleep(_IDLE_DELAY_S)
 
-    def _order(self, key: str, item: int, provider_s: float, case: str) -> None:
+    def _place_order(self, key: str, item: int, provider_s: float, case: str) -> None:
         cursor = (connection := self._connection()).cursor()
-        self._sql(cursor, "INSERT INTO intents VALUES (?, ?)", key, str(provider_s))
+        self._execute(cursor, "INSERT INTO intents VALUES (?, ?)", key, str(provider_s))
         connection.commit()
-        self._sql(cursor, "INSERT INTO results VALUES (?, NULL)", key)
+        self._execute(cursor, "INSERT INTO results VALUES (?, NULL)", key)
         self._buy(cursor, key, item, case, lambda: _pay(key, provider_s))
-        self._sql(cursor, "DELETE FROM intents WHERE id = ?", key)
-        self._sql(cursor, "INSERT INTO jobs VALUES (?, ?)", str(TxId.new()), key)
-        self._sql(cursor, "UPDATE results SET body = ? WHERE id = ?", key, key)
+        self._execute(cursor, "DELETE FROM intents WHERE id = ?", key)
+        self._execute(cursor, "INSERT INTO jobs VALUES (?, ?)", str(TxId.new()), key)
+        self._execute(cursor, "UPDATE results SET body = ? WHERE id = ?", key, key)
         connection.commit()
 
 

@@ -22,7 +22,7 @@ from raftcoord.databases.session import execute
 from raftcoord.errors import ConfigError, RaftcoordError
 from raftcoord.processes.commands import python
 from raftcoord.resolver.listing import cluster_of
-from raftcoord.tools.bench.measurement import BenchReport, measured_on
+from raftcoord.tools.bench.measurement import BenchReport, run_benchmark
 from raftcoord.tools.bench.round_trips import delayed_config, delayed_url, measure_round_trip_ms
 from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.tools.drills.cluster import ClusterPlan, DrillCluster
@@ -40,7 +40,7 @@ _T = TypeVar("_T")
 class ShopProcess:
     """Calls the methods of a ``Shop`` in a subprocess whose stderr goes to ``log``."""
 
-    def __init__(self, site: Site, process: subprocess.Popen[bytes], log: IO[bytes]) -> None:
+    def __init__(self, site: ShopDatabase, process: subprocess.Popen[bytes], log: IO[bytes]) -> None:
         self._site, self._process, self._log = site, process, log
         self.pid = process.pid
 
@@ -49,7 +49,7 @@ class ShopProcess:
         with suppress(BrokenPipeError):  # reading the response reports why the process exited
             os.write(self._process.stdin.fileno(), json.dumps(call).encode() + b"\n")
 
-    def answer(self) -> Any:
+    def receive(self) -> Any:
         """Read the next response. Raises RaftcoordError if the process failed or the benchmark was interrupted."""
         assert self._process.stdout is not None
         while not select.select([self._process.stdout], [], [], _POLL_S)[0]:
@@ -61,12 +61,12 @@ class ShopProcess:
         reason = self._log.read().decode(errors="replace").strip().rpartition("\n")[2]
         raise RaftcoordError(f"the measurement failed: {reason or 'its process was killed'}")
 
-    def ask(self, *call: object) -> Any:
+    def call(self, *call: object) -> Any:
         self.send(*call)
-        return self.answer()
+        return self.receive()
 
 
-class Site:
+class ShopDatabase:
     """A temporary database with the shop's tables and fsync enabled. ``stack`` removes it.
 
     ``delay_ms`` is added to each round trip from a shop process. ``round_trip_ms`` is the measured round-trip time, or
@@ -124,11 +124,11 @@ class Site:
                 process.kill()
 
 
-def on_sites(
+def run_on_databases(
     benchmark: str,
     names: Sequence[str],
     delay_ms: float,
-    measure: Callable[[Site], Iterable[_T]],
+    measure: Callable[[ShopDatabase], Iterable[_T]],
     on_result: Callable[[_T], None],
 ) -> BenchReport:
     """Run ``measure`` on each named database. One node suffices, because single-database commits bypass it."""
@@ -140,10 +140,10 @@ def on_sites(
         results = []
         for name in names:
             with ExitStack() as stack:
-                for result in measure(Site(stack, name, cluster, stop, delay_ms)):
+                for result in measure(ShopDatabase(stack, name, cluster, stop, delay_ms)):
                     results.append(result)
                     on_result(result)
         return BenchReport(benchmark, 1, results)
 
     plan = ClusterPlan(1, seed=1, clients=0)
-    return measured_on(plan, lambda cluster: in_thread(lambda stop: measure_all(cluster, stop)))
+    return run_benchmark(plan, lambda cluster: in_thread(lambda stop: measure_all(cluster, stop)))

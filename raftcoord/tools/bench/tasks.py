@@ -10,13 +10,13 @@ from typing import Final
 
 from raftcoord.errors import ConfigError
 from raftcoord.tools.bench.measurement import BenchOptions, BenchReport
-from raftcoord.tools.bench.shops import ShopProcess, Site, on_sites
+from raftcoord.tools.bench.shops import ShopDatabase, ShopProcess, run_on_databases
 from raftcoord.tools.bench.transfer_process import COORDINATED, PLAIN
 from raftcoord.tools.drills.client_history import percentile
 
 BACKLOG_MIN: Final = 100
 BACKLOG_MAX: Final = 1_000_000
-_PAUSE_S: Final = 0.08
+_COMMIT_INTERVAL_S: Final = 0.08
 """Average interval between commits in the task latency measurement."""
 
 
@@ -50,7 +50,7 @@ class TaskRates:
     """Client-side latency of ``SELECT 1``, measured before the load starts."""
 
 
-def tasks(
+def bench_tasks(
     options: BenchOptions,
     databases: Sequence[str],
     backlogs: Sequence[int] = (20_000, 200_000),
@@ -61,36 +61,40 @@ def tasks(
     if not all(BACKLOG_MIN <= backlog <= BACKLOG_MAX for backlog in backlogs):
         raise ConfigError(f"--backlog must be from {BACKLOG_MIN} to {BACKLOG_MAX}")
 
-    def measure(site: Site) -> Iterator[TaskRates]:
+    def measure(site: ShopDatabase) -> Iterator[TaskRates]:
         with site.process(COORDINATED) as producer:
             with site.process(COORDINATED) as worker:
-                worker.ask("start_worker")
-                same, other = (_latency(site, each, worker, options.seconds) for each in (worker, producer))
+                worker.call("start_worker")
+                same, other = (
+                    _measure_start_latency(site, each, worker, options.seconds) for each in (worker, producer)
+                )
             for backlog in sorted(backlogs):
                 turns: dict[str, list[tuple[float, int | None]]] = {PLAIN: [], COORDINATED: []}
                 for pair in range(pairs):
                     for kind in reversed(turns) if pair % 2 else turns:
                         with site.process(kind) as worker:
-                            (worker if kind == PLAIN else producer).ask("fill", backlog)
-                            turns[kind].append(worker.ask("drain", backlog, options.seconds))
+                            (worker if kind == PLAIN else producer).call("fill", backlog)
+                            turns[kind].append(worker.call("drain", backlog, options.seconds))
                 ours, plain = ([rate for rate, _ in turns[kind]] for kind in (COORDINATED, PLAIN))
                 ratios = [own / theirs for own, theirs in zip(ours, plain, strict=True)]
                 memory = max(size or 0 for _, size in turns[COORDINATED]) or None
                 rates = median(ours), median(plain), median(ratios), min(ratios), max(ratios)
                 yield TaskRates(site.name, backlog, *rates, memory, same, other, site.round_trip_ms)
 
-    return on_sites("tasks", databases, options.round_trip_ms, measure, on_result)
+    return run_on_databases("tasks", databases, options.round_trip_ms, measure, on_result)
 
 
-def _latency(site: Site, producer: ShopProcess, worker: ShopProcess, seconds: float) -> StartLatency:
+def _measure_start_latency(
+    site: ShopDatabase, producer: ShopProcess, worker: ShopProcess, seconds: float
+) -> StartLatency:
     """Measure task start latency. Commits are randomly spaced so that they do not synchronize with worker polls."""
-    first = worker.ask("started") + 1
-    producer.ask("schedule", "")  # warm up the connections
-    worker.ask("wait_for_tasks", first)
+    first = worker.call("started") + 1
+    producer.call("schedule", "")  # warm up the connections
+    worker.call("wait_for_tasks", first)
     commits = {}
-    for number in range(first, first + max(1, round(seconds / _PAUSE_S))):
-        site.pause(random.uniform(0.5, 1.5) * _PAUSE_S)
-        commits[str(number)] = producer.ask("schedule", str(number))
-    starts = worker.ask("wait_for_tasks", first + len(commits))
+    for number in range(first, first + max(1, round(seconds / _COMMIT_INTERVAL_S))):
+        site.pause(random.uniform(0.5, 1.5) * _COMMIT_INTERVAL_S)
+        commits[str(number)] = producer.call("schedule", str(number))
+    starts = worker.call("wait_for_tasks", first + len(commits))
     took_ms = [max(0.0, starts[name] - at) * 1000 for name, at in commits.items()]
     return StartLatency(percentile(took_ms, 50), percentile(took_ms, 95))

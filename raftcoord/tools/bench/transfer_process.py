@@ -39,16 +39,16 @@ async def _measure(worker: object, rng: random.Random, line: str) -> list[float]
     return took
 
 
-def _answer(measured: Iterable[list[float]]) -> None:
+def _print_latencies(measured: Iterable[list[float]]) -> None:
     sys.stdout.write(json.dumps([each for took in measured for each in took]) + "\n")
     sys.stdout.flush()
 
 
-async def _in_tasks(config: str, count: int, rng: random.Random, driver: Driver, urls: Sequence[str]) -> None:
+async def _serve_async(config: str, count: int, rng: random.Random, driver: Driver, urls: Sequence[str]) -> None:
     async with AsyncClient.from_config(config) as client:
         workers = [AsyncTransferrer(client, driver, [await driver.connect(url) for url in urls]) for _ in range(count)]
         while line := await asyncio.to_thread(sys.stdin.readline):
-            _answer(await asyncio.gather(*(_measure(each, rng, line) for each in workers)))
+            _print_latencies(await asyncio.gather(*(_measure(each, rng, line) for each in workers)))
 
 
 def main(config: str, count: str, seed: str, driver: str, *urls: str) -> None:
@@ -56,13 +56,13 @@ def main(config: str, count: str, seed: str, driver: str, *urls: str) -> None:
     drivers, rng = transferrers.drivers_for(driver, [url.partition(":")[0] for url in urls]), random.Random(seed)
     assert drivers is not None
     if drivers[0].asynchronous:
-        loops.run(_in_tasks(config, int(count), rng, drivers[0], urls))
+        loops.run(_serve_async(config, int(count), rng, drivers[0], urls))
         return
     kind = SessionTransferrer if driver == transferrers.SQLALCHEMY else Transferrer
     with Client.from_config(config) as client, ThreadPoolExecutor(int(count)) as pool:
         workers = [kind(client, drivers, urls) for _ in range(int(count))]
         for line in sys.stdin:
-            _answer(pool.map(run_now, [_measure(each, rng, line) for each in workers]))
+            _print_latencies(pool.map(run_now, [_measure(each, rng, line) for each in workers]))
 
 
 if __name__ == "__main__":

@@ -27,8 +27,8 @@ SQLALCHEMY: Final = "sqlalchemy"
 _TIMEOUT_S: Final = 60.0
 _UPDATE: Final = "UPDATE accounts SET cents = cents + %s WHERE bank = %s AND account = %s AND cents + %s >= 0"
 _INSERT: Final = "INSERT INTO payments (order_id, txid, bank, account, cents) VALUES (%s, %s, %s, %s, %s)"
-_NUMBERED: Final = {sql: sql % tuple(f"${n + 1}" for n in range(sql.count("%s"))) for sql in (_UPDATE, _INSERT)}
-_WITH_OWN_TPC: Final = ("psycopg2", "pg8000")
+_ASYNCPG_SQL: Final = {sql: sql % tuple(f"${n + 1}" for n in range(sql.count("%s"))) for sql in (_UPDATE, _INSERT)}
+_DRIVERS_WITH_TPC_API: Final = ("psycopg2", "pg8000")
 """These drivers use their tpc_* methods in a plain transfer."""
 
 
@@ -62,18 +62,18 @@ class Transfer(NamedTuple):
         )
 
 
-def _by_hand(driver: Driver) -> NativeTpcSql:
+def _native_tpc_sql(driver: Driver) -> NativeTpcSql:
     by_hand = registry.named(driver.kind).statements.by_hand
     assert by_hand is not None
     return by_hand
 
 
-class _Side:
+class _BranchConnection:
     """Runs one branch of a transfer on a synchronous connection."""
 
     def __init__(self, branch: str, driver: Driver, url: str) -> None:
         self.branch, self.connection = branch, driver.connect(url)
-        self._sql, self._has_tpc = _by_hand(driver), driver.name in _WITH_OWN_TPC
+        self._sql, self._has_tpc = _native_tpc_sql(driver), driver.name in _DRIVERS_WITH_TPC_API
         self._execute = partial(self.connection.cursor().execute, **self._sql.options)
 
     def pay(self, transfer: Transfer) -> None:
@@ -111,7 +111,7 @@ class Transferrer:
 
     def __init__(self, client: Client, drivers: Sequence[Driver], urls: Sequence[str]) -> None:
         self._client = client
-        self._sides = [_Side(*each) for each in zip(BRANCHES, drivers, urls, strict=True)]
+        self._sides = [_BranchConnection(*each) for each in zip(BRANCHES, drivers, urls, strict=True)]
 
     async def plain(self, transfer: Transfer) -> None:
         for side in self._sides:
@@ -162,13 +162,13 @@ class AsyncTransferrer:
     """Runs transfers through two connections from the same asynchronous driver."""
 
     def __init__(self, client: AsyncClient, driver: Driver, connections: Sequence[Any]) -> None:
-        self._client, self._sql = client, _by_hand(driver)
+        self._client, self._sql = client, _native_tpc_sql(driver)
         self._sides = list(zip(BRANCHES, connections, strict=True))
         self._is_asyncpg = driver.name == "asyncpg"
 
     async def _execute(self, connection: Any, sql: str, values: tuple[Any, ...] = ()) -> None:
         if self._is_asyncpg:
-            await connection.execute(_NUMBERED.get(sql, sql), *values)
+            await connection.execute(_ASYNCPG_SQL.get(sql, sql), *values)
             return
         async with connection.cursor() as cursor:
             await (cursor.execute(sql, values) if values else cursor.execute(sql, **self._sql.options))

@@ -24,7 +24,7 @@ _PROC: Final = Path("/proc")
 _CPU_CLOCK: Final = 2
 """Linux's CPUCLOCK_SCHED, which clock_getcpuclockid(3) combines with a PID to form a process-wide clock ID."""
 
-_LOOKS_MAX: Final = 10
+_READ_ATTEMPTS_MAX: Final = 10
 
 
 class CpuMeter:
@@ -39,12 +39,12 @@ class CpuMeter:
         self._forking = forking
 
     @classmethod
-    def of_cluster(cls, cluster: LocalCluster, leader: str, participants: Collection[int | None] = ()) -> Self:
+    def for_cluster(cls, cluster: LocalCluster, leader: str, participants: Collection[int | None] = ()) -> Self:
         """Create a meter for the leader, the followers, ``participants``, and this process as the client."""
-        return cls.of_clusters([(cluster, leader)], participants)
+        return cls.for_clusters([(cluster, leader)], participants)
 
     @classmethod
-    def of_clusters(
+    def for_clusters(
         cls, clusters: Iterable[tuple[LocalCluster, str]], participants: Collection[int | None] = ()
     ) -> Self:
         """Create a meter for several clusters, given as (cluster, leader name) pairs."""
@@ -59,17 +59,17 @@ class CpuMeter:
     def read(self) -> dict[str, float]:
         """Return the CPU seconds used so far by each role, or {} if any process cannot be measured."""
         try:
-            return {role: sum(self._used_s(role, pid) for pid in pids) for role, pids in self._pids.items()}
+            return {role: sum(self._cpu_time_s(role, pid) for pid in pids) for role, pids in self._pids.items()}
         except (OSError, LookupError):
             return {}
 
-    def _used_s(self, role: str, pid: int | None) -> float:
+    def _cpu_time_s(self, role: str, pid: int | None) -> float:
         if pid is None:
             raise LookupError(role)
-        return _family_s(pid) if role in self._forking else _own_s(pid)
+        return _process_tree_cpu_s(pid) if role in self._forking else _process_cpu_s(pid)
 
 
-def used_between(before: Mapping[str, float], after: Mapping[str, float]) -> dict[str, float]:
+def cpu_time_between(before: Mapping[str, float], after: Mapping[str, float]) -> dict[str, float]:
     """Return the CPU seconds used by each role between two readings, or {} if either reading is empty."""
     return {role: after[role] - before[role] for role in after} if before and after else {}
 
@@ -100,38 +100,38 @@ def resident_bytes(pid: int | None) -> int | None:
 
 def disk_bytes(directory: Path) -> int:
     """Return the disk space used by the files in ``directory``, tolerating concurrent deletions."""
-    return sum(_sizes(directory.iterdir()))
+    return sum(_file_sizes(directory.iterdir()))
 
 
-def _sizes(paths: Iterable[Path]) -> Iterable[int]:
+def _file_sizes(paths: Iterable[Path]) -> Iterable[int]:
     for path in paths:
         with contextlib.suppress(FileNotFoundError):
             yield path.stat().st_blocks * 512  # the unit of st_blocks on every file system
 
 
-def _own_s(pid: int) -> float:
+def _process_cpu_s(pid: int) -> float:
     """Return a process's CPU time. Raises OSError if it has exited or the platform is unsupported."""
     if not (_PROC / "self" / "stat").exists():
         raise ProcessLookupError(pid)
     return time.clock_gettime(~pid << 3 | _CPU_CLOCK)
 
 
-def _family_s(pid: int) -> float:
+def _process_tree_cpu_s(pid: int) -> float:
     """Return the CPU time of a process and its children, including children that have exited.
 
     An exiting child's time moves to its parent, so it could be missed or counted twice. The reading is retried if a
     child exits during it.
     """
-    for _ in range(_LOOKS_MAX):
-        ended_s = _ended_children_s(pid)
+    for _ in range(_READ_ATTEMPTS_MAX):
+        ended_s = _reaped_children_cpu_s(pid)
         with contextlib.suppress(OSError):
-            living_s = sum(map(_own_s, (pid, *children_of(pid))))
-            if _ended_children_s(pid) == ended_s:
+            living_s = sum(map(_process_cpu_s, (pid, *children_of(pid))))
+            if _reaped_children_cpu_s(pid) == ended_s:
                 return living_s + ended_s
     raise LookupError(pid)
 
 
-def _ended_children_s(pid: int) -> float:
+def _reaped_children_cpu_s(pid: int) -> float:
     """Return the CPU time of reaped children (cutime + cstime in proc_pid_stat(5)), at 10 ms resolution."""
     fields = (_PROC / str(pid) / "stat").read_text(encoding="utf-8", errors="replace").rpartition(")")[2].split()
     return (int(fields[13]) + int(fields[14])) / os.sysconf("SC_CLK_TCK")

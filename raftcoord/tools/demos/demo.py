@@ -26,29 +26,36 @@ from raftcoord.tools.drills.faults.databases import (
     ORDERS,
     PayingProgram,
     PayingPrograms,
+    describe_missing_databases,
     kill_in_mid_commit,
     kill_resolver_in_mid_commit,
     kill_server,
-    lack_of_databases,
-    two_databases,
+    plan_two_databases,
 )
 from raftcoord.tools.drills.faults.nodes import kill, kill_leader
 from raftcoord.tools.drills.faults.record import Act
-from raftcoord.tools.drills.orders import HOME_BANK, ORDERS_MAX, Generated, Order, opening_for, text_of
+from raftcoord.tools.drills.orders import (
+    HOME_BANK,
+    ORDERS_MAX,
+    Order,
+    OrderGenerator,
+    format_cents,
+    opening_balances_for,
+)
 from raftcoord.tools.drills.report import DrillReport, OnEvent
 from raftcoord.tools.drills.trial import Trial, run_trial
 
 NODES_ALLOWED: Final = (1, 3, 5, 7)
-COUNT: Final = 1_500
+DEFAULT_ORDER_COUNT: Final = 1_500
 IN_FLIGHT: Final = 64
-GIVE_UP_S: Final = 60.0
+ORDER_TIMEOUT_S: Final = 60.0
 """How long to keep retrying an order. It outlasts the leader and bank outages."""
 
-STRIKE_AT: Final = 0.4
+FAULT_AT_FRACTION: Final = 0.4
 """Progress through each half of the orders at which a fault occurs: first a leader kill, then a bank kill."""
 
-_LEADER_HOLD_S: Final = 2.0
-_BANK_HOLD_S: Final = 0.5
+_LEADER_DOWNTIME_S: Final = 2.0
+_BANK_DOWNTIME_S: Final = 0.5
 _BANKS: Final = 4
 _OTHER_PROCESSES: Final = 2
 
@@ -90,8 +97,8 @@ def run_demo(options: DemoOptions, on_event: OnEvent = lambda event: None) -> Dr
 
     Raises ConfigError for a file of orders that cannot be read. All processes are stopped, even on KeyboardInterrupt.
     """
-    orders = orders_for(options, COUNT)
-    opening = opening_for(orders)
+    orders = load_orders(options, DEFAULT_ORDER_COUNT)
+    opening = opening_balances_for(orders)
     processes = spread_banks(opening, _OTHER_PROCESSES)
     plan = ClusterPlan(options.nodes, options.seed, opening, processes, prefer=LEADER, tls=options.tls)
     in_flight = options.in_flight or IN_FLIGHT
@@ -101,18 +108,18 @@ def run_demo(options: DemoOptions, on_event: OnEvent = lambda event: None) -> Dr
             "start", f"{options.nodes} nodes, {len(opening)} banks, {len(orders)} orders, {in_flight} at a time"
         )
         half = len(orders) // 2
-        async with trial.showing_progress():
-            unpaid = await _pay(trial, orders[:half], in_flight, kill_leader, _LEADER_HOLD_S)
+        async with trial.report_progress():
+            unpaid = await _pay(trial, orders[:half], in_flight, kill_leader, _LEADER_DOWNTIME_S)
             kill_home_bank = partial(kill, name=HOME_BANK)
-            unpaid += await _pay(trial, orders[half:], in_flight, kill_home_bank, _BANK_HOLD_S)
+            unpaid += await _pay(trial, orders[half:], in_flight, kill_home_bank, _BANK_DOWNTIME_S)
 
-        def did(figures: Mapping[str, int | float]) -> Sequence[str]:
+        def summarize(figures: Mapping[str, int | float]) -> Sequence[str]:
             return (
                 f"started {options.nodes} nodes and {len(opening)} banks, and opened {figures['accounts']:,} accounts",
-                *faults_of(trial),
-                paid(figures),
+                *describe_faults(trial),
+                describe_payments(figures),
                 f"the longest pause without a commit was {figures['longest_pause_s']:.2f} s",
-                audited(options, figures),
+                describe_audit(options, figures),
             )
 
         next_steps = (
@@ -120,46 +127,46 @@ def run_demo(options: DemoOptions, on_event: OnEvent = lambda event: None) -> Dr
             "raftcoord drill run kill-all",
             "raftcoord up -d; raftcoord status",
         )
-        return await finished(trial, "demo", orders, unpaid, options, did, next_steps)
+        return await finish_demo(trial, "demo", orders, unpaid, options, summarize, next_steps)
 
     return run_trial(plan, on_event, demo)
 
 
-def orders_for(options: DemoOptions, count: int) -> tuple[Order, ...]:
+def load_orders(options: DemoOptions, count: int) -> tuple[Order, ...]:
     """Load the order file or generate orders. Raises ConfigError for an invalid file."""
     if options.orders is not None:
         return order_files.load(options.orders)
-    return tuple(islice(Generated(options.seed, banks=_BANKS).orders(), options.count or count))
+    return tuple(islice(OrderGenerator(options.seed, banks=_BANKS).orders(), options.count or count))
 
 
 async def _pay(trial: Trial, orders: Sequence[Order], in_flight: int, act: Act, hold_s: float) -> list[Order]:
     """Pay ``orders`` while injecting one fault, and return the orders that remain unpaid."""
     load = trial.load
-    strike_at = load.paid + STRIKE_AT * len(orders)
+    strike_at = load.paid + FAULT_AT_FRACTION * len(orders)
     async with asyncio.TaskGroup() as group:
-        paying = group.create_task(load.pay_all(orders, in_flight, GIVE_UP_S))
+        paying = group.create_task(load.pay_all(orders, in_flight, ORDER_TIMEOUT_S))
         await wait_until(lambda: paying.done() or load.paid >= strike_at, math.inf)
-        await trial.strike(act, hold_s, until=lambda: load.exhausted)
+        await trial.run_fault(act, hold_s, until=lambda: load.exhausted)
     return paying.result()
 
 
-async def finished(
+async def finish_demo(
     trial: Trial,
     name: str,
     orders: Sequence[Order],
     unpaid: Sequence[Order],
     options: DemoOptions,
-    did: Callable[[Mapping[str, int | float]], Sequence[str]],
+    summarize: Callable[[Mapping[str, int | float]], Sequence[str]],
     next_steps: Sequence[str],
 ) -> DrillReport:
     """Audit the demo after the last payment and build its report.
 
-    ``did`` returns the summary lines, and is called only if there are no violations.
+    ``summarize`` returns the summary lines, and is called only if there are no violations.
     """
     paid_in_s = trial.now_s()
     if unpaid:
         what = f"{len(unpaid)} orders were not paid in {paid_in_s:.0f} s, the first is order {unpaid[0].order_id}"
-        trial.violated("unpaid", what)
+        trial.add_violation("unpaid", what)
     report = await trial.finish(name, keep=options.keep)
     figures = {
         "orders": len(orders),
@@ -170,24 +177,24 @@ async def finished(
     }
     if trial.cluster.locks_held_s:
         figures["locks_held_s_max"] = max(trial.cluster.locks_held_s)
-    more = {"did": list(did(figures)) if report.held else [], "next_steps": list(next_steps)}
+    more = {"did": list(summarize(figures)) if report.held else [], "next_steps": list(next_steps)}
     return replace(report, figures=figures, more=more)
 
 
-def faults_of(trial: Trial) -> list[str]:
+def describe_faults(trial: Trial) -> list[str]:
     """Return a line that describes each injected fault."""
     return [f"{fault.at_s:.1f} s: {fault.what}; {fault.healed}" for fault in trial.faults]
 
 
-def audited(options: DemoOptions, figures: Mapping[str, int | float]) -> str:
+def describe_audit(options: DemoOptions, figures: Mapping[str, int | float]) -> str:
     """Describe the checks that the audit performed."""
     return (
         f"asked each of the {options.nodes} nodes for every outcome, compared both banks of every order with it, and "
-        f"counted the money: {text_of(int(figures.get('opening_cents', 0)))} before and after"
+        f"counted the money: {format_cents(int(figures.get('opening_cents', 0)))} before and after"
     )
 
 
-def paid(figures: Mapping[str, int | float]) -> str:
+def describe_payments(figures: Mapping[str, int | float]) -> str:
     """Describe the paid orders and the number of retries."""
     check(figures["committed"] == figures["orders_paid"], "each order is paid by one committed transaction")
     again = int(figures["transactions"] - figures["orders_paid"])
@@ -195,7 +202,7 @@ def paid(figures: Mapping[str, int | float]) -> str:
     named = ", ".join(f"{figures[name]} {words}" for name, words in kinds.items() if figures[name])
     repeated = f"; failed attempts that were retried: {again} ({named})" if again else ""
     return (
-        f"paid {figures['orders_paid']:,} orders, {text_of(int(figures['moved_cents']))} in all, each exactly "
+        f"paid {figures['orders_paid']:,} orders, {format_cents(int(figures['moved_cents']))} in all, each exactly "
         f"once{repeated}"
     )
 
@@ -203,13 +210,13 @@ def paid(figures: Mapping[str, int | float]) -> str:
 # -- the demo on databases ---------------------------------------------------------------------------------------------
 
 
-DATABASE_COUNT: Final = 1_000
+DATABASE_ORDER_COUNT: Final = 1_000
 PROGRAMS: Final = 4
-SPAN_S: Final = 20.0
+LOAD_DURATION_S: Final = 20.0
 """Time over which the orders are spread, so that every fault occurs under load."""
 
 _CLIENTS: Final = 2
-_SAFETY_NET: Final = "`raftcoord demo` needs no database, and no driver"
+_FALLBACK_HINT: Final = "`raftcoord demo` needs no database, and no driver"
 _NEXT_STEPS: Final = (
     "raftcoord demo --databases --seed 2     # other orders, and the PostgreSQL server is killed",
     "raftcoord resource init --help          # your own databases",
@@ -217,22 +224,22 @@ _NEXT_STEPS: Final = (
 )
 
 
-def check_possible() -> None:
+def check_databases_installed() -> None:
     """Raise ConfigError with installation advice if a database server or driver is missing."""
-    if lack := lack_of_databases():
-        raise ConfigError(f"the database demo cannot run here: {lack}. {_SAFETY_NET}")
+    if lack := describe_missing_databases():
+        raise ConfigError(f"the database demo cannot run here: {lack}. {_FALLBACK_HINT}")
 
 
-def strikes(programs: Sequence[PayingProgram], seed: int) -> tuple[tuple[float, Act, float], ...]:
+def schedule_faults(programs: Sequence[PayingProgram], seed: int) -> tuple[tuple[float, Act, float], ...]:
     """Return the fault schedule as (fraction of orders paid, fault, duration in seconds) tuples.
 
     An odd ``seed`` kills MariaDB, an even one PostgreSQL.
     """
     return (
-        (0.08, kill_leader, _LEADER_HOLD_S),
+        (0.08, kill_leader, _LEADER_DOWNTIME_S),
         (0.3, partial(kill_in_mid_commit, programs[0]), 0.0),
-        (0.5, partial(kill_resolver_in_mid_commit, programs[1]), _BANK_HOLD_S),
-        (0.72, partial(kill_server, ("postgresql", "mariadb")[seed % 2]), _BANK_HOLD_S),
+        (0.5, partial(kill_resolver_in_mid_commit, programs[1]), _BANK_DOWNTIME_S),
+        (0.72, partial(kill_server, ("postgresql", "mariadb")[seed % 2]), _BANK_DOWNTIME_S),
     )
 
 
@@ -242,10 +249,10 @@ def run_databases_demo(options: DemoOptions, on_event: OnEvent = lambda event: N
     Raises ConfigError for a file of orders that cannot be read, or if a server or a driver is missing. All processes
     are stopped and their files removed, even on KeyboardInterrupt.
     """
-    orders = orders_for(options, DATABASE_COUNT)
-    check_possible()
-    opening = opening_for(orders)
-    databases = two_databases(opening)
+    orders = load_orders(options, DATABASE_ORDER_COUNT)
+    check_databases_installed()
+    opening = opening_balances_for(orders)
+    databases = plan_two_databases(opening)
     plan = ClusterPlan(options.nodes, options.seed, databases=databases, clients=_CLIENTS, tls=options.tls)
     nodes, count = options.nodes, options.in_flight or PROGRAMS
 
@@ -255,29 +262,31 @@ def run_databases_demo(options: DemoOptions, on_event: OnEvent = lambda event: N
             f"{nodes} nodes, a resolver, PostgreSQL with the home bank, MariaDB with {len(opening) - 1} others; "
             f"{count} programs pay {len(orders)} orders",
         )
-        rate_per_s = len(orders) / SPAN_S
+        rate_per_s = len(orders) / LOAD_DURATION_S
         programs = PayingPrograms(trial.cluster, trial.load, orders, count, (LEDGER, ORDERS), rate_per_s=rate_per_s)
-        async with programs.at_work(), trial.showing_progress():
-            for share, act, hold_s in strikes(programs.all, options.seed):
-                await programs.have_paid(share * len(orders), GIVE_UP_S)
-                await trial.strike(act, hold_s)
-            await programs.have_paid(len(orders), GIVE_UP_S)
-            for failed in programs.failed():
-                trial.violated("program fell", failed)
+        async with programs.running(), trial.report_progress():
+            for share, act, hold_s in schedule_faults(programs.all, options.seed):
+                await programs.wait_until_paid(share * len(orders), ORDER_TIMEOUT_S)
+                await trial.run_fault(act, hold_s)
+            await programs.wait_until_paid(len(orders), ORDER_TIMEOUT_S)
+            for failed in programs.failures():
+                trial.add_violation("program fell", failed)
 
-        def did(figures: Mapping[str, int | float]) -> Sequence[str]:
+        def summarize(figures: Mapping[str, int | float]) -> Sequence[str]:
             return (
                 f"started {nodes} nodes, a resolver, a PostgreSQL and a MariaDB in temporary directories, and opened "
                 f"{figures['accounts']:,} accounts",
-                f"{count} programs {paid(figures)}",
-                *faults_of(trial),
+                f"{count} programs {describe_payments(figures)}",
+                *describe_faults(trial),
                 f"the longest pause without a commit was {figures['longest_pause_s']:.2f} s; the longest time that a "
                 "lock was held after the process that could free it was running again was "
                 f"{max(trial.cluster.locks_held_s, default=math.nan):.2f} s",
-                f"{audited(options, figures)}; nothing is prepared in either database",
+                f"{describe_audit(options, figures)}; nothing is prepared in either database",
             )
 
-        report = await finished(trial, "demo --databases", orders, programs.unpaid(), options, did, _NEXT_STEPS)
-        return report.adding({"programs": count})
+        report = await finish_demo(
+            trial, "demo --databases", orders, programs.unpaid_orders(), options, summarize, _NEXT_STEPS
+        )
+        return report.with_figures({"programs": count})
 
     return run_trial(plan, on_event, demo)

@@ -19,19 +19,19 @@ from raftcoord.client.transport.leader import LEADER
 from raftcoord.errors import ConfigError, LocalProtocolError
 from raftcoord.node.http.cluster import ClusterNodes, nodes_of
 from raftcoord.tls.keyring import keyring_for
-from raftcoord.tools.demos.demo import DemoOptions, audited, faults_of
+from raftcoord.tools.demos.demo import DemoOptions, describe_audit, describe_faults
 from raftcoord.tools.drills.cluster import ClusterPlan, DrillCluster, spread_banks
 from raftcoord.tools.drills.faults.nodes import kill, pause
 from raftcoord.tools.drills.faults.record import FaultStep, FaultSteps
-from raftcoord.tools.drills.orders import ORDERS_MAX, Generated
+from raftcoord.tools.drills.orders import ORDERS_MAX, OrderGenerator
 from raftcoord.tools.drills.report import DrillReport, OnEvent
 from raftcoord.tools.drills.trial import ActiveFault, Trial, run_trial
 
 RATE_PER_S: Final = 20.0
 IN_FLIGHT_MAX: Final = 64
 _BANKS: Final = 2
-_ACCOUNTS: Final = 200
-_EMPTY_EVERY: Final = 20
+_ACCOUNTS_PER_BANK: Final = 200
+_EMPTY_ACCOUNT_INTERVAL: Final = 20
 """Some orders are refused, so that the dashboard also shows aborts."""
 
 _CLIENTS: Final = 2
@@ -47,18 +47,22 @@ class InteractiveDemo(NamedTuple):
 OnReady = Callable[[InteractiveDemo], None]
 
 
-def hold_demo(options: DemoOptions, on_ready: OnReady, on_event: OnEvent = lambda event: None) -> DrillReport:
+def run_interactive_demo(
+    options: DemoOptions, on_ready: OnReady, on_event: OnEvent = lambda event: None
+) -> DrillReport:
     """Run the interactive demo until Ctrl-C, calling ``on_ready`` once the dashboard is up.
 
     Only the nodes, seed, keep and tls options apply. Raises ConfigError if the dashboard's dependencies are missing.
     """
     try:
-        from raftcoord.tools.demos.interactive_page import served
+        from raftcoord.tools.demos.interactive_page import serve_dashboard
     except ImportError as error:
         raise ConfigError(
             f"the dashboard needs {error.name}; run: pip install starlette uvicorn prometheus-client"
         ) from None
-    orders = Generated(options.seed, banks=_BANKS, accounts=_ACCOUNTS, empty_every=_EMPTY_EVERY)
+    orders = OrderGenerator(
+        options.seed, banks=_BANKS, accounts=_ACCOUNTS_PER_BANK, empty_every=_EMPTY_ACCOUNT_INTERVAL
+    )
     opening = orders.opening()
     plan = ClusterPlan(
         options.nodes,
@@ -74,20 +78,22 @@ def hold_demo(options: DemoOptions, on_ready: OnReady, on_event: OnEvent = lambd
     async def hold(trial: Trial) -> DrillReport:
         load, controls, config = trial.load, Controls(trial), trial.cluster.config
         nodes = nodes_of(config, keyring_for(config.tls))
-        serve: Callable[[ClusterNodes, Controls], AbstractAsyncContextManager[str]] = served
+        serve: Callable[[ClusterNodes, Controls], AbstractAsyncContextManager[str]] = serve_dashboard
         with trial.interruptible():
-            async with asyncio.TaskGroup() as group, serve(nodes, controls) as address, trial.showing_progress():
-                paying = group.create_task(load.at_rate(islice(orders.orders(), ORDERS_MAX), RATE_PER_S, IN_FLIGHT_MAX))
+            async with asyncio.TaskGroup() as group, serve(nodes, controls) as address, trial.report_progress():
+                paying = group.create_task(
+                    load.run_at_rate(islice(orders.orders(), ORDERS_MAX), RATE_PER_S, IN_FLIGHT_MAX)
+                )
                 on_ready(InteractiveDemo(address, str(trial.cluster.config_path)))
-                await trial.rest(math.inf)
+                await trial.sleep(math.inf)
                 load.stop()
                 await controls.repair()
                 await paying
             report = await trial.finish("demo --hold", keep=options.keep)
         did = [
             f"kept {options.nodes} nodes and {len(trial.cluster.participants)} banks at work for {trial.now_s():.0f} s",
-            *faults_of(trial),
-            audited(options, report.figures),
+            *describe_faults(trial),
+            describe_audit(options, report.figures),
         ]
         more = {"did": did if report.held else [], "next_steps": ["raftcoord init --http; raftcoord up -d"]}
         return replace(report, interrupted=False, more=more)  # Ctrl-C is the normal way to end this demo
@@ -109,11 +115,11 @@ class Controls:
         """Active faults, keyed by process name and then by action."""
         self._lock = asyncio.Lock()
 
-    def offers(self) -> dict[str, list[str]]:
+    def available_actions(self) -> dict[str, list[str]]:
         """Return the currently available actions, keyed by node or bank name."""
-        return {name: list(self._offered(name)) for name in self._broken}
+        return {name: list(self._actions_for(name)) for name in self._broken}
 
-    def _offered(self, name: str) -> Iterator[str]:
+    def _actions_for(self, name: str) -> Iterator[str]:
         broken, is_node = self._broken[name], name in self._cluster.nodes
         if "kill" in broken:
             yield "restart"
@@ -129,7 +135,7 @@ class Controls:
     async def act(self, what: str, name: str) -> None:
         """Run an action. Raises LocalProtocolError if it is not currently available."""
         async with self._lock:
-            offers = self.offers()
+            offers = self.available_actions()
             if what not in offers.get(name, ()):
                 offered = "; ".join(f"{each}: {', '.join(acts)}" for each, acts in offers.items())
                 raise LocalProtocolError(
@@ -157,7 +163,7 @@ class Controls:
 
     async def _cut_off(self, cluster: DrillCluster, name: str) -> FaultSteps:
         """Isolate a node. On healing, links to other isolated nodes stay cut."""
-        cluster.network.divide([name], [other for other in cluster.nodes if other != name])
+        cluster.network.partition([name], [other for other in cluster.nodes if other != name])
         yield FaultStep(f"{name} cut off from the other nodes")
         for pair, line in cluster.network.lines.items():
             if name in pair and not any("cut off" in self._broken[each] for each in pair):

@@ -36,8 +36,10 @@ class ActionRequest(NamedTuple):
 
 
 ACT: Final = Operation("act", ActionRequest, answers.RECORD, {Role.OPERATOR: "act"}, repeatable=False)
-_PASSED_ON: Final = (operations.DAMAGES, operations.ACKNOWLEDGE, operations.PARTICIPANTS)
-_SERVED: Final[Mapping[str, Operation[Any, Any]]] = {each.name: each for each in (*QUESTIONS, *_PASSED_ON, ACT)}
+_FORWARDED_OPERATIONS: Final = (operations.DAMAGES, operations.ACKNOWLEDGE, operations.PARTICIPANTS)
+_OPERATIONS_BY_NAME: Final[Mapping[str, Operation[Any, Any]]] = {
+    each.name: each for each in (*QUESTIONS, *_FORWARDED_OPERATIONS, ACT)
+}
 
 
 class _DashboardHandler:
@@ -57,8 +59,8 @@ class _DashboardHandler:
         finally:
             await self._cluster.close()
 
-    async def operate(self, request: Request) -> JSONResponse:
-        operation, given = await arguments_in(request, _SERVED)
+    async def handle_request(self, request: Request) -> JSONResponse:
+        operation, given = await arguments_in(request, _OPERATIONS_BY_NAME)
         asked = request_of(operation, given)
         if operation is ACT:
             acting = asyncio.run_coroutine_threadsafe(self._controls.act(*asked), self._loop)
@@ -70,15 +72,15 @@ class _DashboardHandler:
             is_bare = asked == tuple(operation.request._field_defaults.values())
             answer = await self._cluster.client.ask(operation, *(() if is_bare else asked))
         if operation is CLUSTER:
-            answer["acts"] = self._controls.offers()
+            answer["acts"] = self._controls.available_actions()
         return JSONResponse(of_answer(operation, asked, answer))
 
 
 @contextlib.asynccontextmanager
-async def served(nodes: ClusterNodes, controls: Controls) -> AsyncIterator[str]:
+async def serve_dashboard(nodes: ClusterNodes, controls: Controls) -> AsyncIterator[str]:
     """Serve the dashboard for the duration of the block, and yield its URL."""
     handler = _DashboardHandler(nodes, controls, asyncio.get_running_loop())
-    routes = [*dashboard.routes(), Route("/v1/{name}", handler.operate, methods=["GET", "POST"])]
+    routes = [*dashboard.routes(), Route("/v1/{name}", handler.handle_request, methods=["GET", "POST"])]
     app = Starlette(routes=routes, exception_handlers=ERRORS, lifespan=handler.open)
     server = bounded_server(app, lifespan="auto")
     with socket.create_server(("127.0.0.1", 0)) as listening:

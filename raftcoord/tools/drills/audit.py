@@ -26,12 +26,12 @@ from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
 from raftcoord.api.explain import Why
-from raftcoord.tools.drills.client_history import Told, operations
-from raftcoord.tools.drills.orders import HOME_BANK, Opening, Order, text_of
+from raftcoord.tools.drills.client_history import Told, to_recorded_calls
+from raftcoord.tools.drills.orders import HOME_BANK, OpeningBalances, Order, format_cents
 from raftcoord.tools.history.checker import judge
 from raftcoord.types import State, TxId
 
-SHOWN_MAX: Final = 100
+VIOLATIONS_SHOWN_MAX: Final = 100
 """Maximum number of violations listed in a report. A lost ledger causes one per transaction."""
 
 
@@ -81,8 +81,8 @@ class AuditViolation(NamedTuple):
     why: Why | None = None
 
     def to_json(self) -> dict[str, Any]:
-        said = {"kind": self.kind, "txid": str(self.txid) if self.txid else None, "what": self.what}
-        return said if self.why is None else {**said, "why": self.why.to_json()}
+        fields = {"kind": self.kind, "txid": str(self.txid) if self.txid else None, "what": self.what}
+        return fields if self.why is None else {**fields, "why": self.why.to_json()}
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,11 +94,11 @@ class AuditResult:
     figures: Mapping[str, int | float]
 
     def to_json(self) -> dict[str, Any]:
-        """Return a JSON object with the violation count and the first SHOWN_MAX violations."""
+        """Return a JSON object with the violation count and the first VIOLATIONS_SHOWN_MAX violations."""
         return {
             "held": self.held,
             "violation_count": len(self.violations),
-            "violations": [violation.to_json() for violation in self.violations[:SHOWN_MAX]],
+            "violations": [violation.to_json() for violation in self.violations[:VIOLATIONS_SHOWN_MAX]],
             "figures": dict(self.figures),
         }
 
@@ -107,7 +107,7 @@ def audit(
     attempts: Mapping[TxId, Order],
     told: Iterable[Told],
     ledgers: Mapping[str, Mapping[TxId, LedgerRow]],
-    opening: Opening,
+    opening: OpeningBalances,
     books: Mapping[str, Books],
 ) -> AuditResult:
     """Check all audit rules.
@@ -119,43 +119,43 @@ def audit(
         opening: The balances before the trial.
         books: The state of each bank after the trial.
     """
-    case = _Case(attempts, list(told), ledgers, opening, books)
-    case.settle_outcomes()
+    case = _Auditor(attempts, list(told), ledgers, opening, books)
+    case.collect_outcomes()
     violations = (
-        *case.nodes(),
-        *case.history(),
-        *case.clients(),
-        *case.banks(),
-        *case.unsubmitted(),
-        *case.payments(),
-        *case.paid_twice(),
-        *case.accounts(),
-        *case.sums(),
-        *case.entries(),
+        *case.check_nodes(),
+        *case.check_history(),
+        *case.check_responses(),
+        *case.check_banks(),
+        *case.check_unsubmitted(),
+        *case.check_payments(),
+        *case.check_double_payments(),
+        *case.check_balances(),
+        *case.check_total_balance(),
+        *case.check_log_positions(),
     )
     return AuditResult(not violations, violations, case.figures())
 
 
 @dataclass(slots=True)
-class _Case:
+class _Auditor:
     """Holds the evidence of a trial and checks it against the rules in the module docstring."""
 
     attempts: Mapping[TxId, Order]
     told: list[Told]
     ledgers: Mapping[str, Mapping[TxId, LedgerRow]]
-    opening: Opening
+    opening: OpeningBalances
     books: Mapping[str, Books]
     outcome: dict[TxId, State | None] = field(default_factory=dict)
     unattempted: set[TxId] = field(default_factory=set)
 
-    def settle_outcomes(self) -> None:
+    def collect_outcomes(self) -> None:
         """Take each transaction's outcome from the first node that has one. ``check_nodes`` reports differences."""
         for txid in self.attempts:
             states = (rows.get(txid, UNDECIDED).state for rows in self.ledgers.values())
-            self.outcome[txid] = next((state for state in states if state in _FINAL), None)
+            self.outcome[txid] = next((state for state in states if state in _FINAL_STATES), None)
         self.unattempted = {told.txid for told in self.told if told.certainty == "not attempted"}
 
-    def nodes(self) -> Iterator[AuditViolation]:
+    def check_nodes(self) -> Iterator[AuditViolation]:
         """Check that every attempted transaction is complete and has the same outcome on all nodes."""
         for txid, outcome in self.outcome.items():
             if outcome is None:
@@ -168,10 +168,10 @@ class _Case:
                 continue
             rows = {node: rows.get(txid, UNDECIDED) for node, rows in self.ledgers.items()}
             if len({(row.state, row.term, row.index) for row in rows.values()}) > 1:
-                says = ", ".join(
+                details = ", ".join(
                     f"{node}: {row.state} at term {row.term} index {row.index}" for node, row in rows.items()
                 )
-                yield AuditViolation("nodes differ", txid, f"the nodes do not have the same decision ({says})")
+                yield AuditViolation("nodes differ", txid, f"the nodes do not have the same decision ({details})")
             for node, row in rows.items():
                 if row.outstanding:
                     left = ", ".join(row.outstanding)
@@ -179,16 +179,16 @@ class _Case:
                         "left open", txid, f"on node {node} the outcome is still outstanding at {left}"
                     )
 
-    def history(self) -> Iterator[AuditViolation]:
+    def check_history(self) -> Iterator[AuditViolation]:
         """Check that the client history is linearizable.
 
         The participants' resolve calls are not recorded. No drill runs long enough for decisions to be forgotten.
         """
-        found = judge(operations(self.attempts, self.told), unseen_resolves=True, horizon_ms=0)
+        found = judge(to_recorded_calls(self.attempts, self.told), unseen_resolves=True, horizon_ms=0)
         for violation in found.violations:
             yield AuditViolation(violation.kind, violation.txid, violation.what)
 
-    def clients(self) -> Iterator[AuditViolation]:
+    def check_responses(self) -> Iterator[AuditViolation]:
         """Check the clients' responses against the ledgers, reporting each node that lost or changed an outcome."""
         for told in self.told:
             txid, state = told.txid, told.state
@@ -201,12 +201,12 @@ class _Case:
             for node, rows in self.ledgers.items():
                 row = rows.get(txid, UNDECIDED)
                 if row.state is not state:
-                    kind = "changed" if row.state in _FINAL else "lost"
+                    kind = "changed" if row.state in _FINAL_STATES else "lost"
                     yield AuditViolation(
                         kind, txid, f"client {told.client} received {state}, but node {node} has {row.state}"
                     )
 
-    def entries(self) -> Iterator[AuditViolation]:
+    def check_log_positions(self) -> Iterator[AuditViolation]:
         """Check that each decision is still at the term and index reported to the client.
 
         Yields at most one violation per response. This check runs last because no money depends on it.
@@ -224,26 +224,26 @@ class _Case:
                     yield AuditViolation("moved", told.txid, what)
                     break
 
-    def banks(self) -> Iterator[AuditViolation]:
+    def check_banks(self) -> Iterator[AuditViolation]:
         """Check that both banks applied each commit, neither applied an abort, and no branch is still prepared."""
         for txid, outcome in self.outcome.items():
-            sides = {bank: self._finished(bank, txid) for bank in self.attempts[txid].banks}
-            says = ", ".join(
+            sides = {bank: self._outcome_at_bank(bank, txid) for bank in self.attempts[txid].banks}
+            details = ", ".join(
                 f"{bank}: {state if state is not None else 'never finished'}" for bank, state in sides.items()
             )
             applied = [bank for bank, state in sides.items() if state is State.COMMITTED]
             if outcome is State.COMMITTED and len(applied) < len(sides):
                 yield AuditViolation(
-                    "half done" if applied else "not done", txid, f"it is COMMITTED, but not at both banks ({says})"
+                    "half done" if applied else "not done", txid, f"it is COMMITTED, but not at both banks ({details})"
                 )
             if outcome is not State.COMMITTED and applied:
-                stands = outcome if outcome is not None else State.UNDECIDED
-                yield AuditViolation("done alone", txid, f"it is {stands}, but a bank has applied it ({says})")
+                ledger_state = outcome if outcome is not None else State.UNDECIDED
+                yield AuditViolation("done alone", txid, f"it is {ledger_state}, but a bank has applied it ({details})")
         for bank, book in self.books.items():
             for txid in book.prepared:
                 yield AuditViolation("left prepared", txid, f"it is still prepared at {bank}")
 
-    def unsubmitted(self) -> Iterator[AuditViolation]:
+    def check_unsubmitted(self) -> Iterator[AuditViolation]:
         """Check that banks applied only transactions that were submitted to them."""
         for bank, book in self.books.items():
             for txid, state in book.finished.items():
@@ -253,7 +253,7 @@ class _Case:
                         "stranger", txid, f"{bank} has applied it, but it was never submitted to that bank"
                     )
 
-    def payments(self) -> Iterator[AuditViolation]:
+    def check_payments(self) -> Iterator[AuditViolation]:
         """Check that each payment matches its order. Other checks find missing payments and those without an order."""
         for bank, book in self.books.items():
             written: dict[TxId, list[tuple[str, str, int]]] = defaultdict(list)
@@ -266,10 +266,10 @@ class _Case:
                         "not as ordered", txid, f"{bank} has recorded {rows}, but the order is {order}"
                     )
 
-    def paid_twice(self) -> Iterator[AuditViolation]:
+    def check_double_payments(self) -> Iterator[AuditViolation]:
         """Check that no order was committed twice."""
         paid: dict[int, TxId] = {}
-        for txid in self._committed():
+        for txid in self._committed_txids():
             other = paid.setdefault(self.attempts[txid].order_id, txid)
             if other is not txid:
                 order = self.attempts[txid]
@@ -277,7 +277,7 @@ class _Case:
                     "paid twice", txid, f"order {order.order_id} was committed by transaction {other} as well"
                 )
 
-    def accounts(self) -> Iterator[AuditViolation]:
+    def check_balances(self) -> Iterator[AuditViolation]:
         """Check that each balance equals the opening balance plus the committed orders."""
         moves: dict[tuple[str, str], int] = defaultdict(int)
         touched: dict[tuple[str, str], TxId] = {}
@@ -292,22 +292,24 @@ class _Case:
                 expected = cents + moves[bank, account]
                 held = balances.get(account)
                 if held != expected:
-                    holds = "is gone" if held is None else f"holds {text_of(held)}"
+                    holds = "is gone" if held is None else f"holds {format_cents(held)}"
                     what = (
                         f"account {account} of {bank} {holds}; with its committed orders it should hold "
-                        f"{text_of(expected)}"
+                        f"{format_cents(expected)}"
                     )
                     yield AuditViolation("balance", touched.get((bank, account)), what)
             for account in sorted(balances.keys() - accounts.keys()):
                 yield AuditViolation("balance", None, f"account {account} of {bank} was never opened, but exists")
 
-    def sums(self) -> Iterator[AuditViolation]:
+    def check_total_balance(self) -> Iterator[AuditViolation]:
         """Check that the total balance of all banks is unchanged."""
         before, after = self._opening_cents(), self._closing_cents()
         if before != after:
             word = "created" if after > before else "lost"
             yield AuditViolation(
-                "money", None, f"{text_of(abs(after - before))} was {word}: {text_of(before)} became {text_of(after)}"
+                "money",
+                None,
+                f"{format_cents(abs(after - before))} was {word}: {format_cents(before)} became {format_cents(after)}",
             )
 
     def figures(self) -> dict[str, int | float]:
@@ -317,7 +319,7 @@ class _Case:
         without = {txid for txid, state in self.outcome.items() if state is None}
         return {
             "transactions": len(self.attempts),
-            "committed": sum(1 for _ in self._committed()),
+            "committed": sum(1 for _ in self._committed_txids()),
             "aborted": sum(1 for state in self.outcome.values() if state is State.ABORTED),
             "never_attempted": len(without & self.unattempted),
             "undecided": len(without - self.unattempted),
@@ -327,16 +329,16 @@ class _Case:
             "nodes_asked": len(self.ledgers),
             "banks": len(self.books),
             "accounts": sum(len(accounts) for accounts in self.opening.values()),
-            "committed_orders_cents": sum(self.attempts[txid].cents for txid in self._committed()),
+            "committed_orders_cents": sum(self.attempts[txid].cents for txid in self._committed_txids()),
             "moved_cents": home_before - sum(self.books[HOME_BANK].balances.values()),
             "opening_cents": self._opening_cents(),
             "closing_cents": self._closing_cents(),
         }
 
-    def _committed(self) -> Iterator[TxId]:
+    def _committed_txids(self) -> Iterator[TxId]:
         return (txid for txid, state in self.outcome.items() if state is State.COMMITTED)
 
-    def _finished(self, bank: str, txid: TxId) -> State | None:
+    def _outcome_at_bank(self, bank: str, txid: TxId) -> State | None:
         return self.books[bank].finished.get(txid)
 
     def _opening_cents(self) -> int:
@@ -346,4 +348,4 @@ class _Case:
         return sum(sum(book.balances.values()) for book in self.books.values())
 
 
-_FINAL: Final = frozenset((State.COMMITTED, State.ABORTED))
+_FINAL_STATES: Final = frozenset((State.COMMITTED, State.ABORTED))

@@ -32,11 +32,11 @@ from raftcoord.processes import daemon
 from raftcoord.tls.keyring import keyring_for
 from raftcoord.tls.principals import Principal, Role
 from raftcoord.tools.drills.audit import Books
-from raftcoord.tools.drills.orders import Opening
+from raftcoord.tools.drills.orders import OpeningBalances
 from raftcoord.types import Branch, State, TxId
 
 
-def open_banks(directory: Path, opening: Opening) -> dict[Branch, Path]:
+def open_banks(directory: Path, opening: OpeningBalances) -> dict[Branch, Path]:
     """Create a database with the opening accounts for each bank, and return the paths."""
     paths = {bank: directory / f"{bank}.db" for bank in opening}
     for bank, path in paths.items():
@@ -62,7 +62,7 @@ def read_books(path: Path) -> Books:
     return Books(balances, finished, prepared)
 
 
-def prepared_in(paths: Mapping[Branch, Path]) -> list[TxId]:
+def list_prepared_txids(paths: Mapping[Branch, Path]) -> list[TxId]:
     """Return the txids of all prepared branches in the given databases."""
     found = []
     for path in paths.values():

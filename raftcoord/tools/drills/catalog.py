@@ -14,12 +14,12 @@ from raftcoord.client.transport.leader import LEADER
 from raftcoord.errors import ConfigError, did_you_mean
 from raftcoord.tools.drills import crash_matrix, shop, transfers, under_load
 from raftcoord.tools.drills.drill import Drill
-from raftcoord.tools.drills.faults.databases import lack_of_databases
-from raftcoord.tools.drills.faults.table import KILLS_AT_POINTS
+from raftcoord.tools.drills.faults.databases import describe_missing_databases
+from raftcoord.tools.drills.faults.table import CRASH_POINT_FAULTS
 from raftcoord.tools.drills.options import DrillOptions
 from raftcoord.tools.drills.report import DrillReport, OnEvent, RunDetails
 
-_ALL: Final = (
+_BUILT_IN_DRILLS: Final = (
     Drill(
         "kill-leader",
         "kill -9 of the leader, which all clients follow",
@@ -100,10 +100,10 @@ _ALL: Final = (
         "kill-at-points",
         "kill -9 of the node that coordinates a transaction, at each point of the protocol",
         "A transaction has one outcome, even if the node that runs it crashes at any step.",
-        KILLS_AT_POINTS,
+        CRASH_POINT_FAULTS,
         rest_s=(0.2, 0.6),
         hold_s=(0.3, 0.8),
-        rounds=2 * len(KILLS_AT_POINTS),
+        rounds=2 * len(CRASH_POINT_FAULTS),
     ),
     Drill(
         "kill-majority",
@@ -244,39 +244,39 @@ _ALL: Final = (
         "orders with keys, steps and tasks; kill -9 of programs, workers, nodes and the resolver",
         "Every order has one charge and one mail, and every other charge is refunded, although processes are killed.",
         run=partial(shop.run, shop.NAME),
-        takes=shop.TAKES,
+        takes=shop.SUPPORTED_OPTIONS,
     ),
     Drill(
-        shop.WITH_SERVER,
+        shop.POSTGRESQL_DRILL_NAME,
         "the shop on PostgreSQL, with kill -9 of that server too",
         "Every order has one charge and one mail, and every other charge is refunded, although the database crashes.",
-        run=partial(shop.run, shop.WITH_SERVER),
-        lacks=lambda options: shop.lack_of_postgresql(),
-        takes=shop.TAKES,
+        run=partial(shop.run, shop.POSTGRESQL_DRILL_NAME),
+        lacks=lambda options: shop.describe_missing_postgresql(),
+        takes=shop.SUPPORTED_OPTIONS,
     ),
     Drill(
         transfers.NAME,
         "orders between PostgreSQL and MariaDB; kill -9 of programs, nodes and the resolver",
         "Every order is paid exactly once in both databases, and no lock is left, although processes are killed.",
         run=transfers.run,
-        takes=transfers.TAKES,
-        lacks=lambda options: lack_of_databases(mysql=options.mysql),
+        takes=transfers.SUPPORTED_OPTIONS,
+        lacks=lambda options: describe_missing_databases(mysql=options.mysql),
     ),
     Drill(
         crash_matrix.NAME,
         "kill -9 of a program or a database server at every point of a transaction, through every driver",
         "Wherever a program or a database server is killed, both databases have the same outcome, and no lock is left.",
         run=crash_matrix.run,
-        takes=crash_matrix.TAKES,
+        takes=crash_matrix.SUPPORTED_OPTIONS,
         nodes_min=1,
     ),
 )
 
-DRILLS: Final[dict[str, Drill]] = {drill.name: drill for drill in _ALL}
+DRILLS: Final[dict[str, Drill]] = {drill.name: drill for drill in _BUILT_IN_DRILLS}
 """Built-in drills, keyed by name."""
 
 
-def drill_named(name: str) -> Drill:
+def get_drill(name: str) -> Drill:
     """Look up a built-in drill. Raises ConfigError if the name is unknown."""
     try:
         return DRILLS[name]
@@ -290,7 +290,7 @@ def drill_named(name: str) -> Drill:
 
 def run(which: str | Drill, options: DrillOptions, on_event: OnEvent = lambda event: None) -> DrillReport:
     """Run a drill and return its report. Raises ConfigError for an unknown name or unsupported options."""
-    drill = drill_named(which) if isinstance(which, str) else which
+    drill = get_drill(which) if isinstance(which, str) else which
     drill.check(options)
     details = RunDetails.now(drill.argument, drill.claim, options)
     report = drill.run(options, on_event) if drill.run is not None else under_load.run(drill, options, on_event)

@@ -24,7 +24,7 @@ from raftcoord.types import Answer, State, TxId
 Op = Literal["submit", "resolve"]
 Certainty = Literal["known", "unknown", "not attempted"]
 
-_ENDINGS: Final[dict[Certainty, Ending]] = {
+_ENDING_BY_CERTAINTY: Final[dict[Certainty, Ending]] = {
     "known": Ending.ANSWERED,
     "unknown": Ending.OPEN,
     "not attempted": Ending.NOT_ATTEMPTED,
@@ -53,7 +53,7 @@ class Told(NamedTuple):
     term: int = 0
     index: int = 0  # type: ignore[assignment]
 
-    def resolved(self, answer: Answer) -> Told:
+    def with_outcome(self, answer: Answer) -> Told:
         """Return a copy with the outcome from ``answer``, or this response unchanged if ``answer`` is not final."""
         if not answer.final:
             return self
@@ -61,9 +61,9 @@ class Told(NamedTuple):
             certainty="known", state=answer.state, reason=answer.reason, term=answer.term, index=answer.index
         )
 
-    def operation(self) -> RecordedCall:
+    def to_recorded_call(self) -> RecordedCall:
         """Convert this response to the history checker's format."""
-        ending = _ENDINGS[self.certainty]
+        ending = _ENDING_BY_CERTAINTY[self.certainty]
         return RecordedCall(
             self.client,
             CallKind(self.op),
@@ -78,12 +78,12 @@ class Told(NamedTuple):
         )
 
 
-def operations(attempts: Iterable[TxId], told: Iterable[Told]) -> list[RecordedCall]:
+def to_recorded_calls(attempts: Iterable[TxId], told: Iterable[Told]) -> list[RecordedCall]:
     """Return all submit and resolve calls in the history checker's format.
 
     A submit that never returned is treated as still open, and as having started before all other calls.
     """
-    recorded = [answer.operation() for answer in told]
+    recorded = [answer.to_recorded_call() for answer in told]
     returned = {operation.txid for operation in recorded if operation.kind is CallKind.SUBMIT}
     recorded += [RecordedCall("?", CallKind.SUBMIT, txid, -math.inf) for txid in attempts if txid not in returned]
     return recorded
@@ -95,39 +95,39 @@ class History:
     def __init__(self) -> None:
         self.attempts: dict[TxId, Order] = {}
         """The payment order for each txid, recorded before the transaction is submitted."""
-        self.told: list[Told] = []
+        self.responses: list[Told] = []
         self.committed = 0
         """Number of COMMITTED responses."""
         self.last_commit_s = -math.inf
         """Arrival time of the latest COMMITTED response."""
         self.longest_pause_s = 0.0
         """Longest gap between two consecutive COMMITTED responses."""
-        self._doubtful: dict[TxId, None] = {}
+        self._in_doubt: dict[TxId, None] = {}
 
     def begin(self, txid: TxId, order: Order) -> None:
         """Record that a client is about to submit ``order`` as ``txid``."""
         check(txid not in self.attempts, f"txid {txid} is submitted twice by the drill")
         self.attempts[txid] = order
-        self._doubtful[txid] = None
+        self._in_doubt[txid] = None
 
     def add(self, told: Told) -> None:
         check(told.txid in self.attempts, f"an answer for txid {told.txid}, which was never submitted")
-        self.told.append(told)
+        self.responses.append(told)
         if told.certainty != "unknown":
-            self._doubtful.pop(told.txid, None)
+            self._in_doubt.pop(told.txid, None)
         if told.state is State.COMMITTED:
             if self.committed:
                 self.longest_pause_s = max(self.longest_pause_s, told.returned_s - self.last_commit_s)
             self.committed += 1
             self.last_commit_s = told.returned_s
 
-    def doubtful(self) -> tuple[TxId, ...]:
+    def in_doubt_txids(self) -> tuple[TxId, ...]:
         """Return the transactions that have no response yet, or only in-doubt responses."""
-        return tuple(self._doubtful)
+        return tuple(self._in_doubt)
 
     def commits(self) -> Iterator[Told]:
         """Yield the COMMITTED responses in order of arrival."""
-        return (told for told in self.told if told.state is State.COMMITTED)
+        return (told for told in self.responses if told.state is State.COMMITTED)
 
     def latencies_ms(self) -> list[float]:
         """Return the latency of each committed submit, in order of arrival."""
@@ -135,13 +135,13 @@ class History:
 
     def first_commit_after(self, answers: int, term: int) -> float | None:
         """Return the arrival time of the first commit in a term after ``term``, skipping ``answers`` responses."""
-        later = itertools.islice(self.told, answers, None)
+        later = itertools.islice(self.responses, answers, None)
         return next((told.returned_s for told in later if told.state is State.COMMITTED and told.term > term), None)
 
     def write(self, path: Path) -> None:
         """Write one JSON line per response, for use in debugging a violation."""
         with path.open("w", encoding="utf-8") as file:
-            for told in self.told:
+            for told in self.responses:
                 row = told._asdict() | {
                     "txid": str(told.txid),
                     "state": str(told.state) if told.state is not None else None,
@@ -169,13 +169,13 @@ CAUSES_MAX: Final = 12
 """Maximum number of abort causes listed separately. The rest are grouped together."""
 
 CAUSE_LENGTH_MAX: Final = 160
-BEFORE: Final = "before faults"
-DURING: Final = "during faults"
-_ASIDE: Final = re.compile(r"\s*\([^()]*\)")
-_DETAIL: Final = re.compile(r"'[^']*'|\b[0-9]+(?:[.,:][0-9]+)*")
+BEFORE_FAULTS: Final = "before faults"
+DURING_FAULTS: Final = "during faults"
+_PARENTHESES_PATTERN: Final = re.compile(r"\s*\([^()]*\)")
+_NAME_OR_NUMBER_PATTERN: Final = re.compile(r"'[^']*'|\b[0-9]+(?:[.,:][0-9]+)*")
 
 
-class Stretch(NamedTuple):
+class Interval(NamedTuple):
     """A time interval, in seconds."""
 
     start_s: float
@@ -208,8 +208,8 @@ class Timeline:
     in_flight: Sequence[int]
     in_doubt: Sequence[float]
     leaders: Sequence[float]
-    faults: Sequence[Stretch]
-    longest_pause: Stretch | None
+    faults: Sequence[Interval]
+    longest_pause: Interval | None
     phases: Sequence[PhaseLatency]
     aborts: Sequence[tuple[str, int]]
 
@@ -218,8 +218,8 @@ class Timeline:
         return self.step_s * len(self.commits_per_s)
 
 
-def timeline(
-    told: Iterable[Told], faults: Sequence[Stretch], began_s: float, in_doubt: Iterable[tuple[float, int]] = ()
+def build_timeline(
+    told: Iterable[Told], faults: Sequence[Interval], began_s: float, in_doubt: Iterable[tuple[float, int]] = ()
 ) -> Timeline | None:
     """Build the timeline of a trial, or return None if nothing was submitted.
 
@@ -245,19 +245,22 @@ def timeline(
         [len(step) / step_s for step in latencies],
         [percentile(step, 50) for step in latencies],
         [percentile(step, 99) for step in latencies],
-        _in_flight(submits, step_s, count),
-        _sampled(in_doubt, step_s, count),
-        _leaders(commits),
+        _peak_in_flight(submits, step_s, count),
+        _max_per_step(in_doubt, step_s, count),
+        _leader_change_times(commits),
         faults,
         _longest_pause(commits),
-        _phases(commits, faults),
-        _aborts(submits),
+        _latency_by_phase(commits, faults),
+        _count_abort_causes(submits),
     )
 
 
-def cause(reason: str) -> str:
+def normalize_abort_reason(reason: str) -> str:
     """Strip parentheses, quoted names and numbers from an abort reason, so that similar aborts can be grouped."""
-    return _DETAIL.sub("…", _ASIDE.sub("", reason)).strip()[:CAUSE_LENGTH_MAX] or "no reason was given"
+    return (
+        _NAME_OR_NUMBER_PATTERN.sub("…", _PARENTHESES_PATTERN.sub("", reason)).strip()[:CAUSE_LENGTH_MAX]
+        or "no reason was given"
+    )
 
 
 def _latency_ms(told: Told) -> float:
@@ -268,13 +271,13 @@ def latency_during_faults(made: Timeline | None) -> dict[str, float]:
     """Return the p99 commit latency during faults and before the first fault, as report figures."""
     phases = () if made is None else made.phases
     found = {phase.phase: phase.p99_ms for phase in phases if phase.commits}
-    if DURING not in found:
+    if DURING_FAULTS not in found:
         return {}
-    figures = {"commit_latency_during_faults_ms_p99": found[DURING]}
-    return figures | ({"commit_latency_before_faults_ms_p99": found[BEFORE]} if BEFORE in found else {})
+    figures = {"commit_latency_during_faults_ms_p99": found[DURING_FAULTS]}
+    return figures | ({"commit_latency_before_faults_ms_p99": found[BEFORE_FAULTS]} if BEFORE_FAULTS in found else {})
 
 
-def _leaders(commits: Iterable[Told]) -> list[float]:
+def _leader_change_times(commits: Iterable[Told]) -> list[float]:
     """Return the time of the first commit in each new term, even if the same node was re-elected."""
     found: list[float] = []
     last = 0
@@ -285,7 +288,7 @@ def _leaders(commits: Iterable[Told]) -> list[float]:
     return found
 
 
-def _sampled(samples: Iterable[tuple[float, int]], step_s: float, count: int) -> list[float]:
+def _max_per_step(samples: Iterable[tuple[float, int]], step_s: float, count: int) -> list[float]:
     """Return the largest sample in each step, or NaN for a step without samples."""
     most = [math.nan] * count
     for at_s, value in samples:
@@ -294,7 +297,7 @@ def _sampled(samples: Iterable[tuple[float, int]], step_s: float, count: int) ->
     return most
 
 
-def _in_flight(submits: Iterable[Told], step_s: float, count: int) -> list[int]:
+def _peak_in_flight(submits: Iterable[Told], step_s: float, count: int) -> list[int]:
     end_s = count * step_s
     both = (change for each in submits for change in ((each.called_s, 1), (each.returned_s, -1)))
     changes = sorted(change for change in both if change[0] < end_s)
@@ -309,29 +312,31 @@ def _in_flight(submits: Iterable[Told], step_s: float, count: int) -> list[int]:
     return most
 
 
-def _longest_pause(commits: Sequence[Told]) -> Stretch | None:
-    pauses = (Stretch(one.returned_s, other.returned_s) for one, other in itertools.pairwise(commits))
+def _longest_pause(commits: Sequence[Told]) -> Interval | None:
+    pauses = (Interval(one.returned_s, other.returned_s) for one, other in itertools.pairwise(commits))
     return max(pauses, key=lambda pause: pause.end_s - pause.start_s, default=None)
 
 
-def _phases(commits: Iterable[Told], faults: Sequence[Stretch]) -> list[PhaseLatency]:
+def _latency_by_phase(commits: Iterable[Told], faults: Sequence[Interval]) -> list[PhaseLatency]:
     """Group commit latencies by phase. A commit that overlaps a fault at all counts as "during faults"."""
     first_s = min((fault.start_s for fault in faults), default=math.inf)
-    latencies: dict[str, list[float]] = {BEFORE: [], DURING: [], "after faults": []}
+    latencies: dict[str, list[float]] = {BEFORE_FAULTS: [], DURING_FAULTS: [], "after faults": []}
     for each in commits:
         if any(each.called_s <= fault.end_s and each.returned_s >= fault.start_s for fault in faults):
-            phase = DURING
+            phase = DURING_FAULTS
         else:
-            phase = BEFORE if each.returned_s < first_s else "after faults"
+            phase = BEFORE_FAULTS if each.returned_s < first_s else "after faults"
         latencies[phase].append(_latency_ms(each))
     return [PhaseLatency(phase, len(ms), percentile(ms, 50), percentile(ms, 99)) for phase, ms in latencies.items()]
 
 
-def _aborts(submits: Collection[Told]) -> list[tuple[str, int]]:
+def _count_abort_causes(submits: Collection[Told]) -> list[tuple[str, int]]:
     """Count uncommitted transactions by cause, most frequent first."""
     ends = {"known": "", "unknown": "in doubt: ", "not attempted": "not attempted: "}
     causes = Counter(
-        ends[each.certainty] + cause(each.reason) for each in submits if each.state is not State.COMMITTED
+        ends[each.certainty] + normalize_abort_reason(each.reason)
+        for each in submits
+        if each.state is not State.COMMITTED
     ).most_common()
     rest = sum(count for _, count in causes[CAUSES_MAX:])
     return [*causes[:CAUSES_MAX], *([("other causes", rest)] if rest else [])]

@@ -33,13 +33,13 @@ from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.processes.local_process import LocalProcess
 from raftcoord.rpc.codes import RpcError
 from raftcoord.tools.drills.audit import Books, LedgerRow
-from raftcoord.tools.drills.banks import open_banks, prepared_in, read_books
+from raftcoord.tools.drills.banks import list_prepared_txids, open_banks, read_books
 from raftcoord.tools.drills.database_banks import DrillDatabases, PlannedDatabase
 from raftcoord.tools.drills.failpoints import NodePoint
 from raftcoord.tools.drills.faults.record import Leader
 from raftcoord.tools.drills.network import BreakableNetwork
-from raftcoord.tools.drills.node_link import is_taking_part, leader_among, links_to, shown_by
-from raftcoord.tools.drills.orders import Opening, Order
+from raftcoord.tools.drills.node_link import create_links, fetch_statuses, is_active_member, wait_for_leader
+from raftcoord.tools.drills.orders import OpeningBalances, Order
 from raftcoord.tools.drills.user_nodes import UserNodes
 from raftcoord.types import Branch, NodeName, State, TxId, Verdict
 
@@ -79,7 +79,7 @@ class ClusterPlan:
 
     nodes: int
     seed: int
-    opening: Opening = field(default_factory=dict)
+    opening: OpeningBalances = field(default_factory=dict)
     participants: Mapping[str, tuple[Branch, ...]] = field(default_factory=dict)
     databases: Mapping[Branch, PlannedDatabase] = field(default_factory=dict)
     clients: int = 12
@@ -91,26 +91,26 @@ class ClusterPlan:
     user_nodes: UserNodes | None = None
 
     @property
-    def accounts(self) -> Opening:
+    def accounts(self) -> OpeningBalances:
         """The accounts of all participants and databases."""
         in_databases = (database.opening for database in self.databases.values())
         return {bank: accounts for opening in (self.opening, *in_databases) for bank, accounts in opening.items()}
 
 
-def spread_banks(opening: Opening, processes: int) -> dict[str, tuple[Branch, ...]]:
+def spread_banks(opening: OpeningBalances, processes: int) -> dict[str, tuple[Branch, ...]]:
     """Give the home bank (the first) its own process, and spread the other banks over up to ``processes`` more."""
     home, *others = opening
     groups: dict[str, tuple[Branch, ...]] = {str(home): (home,)}
     for number in range(min(processes, len(others))):
-        dealt = tuple(others[number::processes])
-        groups[str(dealt[0]) if len(dealt) == 1 else f"banks-{number + 1}"] = dealt
+        banks = tuple(others[number::processes])
+        groups[str(banks[0]) if len(banks) == 1 else f"banks-{number + 1}"] = banks
     return groups
 
 
 class DrillCluster:
     """Starts, breaks and inspects the processes of a drill.
 
-    The constructor only writes files. ``running`` starts the processes, and the caller must call ``end`` afterwards.
+    The constructor only writes files. ``running`` starts the processes, and the caller must then call ``shut_down``.
     ``locks_held_s`` records how long database locks stayed held after each kill.
     """
 
@@ -122,13 +122,13 @@ class DrillCluster:
         self.databases = DrillDatabases(plan.databases, directory)
         self.clients: list[AsyncClient] = []
         self.programs: dict[str, LocalProcess] = {}
-        """Client programs started by faults and benchmarks. ``end`` kills any that are still running."""
+        """Client programs started by faults and benchmarks. ``shut_down`` kills any that are still running."""
         self.locks_held_s: list[float] = []
         self.points_hit: Counter[NodePoint] = Counter()
         self.on_attempt: Callable[[TxId, Order], None] = lambda txid, order: None
         """Callback that registers transactions started by a fault's own programs with the audit."""
         self._certificates: list[Path] = []
-        """Certificate files written to the user's directory, which ``end`` removes."""
+        """Certificate files written to the user's directory, which ``shut_down`` removes."""
         self._network: BreakableNetwork | None = None
         self._processes: LocalCluster | UserNodes
         if plan.user_nodes is not None:
@@ -144,7 +144,7 @@ class DrillCluster:
                 self._network = BreakableNetwork(config, random.Random(plan.seed))
             self._processes = self._local_cluster(config)
         self.nodes: Sequence[str] = tuple(node.name for node in self.config.nodes)
-        self.links = links_to(self.config, plan.seed)
+        self.links = create_links(self.config, plan.seed)
         self.participants = {name: self._bank_process(name, banks) for name, banks in plan.participants.items()}
         """The processes of the SQLite participants."""
         self._running: set[str] = set()
@@ -176,24 +176,24 @@ class DrillCluster:
         if self._network is not None:
             for node in config.nodes:
                 files[node.name] = self.directory / f"cluster-{node.name}.yaml"
-                files[node.name].write_text(self._network.config_of(node.name).to_yaml(), encoding="utf-8")
+                files[node.name].write_text(self._network.config_for(node.name).to_yaml(), encoding="utf-8")
         return LocalCluster(config, throwaway=True, node_module=self.plan.node_module, files=files)
 
     def _bank_process(self, name: str, banks: Iterable[Branch]) -> LocalProcess:
         files = (f"{bank}={self.files[bank]}" for bank in banks)
         command = python("raftcoord.tools.drills.banks", "--config", str(self.config_path), "--name", name, *files)
-        return self._process(f"participant {name}", name, command)
+        return self._make_process(f"participant {name}", name, command)
 
-    def program(self, name: str, command: Sequence[str] = ()) -> LocalProcess:
+    def add_program(self, name: str, command: Sequence[str] = ()) -> LocalProcess:
         """Register a program in ``programs`` without starting it."""
-        self.programs[name] = self._process(name, name, command)
+        self.programs[name] = self._make_process(name, name, command)
         return self.programs[name]
 
-    def _other(self, name: str) -> LocalProcess:
+    def _find_process(self, name: str) -> LocalProcess:
         """Look up a participant process or program by name."""
         return self.participants.get(name) or self.programs[name]
 
-    def _process(self, what: str, name: str, command: Sequence[str]) -> LocalProcess:
+    def _make_process(self, what: str, name: str, command: Sequence[str]) -> LocalProcess:
         log, pid = (self.directory / f"{name}.{ending}" for ending in ("log", "pid"))
         return LocalProcess(what, command, log, pid, throwaway=True)
 
@@ -217,7 +217,7 @@ class DrillCluster:
             for link in self.links.values():
                 link.start()
                 stack.push_async_callback(link.stop)
-            await self._everything_connected()
+            await self._wait_until_connected()
             for _ in range(self.plan.clients):
                 client = AsyncClient.from_config(str(self.config_path), prefer=self.plan.prefer)
                 self.clients.append(await stack.enter_async_context(client))
@@ -235,21 +235,21 @@ class DrillCluster:
             prepare(config)
         self._processes = self._local_cluster(config)
 
-    async def _everything_connected(self) -> None:
+    async def _wait_until_connected(self) -> None:
         banks = set(self.plan.opening)
 
-        async def connected() -> bool:
-            shown = await self.shown()
-            return len(shown) == len(self.nodes) and all(
-                node["leader"] is not None and banks <= set(node["participants"]) for node in shown.values()
+        async def is_connected() -> bool:
+            statuses = await self.shown()
+            return len(statuses) == len(self.nodes) and all(
+                node["leader"] is not None and banks <= set(node["participants"]) for node in statuses.values()
             )
 
-        if not await wait_until(connected, READY_TIMEOUT_S):
+        if not await wait_until(is_connected, READY_TIMEOUT_S):
             raise RaftcoordError(
                 f"the cluster was not ready within {READY_TIMEOUT_S:g} s; check the logs in {self.directory}"
             )
 
-    def end(self) -> None:
+    def shut_down(self) -> None:
         """Kill all remaining processes. A user's nodes are restored to their earlier state instead."""
         for path in self._certificates:
             path.unlink(missing_ok=True)
@@ -260,7 +260,7 @@ class DrillCluster:
                     stack.callback(self._processes.kill, name)
                 stack.callback(self._processes.resolver.kill)
             else:
-                stack.callback(self._processes.give_back)
+                stack.callback(self._processes.restore)
             for process in (*self.participants.values(), *self.programs.values()):
                 stack.callback(process.kill)
 
@@ -274,7 +274,7 @@ class DrillCluster:
         elif name in self.databases.servers:
             await asyncio.to_thread(self.databases.servers[name].kill)
         else:
-            await asyncio.to_thread((self.local.resolver if name == RESOLVER else self._other(name)).kill)
+            await asyncio.to_thread((self.local.resolver if name == RESOLVER else self._find_process(name)).kill)
 
     async def start(self, name: str, *, wait_ready: bool = True) -> None:
         """Restart a killed process with its existing data, and wait until it is ready if ``wait_ready`` is set."""
@@ -287,9 +287,9 @@ class DrillCluster:
             elif name == RESOLVER:
                 self._processes.start_resolver()
             else:
-                self._other(name).start()
+                self._find_process(name).start()
                 if wait_ready:
-                    self._other(name).wait_ready()
+                    self._find_process(name).wait_ready()
 
         await asyncio.to_thread(start)
         if name in self.nodes:
@@ -308,7 +308,7 @@ class DrillCluster:
             self._paused.add(name)
             await asyncio.to_thread(self._processes.pause, name)
         else:
-            await asyncio.to_thread(self._other(name).pause)
+            await asyncio.to_thread(self._find_process(name).pause)
 
     async def resume(self, name: str) -> None:
         """Resume a suspended process with SIGCONT."""
@@ -316,7 +316,7 @@ class DrillCluster:
             await asyncio.to_thread(self._processes.resume, name)
             self._paused.discard(name)
         else:
-            await asyncio.to_thread(self._other(name).resume)
+            await asyncio.to_thread(self._find_process(name).resume)
 
     async def refuses_to_start(self, name: str, because: str) -> bool:
         """Try to restart a node, and return whether it failed with a message containing ``because``.
@@ -348,16 +348,16 @@ class DrillCluster:
     async def change_members(self, step: str, name: str) -> bool:
         """Add, remove or replace a node. Return whether a leader confirmed the change within READY_TIMEOUT_S."""
 
-        async def changed() -> bool:
+        async def try_change() -> bool:
             for node, link in self.links.items():
                 # The request fails if this node is not the leader, or is not yet connected to the new node.
                 with contextlib.suppress(RaftcoordError, RpcError):
                     if node != name or step == "remove":  # the node being removed may itself be the leader
-                        await link.ask("change_members", [step, name], timeout_s=REFUSED_TIMEOUT_S)
+                        await link.request("change_members", [step, name], timeout_s=REFUSED_TIMEOUT_S)
                         return True
             return False
 
-        return await wait_until(changed, READY_TIMEOUT_S)
+        return await wait_until(try_change, READY_TIMEOUT_S)
 
     # -- observing --------------------------------------------------------------------------------------------------
 
@@ -374,11 +374,11 @@ class DrillCluster:
         """Return a node's process ID, or None if it is not running."""
         return self._processes.pid(name)
 
-    def crashed(self) -> list[str]:
+    def crashed_nodes(self) -> list[str]:
         """Return the nodes that exited without being killed by a fault."""
         return sorted(name for name in self._running if self.pid(name) is None)
 
-    async def ends(self, name: str, seconds: float) -> bool:
+    async def wait_for_exit(self, name: str, seconds: float) -> bool:
         """Wait up to ``seconds`` for an expected node exit, and return whether it happened."""
         self._running.discard(name)
         if await wait_until(lambda: self.pid(name) is None, seconds):
@@ -388,80 +388,80 @@ class DrillCluster:
 
     async def shown(self) -> dict[str, dict[str, Any]]:
         """Return the status of each responsive node, keyed by name."""
-        return await shown_by(self.links.values())
+        return await fetch_statuses(self.links.values())
 
     async def leader(self) -> Leader:
         """Return the leader of the latest term. Raises Unavailable if none is elected in time."""
-        return await leader_among(self.links.values())
+        return await wait_for_leader(self.links.values())
 
     async def busiest_node(self) -> str:
         """Return the node that is coordinating the most transactions."""
-        shown = await self.shown()
-        return max(self.nodes, key=lambda name: shown[name]["running"] if name in shown else -1)
+        statuses = await self.shown()
+        return max(self.nodes, key=lambda name: statuses[name]["running"] if name in statuses else -1)
 
     async def takes_part(self, name: str) -> bool:
         """Return whether the node becomes a leader or an active follower within READY_TIMEOUT_S."""
 
         async def is_member() -> bool:
-            return is_taking_part((await self.shown()).get(name))
+            return is_active_member((await self.shown()).get(name))
 
         return await wait_until(is_member, READY_TIMEOUT_S)
 
-    async def refused_by(self, name: str) -> str:
+    async def wait_for_refusal(self, name: str) -> str:
         """Wait until a peer refuses node ``name`` as wiped or replaced, and return the peer's name.
 
         Return "" if the node is accepted or REFUSED_TIMEOUT_S expires.
         """
 
-        async def refusing() -> list[str]:
-            shown = await self.shown()
-            others = [other for other in shown if other != name and shown[other]["peers"][name]["refused"]]
-            return others or ([""] if is_taking_part(shown.get(name)) else [])
+        async def find_refusing_peers() -> list[str]:
+            statuses = await self.shown()
+            others = [other for other in statuses if other != name and statuses[other]["peers"][name]["refused"]]
+            return others or ([""] if is_active_member(statuses.get(name)) else [])
 
-        return next(iter(await wait_until(refusing, REFUSED_TIMEOUT_S)), "")
+        return next(iter(await wait_until(find_refusing_peers, REFUSED_TIMEOUT_S)), "")
 
-    async def decides(self, name: str) -> bool:
+    async def can_decide(self, name: str) -> bool:
         """Return whether the node acknowledges a new COMMIT without branches within DECIDE_TIMEOUT_S."""
-        question = [TxId.new(), int(Verdict.COMMIT), [], "", round(1000 * DECIDE_TIMEOUT_S)]
+        params = [TxId.new(), int(Verdict.COMMIT), [], "", round(1000 * DECIDE_TIMEOUT_S)]
         try:
-            await self.links[NodeName(name)].ask("decide", question, timeout_s=2 * DECIDE_TIMEOUT_S)
+            await self.links[NodeName(name)].request("decide", params, timeout_s=2 * DECIDE_TIMEOUT_S)
         except RaftcoordError:
             return False
         return True
 
-    async def decides_again(self, names: Sequence[str]) -> bool:
+    async def wait_for_decision(self, names: Sequence[str]) -> bool:
         """Return whether any of the given nodes acknowledges a new COMMIT within READY_TIMEOUT_S."""
 
-        async def one_does() -> bool:
-            return any(await asyncio.gather(*map(self.decides, names)))
+        async def any_can_decide() -> bool:
+            return any(await asyncio.gather(*map(self.can_decide, names)))
 
-        return await wait_until(one_does, READY_TIMEOUT_S)
+        return await wait_until(any_can_decide, READY_TIMEOUT_S)
 
     async def outcome(self, txid: TxId) -> State:
         """Resolve ``txid`` through any running node. Raises Unavailable after READY_TIMEOUT_S."""
 
-        async def known() -> State | None:
+        async def try_resolve() -> State | None:
             for name in self.up:
                 with contextlib.suppress(Unavailable, InDoubt):
-                    question = [txid, round(1000 * DECIDE_TIMEOUT_S)]
-                    state, *_ = await self.links[NodeName(name)].ask(
-                        "resolve", question, timeout_s=2 * DECIDE_TIMEOUT_S
+                    params = [txid, round(1000 * DECIDE_TIMEOUT_S)]
+                    state, *_ = await self.links[NodeName(name)].request(
+                        "resolve", params, timeout_s=2 * DECIDE_TIMEOUT_S
                     )
                     return State(state)
             return None
 
-        if (found := await wait_until(known, READY_TIMEOUT_S)) is None:
+        if (found := await wait_until(try_resolve, READY_TIMEOUT_S)) is None:
             raise Unavailable(f"no node has an outcome for transaction {txid}")
         return found
 
-    async def in_doubt(self) -> int | None:
+    async def count_prepared(self) -> int | None:
         """Return the number of prepared branches, or None if a database is unreachable."""
         try:
-            return len(prepared_in(self.files)) + len(await asyncio.to_thread(self.databases.prepared))
+            return len(list_prepared_txids(self.files)) + len(await asyncio.to_thread(self.databases.prepared))
         except ConnectionLost:
             return None
 
-    async def unlocked(self, txids: Iterable[TxId], since_s: float) -> float:
+    async def wait_until_unlocked(self, txids: Iterable[TxId], since_s: float) -> float:
         """Wait until no database has any of ``txids`` prepared. Return the seconds since loop time ``since_s``."""
         waiting = set(txids)
 
@@ -477,7 +477,7 @@ class DrillCluster:
         self.locks_held_s.append(held_s)
         return held_s
 
-    async def settled(self, seconds: float) -> str:
+    async def wait_until_settled(self, seconds: float) -> str:
         """Wait until no transaction is running, outstanding or prepared.
 
         Return "" on success, or a description of the unfinished work after ``seconds``.
@@ -485,15 +485,15 @@ class DrillCluster:
         left = ["the nodes were not asked"]
 
         async def is_settled() -> bool:
-            left[:] = await self._unsettled()
+            left[:] = await self._list_unfinished_work()
             return not left
 
         await wait_until(is_settled, seconds)
         return "; ".join(left)
 
-    async def _unsettled(self) -> list[str]:
-        shown = await self.shown()
-        left = [f"node {name} does not answer" for name in self.nodes if name not in shown]
+    async def _list_unfinished_work(self) -> list[str]:
+        statuses = await self.shown()
+        left = [f"node {name} does not answer" for name in self.nodes if name not in statuses]
         if self.plan.user_nodes is not None:  # transactions of other programs do not count
             banks = set(self.plan.opening)
             for node, link in self.links.items():
@@ -501,11 +501,11 @@ class DrillCluster:
                     if any(not banks.isdisjoint(row["outstanding"]) for row in await link.open_rows()):
                         left.append(f"open transactions at node {node}")
         else:
-            for name, said in shown.items():
-                left += [f"{said[what]} {what} at node {name}" for what in ("running", "open") if said[what]]
-            if len({node["applied_index"] for node in shown.values()}) > 1:
+            for name, status in statuses.items():
+                left += [f"{status[what]} {what} at node {name}" for what in ("running", "open") if status[what]]
+            if len({node["applied_index"] for node in statuses.values()}) > 1:
                 left.append("the nodes have not applied the same entries")
-        prepared = await self.in_doubt()
+        prepared = await self.count_prepared()
         if prepared is None:
             return [*left, "a database does not answer"]
         return [*left, f"{prepared} branches prepared"] if prepared else left

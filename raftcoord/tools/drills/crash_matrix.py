@@ -7,7 +7,7 @@ point. The victim is then killed, and the resolver finishes the transaction. The
 - A surviving program received the ledger's outcome.
 - The outcome is COMMITTED exactly if the program was killed after the decision.
 - No branch stays prepared, and another connection can update the same rows. The delay is measured from the program's
-  death or the server's recovery. It is a violation only if it exceeds FREE_TIMEOUT_S.
+  death or the server's recovery. It is a violation only if it exceeds UNLOCK_TIMEOUT_S.
 - At the end, no decision is open and no damage is recorded.
 
 The drill also fails if no case could be run.
@@ -36,31 +36,39 @@ from raftcoord.tools.drills import crash_program, programs
 from raftcoord.tools.drills.audit import AuditViolation
 from raftcoord.tools.drills.client_history import Told, percentile
 from raftcoord.tools.drills.cluster import ClusterPlan, DrillCluster
-from raftcoord.tools.drills.crash_program import ACCOUNT, CENTS, DRIVERS, CrashJob, DriverPair, chosen, covering
-from raftcoord.tools.drills.database_banks import AccountWatch, PlannedDatabase
+from raftcoord.tools.drills.crash_program import (
+    ACCOUNT,
+    DRIVERS,
+    TRANSFER_CENTS,
+    CrashJob,
+    DriverPair,
+    filter_driver_pairs,
+    select_covering_pairs,
+)
+from raftcoord.tools.drills.database_banks import AccountProbe, PlannedDatabase
 from raftcoord.tools.drills.options import PROGRAM, SERVER, DrillOptions
 from raftcoord.tools.drills.programs import HeldAtPoint, JournalReader, Point
-from raftcoord.tools.drills.report import DrillReport, Event, OnEvent, rounded
+from raftcoord.tools.drills.report import DrillReport, Event, OnEvent, round_for_json
 from raftcoord.tools.drills.runner import in_thread
-from raftcoord.tools.drills.trial import report_on
+from raftcoord.tools.drills.trial import run_and_report
 from raftcoord.types import Branch, State, TxId
 
 NAME: Final = "databases-crash-matrix"
-TAKES: Final = frozenset(("pairs", "drivers", "few", "victims", "lanes", "mysql"))
-LANES: Final = 3
+SUPPORTED_OPTIONS: Final = frozenset(("pairs", "drivers", "few", "victims", "lanes", "mysql"))
+DEFAULT_CONCURRENCY: Final = 3
 OPENING_CENTS: Final = 1_000_000
-FOUNDED_S: Final = 30.0
-AIM_S: Final = 2.0
+BOOTSTRAP_TIMEOUT_S: Final = 30.0
+UNLOCK_TARGET_S: Final = 2.0
 """Target for the p99 time until locks are released."""
 
-FREE_TIMEOUT_S: Final = 30.0
+UNLOCK_TIMEOUT_S: Final = 30.0
 """Holding a lock for longer than this is a violation."""
 
 PROGRAM_TIMEOUT_S: Final = 60.0
 """Timeout for a program to reach its crash point or finish. It allows for a busy machine."""
 
-_LOOK_EVERY_S: Final = 0.01
-_SHOWN_MAX: Final = 5
+_POLL_INTERVAL_S: Final = 0.01
+_OPEN_ROWS_MAX: Final = 5
 _Entry = TypeVar("_Entry", HeldAtPoint, Told)
 
 
@@ -109,7 +117,7 @@ class CaseResult(NamedTuple):
             "killed": victim,
             "outcome": self.outcome,
             "told": str(self.told),
-            "locks_free_s": rounded(self.free_s),
+            "locks_free_s": round_for_json(self.free_s),
             "held": not self.wrong,
             "wrong": list(self.wrong),
         }
@@ -118,7 +126,7 @@ class CaseResult(NamedTuple):
 def run(options: DrillOptions, on_event: OnEvent = lambda event: None) -> DrillReport:
     """Run the crash matrix. Databases and drivers that are not installed are reported as not tested."""
     began_s = time.monotonic()
-    wanted = chosen(options.pairs, options.drivers)
+    wanted = filter_driver_pairs(options.pairs, options.drivers)
     if options.mysql:
         wanted = [
             DriverPair(*(replace(each, kind="mysql") if each.kind == "mariadb" else each for each in pair))
@@ -128,33 +136,35 @@ def run(options: DrillOptions, on_event: OnEvent = lambda event: None) -> DrillR
     absent = servers.missing(variants=options.mysql)
     missing = {each.name: absent[each.title] for each in (*DATABASES, *VARIANTS) if each.title in absent}
     here = [pair for pair in installed if not {pair.first.kind, pair.second.kind} & missing.keys()]
-    picked = covering(here) if options.few else here
+    picked = select_covering_pairs(here) if options.few else here
     not_installed = {driver.name for pair in wanted for driver in pair if not driver.installed}
     not_tested = [f"driver {name}: it is not installed" for name in DRIVERS if name in not_installed]
-    not_tested += [f"{kind}: {why}" for kind, why in missing.items() if kind in _kinds(installed)]
+    not_tested += [f"{kind}: {why}" for kind, why in missing.items() if kind in _database_kinds(installed)]
     if not picked:
-        return report_of([], not_tested, [], options)
-    lanes = options.lanes or LANES
+        return build_report([], not_tested, [], options)
+    lanes = options.lanes or DEFAULT_CONCURRENCY
 
-    def tell(text: str) -> None:
+    def on_progress(text: str) -> None:
         on_event(Event(time.monotonic() - began_s, "progress", text))
 
-    async def kill_everywhere(cluster: DrillCluster) -> DrillReport:
-        results, left = await in_thread(lambda stop: _Matrix(cluster, picked, tell, stop).run(options, lanes))
-        report = report_of(results, not_tested, left, options)
+    async def run_matrix(cluster: DrillCluster) -> DrillReport:
+        results, left = await in_thread(
+            lambda stop: _MatrixRunner(cluster, picked, on_progress, stop).run(options, lanes)
+        )
+        report = build_report(results, not_tested, left, options)
         return replace(report, directory=cluster.directory if options.keep or not report.held else None)
 
     # Two databases on each server. SQLite locks the whole file, so each lane needs two files.
     databases = {
-        name: PlannedDatabase(kind, {Branch(_bank(lane)): {ACCOUNT: OPENING_CENTS} for lane in range(lanes)})
-        for kind in _kinds(picked)
+        name: PlannedDatabase(kind, {Branch(_bank_name(lane)): {ACCOUNT: OPENING_CENTS} for lane in range(lanes)})
+        for kind in _database_kinds(picked)
         for its_lane in range(1 if named(kind).server else lanes)
-        for name in _databases(kind, its_lane)
+        for name in _database_names(kind, its_lane)
     }
-    return report_on(ClusterPlan(options.nodes, options.seed, databases=databases, clients=0), kill_everywhere)
+    return run_and_report(ClusterPlan(options.nodes, options.seed, databases=databases, clients=0), run_matrix)
 
 
-def report_of(
+def build_report(
     results: Sequence[CaseResult], not_tested: list[str], left: list[str], options: DrillOptions
 ) -> DrillReport:
     """Build the drill report. ``left`` describes anything still open, prepared or damaged at the end."""
@@ -182,7 +192,7 @@ def report_of(
             figures |= {f"{name}_p{p}": percentile(times, p) for p in (50, 99)} | {f"{name}_max": max(times)}
     held = (
         f"{len(results)} kills, both sides equal after each, nothing prepared is left; locks free after "
-        f"{figures.get('locks_free_s_p99', math.nan):.2f} s (p99; the aim is {AIM_S:g} s)"
+        f"{figures.get('locks_free_s_p99', math.nan):.2f} s (p99; the aim is {UNLOCK_TARGET_S:g} s)"
     )
     wrong = [each.what for each in violations]
     more = {"not_tested": not_tested, "wrong": wrong, "rows": [result.to_json() for result in results]}
@@ -191,27 +201,29 @@ def report_of(
     return DrillReport(NAME, violations, figures, options.seed, if_held=held, more=more, setting=setting)
 
 
-def _kinds(pairs: Sequence[DriverPair]) -> list[str]:
+def _database_kinds(pairs: Sequence[DriverPair]) -> list[str]:
     return list(dict.fromkeys(driver.kind for pair in pairs for driver in pair))
 
 
-def _bank(lane: int) -> str:
+def _bank_name(lane: int) -> str:
     return f"lane-{lane + 1}"
 
 
-def _databases(kind: str, lane: int) -> tuple[Branch, Branch]:
+def _database_names(kind: str, lane: int) -> tuple[Branch, Branch]:
     """Return the names of the two ``kind`` databases that a lane uses."""
     head = kind if named(kind).server else f"{kind}-{lane + 1}"
     return Branch(f"{head}-a"), Branch(f"{head}-b")
 
 
-def _cases(pairs: Sequence[DriverPair], options: DrillOptions) -> Iterator[CrashCase]:
+def _generate_cases(pairs: Sequence[DriverPair], options: DrillOptions) -> Iterator[CrashCase]:
     """Yield the program kills, which can run in parallel, and then the server kills, which affect every lane."""
     victims = options.victims or (PROGRAM, SERVER)
     if PROGRAM in victims:
         yield from (CrashCase(pair, point, PROGRAM) for pair in pairs for point in Point)
     if SERVER in victims:
-        on_servers = {pair: [kind for kind in _kinds([pair]) if named(kind).server is not None] for pair in pairs}
+        on_servers = {
+            pair: [kind for kind in _database_kinds([pair]) if named(kind).server is not None] for pair in pairs
+        }
         served = [pair for pair in pairs if on_servers[pair]]
         for pair in served[:1] if options.few else served:
             yield from (CrashCase(pair, point, kind) for kind in on_servers[pair] for point in Point)
@@ -221,7 +233,7 @@ class _Lane(NamedTuple):
     """A private pair of accounts per database kind, so that concurrent programs do not block each other."""
 
     bank: str
-    accounts: dict[str, tuple[AccountWatch, AccountWatch]]
+    accounts: dict[str, tuple[AccountProbe, AccountProbe]]
 
     def close(self) -> None:
         for account in (account for two in self.accounts.values() for account in two):
@@ -232,41 +244,41 @@ class _Program:
     """A subprocess that runs a CrashJob."""
 
     def __init__(self, cluster: DrillCluster, job: CrashJob) -> None:
-        self.process = cluster.program(job.name, programs.command(crash_program.run, job))
+        self.process = cluster.add_program(job.name, programs.build_command(crash_program.run, job))
         self._journal = JournalReader(job.journal)
         self.process.start()
 
-    def held(self) -> TxId:
+    def wait_until_held(self) -> TxId:
         """Wait until the program reaches its crash point, and return its txid."""
-        return self._next(HeldAtPoint).txid
+        return self._wait_for_entry(HeldAtPoint).txid
 
-    def told(self) -> ProgramOutcome:
+    def wait_for_outcome(self) -> ProgramOutcome:
         """Wait for the outcome that the program receives."""
-        state = self._next(Told).state
+        state = self._wait_for_entry(Told).state
         return ProgramOutcome.IN_DOUBT if state is None else ProgramOutcome(str(state).lower())
 
-    def _next(self, kind: type[_Entry]) -> _Entry:
+    def _wait_for_entry(self, kind: type[_Entry]) -> _Entry:
         deadline = time.monotonic() + PROGRAM_TIMEOUT_S
         while True:
             has_ended, _ = self.process.ended()  # checked first, so that the journal has its last entry
-            for entry in self._journal.new():
+            for entry in self._journal.read_new():
                 if isinstance(entry, kind):
                     return entry
             if has_ended or time.monotonic() > deadline:
                 last = "".join(self.process.log_path.read_text(errors="replace").splitlines()[-1:])
                 raise RaftcoordError(f"a program of the drill failed: {last or 'it does not answer'}")
-            time.sleep(_LOOK_EVERY_S)
+            time.sleep(_POLL_INTERVAL_S)
 
 
-class _Matrix:
+class _MatrixRunner:
     """Runs the crash cases. All methods block, but return soon after ``stop`` is set."""
 
     def __init__(
-        self, cluster: DrillCluster, pairs: list[DriverPair], tell: Callable[[str], None], stop: threading.Event
+        self, cluster: DrillCluster, pairs: list[DriverPair], on_progress: Callable[[str], None], stop: threading.Event
     ) -> None:
         self._cluster = cluster
         self._pairs = pairs
-        self._tell = tell
+        self._on_progress = on_progress
         self._stop = stop
         self._cluster_id = ""
         self._numbers = itertools.count(1)
@@ -276,21 +288,21 @@ class _Matrix:
         """Run all cases. Return their results and descriptions of any unfinished work."""
         with contextlib.ExitStack() as stack:
             self._client = stack.enter_context(Client.from_config(self._cluster.config))
-            self._cluster_id = self._client.cluster_id(timeout=FOUNDED_S)
-            all_lanes = [self._lane(number, stack) for number in range(lanes)]
-            results = self._run_all(list(_cases(self._pairs, options)), all_lanes)
+            self._cluster_id = self._client.cluster_id(timeout=BOOTSTRAP_TIMEOUT_S)
+            all_lanes = [self._open_lane(number, stack) for number in range(lanes)]
+            results = self._run_all(list(_generate_cases(self._pairs, options)), all_lanes)
             accounts = [account for lane in all_lanes for two in lane.accounts.values() for account in two]
-            return results, self._left_over(accounts)
+            return results, self._find_leftovers(accounts)
 
-    def _lane(self, number: int, stack: contextlib.ExitStack) -> _Lane:
+    def _open_lane(self, number: int, stack: contextlib.ExitStack) -> _Lane:
         accounts = {}
-        for kind in _kinds(self._pairs):
+        for kind in _database_kinds(self._pairs):
             first, second = (
-                AccountWatch(self._cluster.databases.banks[name], _bank(number), ACCOUNT)
-                for name in _databases(kind, number)
+                AccountProbe(self._cluster.databases.banks[name], _bank_name(number), ACCOUNT)
+                for name in _database_names(kind, number)
             )
             accounts[kind] = (first, second)
-        lane = _Lane(_bank(number), accounts)
+        lane = _Lane(_bank_name(number), accounts)
         stack.callback(lane.close)
         return lane
 
@@ -304,7 +316,9 @@ class _Matrix:
         def run(case: CrashCase, lane: _Lane) -> None:
             result = self._run(case, lane)
             results.append(result)
-            self._tell(f"{len(results)} of {len(cases)}: {case}: {result.outcome}, free after {result.free_s:.2f} s")
+            self._on_progress(
+                f"{len(results)} of {len(cases)}: {case}: {result.outcome}, free after {result.free_s:.2f} s"
+            )
 
         def serve(lane: _Lane) -> None:
             with contextlib.closing(lane), contextlib.suppress(queue.Empty):
@@ -327,7 +341,7 @@ class _Matrix:
         """Kill the victim, and wait until both rows are free."""
         drivers = case.drivers
         accounts = lane.accounts[drivers.first.kind][0], lane.accounts[drivers.second.kind][1]
-        before = [account.cents() for account in accounts]
+        before = [account.balance_cents() for account in accounts]
         first, second = (account.banks for account in accounts)
         job = CrashJob(
             f"program-{next(self._numbers)}",
@@ -340,7 +354,7 @@ class _Matrix:
             case.point,
         )
         program = _Program(self._cluster, job)
-        txid = program.held()
+        txid = program.wait_until_held()
         if case.victim == PROGRAM:
             since = time.monotonic()
             program.process.kill()
@@ -350,36 +364,36 @@ class _Matrix:
             program.process.hang_up()
             self._cluster.databases.start_server(case.victim)
             since = time.monotonic()
-            told = program.told()
+            told = program.wait_for_outcome()
         while not all(account.is_free(self._cluster_id, txid) for account in accounts):
-            if time.monotonic() - since > FREE_TIMEOUT_S or self._stop.is_set():
-                still = f"{txid}: still locked after {FREE_TIMEOUT_S:g} s"
-                return CaseResult(case, "", told, FREE_TIMEOUT_S, (still,))
-            time.sleep(_LOOK_EVERY_S)
+            if time.monotonic() - since > UNLOCK_TIMEOUT_S or self._stop.is_set():
+                still = f"{txid}: still locked after {UNLOCK_TIMEOUT_S:g} s"
+                return CaseResult(case, "", told, UNLOCK_TIMEOUT_S, (still,))
+            time.sleep(_POLL_INTERVAL_S)
         free_s = time.monotonic() - since
         state = self._client.status(txid).state
-        moved = tuple(account.cents() - cents for account, cents in zip(accounts, before, strict=True))
-        wrong = tuple(f"{txid}: {what}" for what in _contradictions(case, state, told, moved))
+        moved = tuple(account.balance_cents() - cents for account, cents in zip(accounts, before, strict=True))
+        wrong = tuple(f"{txid}: {what}" for what in _find_contradictions(case, state, told, moved))
         return CaseResult(case, str(state), told, free_s, wrong)
 
-    def _left_over(self, accounts: list[AccountWatch]) -> list[str]:
+    def _find_leftovers(self, accounts: list[AccountProbe]) -> list[str]:
         """Wait for the resolver, then describe any remaining open decisions, prepared branches and damage."""
-        deadline = time.monotonic() + FREE_TIMEOUT_S
+        deadline = time.monotonic() + UNLOCK_TIMEOUT_S
         while True:
-            waiting = self._client.transactions("open", limit=_SHOWN_MAX)
+            waiting = self._client.transactions("open", limit=_OPEN_ROWS_MAX)
             left = [f"{row['txid']}: the ledger still waits for {', '.join(row['outstanding'])}" for row in waiting]
             found = ((each.banks.name, txid) for each in accounts for txid in each.prepared(self._cluster_id))
             left += dict.fromkeys(f"{txid}: still prepared in {name}" for name, txid in found)
             if not left or time.monotonic() > deadline or self._stop.is_set():
                 break
-            time.sleep(_LOOK_EVERY_S)
+            time.sleep(_POLL_INTERVAL_S)
         damages = self._client.damages()
         return left + ([f"damage was recorded: {damages.shown[0]}"] if damages.total else [])
 
 
-def _contradictions(case: CrashCase, state: State, told: ProgramOutcome, moved: tuple[int, ...]) -> Iterator[str]:
+def _find_contradictions(case: CrashCase, state: State, told: ProgramOutcome, moved: tuple[int, ...]) -> Iterator[str]:
     is_committed = state is State.COMMITTED
-    if moved != ((-CENTS, CENTS) if is_committed else (0, 0)):
+    if moved != ((-TRANSFER_CENTS, TRANSFER_CENTS) if is_committed else (0, 0)):
         yield f"the ledger says {state}, and {moved[0]:+} and {moved[1]:+} cents were moved"
     if (told is ProgramOutcome.COMMITTED and not is_committed) or (told is ProgramOutcome.ABORTED and is_committed):
         yield f"the program was told {told}, and the ledger says {state}"

@@ -23,7 +23,7 @@ from raftcoord.tools.drills.client_history import Told
 from raftcoord.tools.drills.programs import HeldAtPoint, Journal, Point, PointReporter
 from raftcoord.types import State, TxId
 
-CENTS: Final = 10
+TRANSFER_CENTS: Final = 10
 ACCOUNT: Final = "1"
 
 
@@ -52,13 +52,13 @@ def run(job: CrashJob) -> None:
     """Run the transfer and write its result to the journal."""
     journal, txids = Journal(job.journal), list[TxId]()
 
-    def reached(point: Point, txid: TxId) -> None:
+    def on_point(point: Point, txid: TxId) -> None:
         if point == job.stop:
             txids.append(txid)
             journal.write(HeldAtPoint(txid))
             signal.sigwait({signal.SIGHUP})
 
-    reporter = PointReporter(reached)
+    reporter = PointReporter(on_point)
     state: State | None = State.COMMITTED
     try:
         if any(DRIVERS[name].asynchronous for name in job.drivers):
@@ -72,7 +72,7 @@ def run(job: CrashJob) -> None:
     journal.write(Told(txids[0], 0, "submit", 0.0, 0.0, "known" if state else "unknown", state))
 
 
-def _payment(bank: str, cents: int) -> str:
+def _payment_sql(bank: str, cents: int) -> str:
     return f"UPDATE accounts SET cents = cents + ({cents}) WHERE bank = '{bank}' AND account = '{ACCOUNT}'"
 
 
@@ -82,8 +82,10 @@ def _pay(job: CrashJob, reporter: PointReporter) -> None:
         client.events.attach(reporter, holds=True)
         with client.transaction(timeout=10.0) as tx:
             assert tx.txid is not None  # reading the txid forces the decision to go through the cluster
-            for connection, branch, cents in zip(connections, job.branches, (-CENTS, CENTS), strict=True):
-                execute(tx.enlist(connection, branch), _payment(job.bank, cents))
+            for connection, branch, cents in zip(
+                connections, job.branches, (-TRANSFER_CENTS, TRANSFER_CENTS), strict=True
+            ):
+                execute(tx.enlist(connection, branch), _payment_sql(job.bank, cents))
 
 
 async def _pay_async(job: CrashJob, reporter: PointReporter) -> None:
@@ -94,8 +96,10 @@ async def _pay_async(job: CrashJob, reporter: PointReporter) -> None:
         client.events.attach(reporter, holds=True)
         async with client.transaction(timeout=10.0) as tx:
             assert tx.txid is not None
-            for connection, branch, cents in zip(connections, job.branches, (-CENTS, CENTS), strict=True):
-                await execute_async(await tx.enlist(connection, branch), _payment(job.bank, cents))
+            for connection, branch, cents in zip(
+                connections, job.branches, (-TRANSFER_CENTS, TRANSFER_CENTS), strict=True
+            ):
+                await execute_async(await tx.enlist(connection, branch), _payment_sql(job.bank, cents))
 
 
 # -- the drivers -------------------------------------------------------------------------------------------------------
@@ -136,18 +140,18 @@ def driver_pairs() -> Iterator[DriverPair]:
                     yield pair
 
 
-def covering(pairs: list[DriverPair]) -> list[DriverPair]:
+def select_covering_pairs(pairs: list[DriverPair]) -> list[DriverPair]:
     """Greedily select a small subset of ``pairs`` that covers every database combination and driver."""
     chosen: list[DriverPair] = []
-    missing = {word for pair in pairs for word in _words(pair)}
+    missing = {word for pair in pairs for word in _coverage_keys(pair)}
     while missing:
-        best = max(pairs, key=lambda pair: len(_words(pair) & missing))
+        best = max(pairs, key=lambda pair: len(_coverage_keys(pair) & missing))
         chosen.append(best)
-        missing -= _words(best)
+        missing -= _coverage_keys(best)
     return chosen
 
 
-def chosen(pairs: tuple[str, ...], drivers: tuple[str, ...]) -> list[DriverPair]:
+def filter_driver_pairs(pairs: tuple[str, ...], drivers: tuple[str, ...]) -> list[DriverPair]:
     """Return the driver pairs that match both filters. An empty filter matches everything.
 
     Raises ConfigError for an unknown name, or if nothing matches.
@@ -191,5 +195,5 @@ async def finished(result: Any) -> Any:
     return await result if inspect.isawaitable(result) else result
 
 
-def _words(pair: DriverPair) -> set[str]:
+def _coverage_keys(pair: DriverPair) -> set[str]:
     return {pair.kinds, pair.first.name, pair.second.name}

@@ -32,7 +32,7 @@ from raftcoord.databases.session import DriverSession
 from raftcoord.errors import ConfigError, RaftcoordError
 from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.tools.drills.audit import Books, Payment
-from raftcoord.tools.drills.orders import HOME_BANK, Opening, Order
+from raftcoord.tools.drills.orders import HOME_BANK, OpeningBalances, Order
 from raftcoord.types import Branch, State, TxId
 
 LOCK_WAIT_S: Final = 5
@@ -44,7 +44,7 @@ _TABLES: Final = (
     "CREATE TABLE payments (order_id BIGINT NOT NULL, txid CHAR(32) NOT NULL, bank VARCHAR(40) NOT NULL, "
     "account VARCHAR(20) NOT NULL, cents BIGINT NOT NULL, PRIMARY KEY (order_id, txid))",
 )
-_ROWS_AT_ONCE: Final = 500
+_INSERT_BATCH_ROWS: Final = 500
 _WATCH_LOCK_WAIT_MS: Final = 1
 
 _T = TypeVar("_T")
@@ -84,23 +84,23 @@ class DatabaseBanks:
             raise ConnectionLost(str(error)) from error
         return connection
 
-    def open(self, opening: Opening) -> None:
+    def open(self, opening: OpeningBalances) -> None:
         """Create the bank tables, the marker table and the opening accounts."""
         rows = (
             f"('{bank}', '{account}', {cents})"
             for bank, accounts in opening.items()
             for account, cents in accounts.items()
         )
-        with self.outside() as session:
+        with self.autocommit_session() as session:
             for table in _TABLES:
                 session.execute(Statement(table, outside=True))
             session.run(session.dialect.create_marks())
-            while some := list(islice(rows, _ROWS_AT_ONCE)):
+            while some := list(islice(rows, _INSERT_BATCH_ROWS)):
                 session.execute(Statement(f"INSERT INTO accounts VALUES {', '.join(some)}", outside=True))
 
-    def belong_to(self, cluster: str) -> None:
+    def register_owner(self, cluster: str) -> None:
         """Register this resource of ``cluster`` as the owner of the marker table."""
-        with self.outside() as session:
+        with self.autocommit_session() as session:
             session.run(session.dialect.add_owner(Owner(cluster, self.name)))
 
     def books(self) -> dict[Branch, Books]:
@@ -122,20 +122,20 @@ class DatabaseBanks:
 
     def prepared(self) -> list[TxId]:
         """Return the txids of all prepared branches on this server, from any cluster."""
-        with self.outside() as session:
+        with self.autocommit_session() as session:
             return [each.gid.txid for each in session.run(session.dialect.list_prepared(None))]
 
-    def cents(self) -> int:
+    def balance_cents(self) -> int:
         ((cents,),) = self.rows("SELECT coalesce(sum(cents), 0) FROM accounts")
         return int(cents)
 
     def rows(self, sql: str) -> list[tuple[Any, ...]]:
         """Run ``sql`` on a separate connection and return its rows."""
-        with self.outside() as session:
+        with self.autocommit_session() as session:
             return session.execute(Statement(sql, reads=True)).rows
 
     @contextlib.contextmanager
-    def outside(self) -> Iterator[DriverSession]:
+    def autocommit_session(self) -> Iterator[DriverSession]:
         """Open a separate autocommit session. Raises ConnectionLost if the server is down."""
         session = drivers.connect(self.url)
         try:
@@ -159,7 +159,7 @@ class PlannedDatabase(NamedTuple):
     """A database to create, with its opening balances, if any. Databases of the same ``kind`` share a server."""
 
     kind: str
-    opening: Opening
+    opening: OpeningBalances
 
 
 class DrillDatabases:
@@ -227,7 +227,7 @@ class DrillDatabases:
         }
 
 
-class AccountWatch:
+class AccountProbe:
     """Polls one account without blocking on its locks.
 
     Close the object in the thread that used it. Another thread can reuse it afterwards.
@@ -238,13 +238,13 @@ class AccountWatch:
         self._where = f"WHERE bank = '{bank}' AND account = '{account}'"
         self._session: DriverSession | None = None
 
-    def cents(self) -> int:
-        ((cents,),) = self._sql(f"SELECT cents FROM accounts {self._where}")
+    def balance_cents(self) -> int:
+        ((cents,),) = self._query(f"SELECT cents FROM accounts {self._where}")
         return int(cents)
 
     def prepared(self, cluster: str) -> list[TxId]:
         """Return the txids that ``cluster`` has prepared in this resource."""
-        listed = self._do(lambda session: session.run(session.dialect.list_prepared(cluster)))
+        listed = self._with_session(lambda session: session.run(session.dialect.list_prepared(cluster)))
         return [each.gid.txid for each in listed if each.gid.branch == self.banks.name]
 
     def is_free(self, cluster: str, txid: TxId) -> bool:
@@ -252,7 +252,7 @@ class AccountWatch:
         if txid in self.prepared(cluster):
             return False
         try:
-            self._sql(f"UPDATE accounts SET cents = cents {self._where}")
+            self._query(f"UPDATE accounts SET cents = cents {self._where}")
         except SqlError as error:
             if self._session is not None and error.code in self._session.database.statements.locked:
                 return False
@@ -264,10 +264,10 @@ class AccountWatch:
         if session is not None:
             session.close()
 
-    def _sql(self, text: str) -> list[tuple[Any, ...]]:
-        return self._do(lambda session: session.execute(Statement(text, reads=True, outside=True)).rows)
+    def _query(self, text: str) -> list[tuple[Any, ...]]:
+        return self._with_session(lambda session: session.execute(Statement(text, reads=True, outside=True)).rows)
 
-    def _do(self, work: Callable[[DriverSession], _T]) -> _T:
+    def _with_session(self, work: Callable[[DriverSession], _T]) -> _T:
         """Call ``work`` with a session, reconnecting if the server was killed since the last call."""
         if self._session is not None:
             with contextlib.suppress(ConnectionLost):

@@ -16,16 +16,16 @@ from raftcoord.errors import ConfigError, LocalProtocolError, did_you_mean
 from raftcoord.tools.drills import user_nodes
 from raftcoord.tools.drills.faults.record import DrillFault
 from raftcoord.tools.drills.faults.table import FAULTS
-from raftcoord.tools.drills.options import FLAGS, NODES, RATE_MAX, DrillOptions
+from raftcoord.tools.drills.options import CLUSTER_SIZES, FLAGS, RATE_MAX, DrillOptions
 from raftcoord.tools.drills.report import DrillReport, OnEvent
 from raftcoord.types import checked_name
 
 DURATION_S: Final = 15.0
 RATE_PER_S: Final = 200.0
-UNDER_LOAD: Final = frozenset(("duration_s", "rounds", "rate", "cluster", "hooks"))
+LOAD_DRILL_OPTIONS: Final = frozenset(("duration_s", "rounds", "rate", "cluster", "hooks"))
 """Options accepted by drills that inject faults under load."""
 
-ALL: Final = "all"
+ALL_FAULTS: Final = "all"
 """The name in a ``heal`` step that stands for all active faults."""
 
 StepKind = Literal["load", "fault", "wait", "heal", "expect"]
@@ -59,7 +59,7 @@ class DrillStep(NamedTuple):
             case "fault":
                 return f"fault: {self.name}: {FAULTS[self.name].what}"
             case "heal":
-                return f"heal: {'all faults' if self.name == ALL else self.name}"
+                return f"heal: {'all faults' if self.name == ALL_FAULTS else self.name}"
             case "expect":
                 return f"expect: {EXPECTATIONS[self.name].format(self.number)}"
 
@@ -97,7 +97,7 @@ class Drill:
     file: str = ""
     run: Callable[[DrillOptions, OnEvent], DrillReport] | None = None
     lacks: Callable[[DrillOptions], str] = lambda options: ""
-    takes: frozenset[str] = UNDER_LOAD
+    takes: frozenset[str] = LOAD_DRILL_OPTIONS
     nodes_min: int = 3
 
     @property
@@ -111,11 +111,11 @@ class Drill:
         """The command-line argument that selects this drill."""
         return self.file or self.name
 
-    def lack(self, options: DrillOptions) -> str:
+    def unavailable_reason(self, options: DrillOptions) -> str:
         """Return the reason why this drill cannot run on this machine or the selected cluster, or "" if it can."""
         if lacks := self.lacks(options) or next(filter(None, (fault.lacks() for fault in self.all_faults)), ""):
             return lacks
-        return "" if options.cluster is None else user_nodes.refusal(self.all_faults, options)
+        return "" if options.cluster is None else user_nodes.unsupported_reason(self.all_faults, options)
 
     def check(self, options: DrillOptions) -> None:
         """Raise ConfigError if this drill does not support ``options``."""
@@ -123,7 +123,7 @@ class Drill:
         if options.cluster is not None:
             if has_nodes:
                 raise ConfigError("--nodes does not apply to a cluster that is already running; omit --nodes")
-            if why := user_nodes.refusal(self.all_faults, options):
+            if why := user_nodes.unsupported_reason(self.all_faults, options):
                 raise ConfigError(f"drill {self.name} cannot run on a cluster that is already running: {why}")
         if self.nodes is not None and has_nodes:
             raise ConfigError(f"the file of drill {self.name} specifies {self.nodes} nodes; omit --nodes")
@@ -132,12 +132,12 @@ class Drill:
                 f"drill {self.name} cannot run on {options.nodes} nodes; use 3, 5 or 7, so that the cluster can lose "
                 "a node"
             )
-        if unknown := sorted(options.given() - self.takes):
+        if unknown := sorted(options.specified_names() - self.takes):
             known = ", ".join(FLAGS[name] for name in FLAGS if name in self.takes)
             instead = f"it takes {known}" if known else "omit that option"
             raise ConfigError(f"drill {self.name} does not take {FLAGS[unknown[0]]}; {instead}")
 
-    def described(self, options: DrillOptions) -> tuple[str, ...]:
+    def describe_steps(self, options: DrillOptions) -> tuple[str, ...]:
         """Describe the steps that this drill would run with ``options``."""
         if not self.faults:
             return tuple(map(str, self.steps))
@@ -158,8 +158,8 @@ class Drill:
 
 WAIT_S_MAX: Final = 3600.0
 STEPS_MAX: Final = 1_000
-BYTES_MAX: Final = 1 << 20
-KINDS: Final[tuple[StepKind, ...]] = get_args(StepKind)
+FILE_BYTES_MAX: Final = 1 << 20
+STEP_KINDS: Final[tuple[StepKind, ...]] = get_args(StepKind)
 
 _EXAMPLES: Final = {
     "name": "'name: my-drill'",
@@ -180,14 +180,14 @@ def load(path: Path) -> Drill:
     """
     try:
         with path.open("rb") as file:
-            raw = file.read(BYTES_MAX + 1)
+            raw = file.read(FILE_BYTES_MAX + 1)
     except OSError as error:
         raise ConfigError(
             f"the drill {path} cannot be read: {error.strerror}; specify the path of a YAML file"
         ) from None
-    if len(raw) > BYTES_MAX:
+    if len(raw) > FILE_BYTES_MAX:
         raise ConfigError(
-            f"{path} has more than {BYTES_MAX} bytes, which is too large for a drill file; check the path"
+            f"{path} has more than {FILE_BYTES_MAX} bytes, which is too large for a drill file; check the path"
         )
     return parse(decoded(raw, path), path)
 
@@ -200,17 +200,17 @@ def parse(text: str, path: Path) -> Drill:
     items = keys["steps"].sequence("step")
     if not 1 <= len(items) <= STEPS_MAX:
         raise keys["steps"].error(f"a drill must have 1 to {STEPS_MAX} steps, got {len(items)}")
-    steps = tuple(map(_step, items))
+    steps = tuple(map(_parse_step, items))
     if steps[0].kind != "load":
         raise items[0].error(
             "the first step must be a load, such as '- load: 200', so that the drill has transactions to check"
         )
-    nodes = keys["nodes"].integer(min(NODES), max(NODES), "nodes") if "nodes" in keys else 3
-    if nodes not in NODES:
+    nodes = keys["nodes"].integer(min(CLUSTER_SIZES), max(CLUSTER_SIZES), "nodes") if "nodes" in keys else 3
+    if nodes not in CLUSTER_SIZES:
         raise keys["nodes"].error(f"a drill cannot run on {nodes} nodes; write 1, 3, 5 or 7")
     _check_faults(items, steps, nodes)
     return Drill(
-        _name(keys["name"]),
+        _parse_name(keys["name"]),
         f"{nodes} nodes, {len(steps)} steps of {path}",
         keys["claim"].text() if "claim" in keys else "",
         steps=steps,
@@ -221,19 +221,19 @@ def parse(text: str, path: Path) -> Drill:
     )
 
 
-def _name(value: Value) -> str:
+def _parse_name(value: Value) -> str:
     try:
         return checked_name(value.text(), "drill")
     except LocalProtocolError as error:
         raise value.error(str(error)) from None
 
 
-def _step(item: Value) -> DrillStep:
-    keys = item.mapping([], KINDS)
+def _parse_step(item: Value) -> DrillStep:
+    keys = item.mapping([], STEP_KINDS)
     if len(keys) != 1:
         raise item.error(
-            f"a step must have exactly one of {', '.join(KINDS)}, but this step has {len(keys)}; begin each step with "
-            "its own '- '"
+            f"a step must have exactly one of {', '.join(STEP_KINDS)}, but this step has {len(keys)}; begin each "
+            "step with its own '- '"
         )
     ((key, value),) = keys.items()
     kind = cast("StepKind", key)
@@ -252,7 +252,7 @@ def _step(item: Value) -> DrillStep:
             ((name, seconds),) = expected.items()
             return DrillStep(value.place, kind, name, seconds.number(0, WAIT_S_MAX, "seconds"))
         case "fault" | "heal":
-            name, known = value.text(), (*FAULTS, *([ALL] if kind == "heal" else []))
+            name, known = value.text(), (*FAULTS, *([ALL_FAULTS] if kind == "heal" else []))
             if name not in known:
                 raise value.error(
                     f"there is no fault {name!r}; the faults are {', '.join(known)}{did_you_mean(name, known)}"
@@ -265,22 +265,22 @@ def _check_faults(items: list[Value], steps: tuple[DrillStep, ...], nodes: int) 
     active: list[str] = []
     for item, step in zip(items, steps, strict=True):
         if step.kind == "heal":
-            if step.name != ALL and step.name not in active:
+            if step.name != ALL_FAULTS and step.name not in active:
                 raise item.error(
                     f"{step.name} is not active at this step; start the fault in an earlier step, or remove this step"
                 )
-            active = [name for name in active if step.name not in (ALL, name)]
+            active = [name for name in active if step.name not in (ALL_FAULTS, name)]
         if step.kind == "fault":
             fault = FAULTS[step.name]
             if nodes == 1 and (fault.needs_peers or fault.breaks_links):
                 raise item.error(f"{step.name} needs more than one node; write 'nodes: 3', or choose another fault")
             for other in active:
-                if why := _conflict(step.name, other):
+                if why := _find_conflict(step.name, other):
                     raise item.error(f"{step.name} cannot begin here: {why}; write '- heal: {other}' before it")
             active.append(step.name)
 
 
-def _conflict(name: str, other: str) -> str:
+def _find_conflict(name: str, other: str) -> str:
     if name == other:
         return "it is active already"
     for alone in (name, other):

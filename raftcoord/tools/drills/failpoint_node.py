@@ -22,10 +22,17 @@ from raftcoord.errors import ConfigError
 from raftcoord.limits import NodeBounds
 from raftcoord.node.main import Overrides, main
 from raftcoord.telemetry.events import Acknowledged, Asking, Decided, Delivering, Submitting, Voted
-from raftcoord.tools.drills.failpoints import FailpointConfig, NodePoint, PointHit, SlowJournalDisk, claim, read_wish
+from raftcoord.tools.drills.failpoints import (
+    FailpointConfig,
+    NodePoint,
+    PointHit,
+    SlowJournalDisk,
+    read_failpoints,
+    try_claim,
+)
 from raftcoord.types import State, TxId, Vote, VoteKind
 
-RETIRE_MS: Final = 500
+RETIRE_INTERVAL_MS: Final = 500
 """Interval at which the leader checks for expired decisions. The default of a minute is longer than a drill."""
 
 
@@ -35,74 +42,74 @@ class Failpoints:
     def __init__(self, directory: Path, name: str) -> None:
         self._directory = directory
         self._name = name
-        self._wish = FailpointConfig()
-        self._silent: dict[TxId, set[str]] = {}
+        self._config = FailpointConfig()
+        self._pending_votes: dict[TxId, set[str]] = {}
         """Branches that have not yet voted yes, for each transaction started since the settings were loaded."""
         self._decided: TxId | None = None
         self._has_sent = False
         """Whether a message was sent to a participant in this event loop iteration."""
 
-    def look(self) -> None:
+    def reload(self) -> None:
         """Reload the settings file."""
-        self._silent.clear()
-        self._wish = read_wish(self._directory, self._name)
+        self._pending_votes.clear()
+        self._config = read_failpoints(self._directory, self._name)
 
     def wall_ms(self, real_ms: int) -> int:
         """Return the wall-clock time with the configured offset applied."""
-        return real_ms + self._wish.clock_ms
+        return real_ms + self._config.clock_ms
 
     def sync_s(self) -> float:
         """Return the extra delay for each fsync."""
-        return self._wish.sync_ms / 1000
+        return self._config.sync_ms / 1000
 
     def __call__(self, event: object) -> None:
-        point = self._wish.point
+        point = self._config.point
         if point is None:
             return
         match event:
             case Submitting(txid, branches):
-                self._silent[txid] = set(branches)
-                self._reached(NodePoint.SUBMITTED, txid)
-            case Voted(txid, branch, Vote(kind=VoteKind.YES)) if txid in self._silent:
-                self._silent[txid].discard(branch)
-                if not self._silent[txid]:
-                    self._reached(NodePoint.VOTED, txid)
+                self._pending_votes[txid] = set(branches)
+                self._on_point(NodePoint.SUBMITTED, txid)
+            case Voted(txid, branch, Vote(kind=VoteKind.YES)) if txid in self._pending_votes:
+                self._pending_votes[txid].discard(branch)
+                if not self._pending_votes[txid]:
+                    self._on_point(NodePoint.VOTED, txid)
             case Decided(txid, State.COMMITTED):
                 self._decided = txid
-                self._reached(NodePoint.DECIDED, txid)
+                self._on_point(NodePoint.DECIDED, txid)
             case Delivering(txid) if txid == self._decided and not self._has_sent and point is NodePoint.REPLIED:
                 # The next loop iteration writes the reply, runs this callback, and only then delivers the outcome.
-                asyncio.get_running_loop().call_soon(self._reached, point, txid)
-            case Acknowledged(txid) if txid in self._silent:
-                self._reached(NodePoint.ACKNOWLEDGED, txid)
+                asyncio.get_running_loop().call_soon(self._on_point, point, txid)
+            case Acknowledged(txid) if txid in self._pending_votes:
+                self._on_point(NodePoint.ACKNOWLEDGED, txid)
         if isinstance(event, Asking | Delivering) and not self._has_sent:
             self._has_sent = True
-            asyncio.get_running_loop().call_soon(self._pass_is_over)
+            asyncio.get_running_loop().call_soon(self._on_iteration_end)
 
-    def _pass_is_over(self) -> None:
+    def _on_iteration_end(self) -> None:
         self._has_sent = False
 
-    def _reached(self, point: NodePoint, txid: TxId) -> None:
-        if point is not self._wish.point:
+    def _on_point(self, point: NodePoint, txid: TxId) -> None:
+        if point is not self._config.point:
             return
-        if claim(self._directory, PointHit(self._name, txid)):
+        if try_claim(self._directory, PointHit(self._name, txid)):
             os.kill(os.getpid(), signal.SIGKILL)
-        self._wish = self._wish._replace(point=None)
+        self._config = self._config._replace(point=None)
 
 
 def run(arguments: list[str]) -> int:
     """Run the node and return its exit code."""
     try:
-        rig = Failpoints(Config.load(arguments[0]).data_dir, arguments[1])
+        failpoints = Failpoints(Config.load(arguments[0]).data_dir, arguments[1])
     except (ConfigError, IndexError):  # main() reports the error
         return main(arguments)
-    rig.look()
-    signal.signal(signal.SIGUSR1, lambda *_: rig.look())
+    failpoints.reload()
+    signal.signal(signal.SIGUSR1, lambda *_: failpoints.reload())
     env = Env.real()
     real_ms: Final = env.wall_ms
-    env = dataclasses.replace(env, wall_ms=lambda: rig.wall_ms(real_ms()))
-    bounds = NodeBounds(retire_every_ms=RETIRE_MS)
-    return main(arguments, Overrides(env, rig, bounds=bounds, disk=SlowJournalDisk(rig.sync_s)))
+    env = dataclasses.replace(env, wall_ms=lambda: failpoints.wall_ms(real_ms()))
+    bounds = NodeBounds(retire_every_ms=RETIRE_INTERVAL_MS)
+    return main(arguments, Overrides(env, failpoints, bounds=bounds, disk=SlowJournalDisk(failpoints.sync_s)))
 
 
 if __name__ == "__main__":

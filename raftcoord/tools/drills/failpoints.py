@@ -19,7 +19,7 @@ from raftcoord.storage.journal import JournalDisk
 from raftcoord.types import State, TxId
 
 MODULE: Final = "raftcoord.tools.drills.failpoint_node"
-_CLAIM: Final = "point.json"
+_CLAIM_FILE: Final = "point.json"
 
 
 class NodePoint(enum.StrEnum):
@@ -58,46 +58,46 @@ class PointHit(NamedTuple):
     txid: TxId
 
 
-def write_wish(directory: Path, name: str, wish: FailpointConfig) -> None:
+def write_failpoints(directory: Path, name: str, config: FailpointConfig) -> None:
     """Store the failpoint settings for node ``name``. ``directory`` is the cluster's data_dir."""
-    _wish_file(directory, name).write_text(json.dumps(wish), encoding="utf-8")
+    _config_path(directory, name).write_text(json.dumps(config), encoding="utf-8")
 
 
-def read_wish(directory: Path, name: str) -> FailpointConfig:
+def read_failpoints(directory: Path, name: str) -> FailpointConfig:
     """Return the failpoint settings of node ``name``, or the defaults if it has none."""
     try:
-        point, *others = json.loads(_wish_file(directory, name).read_text(encoding="utf-8"))
+        point, *others = json.loads(_config_path(directory, name).read_text(encoding="utf-8"))
     except FileNotFoundError:
         return FailpointConfig()
     return FailpointConfig(None if point is None else NodePoint(point), *others)
 
 
-def _wish_file(directory: Path, name: str) -> Path:
+def _config_path(directory: Path, name: str) -> Path:
     return directory / f"{name}.wish.json"
 
 
-def claim(directory: Path, hit: PointHit) -> bool:
+def try_claim(directory: Path, hit: PointHit) -> bool:
     """Try to create the claim file. Return True if this node reached the crash point first and must die."""
     try:
-        file = os.open(directory / _CLAIM, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+        file = os.open(directory / _CLAIM_FILE, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     except FileExistsError:
         return False
     os.write(file, json.dumps([hit.name, str(hit.txid)]).encode())
     return True
 
 
-def claimed(directory: Path) -> PointHit | None:
+def read_claim(directory: Path) -> PointHit | None:
     """Read the claim file, or return None if no node has reached the crash point yet."""
     try:
-        name, txid = json.loads((directory / _CLAIM).read_text(encoding="utf-8"))
+        name, txid = json.loads((directory / _CLAIM_FILE).read_text(encoding="utf-8"))
     except (FileNotFoundError, json.JSONDecodeError):  # the file is missing, or not written yet
         return None
     return PointHit(name, TxId.parse(txid))
 
 
-def forget_claim(directory: Path) -> None:
+def clear_claim(directory: Path) -> None:
     """Delete the claim file, so that a node can claim the next crash point."""
-    (directory / _CLAIM).unlink(missing_ok=True)
+    (directory / _CLAIM_FILE).unlink(missing_ok=True)
 
 
 class SlowJournalDisk(JournalDisk):

@@ -15,20 +15,20 @@ from typing import Any, Final
 from raftcoord.api.explain import Why
 from raftcoord.api.times import clock_text
 from raftcoord.tools.drills import report_text
-from raftcoord.tools.drills.audit import SHOWN_MAX
+from raftcoord.tools.drills.audit import VIOLATIONS_SHOWN_MAX
 from raftcoord.tools.drills.client_history import PhaseLatency, Timeline
-from raftcoord.tools.drills.markup import Markup, element, plots
+from raftcoord.tools.drills.markup import Markup, element, plot_timeline
 from raftcoord.tools.drills.report import DrillReport
-from raftcoord.tools.drills.series import DrillRun, SeriesReport, rows
+from raftcoord.tools.drills.series import DrillRun, SeriesReport, summary_rows
 
-_POLICY: Final = "default-src 'none'; style-src 'unsafe-inline'"
-RESULTS: Final = '<pre hidden="hidden" id="results">'
+_CONTENT_SECURITY_POLICY: Final = "default-src 'none'; style-src 'unsafe-inline'"
+RESULTS_TAG: Final = '<pre hidden="hidden" id="results">'
 """The opening tag of the JSON results embedded in a page."""
 
 _COLUMNS: Final = ("drill", "verdict", "faults", "work done", "longest pause (s)", "time (s)")
 
 
-def page(series: SeriesReport) -> str:
+def render_page(series: SeriesReport) -> str:
     """Render the complete HTML report, starting with an overview if there are several drills."""
     results = series.to_json()
     several = len(series.runs) + len(series.left_out) > 1
@@ -37,9 +37,9 @@ def page(series: SeriesReport) -> str:
     return document(
         f"{title} on cluster {', '.join(sorted(clusters))}" if clusters else title,
         results,
-        *(overview(results) if several else ()),
-        *(_drill(run, titled=several) for run in series.runs),
-        *(_appendix(report, titled=several) for report in series.reports),
+        *(render_overview(results) if several else ()),
+        *(_render_drill(run, titled=several) for run in series.runs),
+        *(_render_appendix(report, titled=several) for report in series.reports),
     )
 
 
@@ -52,7 +52,7 @@ def document(title: str, results: Mapping[str, Any], *content: Markup, style: st
         "head",
         element("meta", charset="utf-8"),
         element("meta", name="viewport", content="width=device-width, initial-scale=1"),
-        element("meta", http_equiv="Content-Security-Policy", content=_POLICY),
+        element("meta", http_equiv="Content-Security-Policy", content=_CONTENT_SECURITY_POLICY),
         element("title", title),
         element("style", Markup(STYLE + style)),
     )
@@ -60,25 +60,25 @@ def document(title: str, results: Mapping[str, Any], *content: Markup, style: st
         "body",
         element("h1", title),
         *content,
-        Markup(RESULTS + html.escape(json.dumps(results)) + "</pre>"),
+        Markup(RESULTS_TAG + html.escape(json.dumps(results)) + "</pre>"),
     )
     return f"<!DOCTYPE html>\n{element('html', head, body, lang='en')}\n"
 
 
-def overview(results: Mapping[str, Any]) -> Iterable[Markup]:
+def render_overview(results: Mapping[str, Any]) -> Iterable[Markup]:
     """Render a table of all drills and notes on skipped drills, given the output of SeriesReport.to_json.
 
     Results merged from several files get a file column. Otherwise, each drill name links to its section.
     """
     lines = []
-    for run, row in zip(results["drills"], rows(results), strict=True):
+    for run, row in zip(results["drills"], summary_rows(results), strict=True):
         cells = [row.drill, element("span", row.verdict, class_=f"word {row.verdict}"), *row[2:]]
         if "file" in run:
             lines.append([run["file"], *cells])
         else:
             lines.append([element("a", row.drill, href=f"#{_anchor(row.drill)}"), *cells[1:]])
     heads = ("file", *_COLUMNS) if any("file" in run for run in results["drills"]) else _COLUMNS
-    yield summary(report_text.overview(results), table(heads, lines, numbers_from=len(heads) - 4))
+    yield render_summary(report_text.summarize_series(results), table(heads, lines, numbers_from=len(heads) - 4))
     for each in results["left_out"]:
         where = f" in {each['file']}" if "file" in each else ""
         yield element("p", f"Left out{where}: {each['drill']}: {each['why']}")
@@ -86,7 +86,7 @@ def overview(results: Mapping[str, Any]) -> Iterable[Markup]:
         yield element("p", f"Not begun, because of Ctrl-C: {', '.join(results['not_begun'])}")
 
 
-def summary(rows: Iterable[Sequence[str]], *more: Markup) -> Markup:
+def render_summary(rows: Iterable[Sequence[str]], *more: Markup) -> Markup:
     """Render (label, text) rows followed by ``more``, as a block that prints on its own page."""
     return element("div", table(("", ""), rows), *more, class_="summary")
 
@@ -95,7 +95,7 @@ def _anchor(name: str) -> str:
     return f"drill-{name}"
 
 
-def _drill(run: DrillRun, *, titled: bool) -> Markup:
+def _render_drill(run: DrillRun, *, titled: bool) -> Markup:
     """Render one drill's section, with its name as a heading if ``titled`` is set."""
     title = [element("h2", run.name)] if titled else []
     report = run.report
@@ -107,44 +107,44 @@ def _drill(run: DrillRun, *, titled: bool) -> Markup:
         *title,
         element(
             "p",
-            element("span", report.word, class_="word"),
-            f": {report_text.result(report)}",
-            class_=f"verdict {report.word}",
+            element("span", report.verdict_label, class_="word"),
+            f": {report_text.format_result(report)}",
+            class_=f"verdict {report.verdict_label}",
         ),
-        summary(report_text.summary(report)),
-        *_violations(report),
-        *_done(report),
-        *(_over_time(report.timeline) if report.timeline is not None else []),
-        *_cases(report),
+        render_summary(report_text.summarize_drill(report)),
+        *_render_violations(report),
+        *_render_actions(report),
+        *(_render_timeline(report.timeline) if report.timeline is not None else []),
+        *_render_cases(report),
         id=_anchor(run.name),
     )
 
 
-def _appendix(report: DrillReport, *, titled: bool) -> Markup:
+def _render_appendix(report: DrillReport, *, titled: bool) -> Markup:
     """Render the figures and details needed to compare or reproduce a run."""
     return element(
         "div",
         element("h2", f"Appendix: {report.name}" if titled else "Appendix"),
         element("h3", "Figures"),
-        table(("", ""), report_text.listed(report.figures), numbers_from=1),
-        *_environment(report),
+        table(("", ""), report_text.format_figures(report.figures), numbers_from=1),
+        *_render_run_details(report),
     )
 
 
-def _violations(report: DrillReport) -> Iterable[Markup]:
+def _render_violations(report: DrillReport) -> Iterable[Markup]:
     if not report.violations:
         return
     yield element("h3", f"Broken promises: {len(report.violations)}")
-    lines = [(each.kind, str(each.txid or ""), each.what) for each in report.violations[:SHOWN_MAX]]
+    lines = [(each.kind, str(each.txid or ""), each.what) for each in report.violations[:VIOLATIONS_SHOWN_MAX]]
     yield table(("promise", "transaction", "what was found"), lines)
-    if len(report.violations) > SHOWN_MAX:
-        yield element("p", f"The first {SHOWN_MAX} are shown.")
-    for each in report.violations[:SHOWN_MAX]:
+    if len(report.violations) > VIOLATIONS_SHOWN_MAX:
+        yield element("p", f"The first {VIOLATIONS_SHOWN_MAX} are shown.")
+    for each in report.violations[:VIOLATIONS_SHOWN_MAX]:
         if each.why is not None:
-            yield from _why(each.why)
+            yield from _render_history(each.why)
 
 
-def _why(found: Why) -> Iterable[Markup]:
+def _render_history(found: Why) -> Iterable[Markup]:
     """Render a transaction's history as reported by the nodes."""
     yield element("h3", "Transaction ", element("code", str(found.txid)))
     yield element("p", " ".join(found.sentences))
@@ -153,20 +153,20 @@ def _why(found: Why) -> Iterable[Markup]:
     yield from (element("p", each) for each in found.unknown)
 
 
-def _done(report: DrillReport) -> Iterable[Markup]:
+def _render_actions(report: DrillReport) -> Iterable[Markup]:
     """Render the list of injected faults, numbered as in the plots."""
     yield element("h3", "Actions")
     if report.faults:
-        yield element("ol", *(element("li", line) for line in report_text.faults(report)))
-    if more := report_text.faults_left(report):
+        yield element("ol", *(element("li", line) for line in report_text.describe_faults(report)))
+    if more := report_text.format_omitted_faults(report):
         yield element("p", more)
-    if killed := report_text.killed(report):
+    if killed := report_text.format_kill_counts(report):
         yield element("p", killed)
     if points := report.more.get("points"):
         yield table(("killed at this point", "times"), [(str(point), str(count)) for point, count in points.items()], 1)
 
 
-def _over_time(timeline: Timeline) -> Iterable[Markup]:
+def _render_timeline(timeline: Timeline) -> Iterable[Markup]:
     yield element("h3", "Results for clients")
     if timeline.faults:
         yield element(
@@ -174,9 +174,9 @@ def _over_time(timeline: Timeline) -> Iterable[Markup]:
         )
     if timeline.leaders:
         yield element("p", "A dashed line is the first commit after a new leader was elected.")
-    yield plots(timeline)
+    yield plot_timeline(timeline)
     yield table(
-        ("latency of a commit", "commits", "p50", "p99"), [_phase(each) for each in timeline.phases], numbers_from=1
+        ("latency of a commit", "commits", "p50", "p99"), [_phase_row(each) for each in timeline.phases], numbers_from=1
     )
     if not timeline.aborts:
         return
@@ -187,12 +187,12 @@ def _over_time(timeline: Timeline) -> Iterable[Markup]:
     yield table(("cause", "transactions"), lines, numbers_from=1)
 
 
-def _phase(phase: PhaseLatency) -> Sequence[str]:
+def _phase_row(phase: PhaseLatency) -> Sequence[str]:
     latencies = ("-" if math.isnan(ms) else f"{ms:,.1f} ms" for ms in (phase.p50_ms, phase.p99_ms))
     return (phase.phase, f"{phase.commits:,}", *latencies)
 
 
-def _cases(report: DrillReport) -> Iterable[Markup]:
+def _render_cases(report: DrillReport) -> Iterable[Markup]:
     """Render the crash matrix table, if the report has one."""
     if rows := report.more.get("rows"):
         names = ("pair", "killed", "point", "outcome", "told", "locks_free_s")
@@ -202,7 +202,7 @@ def _cases(report: DrillReport) -> Iterable[Markup]:
     yield from (element("p", f"Not tested: {each}") for each in report.more.get("not_tested", ()))
 
 
-def _environment(report: DrillReport) -> Iterable[Markup]:
+def _render_run_details(report: DrillReport) -> Iterable[Markup]:
     about = report.details
     if about.command:
         yield element("h3", "To repeat it")
@@ -215,7 +215,7 @@ def _environment(report: DrillReport) -> Iterable[Markup]:
 def table(heads: Sequence[str], rows: Iterable[Sequence[str]], numbers_from: int = 99) -> Markup:
     """Render a table. Columns from index ``numbers_from`` onwards are right-aligned."""
 
-    def cells(name: str, row: Sequence[str]) -> Markup:
+    def render_row(name: str, row: Sequence[str]) -> Markup:
         return element(
             "tr",
             *(
@@ -224,8 +224,10 @@ def table(heads: Sequence[str], rows: Iterable[Sequence[str]], numbers_from: int
             ),
         )
 
-    head = [element("thead", cells("th", heads))] if any(heads) else []
-    return element("div", element("table", *head, element("tbody", *(cells("td", row) for row in rows))), class_="wide")
+    head = [element("thead", render_row("th", heads))] if any(heads) else []
+    return element(
+        "div", element("table", *head, element("tbody", *(render_row("td", row) for row in rows))), class_="wide"
+    )
 
 
 STYLE: Final = """

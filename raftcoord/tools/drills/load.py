@@ -25,7 +25,7 @@ RETRY_S_MIN: Final = 0.01
 RETRY_S_MAX: Final = 0.5
 """Bounds of the jittered exponential backoff between attempts to pay an order."""
 
-_RESOLVERS: Final = 32
+_RESOLVE_CONCURRENCY: Final = 32
 """Maximum number of concurrent resolve calls."""
 
 
@@ -56,7 +56,7 @@ class Load:
         self.exhausted = False
         self._clients = clients
         self._rng = rng
-        self._turn = 0
+        self._last_client = 0
         self._stopped = asyncio.Event()
 
     def stop(self) -> None:
@@ -65,7 +65,7 @@ class Load:
 
     # -- two kinds of load ------------------------------------------------------------------------------------------
 
-    async def at_rate(self, orders: Iterator[Order], rate_per_s: float, in_flight_max: int) -> None:
+    async def run_at_rate(self, orders: Iterator[Order], rate_per_s: float, in_flight_max: int) -> None:
         """Submit orders at a fixed rate, without retries, until ``stop`` is called.
 
         The load is open-loop: an order that falls due while ``in_flight_max`` transactions are open is skipped. Set
@@ -76,7 +76,7 @@ class Load:
         due_s = loop.time()
         async with asyncio.TaskGroup() as open_transactions:
             for order in orders:
-                if await self._stopped_within(due_s - loop.time()):
+                if await self._wait_for_stop(due_s - loop.time()):
                     break
                 due_s += 1 / self.rate_per_s
                 if self.in_flight >= in_flight_max:
@@ -110,14 +110,14 @@ class Load:
         failures = 0
         while not self._stopped.is_set():
             pause_s = backoff(failures, RETRY_S_MIN, RETRY_S_MAX)
-            told = await self.attempt(order)
-            while told.certainty == "unknown" and loop.time() < give_up_at:
+            response = await self.attempt(order)
+            while response.certainty == "unknown" and loop.time() < give_up_at:
                 await asyncio.sleep(self._jitter(pause_s))
-                told = await self._resolve(told.txid, told.client)
-            if told.state is State.COMMITTED:
+                response = await self._resolve(response.txid, response.client)
+            if response.state is State.COMMITTED:
                 self.paid += 1
                 return True
-            if told.certainty == "unknown" or loop.time() >= give_up_at:
+            if response.certainty == "unknown" or loop.time() >= give_up_at:
                 return False
             await asyncio.sleep(self._jitter(pause_s))
             failures += 1
@@ -126,7 +126,7 @@ class Load:
     def _jitter(self, pause_s: float) -> float:
         return pause_s * self._rng.uniform(0.5, 1.5)
 
-    async def _stopped_within(self, seconds: float) -> bool:
+    async def _wait_for_stop(self, seconds: float) -> bool:
         if seconds > 0:
             try:
                 async with asyncio.timeout(seconds):
@@ -140,7 +140,7 @@ class Load:
     async def attempt(self, order: Order) -> Told:
         """Submit ``order`` as one new transaction."""
         txid = TxId.new()
-        client = self._turn = (self._turn + 1) % len(self._clients)
+        client = self._last_client = (self._last_client + 1) % len(self._clients)
         self.history.begin(txid, order)
         self.in_flight += 1
         try:
@@ -151,42 +151,44 @@ class Load:
     async def _submit(self, txid: TxId, client: int, order: Order) -> Told:
         now_s = asyncio.get_running_loop().time
         called_s = now_s()
-        told = Told(txid, client, "submit", called_s, called_s, "known", None)
+        response = Told(txid, client, "submit", called_s, called_s, "known", None)
         try:
             outcome = await self._clients[client].submit(order.payloads(), txid=txid, timeout=SUBMIT_TIMEOUT_S)
         except Aborted as aborted:
-            told = told._replace(state=State.ABORTED, reason=aborted.reason)
+            response = response._replace(state=State.ABORTED, reason=aborted.reason)
         except (Unavailable, Overloaded) as refused:
-            told = told._replace(certainty="not attempted", reason=str(refused))
+            response = response._replace(certainty="not attempted", reason=str(refused))
         except InDoubt as doubt:
-            told = told._replace(certainty="unknown", reason=doubt.why)
+            response = response._replace(certainty="unknown", reason=doubt.why)
         except TxidUsed as used:
             # The txid was new, so this is an error that the audit will report.
-            told = told._replace(certainty="unknown", reason=str(used))
+            response = response._replace(certainty="unknown", reason=str(used))
         else:
-            told = told._replace(state=outcome.state, reason=outcome.reason, term=outcome.term, index=outcome.index)
-        return self._told(told._replace(returned_s=now_s()))
+            response = response._replace(
+                state=outcome.state, reason=outcome.reason, term=outcome.term, index=outcome.index
+            )
+        return self._record(response._replace(returned_s=now_s()))
 
     async def _resolve(self, txid: TxId, client: int) -> Told:
         now_s = asyncio.get_running_loop().time
         called_s = now_s()
-        told = Told(txid, client, "resolve", called_s, called_s, "unknown", None)
+        response = Told(txid, client, "resolve", called_s, called_s, "unknown", None)
         try:
             answer = await self._clients[client].resolve(txid, timeout=RESOLVE_TIMEOUT_S)
         except (Unavailable, Overloaded, InDoubt) as error:
-            told = told._replace(reason=str(error))
+            response = response._replace(reason=str(error))
         else:
-            told = told.resolved(answer)
-        return self._told(told._replace(returned_s=now_s()))
+            response = response.with_outcome(answer)
+        return self._record(response._replace(returned_s=now_s()))
 
-    def _told(self, told: Told) -> Told:
-        self.history.add(told)
-        return told
+    def _record(self, response: Told) -> Told:
+        self.history.add(response)
+        return response
 
-    async def resolve_doubtful(self, until_s: float) -> None:
+    async def resolve_in_doubt(self, until_s: float) -> None:
         """Resolve in-doubt transactions until none remains or the loop time reaches ``until_s``."""
         loop = asyncio.get_running_loop()
-        while (doubtful := self.history.doubtful()) and loop.time() < until_s:
+        while (doubtful := self.history.in_doubt_txids()) and loop.time() < until_s:
             waiting = iter(doubtful)
 
             async def resolver(number: int, waiting: Iterator[TxId] = waiting) -> None:
@@ -194,6 +196,6 @@ class Load:
                     await self._resolve(txid, number % len(self._clients))
 
             async with asyncio.TaskGroup() as resolvers:
-                for number in range(_RESOLVERS):
+                for number in range(_RESOLVE_CONCURRENCY):
                     resolvers.create_task(resolver(number))
             await asyncio.sleep(RETRY_S_MIN)

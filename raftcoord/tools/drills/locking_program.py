@@ -43,10 +43,10 @@ def count_under_locks(job: LockingJob) -> None:
         while True:
             name = random.choice(LOCKS)
             with suppress(RaftcoordError, sqlite3.Error), client.lock(name, timeout=30, ttl=TTL_S) as lock:
-                _count(client, job, _HeldLock(lock.names, lock.token))
+                _increment_counters(client, job, _HeldLock(lock.names, lock.token))
 
 
-def _count(client: Client, job: LockingJob, held: Any) -> None:
+def _increment_counters(client: Client, job: LockingJob, held: Any) -> None:
     (lock,) = held.names
     with closing(sqlite3.connect(job.database, timeout=5)) as connection:
         with client.transaction() as tx:

@@ -14,9 +14,9 @@ from collections.abc import Callable, Iterable, Sequence
 from itertools import groupby
 from typing import Final, NamedTuple
 
-from raftcoord.tools.drills.client_history import Stretch, Timeline
+from raftcoord.tools.drills.client_history import Interval, Timeline
 
-_EMPTY: Final = frozenset(("br", "line", "meta", "path", "rect"))
+_VOID_ELEMENTS: Final = frozenset(("br", "line", "meta", "path", "rect"))
 
 
 class Markup(str):
@@ -27,22 +27,22 @@ class Markup(str):
 
 def element(name: str, /, *content: str, **attributes: str | float) -> Markup:
     """Return ``<name ...>content</name>``. Pass ``class`` as ``class_`` and ``aria-label`` as ``aria_label``."""
-    written = "".join(f' {_named(key)}="{_escaped(str(value))}"' for key, value in attributes.items())
-    if name in _EMPTY:
+    written = "".join(f' {_attribute_name(key)}="{_escape(str(value))}"' for key, value in attributes.items())
+    if name in _VOID_ELEMENTS:
         return Markup(f"<{name}{written}/>")
-    return Markup(f"<{name}{written}>{joined(*content)}</{name}>")
+    return Markup(f"<{name}{written}>{join_markup(*content)}</{name}>")
 
 
-def joined(*content: str) -> Markup:
+def join_markup(*content: str) -> Markup:
     """Concatenate strings, escaping any that are not Markup."""
-    return Markup("".join(each if isinstance(each, Markup) else _escaped(each) for each in content))
+    return Markup("".join(each if isinstance(each, Markup) else _escape(each) for each in content))
 
 
-def _named(key: str) -> str:
+def _attribute_name(key: str) -> str:
     return key.rstrip("_").replace("_", "-")
 
 
-def _escaped(text: str) -> str:
+def _escape(text: str) -> str:
     """Escape ``text`` and replace characters that XML forbids, which may occur in a participant's abort reason."""
     return html.escape(
         "".join(each if each.isprintable() or each in "\n\t" else "\N{REPLACEMENT CHARACTER}" for each in text)
@@ -54,13 +54,13 @@ def _escaped(text: str) -> str:
 
 _WIDTH: Final = 1000.0
 _HEIGHT: Final = 100.0
-_TIMES_MAX: Final = 5
+_TIME_LABELS_MAX: Final = 5
 """Maximum number of time-axis labels that fit on a phone screen."""
 
-_NUMBER_GAP: Final = 0.05
+_FAULT_LABEL_GAP: Final = 0.05
 """Minimum distance between fault labels, as a fraction of the plot width. Closer labels are omitted."""
 
-_NAME_GAP: Final = 0.14
+_LINE_LABEL_GAP: Final = 0.14
 """Minimum distance between line labels, as a fraction of the plot height."""
 
 
@@ -79,14 +79,14 @@ class Scale(NamedTuple):
     ticks: Sequence[tuple[float, str]]
 
 
-def plots(timeline: Timeline) -> Markup:
+def plot_timeline(timeline: Timeline) -> Markup:
     """Plot throughput, latency, in-flight transactions and in-doubt branches."""
     step = f"{timeline.step_s:g} s" if timeline.step_s != 0.5 else "half second"
     commits = [PlotLine("", "main", timeline.commits_per_s)]
     latency = [PlotLine("p99", "high", timeline.p99_ms), PlotLine("p50", "main", timeline.p50_ms)]
     in_flight = [PlotLine("", "main", timeline.in_flight)]
     in_doubt = [PlotLine("", "high", timeline.in_doubt)]
-    return joined(
+    return join_markup(
         _plot(timeline, "Commits per second", f"counted per {step}", commits, linear, pause=True),
         _plot(timeline, "Latency of a commit", f"p50 and p99 per {step}, logarithmic", latency, logarithmic),
         _plot(timeline, "Transactions in flight", f"the most per {step}", in_flight, linear),
@@ -106,11 +106,11 @@ def logarithmic(values: Iterable[float]) -> Scale:
     known = [max(value, 0.01) for value in values if not math.isnan(value)] or [1.0, 10.0]
     low, high = math.floor(math.log10(min(known))), math.ceil(math.log10(max(known)))
     high = max(high, low + 1)
-    ticks = [(10.0**power, _ms(10.0**power)) for power in range(low, high + 1)]
+    ticks = [(10.0**power, _format_ms(10.0**power)) for power in range(low, high + 1)]
     return Scale(lambda value: (math.log10(max(value, 0.01)) - low) / (high - low), ticks)
 
 
-def _ms(value: float) -> str:
+def _format_ms(value: float) -> str:
     return f"{value:g} ms" if value < 1000 else f"{value / 1000:g} s"
 
 
@@ -134,12 +134,12 @@ def _plot(
         unit,
         lines,
         scale_of(value for line in lines for value in line.values),
-        [(at_s / width_s, f"{at_s:g} s") for at_s in _times(width_s)],
-        behind=[_band(fault, width_s) for fault in timeline.faults],
-        marks=[_leader(at_s / width_s) for at_s in timeline.leaders if at_s <= width_s],
+        [(at_s / width_s, f"{at_s:g} s") for at_s in _time_ticks(width_s)],
+        behind=[_draw_fault_band(fault, width_s) for fault in timeline.faults],
+        marks=[_draw_leader_change(at_s / width_s) for at_s in timeline.leaders if at_s <= width_s],
         texts=[
-            *_numbers(timeline.faults, width_s),
-            *([_pause(timeline.longest_pause, width_s)] if pause and timeline.longest_pause else []),
+            *_label_faults(timeline.faults, width_s),
+            *([_mark_longest_pause(timeline.longest_pause, width_s)] if pause and timeline.longest_pause else []),
         ],
         label=f"{title} over {width_s:.0f} seconds, with {len(timeline.faults)} faults",
     )
@@ -156,7 +156,7 @@ def plot(
     marks: Iterable[Markup] = (),
     texts: Iterable[Markup] = (),
     label: str = "",
-    name_gap: float = _NAME_GAP,
+    name_gap: float = _LINE_LABEL_GAP,
 ) -> Markup:
     """Render a line plot.
 
@@ -165,42 +165,42 @@ def plot(
     drawn = element(
         "svg",
         *behind,
-        *(_grid(scale.place(value)) for value, _ in scale.ticks),
+        *(_draw_grid_line(scale.place(value)) for value, _ in scale.ticks),
         *marks,
-        *(part for line in lines for part in _drawn(line, scale, filled=len(lines) == 1)),
+        *(part for line in lines for part in _draw_line(line, scale, filled=len(lines) == 1)),
         viewBox=f"0 0 {_WIDTH:g} {_HEIGHT:g}",
         preserveAspectRatio="none",
         role="img",
         aria_label=label or title,
     )
     around = [
-        *(_text("y", text, bottom=scale.place(value)) for value, text in scale.ticks),
-        *(_text("x", text, left=place) for place, text in along),
+        *(_place_label("y", text, bottom=scale.place(value)) for value, text in scale.ticks),
+        *(_place_label("x", text, left=place) for place, text in along),
         *texts,
-        *_names(lines, scale, name_gap),
+        *_label_lines(lines, scale, name_gap),
     ]
     caption = element("figcaption", element("strong", title), " ", element("span", unit))
     return element("figure", caption, element("div", drawn, *around, class_="area"))
 
 
-def _band(fault: Stretch, width_s: float) -> Markup:
+def _draw_fault_band(fault: Interval, width_s: float) -> Markup:
     """Draw a fault's band, with a minimum width that keeps short faults visible."""
     left = min(fault.start_s / width_s, 1.0) * _WIDTH
     width = max(min(fault.end_s / width_s, 1.0) * _WIDTH - left, 2.0)
     return element("rect", x=f"{left:.1f}", y=0, width=f"{width:.1f}", height=_HEIGHT, class_="fault")
 
 
-def _leader(left: float) -> Markup:
+def _draw_leader_change(left: float) -> Markup:
     x = f"{left * _WIDTH:.1f}"
     return element("line", x1=x, x2=x, y1=0, y2=_HEIGHT, class_="leader")
 
 
-def _grid(height: float) -> Markup:
+def _draw_grid_line(height: float) -> Markup:
     y = f"{(1 - height) * _HEIGHT:.1f}"
     return element("line", x1=0, x2=_WIDTH, y1=y, y2=y, class_="grid")
 
 
-def _drawn(line: PlotLine, scale: Scale, *, filled: bool) -> Iterable[Markup]:
+def _draw_line(line: PlotLine, scale: Scale, *, filled: bool) -> Iterable[Markup]:
     """Draw one path per contiguous run of values. An isolated point becomes a short dash."""
     step = _WIDTH / len(line.values)
     for known, piece in groupby(enumerate(line.values), key=lambda each: not math.isnan(each[1])):
@@ -216,27 +216,27 @@ def _drawn(line: PlotLine, scale: Scale, *, filled: bool) -> Iterable[Markup]:
         yield element("path", d=path, class_=f"line {line.kind}")
 
 
-def _text(kind: str, text: str, **place: float) -> Markup:
+def _place_label(kind: str, text: str, **place: float) -> Markup:
     style = ";".join(f"{edge}:{100 * part:.1f}%" for edge, part in place.items())
     return element("span", text, class_=kind, style=style)
 
 
-def _times(width_s: float) -> list[float]:
-    step = _round_up(width_s / _TIMES_MAX)
+def _time_ticks(width_s: float) -> list[float]:
+    step = _round_up(width_s / _TIME_LABELS_MAX)
     return [number * step for number in range(math.floor(width_s / step) + 1)]
 
 
-def _numbers(faults: Sequence[Stretch], width_s: float) -> Iterable[Markup]:
+def _label_faults(faults: Sequence[Interval], width_s: float) -> Iterable[Markup]:
     """Label each fault's band with its number in the fault list."""
     last = -math.inf
     for number, fault in enumerate(faults, 1):
         middle = min((fault.start_s + fault.end_s) / 2 / width_s, 1.0)
-        if middle - last >= _NUMBER_GAP:
+        if middle - last >= _FAULT_LABEL_GAP:
             last = middle
-            yield _text("number", str(number), left=middle)
+            yield _place_label("number", str(number), left=middle)
 
 
-def _names(lines: Sequence[PlotLine], scale: Scale, gap: float) -> Iterable[Markup]:
+def _label_lines(lines: Sequence[PlotLine], scale: Scale, gap: float) -> Iterable[Markup]:
     """Label each line next to its last value, keeping the labels at least ``gap`` apart."""
     ends = []
     for line in lines:
@@ -247,10 +247,10 @@ def _names(lines: Sequence[PlotLine], scale: Scale, gap: float) -> Iterable[Mark
     for height, line in sorted(ends, key=lambda end: end[0]):
         placed = max(height, lowest)
         lowest = placed + gap
-        yield _text(f"name {line.kind}", line.name, bottom=placed)
+        yield _place_label(f"name {line.kind}", line.name, bottom=placed)
 
 
-def _pause(pause: Stretch, width_s: float) -> Markup:
+def _mark_longest_pause(pause: Interval, width_s: float) -> Markup:
     """Mark the longest commit gap with a labelled bar on the time axis."""
     left, right = pause.start_s / width_s, pause.end_s / width_s
     side = "starts" if left < 0.5 else "ends"

@@ -23,21 +23,21 @@ from raftcoord._internal.loops import wait_until
 from raftcoord.config import Address, Config
 from raftcoord.processes.ports import free_ports
 
-HELD_BYTES_MAX: Final = 256 << 10
+BUFFER_BYTES_MAX: Final = 256 << 10
 """Bytes buffered per connection and direction before backpressure applies. Roughly the size of a socket buffer."""
 
-STALL_S: Final = 0.2
+RETRANSMIT_DELAY_S: Final = 0.2
 """Delay caused by a lost packet, equal to Linux's minimum retransmission timeout."""
 
-STALL_RATE: Final = 0.02
+PACKET_LOSS_RATE: Final = 0.02
 RESET_RATE: Final = 0.002
 """Fractions of messages on a flaky link that are delayed by packet loss and that reset the connection."""
 
-Pair = tuple[str, str]
+NodePair = tuple[str, str]
 """The names of a sending and a receiving node."""
 
 
-class OneWayLine:
+class OneWayLink:
     """The fault settings for all traffic from one node to another."""
 
     def __init__(self, rng: random.Random) -> None:
@@ -51,13 +51,13 @@ class OneWayLine:
         """Clear all faults and flush the buffered data."""
         self.is_cut, self.delay_s, self.is_flaky = False, 0.0, False
         for flow in tuple(self.flows):
-            flow.pass_on()
+            flow.flush()
 
-    def takes_s(self) -> float:
+    def next_delay_s(self) -> float:
         """Return the delay for the next chunk."""
-        return self.delay_s + (STALL_S if self.is_flaky and self._rng.random() < STALL_RATE else 0.0)
+        return self.delay_s + (RETRANSMIT_DELAY_S if self.is_flaky and self._rng.random() < PACKET_LOSS_RATE else 0.0)
 
-    def breaks(self) -> bool:
+    def should_reset(self) -> bool:
         """Decide at random whether the next chunk resets its connection."""
         return self.is_flaky and self._rng.random() < RESET_RATE
 
@@ -65,59 +65,59 @@ class OneWayLine:
 class Flow:
     """Forwards one direction of a connection from ``source`` to ``target``, subject to the link's faults."""
 
-    def __init__(self, line: OneWayLine, source: asyncio.Transport, target: asyncio.Transport) -> None:
+    def __init__(self, line: OneWayLink, source: asyncio.Transport, target: asyncio.Transport) -> None:
         self.is_full = False
         """Whether the buffer of ``target`` is full."""
         self._line = line
         self._source = source
         self._target = target
-        self._held: deque[tuple[float, bytes]] = deque()
-        self._held_bytes = 0
+        self._buffer: deque[tuple[float, bytes]] = deque()
+        self._buffered_bytes = 0
         self._due_s = 0.0
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
         line.flows[self] = None
 
-    def take(self, said: bytes) -> None:
+    def enqueue(self, chunk: bytes) -> None:
         """Queue a chunk for forwarding. An empty chunk means that the source closed the connection."""
-        if said and self._line.breaks():
+        if chunk and self._line.should_reset():
             self._source.abort()
             self._target.abort()
             return
-        self._due_s = max(self._due_s, self._loop.time() + self._line.takes_s())
-        self._held.append((self._due_s, said))
-        self._held_bytes += len(said)
-        self.pass_on()
-        if self._held_bytes > HELD_BYTES_MAX:
+        self._due_s = max(self._due_s, self._loop.time() + self._line.next_delay_s())
+        self._buffer.append((self._due_s, chunk))
+        self._buffered_bytes += len(chunk)
+        self.flush()
+        if self._buffered_bytes > BUFFER_BYTES_MAX:
             self._source.pause_reading()
 
-    def pass_on(self) -> None:
+    def flush(self) -> None:
         """Send all chunks that are due, unless the link is cut or the target's buffer is full."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        while self._held and not self._line.is_cut and not self.is_full:
-            due_s, said = self._held[0]
+        while self._buffer and not self._line.is_cut and not self.is_full:
+            due_s, chunk = self._buffer[0]
             if due_s > self._loop.time():
-                self._timer = self._loop.call_at(due_s, self.pass_on)
+                self._timer = self._loop.call_at(due_s, self.flush)
                 break
-            self._held.popleft()
-            self._held_bytes -= len(said)
-            if not said:
+            self._buffer.popleft()
+            self._buffered_bytes -= len(chunk)
+            if not chunk:
                 self._target.close()
                 self._line.flows.pop(self, None)
             elif not self._target.is_closing():
-                self._target.write(said)
-        if self._held_bytes <= HELD_BYTES_MAX and not self._source.is_closing():
+                self._target.write(chunk)
+        if self._buffered_bytes <= BUFFER_BYTES_MAX and not self._source.is_closing():
             self._source.resume_reading()
 
 
-class LineEnd(asyncio.Protocol):
-    """The proxy's connection to one node. ``others`` is the flow of data towards that node."""
+class ProxyConnection(asyncio.Protocol):
+    """The proxy's connection to one node. ``inbound`` is the flow of data towards that node."""
 
-    def __init__(self, ends: set[LineEnd]) -> None:
+    def __init__(self, ends: set[ProxyConnection]) -> None:
         self.transport: asyncio.Transport
-        self.others: Flow | None = None
+        self.inbound: Flow | None = None
         self.joining: asyncio.Task[None] | None = None
         self._ends = ends
         self._flow: Flow | None = None
@@ -127,34 +127,34 @@ class LineEnd(asyncio.Protocol):
         self.transport = cast("asyncio.Transport", transport)  # uvloop's transport is not a subclass
         self._ends.add(self)
 
-    def join(self, flow: Flow, others: Flow) -> None:
+    def join(self, flow: Flow, inbound: Flow) -> None:
         """Start forwarding this node's data to ``flow``, including any data already received."""
-        self._flow, self.others = flow, others
-        for said in self._early:
-            flow.take(said)
+        self._flow, self.inbound = flow, inbound
+        for chunk in self._early:
+            flow.enqueue(chunk)
         self._early.clear()
 
     def data_received(self, data: bytes) -> None:
         if self._flow is None:
             self._early.append(data)
         else:
-            self._flow.take(data)
+            self._flow.enqueue(data)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._ends.discard(self)
         if self._flow is not None:
-            self._flow.take(b"")
+            self._flow.enqueue(b"")
         elif self.joining is not None:
             self.joining.cancel()
 
     def pause_writing(self) -> None:
-        if self.others is not None:
-            self.others.is_full = True
+        if self.inbound is not None:
+            self.inbound.is_full = True
 
     def resume_writing(self) -> None:
-        if self.others is not None:
-            self.others.is_full = False
-            self.others.pass_on()
+        if self.inbound is not None:
+            self.inbound.is_full = False
+            self.inbound.flush()
 
 
 class BreakableNetwork:
@@ -166,12 +166,12 @@ class BreakableNetwork:
         taken = {address.port for node in config.nodes for address in (node.peer, node.client)}
         pairs = list(permutations(names, 2))
         free = [port for port in free_ports(len(pairs) + len(taken)) if port not in taken]
-        self._ports: dict[Pair, int] = dict(zip(pairs, free, strict=False))
-        self.lines: Mapping[Pair, OneWayLine] = {pair: OneWayLine(rng) for pair in pairs}
+        self._ports: dict[NodePair, int] = dict(zip(pairs, free, strict=False))
+        self.lines: Mapping[NodePair, OneWayLink] = {pair: OneWayLink(rng) for pair in pairs}
         self._servers: list[asyncio.Server] = []
-        self._ends: set[LineEnd] = set()
+        self._ends: set[ProxyConnection] = set()
 
-    def config_of(self, name: str) -> Config:
+    def config_for(self, name: str) -> Config:
         """Return the configuration for node ``name``, with its peers' addresses replaced by proxy ports."""
         nodes = (
             node
@@ -185,7 +185,7 @@ class BreakableNetwork:
         """Listen on every port."""
         loop = asyncio.get_running_loop()
         for pair, port in self._ports.items():
-            self._servers.append(await loop.create_server(partial(self._accepted, pair), "127.0.0.1", port))
+            self._servers.append(await loop.create_server(partial(self._on_accept, pair), "127.0.0.1", port))
 
     async def stop(self) -> None:
         """Close all connections."""
@@ -203,7 +203,7 @@ class BreakableNetwork:
             for receiver in receivers:
                 self.lines[sender, receiver].is_cut = True
 
-    def divide(self, one_side: Collection[str], other_side: Collection[str]) -> None:
+    def partition(self, one_side: Collection[str], other_side: Collection[str]) -> None:
         """Block messages between the two groups in both directions."""
         self.cut(one_side, other_side)
         self.cut(other_side, one_side)
@@ -213,7 +213,7 @@ class BreakableNetwork:
         for pair in ((one, other), (other, one)):
             self.lines[pair].delay_s = delay_s
 
-    def shake(self) -> None:
+    def make_flaky(self) -> None:
         """Make every link lose packets and drop connections."""
         for line in self.lines.values():
             line.is_flaky = True
@@ -225,20 +225,22 @@ class BreakableNetwork:
 
     # -- connections ----------------------------------------------------------------------------------------------
 
-    def _accepted(self, pair: Pair) -> LineEnd:
-        near = LineEnd(self._ends)
-        near.joining = asyncio.get_running_loop().create_task(self._join(near, pair), name=f"line {'>'.join(pair)}")
+    def _on_accept(self, pair: NodePair) -> ProxyConnection:
+        near = ProxyConnection(self._ends)
+        near.joining = asyncio.get_running_loop().create_task(
+            self._connect_upstream(near, pair), name=f"line {'>'.join(pair)}"
+        )
         return near
 
-    async def _join(self, near: LineEnd, pair: Pair) -> None:
+    async def _connect_upstream(self, near: ProxyConnection, pair: NodePair) -> None:
         """Connect to the real node, as soon as both directions are open."""
         there, back = self.lines[pair], self.lines[pair[1], pair[0]]
         await wait_until(lambda: not (there.is_cut or back.is_cut), math.inf)
-        await asyncio.sleep(there.takes_s() + back.takes_s())
+        await asyncio.sleep(there.next_delay_s() + back.next_delay_s())
         peer = self._config.node(pair[1]).peer
         try:
             _, far = await asyncio.get_running_loop().create_connection(
-                lambda: LineEnd(self._ends), peer.host, peer.port
+                lambda: ProxyConnection(self._ends), peer.host, peer.port
             )
         except OSError:
             near.transport.abort()

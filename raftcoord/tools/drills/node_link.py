@@ -26,14 +26,14 @@ from raftcoord.tls.keyring import Keyring, keyring_for
 from raftcoord.tools.drills.audit import LedgerRow
 from raftcoord.types import NodeName, State, TxId
 
-ASK_TIMEOUT_S: Final = 1.0
+REQUEST_TIMEOUT_S: Final = 1.0
 ROWS_IN_FLIGHT: Final = 256
 """Maximum number of concurrent ledger row requests per node."""
 
 LEADER_TIMEOUT_S: Final = 15.0
 """Timeout for a leader to be elected. It allows for dozens of elections."""
 
-_LOOK_S: Final = 0.02
+_RETRY_DELAY_S: Final = 0.02
 
 
 class NodeLink:
@@ -65,7 +65,7 @@ class NodeLink:
     def connection(self) -> Connection | None:
         return self._dialer.conn
 
-    async def ask(self, method: str, params: Iterable[Any] = (), *, timeout_s: float = ASK_TIMEOUT_S) -> Any:
+    async def request(self, method: str, params: Iterable[Any] = (), *, timeout_s: float = REQUEST_TIMEOUT_S) -> Any:
         """Send a request to this node and return the result.
 
         Raises Unavailable if the node is not connected, disconnects or times out.
@@ -88,14 +88,14 @@ class NodeLink:
         rows: dict[TxId, LedgerRow] = {}
         waiting = iter(txids)
 
-        async def asker(waiting: Iterator[TxId]) -> None:
+        async def fetch_rows(waiting: Iterator[TxId]) -> None:
             for txid in waiting:
-                rows[txid] = await self._row(txid, until_s)
+                rows[txid] = await self._fetch_row(txid, until_s)
 
         try:
-            async with asyncio.TaskGroup() as askers:
+            async with asyncio.TaskGroup() as group:
                 for _ in range(ROWS_IN_FLIGHT):
-                    askers.create_task(asker(waiting))
+                    group.create_task(fetch_rows(waiting))
         except* Unavailable as errors:
             first = errors.exceptions[0]
         else:
@@ -106,21 +106,21 @@ class NodeLink:
         """Fetch this node's newest decisions that still have unacknowledged branches."""
         operation = operations.TRANSACTIONS
         wanted = operation.encode(operation.given("open", limits.ROWS_MAX, None))
-        return operation.answer.read(await self.ask(operation.method, wanted)).rows
+        return operation.answer.read(await self.request(operation.method, wanted)).rows
 
-    async def _row(self, txid: TxId, until_s: float) -> LedgerRow:
+    async def _fetch_row(self, txid: TxId, until_s: float) -> LedgerRow:
         loop = asyncio.get_running_loop()
         while True:
             try:
-                shown = await self.ask("show", [txid])
-                if shown is None:
-                    state, _, _, term, index = await self.ask("status", [txid], timeout_s=5 * ASK_TIMEOUT_S)
+                row = await self.request("show", [txid])
+                if row is None:
+                    state, _, _, term, index = await self.request("status", [txid], timeout_s=5 * REQUEST_TIMEOUT_S)
                     return LedgerRow(State(state), (), term, index)
-                return LedgerRow(State(shown["state"]), tuple(shown["outstanding"]), shown["term"], shown["index"])
+                return LedgerRow(State(row["state"]), tuple(row["outstanding"]), row["term"], row["index"])
             except Unavailable:
                 if loop.time() >= until_s:
                     raise
-                await asyncio.sleep(_LOOK_S)
+                await asyncio.sleep(_RETRY_DELAY_S)
 
     # -- the handler of the connection: nodes send no requests to clients ----------------------------------------------
 
@@ -140,30 +140,30 @@ class NodeLink:
         """Do nothing, because the dialer reconnects automatically."""
 
 
-def links_to(config: Config, seed: int) -> dict[NodeName, NodeLink]:
+def create_links(config: Config, seed: int) -> dict[NodeName, NodeLink]:
     """Create an unstarted link to each node, keyed by node name."""
     keyring = keyring_for(config.tls)
     return {node.name: NodeLink(node, random.Random(seed), keyring) for node in config.nodes}
 
 
-async def shown_by(links: Iterable[NodeLink]) -> dict[str, dict[str, Any]]:
+async def fetch_statuses(links: Iterable[NodeLink]) -> dict[str, dict[str, Any]]:
     """Return the status of each responsive node, keyed by name."""
     asked = tuple(links)
-    answers = await asyncio.gather(*(link.ask("node") for link in asked), return_exceptions=True)
+    answers = await asyncio.gather(*(link.request("node") for link in asked), return_exceptions=True)
     return {link.name: answer for link, answer in zip(asked, answers, strict=True) if isinstance(answer, dict)}
 
 
-def is_taking_part(node: dict[str, Any] | None) -> bool:
+def is_active_member(node: dict[str, Any] | None) -> bool:
     """Return whether a node's status shows a leader or an active follower. None stands for an unresponsive node."""
     return node is not None and node["role"] in ("leader", "follower") and node["leader"] is not None
 
 
-async def leader_among(links: Iterable[NodeLink]) -> Leader:
+async def wait_for_leader(links: Iterable[NodeLink]) -> Leader:
     """Return the leader of the latest term. Raises Unavailable after LEADER_TIMEOUT_S without a leader."""
     asked = tuple(links)
 
     async def leader() -> Leader | None:
-        return leading.leader_among(await shown_by(asked))
+        return leading.leader_among(await fetch_statuses(asked))
 
     if (found := await wait_until(leader, LEADER_TIMEOUT_S)) is None:
         raise Unavailable(f"there has been no leader for {LEADER_TIMEOUT_S:g} s; start a majority of the nodes")

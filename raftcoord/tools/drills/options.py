@@ -16,7 +16,7 @@ RATE_MAX: Final = 20_000.0
 ROUNDS_MAX: Final = 10_000
 WORKERS_MAX: Final = 32
 LANES_MAX: Final = 16
-NODES: Final = (1, 3, 5, 7)
+CLUSTER_SIZES: Final = (1, 3, 5, 7)
 PROGRAM, SERVER = "program", "server"
 
 FLAGS: Final = {
@@ -81,7 +81,7 @@ class DrillOptions:
     mysql: bool = False
 
     def __post_init__(self) -> None:
-        if self.nodes not in NODES:
+        if self.nodes not in CLUSTER_SIZES:
             raise ConfigError(f"a drill cannot run on {self.nodes} nodes; use 1, 3, 5 or 7")
         for what, value, least, most in (
             ("a duration of {:g} s", self.duration_s, 1, DURATION_S_MAX),
@@ -100,26 +100,28 @@ class DrillOptions:
         if unknown := set(self.victims) - {PROGRAM, SERVER}:
             raise ConfigError(f"{min(unknown)!r} cannot be killed; use program or server")
 
-    def only(self, takes: frozenset[str]) -> DrillOptions:
+    def restrict_to(self, takes: frozenset[str]) -> DrillOptions:
         """Return a copy in which drill-specific options outside ``takes`` are reset to their defaults."""
         defaults: dict[str, Any] = {
-            each.name: each.default for each in fields(self) if each.name in self.given() - takes
+            each.name: each.default for each in fields(self) if each.name in self.specified_names() - takes
         }
         return replace(self, **defaults)
 
     def arguments(self) -> list[str]:
         """Format these options as command-line arguments, omitting the default node count."""
         words = [f"--seed {self.seed}", *([f"--nodes {self.nodes}"] if self.nodes != DrillOptions().nodes else [])]
-        for name in (each for each in FLAGS if each in self.given()):
+        for name in (each for each in FLAGS if each in self.specified_names()):
             value = getattr(self, name)
             values = [value] if not isinstance(value, tuple) else value
-            words += [FLAGS[name] if value is True else f"{FLAGS[name]} {shlex.quote(_plain(each))}" for each in values]
+            words += [
+                FLAGS[name] if value is True else f"{FLAGS[name]} {shlex.quote(_format_value(each))}" for each in values
+            ]
         return words
 
-    def given(self) -> set[str]:
+    def specified_names(self) -> set[str]:
         """Return the names of the drill-specific options that are set."""
         return {name for name in FLAGS if getattr(self, name)}
 
 
-def _plain(value: object) -> str:
+def _format_value(value: object) -> str:
     return f"{value:g}" if isinstance(value, float) else str(value)

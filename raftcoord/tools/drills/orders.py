@@ -33,18 +33,18 @@ ORDERS_MAX: Final = 1_000_000
 CENTS_MAX: Final = 10**12
 """Largest amount of one order (cents), so that the sum of ORDERS_MAX of them fits SQLite's 64-bit integers."""
 
-_NUMBER: Final = re.compile(r"[0-9]{1,18}", re.ASCII)
-_AMOUNT: Final = re.compile(r"(?=[.,]?[0-9])(?P<whole>[0-9]{0,12})(?:[.,](?P<cents>[0-9]{1,2}))?")
+_NUMBER_PATTERN: Final = re.compile(r"[0-9]{1,18}", re.ASCII)
+_AMOUNT_PATTERN: Final = re.compile(r"(?=[.,]?[0-9])(?P<whole>[0-9]{0,12})(?:[.,](?P<cents>[0-9]{1,2}))?")
 _GROUPED_AMOUNT: Final = re.compile(
     r"(?P<whole>[1-9][0-9]{0,2}(?P<group>[.,' \u00a0\u202f])[0-9]{3}(?:(?P=group)[0-9]{3}){0,2})"
     r"(?:(?!(?P=group))[.,](?P<cents>[0-9]{1,2}))?"
 )
 _AMBIGUOUS_AMOUNT: Final = re.compile(r"[0-9]{1,3}[.,][0-9]{3}")
-_LETTERS: Final = re.compile(r"[A-Za-z]{2}")
+_TWO_LETTER_CODE: Final = re.compile(r"[A-Za-z]{2}")
 _SEPARATORS: Final = "\t,;|"
 _TITLE_LINES_MAX: Final = 20
 
-Opening = Mapping[Branch, Mapping[str, int]]
+OpeningBalances = Mapping[Branch, Mapping[str, int]]
 """The balances before the first order: bank -> account -> cents."""
 
 
@@ -78,13 +78,13 @@ class Order:
         }
 
 
-def cents_of(text: str) -> int:
+def parse_cents(text: str) -> int:
     """Parse an amount such as "245.20", "245,20", "1,488.20" or "33" into cents. Raises ValueError if invalid."""
     if _AMBIGUOUS_AMOUNT.fullmatch(text):
         raise ValueError(
             f"amount {text!r} may have three decimals or a thousands separator; write it with two decimals"
         )
-    match = _AMOUNT.fullmatch(text) or _GROUPED_AMOUNT.fullmatch(text)
+    match = _AMOUNT_PATTERN.fullmatch(text) or _GROUPED_AMOUNT.fullmatch(text)
     if match is None:
         raise ValueError(f"amount {text!r} is not a number with at most two decimals")
     cents = int(re.sub("[^0-9]", "", match["whole"]) or 0) * 100 + int((match["cents"] or "").ljust(2, "0"))
@@ -93,7 +93,7 @@ def cents_of(text: str) -> int:
     return cents
 
 
-def text_of(cents: int) -> str:
+def format_cents(cents: int) -> str:
     """Format cents as an amount, for example 212289936 as "2,122,899.36"."""
     sign = "-" if cents < 0 else ""
     return f"{sign}{abs(cents) // 100:,}.{abs(cents) % 100:02d}"
@@ -113,14 +113,14 @@ def load(path: Path) -> tuple[Order, ...]:
 def parse(text: str, source: str) -> tuple[Order, ...]:
     """Parse the text of an order file. ``source`` names the file in ConfigError messages."""
     lines = io.StringIO(text, newline="")
-    header_line, separator, names = _header(lines, source)
+    header_line, separator, names = _read_header(lines, source)
     table = csv.reader(lines, delimiter=separator, skipinitialspace=True)
     orders: dict[int, Order] = {}
     try:
         for cells in table:
             if not any(map(str.strip, cells)):
                 continue
-            order = _order_of(_by_name(names, cells))
+            order = _parse_order(_cells_by_column(names, cells))
             if order.order_id in orders:
                 raise ValueError(f"order_id {order.order_id} is already in an earlier line")
             if len(orders) == ORDERS_MAX:
@@ -135,7 +135,7 @@ def parse(text: str, source: str) -> tuple[Order, ...]:
     return tuple(orders.values())
 
 
-def _header(lines: Iterator[str], source: str) -> tuple[int, str, list[str]]:
+def _read_header(lines: Iterator[str], source: str) -> tuple[int, str, list[str]]:
     """Read up to the header. Returns its line number, its separator and its column names."""
     nearest, missing = 1, list(COLUMNS)
     for number, line in enumerate(islice(lines, _TITLE_LINES_MAX + 1), 1):
@@ -155,7 +155,7 @@ def _header(lines: Iterator[str], source: str) -> tuple[int, str, list[str]]:
     )
 
 
-def _by_name(names: list[str], cells: list[str]) -> dict[str, str]:
+def _cells_by_column(names: list[str], cells: list[str]) -> dict[str, str]:
     """Map column names to cells, tolerating the trailing empty cells that editors and spreadsheets add or drop."""
     cells = [cell.strip() for cell in cells]
     if any(cells[len(names) :]):
@@ -163,24 +163,24 @@ def _by_name(names: list[str], cells: list[str]) -> dict[str, str]:
     return dict.fromkeys(names, "") | dict(zip(names, cells, strict=False))
 
 
-def _order_of(line: Mapping[str, str]) -> Order:
+def _parse_order(line: Mapping[str, str]) -> Order:
     order_id, account_from, bank_to, account_to, amount, purpose = (line[name] for name in COLUMNS)
     for name, value in (("order_id", order_id), ("account_from", account_from), ("account_to", account_to)):
-        if _NUMBER.fullmatch(value) is None:
+        if _NUMBER_PATTERN.fullmatch(value) is None:
             raise ValueError(f"{name} {value!r} is not a number of at most 18 digits")
-    if _LETTERS.fullmatch(bank_to) is None:
+    if _TWO_LETTER_CODE.fullmatch(bank_to) is None:
         raise ValueError(f"bank_to {bank_to!r} is not two letters")
-    if purpose and _LETTERS.fullmatch(purpose) is None:
+    if purpose and _TWO_LETTER_CODE.fullmatch(purpose) is None:
         raise ValueError(f"purpose {purpose!r} is neither empty nor two letters")
-    return Order(int(order_id), account_from, bank_named(bank_to), account_to, cents_of(amount), purpose.upper())
+    return Order(int(order_id), account_from, bank_name(bank_to), account_to, parse_cents(amount), purpose.upper())
 
 
-def bank_named(letters: str) -> Branch:
+def bank_name(letters: str) -> Branch:
     """Return the participant name for a two-letter bank code."""
     return Branch(f"bank-{letters.lower()}")
 
 
-def both_ways(orders: Iterable[Order]) -> Iterator[Order]:
+def alternate_directions(orders: Iterable[Order]) -> Iterator[Order]:
     """Yield ``orders``, swapping payer and payee in those with an even ID."""
     for order in orders:
         if order.order_id % 2:
@@ -195,7 +195,7 @@ def both_ways(orders: Iterable[Order]) -> Iterator[Order]:
             )
 
 
-def opening_for(orders: Iterable[Order], spare_cents: int = 100_00) -> Opening:
+def opening_balances_for(orders: Iterable[Order], spare_cents: int = 100_00) -> OpeningBalances:
     """Return opening balances that let each payer cover its orders with ``spare_cents`` left. Payees start at 0."""
     opening: dict[Branch, dict[str, int]] = {HOME_BANK: {}}
     for order in orders:
@@ -206,7 +206,7 @@ def opening_for(orders: Iterable[Order], spare_cents: int = 100_00) -> Opening:
 
 
 @dataclass(frozen=True, slots=True)
-class Generated:
+class OrderGenerator:
     """Generates random orders deterministically from ``seed``.
 
     Attributes:
@@ -242,17 +242,17 @@ class Generated:
                 rng.choice(("", "HH", "LO", "IN", "LE")),
             )
 
-    def opening(self, cents: int = 10**9) -> Opening:
+    def opening(self, cents: int = 10**9) -> OpeningBalances:
         """Return the opening balances of all accounts. Each non-empty paying account starts with ``cents``."""
         opening: dict[Branch, Mapping[str, int]] = {
-            HOME_BANK: {str(n): 0 if self._empty(n) else cents for n in range(1, self.accounts + 1)}
+            HOME_BANK: {str(n): 0 if self._is_empty(n) else cents for n in range(1, self.accounts + 1)}
         }
         for bank in self._banks():
             opening[bank] = {str(n): 0 for n in range(1, self.accounts + 1)}
         return opening
 
-    def _empty(self, account: int) -> bool:
+    def _is_empty(self, account: int) -> bool:
         return self.empty_every > 0 and account % self.empty_every == 0
 
     def _banks(self) -> tuple[Branch, ...]:
-        return tuple(bank_named(chr(ord("A") + n) * 2) for n in range(self.banks))
+        return tuple(bank_name(chr(ord("A") + n) * 2) for n in range(self.banks))

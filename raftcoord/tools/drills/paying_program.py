@@ -35,10 +35,10 @@ from raftcoord.tools.drills.programs import (
 )
 from raftcoord.types import Branch, State, TxId
 
-ATTEMPT_S: Final = 5.0
+ATTEMPT_TIMEOUT_S: Final = 5.0
 """Transaction timeout. It is long enough for several elections."""
 
-RESOLVE_S: Final = 2.0
+RESOLVE_TIMEOUT_S: Final = 2.0
 RETRY_S_MIN: Final = 0.02
 RETRY_S_MAX: Final = 0.5
 """Bounds of the backoff between attempts."""
@@ -92,33 +92,33 @@ class Payer:
         self._banks = banks
         self._connections: tuple[Any, ...] = ()
         self._leaves_commit = False
-        node.events.attach(PointReporter(self._reached), holds=True)
+        node.events.attach(PointReporter(self._on_point), holds=True)
 
     def pay(self, order: Order, begun: TxId | None) -> None:
         """Retry ``order`` until it commits. ``begun`` is an in-doubt earlier attempt to resolve first."""
         failures = 0
         doubtful = begun
         while True:
-            told = self._attempt(order) if doubtful is None else self._resolve(doubtful)
-            if told is not None:
-                self._journal.write(told)
-                if told.state is State.COMMITTED:
+            response = self._attempt(order) if doubtful is None else self._resolve(doubtful)
+            if response is not None:
+                self._journal.write(response)
+                if response.state is State.COMMITTED:
                     return
-                doubtful = told.txid if told.certainty == "unknown" else None
+                doubtful = response.txid if response.certainty == "unknown" else None
             time.sleep(backoff(failures, RETRY_S_MIN, RETRY_S_MAX) * random.uniform(0.5, 1.5))
             failures += 1
 
     def _attempt(self, order: Order) -> Told | None:
         """Try once to pay ``order``. Return None without starting a transaction if a database is down."""
-        if not self._is_connected():
+        if not self._ensure_connected():
             return None
-        tx = self._node.transaction(timeout=ATTEMPT_S)
+        tx = self._node.transaction(timeout=ATTEMPT_TIMEOUT_S)
         txid = tx.txid
         assert txid is not None  # always set when read before entering the block
         self._leaves_commit = random.random() < self._job.left
         self._journal.write(Begun(txid, order))
         called_s = time.monotonic()
-        told = Told(txid, self._job.client, "submit", called_s, called_s, "not attempted", None)
+        response = Told(txid, self._job.client, "submit", called_s, called_s, "not attempted", None)
         try:
             with tx:
                 home, other = (
@@ -129,20 +129,20 @@ class Payer:
         except OrderRefused:
             raise
         except InDoubt as doubt:
-            told = told._replace(certainty="unknown", reason=doubt.why)
+            response = response._replace(certainty="unknown", reason=doubt.why)
         except Exception as error:  # from a driver, or Aborted: rolled back on both sides, and never COMMITTED
-            told = told._replace(reason=str(error))
+            response = response._replace(reason=str(error))
             if isinstance(error, Aborted) and tx.outcome is not None:
-                told = told._replace(certainty="known", state=State.ABORTED)
+                response = response._replace(certainty="known", state=State.ABORTED)
         else:
-            told = told._replace(certainty="known", state=State.COMMITTED)
-        if told.certainty == "known" and tx.outcome is not None:
-            told = told._replace(term=tx.outcome.term, index=tx.outcome.index)
-        if told.state is not State.COMMITTED:
+            response = response._replace(certainty="known", state=State.COMMITTED)
+        if response.certainty == "known" and tx.outcome is not None:
+            response = response._replace(term=tx.outcome.term, index=tx.outcome.index)
+        if response.state is not State.COMMITTED:
             self._disconnect()
-        return told._replace(returned_s=time.monotonic())
+        return response._replace(returned_s=time.monotonic())
 
-    def _reached(self, point: Point, txid: TxId) -> None:
+    def _on_point(self, point: Point, txid: TxId) -> None:
         if point is not Point.AFTER_DECISION:
             return
         if self._job.file("stop").exists():
@@ -155,16 +155,16 @@ class Payer:
 
     def _resolve(self, txid: TxId) -> Told:
         called_s = time.monotonic()
-        told = Told(txid, self._job.client, "resolve", called_s, called_s, "unknown", None)
+        response = Told(txid, self._job.client, "resolve", called_s, called_s, "unknown", None)
         try:
-            answer = self._node.resolve(txid, timeout=RESOLVE_S)
+            answer = self._node.resolve(txid, timeout=RESOLVE_TIMEOUT_S)
         except (Unavailable, Overloaded, InDoubt) as error:
-            told = told._replace(reason=str(error))
+            response = response._replace(reason=str(error))
         else:
-            told = told.resolved(answer)
-        return told._replace(returned_s=time.monotonic())
+            response = response.with_outcome(answer)
+        return response._replace(returned_s=time.monotonic())
 
-    def _is_connected(self) -> bool:
+    def _ensure_connected(self) -> bool:
         usable = [  # a connection is closed when its branch was left to the resolver
             not drivers.session(connection, Branch(bank.name)).is_closed()
             for connection, bank in zip(self._connections, self._banks, strict=False)
@@ -184,12 +184,12 @@ class Payer:
         self._connections = ()
 
 
-def unfinished(journal: Path) -> tuple[set[int], dict[int, TxId]]:
+def recover_from_journal(journal: Path) -> tuple[set[int], dict[int, TxId]]:
     """Return the paid order IDs in a journal, and its in-doubt txids keyed by order ID."""
     order_of: dict[TxId, int] = {}
     paid: set[int] = set()
     doubtful: dict[int, TxId] = {}
-    for entry in JournalReader(journal).new():
+    for entry in JournalReader(journal).read_new():
         match entry:
             case Begun(txid, order):
                 order_of[txid] = order.order_id
@@ -206,7 +206,7 @@ def pay_all(job: PayingJob) -> None:
     config = Config.load(Path(job.config))
     home, other = (DatabaseBanks(name, config.resource(name).url()) for name in job.resources)
     orders = [Order(*row) for row in json.loads(job.file("orders").read_text(encoding="utf-8"))]
-    paid, doubtful = unfinished(job.file("journal"))
+    paid, doubtful = recover_from_journal(job.file("journal"))
     prefer = LEADER if job.client % 2 else ANY  # so that some decisions go through followers
     with Client.from_config(config, name=job.name, prefer=prefer) as node:
         payer = Payer(job, node, (home, other))

@@ -31,7 +31,7 @@ from raftcoord.tools.drills.orders import Order
 from raftcoord.types import State, TxId, Verdict
 
 
-def command(work: Callable[[Any], object], job: Any) -> list[str]:
+def build_command(work: Callable[[Any], object], job: Any) -> list[str]:
     """Return the command line for a process that calls ``work(job)``.
 
     ``job`` must be a NamedTuple of JSON values, defined in the same module as ``work``.
@@ -43,9 +43,9 @@ def main(module: str, work: str, job: str, values: str) -> int:
     """Call the function named on the command line, and return the exit code."""
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGHUP})  # before any thread starts, so that only sigwait gets it
     daemon.exit_with_parent()
-    there = import_module(module)
+    imported = import_module(module)
     try:
-        getattr(there, work)(getattr(there, job)(**json.loads(values)))
+        getattr(imported, work)(getattr(imported, job)(**json.loads(values)))
     except RaftcoordError as error:
         sys.stderr.write(f"raftcoord program: {error}\n")
         return 1
@@ -72,7 +72,9 @@ class LeftToResolver(NamedTuple):
 
 
 Entry = Begun | Told | HeldAtPoint | LeftToResolver
-_KINDS: Final[dict[str, type[Entry]]] = {kind.__name__: kind for kind in (Begun, Told, HeldAtPoint, LeftToResolver)}
+_ENTRY_TYPES: Final[dict[str, type[Entry]]] = {
+    kind.__name__: kind for kind in (Begun, Told, HeldAtPoint, LeftToResolver)
+}
 
 
 class Journal:
@@ -95,30 +97,30 @@ class JournalReader:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._read = 0
+        self._offset = 0
 
-    def new(self) -> Iterator[Entry]:
+    def read_new(self) -> Iterator[Entry]:
         """Yield the entries added since the last call. A missing file counts as empty."""
         try:
             with self._path.open("rb") as file:
-                file.seek(self._read)
+                file.seek(self._offset)
                 lines = file.read()
         except FileNotFoundError:
             return
         whole = lines[: lines.rfind(b"\n") + 1]
-        self._read += len(whole)
+        self._offset += len(whole)
         for line in whole.splitlines():
-            yield _entry(line)
+            yield _parse_entry(line)
 
 
-def _entry(line: bytes) -> Entry:
+def _parse_entry(line: bytes) -> Entry:
     ((kind, row),) = json.loads(line).items()
     row["txid"] = TxId.parse(row["txid"])
     if row.get("state") is not None:
         row["state"] = State(row["state"])
     if "order" in row:
         row["order"] = Order(*row["order"])
-    return _KINDS[kind](**row)
+    return _ENTRY_TYPES[kind](**row)
 
 
 class Point(enum.StrEnum):
@@ -140,7 +142,7 @@ class PointReporter:
     """A client observer that calls ``reached`` at each crash point, before the transaction continues."""
 
     def __init__(self, reached: Callable[[Point, TxId], None]) -> None:
-        self._reached = reached
+        self._on_point = reached
         self._asked: TxId | None = None
         self._delivered: TxId | None = None
 
@@ -148,12 +150,12 @@ class PointReporter:
         match event:
             case Asking(txid):
                 is_first, self._asked = txid != self._asked, txid
-                self._reached(Point.BEFORE_PREPARE if is_first else Point.BETWEEN_PREPARES, txid)
+                self._on_point(Point.BEFORE_PREPARE if is_first else Point.BETWEEN_PREPARES, txid)
             case Deciding(txid, Verdict.COMMIT):
-                self._reached(Point.BEFORE_DECISION, txid)
+                self._on_point(Point.BEFORE_DECISION, txid)
             case Delivering(txid):
                 is_first, self._delivered = txid != self._delivered, txid
-                self._reached(Point.AFTER_DECISION if is_first else Point.BETWEEN_COMMITS, txid)
+                self._on_point(Point.AFTER_DECISION if is_first else Point.BETWEEN_COMMITS, txid)
 
 
 if __name__ == "__main__":

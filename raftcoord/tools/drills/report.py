@@ -12,7 +12,7 @@ from typing import Any, Literal
 
 from raftcoord import __version__
 from raftcoord.errors import check
-from raftcoord.tools.drills.audit import SHOWN_MAX, AuditViolation
+from raftcoord.tools.drills.audit import VIOLATIONS_SHOWN_MAX, AuditViolation
 from raftcoord.tools.drills.client_history import History, Timeline, percentile
 from raftcoord.tools.drills.options import DrillOptions
 
@@ -49,10 +49,10 @@ class RunDetails:
             f"raftcoord {__version__}, {cores} {'core' if cores == 1 else 'cores'}, "
             f"Python {platform.python_version()}, {platform.system()} {platform.machine()}"
         )
-        return cls(claim, command_of(argument, options), machine, f"{datetime.now(UTC):%Y-%m-%d %H:%M} UTC")
+        return cls(claim, format_command(argument, options), machine, f"{datetime.now(UTC):%Y-%m-%d %H:%M} UTC")
 
 
-def command_of(argument: str, options: DrillOptions) -> str:
+def format_command(argument: str, options: DrillOptions) -> str:
     """Return the command that runs a drill with the given options."""
     return " ".join(("raftcoord drill run", argument, *options.arguments()))
 
@@ -75,8 +75,8 @@ class FaultRecord:
             "what": self.what,
             "at_s": round(self.at_s, 3),
             "healed": self.healed,
-            "healed_at_s": rounded(self.healed_at_s),
-            "first_commit_s": rounded(self.first_commit_s),
+            "healed_at_s": round_for_json(self.healed_at_s),
+            "first_commit_s": round_for_json(self.first_commit_s),
         }
 
 
@@ -116,7 +116,7 @@ class DrillReport:
         return not self.held
 
     @property
-    def word(self) -> str:
+    def verdict_label(self) -> str:
         """The verdict in one word."""
         if not self.held:
             return "BROKEN"
@@ -127,23 +127,23 @@ class DrillReport:
         """The verdict and its reason, in one line."""
         if self.held:
             until = "no promise was broken until then: " if self.interrupted else ""
-            return f"{self.word}: {self.name}: {until}{self.agreement}"
+            return f"{self.verdict_label}: {self.name}: {until}{self.audit_summary}"
         first = self.violations[0]
         of = f" of transaction {first.txid}" if first.txid else ""
         more = f" (and {len(self.violations) - 1} more)" if len(self.violations) > 1 else ""
-        return f"{self.word}: {self.name}: {first.kind}{of}: {first.what}{more}"
+        return f"{self.verdict_label}: {self.name}: {first.kind}{of}: {first.what}{more}"
 
     @property
-    def agreement(self) -> str:
+    def audit_summary(self) -> str:
         """A summary of the checks that passed."""
-        return compared(self.figures) if self.interrupted or not self.if_held else self.if_held
+        return summarize_audit(self.figures) if self.interrupted or not self.if_held else self.if_held
 
-    def adding(self, figures: Mapping[str, int | float], **changes: Any) -> DrillReport:
+    def with_figures(self, figures: Mapping[str, int | float], **changes: Any) -> DrillReport:
         """Return a copy with ``figures`` merged in and the fields in ``changes`` replaced."""
         return replace(self, figures={**self.figures, **figures}, **changes)
 
     def to_json(self) -> dict[str, Any]:
-        """Return the report as a JSON object, listing at most SHOWN_MAX violations."""
+        """Return the report as a JSON object, listing at most VIOLATIONS_SHOWN_MAX violations."""
         return {
             "drill": self.name,
             "claim": self.details.claim,
@@ -157,15 +157,15 @@ class DrillReport:
             "verdict": self.verdict,
             "seed": self.seed,
             "violation_count": len(self.violations),
-            "violations": [violation.to_json() for violation in self.violations[:SHOWN_MAX]],
+            "violations": [violation.to_json() for violation in self.violations[:VIOLATIONS_SHOWN_MAX]],
             "faults": [fault.to_json() for fault in self.faults],
-            "figures": {name: rounded(value) for name, value in self.figures.items()},
+            "figures": {name: round_for_json(value) for name, value in self.figures.items()},
             **self.more,
             "directory": str(self.directory) if self.directory else None,
         }
 
 
-def compared(figures: Mapping[str, int | float]) -> str:
+def summarize_audit(figures: Mapping[str, int | float]) -> str:
     """Summarize how many transactions, nodes and banks the audit compared."""
     parts = {name: figures[name] for name in ("committed", "aborted", "never_attempted", "undecided")}
     check(sum(parts.values()) == figures["transactions"], f"{figures['transactions']} transactions are not {parts}")
@@ -200,7 +200,7 @@ def failover_figures(faults: Sequence[FaultRecord]) -> dict[str, int | float]:
     }
 
 
-def rounded(value: float | int | None) -> float | int | None:
+def round_for_json(value: float | int | None) -> float | int | None:
     """Round a float to six decimal places. NaN becomes None, because JSON cannot represent it."""
     if isinstance(value, float):
         return round(value, 6) if value == value else None

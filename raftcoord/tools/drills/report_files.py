@@ -11,7 +11,7 @@ from typing import Any, Final, Self
 from raftcoord._internal.text_files import decoded
 from raftcoord.errors import ConfigError
 from raftcoord.tools.drills import series
-from raftcoord.tools.drills.html_report import RESULTS, document, overview
+from raftcoord.tools.drills.html_report import RESULTS_TAG, document, render_overview
 from raftcoord.tools.drills.markup import Markup, element
 from raftcoord.tools.drills.series import SeriesRow
 
@@ -54,7 +54,7 @@ class ReportFile:
 # -- JUnit XML --------------------------------------------------------------------------------------------------------
 
 
-def junit(results: Mapping[str, Any]) -> str:
+def render_junit(results: Mapping[str, Any]) -> str:
     """Render the output of SeriesReport.to_json as JUnit XML, with one test case per drill.
 
     A violation is a failure, a drill that could not run is an error, and an omitted drill is skipped. A drill may have
@@ -63,7 +63,7 @@ def junit(results: Mapping[str, Any]) -> str:
     runs = results["drills"]
     skipped = [(each["drill"], each["why"]) for each in results["left_out"]]
     skipped += [(name, "Ctrl-C came before it") for name in results["not_begun"]]
-    cases = [*map(_case, runs), *(_skipped(name, why) for name, why in skipped)]
+    cases = [*map(_render_test_case, runs), *(_render_skipped_case(name, why) for name, why in skipped)]
     suite = element(
         "testsuite",
         *cases,
@@ -72,7 +72,7 @@ def junit(results: Mapping[str, Any]) -> str:
         failures=sum(_is_broken(run) for run in runs),
         errors=sum(run["held"] is None for run in runs),
         skipped=len(skipped),
-        time=f"{sum(map(_seconds, runs)):.3f}",
+        time=f"{sum(map(_duration_s, runs)):.3f}",
     )
     return f'<?xml version="1.0" encoding="UTF-8"?>\n{element("testsuites", suite)}\n'
 
@@ -81,32 +81,32 @@ def _is_broken(run: Mapping[str, Any]) -> bool:
     return run["held"] is False
 
 
-def _case(run: Mapping[str, Any]) -> Markup:
-    word, said = run["verdict"].partition(":")[0], []
+def _render_test_case(run: Mapping[str, Any]) -> Markup:
+    word, details = run["verdict"].partition(":")[0], []
     if run["held"] is None:
-        said = [element("error", message=run["verdict"], type=word)]
+        details = [element("error", message=run["verdict"], type=word)]
     elif _is_broken(run):
         lines = (f"{each['kind']} {each['txid'] or ''}: {each['what']}" for each in run["violations"])
-        said = [element("failure", "\n".join(lines), message=run["verdict"], type=run["violations"][0]["kind"])]
+        details = [element("failure", "\n".join(lines), message=run["verdict"], type=run["violations"][0]["kind"])]
     where = ".".join(("raftcoord.drills", *([run["file"].replace(".", "_")] if "file" in run else [])))
-    return element("testcase", *said, classname=where, name=run["drill"], time=f"{_seconds(run):.3f}")
+    return element("testcase", *details, classname=where, name=run["drill"], time=f"{_duration_s(run):.3f}")
 
 
-def _skipped(name: str, why: str) -> Markup:
+def _render_skipped_case(name: str, why: str) -> Markup:
     return element("testcase", element("skipped", message=why), classname="raftcoord.drills", name=name, time="0")
 
 
-def _seconds(run: Mapping[str, Any]) -> float:
+def _duration_s(run: Mapping[str, Any]) -> float:
     return float(run.get("figures", {}).get("wall_s") or 0.0)
 
 
 # -- several files in one table ----------------------------------------------------------------------------------------
 
 
-BYTES_MAX: Final = 256 << 20
+FILE_BYTES_MAX: Final = 256 << 20
 
 
-def joined(paths: Iterable[Path]) -> dict[str, Any]:
+def merge_reports(paths: Iterable[Path]) -> dict[str, Any]:
     """Merge report files into the format of SeriesReport.to_json, adding a ``file`` key to each drill.
 
     Each file is either the output of ``raftcoord drill run -o json`` or an HTML report, which embeds the same JSON. An
@@ -121,35 +121,35 @@ def joined(paths: Iterable[Path]) -> dict[str, Any]:
     return {"held": all(run["held"] and not run.get("interrupted") for run in found["drills"]), **found}
 
 
-def rows(results: Mapping[str, Any]) -> list[tuple[str, SeriesRow]]:
+def summary_rows(results: Mapping[str, Any]) -> list[tuple[str, SeriesRow]]:
     """Return a (source file, table row) pair for each drill."""
-    return [(run["file"], row) for run, row in zip(results["drills"], series.rows(results), strict=True)]
+    return [(run["file"], row) for run, row in zip(results["drills"], series.summary_rows(results), strict=True)]
 
 
-def page(results: Mapping[str, Any]) -> str:
+def render_page(results: Mapping[str, Any]) -> str:
     """Render merged results as an HTML table, followed by a section for each drill that failed or could not run."""
     return document(
         "raftcoord drills",
         results,
-        *overview(results),
-        *(_trouble(run) for run in results["drills"] if not run["held"]),
+        *render_overview(results),
+        *(_render_failure(run) for run in results["drills"] if not run["held"]),
     )
 
 
-def _trouble(run: Mapping[str, Any]) -> Markup:
-    word, _, said = run["verdict"].partition(": ")
+def _render_failure(run: Mapping[str, Any]) -> Markup:
+    word, _, details = run["verdict"].partition(": ")
     repeat = [element("p", element("code", run["command"]))] if run.get("command") else []
-    verdict = element("p", element("span", word, class_="word"), f": {said}", class_=f"verdict {word}")
+    verdict = element("p", element("span", word, class_="word"), f": {details}", class_=f"verdict {word}")
     return element("section", element("h2", f"{run['drill']} in {run['file']}"), verdict, *repeat)
 
 
 def _read(path: Path) -> dict[str, Any]:
     try:
         with path.open("rb") as file:
-            text = decoded(file.read(BYTES_MAX), path)
+            text = decoded(file.read(FILE_BYTES_MAX), path)
         if text.lstrip().startswith("<"):
-            text = html.unescape(text.partition(RESULTS)[2].partition("<")[0])
-        return _checked(json.loads(text), path)
+            text = html.unescape(text.partition(RESULTS_TAG)[2].partition("<")[0])
+        return _validate_results(json.loads(text), path)
     except OSError as error:
         raise ConfigError(f"{path} cannot be read: {error.strerror}") from None
     except (ValueError, RecursionError, KeyError, TypeError, AttributeError):
@@ -159,20 +159,20 @@ def _read(path: Path) -> dict[str, Any]:
         ) from None
 
 
-def _checked(read: Any, path: Path) -> dict[str, Any]:
+def _validate_results(read: Any, path: Path) -> dict[str, Any]:
     """Normalize parsed JSON to the format of SeriesReport.to_json. The caller handles errors from malformed input."""
     if "error" in read:  # the drill could not be run
-        said = f"NOT RUN: {read['error']['message']}"
-        return {"drills": [{"drill": path.stem, "held": None, "verdict": said}], "left_out": [], "not_begun": []}
+        details = f"NOT RUN: {read['error']['message']}"
+        return {"drills": [{"drill": path.stem, "held": None, "verdict": details}], "left_out": [], "not_begun": []}
     results = read if "drills" in read else {"drills": [read], "left_out": [], "not_begun": []}
     for run in results["drills"]:
-        is_one = type(run["drill"]) is type(run["verdict"]) is str and run["held"] in (True, False, None)
-        is_one = is_one and isinstance(run.get("cluster"), str | None)
+        is_valid = type(run["drill"]) is type(run["verdict"]) is str and run["held"] in (True, False, None)
+        is_valid = is_valid and isinstance(run.get("cluster"), str | None)
         for value in run.get("figures", {}).values():
-            is_one = is_one and isinstance(value, int | float | None)
+            is_valid = is_valid and isinstance(value, int | float | None)
         for each in run.get("violations", ()):
-            is_one = is_one and {"kind", "txid", "what"} <= each.keys()
-        if not is_one or (run["held"] is False and not run["violations"]):
+            is_valid = is_valid and {"kind", "txid", "what"} <= each.keys()
+        if not is_valid or (run["held"] is False and not run["violations"]):
             raise ValueError
     return {
         "drills": results["drills"],

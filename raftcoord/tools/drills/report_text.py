@@ -8,18 +8,18 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple
 
-from raftcoord.tools.drills.orders import text_of
+from raftcoord.tools.drills.orders import format_cents
 from raftcoord.tools.drills.report import DrillReport, FaultRecord
 
-FAULTS_SHOWN: Final = 20
+FAULTS_SHOWN_MAX: Final = 20
 """Maximum number of faults to list. A long drill has thousands, which appear only in the JSON report."""
 
-_KINDS_SHOWN: Final = 5
-_ROLE: Final = re.compile(r"\S+, (?:the (leader) of term \d+|a (follower))")
-_TEMPORARY: Final = "a temporary one, started for the drill; no other cluster was touched"
+_KINDS_SHOWN_MAX: Final = 5
+_ROLE_PATTERN: Final = re.compile(r"\S+, (?:the (leader) of term \d+|a (follower))")
+_TEMPORARY_CLUSTER_TEXT: Final = "a temporary one, started for the drill; no other cluster was touched"
 
 
-def summary(report: DrillReport) -> list[tuple[str, str]]:
+def summarize_drill(report: DrillReport) -> list[tuple[str, str]]:
     """Return (label, text) rows that summarize a drill for non-specialists."""
     details, aborted, wall_s = report.details, report.figures.get("aborted"), report.figures.get("wall_s")
     took = f"{wall_s:.0f} s, start and audit included" if wall_s else ""
@@ -30,19 +30,19 @@ def summary(report: DrillReport) -> list[tuple[str, str]]:
             "appendix again. If it breaks a promise again, report it with the files of both runs."
         )
     rows = [
-        ("Cluster", report.cluster or _TEMPORARY),
+        ("Cluster", report.cluster or _TEMPORARY_CLUSTER_TEXT),
         ("Tested", details.claim),
         ("Time", ", ".join(filter(None, (details.began, took)))),
         ("Load", report.setting),
-        ("Failures caused", failures(report)),
-        ("Longest interruption", _interruption(report.figures.get("longest_pause_s"))),
+        ("Failures caused", summarize_faults(report)),
+        ("Longest interruption", _format_pause(report.figures.get("longest_pause_s"))),
         ("Aborted transactions", f"{aborted:,}. They changed nothing." if aborted else ""),
         ("Next step", next_step),
     ]
     return [row for row in rows if row[1]]
 
 
-def overview(results: Mapping[str, Any]) -> list[tuple[str, str]]:
+def summarize_series(results: Mapping[str, Any]) -> list[tuple[str, str]]:
     """Return (label, text) rows that summarize several drills, given the output of SeriesReport.to_json."""
     runs = results["drills"]
     figures = [run.get("figures", {}) for run in runs]
@@ -50,21 +50,21 @@ def overview(results: Mapping[str, Any]) -> list[tuple[str, str]]:
     caused = sum(each.get("faults", each.get("kills")) or 0 for each in figures)
     failed = [run["drill"] for run in runs if not run["held"]]
     rows = [
-        ("Result", counted(results)),
+        ("Result", format_verdict_counts(results)),
         ("Clusters", ", ".join(clusters)),
         ("Duration", f"{sum(each.get('wall_s') or 0 for each in figures) / 60:.1f} minutes, all drills together"),
         ("Failures caused", f"{caused:,}" if caused else ""),
-        ("Longest interruption", _interruption(max((each.get("longest_pause_s") or 0 for each in figures), default=0))),
+        ("Longest interruption", _format_pause(max((each.get("longest_pause_s") or 0 for each in figures), default=0))),
         ("Next step", f"Read the sections about {', '.join(dict.fromkeys(failed))}." if failed else "None."),
     ]
     return [row for row in rows if row[1]]
 
 
-def _interruption(pause_s: float | None) -> str:
+def _format_pause(pause_s: float | None) -> str:
     return f"{pause_s:.2f} s without a commit" if pause_s and not math.isnan(pause_s) else ""
 
 
-def counted(results: Mapping[str, Any]) -> str:
+def format_verdict_counts(results: Mapping[str, Any]) -> str:
     """Return a line that counts the drills that passed, failed or did not run."""
     runs = results["drills"]
     broken, not_run = (sum(run["held"] is how for run in runs) for how in (False, None))
@@ -74,62 +74,76 @@ def counted(results: Mapping[str, Any]) -> str:
     return ", ".join(parts)
 
 
-def result(report: DrillReport) -> str:
+def format_result(report: DrillReport) -> str:
     """Return a sentence that states whether all guarantees held."""
     if count := len(report.violations):
         return f"{count} broken promise{'' if count == 1 else 's'}"
     if report.interrupted:
-        return f"The drill was stopped early. No promise was broken until then: {report.agreement}"
-    return f"Every promise was kept: {report.agreement}"
+        return f"The drill was stopped early. No promise was broken until then: {report.audit_summary}"
+    return f"Every promise was kept: {report.audit_summary}"
 
 
-def found(report: DrillReport) -> list[str]:
+def describe_findings(report: DrillReport) -> list[str]:
     """Return lines for the result and the longest gap between commits."""
     pause_s = report.figures.get("longest_pause_s", math.nan)
     pause = [] if math.isnan(pause_s) else [f"the longest pause without a commit was {pause_s:.2f} s"]
-    return [result(report), *pause]
+    return [format_result(report), *pause]
 
 
 # -- faults -----------------------------------------------------------------------------------------------------------
 
 
-def failures(report: DrillReport) -> str:
+def summarize_faults(report: DrillReport) -> str:
     """Summarize the injected faults by kind, with counts."""
-    if counts := killed(report):
+    if counts := format_kill_counts(report):
         return counts
     kinds = Counter(
-        re.sub("^kill -9 of ", "killed ", _ROLE.sub(lambda role: "the leader" if role[1] else "a follower", fault.what))
+        re.sub(
+            "^kill -9 of ",
+            "killed ",
+            _ROLE_PATTERN.sub(lambda role: "the leader" if role[1] else "a follower", fault.what),
+        )
         for fault in report.faults
     ).most_common()
-    texts = [kind if count == 1 else f"{kind} ({count} times)" for kind, count in kinds[:_KINDS_SHOWN]]
-    left = sum(count for _, count in kinds[_KINDS_SHOWN:])
+    texts = [kind if count == 1 else f"{kind} ({count} times)" for kind, count in kinds[:_KINDS_SHOWN_MAX]]
+    left = sum(count for _, count in kinds[_KINDS_SHOWN_MAX:])
     return "; ".join([*texts, *([f"{left} others"] if left else [])])
 
 
-def done(report: DrillReport) -> list[str]:
+def describe_actions(report: DrillReport) -> list[str]:
     """Return a line that describes the cluster and load, followed by a line per fault."""
     counts = report.more.get("points", {}).items()
     points = f"points that were hit: {'; '.join(f'{count} x {point}' for point, count in counts)}" if counts else ""
-    return [line for line in (report.setting, *faults(report), faults_left(report), killed(report), points) if line]
+    return [
+        line
+        for line in (
+            report.setting,
+            *describe_faults(report),
+            format_omitted_faults(report),
+            format_kill_counts(report),
+            points,
+        )
+        if line
+    ]
 
 
-def faults(report: DrillReport) -> list[str]:
-    """Describe when and how the first FAULTS_SHOWN faults were injected and healed."""
+def describe_faults(report: DrillReport) -> list[str]:
+    """Describe when and how the first FAULTS_SHOWN_MAX faults were injected and healed."""
 
-    def sentence(fault: FaultRecord) -> str:
+    def describe(fault: FaultRecord) -> str:
         healed = f"; at {fault.healed_at_s:.1f} s: {fault.healed}" if fault.healed_at_s is not None else ""
         return f"at {fault.at_s:.1f} s: {fault.what}{healed}"
 
-    return [sentence(fault) for fault in report.faults[:FAULTS_SHOWN]]
+    return [describe(fault) for fault in report.faults[:FAULTS_SHOWN_MAX]]
 
 
-def faults_left(report: DrillReport) -> str:
+def format_omitted_faults(report: DrillReport) -> str:
     """Return a note with the number of unlisted faults, or "" if all are listed."""
-    more = len(report.faults) - FAULTS_SHOWN
+    more = len(report.faults) - FAULTS_SHOWN_MAX
     return f"and {more} more faults" if more > 0 else ""
 
 
-def killed(report: DrillReport) -> str:
+def format_kill_counts(report: DrillReport) -> str:
     """Format the kill count for each kind of process, or return "" if the drill does not count kills."""
     counts = ", ".join(f"{count} x {what}" for what, count in report.more.get("killed", {}).items())
     return f"killed: {counts}" if counts else ""
@@ -174,34 +188,34 @@ _LABELS: Final = {
 }
 """Display labels, keyed by figure name without its unit and percentile. Other names are shown with spaces."""
 
-_REPEATED: Final = frozenset(("attempts", "never_decided", "cents_before", "cents_after"))
+_LEGACY_FIGURES: Final = frozenset(("attempts", "never_decided", "cents_before", "cents_after"))
 """Legacy aliases of other figures. They stay in the JSON for compatibility, but are not displayed."""
 
-_RANKS: Final = {"p50": "median", "p99": "99th percentile", "max": "longest"}
+_PERCENTILE_LABELS: Final = {"p50": "median", "p99": "99th percentile", "max": "longest"}
 _UNITS: Final[Mapping[str, Callable[[float], str]]] = {
     "per_s": lambda value: f"{value:,.1f} per second",
     "ms": lambda value: f"{value:,.1f} ms",
     "s": lambda value: f"{value:,.2f} s",
-    "cents": lambda value: text_of(int(value)),
+    "cents": lambda value: format_cents(int(value)),
 }
-_NAME: Final = re.compile(r"(.+?)(?:_(per_s|ms|s|cents))?(?:_(p50|p99|max))?")
+_FIGURE_NAME_PATTERN: Final = re.compile(r"(.+?)(?:_(per_s|ms|s|cents))?(?:_(p50|p99|max))?")
 
 
-class ShownFigure(NamedTuple):
+class FormattedFigure(NamedTuple):
     """A figure's label and value, formatted for display."""
 
     label: str
     value: str
 
 
-def listed(figures: Mapping[str, int | float]) -> list[ShownFigure]:
+def format_figures(figures: Mapping[str, int | float]) -> list[FormattedFigure]:
     """Format all figures for display, skipping legacy aliases."""
-    return [shown(name, value) for name, value in figures.items() if name not in _REPEATED]
+    return [format_figure(name, value) for name, value in figures.items() if name not in _LEGACY_FIGURES]
 
 
-def shown(name: str, value: float) -> ShownFigure:
+def format_figure(name: str, value: float) -> FormattedFigure:
     """Format a figure according to the unit (such as ``_ms``) and percentile (such as ``_p50``) in its name."""
-    match = _NAME.fullmatch(name)
+    match = _FIGURE_NAME_PATTERN.fullmatch(name)
     stem, unit, rank = match.groups() if match else (name, None, None)
     label = _LABELS.get(stem, stem.replace("_", " "))
     if math.isnan(value):
@@ -210,4 +224,4 @@ def shown(name: str, value: float) -> ShownFigure:
         text = _UNITS[unit](value)
     else:
         text = f"{value:,}" if isinstance(value, int) else f"{value:,.2f}"
-    return ShownFigure(f"{label}, {_RANKS[rank]}" if rank else label, text)
+    return FormattedFigure(f"{label}, {_PERCENTILE_LABELS[rank]}" if rank else label, text)

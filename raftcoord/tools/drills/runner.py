@@ -20,7 +20,7 @@ from raftcoord._internal import loops
 from raftcoord.tools.drills.cluster import ClusterPlan, DrillCluster
 
 T = TypeVar("T")
-_ENDING: Final = (signal.SIGTERM, signal.SIGHUP)
+_TERMINATION_SIGNALS: Final = (signal.SIGTERM, signal.SIGHUP)
 
 
 def run_on_cluster(
@@ -46,13 +46,13 @@ def run_on_cluster(
                 error = error.exceptions[0]
             raise error from group
 
-    with _directory() as directory:
+    with _working_directory() as directory:
         cluster = DrillCluster(directory, plan)
         try:
             result = run(on_cluster(), fast=fast)
         finally:
-            with _signals_ignored():
-                cluster.end()
+            with _ignore_signals():
+                cluster.shut_down()
     if not keep(result):
         shutil.rmtree(directory)
     return result
@@ -65,11 +65,11 @@ def run(work: Coroutine[Any, Any, T], *, fast: bool = False) -> T:
     iteration, in whole milliseconds, so responses would appear to arrive too early.
     """
     with asyncio.Runner(loop_factory=loops.fast() if fast else None) as runner:
-        return runner.run(_interruptible(work))
+        return runner.run(_cancel_on_signal(work))
 
 
 @contextlib.contextmanager
-def first_interrupt(notice: Callable[[], None]) -> Iterator[None]:
+def catch_first_interrupt(notice: Callable[[], None]) -> Iterator[None]:
     """Make the first Ctrl-C in the block call ``notice`` instead of interrupting. A second Ctrl-C interrupts."""
     loop, before = asyncio.get_running_loop(), signal.getsignal(signal.SIGINT)
 
@@ -106,7 +106,7 @@ async def in_thread(work: Callable[[threading.Event], T]) -> T:
     return working.result()
 
 
-async def _interruptible(work: Coroutine[Any, Any, T]) -> T:
+async def _cancel_on_signal(work: Coroutine[Any, Any, T]) -> T:
     task = asyncio.ensure_future(work)
     ended = False
 
@@ -116,7 +116,7 @@ async def _interruptible(work: Coroutine[Any, Any, T]) -> T:
         task.cancel()
 
     with contextlib.suppress(ValueError, RuntimeError):  # only the main thread can handle signals
-        for number in _ENDING:
+        for number in _TERMINATION_SIGNALS:
             asyncio.get_running_loop().add_signal_handler(number, end)
     try:
         return await task
@@ -127,7 +127,7 @@ async def _interruptible(work: Coroutine[Any, Any, T]) -> T:
 
 
 @contextlib.contextmanager
-def _directory() -> Iterator[Path]:
+def _working_directory() -> Iterator[Path]:
     directory = Path(tempfile.mkdtemp(prefix="raftcoord-"))
     try:
         yield directory
@@ -141,11 +141,11 @@ def _directory() -> Iterator[Path]:
 
 
 @contextlib.contextmanager
-def _signals_ignored() -> Iterator[None]:
+def _ignore_signals() -> Iterator[None]:
     """Ignore termination signals during cleanup, so that a second Ctrl-C cannot leave processes behind."""
     before = {}
     with contextlib.suppress(ValueError):  # not the main thread
-        before = {number: signal.signal(number, signal.SIG_IGN) for number in (signal.SIGINT, *_ENDING)}
+        before = {number: signal.signal(number, signal.SIG_IGN) for number in (signal.SIGINT, *_TERMINATION_SIGNALS)}
     try:
         yield
     finally:

@@ -16,13 +16,13 @@ from raftcoord.tools.drills import catalog, user_nodes
 from raftcoord.tools.drills.catalog import DRILLS
 from raftcoord.tools.drills.drill import Drill
 from raftcoord.tools.drills.options import FLAGS, DrillOptions
-from raftcoord.tools.drills.report import DrillReport, Event, OnEvent, command_of
+from raftcoord.tools.drills.report import DrillReport, Event, OnEvent, format_command
 
-ALL: Final = "all"
+ALL_DRILLS: Final = "all"
 """The name that selects every drill that can run on this machine within a few minutes."""
 
 
-class LeftOut(NamedTuple):
+class SkippedDrill(NamedTuple):
     """A drill that ``all`` does not run, and why."""
 
     drill: str
@@ -34,7 +34,7 @@ class SeriesPlan:
     """The drills to run, in order and each with its own options, and the drills to skip."""
 
     drills: tuple[tuple[Drill, DrillOptions], ...]
-    left_out: tuple[LeftOut, ...] = ()
+    left_out: tuple[SkippedDrill, ...] = ()
 
     def to_json(self) -> dict[str, Any]:
         """Return a JSON object that describes each drill's steps."""
@@ -44,8 +44,8 @@ class SeriesPlan:
                     "drill": drill.name,
                     "summary": drill.summary,
                     "claim": drill.claim,
-                    "steps": user_nodes.framed(drill.described(options), drill.all_faults, options),
-                    "command": command_of(drill.argument, options),
+                    "steps": user_nodes.add_setup_and_cleanup(drill.describe_steps(options), drill.all_faults, options),
+                    "command": format_command(drill.argument, options),
                 }
                 for drill, options in self.drills
             ],
@@ -64,7 +64,7 @@ class DrillRun(NamedTuple):
     def verdict(self) -> str:
         """The verdict: HELD, BROKEN, INTERRUPTED or NOT RUN."""
         if self.report is not None:
-            return self.report.word
+            return self.report.verdict_label
         return "INTERRUPTED" if isinstance(self.error, KeyboardInterrupt) else "NOT RUN"
 
     @property
@@ -94,7 +94,7 @@ class SeriesReport:
     """The results of a series of drills. ``not_begun`` lists the drills skipped because of Ctrl-C."""
 
     runs: Sequence[DrillRun]
-    left_out: Sequence[LeftOut] = ()
+    left_out: Sequence[SkippedDrill] = ()
     not_begun: Sequence[str] = ()
 
     @property
@@ -116,7 +116,7 @@ class SeriesReport:
 
     def rows(self) -> list[SeriesRow]:
         """Return a summary row for each started drill."""
-        return rows(self.to_json())
+        return summary_rows(self.to_json())
 
     def to_json(self) -> dict[str, Any]:
         return {
@@ -127,13 +127,16 @@ class SeriesReport:
         }
 
 
-def rows(results: Mapping[str, Any]) -> list[SeriesRow]:
+def summary_rows(results: Mapping[str, Any]) -> list[SeriesRow]:
     """Return a summary row for each drill in the output of SeriesReport.to_json."""
-    return [_row(run["drill"], run["verdict"].partition(":")[0], run.get("figures", {})) for run in results["drills"]]
+    return [
+        _summary_row(run["drill"], run["verdict"].partition(":")[0], run.get("figures", {}))
+        for run in results["drills"]
+    ]
 
 
-def _row(name: str, verdict: str, figures: Mapping[str, Any]) -> SeriesRow:
-    def seconds(figure: str, digits: int) -> str:
+def _summary_row(name: str, verdict: str, figures: Mapping[str, Any]) -> SeriesRow:
+    def format_seconds(figure: str, digits: int) -> str:
         value = figures.get(figure)
         return "-" if value is None or math.isnan(value) else f"{value:.{digits}f}"
 
@@ -145,24 +148,24 @@ def _row(name: str, verdict: str, figures: Mapping[str, Any]) -> SeriesRow:
         count = figures.get("transactions", figures.get("kills"))
         work = "-" if count is None else f"{count:,} transactions"
     faults = str(figures.get("faults", figures.get("kills", "-")))
-    return SeriesRow(name, verdict, faults, work, seconds("longest_pause_s", 2), seconds("wall_s", 0))
+    return SeriesRow(name, verdict, faults, work, format_seconds("longest_pause_s", 2), format_seconds("wall_s", 0))
 
 
-def planned(names: Iterable[str], options: DrillOptions, own: Iterable[Drill] = ()) -> SeriesPlan:
+def plan_series(names: Iterable[str], options: DrillOptions, own: Iterable[Drill] = ()) -> SeriesPlan:
     """Plan the named built-in drills, expanding "all", followed by the user's drills in ``own``.
 
     Raises ConfigError for an unknown name, an option that no drill accepts, or a value that some drill rejects.
     """
     wanted = list(names)
-    left_out: list[LeftOut] = []
+    left_out: list[SkippedDrill] = []
     found: list[Drill] = []
     for name in wanted:
-        if name != ALL:
-            found.append(catalog.drill_named(name))
+        if name != ALL_DRILLS:
+            found.append(catalog.get_drill(name))
             continue
         for drill in (each for each in DRILLS.values() if each.name not in wanted):
-            if why := drill.only_by_name or drill.lack(options):
-                left_out.append(LeftOut(drill.name, why))
+            if why := drill.only_by_name or drill.unavailable_reason(options):
+                left_out.append(SkippedDrill(drill.name, why))
             else:
                 found.append(drill)
     found += own
@@ -172,17 +175,17 @@ def planned(names: Iterable[str], options: DrillOptions, own: Iterable[Drill] = 
         found[0].check(options)
         return SeriesPlan(((found[0], options),), tuple(left_out))
     taken = frozenset[str]().union(*(drill.takes for drill in found))
-    if unknown := sorted(options.given() - taken):
+    if unknown := sorted(options.specified_names() - taken):
         raise ConfigError(
             f"none of these drills takes {FLAGS[unknown[0]]}; `raftcoord drill ls -o json` lists the options"
         )
     chosen = []
     for drill in found:
-        its_options = options.only(drill.takes)
+        its_options = options.restrict_to(drill.takes)
         if drill.nodes is not None:
             its_options = replace(its_options, nodes=DrillOptions().nodes)
         drill.check(its_options)
-        if lack := drill.lack(its_options):
+        if lack := drill.unavailable_reason(its_options):
             raise ConfigError(f"drill {drill.name} cannot run here: {lack}")
         chosen.append((drill, its_options))
     return SeriesPlan(tuple(chosen), tuple(left_out))

@@ -39,7 +39,7 @@ from raftcoord.tools.drills.faults.databases import (
     kill_program,
     kill_resolver,
     kill_server,
-    two_databases,
+    plan_two_databases,
 )
 from raftcoord.tools.drills.faults.nodes import kill_leader, kill_node
 from raftcoord.tools.drills.faults.record import Act
@@ -53,17 +53,17 @@ from raftcoord.tools.drills.shop_program import (
     BEFORE_CHARGE,
     BEFORE_MAIL,
     KEY_PREFIX,
-    Customer,
+    CustomerScenario,
 )
 from raftcoord.tools.drills.shop_provider import Provider, Sale, audit_provider
 from raftcoord.tools.drills.trial import Trial, run_trial
 from raftcoord.types import TxId
 
 NAME: Final = "shop"
-WITH_SERVER: Final = "databases-shop"
-TAKES: Final = frozenset(("duration_s", "rounds"))
+POSTGRESQL_DRILL_NAME: Final = "databases-shop"
+SUPPORTED_OPTIONS: Final = frozenset(("duration_s", "rounds"))
 
-SETTLE_S: Final = 90.0
+SETTLE_TIMEOUT_S: Final = 90.0
 """Timeout for a request, or all remaining jobs, to finish after a kill. It spans several job leases."""
 
 _PROGRAMS: Final = 2
@@ -72,30 +72,30 @@ _RATE_PER_S: Final = 30.0
 _OPENING_CENTS: Final = 10**12
 _VICTIMS: Final = ("program", "worker", "node", "program", "resolver", "program")
 _PAUSE_S: Final = (0.1, 0.5)
-_LOOK_EVERY_S: Final = 0.5
+_POLL_INTERVAL_S: Final = 0.5
 _RELEASE_EVERY_S: Final = 3.0
 _ANY_MOMENT: Final = ""
 
 
 def run(name: str, options: DrillOptions, on_event: OnEvent = lambda event: None) -> DrillReport:
-    """Run the shop drill, on PostgreSQL if ``name`` is WITH_SERVER and on SQLite otherwise."""
-    if name == WITH_SERVER and (lack := lack_of_postgresql()):
+    """Run the shop drill, on PostgreSQL if ``name`` is POSTGRESQL_DRILL_NAME and on SQLite otherwise."""
+    if name == POSTGRESQL_DRILL_NAME and (lack := describe_missing_postgresql()):
         raise ConfigError(lack)
-    kind = "postgresql" if name == WITH_SERVER else "sqlite"
+    kind = "postgresql" if name == POSTGRESQL_DRILL_NAME else "sqlite"
     opening = shop_program.shop_orders(options.seed).opening(_OPENING_CENTS)
-    databases = {resource: each._replace(kind=kind) for resource, each in two_databases(opening).items()}
+    databases = {resource: each._replace(kind=kind) for resource, each in plan_two_databases(opening).items()}
     plan = ClusterPlan(options.nodes, options.seed, databases=databases, clients=1, node_module=options.node_module)
     return run_trial(plan, on_event, lambda trial: _ShopTrial(trial, options).run(name))
 
 
-def lack_of_postgresql() -> str:
+def describe_missing_postgresql() -> str:
     """Return a message if PostgreSQL or psycopg is not installed, otherwise ""."""
     if importlib.util.find_spec("psycopg") is None:
         return "psycopg is not installed (pip install 'psycopg[binary]')"
     return database_servers.missing().get("PostgreSQL", "")
 
 
-def release_after_deaths(homes: Homes) -> list[JobRow]:
+def release_crashed_jobs(homes: Homes) -> list[JobRow]:
     """Release and return the jobs that were put on hold because their workers kept dying.
 
     The shop's undo and task do not fail by themselves, so a job with fewer failures is held for another reason.
@@ -118,7 +118,8 @@ def give_up_declined(homes: Homes) -> int:
     ids = [
         job.id
         for job in homes.unfinished(limits.JOB_PAGE_ROWS, states=[JobState.UNDOING])
-        if job.failures and Customer.of(int(job.key.removeprefix(KEY_PREFIX))) is Customer.IS_DECLINED
+        if job.failures
+        and CustomerScenario.for_order(int(job.key.removeprefix(KEY_PREFIX))) is CustomerScenario.IS_DECLINED
     ]
     for each in ids:
         homes.give_up(each, "the drill", "the card was declined")
@@ -130,7 +131,7 @@ class _ShopTrial:
         self._trial = trial
         self._options = options
         cluster = trial.cluster
-        trial.back_s = trial.quiet_s = SETTLE_S
+        trial.recovery_timeout_s = trial.settle_timeout_s = SETTLE_TIMEOUT_S
         self._rng = random.Random(options.seed)
         self._provider = Provider(cluster.directory)
         self._home = cluster.databases.banks[LEDGER]
@@ -157,16 +158,16 @@ class _ShopTrial:
         with trial.interruptible():
             await asyncio.to_thread(self._create_tables)
             await asyncio.gather(*(asyncio.to_thread(worker.start) for worker in self._workers))
-            async with self._programs.at_work(), trial.showing_progress(), self._releasing():
+            async with self._programs.running(), trial.report_progress(), self._release_in_background():
                 began_s = trial.now_s()
-                await self._each_program_sells("after the start")
-                await self._kill_in_turn()
-                await self._each_program_sells("after the last kill")
+                await self._check_progress("after the start")
+                await self._run_kills()
+                await self._check_progress("after the last kill")
                 load_s = trial.now_s() - began_s
             report = await trial.finish(name, keep=self._options.keep, own_audit=self._audit)
         found = report.figures
         return replace(
-            report.adding({"load_s": load_s, "orders_per_s": found["orders"] / load_s}),
+            report.with_figures({"load_s": load_s, "orders_per_s": found["orders"] / load_s}),
             if_held=f"{found['orders']:,} orders, each with one charge and one mail; {found['refunds']:,} other "
             f"charges, each refunded once; {len(trial.faults)} kills, {self._released} held jobs released",
             more={"killed": dict(self._killed)},
@@ -175,10 +176,10 @@ class _ShopTrial:
 
     def _create_tables(self) -> None:
         self._provider.create()
-        with self._home.outside() as session:
+        with self._home.autocommit_session() as session:
             session.execute(Statement(shop_program.SALES_TABLE, outside=True))
 
-    def _must_end(self) -> bool:
+    def _should_stop(self) -> bool:
         self._check_processes()
         return self._trial.interrupted or bool(self._trial.broken)
 
@@ -187,25 +188,27 @@ class _ShopTrial:
         for each in (*self._programs.all, *self._workers):
             if each.is_up and each.process.pid is None:
                 each.is_up = False
-                self._trial.violated("program fell", f"{each.name} has ended by itself: {each.last_line()}")
+                self._trial.add_violation("program fell", f"{each.name} has ended by itself: {each.last_log_line()}")
 
-    async def _each_program_sells(self, when: str) -> None:
+    async def _check_progress(self, when: str) -> None:
         """Check that every program commits another order, since a stuck request key blocks only one of them."""
-        told = self._trial.history.told
-        before = len(told)
+        responses = self._trial.history.responses
+        before = len(responses)
 
-        def have_sold() -> bool:
-            return len({each.client % _PROGRAMS for each in told[before:]}) == _PROGRAMS
+        def all_have_committed() -> bool:
+            return len({each.client % _PROGRAMS for each in responses[before:]}) == _PROGRAMS
 
-        if not await wait_until(lambda: self._must_end() or have_sold(), SETTLE_S):
-            self._trial.violated("stalled", f"a program committed no order for {SETTLE_S:g} s {when}")
+        if not await wait_until(lambda: self._should_stop() or all_have_committed(), SETTLE_TIMEOUT_S):
+            self._trial.add_violation("stalled", f"a program committed no order for {SETTLE_TIMEOUT_S:g} s {when}")
 
-    async def _kill_in_turn(self) -> None:
+    async def _run_kills(self) -> None:
         """Kill processes round-robin. Unless ``rounds`` is set, every kind of process is killed at least once."""
         trial, options = self._trial, self._options
         acts: dict[str, Iterator[Act]] = {
-            "program": self._kills(self._programs.all, AFTER_CHARGE, BEFORE_CHARGE, AFTER_REFUND, *Point, _ANY_MOMENT),
-            "worker": self._kills(self._workers, AFTER_MAIL, BEFORE_MAIL, _ANY_MOMENT),
+            "program": self._cycle_kill_faults(
+                self._programs.all, AFTER_CHARGE, BEFORE_CHARGE, AFTER_REFUND, *Point, _ANY_MOMENT
+            ),
+            "worker": self._cycle_kill_faults(self._workers, AFTER_MAIL, BEFORE_MAIL, _ANY_MOMENT),
             "node": itertools.cycle((kill_leader, kill_node)),
             "resolver": itertools.repeat(kill_resolver),
             "postgresql": itertools.repeat(partial(kill_server, "postgresql")),
@@ -213,15 +216,15 @@ class _ShopTrial:
         victims = (*_VICTIMS, *trial.cluster.databases.servers)
         until_s = trial.now_s() + (options.duration_s or DURATION_S)
         for count, victim in enumerate(itertools.cycle(victims), 1):
-            await trial.rest(self._rng.uniform(*_PAUSE_S))
-            if self._must_end():
+            await trial.sleep(self._rng.uniform(*_PAUSE_S))
+            if self._should_stop():
                 return
-            await trial.strike(next(acts[victim]), self._rng.uniform(*_PAUSE_S))
+            await trial.run_fault(next(acts[victim]), self._rng.uniform(*_PAUSE_S))
             self._killed[victim] += len(trial.faults) == count
             if count >= options.rounds if options.rounds else count >= len(victims) and trial.now_s() >= until_s:
                 return
 
-    def _kills(self, processes: list[PayingProgram], first: str, *others: str) -> Iterator[Act]:
+    def _cycle_kill_faults(self, processes: list[PayingProgram], first: str, *others: str) -> Iterator[Act]:
         """Yield kill faults that cycle through the crash points, starting with ``first`` so every run covers it."""
         for point in itertools.cycle((first, *self._rng.sample(others, len(others)))):
             yield partial(kill_at, point, processes) if point else partial(kill_program, self._rng.choice(processes))
@@ -237,28 +240,28 @@ class _ShopTrial:
 
     async def _finish_jobs(self) -> None:
         trial = self._trial
-        lease_s, until_s = limits.JOB_LEASE_MS / 1000, trial.now_s() + SETTLE_S
+        lease_s, until_s = limits.JOB_LEASE_MS / 1000, trial.now_s() + SETTLE_TIMEOUT_S
         trial.event(
             "settle", f"waiting for undos and tasks; those of a killed process are repeated after {lease_s:g} s"
         )
         while True:
             try:
                 await self._release()
-                left = await asyncio.to_thread(self._jobs_left)
+                left = await asyncio.to_thread(self._unfinished_jobs)
             except Unavailable as error:
-                trial.violated("unreachable", f"the jobs could not be listed: {error}")
+                trial.add_violation("unreachable", f"the jobs could not be listed: {error}")
                 return
             self._check_processes()
             if not left or not any(each.is_up for each in self._workers) or trial.now_s() >= until_s:
                 break
-            await asyncio.sleep(_LOOK_EVERY_S)
+            await asyncio.sleep(_POLL_INTERVAL_S)
         for job in left:
             what = (
                 f"the {job.kind} {job.name} of {job.key} is still {job.state}; last error: {job.last_error or 'none'}"
             )
-            trial.violated("job left", what, TxId.parse(job.txid))
+            trial.add_violation("job left", what, TxId.parse(job.txid))
 
-    def _jobs_left(self) -> list[JobRow]:
+    def _unfinished_jobs(self) -> list[JobRow]:
         with homes_of(self._trial.cluster.config) as homes:
             self._given_up += give_up_declined(homes)
             return homes.unfinished(limits.JOB_PAGE_ROWS)
@@ -266,14 +269,14 @@ class _ShopTrial:
     async def _release(self) -> None:
         def release() -> list[JobRow]:
             with homes_of(self._trial.cluster.config) as homes:
-                return release_after_deaths(homes)
+                return release_crashed_jobs(homes)
 
         for job in await asyncio.to_thread(release):
             self._released += 1
             self._trial.event("heal", f"released the held {job.kind} {job.name} ({job.id}) of {job.key}")
 
     @contextlib.asynccontextmanager
-    async def _releasing(self) -> AsyncIterator[None]:
+    async def _release_in_background(self) -> AsyncIterator[None]:
         """Periodically release held jobs during the block, because a held undo blocks retries of its request."""
         over = asyncio.Event()
 

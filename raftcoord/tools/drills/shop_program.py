@@ -25,8 +25,14 @@ from raftcoord.errors import ConfigError, ProtocolError, Refused
 from raftcoord.steps.functions import step, task
 from raftcoord.tools.drills.client_history import Told
 from raftcoord.tools.drills.database_banks import DatabaseBanks, pay
-from raftcoord.tools.drills.orders import Generated, Order
-from raftcoord.tools.drills.paying_program import ATTEMPT_S, RETRY_S_MAX, RETRY_S_MIN, PayingJob, unfinished
+from raftcoord.tools.drills.orders import Order, OrderGenerator
+from raftcoord.tools.drills.paying_program import (
+    ATTEMPT_TIMEOUT_S,
+    RETRY_S_MAX,
+    RETRY_S_MIN,
+    PayingJob,
+    recover_from_journal,
+)
 from raftcoord.tools.drills.programs import Begun, Journal, PointReporter
 from raftcoord.tools.drills.shop_provider import Provider, ProviderCall
 from raftcoord.types import State, TxId
@@ -48,7 +54,7 @@ _UNDO_AFTER_S: Final = 3.0
 """The undo delay is short, so that undos run between kills and some race with a retry."""
 
 
-class Customer(enum.Enum):
+class CustomerScenario(enum.Enum):
     """The scenario that an order follows. After a kill, every customer except GIVES_UP retries."""
 
     RETRIES = 0
@@ -58,12 +64,12 @@ class Customer(enum.Enum):
     FINDS_SOLD_OUT = 4
 
     @classmethod
-    def of(cls, order_id: int) -> Customer:
+    def for_order(cls, order_id: int) -> CustomerScenario:
         return cls(order_id % len(cls))
 
 
-def shop_orders(seed: int) -> Generated:
-    return Generated(seed, banks=1, accounts=50)
+def shop_orders(seed: int) -> OrderGenerator:
+    return OrderGenerator(seed, banks=1, accounts=50)
 
 
 class Shop:
@@ -79,23 +85,23 @@ class Shop:
         # Defined here so that merely importing the drills registers no steps or tasks.
         @step(name="charge")
         def charge(key: str, order_id: int, cents: int) -> str:
-            if Customer.of(order_id) is Customer.IS_DECLINED:
+            if CustomerScenario.for_order(order_id) is CustomerScenario.IS_DECLINED:
                 raise Refused("the card was declined")
-            self.reach(BEFORE_CHARGE)
+            self.crash_if_armed(BEFORE_CHARGE)
             provider.receive(ProviderCall("charge", key, f"ch-{key}", order_id, cents))
-            self.reach(AFTER_CHARGE)
+            self.crash_if_armed(AFTER_CHARGE)
             return f"ch-{key}"
 
         @charge.undo
         def refund(key: str, charge_id: str) -> None:
             provider.receive(ProviderCall("refund", key, charge_id))
-            self.reach(AFTER_REFUND)
+            self.crash_if_armed(AFTER_REFUND)
 
         @task(name="mail")
         def mail(key: str, charge_id: str) -> None:
-            self.reach(BEFORE_MAIL)
+            self.crash_if_armed(BEFORE_MAIL)
             provider.receive(ProviderCall("mail", key, charge_id))
-            self.reach(AFTER_MAIL)
+            self.crash_if_armed(AFTER_MAIL)
 
         self._charge, self._mail = charge, mail
 
@@ -103,15 +109,15 @@ class Shop:
         """Send the customer's requests, and write each different response to the journal."""
         self._attempts.clear()
         called_s = time.monotonic()
-        clicks = 2 if Customer.of(order.order_id) is Customer.CLICKS_TWICE else 1
+        clicks = 2 if CustomerScenario.for_order(order.order_id) is CustomerScenario.CLICKS_TWICE else 1
         with ThreadPoolExecutor(clicks) as pool:
             responses = set(pool.map(self._request, [client] * clicks, [order] * clicks))
         for txid in filter(None, responses):
             # A result that was stored before the last kill counts as a resolve.
-            told = Told(txid, self._job.client, "resolve", called_s, time.monotonic(), "known", State.COMMITTED)
+            response = Told(txid, self._job.client, "resolve", called_s, time.monotonic(), "known", State.COMMITTED)
             if txid in self._attempts and (outcome := self._attempts[txid].outcome) is not None:
-                told = told._replace(op="submit", term=outcome.term, index=outcome.index)
-            self._journal.write(told)
+                response = response._replace(op="submit", term=outcome.term, index=outcome.index)
+            self._journal.write(response)
 
     def _request(self, client: Client, order: Order) -> TxId | None:
         """Retry the request until it completes. Return the committed txid, or None if the order is refused."""
@@ -129,14 +135,14 @@ class Shop:
             pay(order, tx.txid, home, other, "?" if self._banks[0].is_sqlite else "%s")
             home.execute(f"INSERT INTO sales VALUES ('{tx.txid}', '{charge_id}', {order.order_id}, {order.cents})")
             tx.after_commit(self._mail, charge_id)
-            if Customer.of(order.order_id) is Customer.FINDS_SOLD_OUT:
+            if CustomerScenario.for_order(order.order_id) is CustomerScenario.FINDS_SOLD_OUT:
                 raise Refused("the item is sold out")
             return str(tx.txid)
 
         while True:
             try:
                 with connections:
-                    return TxId.parse(client.run(buy, key=f"{KEY_PREFIX}{order.order_id}", timeout=ATTEMPT_S))
+                    return TxId.parse(client.run(buy, key=f"{KEY_PREFIX}{order.order_id}", timeout=ATTEMPT_TIMEOUT_S))
             except Refused:
                 return None
             except (ConfigError, ProtocolError):
@@ -146,7 +152,7 @@ class Shop:
             time.sleep(backoff(failures, RETRY_S_MIN, RETRY_S_MAX))
             failures += 1
 
-    def reach(self, point: str) -> None:
+    def crash_if_armed(self, point: str) -> None:
         with contextlib.suppress(FileNotFoundError):
             self._job.point_file(point).unlink()
             os.kill(os.getpid(), signal.SIGKILL)
@@ -154,12 +160,12 @@ class Shop:
 
 def sell(job: PayingJob) -> None:
     """Serve this program's share of the orders until it is killed, beginning with the interrupted one."""
-    paid, begun = unfinished(job.file("journal"))
+    paid, begun = recover_from_journal(job.file("journal"))
     last = max((0, *paid, *begun))
-    first = last + 1 if last in paid or Customer.of(last) is Customer.GIVES_UP else last
+    first = last + 1 if last in paid or CustomerScenario.for_order(last) is CustomerScenario.GIVES_UP else last
     with Client.from_config(job.config, name=job.name, undo_after=_UNDO_AFTER_S) as client:
         shop = Shop(job)
-        client.events.attach(PointReporter(lambda point, txid: shop.reach(point)), holds=True)
+        client.events.attach(PointReporter(lambda point, txid: shop.crash_if_armed(point)), holds=True)
         job.report_ready()
         for order in itertools.islice(shop_orders(job.seed).orders(), job.client % job.programs, None, job.programs):
             if order.order_id >= first:

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any, Final, Literal, NamedTuple
 
 from raftcoord.tools.drills.audit import AuditResult, AuditViolation
-from raftcoord.tools.drills.orders import text_of
+from raftcoord.tools.drills.orders import format_cents
 from raftcoord.types import TxId
 
 _LOCK_WAIT_S: Final = 30.0
@@ -74,7 +74,7 @@ def audit_provider(calls: Sequence[ProviderCall], sales: Sequence[Sale]) -> Audi
             what = f"the key {call.key} of a {first.action} was sent with a different {call.action}"
             violations.append(AuditViolation("key reused", None, what))
     effects = list(by_key.values())
-    violations += _differences(effects, sales)
+    violations += _find_discrepancies(effects, sales)
     counts = Counter(call.action for call in effects)
     charged_orders = {call.order_id for call in effects if call.action == "charge"}
     figures = {
@@ -88,21 +88,26 @@ def audit_provider(calls: Sequence[ProviderCall], sales: Sequence[Sale]) -> Audi
     return AuditResult(not violations, tuple(violations), figures)
 
 
-def _differences(effects: Sequence[ProviderCall], sales: Sequence[Sale]) -> Iterator[AuditViolation]:
+def _find_discrepancies(effects: Sequence[ProviderCall], sales: Sequence[Sale]) -> Iterator[AuditViolation]:
     charges = {call.charge: (call.order_id, call.cents) for call in effects if call.action == "charge"}
     refunds = Counter(call.charge for call in effects if call.action == "refund")
     mails = Counter(call.charge for call in effects if call.action == "mail")
     for txid, charge, order_id, cents in sales:
         sold = f"order {order_id} is committed"
         if charges.pop(charge, None) != (order_id, cents):
-            yield AuditViolation("not charged", txid, f"{sold}, but does not have its own charge of {text_of(cents)}")
+            yield AuditViolation(
+                "not charged", txid, f"{sold}, but does not have its own charge of {format_cents(cents)}"
+            )
         if refunds.pop(charge, 0):
             yield AuditViolation("wrong refund", txid, f"{sold}, but its charge {charge} was refunded")
         if (count := mails.pop(charge, 0)) != 1:
             yield AuditViolation("mailed twice" if count else "not mailed", txid, f"{sold}, and has {count} mails")
     for charge, (order_id, cents) in charges.items():
         if (count := refunds.pop(charge, 0)) != 1:
-            what = f"charge {charge} of {text_of(cents)} for order {order_id} is not committed, and has {count} refunds"
+            what = (
+                f"charge {charge} of {format_cents(cents)} for order {order_id} is not committed, and has {count} "
+                "refunds"
+            )
             yield AuditViolation("refunded twice" if count else "not refunded", None, what)
     for charge in refunds:
         yield AuditViolation("wrong refund", None, f"charge {charge} was refunded, but does not exist")

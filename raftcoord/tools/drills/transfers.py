@@ -34,27 +34,27 @@ from raftcoord.tools.drills.faults.databases import (
     kill_program,
     kill_resolver,
     kill_server,
-    two_databases,
+    plan_two_databases,
 )
 from raftcoord.tools.drills.faults.nodes import kill_node
 from raftcoord.tools.drills.faults.record import Act
 from raftcoord.tools.drills.options import DrillOptions
-from raftcoord.tools.drills.orders import ORDERS_MAX, Generated, Order, both_ways, opening_for
+from raftcoord.tools.drills.orders import ORDERS_MAX, Order, OrderGenerator, alternate_directions, opening_balances_for
 from raftcoord.tools.drills.report import DrillReport, OnEvent
 from raftcoord.tools.drills.trial import Trial, run_trial
 from raftcoord.types import State
 
 NAME: Final = "databases-transfers"
-TAKES: Final = frozenset(("transfers", "workers", "orders", "duration_s", "mysql"))
-TRANSFERS: Final = 2_000
-WORKERS: Final = 8
-LEFT: Final = 0.5
+SUPPORTED_OPTIONS: Final = frozenset(("transfers", "workers", "orders", "duration_s", "mysql"))
+DEFAULT_TRANSFERS: Final = 2_000
+DEFAULT_WORKERS: Final = 8
+RESOLVER_COMMIT_FRACTION: Final = 0.5
 """Fraction of commits left to the resolver."""
 
-SETTLE_S: Final = 90.0
+SETTLE_TIMEOUT_S: Final = 90.0
 """Timeout for open transactions to finish after the last order. The audit reports any that remain."""
 
-STALLED_S: Final = 120.0
+STALL_TIMEOUT_S: Final = 120.0
 """The drill fails if no order is paid for this long."""
 
 _ORDERS_PER_S_MAX: Final = 200
@@ -64,40 +64,42 @@ _SPARE_CENTS: Final = 1_000_000_00
 _ORDERS_PER_KILL: Final = {"program": (8, 80), "node": (16, 160), "resolver": (16, 160), "mysql": (50, 150)}
 """Range of orders paid between kills. Counting orders rather than seconds ensures progress on a slow machine."""
 
-_DOWN_S: Final = {"program": (0.0, 0.0), "node": (0.3, 1.5), "resolver": (0.3, 1.5), "mysql": (0.0, 0.0)}
-_LOOK_EVERY_S: Final = 1.0
+_DOWNTIME_S: Final = {"program": (0.0, 0.0), "node": (0.3, 1.5), "resolver": (0.3, 1.5), "mysql": (0.0, 0.0)}
+_POLL_INTERVAL_S: Final = 1.0
 _CLIENTS: Final = 2
 
 
 def run(options: DrillOptions, on_event: OnEvent = lambda event: None) -> DrillReport:
     """Run the transfer drill. Raises ConfigError if a database server is not installed."""
-    orders = tuple(both_ways(orders_of(options)))
-    databases = two_databases(opening_for(orders, _SPARE_CENTS), "mysql" if options.mysql else "mariadb")
+    orders = tuple(alternate_directions(load_orders(options)))
+    databases = plan_two_databases(opening_balances_for(orders, _SPARE_CENTS), "mysql" if options.mysql else "mariadb")
     plan = ClusterPlan(options.nodes, options.seed, databases=databases, clients=_CLIENTS)
-    return run_trial(plan, on_event, lambda trial: _Transfers(trial, orders, options).run())
+    return run_trial(plan, on_event, lambda trial: _TransferTrial(trial, orders, options).run())
 
 
-def orders_of(options: DrillOptions) -> tuple[Order, ...]:
+def load_orders(options: DrillOptions) -> tuple[Order, ...]:
     """Load or generate the orders, renumbered from 1 so that repeats of a file get distinct IDs."""
-    count = options.transfers or TRANSFERS
+    count = options.transfers or DEFAULT_TRANSFERS
     if options.transfers is None and options.duration_s is not None:
         count = min(ORDERS_MAX, math.ceil(options.duration_s * _ORDERS_PER_S_MAX))
-    given: Iterator[Order] = Generated(options.seed).orders()
+    given: Iterator[Order] = OrderGenerator(options.seed).orders()
     if options.orders is not None:
         given = itertools.cycle(order_files.load(options.orders))
     numbered = (replace(order, order_id=number) for number, order in enumerate(itertools.islice(given, count), 1))
     return tuple(numbered)
 
 
-class _Transfers:
+class _TransferTrial:
     def __init__(self, trial: Trial, orders: tuple[Order, ...], options: DrillOptions) -> None:
         self._trial = trial
         self._cluster = trial.cluster
         self._options = options
         self._orders = orders
-        trial.back_s, trial.quiet_s = STALLED_S, SETTLE_S
-        count = options.workers or WORKERS
-        self._programs = PayingPrograms(trial.cluster, trial.load, orders, count, (LEDGER, ORDERS), left=LEFT)
+        trial.recovery_timeout_s, trial.settle_timeout_s = STALL_TIMEOUT_S, SETTLE_TIMEOUT_S
+        count = options.workers or DEFAULT_WORKERS
+        self._programs = PayingPrograms(
+            trial.cluster, trial.load, orders, count, (LEDGER, ORDERS), left=RESOLVER_COMMIT_FRACTION
+        )
         self._killed: Counter[str] = Counter()
         self._damages = 0
         self._is_over = False
@@ -108,22 +110,22 @@ class _Transfers:
         work = f"{len(self._orders)} orders" if options.duration_s is None else f"orders for {options.duration_s:g} s"
         trial.event("start", f"{work}, {setting}")
         with trial.interruptible():
-            async with contextlib.nullcontext() if options.mysql else self._damage_repaired():
-                async with programs.at_work(), trial.showing_progress(), asyncio.TaskGroup() as group:
+            async with contextlib.nullcontext() if options.mysql else self._restart_mariadb_on_damage():
+                async with programs.running(), trial.report_progress(), asyncio.TaskGroup() as group:
                     victims = [each for each in _ORDERS_PER_KILL if each != "mysql" or options.mysql]
                     kills = [group.create_task(self._keep_killing(victim)) for victim in victims]
                     began_s = trial.now_s()
-                    await self._until_paid()
+                    await self._wait_for_all_orders()
                     load_s = trial.now_s() - began_s
                     self._is_over = True
                     await asyncio.gather(*kills)
-                if options.duration_s is None and not trial.interrupted and (unpaid := programs.unpaid()):
-                    trial.violated(
+                if options.duration_s is None and not trial.interrupted and (unpaid := programs.unpaid_orders()):
+                    trial.add_violation(
                         "unpaid", f"{len(unpaid)} orders were not paid, the first is order {unpaid[0].order_id}"
                     )
                 report = await trial.finish(NAME, keep=options.keep)
-        payments = sum(await asyncio.gather(*map(_payments, self._cluster.databases.banks.values())))
-        found, told = report.figures, trial.history.told
+        payments = sum(await asyncio.gather(*map(_count_payments, self._cluster.databases.banks.values())))
+        found, responses = report.figures, trial.history.responses
         paid = found.get("committed", 0)
         kills_made = sum(self._killed.values())
         return replace(
@@ -137,8 +139,8 @@ class _Transfers:
                 "attempts": found.get("transactions", 0),
                 "never_decided": found.get("never_attempted", 0) + found.get("undecided", 0),
                 "commits_left_to_the_resolver": programs.left_to_resolver,
-                "told_aborted": sum(each.state is State.ABORTED for each in told),
-                "asked_for": sum(each.op == "resolve" and each.certainty == "known" for each in told),
+                "told_aborted": sum(each.state is State.ABORTED for each in responses),
+                "asked_for": sum(each.op == "resolve" and each.certainty == "known" for each in responses),
                 "cents_before": found.get("opening_cents", 0),
                 "cents_after": found.get("closing_cents", 0),
                 "hidden_by_mariadb": self._damages,
@@ -150,22 +152,22 @@ class _Transfers:
             setting=f"{setting}, {paid:,} orders paid in {load_s:.1f} s",
         )
 
-    async def _until_paid(self) -> None:
+    async def _wait_for_all_orders(self) -> None:
         """Wait until every order is paid, the duration expires, or progress stalls."""
         loop, trial, load = asyncio.get_running_loop(), self._trial, self._trial.load
         until_s = loop.time() + (self._options.duration_s or math.inf)
         while load.paid < len(self._orders) and loop.time() < until_s and not (trial.interrupted or trial.broken):
             paid = load.paid
-            await self._programs.have_paid(paid + 1, min(STALLED_S, until_s - loop.time()))
-            for failed in self._programs.failed():
-                trial.violated("program fell", failed)
+            await self._programs.wait_until_paid(paid + 1, min(STALL_TIMEOUT_S, until_s - loop.time()))
+            for failed in self._programs.failures():
+                trial.add_violation("program fell", failed)
             if load.paid == paid and loop.time() < until_s:
-                trial.violated("stalled", f"no order was paid for {STALLED_S:g} s")
+                trial.add_violation("stalled", f"no order was paid for {STALL_TIMEOUT_S:g} s")
 
     async def _keep_killing(self, victim: str) -> None:
         """Repeatedly kill one process of kind ``victim``. Processes of other kinds may be down at the same time."""
         trial, rng = self._trial, random.Random(f"{self._options.seed}-{victim}")
-        await self._have_paid(rng.randint(1, _ORDERS_PER_KILL[victim][0]))
+        await self._wait_until_paid(rng.randint(1, _ORDERS_PER_KILL[victim][0]))
         while not self._is_over:
             acts: dict[str, Act] = {
                 "node": kill_node,
@@ -174,22 +176,22 @@ class _Transfers:
             }
             if victim == "program":
                 acts[victim] = partial(kill_program, rng.choice(self._programs.all))
-            await trial.strike(acts[victim], rng.uniform(*_DOWN_S[victim]), lambda: self._is_over)
+            await trial.run_fault(acts[victim], rng.uniform(*_DOWNTIME_S[victim]), lambda: self._is_over)
             self._killed[victim] += 1
-            await self._have_paid(trial.load.paid + rng.randint(*_ORDERS_PER_KILL[victim]))
+            await self._wait_until_paid(trial.load.paid + rng.randint(*_ORDERS_PER_KILL[victim]))
 
-    async def _have_paid(self, orders: int) -> None:
+    async def _wait_until_paid(self, orders: int) -> None:
         await wait_until(lambda: self._is_over or self._trial.load.paid >= orders, math.inf)
 
     @contextlib.asynccontextmanager
-    async def _damage_repaired(self) -> AsyncIterator[None]:
+    async def _restart_mariadb_on_damage(self) -> AsyncIterator[None]:
         """Restart MariaDB whenever damage is recorded during the block, so that it lists the hidden branch again."""
         over = asyncio.Event()
 
         async def watch() -> None:
             while not over.is_set():
                 with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(_LOOK_EVERY_S):
+                    async with asyncio.timeout(_POLL_INTERVAL_S):
                         await over.wait()
                 with contextlib.suppress(Unavailable, Overloaded):
                     found = await self._cluster.clients[0].damages()
@@ -209,6 +211,6 @@ class _Transfers:
             await watching
 
 
-async def _payments(banks: DatabaseBanks) -> int:
+async def _count_payments(banks: DatabaseBanks) -> int:
     ((count,),) = await asyncio.to_thread(banks.rows, "SELECT count(*) FROM payments")
     return int(count)

@@ -18,7 +18,7 @@ from raftcoord._internal.loops import wait_until
 from raftcoord.api.explain import Why
 from raftcoord.errors import RaftcoordError, Unavailable
 from raftcoord.tools.drills.audit import AuditViolation, audit
-from raftcoord.tools.drills.client_history import History, Stretch, timeline
+from raftcoord.tools.drills.client_history import History, Interval, build_timeline
 from raftcoord.tools.drills.cluster import ClusterPlan, DrillCluster
 from raftcoord.tools.drills.faults.record import Act, FaultSteps, HookFailed, Leader, PromiseBroken
 from raftcoord.tools.drills.load import Load
@@ -31,20 +31,20 @@ from raftcoord.tools.drills.report import (
     client_figures,
     failover_figures,
 )
-from raftcoord.tools.drills.runner import first_interrupt, run_on_cluster
+from raftcoord.tools.drills.runner import catch_first_interrupt, run_on_cluster
 from raftcoord.types import TxId
 
-BACK_TIMEOUT_S: Final = 20.0
+RECOVERY_TIMEOUT_S: Final = 20.0
 """Timeout for the first commit after a fault is healed. Exceeding it is a violation."""
 
-QUIET_TIMEOUT_S: Final = 40.0
+SETTLE_TIMEOUT_S: Final = 40.0
 """Timeout for open transactions to finish after the last order. The audit reports any that remain."""
 
-EXPLAINED_MAX: Final = 5
+EXPLANATIONS_MAX: Final = 5
 """Maximum number of violating transactions whose history is fetched. A lost ledger affects every transaction."""
 
-_PROGRESS_S: Final = 0.5
-_COUNT_S: Final = 0.2
+_PROGRESS_INTERVAL_S: Final = 0.5
+_SAMPLE_INTERVAL_S: Final = 0.2
 
 
 class ActiveFault(NamedTuple):
@@ -67,7 +67,7 @@ class Trial:
         faults: The faults injected so far.
         broken: The violations found so far.
         interrupted: Whether Ctrl-C was pressed (see ``interruptible``).
-        back_s, quiet_s: Adjustable values of ``BACK_TIMEOUT_S`` and ``QUIET_TIMEOUT_S``.
+        recovery_timeout_s, settle_timeout_s: Adjustable values of ``RECOVERY_TIMEOUT_S`` and ``SETTLE_TIMEOUT_S``.
     """
 
     def __init__(self, cluster: DrillCluster, on_event: OnEvent) -> None:
@@ -75,7 +75,7 @@ class Trial:
         self.history = History()
         cluster.on_attempt = self.history.begin
         self.load = Load(cluster.clients, self.history, cluster.rng)
-        self.back_s, self.quiet_s = BACK_TIMEOUT_S, QUIET_TIMEOUT_S
+        self.recovery_timeout_s, self.settle_timeout_s = RECOVERY_TIMEOUT_S, SETTLE_TIMEOUT_S
         self.faults: list[FaultRecord] = []
         self.broken: list[AuditViolation] = []
         self.interrupted = False
@@ -98,23 +98,23 @@ class Trial:
         figures = {"committed": history.committed, "in_flight": load.in_flight, "faults": len(self.faults)}
         self._on_event(Event(self.now_s(), kind, text, figures | {"longest_pause_s": history.longest_pause_s}))
 
-    def violated(self, kind: str, what: str, txid: TxId | None = None) -> None:
+    def add_violation(self, kind: str, what: str, txid: TxId | None = None) -> None:
         self.broken.append(AuditViolation(kind, txid, what))
 
     @contextlib.asynccontextmanager
-    async def showing_progress(self) -> AsyncIterator[None]:
+    async def report_progress(self) -> AsyncIterator[None]:
         """Emit progress events twice a second during the block, and sample the in-doubt branches for the plots."""
 
         async def show() -> None:
             while True:
-                await asyncio.sleep(_PROGRESS_S)
+                await asyncio.sleep(_PROGRESS_INTERVAL_S)
                 self.event("progress", f"{self.history.committed} committed, {self.load.in_flight} in flight")
 
         async def count() -> None:
             while True:
-                if (in_doubt := await self.cluster.in_doubt()) is not None:
+                if (in_doubt := await self.cluster.count_prepared()) is not None:
                     self._in_doubt.append((self.now_s(), in_doubt))
-                await asyncio.sleep(_COUNT_S)
+                await asyncio.sleep(_SAMPLE_INTERVAL_S)
 
         tasks = [asyncio.create_task(show()), asyncio.create_task(count())]
         try:
@@ -136,16 +136,16 @@ class Trial:
                 "step", "Ctrl-C: no more faults; the audit follows (Ctrl-C again ends it at once, without a verdict)"
             )
 
-        with first_interrupt(interrupt):
+        with catch_first_interrupt(interrupt):
             yield
 
-    async def rest(self, seconds: float) -> None:
+    async def sleep(self, seconds: float) -> None:
         """Sleep for ``seconds``, returning early on Ctrl-C."""
         await wait_until(lambda: self.interrupted, seconds)
 
     # -- faults -----------------------------------------------------------------------------------------------------
 
-    async def strike(self, act: Act, hold_s: float, until: Callable[[], bool] = lambda: False) -> None:
+    async def run_fault(self, act: Act, hold_s: float, until: Callable[[], bool] = lambda: False) -> None:
         """Inject a fault, heal it, and wait for the next commit.
 
         The fault lasts ``hold_s`` seconds, or ends early on Ctrl-C or when ``until()`` is true. A failure to recover is
@@ -154,22 +154,22 @@ class Trial:
         try:
             fault = await self.inject(act)
         except RaftcoordError as error:
-            self.failed(error)
+            self.record_error(error)
             return
         async with contextlib.aclosing(fault.steps):
             await wait_until(lambda: self.interrupted or until(), hold_s)
             if not await self.heal(fault):
                 return
-        await self.commits_again(f"after: {fault.record.what}")
+        await self.wait_for_commit(f"after: {fault.record.what}")
         if fault.deposed is not None:
             fault.record.first_commit_s = await self._failover_s(fault.deposed, fault)
-        for name in self.cluster.crashed():
+        for name in self.cluster.crashed_nodes():
             logs = self.cluster.directory / "data"
-            self.violated("node fell", f"node {name} has ended by itself; look at {name}.log in {logs}")
+            self.add_violation("node fell", f"node {name} has ended by itself; look at {name}.log in {logs}")
 
     async def inject(self, act: Act) -> ActiveFault:
         """Inject a fault. The caller must call ``heal``, unless this raises."""
-        began_s, answers_before = self._loop.time(), len(self.history.told)
+        began_s, answers_before = self._loop.time(), len(self.history.responses)
         steps = act(self.cluster)
         injected = await anext(steps)
         record = FaultRecord(injected.what, began_s - self._began_s)
@@ -182,24 +182,26 @@ class Trial:
         try:
             fault.record.healed = (await anext(fault.steps)).what
         except RaftcoordError as error:
-            self.failed(error)
+            self.record_error(error)
             return False
         fault.record.healed_at_s = self.now_s()
         self.event("heal", fault.record.healed)
         return True
 
-    def failed(self, error: RaftcoordError) -> None:
+    def record_error(self, error: RaftcoordError) -> None:
         """Record a fault's error as a violation. HookFailed is re-raised instead."""
         if isinstance(error, HookFailed):
             raise error
         kind, txid = (error.kind, error.txid) if isinstance(error, PromiseBroken) else ("not back", None)
-        self.violated(kind, str(error), txid)
+        self.add_violation(kind, str(error), txid)
 
-    async def commits_again(self, when: str) -> None:
+    async def wait_for_commit(self, when: str) -> None:
         """Wait until another transaction commits or the orders run out. Record a violation on timeout."""
         since_s = self._loop.time()
-        if not await wait_until(lambda: self.history.last_commit_s > since_s or self.load.exhausted, self.back_s):
-            self.violated("stalled", f"no commit for {self.back_s:g} s {when}")
+        if not await wait_until(
+            lambda: self.history.last_commit_s > since_s or self.load.exhausted, self.recovery_timeout_s
+        ):
+            self.add_violation("stalled", f"no commit for {self.recovery_timeout_s:g} s {when}")
 
     async def _failover_s(self, deposed: Leader, fault: ActiveFault) -> float | None:
         """Return the time from the fault to the first commit in a later term.
@@ -207,11 +209,11 @@ class Trial:
         The term matters because the old leader's decisions may still arrive after the fault.
         """
 
-        def first_s() -> float | None:
+        def first_commit_s() -> float | None:
             return self.history.first_commit_after(fault.answers_before, deposed.term)
 
-        await wait_until(lambda: first_s() is not None or self.load.exhausted, self.back_s)
-        came_s = first_s()
+        await wait_until(lambda: first_commit_s() is not None or self.load.exhausted, self.recovery_timeout_s)
+        came_s = first_commit_s()
         return came_s - fault.at_s if came_s is not None else None
 
     # -- the end ----------------------------------------------------------------------------------------------------
@@ -228,7 +230,7 @@ class Trial:
         figures = await own_audit() if own_audit else {}
         figures |= await self._audit()
         if not self.history.committed and not self.interrupted:
-            self.violated("nothing done", "no order was committed, so the trial has proved nothing")
+            self.add_violation("nothing done", "no order was committed, so the trial has proved nothing")
         figures |= client_figures(self.history) | failover_figures(self.faults)
         figures["faults"] = len(self.faults)
         directory = None
@@ -237,7 +239,7 @@ class Trial:
             await self._explain()
             self.history.write(directory / "history.jsonl")
             self.event("kept", f"files, logs and history.jsonl are kept in {directory}")
-        faults = [Stretch(each.at_s, each.healed_at_s or math.inf) for each in self.faults]
+        faults = [Interval(each.at_s, each.healed_at_s or math.inf) for each in self.faults]
         return DrillReport(
             name,
             tuple(self.broken),
@@ -246,15 +248,15 @@ class Trial:
             directory,
             self.faults,
             interrupted=self.interrupted,
-            timeline=timeline(self.history.told, faults, self._began_s, self._in_doubt),
+            timeline=build_timeline(self.history.responses, faults, self._began_s, self._in_doubt),
         )
 
     async def _settle(self) -> None:
         began_s = self._loop.time()
-        self.event("settle", f"no more orders; {len(self.history.doubtful())} outcomes in doubt are asked for")
-        await self.load.resolve_doubtful(began_s + self.quiet_s)
-        if left := await self.cluster.settled(began_s + self.quiet_s - self._loop.time()):
-            self.violated("unsettled", f"after {self.quiet_s:g} s there is still: {left}")
+        self.event("settle", f"no more orders; {len(self.history.in_doubt_txids())} outcomes in doubt are asked for")
+        await self.load.resolve_in_doubt(began_s + self.settle_timeout_s)
+        if left := await self.cluster.wait_until_settled(began_s + self.settle_timeout_s - self._loop.time()):
+            self.add_violation("unsettled", f"after {self.settle_timeout_s:g} s there is still: {left}")
         self.settled_in_s = self._loop.time() - began_s
 
     async def _audit(self) -> dict[str, int | float]:
@@ -263,16 +265,16 @@ class Trial:
         try:
             ledgers = await self.cluster.ledgers(attempts)
         except Unavailable as error:
-            self.violated("unreachable", f"the audit was not possible: {error}")
+            self.add_violation("unreachable", f"the audit was not possible: {error}")
             return {}
-        found = audit(attempts, self.history.told, ledgers, self.cluster.plan.accounts, self.cluster.books())
+        found = audit(attempts, self.history.responses, ledgers, self.cluster.plan.accounts, self.cluster.books())
         self.broken += found.violations
         return dict(found.figures)
 
     async def _explain(self) -> None:
         """Attach transaction histories from the nodes to the first few violations."""
         found: dict[TxId, Why] = {}
-        for txid in list(dict.fromkeys(each.txid for each in self.broken if each.txid is not None))[:EXPLAINED_MAX]:
+        for txid in list(dict.fromkeys(each.txid for each in self.broken if each.txid is not None))[:EXPLANATIONS_MAX]:
             with contextlib.suppress(RaftcoordError):  # unreachable nodes are reported as a separate violation
                 found[txid] = await self.cluster.clients[0].why(txid)
         self.broken[:] = [each._replace(why=found.pop(each.txid, None)) if each.txid else each for each in self.broken]
@@ -282,15 +284,15 @@ def run_trial(
     plan: ClusterPlan, on_event: OnEvent, work: Callable[[Trial], Coroutine[Any, Any, DrillReport]]
 ) -> DrillReport:
     """Run ``work`` as a trial on a new cluster. ``work`` must call ``finish``."""
-    return report_on(plan, lambda cluster: work(Trial(cluster, on_event)))
+    return run_and_report(plan, lambda cluster: work(Trial(cluster, on_event)))
 
 
-def report_on(plan: ClusterPlan, work: Callable[[DrillCluster], Coroutine[Any, Any, DrillReport]]) -> DrillReport:
+def run_and_report(plan: ClusterPlan, work: Callable[[DrillCluster], Coroutine[Any, Any, DrillReport]]) -> DrillReport:
     """Run ``work`` on a new cluster and add the wall-clock time to its report.
 
     The files are kept if the report's ``directory`` is set.
     """
     began_s = time.perf_counter()
     report = run_on_cluster(plan, work, keep=lambda report: report.directory is not None)
-    report = report.adding({"wall_s": time.perf_counter() - began_s})
+    report = report.with_figures({"wall_s": time.perf_counter() - began_s})
     return report if plan.user_nodes is None else replace(report, cluster=plan.user_nodes.config.cluster)

@@ -12,11 +12,11 @@ from raftcoord.processes.commands import NODE
 from raftcoord.tools.drills import failpoints
 from raftcoord.tools.drills.client_history import latency_during_faults
 from raftcoord.tools.drills.cluster import ClusterPlan, spread_banks
-from raftcoord.tools.drills.drill import ALL, DURATION_S, EXPECTATIONS, RATE_PER_S, Drill, DrillStep
+from raftcoord.tools.drills.drill import ALL_FAULTS, DURATION_S, EXPECTATIONS, RATE_PER_S, Drill, DrillStep
 from raftcoord.tools.drills.faults.record import PromiseBroken
 from raftcoord.tools.drills.faults.table import FAULTS
 from raftcoord.tools.drills.options import DrillOptions
-from raftcoord.tools.drills.orders import Generated
+from raftcoord.tools.drills.orders import OrderGenerator
 from raftcoord.tools.drills.report import DrillReport, OnEvent
 from raftcoord.tools.drills.trial import ActiveFault, Trial, run_trial
 from raftcoord.tools.drills.user_nodes import UserNodes
@@ -26,37 +26,39 @@ IN_FLIGHT_MAX: Final = 256
 """Maximum number of open transactions. Excess orders are skipped, as in a client with a bounded pool."""
 
 _BANKS: Final = 3
-_ACCOUNTS: Final = 500
-_EMPTY_EVERY: Final = 20
+_ACCOUNTS_PER_BANK: Final = 500
+_EMPTY_ACCOUNT_INTERVAL: Final = 20
 
 
 def run(drill: Drill, options: DrillOptions, on_event: OnEvent = lambda event: None) -> DrillReport:
     """Run the drill and return its report."""
-    orders = Generated(options.seed, banks=_BANKS, accounts=_ACCOUNTS, empty_every=_EMPTY_EVERY)
+    orders = OrderGenerator(
+        options.seed, banks=_BANKS, accounts=_ACCOUNTS_PER_BANK, empty_every=_EMPTY_ACCOUNT_INTERVAL
+    )
     opening, faults = orders.opening(), drill.all_faults
-    is_rigged = any(fault.rigged for fault in faults) and options.node_module == NODE
+    needs_failpoints = any(fault.rigged for fault in faults) and options.node_module == NODE
     plan = ClusterPlan(
         drill.nodes or options.nodes,
         options.seed,
         opening,
         spread_banks(opening, 1),
         prefer=drill.prefer,
-        node_module=failpoints.MODULE if is_rigged else options.node_module,
+        node_module=failpoints.MODULE if needs_failpoints else options.node_module,
         breakable_links=any(fault.breaks_links for fault in faults),
-        user_nodes=None if options.cluster is None else UserNodes.of(options, tuple(opening)),
+        user_nodes=None if options.cluster is None else UserNodes.from_options(options, tuple(opening)),
     )
     rate_per_s = drill.steps[0].number if drill.steps else options.rate or RATE_PER_S
 
-    async def under_load(trial: Trial) -> DrillReport:
+    async def run_under_load(trial: Trial) -> DrillReport:
         setting = f"{len(trial.cluster.nodes)} nodes, {_BANKS + 1} test banks"
         what = f"{len(drill.steps)} steps" if drill.steps else drill.summary
         trial.event("start", f"{what}: {setting}, {rate_per_s:g} orders/s")
         with trial.interruptible():
-            async with asyncio.TaskGroup() as group, trial.showing_progress():
-                load = group.create_task(trial.load.at_rate(orders.orders(), rate_per_s, IN_FLIGHT_MAX))
+            async with asyncio.TaskGroup() as group, trial.report_progress():
+                load = group.create_task(trial.load.run_at_rate(orders.orders(), rate_per_s, IN_FLIGHT_MAX))
                 began_s = trial.now_s()
-                await trial.commits_again("after the start, before any fault")
-                await (_run_steps(trial, drill.steps) if drill.steps else _inject_in_turn(trial, drill, options))
+                await trial.wait_for_commit("after the start, before any fault")
+                await (_run_steps(trial, drill.steps) if drill.steps else _run_faults(trial, drill, options))
                 trial.load.stop()
                 load_s = trial.now_s() - began_s
                 await load
@@ -67,26 +69,26 @@ def run(drill: Drill, options: DrillOptions, on_event: OnEvent = lambda event: N
             "load_s": load_s,
             "commits_per_s": trial.history.committed / load_s,
         }
-        return report.adding(
+        return report.with_figures(
             figures,
             setting=f"{setting}, {len(trial.history.attempts):,} transactions in {load_s:.1f} s",
             more={"points": dict(trial.cluster.points_hit)} if trial.cluster.points_hit else {},
         )
 
-    return run_trial(plan, on_event, under_load)
+    return run_trial(plan, on_event, run_under_load)
 
 
-async def _inject_in_turn(trial: Trial, drill: Drill, options: DrillOptions) -> None:
+async def _run_faults(trial: Trial, drill: Drill, options: DrillOptions) -> None:
     """Inject the drill's faults one at a time until its rounds or duration are used up. At least one is injected."""
     rng = random.Random(options.seed)
     rounds = options.rounds or drill.rounds
     until_s = trial.now_s() + (options.duration_s or DURATION_S)
     while not trial.broken:
-        await trial.rest(rng.uniform(*drill.rest_s))
+        await trial.sleep(rng.uniform(*drill.rest_s))
         if trial.interrupted:
             return
         fault = FAULTS[drill.faults[len(trial.faults) % len(drill.faults)]]
-        await trial.strike(fault.act, rng.uniform(*drill.hold_s))
+        await trial.run_fault(fault.act, rng.uniform(*drill.hold_s))
         if len(trial.faults) >= rounds if rounds else trial.now_s() >= until_s:
             return
 
@@ -99,7 +101,7 @@ async def _run_steps(trial: Trial, steps: Sequence[DrillStep]) -> None:
     active: dict[str, ActiveFault] = {}
 
     async def heal(name: str) -> None:
-        for each in [each for each in active if name in (ALL, each)]:
+        for each in [each for each in active if name in (ALL_FAULTS, each)]:
             await trial.heal(active.pop(each))
 
     for step in steps:
@@ -110,37 +112,37 @@ async def _run_steps(trial: Trial, steps: Sequence[DrillStep]) -> None:
             case "load":
                 trial.load.rate_per_s = step.number
             case "wait":
-                await trial.rest(step.number)
+                await trial.sleep(step.number)
             case "fault":
                 try:
                     active[step.name] = await trial.inject(FAULTS[step.name].act)
                 except PromiseBroken as error:
-                    trial.failed(error)
+                    trial.record_error(error)
             case "heal":
                 await heal(step.name)
             case "expect":
-                if not (await _is_met(trial, step.name, step.number) or trial.interrupted):
+                if not (await _is_expectation_met(trial, step.name, step.number) or trial.interrupted):
                     expected = EXPECTATIONS[step.name].format(step.number)
-                    trial.violated("not as expected", f"{step.place}: expected that {expected}, and it is not so")
-    await heal(ALL)
-    await trial.commits_again("after the last step, with every fault healed")
+                    trial.add_violation("not as expected", f"{step.place}: expected that {expected}, and it is not so")
+    await heal(ALL_FAULTS)
+    await trial.wait_for_commit("after the last step, with every fault healed")
 
 
-async def _is_met(trial: Trial, name: str, seconds: float) -> bool:
+async def _is_expectation_met(trial: Trial, name: str, seconds: float) -> bool:
     """Return whether an expectation is met.
 
     Only new transactions count, because earlier responses may have been in transit when the fault was injected.
     """
-    since_s, answers = asyncio.get_running_loop().time(), len(trial.history.told)
+    since_s, answers = asyncio.get_running_loop().time(), len(trial.history.responses)
 
-    def commits() -> bool:
-        new = trial.history.told[answers:]
+    def has_new_commit() -> bool:
+        new = trial.history.responses[answers:]
         return any(told.state is State.COMMITTED and told.called_s >= since_s for told in new)
 
     match name:
         case "commit_within_s":
-            return await wait_until(lambda: trial.interrupted or commits(), seconds)
+            return await wait_until(lambda: trial.interrupted or has_new_commit(), seconds)
         case "no_commit_for_s":
-            return not await wait_until(lambda: trial.interrupted or commits(), seconds)
+            return not await wait_until(lambda: trial.interrupted or has_new_commit(), seconds)
         case _:
             return trial.history.longest_pause_s <= seconds

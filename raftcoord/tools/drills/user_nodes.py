@@ -35,16 +35,16 @@ HOOKS: Final = {
 }
 """The required effect of each hook command, keyed by action."""
 
-_COMMAND_S: Final = 60.0
-_CHANGE_S: Final = 30.0
+_HOOK_TIMEOUT_S: Final = 60.0
+_STATE_CHANGE_TIMEOUT_S: Final = 30.0
 """Timeout for a node to exit or start listening after a hook command returns."""
 
-_FORGET_S: Final = 10.0
-_LOOK_S: Final = 0.05
-_PLACE: Final = re.compile(r"\{(\w*)\}")
+_FORGET_TIMEOUT_S: Final = 10.0
+_RETRY_DELAY_S: Final = 0.05
+_PLACEHOLDER_PATTERN: Final = re.compile(r"\{(\w*)\}")
 
 
-def hooks_of(given: Iterable[str]) -> dict[str, str]:
+def parse_hooks(given: Iterable[str]) -> dict[str, str]:
     """Parse ``--hook ACTION=COMMAND`` values into commands keyed by action. Raises ConfigError."""
     hooks: dict[str, str] = {}
     for text in given:
@@ -57,43 +57,45 @@ def hooks_of(given: Iterable[str]) -> dict[str, str]:
             )
         if action in hooks:
             raise ConfigError(f"--hook {action} is given twice; keep one of the two")
-        if unknown := [name for name in _PLACE.findall(command) if name not in ("node", "host")]:
+        if unknown := [name for name in _PLACEHOLDER_PATTERN.findall(command) if name not in ("node", "host")]:
             raise ConfigError(
                 f"--hook {action}: {{{unknown[0]}}} is not a valid placeholder; use {{node}} and {{host}}"
             )
-        _words(command, action)
+        _split_command(command, action)
         hooks[action] = command
     return hooks
 
 
-def _words(command: str, action: str) -> list[str]:
+def _split_command(command: str, action: str) -> list[str]:
     try:
         return shlex.split(command)
     except ValueError as error:
         raise ConfigError(f"--hook {action}: {command!r} is not a valid command: {error}") from None
 
 
-def refusal(faults: Sequence[DrillFault], options: DrillOptions) -> str:
+def unsupported_reason(faults: Sequence[DrillFault], options: DrillOptions) -> str:
     """Return the reason why ``faults`` cannot run on the user's cluster, or "". Invalid hooks raise ConfigError."""
-    hooks = hooks_of(options.hooks)
+    hooks = parse_hooks(options.hooks)
     if not faults or any(fault.hooks is None for fault in faults):
         return "it needs the files, the links or the databases of a throwaway cluster"
-    if missing := [action for action in _needed(faults) if action not in hooks]:
+    if missing := [action for action in _required_hooks(faults) if action not in hooks]:
         return f"pass the command to {missing[0]} a node, --hook '{missing[0]}=COMMAND'; it must {HOOKS[missing[0]]}"
     return ""
 
 
-def _needed(faults: Iterable[DrillFault]) -> list[str]:
+def _required_hooks(faults: Iterable[DrillFault]) -> list[str]:
     return list(dict.fromkeys(action for fault in faults for action in fault.hooks or ()))
 
 
-def framed(steps: Sequence[str], faults: Sequence[DrillFault], options: DrillOptions) -> list[str]:
+def add_setup_and_cleanup(steps: Sequence[str], faults: Sequence[DrillFault], options: DrillOptions) -> list[str]:
     """Return the step descriptions, adding setup and cleanup steps if the drill uses an existing cluster."""
     if options.cluster is None:
         return list(steps)
-    config, hooks = Config.load(options.cluster), hooks_of(options.hooks)
+    config, hooks = Config.load(options.cluster), parse_hooks(options.hooks)
     first = config.nodes[0].name
-    commands = {action: shlex.join(_filled(config, hooks[action], action, first)) for action in _needed(faults)}
+    commands = {
+        action: shlex.join(_expand_command(config, hooks[action], action, first)) for action in _required_hooks(faults)
+    }
     nodes = ", ".join(f"{node.name} at {node.client}" for node in config.nodes)
     return [
         f"join cluster {config.cluster} ({nodes}) with its own participants",
@@ -103,15 +105,15 @@ def framed(steps: Sequence[str], faults: Sequence[DrillFault], options: DrillOpt
     ]
 
 
-def _filled(config: Config, command: str, action: str, name: str) -> list[str]:
+def _expand_command(config: Config, command: str, action: str, name: str) -> list[str]:
     host = config.node(name).client.host
-    return [word.replace("{node}", name).replace("{host}", host) for word in _words(command, action)]
+    return [word.replace("{node}", name).replace("{host}", host) for word in _split_command(command, action)]
 
 
 class UserNodes:
     """Controls a user's running nodes through hooks, with the subset of LocalCluster's interface that drills need.
 
-    ``names`` lists the drill's participants. All methods block. Call ``give_back`` after the participants have exited.
+    ``names`` lists the drill's participants. All methods block. Call ``restore`` after the participants have exited.
     """
 
     def __init__(self, config: Config, hooks: Mapping[str, str], names: Sequence[str]) -> None:
@@ -122,17 +124,17 @@ class UserNodes:
         self._paused: set[str] = set()
 
     @classmethod
-    def of(cls, options: DrillOptions, names: Sequence[str]) -> UserNodes:
+    def from_options(cls, options: DrillOptions, names: Sequence[str]) -> UserNodes:
         """Check the cluster selected by ``options`` and return its nodes.
 
         Raises ConfigError if the cluster is unsuitable, and Unavailable if a node is down.
         """
         assert options.cluster is not None
-        nodes = cls(Config.load(options.cluster.absolute()), hooks_of(options.hooks), names)
+        nodes = cls(Config.load(options.cluster.absolute()), parse_hooks(options.hooks), names)
         with Client.from_config(nodes.config, name="drill") as client:
-            for name, said in client.nodes().items():
-                if isinstance(said, RaftcoordError):
-                    raise Unavailable(f"node {name} does not respond ({said}); start all nodes before the drill")
+            for name, response in client.nodes().items():
+                if isinstance(response, RaftcoordError):
+                    raise Unavailable(f"node {name} does not respond ({response}); start all nodes before the drill")
             taken = {row.name for row in client.participants()} & set(names)
         if taken:
             name = min(taken)
@@ -157,29 +159,31 @@ class UserNodes:
         return None if name in self._down else 0
 
     def kill(self, name: str) -> bool:
-        return self._end(KILL, name)
+        return self._terminate(KILL, name)
 
     def stop(self, name: str) -> bool:
-        return self._end(STOP, name)
+        return self._terminate(STOP, name)
 
-    def _end(self, action: str, name: str) -> bool:
+    def _terminate(self, action: str, name: str) -> bool:
         if name in self._down:
             return False
         self._down.add(name)
         self._paused.discard(name)
         self._run(action, name)
-        if not wait(lambda: not self._listens(name), _CHANGE_S):
+        if not wait(lambda: not self._is_listening(name), _STATE_CHANGE_TIMEOUT_S):
             raise HookFailed(
-                f"the command to {action} {name} has returned, but {name} is still listening after {_CHANGE_S:g} s"
+                f"the command to {action} {name} has returned, but {name} is still listening after "
+                f"{_STATE_CHANGE_TIMEOUT_S:g} s"
             )
         return True
 
     def start(self, name: str, *, wait_ready: bool = True) -> None:
         """Run the start hook, and wait until the node is listening if ``wait_ready`` is set."""
         self._run(START, name)
-        if wait_ready and not wait(lambda: self._listens(name), _CHANGE_S):
+        if wait_ready and not wait(lambda: self._is_listening(name), _STATE_CHANGE_TIMEOUT_S):
             raise RaftcoordError(
-                f"the command to start {name} has returned, but {name} is not listening after {_CHANGE_S:g} s"
+                f"the command to start {name} has returned, but {name} is not listening after "
+                f"{_STATE_CHANGE_TIMEOUT_S:g} s"
             )
         self._down.discard(name)
 
@@ -193,30 +197,30 @@ class UserNodes:
         self._paused.discard(name)
         return True
 
-    def give_back(self) -> None:
+    def restore(self) -> None:
         """Restart or resume every node and unregister the drill's participants. Raises RaftcoordError on failure."""
         left = []
-        for again, names in ((self.resume, list(self._paused)), (self._start_ended, list(self._down))):
+        for again, names in ((self.resume, list(self._paused)), (self._start_if_stopped, list(self._down))):
             for name in names:
                 try:
                     again(name)
                 except RaftcoordError as error:
                     left.append(str(error))
         try:
-            left += _forget(self.config, set(self._names))
+            left += _forget_participants(self.config, set(self._names))
         except RaftcoordError as error:
             left.append(f"the drill's participants are not forgotten: {error}")
         if left:
             raise RaftcoordError(f"the cluster was not restored to its state before the drill: {'; '.join(left)}")
 
-    def _start_ended(self, name: str) -> None:
+    def _start_if_stopped(self, name: str) -> None:
         """Start the node unless it is still running because the kill or stop hook failed."""
-        if not self._listens(name):
+        if not self._is_listening(name):
             self.start(name)
 
     def _run(self, action: str, name: str) -> None:
         """Run a command in its own session, so that Ctrl-C ends the drill but not the command that repairs a node."""
-        command = _filled(self.config, self._hooks[action], action, name)
+        command = _expand_command(self.config, self._hooks[action], action, name)
         shown = shlex.join(command)
         try:
             done = subprocess.run(
@@ -224,19 +228,21 @@ class UserNodes:
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.STDOUT,
-                timeout=_COMMAND_S,
+                timeout=_HOOK_TIMEOUT_S,
                 start_new_session=True,
                 check=False,
             )
         except OSError as error:
             raise HookFailed(f"the command to {action} {name} cannot be run ({error.strerror}): {shown}") from None
         except subprocess.TimeoutExpired:
-            raise HookFailed(f"the command to {action} {name} has not ended within {_COMMAND_S:g} s: {shown}") from None
+            raise HookFailed(
+                f"the command to {action} {name} has not ended within {_HOOK_TIMEOUT_S:g} s: {shown}"
+            ) from None
         if done.returncode:
-            said = done.stdout.decode(errors="replace").strip()[-300:] or "it said nothing"
-            raise HookFailed(f"the command to {action} {name} exited with code {done.returncode}: {shown}: {said}")
+            response = done.stdout.decode(errors="replace").strip()[-300:] or "it said nothing"
+            raise HookFailed(f"the command to {action} {name} exited with code {done.returncode}: {shown}: {response}")
 
-    def _listens(self, name: str) -> bool:
+    def _is_listening(self, name: str) -> bool:
         address = self.config.node(name).client
         try:
             socket.create_connection((address.host, address.port), timeout=1.0).close()
@@ -245,7 +251,7 @@ class UserNodes:
         return True
 
 
-def _forget(config: Config, names: set[str]) -> list[str]:
+def _forget_participants(config: Config, names: set[str]) -> list[str]:
     """Unregister the participants, and complete any transactions that an interrupted drill left waiting for them.
 
     Return an error message for each participant that could not be unregistered.
@@ -254,7 +260,7 @@ def _forget(config: Config, names: set[str]) -> list[str]:
         # Querying an unknown txid forces the node to catch up first. The client keeps using that node.
         client.status(TxId.new())
         bound = {row.name for row in client.participants()} & names
-        left = [f"{name}: {why}" for name in sorted(bound) if (why := _forgotten(client, name))]
+        left = [f"{name}: {why}" for name in sorted(bound) if (why := _try_forget_participant(client, name))]
         while waiting := {
             row["txid"]: sorted(mine)
             for row in client.transactions("open", limit=ROWS_MAX)
@@ -265,9 +271,9 @@ def _forget(config: Config, names: set[str]) -> list[str]:
     return left
 
 
-def _forgotten(client: Client, name: str) -> str:
+def _try_forget_participant(client: Client, name: str) -> str:
     """Unregister a participant that has just exited. Return "" on success, or the error message."""
-    until = time.monotonic() + _FORGET_S
+    until = time.monotonic() + _FORGET_TIMEOUT_S
     while True:
         try:
             client.forget_participant(name, "drill")
@@ -275,4 +281,4 @@ def _forgotten(client: Client, name: str) -> str:
         except (LocalProtocolError, Unavailable) as error:  # a node may not have detected the exit yet
             if time.monotonic() > until:
                 return str(error)
-            time.sleep(_LOOK_S)
+            time.sleep(_RETRY_DELAY_S)

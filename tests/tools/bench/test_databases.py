@@ -17,7 +17,7 @@ from raftcoord.databases.database import ServerNotInstalled
 from raftcoord.databases.programs import Statement
 from raftcoord.errors import ConfigError, RaftcoordError
 from raftcoord.tools.bench import databases as bench_databases
-from raftcoord.tools.bench.databases import Bank, Compared, Rate
+from raftcoord.tools.bench.databases import Bank, Comparison, Throughput
 from raftcoord.tools.bench.measurement import BenchOptions, BenchReport
 from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.types import TxId
@@ -39,12 +39,12 @@ def bank() -> Iterator[Bank]:
 @pytest.mark.nightly
 @pytest.mark.cluster
 def test_benchmark_measures_both_variants_and_cleans_up(temp: Path) -> None:
-    told: list[Compared] = []
+    results: list[Comparison] = []
     options = BenchOptions(pairs=("mixed",), workers=(1, 3), seconds=0.3, processes=2, nodes=1)
-    report = bench_databases.databases(options, told.append)
-    assert report.results == tuple(told)
-    assert [(each.pair, each.workers, each.processes) for each in told] == [("mixed", 1, 1), ("mixed", 3, 2)]
-    for each in told:
+    report = bench_databases.bench_databases(options, results.append)
+    assert report.results == tuple(results)
+    assert [(each.pair, each.workers, each.processes) for each in results] == [("mixed", 1, 1), ("mixed", 3, 2)]
+    for each in results:
         assert min(each.plain.transfers, each.coordinated.transfers) > 0
         assert each.ratio_min <= each.ratio_max
         assert each.ratio == pytest.approx(each.coordinated.rate_per_s / each.plain.rate_per_s)
@@ -72,7 +72,7 @@ GID = f"rc1.00000000000000aa.{TxId.new()}.first"
 )
 def test_inconsistent_books_raise_error(bank: Bank, spoil: list[str], undo: str) -> None:
     assert bank.count() == (0, 0)
-    with bank.banks.outside() as session:
+    with bank.banks.autocommit_session() as session:
         for sql in spoil:
             session.execute(Statement(sql, outside=True))
         with pytest.raises(RaftcoordError, match="the payments total"):
@@ -85,9 +85,9 @@ def test_inconsistent_books_raise_error(bank: Bank, spoil: list[str], undo: str)
 def test_failed_transfer_aborts_benchmark(
     postgresql: DatabaseServer, temp: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(bench_databases, "_CENTS", 2**63 - 1)
+    monkeypatch.setattr(bench_databases, "_OPENING_CENTS", 2**63 - 1)
     with pytest.raises(RaftcoordError, match="a transfer failed: NumericValueOutOfRange"):
-        bench_databases.databases(BenchOptions(pairs=("postgresql",), workers=(1,), seconds=0.1, nodes=1))
+        bench_databases.bench_databases(BenchOptions(pairs=("postgresql",), workers=(1,), seconds=0.1, nodes=1))
 
 
 def test_missing_server_error_gives_install_command(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -120,8 +120,8 @@ def test_options_enforce_bounds(good: dict[str, Any], bad: dict[str, Any]) -> No
 
 
 def test_report_serializes_nan_as_null() -> None:
-    rate = Rate(0, 1.0, 0.0, math.nan, math.nan)
-    report = BenchReport("databases", 3, (Compared("mixed", 8, 2, rate, rate, math.nan, math.nan, math.nan),))
+    rate = Throughput(0, 1.0, 0.0, math.nan, math.nan)
+    report = BenchReport("databases", 3, (Comparison("mixed", 8, 2, rate, rate, math.nan, math.nan, math.nan),))
     (written,) = json.loads(json.dumps(report.to_json(), allow_nan=False))["results"]
     assert (written["pair"], written["workers"], written["ratio"]) == ("mixed", 8, None)
     assert written["plain"]["latency_ms_p99"] is None

@@ -27,11 +27,11 @@ from raftcoord.tools.bench import growth
 from raftcoord.tools.bench.growth import (
     DECISIONS_MAX,
     DECISIONS_MIN,
-    Comeback,
     GrowthOptions,
     GrowthReport,
     GrowthStep,
-    PauseWatch,
+    NodeRecovery,
+    StallMonitor,
 )
 from raftcoord.tools.drills.report import Event
 from raftcoord.types import State
@@ -48,7 +48,7 @@ def temp(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 @pytest.mark.cluster
 def test_growth_measures_fill_restart_and_replacement(temp: Path) -> None:
     events: list[Event] = []
-    report = growth.growth(GrowthOptions(decisions=2_005), events.append)
+    report = growth.bench_growth(GrowthOptions(decisions=2_005), events.append)
     assert [step.decisions for step in report.steps] == [2_005 * number // 10 for number in range(1, 11)]
     assert [event.kind for event in events if event.kind != "progress"] == [*["step"] * 10, *["fault", "heal"] * 2]
     for step in report.steps:
@@ -64,7 +64,7 @@ def test_growth_measures_fill_restart_and_replacement(temp: Path) -> None:
     assert list(temp.iterdir()) == []
 
 
-def running(directory: Path) -> list[str]:
+def find_processes(directory: Path) -> list[str]:
     """Return the command lines of running processes that mention ``directory``."""
     found = []
     for path in Path("/proc").glob("[0-9]*/cmdline"):
@@ -89,40 +89,40 @@ def test_ctrl_c_shows_partial_results_and_cleans_up(tmp_path: Path, decisions: s
     ) as process:
         assert process.stdout is not None
         assert any(at in line for line in process.stdout)
-        assert running(tmp_path) or sys.platform != "linux"
+        assert find_processes(tmp_path) or sys.platform != "linux"
         process.send_signal(signal.SIGINT)
-        said, also = process.communicate()
-    assert (process.returncode, also) == (130, ""), said
-    assert any(line.startswith(row) for line in said.splitlines()), said
-    assert said.endswith("interrupted; the benchmark's processes were stopped and its files removed\n")
-    assert running(tmp_path) == []
+        stdout, stderr = process.communicate()
+    assert (process.returncode, stderr) == (130, ""), stdout
+    assert any(line.startswith(row) for line in stdout.splitlines()), stdout
+    assert stdout.endswith("interrupted; the benchmark's processes were stopped and its files removed\n")
+    assert find_processes(tmp_path) == []
     assert list(tmp_path.iterdir()) == []
 
 
-def interrupted(steps: int) -> GrowthReport:
+def run_interrupted(steps: int) -> GrowthReport:
     """Run a stubbed benchmark that receives Ctrl-C after ``steps`` steps."""
     step = GrowthStep(1_000, 1.0, 1_000.0, {}, {"n1": 1}, {}, {"n1": 1.0})
 
-    def measured_on(plan: object, scene: Callable[[Any], Any]) -> None:
+    def run_benchmark(plan: object, scene: Callable[[Any], Any]) -> None:
         scene(None).close()
         raise KeyboardInterrupt
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(growth, "measured_on", measured_on)
+        patch.setattr(growth, "run_benchmark", run_benchmark)
         patch.setattr(growth, "GrowthReport", lambda nodes: GrowthReport(nodes, [step] * steps))
-        patch.setattr(growth, "Filling", lambda *_: SimpleNamespace(run=partial(asyncio.sleep, 0)))
-        return growth.growth(GrowthOptions())
+        patch.setattr(growth, "GrowthBenchmark", lambda *_: SimpleNamespace(run=partial(asyncio.sleep, 0)))
+        return growth.bench_growth(GrowthOptions())
 
 
 def test_ctrl_c_before_first_step_gives_no_report() -> None:
-    assert interrupted(steps=1).to_json()["interrupted"]
+    assert run_interrupted(steps=1).to_json()["interrupted"]
     with pytest.raises(KeyboardInterrupt):
-        interrupted(steps=0)
+        run_interrupted(steps=0)
 
 
 def test_growth_report_serializes_to_json() -> None:
     step = GrowthStep(1_000, 1.0, 1_000.0, {"n1": 5}, {"n1": 7}, {"n1": 5000.0}, {"n1": 7000.0})
-    written = json.loads(json.dumps(GrowthReport(3, [step], Comeback("n2", 1.5, 0.25)).to_json(), allow_nan=False))
+    written = json.loads(json.dumps(GrowthReport(3, [step], NodeRecovery("n2", 1.5, 0.25)).to_json(), allow_nan=False))
     assert written == {
         "benchmark": "growth",
         "nodes": 3,
@@ -168,14 +168,14 @@ def test_insufficient_disk_space_fails_early(temp: Path, monkeypatch: pytest.Mon
     growth.check_disk(options, temp)
     free[0] -= 1
     with pytest.raises(ConfigError, match=rf"10,000,000 decisions on 3 nodes need 5\.\d GB in {temp}, .* TMPDIR"):
-        growth.growth(options)
+        growth.bench_growth(options)
     assert list(temp.iterdir()) == []
 
 
 # -- filling
 
 
-class Lossy:
+class LossyNode:
     """A fake node link that commits the first ``answers`` calls and fails the rest."""
 
     def __init__(self, answers: int, loss: RpcError) -> None:
@@ -184,7 +184,7 @@ class Lossy:
         self._loss = loss
 
     @property
-    def connection(self) -> Lossy:
+    def connection(self) -> LossyNode:
         return self
 
     def call(self, method: str, params: list[Any], on_answer: Callable[..., None]) -> None:
@@ -198,7 +198,7 @@ class Lossy:
         on_answer(None, [State.COMMITTED])
 
 
-def filled(nodes: list[Lossy], decisions: int) -> None:
+def fill_ledger(nodes: list[LossyNode], decisions: int) -> None:
     """Fill a ledger through fake nodes, each of which leads until it fails a call."""
 
     class Elections:
@@ -211,22 +211,22 @@ def filled(nodes: list[Lossy], decisions: int) -> None:
 
     async def fill() -> None:
         cluster: Any = Elections()
-        await growth.Filling(cluster, decisions, GrowthReport(3), lambda event: None).decide(0, decisions)
+        await growth.GrowthBenchmark(cluster, decisions, GrowthReport(3), lambda event: None).decide(0, decisions)
 
     asyncio.run(fill())
 
 
 def test_fill_continues_after_leader_loss() -> None:
     lost = RpcError(codes.CONNECTION_LOST, "killed")
-    nodes = [Lossy(700, lost), Lossy(1, lost), Lossy(10_000, lost)]
-    filled(nodes, 3_000)
+    nodes = [LossyNode(700, lost), LossyNode(1, lost), LossyNode(10_000, lost)]
+    fill_ledger(nodes, 3_000)
     assert [node.committed for node in nodes] == [700, 1, 2_299]
 
 
 def test_fill_stops_on_non_retryable_error() -> None:
-    nodes = [Lossy(700, RpcError(codes.BAD_REQUEST, "no such thing")), Lossy(10_000, RpcError(0, ""))]
+    nodes = [LossyNode(700, RpcError(codes.BAD_REQUEST, "no such thing")), LossyNode(10_000, RpcError(0, ""))]
     with pytest.raises(RaftcoordError, match="no such thing"):
-        filled(nodes, 3_000)
+        fill_ledger(nodes, 3_000)
 
 
 # -- node recovery
@@ -247,7 +247,7 @@ def test_pause_includes_failed_decisions(monkeypatch: pytest.MonkeyPatch) -> Non
 
     monkeypatch.setattr(growth, "perf_counter", lambda: now_s[0])
     client: Any = Client()
-    watch = PauseWatch(client)
+    watch = StallMonitor(client)
     with pytest.raises(EOFError):
         asyncio.run(watch.run())
     assert watch.longest_s() == 6.0

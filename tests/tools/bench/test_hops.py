@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 from raftcoord.errors import ConfigError, Unavailable
-from raftcoord.tools.bench.hops import ANSWERED, STEPS, Hop, followed, hops
+from raftcoord.tools.bench.hops import HOPS, RESPONSE_HOP, Hop, bench_hops, compute_hop_latencies
 
 
 def notes(*times: float, at_leader: bool) -> list[tuple[float, str]]:
-    names = [step.event for step in STEPS if step.at_leader is at_leader]
+    names = [step.event for step in HOPS if step.at_leader is at_leader]
     return list(zip(times, names, strict=True))
 
 
@@ -22,8 +22,8 @@ FARTHER = notes(1.003, 1.004, 1.0065, 1.0067, at_leader=False)
 
 
 def test_hop_duration_is_time_since_previous_event() -> None:
-    found = list(followed([(1.0, 1.009)], LEADER, [FARTHER, NEARER]))
-    assert [hop.what for hop in found] == [*(step.what for step in STEPS), ANSWERED]
+    found = list(compute_hop_latencies([(1.0, 1.009)], LEADER, [FARTHER, NEARER]))
+    assert [hop.what for hop in found] == [*(step.what for step in HOPS), RESPONSE_HOP]
     assert [hop.us_p50 for hop in found] == pytest.approx([1000] * 9), (
         "through the follower that had it on its disk first"
     )
@@ -32,15 +32,15 @@ def test_hop_duration_is_time_since_previous_event() -> None:
 def test_events_outside_a_call_are_ignored() -> None:
     late = [(at + 1, what) for at, what in NEARER]
     with pytest.raises(Unavailable, match="no decision could be traced"):
-        list(followed([(1.0, 1.009)], LEADER, [late]))
+        list(compute_hop_latencies([(1.0, 1.009)], LEADER, [late]))
 
 
 @pytest.mark.cluster
 @pytest.mark.nightly
 def test_decisions_are_traced_through_real_nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
-    report = hops(seconds=0.5)
-    assert len(report.results) == len(STEPS) + 1
+    report = bench_hops(seconds=0.5)
+    assert len(report.results) == len(HOPS) + 1
     assert all(isinstance(hop, Hop) and 0 < hop.us_p50 <= hop.us_p90 for hop in report.results)
     assert list(tmp_path.iterdir()) == []
 
@@ -48,4 +48,4 @@ def test_decisions_are_traced_through_real_nodes(tmp_path: Path, monkeypatch: py
 @pytest.mark.parametrize("given", [{"seconds": 0.05}, {"seconds": 61}, {"nodes": 1}, {"nodes": 4}])
 def test_hops_refuses_invalid_options_before_starting(given: dict[str, float]) -> None:
     with pytest.raises(ConfigError, match=r"must be from|needs 3|; use "):
-        hops(**given)  # type: ignore[arg-type]
+        bench_hops(**given)  # type: ignore[arg-type]

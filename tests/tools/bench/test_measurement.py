@@ -8,13 +8,13 @@ from time import perf_counter
 import pytest
 
 from raftcoord.errors import Unavailable
-from raftcoord.tools.bench.measurement import Done, measure
+from raftcoord.tools.bench.measurement import DoneCallback, measure
 
 
 def test_fixed_rate_is_independent_of_latency() -> None:
     begun: list[float] = []
 
-    def operation(done: Done) -> None:
+    def operation(done: DoneCallback) -> None:
         begun.append(perf_counter())
         done(None)
 

@@ -9,7 +9,7 @@ from unittest import mock
 import pytest
 
 from raftcoord.tools.bench import round_trips
-from raftcoord.tools.bench.databases import databases
+from raftcoord.tools.bench.databases import bench_databases
 from raftcoord.tools.bench.measurement import BenchOptions
 from raftcoord.tools.bench.round_trips import CountingProxy, delayed_url, measure_round_trip_ms
 from raftcoord.tools.database_servers import DatabaseServer
@@ -44,7 +44,9 @@ def test_delay_applies_to_databases_and_nodes() -> None:
         return proxies[-1]
 
     with mock.patch.object(round_trips, "CountingProxy", recorded):
-        (found,) = databases(BenchOptions(pairs=("postgresql",), workers=(1,), seconds=2, round_trip_ms=5)).results
+        (found,) = bench_databases(
+            BenchOptions(pairs=("postgresql",), workers=(1,), seconds=2, round_trip_ms=5)
+        ).results
     assert found.round_trip_ms >= 5
     assert min(found.plain.latency_ms_p50, found.coordinated.latency_ms_p50) >= 30
     # The nodes report their real addresses, and the client must not switch to those.

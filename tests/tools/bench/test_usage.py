@@ -16,9 +16,9 @@ import pytest
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.tools.bench import cluster as bench
 from raftcoord.tools.bench import usage
-from raftcoord.tools.bench.databases import Rate, Turn, rate_of, ratio_without_nodes
+from raftcoord.tools.bench.databases import RoundResult, Throughput, aggregate_rounds, ratio_without_nodes
 from raftcoord.tools.bench.measurement import BenchOptions, measure
-from raftcoord.tools.bench.usage import CpuMeter, per_operation_us, used_between
+from raftcoord.tools.bench.usage import CpuMeter, cpu_time_between, per_operation_us
 from raftcoord.tools.drills.node_link import NodeLink
 from raftcoord.types import State
 
@@ -69,7 +69,7 @@ def test_forking_server_cpu_time_includes_children(child: str) -> None:
         before = alone.read(), family.read()
         go_on()
         own, all_of_it = (
-            used_between(*each)["databases"] for each in zip(before, (alone.read(), family.read()), strict=True)
+            cpu_time_between(*each)["databases"] for each in zip(before, (alone.read(), family.read()), strict=True)
         )
     assert own < BUSY_S <= all_of_it + 0.02, "the time of ended children is known to 10 ms"
 
@@ -100,13 +100,13 @@ def test_usage_is_omitted_without_procfs(monkeypatch: pytest.MonkeyPatch, tmp_pa
 
 
 def test_missing_reading_gives_empty_usage() -> None:
-    assert used_between({"clients": 1.0}, {"clients": 3.5}) == {"clients": 2.5}
-    assert used_between({}, {"clients": 3.5}) == used_between({"clients": 1.0}, {}) == {}
+    assert cpu_time_between({"clients": 1.0}, {"clients": 3.5}) == {"clients": 2.5}
+    assert cpu_time_between({}, {"clients": 3.5}) == cpu_time_between({"clients": 1.0}, {}) == {}
     assert per_operation_us({"clients": 2.5}, 1000) == {"clients": 2500.0}
     assert per_operation_us({"clients": 2.5}, 0) == {}
 
 
-class EveryAnswerTakesASecond(CpuMeter):
+class FakeMeteredNode(CpuMeter):
     """A fake node and CPU meter that charges one CPU second per response, including during warm-up."""
 
     def __init__(self) -> None:
@@ -120,7 +120,7 @@ class EveryAnswerTakesASecond(CpuMeter):
     name = "n1"
 
     @property
-    def connection(self) -> EveryAnswerTakesASecond:
+    def connection(self) -> FakeMeteredNode:
         return self
 
     def call(self, method: str, params: list[Any], on_answer: Callable[..., None]) -> None:
@@ -133,9 +133,9 @@ class EveryAnswerTakesASecond(CpuMeter):
 
 @pytest.mark.parametrize("in_flight", [1, 16])
 def test_warm_up_cpu_time_is_excluded(in_flight: int) -> None:
-    node = EveryAnswerTakesASecond()
+    node = FakeMeteredNode()
     link: NodeLink = node  # type: ignore[assignment]
-    operation = bench.requests_to([link], lambda: ("decide", []))
+    operation = bench.make_request_operation([link], lambda: ("decide", []))
     measured = asyncio.run(measure("decide", "n1", operation, in_flight, 0.05, node))
     assert node.answers > measured.answers > 0
     assert measured.cpu_us_per_operation == {"leader": 1e6}
@@ -150,31 +150,31 @@ def test_running_cluster_cpu_time_needs_all_pids(tmp_path: Path, monkeypatch: py
     options = BenchOptions(in_flight=(8,), seconds=0.2)
     try:
         cluster.start_all()
-        (measured,) = bench.decide(options, config).results
+        (measured,) = bench.bench_decide(options, config).results
         assert measured.cpu_us_per_operation.keys() == {"leader", "followers", "clients"}
         assert min(measured.cpu_us_per_operation.values()) > 0
         monkeypatch.setattr(LocalCluster, "pid", lambda self, name: None if name == "n2" else 1)
-        (measured,) = bench.decide(options, config).results
+        (measured,) = bench.bench_decide(options, config).results
         assert measured.cpu_us_per_operation == {}
     finally:
         monkeypatch.undo()
         cluster.stop_all()
 
 
-def turn(transfers: int, **used_s: float) -> Turn:
-    return Turn([1.0] * transfers, 1.0, used_s)
+def make_round(transfers: int, **used_s: float) -> RoundResult:
+    return RoundResult([1.0] * transfers, 1.0, used_s)
 
 
 def test_rounds_are_aggregated() -> None:
-    rate = rate_of([turn(100, clients=0.1, nodes=0.2), turn(300, clients=0.3, nodes=0.4)])
+    rate = aggregate_rounds([make_round(100, clients=0.1, nodes=0.2), make_round(300, clients=0.3, nodes=0.4)])
     assert (rate.transfers, rate.seconds, rate.rate_per_s) == (400, 2.0, 200.0)
     assert rate.cpu_us_per_operation == pytest.approx({"clients": 1000.0, "nodes": 1500.0})
-    assert rate_of([turn(100, clients=0.1), turn(300)]).cpu_us_per_operation == {}
+    assert aggregate_rounds([make_round(100, clients=0.1), make_round(300)]).cpu_us_per_operation == {}
 
 
 def test_ratio_without_nodes_excludes_node_cpu_time() -> None:
-    def rate(**cpu_us: float) -> Rate:
-        return Rate(100, 1.0, 100.0, 1.0, 1.0, cpu_us)
+    def rate(**cpu_us: float) -> Throughput:
+        return Throughput(100, 1.0, 100.0, 1.0, 1.0, cpu_us)
 
     plain, coordinated = rate(clients=600.0, databases=600.0), rate(clients=1400.0, databases=1000.0, nodes=9000.0)
     assert ratio_without_nodes(plain, coordinated) == 0.5

@@ -19,14 +19,14 @@ from raftcoord.databases import gid as gids
 from raftcoord.errors import ConfigError
 from raftcoord.tools.database_servers import DatabaseServer, children_of
 from raftcoord.tools.demos import demo as databases_demo
-from raftcoord.tools.demos.demo import DemoOptions, check_possible, run_databases_demo
+from raftcoord.tools.demos.demo import DemoOptions, check_databases_installed, run_databases_demo
 from raftcoord.tools.drills import trial
 from raftcoord.tools.drills.client_history import Told
 from raftcoord.tools.drills.cluster import DrillCluster
 from raftcoord.tools.drills.database_banks import DatabaseBanks, DrillDatabases
 from raftcoord.tools.drills.faults.databases import LEDGER, ORDERS
-from raftcoord.tools.drills.orders import Generated
-from raftcoord.tools.drills.paying_program import unfinished
+from raftcoord.tools.drills.orders import OrderGenerator
+from raftcoord.tools.drills.paying_program import recover_from_journal
 from raftcoord.tools.drills.programs import Begun, HeldAtPoint, Journal, JournalReader
 from raftcoord.types import State, TxId
 
@@ -77,10 +77,10 @@ def test_demo_pays_every_order_once_despite_kills(servers: list[DatabaseServer])
 @pytest.mark.cluster
 def test_demo_audit_detects_tampering(servers: list[DatabaseServer], monkeypatch: pytest.MonkeyPatch) -> None:
     """Before the audit, the test deletes a credit, forges a payment and leaves branches prepared."""
-    monkeypatch.setattr(databases_demo, "strikes", lambda programs, seed: ())
-    monkeypatch.setattr(databases_demo, "SPAN_S", 0.5)
-    monkeypatch.setattr(trial, "QUIET_TIMEOUT_S", 0.5)
-    settled = DrillCluster.settled
+    monkeypatch.setattr(databases_demo, "schedule_faults", lambda programs, seed: ())
+    monkeypatch.setattr(databases_demo, "LOAD_DURATION_S", 0.5)
+    monkeypatch.setattr(trial, "SETTLE_TIMEOUT_S", 0.5)
+    settled = DrillCluster.wait_until_settled
     lost, stranger, left = [], TxId.new(), {LEDGER: TxId.new(), ORDERS: TxId.new()}
 
     async def tampered(cluster: DrillCluster, seconds: float) -> str:
@@ -94,7 +94,7 @@ def test_demo_audit_detects_tampering(servers: list[DatabaseServer], monkeypatch
         leave_prepared(other, left[ORDERS])
         return await settled(cluster, seconds)
 
-    monkeypatch.setattr(DrillCluster, "settled", tampered)
+    monkeypatch.setattr(DrillCluster, "wait_until_settled", tampered)
     report = run_databases_demo(DemoOptions(nodes=1, count=12, in_flight=2, databases=True))
     try:
         assert not report.held
@@ -118,7 +118,7 @@ def test_demo_audit_detects_tampering(servers: list[DatabaseServer], monkeypatch
 def leave_prepared(bank: DatabaseBanks, txid: TxId) -> None:
     """Prepare a branch under another cluster's ID, so that the resolver ignores it."""
     gid = gids.make("00000000000000bb", txid, "stranger")
-    with bank.outside() as session:
+    with bank.autocommit_session() as session:
         if session.dialect.name == "postgresql":
             begin, *prepare = "BEGIN", f"PREPARE TRANSACTION '{gid}'"
         else:
@@ -189,7 +189,7 @@ def test_missing_driver_error_gives_install_command(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr("raftcoord.tools.database_servers.missing", lambda **options: {})
     monkeypatch.setattr("importlib.util.find_spec", lambda name: None if name == "pymysql" else name)
     with pytest.raises(ConfigError, match=r"pip install 'psycopg\[binary\]'"):
-        check_possible()
+        check_databases_installed()
 
 
 @pytest.mark.parametrize(
@@ -209,10 +209,10 @@ def test_options_out_of_range_are_refused(options: dict[str, Any], says: str) ->
 # -- what a program leaves ----------------------------------------------------------------------------------------
 
 
-ORDERS_PAID = list(islice(Generated(seed=5).orders(), 4))
+ORDERS_PAID = list(islice(OrderGenerator(seed=5).orders(), 4))
 
 
-def told(txid: TxId, state: State | None) -> Told:
+def make_response(txid: TxId, state: State | None) -> Told:
     return Told(txid, 1, "submit", 1.0, 2.0, "unknown" if state is None else "known", state)
 
 
@@ -222,21 +222,21 @@ def test_journal_recovers_paid_and_in_doubt_orders(tmp_path: Path) -> None:
     paid, aborted, doubtful, killed = (TxId.new() for _ in range(4))
     for entry in (
         Begun(paid, ORDERS_PAID[0]),
-        told(paid, State.COMMITTED),
+        make_response(paid, State.COMMITTED),
         Begun(aborted, ORDERS_PAID[1]),
-        told(aborted, State.ABORTED),
+        make_response(aborted, State.ABORTED),
         Begun(doubtful, ORDERS_PAID[2]),
-        told(doubtful, None),
+        make_response(doubtful, None),
         Begun(killed, ORDERS_PAID[3]),
         HeldAtPoint(killed),
     ):
         journal.write(entry)
-    assert unfinished(path) == ({1}, {3: doubtful, 4: killed})
-    assert list(JournalReader(path).new())[:4] == [
+    assert recover_from_journal(path) == ({1}, {3: doubtful, 4: killed})
+    assert list(JournalReader(path).read_new())[:4] == [
         Begun(paid, ORDERS_PAID[0]),
-        told(paid, State.COMMITTED),
+        make_response(paid, State.COMMITTED),
         Begun(aborted, ORDERS_PAID[1]),
-        told(aborted, State.ABORTED),
+        make_response(aborted, State.ABORTED),
     ]
 
 
@@ -244,11 +244,11 @@ def test_partial_journal_line_is_discarded(tmp_path: Path) -> None:
     path = tmp_path / "journal"
     first, second = (Begun(TxId.new(), order) for order in ORDERS_PAID[:2])
     reader = JournalReader(path)
-    assert list(reader.new()) == []
+    assert list(reader.read_new()) == []
     Journal(path).write(first)
     with path.open("ab") as file:
         file.write(b'{"Begun": {"txid": "01')
-    assert list(reader.new()) == [first]
+    assert list(reader.read_new()) == [first]
     Journal(path).write(second)
-    assert list(reader.new()) == [second]
-    assert list(JournalReader(path).new()) == [first, second]
+    assert list(reader.read_new()) == [second]
+    assert list(JournalReader(path).read_new()) == [first, second]

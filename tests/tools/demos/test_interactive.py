@@ -24,13 +24,13 @@ from raftcoord.client.transport.settings import NodeAddress
 from raftcoord.node.http.cluster import ClusterNodes
 from raftcoord.processes.ports import free_ports
 from raftcoord.tools.database_servers import children_of
-from raftcoord.tools.demos.interactive_page import served
+from raftcoord.tools.demos.interactive_page import serve_dashboard
 from tests.support.until import until
 
 COMMAND = [sys.executable, "-c", "from raftcoord_cli.main import main; main()", "demo", "--hold", "-o", "json"]
 
 
-class Held(NamedTuple):
+class RunningDemo(NamedTuple):
     process: subprocess.Popen[str]
     http: httpx.Client
     directory: Path
@@ -43,7 +43,7 @@ class Held(NamedTuple):
 
 
 @pytest.fixture
-def held(tmp_path: Path) -> Iterator[Held]:
+def held(tmp_path: Path) -> Iterator[RunningDemo]:
     with subprocess.Popen(
         COMMAND,
         stdout=subprocess.PIPE,
@@ -57,14 +57,14 @@ def held(tmp_path: Path) -> Iterator[Held]:
             said = process.stderr.readline()
             assert said.startswith("{"), said + process.stderr.read()
             with httpx.Client(base_url=json.loads(said)["dashboard"], timeout=20) as http:
-                yield Held(process, http, tmp_path)
+                yield RunningDemo(process, http, tmp_path)
         finally:
             process.send_signal(signal.SIGTERM)
 
 
 @pytest.mark.nightly
 @pytest.mark.cluster
-def test_manually_injected_faults_pass_audit(held: Held) -> None:
+def test_manually_injected_faults_pass_audit(held: RunningDemo) -> None:
     cluster = held.cluster()
     leader = cluster["leader"]
     assert cluster["acts"][leader] == ["kill", "pause", "cut off"]
@@ -91,7 +91,7 @@ def test_manually_injected_faults_pass_audit(held: Held) -> None:
     assert not [pid for pid in children if Path(f"/proc/{pid}").exists()]
 
 
-class Recorded:
+class FakeControls:
     """Fake dashboard controls that record the requested actions."""
 
     def __init__(self) -> None:
@@ -103,13 +103,13 @@ class Recorded:
 
 def test_dashboard_rejects_cross_origin_actions() -> None:
     """A browser sends such requests for any page that its user visits."""
-    playground: Any = Recorded()
+    playground: Any = FakeControls()
     kill = {"what": "kill", "name": "n1"}
     node = NodeAddress("127.0.0.1", free_ports(1)[0], "n1")
 
     async def ask() -> None:
         async with (
-            served(ClusterNodes("demo", [node], {}), playground) as address,
+            serve_dashboard(ClusterNodes("demo", [node], {}), playground) as address,
             httpx.AsyncClient(base_url=address, timeout=20) as http,
         ):
             assert (await http.get("/v1/act", params=kill)).status_code == 405

@@ -42,11 +42,11 @@ from raftcoord.storage.node_db import NodeDb
 from raftcoord.storage.watermark import NOTHING
 from raftcoord.types import State, TxId, Verdict
 
-FALL_S = 1.0
-LAZY_S = 1.0
+EXIT_DELAY_S = 1.0
+PROPOSAL_DELAY_S = 1.0
 """Delay between the premature reply and the proposal, long enough for one kill to lose some commits."""
 
-HASTE_S = 0.02
+FALSE_ABORT_DELAY_S = 0.02
 """Delay before a false abort is reported. It is shorter than a round trip over slow links."""
 
 PAUSE_S = 1.5
@@ -68,10 +68,10 @@ def reply_before_commit(self: Consensus, command: Command, deadline: float, done
         with contextlib.suppress(Unavailable, Overloaded):
             _propose(self, command, deadline, lambda result: None)
 
-    asyncio.get_running_loop().call_later(LAZY_S, propose)
+    asyncio.get_running_loop().call_later(PROPOSAL_DELAY_S, propose)
 
 
-def take_slow_for_lost(self: RunningTransaction, proposal: ProposeDecide) -> None:
+def abort_slow_commit(self: RunningTransaction, proposal: ProposeDecide) -> None:
     """Report ABORTED if a COMMIT is not in the ledger soon, although its proposal continues."""
     asked, told = self._request, list[DecideResult]()
 
@@ -83,20 +83,20 @@ def take_slow_for_lost(self: RunningTransaction, proposal: ProposeDecide) -> Non
     if proposal.verdict is Verdict.COMMIT:
         self._request = asked._replace(on_outcome=tell)
         made = Decision(asked.txid, Verdict.ABORT, (), (), "too slow", "", 0, 0, 0)
-        asyncio.get_running_loop().call_later(HASTE_S, tell, DecideResult(State.ABORTED, made, True))
+        asyncio.get_running_loop().call_later(FALSE_ABORT_DELAY_S, tell, DecideResult(State.ABORTED, made, True))
     _propose_decision(self, proposal)
 
 
-def believe_any_identity() -> None:
+def skip_identity_check() -> None:
     """Hazard H16: accept a wiped node under its old name."""
     Identities.check = lambda self, said: None  # type: ignore[method-assign]
     Identities.know_each_other = lambda self, said, told: True  # type: ignore[method-assign]
     Identities.id_of = lambda self, name, identity: self._file[name].id  # type: ignore[method-assign]
-    Identities.founding = property(_founded_by_the_file)  # type: ignore[assignment]
+    Identities.founding = property(_members_from_config)  # type: ignore[assignment]
     MembershipChanges.turn = lambda self, now: None  # type: ignore[method-assign]
 
 
-def _founded_by_the_file(self: Identities) -> Members | None:
+def _members_from_config(self: Identities) -> Members | None:
     if self.members is not None:
         return None
     others = {name: self.own if name == self.name else f"{place.id:032x}" for name, place in self._file.items()}
@@ -110,7 +110,7 @@ def presume_commit(self: Consensus, command: Command, deadline: float, done: Cal
     _propose(self, command, deadline, done)
 
 
-def go_on_after_errors() -> None:
+def ignore_write_errors() -> None:
     """Ignore failed writes, and continue after a halt."""
     write = JournalDisk.write
 
@@ -122,7 +122,7 @@ def go_on_after_errors() -> None:
     main._halt = lambda name, error: None  # type: ignore[assignment, return-value]
 
 
-def vote_for_all_who_ask() -> None:
+def disable_pre_vote() -> None:
     """Disable pre-vote, so that a returning node deposes the leader (hazard H12)."""
 
     def stand(self: PatchedRaft, now: float) -> None:
@@ -133,7 +133,7 @@ def vote_for_all_who_ask() -> None:
     PatchedRaft._has_leader = lambda self: False  # type: ignore[method-assign]
 
 
-def stand_after_a_pause() -> None:
+def campaign_after_pause() -> None:
     """Start an election immediately after a process pause, as if the leader had timed out."""
     elect, looked_at = PatchedRaft._elect, [float("inf")]
 
@@ -147,19 +147,19 @@ def stand_after_a_pause() -> None:
     PatchedRaft._has_leader = lambda self: False  # type: ignore[method-assign]
 
 
-def believe_any_owner() -> None:
+def skip_owner_check() -> None:
     """Accept the data of another node."""
     files.check_owner = lambda *_, **__: None
 
 
-def fall_by_itself() -> None:
+def exit_after_first_decision() -> None:
     """Make node n1 exit soon after its first decision."""
     apply_all = Ledger.apply_all
 
     def apply_and_fall(self: Ledger, commands: Sequence[Command], term: int, index: int) -> list[Result]:
         if any(isinstance(command, Decide) for command in commands):
             Ledger.apply_all = apply_all  # type: ignore[method-assign]
-            threading.Timer(FALL_S, os._exit, [1]).start()
+            threading.Timer(EXIT_DELAY_S, os._exit, [1]).start()
         return apply_all(self, commands, term, index)
 
     if sys.argv[-1] == "n1":
@@ -171,7 +171,7 @@ def ignore_sigterm() -> None:
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
 
 
-def start_anew_on_damage() -> None:
+def wipe_on_corruption() -> None:
     """Delete a damaged directory, and start as a new node."""
     opened = NodeDb.open
 
@@ -185,7 +185,7 @@ def start_anew_on_damage() -> None:
     NodeDb.open = open_or_begin  # type: ignore[method-assign, assignment]
 
 
-def forget_the_mark() -> None:
+def ignore_sync_mark() -> None:
     """Ignore the stored mark of the journal's last synced position."""
     files.read_mark = lambda directory: NOTHING
 
@@ -201,7 +201,7 @@ def elect_once() -> None:
     PatchedRaft._elect = first_only  # type: ignore[method-assign]
 
 
-def tell_a_branch_the_opposite() -> None:
+def deliver_wrong_verdict() -> None:
     """Sometimes send ABORT to one of the two branches of a COMMIT."""
     deliver = Delivery.deliver
 
@@ -223,13 +223,13 @@ def refuse_changes() -> None:
     handlers.change_members = refuse
 
 
-def believe_its_own_clock() -> None:
+def skip_clock_check() -> None:
     """Make the leader advance the horizon by its own clock alone."""
     HorizonAdvancer.clock_agrees = lambda self: True  # type: ignore[method-assign]
     HorizonAdvancer._offsets = lambda self: [0]  # type: ignore[method-assign]
 
 
-def give_all_one_token() -> None:
+def reuse_fencing_token() -> None:
     """Give all holders of a lock the same token."""
     hold = LockTable._hold
     LockTable._hold = lambda self, ticket, token: hold(self, ticket, 1)  # type: ignore[method-assign]
@@ -237,22 +237,22 @@ def give_all_one_token() -> None:
 
 BUGS: dict[str, Callable[[], None]] = {
     "reply-before-commit": lambda: setattr(Consensus, "propose", reply_before_commit),
-    "take-slow-for-lost": lambda: setattr(RunningTransaction, "_propose", take_slow_for_lost),
+    "take-slow-for-lost": lambda: setattr(RunningTransaction, "_propose", abort_slow_commit),
     "presume-commit": lambda: setattr(Consensus, "propose", presume_commit),
-    "believe-any-identity": believe_any_identity,
-    "believe-any-owner": believe_any_owner,
-    "go-on-after-errors": go_on_after_errors,
-    "vote-for-all-who-ask": vote_for_all_who_ask,
-    "stand-after-a-pause": stand_after_a_pause,
-    "start-anew-on-damage": start_anew_on_damage,
-    "forget-the-mark": forget_the_mark,
+    "believe-any-identity": skip_identity_check,
+    "believe-any-owner": skip_owner_check,
+    "go-on-after-errors": ignore_write_errors,
+    "vote-for-all-who-ask": disable_pre_vote,
+    "stand-after-a-pause": campaign_after_pause,
+    "start-anew-on-damage": wipe_on_corruption,
+    "forget-the-mark": ignore_sync_mark,
     "elect-once": elect_once,
-    "tell-a-branch-the-opposite": tell_a_branch_the_opposite,
+    "tell-a-branch-the-opposite": deliver_wrong_verdict,
     "refuse-changes": refuse_changes,
-    "believe-its-own-clock": believe_its_own_clock,
-    "fall-by-itself": fall_by_itself,
+    "believe-its-own-clock": skip_clock_check,
+    "fall-by-itself": exit_after_first_decision,
     "ignore-sigterm": ignore_sigterm,
-    "give-all-one-token": give_all_one_token,
+    "give-all-one-token": reuse_fencing_token,
 }
 
 

@@ -8,13 +8,13 @@ from xml.etree import ElementTree as Xml
 
 from raftcoord.api.explain import Moment, Why
 from raftcoord.tools.drills.audit import AuditViolation
-from raftcoord.tools.drills.client_history import Stretch, Told, timeline
+from raftcoord.tools.drills.client_history import Interval, Told, build_timeline
 from raftcoord.tools.drills.report import DrillReport, FaultRecord
 from raftcoord.tools.drills.series import DrillRun
 from raftcoord.types import State, TxId
 
-EVIL = "<script>alert('1')</script> & \"quoted\"\x00\x1b[31m"
-SHOWN = "<script>alert('1')</script> & \"quoted\"\N{REPLACEMENT CHARACTER}\N{REPLACEMENT CHARACTER}[31m"
+HOSTILE_TEXT = "<script>alert('1')</script> & \"quoted\"\x00\x1b[31m"
+SANITIZED_TEXT = "<script>alert('1')</script> & \"quoted\"\N{REPLACEMENT CHARACTER}\N{REPLACEMENT CHARACTER}[31m"
 TXID = TxId.new()
 
 
@@ -24,7 +24,7 @@ def report(name: str = "storm", *, broken: bool = False, text: str = "plain") ->
     told = [Told(TxId.new(), 0, "submit", at_s, at_s + 0.05, "known", State.COMMITTED) for at_s in commits]
     told.append(Told(TXID, 0, "submit", 1.0, 2.0, "known", State.ABORTED, text))
     faults = [FaultRecord(text, 2.0, text, 5.0), FaultRecord("kill -9 of n2", 7.0, "n2 started again", 8.0)]
-    over_time = timeline(told, [Stretch(2.0, 5.0), Stretch(7.0, math.inf)], 0.0)
+    over_time = build_timeline(told, [Interval(2.0, 5.0), Interval(7.0, math.inf)], 0.0)
     moments = [Moment(1_750_000_000_000, "n1", text)]
     why = Why(TXID, State.COMMITTED, ["Committed by n1."], moments, [text], [])
     violations = [AuditViolation("lost", TXID, text, why)] if broken else []
@@ -43,9 +43,9 @@ def report(name: str = "storm", *, broken: bool = False, text: str = "plain") ->
     )
 
 
-def run_of(made: DrillReport) -> DrillRun:
+def make_run(made: DrillReport) -> DrillRun:
     return DrillRun(made.name, made)
 
 
-def text_of(root: Xml.Element) -> str:
+def element_text(root: Xml.Element) -> str:
     return "\n".join(root.itertext())

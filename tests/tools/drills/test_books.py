@@ -10,7 +10,7 @@ import pytest
 from raftcoord.errors import CorruptionError
 from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.tools.drills.audit import Books
-from raftcoord.tools.drills.banks import open_banks, prepared_in, read_books
+from raftcoord.tools.drills.banks import list_prepared_txids, open_banks, read_books
 from raftcoord.types import Branch, State, TxId
 
 BANK = Branch("bank-aa")
@@ -31,7 +31,7 @@ def test_books_are_readable_while_participant_runs(tmp_path: Path) -> None:
         participant.abort(undone)
         books = read_books(paths[BANK])
         assert books == Books({"1": 105, "2": 0, "3": 0}, {done: State.COMMITTED, undone: State.ABORTED}, (open_,))
-        assert prepared_in(paths) == [open_]
+        assert list_prepared_txids(paths) == [open_]
 
 
 def test_corrupt_database_raises_corruption_error(tmp_path: Path) -> None:

@@ -33,7 +33,7 @@ class InjectedBug(NamedTuple):
     nightly: bool = False
 
 
-LOST = "lost|changed|undecided|nodes differ|out of order|done alone"
+LOST_COMMIT = "lost|changed|undecided|nodes differ|out of order|done alone"
 """Violation kinds that a lost COMMIT can cause, depending on what happened to the transaction afterwards."""
 
 CASES = (
@@ -114,11 +114,15 @@ CASES = (
         rate=200,
         nightly=True,
     ),
-    InjectedBug("reply-before-commit", "kill-all", LOST, "", names_transaction=True, rate=400, nightly=True),
-    InjectedBug("reply-before-commit", "pause-leader", LOST, "", names_transaction=True, nightly=True),
-    InjectedBug("reply-before-commit", "rounds-kill-node", LOST, "", names_transaction=True, rate=200, nightly=True),
-    InjectedBug("reply-before-commit", "rounds-kill-all", LOST, "", names_transaction=True, rate=200, nightly=True),
-    InjectedBug("reply-before-commit", "restart-storm", LOST, "", names_transaction=True, nightly=True),
+    InjectedBug("reply-before-commit", "kill-all", LOST_COMMIT, "", names_transaction=True, rate=400, nightly=True),
+    InjectedBug("reply-before-commit", "pause-leader", LOST_COMMIT, "", names_transaction=True, nightly=True),
+    InjectedBug(
+        "reply-before-commit", "rounds-kill-node", LOST_COMMIT, "", names_transaction=True, rate=200, nightly=True
+    ),
+    InjectedBug(
+        "reply-before-commit", "rounds-kill-all", LOST_COMMIT, "", names_transaction=True, rate=200, nightly=True
+    ),
+    InjectedBug("reply-before-commit", "restart-storm", LOST_COMMIT, "", names_transaction=True, nightly=True),
     InjectedBug(
         "tell-a-branch-the-opposite",
         "kill-client",
@@ -175,7 +179,7 @@ CASES = (
         "vote-for-all-who-ask", "partition-one-way", "deposed", "received nothing for a while", 2, rate=50, nightly=True
     ),
 )
-ELSEWHERE = {
+TESTED_ELSEWHERE = {
     "databases-transfers": "test_crash_transfers.py",
     "databases-crash-matrix": "test_crash_matrix.py",
     "shop": "test_shop.py",
@@ -185,23 +189,23 @@ ELSEWHERE = {
 
 
 def test_every_drill_has_a_failing_case() -> None:
-    assert {case.drill for case in CASES} | ELSEWHERE.keys() == catalog.DRILLS.keys()
+    assert {case.drill for case in CASES} | TESTED_ELSEWHERE.keys() == catalog.DRILLS.keys()
 
 
-def named(case: InjectedBug) -> Any:
+def as_param(case: InjectedBug) -> Any:
     marks = [pytest.mark.nightly if case.nightly else pytest.mark.slow("nodes are isolated under load, then judged")]
     return pytest.param(case, id=f"{case.bug} in {case.drill}", marks=marks)
 
 
 @pytest.mark.cluster
-@pytest.mark.parametrize("case", [named(case) for case in CASES])
+@pytest.mark.parametrize("case", [as_param(case) for case in CASES])
 def test_drill_detects_injected_bug(case: InjectedBug, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     if case.nightly:  # some bugs make the drill wait out these timeouts
-        monkeypatch.setattr(storage, "FULL_TIMEOUT_S", 6.0)
-        monkeypatch.setattr(nodes, "STOP_S", 2.0)
-        monkeypatch.setattr(trial, "BACK_TIMEOUT_S", 8.0)
-        monkeypatch.setattr(trial, "QUIET_TIMEOUT_S", 20.0)
+        monkeypatch.setattr(storage, "EXIT_TIMEOUT_S", 6.0)
+        monkeypatch.setattr(nodes, "STOP_TIMEOUT_S", 2.0)
+        monkeypatch.setattr(trial, "RECOVERY_TIMEOUT_S", 8.0)
+        monkeypatch.setattr(trial, "SETTLE_TIMEOUT_S", 20.0)
         monkeypatch.setattr(cluster, "LEDGER_TIMEOUT_S", 3.0)
         monkeypatch.setattr(cluster, "READY_TIMEOUT_S", 15.0)
     monkeypatch.setenv("RAFTCOORD_BUG", case.bug)

@@ -16,11 +16,11 @@ from raftcoord.tools.drills.banks import open_banks
 from raftcoord.tools.drills.faults import clients
 from raftcoord.tools.drills.faults.clients import BusyClient
 from raftcoord.tools.drills.faults.record import PromiseBroken
-from raftcoord.tools.drills.orders import HOME_BANK, Generated, Order
+from raftcoord.tools.drills.orders import HOME_BANK, Order, OrderGenerator
 from raftcoord.tools.drills.programs import Begun, Journal
 from raftcoord.types import TxId
 
-OPENING = Generated(1, banks=2, accounts=5).opening()
+OPENING = OrderGenerator(1, banks=2, accounts=5).opening()
 
 
 class Cluster(SimpleNamespace):
@@ -38,7 +38,7 @@ class Cluster(SimpleNamespace):
             on_attempt=attempts.__setitem__,
         )
 
-    def program(self, name: str, command: Sequence[str]) -> LocalProcess:
+    def add_program(self, name: str, command: Sequence[str]) -> LocalProcess:
         self.programs[name] = LocalProcess(name, command, self.directory / "log", self.directory / "pid")
         return self.programs[name]
 
@@ -51,13 +51,13 @@ def test_two_clients_pay_different_orders(tmp_path: Path) -> None:
 
 
 def test_branch_left_prepared_after_kill_is_violation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(clients, "FREE_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(clients, "UNLOCK_TIMEOUT_S", 0.0)
     cluster: Any = Cluster(tmp_path)
     begun: dict[TxId, Order] = {}
 
     def begin(process: LocalProcess) -> None:
         """Simulate a program that starts a transaction and prepares one branch."""
-        txid, order = TxId.new(), next(Generated(1, banks=2, accounts=5).orders())
+        txid, order = TxId.new(), next(OrderGenerator(1, banks=2, accounts=5).orders())
         Journal(tmp_path / f"{process.what}.jsonl").write(Begun(txid, order))
         participant = SqliteParticipant(cluster.files[HOME_BANK])
         participant.prepare(txid, order.payloads()[HOME_BANK])

@@ -9,7 +9,7 @@ from click.testing import CliRunner
 
 from raftcoord import ConfigError
 from raftcoord.tools.drills.audit import AuditViolation
-from raftcoord.tools.drills.catalog import DRILLS, drill_named
+from raftcoord.tools.drills.catalog import DRILLS, get_drill
 from raftcoord.tools.drills.drill import Drill
 from raftcoord.tools.drills.options import FLAGS, DrillOptions
 from raftcoord.tools.drills.report import DrillReport, Event, OnEvent
@@ -64,7 +64,7 @@ def test_drills_reject_options_of_other_drills() -> None:
         ("kill-all", "lanes"),
     ):
         with pytest.raises(ConfigError, match=f"drill {name} does not take {FLAGS[option]}"):
-            drill_named(name).check(DrillOptions(**{option: 3}))  # type: ignore[arg-type]
+            get_drill(name).check(DrillOptions(**{option: 3}))  # type: ignore[arg-type]
 
 
 def test_help_lists_every_drill_option() -> None:

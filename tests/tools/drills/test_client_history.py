@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from raftcoord.errors import Halt
-from raftcoord.tools.drills.client_history import History, Told, operations, percentile
+from raftcoord.tools.drills.client_history import History, Told, percentile, to_recorded_calls
 from raftcoord.tools.drills.orders import Order
 from raftcoord.tools.history.checker import judge
 from raftcoord.tools.history.operations import CallKind, Ending
@@ -18,13 +18,13 @@ from raftcoord.types import Branch, State, TxId
 ORDER = Order(1, "1", Branch("bank-aa"), "2", 100, "")
 
 
-def told(txid: TxId, at_s: float, state: State | None = State.COMMITTED, *, term: int = 1) -> Told:
+def make_response(txid: TxId, at_s: float, state: State | None = State.COMMITTED, *, term: int = 1) -> Told:
     if state is None:
         return Told(txid, 0, "submit", at_s - 0.5, at_s, "unknown", None)
     return Told(txid, 0, "submit", at_s - 0.5, at_s, "known", state, term=term, index=7)
 
 
-def history_of(*answers: Told) -> History:
+def make_history(*answers: Told) -> History:
     history = History()
     for txid in dict.fromkeys(answer.txid for answer in answers):
         history.begin(txid, ORDER)
@@ -36,32 +36,34 @@ def history_of(*answers: Told) -> History:
 def test_transaction_without_response_is_in_doubt() -> None:
     history, txid = History(), TxId.new()
     history.begin(txid, ORDER)
-    assert history.doubtful() == (txid,)
+    assert history.in_doubt_txids() == (txid,)
 
 
 def test_transaction_stays_in_doubt_until_resolved() -> None:
     txid = TxId.new()
-    history = history_of(told(txid, 1.0, None))
-    assert history.doubtful() == (txid,)
-    history.add(told(txid, 2.0, State.ABORTED))
-    assert history.doubtful() == ()
+    history = make_history(make_response(txid, 1.0, None))
+    assert history.in_doubt_txids() == (txid,)
+    history.add(make_response(txid, 2.0, State.ABORTED))
+    assert history.in_doubt_txids() == ()
 
 
 def test_unattempted_transaction_is_not_in_doubt() -> None:
     txid = TxId.new()
-    assert history_of(told(txid, 1.0, None)._replace(certainty="not attempted")).doubtful() == ()
+    assert make_history(make_response(txid, 1.0, None)._replace(certainty="not attempted")).in_doubt_txids() == ()
 
 
 def test_longest_pause_ignores_aborts() -> None:
     a, b, c, d = (TxId.new() for _ in range(4))
-    history = history_of(told(a, 1.0), told(b, 1.5), told(c, 3.0, State.ABORTED), told(d, 4.0))
+    history = make_history(
+        make_response(a, 1.0), make_response(b, 1.5), make_response(c, 3.0, State.ABORTED), make_response(d, 4.0)
+    )
     assert history.longest_pause_s == 2.5
-    assert history_of(told(a, 1.0)).longest_pause_s == 0.0
+    assert make_history(make_response(a, 1.0)).longest_pause_s == 0.0
 
 
 def test_first_commit_after_requires_later_term() -> None:
     a, b, c = (TxId.new() for _ in range(3))
-    history = history_of(told(a, 1.0, term=3), told(b, 2.0, term=3), told(c, 2.7, term=4))
+    history = make_history(make_response(a, 1.0, term=3), make_response(b, 2.0, term=3), make_response(c, 2.7, term=4))
     assert history.first_commit_after(0, term=2) == 1.0
     assert history.first_commit_after(1, term=2) == 2.0
     assert history.first_commit_after(1, term=3) == 2.7
@@ -70,23 +72,23 @@ def test_first_commit_after_requires_later_term() -> None:
 
 def test_latencies_include_only_commits() -> None:
     a, b = TxId.new(), TxId.new()
-    assert history_of(told(a, 1.0), told(b, 2.0, State.ABORTED)).latencies_ms() == [500.0]
+    assert make_history(make_response(a, 1.0), make_response(b, 2.0, State.ABORTED)).latencies_ms() == [500.0]
 
 
 def test_history_rejects_duplicate_and_unknown_txids() -> None:
     txid = TxId.new()
-    history = history_of(told(txid, 1.0))
+    history = make_history(make_response(txid, 1.0))
     with pytest.raises(Halt):
         history.begin(txid, ORDER)
     with pytest.raises(Halt):
-        history.add(told(TxId.new(), 1.0))
+        history.add(make_response(TxId.new(), 1.0))
 
 
 def test_responses_convert_to_checker_operations() -> None:
     a, b, c = (TxId.new() for _ in range(3))
-    answers = [told(a, 1.0), told(b, 2.0, None), told(b, 3.0, None)._replace(op="resolve")]
-    answers.append(told(c, 4.0, None)._replace(certainty="not attempted"))
-    recorded = operations((a, b, c), answers)
+    answers = [make_response(a, 1.0), make_response(b, 2.0, None), make_response(b, 3.0, None)._replace(op="resolve")]
+    answers.append(make_response(c, 4.0, None)._replace(certainty="not attempted"))
+    recorded = to_recorded_calls((a, b, c), answers)
     assert [operation.kind for operation in recorded] == [
         CallKind.SUBMIT,
         CallKind.SUBMIT,
@@ -103,15 +105,15 @@ def test_responses_convert_to_checker_operations() -> None:
 
 def test_submit_without_response_may_have_committed() -> None:
     txid = TxId.new()
-    (resolved,) = operations((), [told(txid, 1.0)._replace(op="resolve")])
+    (resolved,) = to_recorded_calls((), [make_response(txid, 1.0)._replace(op="resolve")])
     assert not judge([resolved], unseen_resolves=True, horizon_ms=0).valid
-    recorded = operations((txid,), [told(txid, 1.0)._replace(op="resolve")])
+    recorded = to_recorded_calls((txid,), [make_response(txid, 1.0)._replace(op="resolve")])
     assert judge(recorded, unseen_resolves=True, horizon_ms=0).valid
 
 
 def test_history_is_written_as_json_lines(tmp_path: Path) -> None:
     txid = TxId.new()
-    history_of(told(txid, 1.0)).write(tmp_path / "history.jsonl")
+    make_history(make_response(txid, 1.0)).write(tmp_path / "history.jsonl")
     (line,) = (tmp_path / "history.jsonl").read_text().splitlines()
     row = json.loads(line)
     assert (row["txid"], row["state"], row["order_id"]) == (str(txid), "COMMITTED", 1)

@@ -16,23 +16,23 @@ from raftcoord.errors import RaftcoordError
 from raftcoord.processes.local_cluster import LocalCluster
 from raftcoord.tools.drills import crash_matrix
 from raftcoord.tools.drills.cluster import ClusterPlan, DrillCluster
-from raftcoord.tools.drills.crash_matrix import CaseResult, CrashCase, ProgramOutcome, report_of, run
+from raftcoord.tools.drills.crash_matrix import CaseResult, CrashCase, ProgramOutcome, build_report, run
 from raftcoord.tools.drills.crash_program import (
-    CENTS,
     DRIVERS,
     PAIRS,
+    TRANSFER_CENTS,
     CrashJob,
     DriverPair,
-    chosen,
-    covering,
     driver_pairs,
+    filter_driver_pairs,
+    select_covering_pairs,
 )
 from raftcoord.tools.drills.options import PROGRAM, DrillOptions
 from raftcoord.tools.drills.programs import Point
 from raftcoord_cli.main import main
 
 DRIVER_PAIR = DriverPair(DRIVERS["psycopg"], DRIVERS["pymysql"])
-PAID, NOT_PAID = (-CENTS, CENTS), (0, 0)
+PAID, NOT_PAID = (-TRANSFER_CENTS, TRANSFER_CENTS), (0, 0)
 
 
 def cli(*arguments: str) -> Any:
@@ -78,7 +78,7 @@ def test_command_prints_table_and_verdict() -> None:
 @pytest.mark.slow("a node and a program start, and a drill gives up")
 def test_matrix_detects_stuck_locks_without_resolver(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(LocalCluster, "start_resolver", lambda self: False)
-    monkeypatch.setattr(crash_matrix, "FREE_TIMEOUT_S", 0.3)
+    monkeypatch.setattr(crash_matrix, "UNLOCK_TIMEOUT_S", 0.3)
     monkeypatch.setattr(crash_matrix, "Point", [Point.AFTER_DECISION])
     report = run(DrillOptions(pairs=("sqlite-sqlite",), drivers=("sqlite3",), victims=(PROGRAM,), nodes=1, lanes=1))
     assert not report.held
@@ -96,9 +96,21 @@ def test_matrix_detects_stuck_locks_without_resolver(monkeypatch: pytest.MonkeyP
         (Point.BEFORE_PREPARE, State.UNDECIDED, ProgramOutcome.KILLED, NOT_PAID, ""),
         (Point.BEFORE_DECISION, State.COMMITTED, ProgramOutcome.COMMITTED, PAID, ""),
         (Point.BEFORE_DECISION, State.ABORTED, ProgramOutcome.IN_DOUBT, NOT_PAID, ""),
-        (Point.AFTER_DECISION, State.COMMITTED, ProgramOutcome.KILLED, (-CENTS, 0), "-10 and +0 cents were moved"),
+        (
+            Point.AFTER_DECISION,
+            State.COMMITTED,
+            ProgramOutcome.KILLED,
+            (-TRANSFER_CENTS, 0),
+            "-10 and +0 cents were moved",
+        ),
         (Point.AFTER_DECISION, State.COMMITTED, ProgramOutcome.KILLED, NOT_PAID, "COMMITTED, and +0 and +0"),
-        (Point.BEFORE_PREPARE, State.UNDECIDED, ProgramOutcome.KILLED, (0, CENTS), "UNDECIDED, and +0 and +10"),
+        (
+            Point.BEFORE_PREPARE,
+            State.UNDECIDED,
+            ProgramOutcome.KILLED,
+            (0, TRANSFER_CENTS),
+            "UNDECIDED, and +0 and +10",
+        ),
         (Point.BEFORE_DECISION, State.ABORTED, ProgramOutcome.KILLED, PAID, "ABORTED, and -10 and +10"),
         (
             Point.BEFORE_DECISION,
@@ -133,12 +145,12 @@ def test_matrix_detects_stuck_locks_without_resolver(monkeypatch: pytest.MonkeyP
 def test_contradictions_are_described(
     point: Point, state: State, told: ProgramOutcome, moved: tuple[int, int], wrong: str
 ) -> None:
-    found = list(crash_matrix._contradictions(CrashCase(DRIVER_PAIR, point, PROGRAM), state, told, moved))
+    found = list(crash_matrix._find_contradictions(CrashCase(DRIVER_PAIR, point, PROGRAM), state, told, moved))
     assert (wrong in found[0]) if wrong else not found
 
 
 def test_empty_matrix_fails_and_lists_missing_servers() -> None:
-    report = report_of([], ["postgresql: no PostgreSQL server is installed"], [], DrillOptions())
+    report = build_report([], ["postgresql: no PostgreSQL server is installed"], [], DrillOptions())
     assert not report.held
     assert "nothing was run: postgresql: no PostgreSQL server" in report.verdict
 
@@ -147,7 +159,7 @@ def test_failed_case_fails_the_drill() -> None:
     row = CaseResult(
         CrashCase(DRIVER_PAIR, Point.AFTER_DECISION, PROGRAM), "COMMITTED", ProgramOutcome.KILLED, 0.4, ("half of it",)
     )
-    report = report_of([row], [], [], DrillOptions())
+    report = build_report([row], [], [], DrillOptions())
     assert (report.held, report.to_json()["rows"][0]["held"]) == (False, False)
 
 
@@ -159,7 +171,7 @@ def test_matrix_covers_every_pair_and_driver() -> None:
     assert {pair.kinds for pair in every} == {"-".join(pair) for pair in PAIRS}
     assert {driver.name for pair in every for driver in pair} == set(DRIVERS)
     assert len(every) == len(set(every)) == 44
-    few = covering(every)
+    few = select_covering_pairs(every)
     assert {pair.kinds for pair in few} == {pair.kinds for pair in every}
     assert {driver for pair in few for driver in pair} == set(chain.from_iterable(every))
     assert len(few) < 14
@@ -173,11 +185,11 @@ def test_pairs_do_not_mix_sync_and_async_drivers() -> None:
 
 def test_invalid_choice_error_lists_valid_choices() -> None:
     with pytest.raises(ConfigError, match="'oracle' is not a valid choice; choose from psycopg"):
-        chosen((), ("oracle",))
+        filter_driver_pairs((), ("oracle",))
     with pytest.raises(ConfigError, match="'a-b' is not a valid choice; choose from postgresql-mariadb"):
-        chosen(("a-b",), ())
+        filter_driver_pairs(("a-b",), ())
     with pytest.raises(ConfigError, match=r"no database pair matches .* all synchronous or all asynchronous"):
-        chosen(("postgresql-mariadb",), ("psycopg", "aiomysql"))
+        filter_driver_pairs(("postgresql-mariadb",), ("psycopg", "aiomysql"))
     for wrong in ({"lanes": 0}, {"lanes": 17}, {"nodes": 2}, {"victims": ("disk",)}):
         with pytest.raises(ConfigError):
             DrillOptions(**wrong)  # type: ignore[arg-type]
@@ -197,4 +209,4 @@ def test_failing_program_raises_drill_error(tmp_path: Path) -> None:
     job = CrashJob("program", str(tmp_path), config, drivers, urls, ("a", "b"), "alice", Point.BEFORE_PREPARE)
     program = crash_matrix._Program(cluster, job)
     with pytest.raises(RaftcoordError, match="OperationalError: unable to open"):
-        program.held()
+        program.wait_until_held()

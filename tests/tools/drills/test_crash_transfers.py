@@ -21,14 +21,14 @@ from raftcoord.processes.local_cluster import LocalCluster
 from raftcoord.processes.local_process import LocalProcess
 from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.tools.drills import transfers
-from raftcoord.tools.drills.catalog import drill_named
+from raftcoord.tools.drills.catalog import get_drill
 from raftcoord.tools.drills.client_history import History, Told
 from raftcoord.tools.drills.faults.databases import PayingPrograms
 from raftcoord.tools.drills.load import Load
 from raftcoord.tools.drills.options import DrillOptions
-from raftcoord.tools.drills.orders import HOME_BANK, Order, both_ways, opening_for
+from raftcoord.tools.drills.orders import HOME_BANK, Order, alternate_directions, opening_balances_for
 from raftcoord.tools.drills.programs import Begun, Journal
-from raftcoord.tools.drills.transfers import orders_of, run
+from raftcoord.tools.drills.transfers import load_orders, run
 from raftcoord.types import Branch, State
 from raftcoord_cli.main import main
 
@@ -58,7 +58,7 @@ def test_drill_detects_open_branches_without_resolver(
     postgresql: DatabaseServer, mariadb: DatabaseServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(LocalCluster, "start_resolver", lambda self: False)
-    monkeypatch.setattr(transfers, "SETTLE_S", 5.0)
+    monkeypatch.setattr(transfers, "SETTLE_TIMEOUT_S", 5.0)
     report = run(DrillOptions(transfers=40, workers=2))
     assert {"unsettled", "left open", "left prepared"} <= {violation.kind for violation in report.violations}
     assert report.directory is not None
@@ -76,22 +76,22 @@ def test_order_file_repeats_to_fill_transfer_count(tmp_path: Path) -> None:
         "78\t3\tCD\t4\t2.50\t",
     ]
     file.write_text("\n".join(rows) + "\n")
-    orders = orders_of(DrillOptions(transfers=5, orders=file))
+    orders = load_orders(DrillOptions(transfers=5, orders=file))
     assert [(order.order_id, order.cents) for order in orders] == [(1, 150), (2, 250), (3, 150), (4, 250), (5, 150)]
 
 
 def test_even_orders_are_reversed() -> None:
-    first, second, third = both_ways(ORDERS.values())
+    first, second, third = alternate_directions(ORDERS.values())
     assert (first, third) == (ORDERS[1], ORDERS[3])
     assert second.sides == (("bank-aa", "12", -200), (HOME_BANK, "2", 200))
-    opening = opening_for([first, second, third], spare_cents=1)
+    opening = opening_balances_for([first, second, third], spare_cents=1)
     assert opening == {HOME_BANK: {"1": 101, "2": 0, "3": 301}, "bank-aa": {"11": 0, "12": 201, "13": 0}}
 
 
 @pytest.mark.parametrize("wrong", [{"transfers": 0}, {"workers": 0}, {"workers": 33}, {"nodes": 1}, {"nodes": 4}])
 def test_options_out_of_range_are_refused(wrong: dict[str, Any]) -> None:
     with pytest.raises(ConfigError):
-        drill_named("databases-transfers").check(replace(DrillOptions(), **wrong))
+        get_drill("databases-transfers").check(replace(DrillOptions(), **wrong))
     arguments = [f"--{name}={value}" for name, value in wrong.items()]
     assert CliRunner().invoke(main, ["drill", "databases", "transfers", *arguments]).exit_code == 2
 
@@ -151,7 +151,7 @@ def one_program(directory: Path) -> PayingPrograms:
     def program(name: str) -> LocalProcess:
         return LocalProcess(f"program {name}", [], directory / "log", directory / "pid")
 
-    cluster: Any = SimpleNamespace(directory=directory, config_path=directory / "absent.yaml", program=program)
+    cluster: Any = SimpleNamespace(directory=directory, config_path=directory / "absent.yaml", add_program=program)
     load = Load([], History(), random.Random(0))
     return PayingPrograms(cluster, load, [ORDERS[1]], 1, ("ledger", "orders"))
 
@@ -161,10 +161,10 @@ def test_failed_program_is_reported_with_last_log_line(tmp_path: Path) -> None:
     (program,) = programs.all
     with pytest.raises(RaftcoordError, match=r"absent\.yaml"):
         program.start()
-    assert programs.failed() == [], "it was never ready"
+    assert programs.failures() == [], "it was never ready"
     program.is_up = True
-    assert programs.failed() == [f"program-1 has ended by itself: {program.last_line()}"]
-    assert "absent.yaml" in program.last_line()
+    assert programs.failures() == [f"program-1 has ended by itself: {program.last_log_line()}"]
+    assert "absent.yaml" in program.last_log_line()
 
 
 def test_program_exit_after_last_payment_is_not_failure(tmp_path: Path) -> None:
@@ -173,8 +173,8 @@ def test_program_exit_after_last_payment_is_not_failure(tmp_path: Path) -> None:
     (program,) = programs.all
     program.is_up = True
     program.process.log_path.touch()
-    assert programs.failed() == ["program-1 has ended by itself: "]
+    assert programs.failures() == ["program-1 has ended by itself: "]
     txid, journal = TxId.new(), Journal(tmp_path / "program-1.journal")
     journal.write(Begun(txid, ORDERS[1]))
     journal.write(Told(txid, 0, "submit", 1.0, 2.0, "known", State.COMMITTED))
-    assert programs.failed() == []
+    assert programs.failures() == []

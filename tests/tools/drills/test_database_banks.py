@@ -13,12 +13,12 @@ from raftcoord.databases import gid as gids
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.tools.drills.database_banks import DatabaseBanks, OrderRefused, make_banks, pay
-from raftcoord.tools.drills.orders import HOME_BANK, Order, opening_for
+from raftcoord.tools.drills.orders import HOME_BANK, Order, opening_balances_for
 from raftcoord.types import Branch, State
 
 AA = Branch("bank-aa")
 ORDER = Order(7, "1", AA, "2", 2_500, "")
-POOR = Order(8, "1", AA, "2", 200_00, "")
+OVERDRAFT_ORDER = Order(8, "1", AA, "2", 200_00, "")
 
 
 @pytest.fixture(scope="module")
@@ -36,7 +36,7 @@ def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Client]:
 @pytest.fixture(scope="module")
 def banks(postgresql: DatabaseServer, mariadb: DatabaseServer) -> tuple[DatabaseBanks, DatabaseBanks]:
     home, other = make_banks(postgresql, "bank-home"), make_banks(mariadb, "other-banks")
-    opening = opening_for([ORDER])
+    opening = opening_balances_for([ORDER])
     home.open({HOME_BANK: opening[HOME_BANK]})
     other.open({AA: opening[AA]})
     return home, other
@@ -52,35 +52,35 @@ def attempt(client: Client, banks: tuple[DatabaseBanks, DatabaseBanks], order: O
 
 def test_committed_order_is_stored_in_both_banks(client: Client, banks: tuple[DatabaseBanks, DatabaseBanks]) -> None:
     home, other = banks
-    sum_before, home_before = home.cents() + other.cents(), home.cents()
+    sum_before, home_before = home.balance_cents() + other.balance_cents(), home.balance_cents()
     txid = attempt(client, banks, ORDER)
-    assert home.cents() == home_before - ORDER.cents
-    assert home.cents() + other.cents() == sum_before
+    assert home.balance_cents() == home_before - ORDER.cents
+    assert home.balance_cents() + other.balance_cents() == sum_before
     assert home.books()[HOME_BANK].finished[txid] is State.COMMITTED
     assert other.books()[AA].finished[txid] is State.COMMITTED
     assert home.rows("SELECT account, cents FROM payments WHERE order_id = 7") == [("1", -2_500)]
     assert txid not in (*home.prepared(), *other.prepared())  # other tests may have prepared branches
 
 
-def written(banks: tuple[DatabaseBanks, DatabaseBanks]) -> list[object]:
+def committed_books(banks: tuple[DatabaseBanks, DatabaseBanks]) -> list[object]:
     """Return the books without prepared branches, which may belong to other tests on the same server."""
     return [{name: replace(found, prepared=()) for name, found in bank.books().items()} for bank in banks]
 
 
 def test_refused_order_changes_neither_bank(client: Client, banks: tuple[DatabaseBanks, DatabaseBanks]) -> None:
-    before = written(banks)
+    before = committed_books(banks)
     with pytest.raises(OrderRefused, match="order 8: account 1 of bank-home does not exist, or would be overdrawn"):
-        attempt(client, banks, POOR)
+        attempt(client, banks, OVERDRAFT_ORDER)
     unknown = Order(9, "1", AA, "404", 1, "")
     with pytest.raises((OrderRefused, Aborted), match="account 404 of bank-aa"):
         attempt(client, banks, unknown)
-    assert written(banks) == before
+    assert committed_books(banks) == before
 
 
 def test_books_list_prepared_branch(banks: tuple[DatabaseBanks, DatabaseBanks]) -> None:
     for each, bank in zip(banks, (HOME_BANK, AA), strict=True):
         gid = gids.make("00000000000000bb", TxId.new(), each.name)
-        with each.outside() as session:
+        with each.autocommit_session() as session:
             if session.dialect.name == "postgresql":
                 statements, undo = ("BEGIN", f"PREPARE TRANSACTION '{gid}'"), f"ROLLBACK PREPARED '{gid}'"
             else:

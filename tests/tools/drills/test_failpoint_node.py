@@ -18,10 +18,10 @@ from raftcoord.tools.drills.failpoints import (
     NodePoint,
     PointHit,
     SlowJournalDisk,
-    claim,
-    claimed,
-    forget_claim,
-    write_wish,
+    clear_claim,
+    read_claim,
+    try_claim,
+    write_failpoints,
 )
 from raftcoord.types import State, TxId, Verdict, Vote
 
@@ -57,9 +57,9 @@ def rigged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[Failpoi
     monkeypatch.setattr(failpoint_node.os, "kill", kill)
 
     def make(wish: FailpointConfig) -> Failpoints:
-        write_wish(tmp_path, "n1", wish)
+        write_failpoints(tmp_path, "n1", wish)
         rig = Failpoints(tmp_path, "n1")
-        rig.look()
+        rig.reload()
         return rig
 
     return make
@@ -82,7 +82,7 @@ def test_node_dies_at_configured_point(
         return 0
 
     assert asyncio.run(scenario()) == seen
-    assert claimed(tmp_path) == PointHit("n1", ONE)
+    assert read_claim(tmp_path) == PointHit("n1", ONE)
 
 
 def test_replied_failpoint_fires_before_delivery(
@@ -96,7 +96,7 @@ def test_replied_failpoint_fires_before_delivery(
         for event in events_of(ONE)[:6]:
             rig(event)
         await asyncio.sleep(0)  # the votes came in an earlier pass
-        rig._reached = lambda point, txid: written.append("killed")  # type: ignore[method-assign]
+        rig._on_point = lambda point, txid: written.append("killed")  # type: ignore[method-assign]
         loop.call_soon(written.append, "reply")
         rig(Delivering(ONE, "a", Verdict.COMMIT))
         loop.call_soon(written.append, "delivery")
@@ -107,14 +107,14 @@ def test_replied_failpoint_fires_before_delivery(
 
 
 def test_only_first_node_at_failpoint_dies(rigged: Callable[[FailpointConfig], Failpoints], tmp_path: Path) -> None:
-    assert claim(tmp_path, PointHit("n2", OTHER))
+    assert try_claim(tmp_path, PointHit("n2", OTHER))
     rig = rigged(FailpointConfig(NodePoint.SUBMITTED))
     for event in events_of(ONE)[:1]:
         rig(event)
-    assert claimed(tmp_path) == PointHit("n2", OTHER)
-    forget_claim(tmp_path)
+    assert read_claim(tmp_path) == PointHit("n2", OTHER)
+    clear_claim(tmp_path)
     rig(Submitting(OTHER, ("a",)))  # the node has disarmed the failpoint
-    assert claimed(tmp_path) is None
+    assert read_claim(tmp_path) is None
 
 
 def test_clock_offset_is_applied(rigged: Callable[[FailpointConfig], Failpoints]) -> None:

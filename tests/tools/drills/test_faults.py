@@ -9,7 +9,7 @@ from functools import partial
 import pytest
 
 from raftcoord.errors import ConfigError
-from raftcoord.tools.drills.catalog import DRILLS, drill_named
+from raftcoord.tools.drills.catalog import DRILLS, get_drill
 from raftcoord.tools.drills.faults import nodes
 from raftcoord.tools.drills.faults.nodes import (
     kill,
@@ -28,7 +28,7 @@ from raftcoord.tools.drills.faults.record import Act, FaultStep, Leader, Promise
 from raftcoord.tools.drills.faults.table import FAULTS
 
 
-class Recorded:
+class FakeCluster:
     """A fake cluster that records actions. n2 is the leader in term 7, and n3 is the busiest node."""
 
     def __init__(self) -> None:
@@ -64,7 +64,7 @@ class Recorded:
     async def wipe(self, name: str) -> None:
         self.done.append(f"wipe {name}")
 
-    async def refused_by(self, name: str) -> str:
+    async def wait_for_refusal(self, name: str) -> str:
         return self.refusing
 
     async def takes_part(self, name: str) -> bool:
@@ -75,9 +75,9 @@ class Recorded:
         return True
 
 
-def strike(fault: Act) -> tuple[FaultStep, str, list[str]]:
+def run_fault(fault: Act) -> tuple[FaultStep, str, list[str]]:
     async def scenario() -> tuple[FaultStep, str, list[str]]:
-        target = Recorded()
+        target = FakeCluster()
         steps = fault(target)  # type: ignore[arg-type]
         injected, healed = [step async for step in steps]
         return injected, healed.what, target.done
@@ -87,7 +87,7 @@ def strike(fault: Act) -> tuple[FaultStep, str, list[str]]:
 
 @pytest.fixture(autouse=True)
 def at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(nodes, "STEADY_S", 0.0)
+    monkeypatch.setattr(nodes, "LEADER_STABLE_S", 0.0)
 
 
 @pytest.mark.parametrize(
@@ -107,7 +107,7 @@ def at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     ],
 )
 def test_fault_heals_only_its_target(fault: Act, done: list[str]) -> None:
-    injected, healed, recorded = strike(fault)
+    injected, healed, recorded = run_fault(fault)
     assert recorded == done
     assert injected.what
     assert healed
@@ -115,7 +115,7 @@ def test_fault_heals_only_its_target(fault: Act, done: list[str]) -> None:
 
 def test_fault_targets_only_running_nodes() -> None:
     async def scenario() -> list[str]:
-        target = Recorded()
+        target = FakeCluster()
         target.up = ("n1", "n2")
         for fault in (kill_follower, kill_all):
             _ = [step async for step in fault(target)]  # type: ignore[arg-type]
@@ -124,11 +124,11 @@ def test_fault_targets_only_running_nodes() -> None:
     assert asyncio.run(scenario()) == ["kill n1", "start n1", "kill n1", "kill n2", "start n1", "start n2"]
 
 
-def broken(fault: Act, **meanwhile: object) -> PromiseBroken:
+def violation_on_heal(fault: Act, **meanwhile: object) -> PromiseBroken:
     """Inject a fault, change the fake cluster's attributes, and return the violation raised by healing."""
 
     async def scenario() -> PromiseBroken:
-        target = Recorded()
+        target = FakeCluster()
         steps = fault(target)  # type: ignore[arg-type]
         await anext(steps)
         vars(target).update(meanwhile)
@@ -141,18 +141,18 @@ def broken(fault: Act, **meanwhile: object) -> PromiseBroken:
 
 @pytest.mark.parametrize("leader", [Leader("n2", 8), Leader("n3", 8)])
 def test_paused_follower_deposing_leader_is_violation(leader: Leader) -> None:
-    error = broken(pause_follower, leads=leader)
+    error = violation_on_heal(pause_follower, leads=leader)
     assert error.kind == "deposed"
     assert f"{leader.name} leads in term 8" in str(error)
 
 
 def test_wiped_node_must_be_refused_then_rejoin() -> None:
-    assert broken(wipe_node, refusing="").kind == "not refused"
-    assert broken(wipe_node, partakes=False).kind == "not back"
+    assert violation_on_heal(wipe_node, refusing="").kind == "not refused"
+    assert violation_on_heal(wipe_node, partakes=False).kind == "not back"
 
 
 def test_only_leader_faults_report_deposed_leader() -> None:
-    deposed = {fault: strike(fault)[0].deposed for fault in (kill_leader, pause_leader, kill_follower, kill_all)}
+    deposed = {fault: run_fault(fault)[0].deposed for fault in (kill_leader, pause_leader, kill_follower, kill_all)}
     assert deposed == {
         kill_leader: Leader("n2", 7),
         pause_leader: Leader("n2", 7),
@@ -169,7 +169,7 @@ def test_catalog_contains_core_drills() -> None:
 
 def test_each_injection_creates_new_generator() -> None:
     for fault in FAULTS.values():
-        assert fault.act(Recorded()) is not fault.act(Recorded())  # type: ignore[arg-type]
+        assert fault.act(FakeCluster()) is not fault.act(FakeCluster())  # type: ignore[arg-type]
 
 
 def test_rounds_drill_kills_leader_every_other_round() -> None:
@@ -180,7 +180,7 @@ def test_rounds_drill_kills_leader_every_other_round() -> None:
 
 def test_unknown_drill_error_suggests_similar_name() -> None:
     with pytest.raises(ConfigError, match="'kill-everything'; did you mean"):
-        drill_named("kill-everything")
+        get_drill("kill-everything")
 
 
 def test_every_fault_is_described_and_used() -> None:

@@ -12,13 +12,13 @@ from raftcoord._internal.loops import wait_until
 from raftcoord.errors import Aborted, InDoubt, Overloaded, Unavailable
 from raftcoord.tools.drills.client_history import History
 from raftcoord.tools.drills.load import Load
-from raftcoord.tools.drills.orders import Generated, Order
+from raftcoord.tools.drills.orders import Order, OrderGenerator
 from raftcoord.types import Answer, Outcome, Payload, State, TxId
 
-ORDERS = tuple(islice(Generated(1).orders(), 20))
+ORDERS = tuple(islice(OrderGenerator(1).orders(), 20))
 
 
-class Scripted:
+class ScriptedClient:
     """A fake client whose first submits follow ``script``. Later submits commit."""
 
     def __init__(self, *script: str, resolves_to: State = State.COMMITTED) -> None:
@@ -53,29 +53,37 @@ class Scripted:
         return Answer(txid, self.resolves_to, "", 1, 3)
 
 
-def pay(client: Scripted, *orders: Order, in_flight: int = 1, give_up_s: float = 5.0) -> tuple[History, list[Order]]:
+def pay(
+    client: ScriptedClient, *orders: Order, in_flight: int = 1, give_up_s: float = 5.0
+) -> tuple[History, list[Order]]:
     history = History()
     load = Load([client], history, random.Random(0))
     return history, asyncio.run(load.pay_all(orders, in_flight, give_up_s))
 
 
 def test_every_order_is_paid_once_without_faults() -> None:
-    client = Scripted()
+    client = ScriptedClient()
     history, unpaid = pay(client, *ORDERS, in_flight=4)
     assert unpaid == []
     assert len(client.submitted) == history.committed == len(ORDERS)
 
 
 def test_failed_order_is_retried_with_new_txid() -> None:
-    client = Scripted("no", "aborted", "unavailable", "overloaded")
+    client = ScriptedClient("no", "aborted", "unavailable", "overloaded")
     history, unpaid = pay(client, ORDERS[0])
     assert unpaid == []
     assert len(set(client.submitted)) == 5
-    assert [told.certainty for told in history.told] == ["known", "known", "not attempted", "not attempted", "known"]
+    assert [told.certainty for told in history.responses] == [
+        "known",
+        "known",
+        "not attempted",
+        "not attempted",
+        "known",
+    ]
 
 
 def test_in_doubt_order_is_not_retried_if_committed() -> None:
-    client = Scripted("doubt")
+    client = ScriptedClient("doubt")
     client.unreachable = 2
     history, unpaid = pay(client, ORDERS[0])
     assert unpaid == []
@@ -85,7 +93,7 @@ def test_in_doubt_order_is_not_retried_if_committed() -> None:
 
 
 def test_in_doubt_order_is_retried_if_aborted() -> None:
-    client = Scripted("doubt", resolves_to=State.ABORTED)
+    client = ScriptedClient("doubt", resolves_to=State.ABORTED)
     history, unpaid = pay(client, ORDERS[0])
     assert unpaid == []
     assert len(client.submitted) == 2
@@ -93,25 +101,25 @@ def test_in_doubt_order_is_retried_if_aborted() -> None:
 
 
 def test_unresolvable_order_is_not_resubmitted() -> None:
-    client = Scripted("doubt")
+    client = ScriptedClient("doubt")
     client.unreachable = 10_000
     history, unpaid = pay(client, ORDERS[0], give_up_s=0.05)
     assert unpaid == [ORDERS[0]]
-    assert history.doubtful() == tuple(client.submitted)
+    assert history.in_doubt_txids() == tuple(client.submitted)
 
 
 def test_repeatedly_aborted_order_stays_unpaid() -> None:
-    client = Scripted(*["no"] * 1000)
+    client = ScriptedClient(*["no"] * 1000)
     _, unpaid = pay(client, ORDERS[0], give_up_s=0.05)
     assert unpaid == [ORDERS[0]]
 
 
-def at_rate(client: Scripted, until: Callable[[Load], bool], *, in_flight_max: int) -> tuple[History, Load]:
+def run_at_rate(client: ScriptedClient, until: Callable[[Load], bool], *, in_flight_max: int) -> tuple[History, Load]:
     async def scenario() -> tuple[History, Load]:
         history = History()
         load = Load([client], history, random.Random(0))
         async with asyncio.TaskGroup() as group:
-            group.create_task(load.at_rate(itertools.cycle(ORDERS), 1000.0, in_flight_max))
+            group.create_task(load.run_at_rate(itertools.cycle(ORDERS), 1000.0, in_flight_max))
             await wait_until(lambda: until(load), 5.0)
             load.stop()
         return history, load
@@ -120,30 +128,30 @@ def at_rate(client: Scripted, until: Callable[[Load], bool], *, in_flight_max: i
 
 
 def test_fixed_rate_load_never_retries() -> None:
-    client = Scripted("no", "doubt", "unavailable")
-    history, load = at_rate(client, lambda load: load.history.committed >= 10, in_flight_max=8)
+    client = ScriptedClient("no", "doubt", "unavailable")
+    history, load = run_at_rate(client, lambda load: load.history.committed >= 10, in_flight_max=8)
     assert len(client.submitted) == len(history.attempts) >= 13
     assert load.in_flight == 0
-    assert len(history.doubtful()) == 1
+    assert len(history.in_doubt_txids()) == 1
 
 
 def test_orders_over_in_flight_limit_are_skipped() -> None:
-    client = Scripted()
-    history, load = at_rate(client, lambda load: load.held_back >= 3, in_flight_max=0)
+    client = ScriptedClient()
+    history, load = run_at_rate(client, lambda load: load.held_back >= 3, in_flight_max=0)
     assert history.attempts == {}
     assert load.held_back >= 3
 
 
 def test_all_in_doubt_orders_are_resolved() -> None:
     async def scenario() -> History:
-        client = Scripted("doubt", "doubt", resolves_to=State.ABORTED)
+        client = ScriptedClient("doubt", "doubt", resolves_to=State.ABORTED)
         client.unreachable = 3
         history = History()
         load = Load([client], history, random.Random(0))
         for order in ORDERS[:2]:
             await load.attempt(order)
-        assert len(history.doubtful()) == 2
-        await load.resolve_doubtful(asyncio.get_running_loop().time() + 5)
+        assert len(history.in_doubt_txids()) == 2
+        await load.resolve_in_doubt(asyncio.get_running_loop().time() + 5)
         return history
 
-    assert asyncio.run(scenario()).doubtful() == ()
+    assert asyncio.run(scenario()).in_doubt_txids() == ()

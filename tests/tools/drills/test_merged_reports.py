@@ -10,10 +10,10 @@ from xml.etree import ElementTree as Xml
 import pytest
 from click.testing import CliRunner
 
-from raftcoord.tools.drills.html_report import page
-from raftcoord.tools.drills.series import LeftOut, SeriesReport
+from raftcoord.tools.drills.html_report import render_page
+from raftcoord.tools.drills.series import SeriesReport, SkippedDrill
 from raftcoord_cli.main import main
-from tests.tools.drills.sample_reports import EVIL, SHOWN, TXID, report, run_of, text_of
+from tests.tools.drills.sample_reports import HOSTILE_TEXT, SANITIZED_TEXT, TXID, element_text, make_run, report
 
 
 def cli(*arguments: object) -> tuple[int, str]:
@@ -21,7 +21,7 @@ def cli(*arguments: object) -> tuple[int, str]:
     return result.exit_code, result.output
 
 
-def written(path: Path, value: Any) -> Path:
+def write_report(path: Path, value: Any) -> Path:
     path.write_text(value if isinstance(value, str) else json.dumps(value))
     return path
 
@@ -30,13 +30,14 @@ def written(path: Path, value: Any) -> Path:
 def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[Path]:
     """Write a JSON report, an HTML report of several drills, and an error report."""
     several = SeriesReport(
-        [run_of(report("fog", broken=True, text=EVIL)), run_of(report("calm"))], [LeftOut("long", "it is")]
+        [make_run(report("fog", broken=True, text=HOSTILE_TEXT)), make_run(report("calm"))],
+        [SkippedDrill("long", "it is")],
     )
     monkeypatch.setenv("COLUMNS", "200")
     return [
-        written(tmp_path / "one.json", report().to_json()),
-        written(tmp_path / "several.html", page(several)),
-        written(tmp_path / "none.json", {"error": {"kind": "Unavailable", "message": "no node has led"}}),
+        write_report(tmp_path / "one.json", report().to_json()),
+        write_report(tmp_path / "several.html", render_page(several)),
+        write_report(tmp_path / "none.json", {"error": {"kind": "Unavailable", "message": "no node has led"}}),
     ]
 
 
@@ -56,8 +57,8 @@ def test_merged_report_can_be_merged_again(files: list[Path], tmp_path: Path) ->
     assert (code, joined["held"], [each["drill"] for each in joined["left_out"]]) == (6, False, ["long"])
     again = json.loads(cli(html, "-o", "json")[1])
     assert [run["verdict"] for run in again["drills"]] == [run["verdict"] for run in joined["drills"]]
-    text = text_of(Xml.fromstring(html.read_text()))
-    assert f"fog: lost of transaction {TXID}: {SHOWN}" in text
+    text = element_text(Xml.fromstring(html.read_text()))
+    assert f"fog: lost of transaction {TXID}: {SANITIZED_TEXT}" in text
     (suite,) = Xml.fromstring(xml.read_bytes())
     assert [suite.get(name) for name in ("tests", "failures", "errors", "skipped")] == ["5", "1", "1", "1"]
 
@@ -75,6 +76,6 @@ def test_merged_report_can_be_merged_again(files: list[Path], tmp_path: Path) ->
     ],
 )
 def test_invalid_report_file_is_rejected(files: list[Path], tmp_path: Path, text: str) -> None:
-    strange, html = written(tmp_path / "strange.json", text), tmp_path / "all.html"
+    strange, html = write_report(tmp_path / "strange.json", text), tmp_path / "all.html"
     code, output = cli(*files, strange, "--html", html)
     assert (code, f"{strange} does not contain a drill result" in output, html.exists()) == (2, True, False)

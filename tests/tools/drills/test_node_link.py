@@ -18,11 +18,11 @@ from raftcoord.config import Address, NodeConfig
 from raftcoord.errors import LocalProtocolError, RaftcoordError, Unavailable
 from raftcoord.rpc.connection import Connection
 from raftcoord.rpc.server import listen
-from raftcoord.tools.bench.cluster import requests_to
-from raftcoord.tools.bench.measurement import Measured, measure
+from raftcoord.tools.bench.cluster import make_request_operation
+from raftcoord.tools.bench.measurement import Measurement, measure
 from raftcoord.tools.drills.audit import LedgerRow
 from raftcoord.tools.drills.faults.record import Leader
-from raftcoord.tools.drills.node_link import NodeLink, leader_among
+from raftcoord.tools.drills.node_link import NodeLink, wait_for_leader
 from raftcoord.types import NodeName, State, TxId
 
 T = TypeVar("T")
@@ -34,7 +34,7 @@ CLOSED_PORT = CLOSED.getsockname()[1]
 """A port that is bound but not listening, so connections to it are refused."""
 
 
-class Node:
+class FakeNode:
     """A fake node with one recorded decision. It commits every new decision unless ``refuses`` is set."""
 
     def __init__(self) -> None:
@@ -81,14 +81,14 @@ def config_of(port: int) -> NodeConfig:
     return NodeConfig(NodeName("n1"), Address("127.0.0.1", CLOSED_PORT), Address("127.0.0.1", port), Path("n1"))
 
 
-def linked(scene: Callable[[NodeLink, Node], Awaitable[T]]) -> T:
+def run_with_link(scene: Callable[[NodeLink, FakeNode], Awaitable[T]]) -> T:
     async def scenario() -> T:
-        node = Node()
+        node = FakeNode()
         server = await listen("127.0.0.1", 0, lambda: node, max_frame_bytes=limits.CLIENT_FRAME_BYTES_MAX, label="test")
         link = NodeLink(config_of(server.port), random.Random(0))
         link.start()
         try:
-            assert await wait_until(lambda: _up(link), 5.0)
+            assert await wait_until(lambda: _is_connected(link), 5.0)
             return await scene(link, node)
         finally:
             await link.stop()
@@ -98,30 +98,30 @@ def linked(scene: Callable[[NodeLink, Node], Awaitable[T]]) -> T:
     return asyncio.run(scenario())
 
 
-async def _up(link: NodeLink) -> bool:
+async def _is_connected(link: NodeLink) -> bool:
     return link.connection is not None
 
 
 def test_rows_fall_back_to_status_for_unknown_txid() -> None:
-    async def scene(link: NodeLink, node: Node) -> dict[TxId, LedgerRow]:
+    async def scene(link: NodeLink, node: FakeNode) -> dict[TxId, LedgerRow]:
         return await link.rows([KNOWN, UNKNOWN], asyncio.get_running_loop().time() + 5)
 
-    assert linked(scene) == {
+    assert run_with_link(scene) == {
         KNOWN: LedgerRow(State.COMMITTED, ("bank-aa",), 3, 9),
         UNKNOWN: LedgerRow(State.UNDECIDED, (), 4, 20),
     }
 
 
 def test_leader_is_found_from_node_status() -> None:
-    assert linked(lambda link, node: leader_among([link])) == Leader("n1", 4)
+    assert run_with_link(lambda link, node: wait_for_leader([link])) == Leader("n1", 4)
 
 
 def test_request_timeout_raises_unavailable() -> None:
-    async def scene(link: NodeLink, node: Node) -> None:
+    async def scene(link: NodeLink, node: FakeNode) -> None:
         with pytest.raises(Unavailable, match="did not respond to 'silence'"):
-            await link.ask("silence", timeout_s=0.01)
+            await link.request("silence", timeout_s=0.01)
 
-    linked(scene)
+    run_with_link(scene)
 
 
 def test_unreachable_node_raises_unavailable() -> None:
@@ -130,7 +130,7 @@ def test_unreachable_node_raises_unavailable() -> None:
         link.start()
         try:
             with pytest.raises(Unavailable, match="node n1 cannot be reached"):
-                await link.ask("node")
+                await link.request("node")
             with pytest.raises(Unavailable, match="node n1 cannot be reached"):
                 await link.rows([KNOWN], asyncio.get_running_loop().time())
         finally:
@@ -140,24 +140,26 @@ def test_unreachable_node_raises_unavailable() -> None:
 
 
 def test_remote_error_keeps_its_type() -> None:
-    async def scene(link: NodeLink, node: Node) -> None:
+    async def scene(link: NodeLink, node: FakeNode) -> None:
         with pytest.raises(LocalProtocolError, match="no method nonsense"):
-            await link.ask("nonsense")
+            await link.request("nonsense")
 
-    linked(scene)
+    run_with_link(scene)
 
 
-def measured(in_flight: int, refuses: str = "") -> tuple[Measured, Node]:
-    async def scene(link: NodeLink, node: Node) -> tuple[Measured, Node]:
+def measure_decisions(in_flight: int, refuses: str = "") -> tuple[Measurement, FakeNode]:
+    async def scene(link: NodeLink, node: FakeNode) -> tuple[Measurement, FakeNode]:
         node.refuses = refuses
-        return await measure("decide", "n1", requests_to([link], lambda: ("decide", [])), in_flight, 0.1), node
+        return await measure(
+            "decide", "n1", make_request_operation([link], lambda: ("decide", [])), in_flight, 0.1
+        ), node
 
-    return linked(scene)
+    return run_with_link(scene)
 
 
 @pytest.mark.parametrize("in_flight", [1, 16])
 def test_closed_loop_keeps_exact_concurrency(in_flight: int) -> None:
-    result, node = measured(in_flight)
+    result, node = measure_decisions(in_flight)
     assert node.open_max == in_flight
     assert node.open == 0
     assert result.answers > 0
@@ -166,18 +168,18 @@ def test_closed_loop_keeps_exact_concurrency(in_flight: int) -> None:
 
 
 def test_benchmark_raises_unavailable_on_disconnect() -> None:
-    async def scene(link: NodeLink, node: Node) -> None:
+    async def scene(link: NodeLink, node: FakeNode) -> None:
         def hang_up() -> tuple[str, list[object]]:
             assert link.connection is not None
             asyncio.get_running_loop().call_later(0.02, link.connection.close, "killed")
             return "decide", []
 
-        await measure("decide", "n1", requests_to([link], hang_up), 1, 0.1)
+        await measure("decide", "n1", make_request_operation([link], hang_up), 1, 0.1)
 
     with pytest.raises(Unavailable, match=r"run it again|cannot be reached"):
-        linked(scene)
+        run_with_link(scene)
 
 
 def test_benchmark_fails_on_aborted_decision() -> None:
     with pytest.raises(RaftcoordError, match=r"is ABORTED, not committed \(no such thing"):
-        measured(4, refuses="no such thing")
+        measure_decisions(4, refuses="no such thing")

@@ -12,44 +12,44 @@ from raftcoord.errors import ConfigError
 from raftcoord.tools.drills.orders import (
     CENTS_MAX,
     HOME_BANK,
-    Generated,
     Order,
-    cents_of,
+    OrderGenerator,
+    format_cents,
     load,
-    opening_for,
+    opening_balances_for,
     parse,
-    text_of,
+    parse_cents,
 )
 from raftcoord.types import checked_branch
 from tests.support.paths import ROOT
 
 HEADER = "order_id\taccount_from\tbank_to\taccount_to\tamount\tpurpose\n"
-REAL = ROOT.parent / "shared/data/payment_orders.tsv"
+REAL_ORDERS_FILE = ROOT.parent / "shared/data/payment_orders.tsv"
 
 
-def parsed(*lines: str) -> tuple[Order, ...]:
+def parse_lines(*lines: str) -> tuple[Order, ...]:
     return parse(HEADER + "".join(f"{line}\n" for line in lines), "orders.tsv")
 
 
-def refusal(*lines: str) -> str:
+def parse_error(*lines: str) -> str:
     with pytest.raises(ConfigError) as caught:
-        parsed(*lines)
+        parse_lines(*lines)
     return str(caught.value)
 
 
 def test_line_parses_to_order_with_exact_cents() -> None:
-    (order,) = parsed("29401\t1\tYZ\t87144583\t245.20\tHH")
+    (order,) = parse_lines("29401\t1\tYZ\t87144583\t245.20\tHH")
     assert order == Order(29401, "1", checked_branch("bank-yz"), "87144583", 24520, "HH")
 
 
 def test_final_newline_and_purpose_are_optional() -> None:
     (order,) = parse(HEADER + "1\t2\tAB\t3\t4.00\t", "orders.tsv")
     assert order.purpose == ""
-    assert parsed("1\t2\tAB\t3\t4.00") == (order,)
+    assert parse_lines("1\t2\tAB\t3\t4.00") == (order,)
 
 
 def test_payloads_debit_home_bank_and_credit_payee() -> None:
-    (order,) = parsed("1\t22\tAB\t33\t4.05\tLO")
+    (order,) = parse_lines("1\t22\tAB\t33\t4.05\tLO")
     assert order.payloads() == {
         "bank-home": [{"op": "add", "key": "22", "amount": -405, "min": 0}],
         "bank-ab": [{"op": "add", "key": "33", "amount": 405}],
@@ -74,7 +74,7 @@ def test_payloads_debit_home_bank_and_credit_payee() -> None:
     ],
 )
 def test_amounts_are_exact(text: str, cents: int) -> None:
-    assert cents_of(text) == cents
+    assert parse_cents(text) == cents
 
 
 @pytest.mark.parametrize(
@@ -100,11 +100,11 @@ def test_amounts_are_exact(text: str, cents: int) -> None:
 )
 def test_inexact_amount_is_refused(text: str) -> None:
     with pytest.raises(ValueError, match="amount"):
-        cents_of(text)
+        parse_cents(text)
 
 
 def test_cents_are_formatted_with_separators() -> None:
-    assert [text_of(cents) for cents in (0, 5, 212289936, -1234)] == ["0.00", "0.05", "2,122,899.36", "-12.34"]
+    assert [format_cents(cents) for cents in (0, 5, 212289936, -1234)] == ["0.00", "0.05", "2,122,899.36", "-12.34"]
 
 
 @pytest.mark.parametrize(
@@ -122,13 +122,13 @@ def test_cents_are_formatted_with_separators() -> None:
     ],
 )
 def test_invalid_line_error_gives_number_and_reason(line: str, what: str) -> None:
-    text = refusal("9\t2\tAB\t3\t4.00\tHH", line)
+    text = parse_error("9\t2\tAB\t3\t4.00\tHH", line)
     assert text.startswith("orders.tsv:3: ")
     assert what in text
 
 
 def test_duplicate_order_id_is_rejected() -> None:
-    assert "orders.tsv:3: order_id 1 is already in an earlier line" in refusal(
+    assert "orders.tsv:3: order_id 1 is already in an earlier line" in parse_error(
         "1\t2\tAB\t3\t4.00\tHH", "1\t2\tAB\t3\t5.00\tHH"
     )
 
@@ -175,7 +175,7 @@ def test_file_without_orders_is_rejected() -> None:
 def test_common_spreadsheet_exports_are_accepted(raw: bytes, tmp_path: Path) -> None:
     path = tmp_path / "orders.tsv"
     path.write_bytes(raw)
-    assert load(path) == parsed("1\t2\tAB\t3\t4.00\tHH")
+    assert load(path) == parse_lines("1\t2\tAB\t3\t4.00\tHH")
 
 
 def test_unreadable_file_raises_config_error(tmp_path: Path) -> None:
@@ -186,30 +186,34 @@ def test_unreadable_file_raises_config_error(tmp_path: Path) -> None:
         load(tmp_path / "latin.tsv")
 
 
-@pytest.mark.skipif(not REAL.exists(), reason="the real payment orders are not beside the project")
+@pytest.mark.skipif(not REAL_ORDERS_FILE.exists(), reason="the real payment orders are not beside the project")
 def test_real_order_file_matches_published_totals() -> None:
-    orders = load(REAL)
+    orders = load(REAL_ORDERS_FILE)
     assert len(orders) == 6471
     assert sum(order.cents for order in orders) == 212_289_936
-    opening = opening_for(orders)
+    opening = opening_balances_for(orders)
     assert len(opening) == 14
     assert len(opening[HOME_BANK]) == 3758
     assert sum(len(accounts) for accounts in opening.values()) == 3758 + 6446
 
 
 def test_opening_balances_cover_all_orders() -> None:
-    orders = parsed("1\t2\tAB\t3\t4.00\tHH", "2\t2\tCD\t3\t5.00\tHH")
-    assert opening_for(orders, spare_cents=7) == {"bank-home": {"2": 907}, "bank-ab": {"3": 0}, "bank-cd": {"3": 0}}
+    orders = parse_lines("1\t2\tAB\t3\t4.00\tHH", "2\t2\tCD\t3\t5.00\tHH")
+    assert opening_balances_for(orders, spare_cents=7) == {
+        "bank-home": {"2": 907},
+        "bank-ab": {"3": 0},
+        "bank-cd": {"3": 0},
+    }
 
 
 def test_generated_orders_are_deterministic() -> None:
-    first, again, other = (tuple(islice(Generated(seed).orders(), 50)) for seed in (1, 1, 2))
+    first, again, other = (tuple(islice(OrderGenerator(seed).orders(), 50)) for seed in (1, 1, 2))
     assert first == again
     assert first != other
 
 
 def test_generated_orders_use_existing_accounts() -> None:
-    source = Generated(3, banks=2, accounts=20, empty_every=10)
+    source = OrderGenerator(3, banks=2, accounts=20, empty_every=10)
     opening = source.opening(cents=500)
     for order in islice(source.orders(), 200):
         assert order.account_from in opening[HOME_BANK]
@@ -220,5 +224,5 @@ def test_generated_orders_use_existing_accounts() -> None:
 @pytest.mark.parametrize("banks", [0, 27])
 def test_generated_orders_need_1_to_26_banks(banks: int) -> None:
     with pytest.raises(ConfigError):
-        Generated(1, banks=banks)
-    assert len(Generated(1, banks=26).opening()) == 27
+        OrderGenerator(1, banks=banks)
+    assert len(OrderGenerator(1, banks=26).opening()) == 27

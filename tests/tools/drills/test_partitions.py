@@ -15,9 +15,9 @@ from raftcoord.tools.drills.faults.links import (
     deafen_follower,
     deafen_leader,
     form_ring,
+    make_links_flaky,
     partition_halves,
     partition_leader,
-    shake_links,
     slow_follower,
     slow_links,
 )
@@ -33,11 +33,11 @@ FAULTS = (
     form_ring,
     slow_follower,
     slow_links,
-    shake_links,
+    make_links_flaky,
 )
 
 
-class Divisible:
+class FakeCluster:
     """A fake five-node cluster led by n2 in term 7. A node can decide if it has two-way links to a majority."""
 
     def __init__(self, directory: Path) -> None:
@@ -55,87 +55,87 @@ class Divisible:
     async def leader(self) -> Leader:
         return self.leads
 
-    async def decides(self, name: str) -> bool:
+    async def can_decide(self, name: str) -> bool:
         cut = {pair for pair, line in self.network.lines.items() if line.is_cut}
         reached = [other for other in self.nodes if not {(name, other), (other, name)} & cut]
         return name in self.liars or (2 * len(reached) > len(self.nodes) and not self.is_stuck)
 
-    async def decides_again(self, names: Sequence[str]) -> bool:
-        return any([await self.decides(name) for name in names])
+    async def wait_for_decision(self, names: Sequence[str]) -> bool:
+        return any([await self.can_decide(name) for name in names])
 
-    def broken(self) -> set[tuple[str, str]]:
+    def faulty_links(self) -> set[tuple[str, str]]:
         """Return the links that are cut, flaky or delayed."""
         lines = self.network.lines.items()
         return {pair for pair, line in lines if line.is_cut or line.is_flaky or line.delay_s}
 
 
 @pytest.fixture
-def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Divisible:
-    monkeypatch.setattr(links, "STEADY_S", 0.0)
-    return Divisible(tmp_path)
+def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
+    monkeypatch.setattr(links, "LEADER_STABLE_S", 0.0)
+    return FakeCluster(tmp_path)
 
 
-def struck(cluster: Divisible, fault: Act) -> tuple[FaultStep, set[tuple[str, str]]]:
+def run_fault(cluster: FakeCluster, fault: Act) -> tuple[FaultStep, set[tuple[str, str]]]:
     """Inject and heal a fault. Return its first step and the links that it affected."""
 
     async def scenario() -> tuple[FaultStep, set[tuple[str, str]]]:
         steps = fault(cluster)  # type: ignore[arg-type]
         step = await anext(steps)
-        broken = cluster.broken()
+        broken = cluster.faulty_links()
         assert (await anext(steps)).what
-        assert cluster.broken() == set()
+        assert cluster.faulty_links() == set()
         return step, broken
 
     return asyncio.run(scenario())
 
 
-def test_partition_leader_cuts_both_directions(cluster: Divisible) -> None:
-    step, broken = struck(cluster, partition_leader)
+def test_partition_leader_cuts_both_directions(cluster: FakeCluster) -> None:
+    step, broken = run_fault(cluster, partition_leader)
     assert broken == {pair for other in ("n1", "n3", "n4", "n5") for pair in (("n2", other), (other, "n2"))}
     assert step.deposed == Leader("n2", 7)
 
 
-def test_deafen_leader_cuts_only_inbound_links(cluster: Divisible) -> None:
-    step, broken = struck(cluster, deafen_leader)
+def test_deafen_leader_cuts_only_inbound_links(cluster: FakeCluster) -> None:
+    step, broken = run_fault(cluster, deafen_leader)
     assert broken == {(other, "n2") for other in ("n1", "n3", "n4", "n5")}
     assert step.deposed == Leader("n2", 7)
 
 
-def test_partition_halves_isolates_largest_minority(cluster: Divisible) -> None:
-    _, broken = struck(cluster, partition_halves)
+def test_partition_halves_isolates_largest_minority(cluster: FakeCluster) -> None:
+    _, broken = run_fault(cluster, partition_halves)
     assert len(broken) == 2 * 2 * 3
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-def test_cancelled_fault_heals_network(cluster: Divisible, fault: Act) -> None:
+def test_cancelled_fault_heals_network(cluster: FakeCluster, fault: Act) -> None:
     async def scenario() -> None:
         steps = fault(cluster)  # type: ignore[arg-type]
         await anext(steps)
-        assert cluster.broken()
+        assert cluster.faulty_links()
         await steps.aclose()
-        assert not cluster.broken()
+        assert not cluster.faulty_links()
 
     asyncio.run(scenario())
 
 
 @pytest.mark.parametrize("fault", [partition_leader, deafen_leader])
-def test_commit_by_isolated_leader_is_violation(cluster: Divisible, fault: Act) -> None:
+def test_commit_by_isolated_leader_is_violation(cluster: FakeCluster, fault: Act) -> None:
     cluster.liars = ["n2"]
     with pytest.raises(PromiseBroken, match=r"n2, .* has acknowledged a COMMIT that no majority can have") as caught:
-        struck(cluster, fault)
+        run_fault(cluster, fault)
     assert caught.value.kind == "acknowledged alone"
-    assert not cluster.broken()
+    assert not cluster.faulty_links()
 
 
 @pytest.mark.parametrize("fault", [partition_leader, partition_halves, deafen_leader])
-def test_stalled_majority_is_violation(cluster: Divisible, fault: Act) -> None:
+def test_stalled_majority_is_violation(cluster: FakeCluster, fault: Act) -> None:
     cluster.is_stuck = True
     with pytest.raises(PromiseBroken) as caught:
-        struck(cluster, fault)
+        run_fault(cluster, fault)
     assert caught.value.kind == "stalled"
 
 
-def test_deaf_follower_deposing_leader_is_violation(cluster: Divisible) -> None:
+def test_deaf_follower_deposing_leader_is_violation(cluster: FakeCluster) -> None:
     async def scenario() -> None:
         steps = deafen_follower(cluster)  # type: ignore[arg-type]
         await anext(steps)

@@ -16,7 +16,7 @@ import pytest
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.processes.local_process import look_at
 from raftcoord.tools.bench import cluster as bench
-from raftcoord.tools.bench.measurement import BenchOptions, Measured
+from raftcoord.tools.bench.measurement import BenchOptions, Measurement
 from raftcoord.tools.demos.demo import DemoOptions, run_demo
 from raftcoord.tools.drills import banks, catalog
 from raftcoord.tools.drills.node_link import NodeLink
@@ -208,7 +208,7 @@ def test_benchmark_waits_for_slow_follower_connection(tmp_path: Path, monkeypatc
     try:
         cluster.start_all()
         leader, start = (
-            bench.decide(BenchOptions(in_flight=(1,), seconds=0.1), cluster.config).results[0].through,
+            bench.bench_decide(BenchOptions(in_flight=(1,), seconds=0.1), cluster.config).results[0].through,
             NodeLink.start,
         )
 
@@ -216,7 +216,7 @@ def test_benchmark_waits_for_slow_follower_connection(tmp_path: Path, monkeypatc
             asyncio.get_running_loop().call_later(0 if link.name == leader else 0.5, start, link)
 
         monkeypatch.setattr(NodeLink, "start", start_followers_late)
-        report = bench.decide(BenchOptions(in_flight=(1,), seconds=0.1), cluster.config)
+        report = bench.bench_decide(BenchOptions(in_flight=(1,), seconds=0.1), cluster.config)
     finally:
         cluster.stop_all()
     assert [each.what for each in report.results] == ["decide through the leader", "decide through the follower"]
@@ -225,8 +225,8 @@ def test_benchmark_waits_for_slow_follower_connection(tmp_path: Path, monkeypatc
 @pytest.mark.nightly
 @pytest.mark.cluster
 def test_cluster_benchmarks_return_measurements(temp: Path) -> None:
-    measured: list[Measured] = []
-    report = bench.decide(BenchOptions(in_flight=(1, 8), seconds=0.2), on_result=measured.append)
+    measured: list[Measurement] = []
+    report = bench.bench_decide(BenchOptions(in_flight=(1, 8), seconds=0.2), on_result=measured.append)
     assert [(each.what, each.in_flight) for each in measured] == [
         ("decide through the leader", 1),
         ("decide through the follower", 1),
@@ -234,14 +234,14 @@ def test_cluster_benchmarks_return_measurements(temp: Path) -> None:
     ]
     assert report.results == tuple(measured)
     assert all(each.rate_per_s > 0 for each in measured)
-    (far,) = bench.decide(BenchOptions(in_flight=(8,), seconds=0.2, delay_ms=20)).results
+    (far,) = bench.bench_decide(BenchOptions(in_flight=(8,), seconds=0.2, delay_ms=20)).results
     assert far.latency_ms_p50 >= 40, "there and back"
-    (transfers,) = bench.transfer(BenchOptions(in_flight=(8,), seconds=0.2, nodes=1)).results
+    (transfers,) = bench.bench_transfer(BenchOptions(in_flight=(8,), seconds=0.2, nodes=1)).results
     assert transfers.answers > 0
-    several = bench.clusters(BenchOptions(in_flight=(8,), seconds=0.5, nodes=1)).results
+    several = bench.bench_clusters(BenchOptions(in_flight=(8,), seconds=0.5, nodes=1)).results
     assert [each.what for each in several] == ["1 cluster", "2 clusters", "4 clusters"]
     assert all(each.answers > 0 and each.cpu_us_per_operation["leader"] > 0 for each in several)
-    paced = bench.clusters(BenchOptions(rate_per_s=50.0, seconds=1.0, nodes=1)).results
+    paced = bench.bench_clusters(BenchOptions(rate_per_s=50.0, seconds=1.0, nodes=1)).results
     assert [each.in_flight for each in paced] == [0, 0, 0]
     assert list(temp.iterdir()) == []
 

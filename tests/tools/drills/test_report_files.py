@@ -15,17 +15,17 @@ from raftcoord.errors import Unavailable
 from raftcoord.tools.drills import report_text
 from raftcoord.tools.drills.catalog import DRILLS
 from raftcoord.tools.drills.drill import Drill
-from raftcoord.tools.drills.html_report import page
+from raftcoord.tools.drills.html_report import render_page
 from raftcoord.tools.drills.markup import linear, logarithmic
 from raftcoord.tools.drills.options import DrillOptions
 from raftcoord.tools.drills.report import DrillReport, FaultRecord, OnEvent, RunDetails
-from raftcoord.tools.drills.report_files import junit as document
-from raftcoord.tools.drills.series import DrillRun, LeftOut, SeriesReport
+from raftcoord.tools.drills.report_files import render_junit as document
+from raftcoord.tools.drills.series import DrillRun, SeriesReport, SkippedDrill
 from raftcoord_cli.errors import BROKEN
 from raftcoord_cli.main import main
-from tests.tools.drills.sample_reports import EVIL, SHOWN, TXID, report, run_of, text_of
+from tests.tools.drills.sample_reports import HOSTILE_TEXT, SANITIZED_TEXT, TXID, element_text, make_run, report
 
-COUNTED = {
+AUDIT_FIGURES = {
     "transactions": 9,
     "committed": 9,
     "aborted": 0,
@@ -36,15 +36,15 @@ COUNTED = {
 }
 
 
-def parsed(*runs: DrillRun, **more: object) -> Xml.Element:
+def parse_report(*runs: DrillRun, **more: object) -> Xml.Element:
     """Render a report and parse it as XML, which catches errors that a browser would tolerate."""
-    written = page(SeriesReport(runs, **more))  # type: ignore[arg-type]
+    written = render_page(SeriesReport(runs, **more))  # type: ignore[arg-type]
     assert written.startswith("<!DOCTYPE html>\n")
     return Xml.fromstring(written)
 
 
 def test_html_report_is_self_contained() -> None:
-    written = page(SeriesReport([run_of(report())]))
+    written = render_page(SeriesReport([make_run(report())]))
     assert not re.search(r"<script|<link|<img|<iframe|\bsrc=|url\(|@import|https?:|//", written)
     assert "default-src 'none'" in written.replace("&#x27;", "'")
     assert "prefers-color-scheme: dark" in written
@@ -52,13 +52,15 @@ def test_html_report_is_self_contained() -> None:
 
 
 def test_untrusted_text_is_escaped() -> None:
-    root = parsed(run_of(report(broken=True, text=EVIL)))
+    root = parse_report(make_run(report(broken=True, text=HOSTILE_TEXT)))
     assert [element for element in root.iter() if element.tag == "script"] == []
-    assert text_of(root).count(SHOWN) >= 8, "fault, healing, setting, violation, its timeline, cause, not tested"
+    assert element_text(root).count(SANITIZED_TEXT) >= 8, (
+        "fault, healing, setting, violation, its timeline, cause, not tested"
+    )
 
 
 def test_plots_show_fault_bands_within_bounds() -> None:
-    root = parsed(run_of(report()))
+    root = parse_report(make_run(report()))
     plots = root.findall(".//svg")
     assert [caption.findtext("strong") for caption in root.findall(".//figcaption")] == [
         "Commits per second",
@@ -78,7 +80,7 @@ def test_plots_show_fault_bands_within_bounds() -> None:
             assert max(numbers) <= 1000
     latency = plots[1]
     assert len(latency.findall("path")) == 4, "the pause is a gap in both lines"
-    assert "longest pause 3.1" in text_of(root)
+    assert "longest pause 3.1" in element_text(root)
 
 
 def test_scale_ends_at_round_number() -> None:
@@ -90,7 +92,7 @@ def test_scale_ends_at_round_number() -> None:
 
 
 def test_html_report_shows_violation_with_history() -> None:
-    text = text_of(parsed(run_of(report(broken=True, text="a strange answer"))))
+    text = element_text(parse_report(make_run(report(broken=True, text="a strange answer"))))
     assert "BROKEN\n: 1 broken promise" in text
     assert f"lost\n{TXID}\na strange answer" in text
     assert "Broken promises: 1" in text
@@ -99,7 +101,7 @@ def test_html_report_shows_violation_with_history() -> None:
 
 
 def test_text_report_shows_transaction_history(monkeypatch: pytest.MonkeyPatch) -> None:
-    drill = Drill("storm", "for a test", run=lambda *_: report(broken=True, text=EVIL), takes=frozenset())
+    drill = Drill("storm", "for a test", run=lambda *_: report(broken=True, text=HOSTILE_TEXT), takes=frozenset())
     monkeypatch.setitem(DRILLS, "storm", drill)
     code, output = cli()
     assert code == BROKEN
@@ -110,8 +112,10 @@ def test_text_report_shows_transaction_history(monkeypatch: pytest.MonkeyPatch) 
 def test_report_starts_with_summary_and_ends_with_figures() -> None:
     about = RunDetails("No outcome is lost.", "raftcoord drill run storm --seed 1", "2 cores", "2026-01-31 12:00 UTC")
     killed = [FaultRecord(f"kill -9 of n{term}, the leader of term {term}", term) for term in (1, 2)]
-    made = replace(report(), cluster="shop", details=about, faults=[*killed, FaultRecord(EVIL, 3.0)], setting="3 nodes")
-    root = parsed(run_of(made))
+    made = replace(
+        report(), cluster="shop", details=about, faults=[*killed, FaultRecord(HOSTILE_TEXT, 3.0)], setting="3 nodes"
+    )
+    root = parse_report(make_run(made))
     summary = root.find(".//div[@class='summary']")
     assert summary is not None
     assert {row[0].text: row[1].text for row in summary.findall(".//tr")} == {
@@ -119,10 +123,10 @@ def test_report_starts_with_summary_and_ends_with_figures() -> None:
         "Tested": "No outcome is lost.",
         "Time": "2026-01-31 12:00 UTC, 12 s, start and audit included",
         "Load": "3 nodes",
-        "Failures caused": f"killed the leader (2 times); {SHOWN}",
+        "Failures caused": f"killed the leader (2 times); {SANITIZED_TEXT}",
         "Next step": "None.",
     }
-    text = text_of(root)
+    text = element_text(root)
     heads = [
         "raftcoord drill storm on cluster shop",
         "Next step",
@@ -135,29 +139,31 @@ def test_report_starts_with_summary_and_ends_with_figures() -> None:
 
 
 def test_summary_gives_next_step_after_failure_or_ctrl_c() -> None:
-    assert "keep the files in /t" in dict(report_text.summary(report(broken=True)))["Next step"]
-    assert dict(report_text.summary(replace(report(), interrupted=True, figures=COUNTED)))["Next step"].startswith(
-        "Run the drill"
-    )
+    assert "keep the files in /t" in dict(report_text.summarize_drill(report(broken=True)))["Next step"]
+    assert dict(report_text.summarize_drill(replace(report(), interrupted=True, figures=AUDIT_FIGURES)))[
+        "Next step"
+    ].startswith("Run the drill")
 
 
 def test_series_report_starts_with_overview() -> None:
     fog = DrillRun("fog", None, Unavailable("no node has led"))
-    root = parsed(run_of(report()), run_of(report("calm")), fog, left_out=[LeftOut("rounds", "it takes long")])
+    root = parse_report(
+        make_run(report()), make_run(report("calm")), fog, left_out=[SkippedDrill("rounds", "it takes long")]
+    )
     first, second = root.findall(".//table")[:2]
-    assert text_of(first).startswith("Result\n2 of 3 drills held, 1 not run")
-    assert "Read the sections about fog." in text_of(first)
-    rows = [[text_of(cell) for cell in row] for row in second.findall("tbody/tr")]
+    assert element_text(first).startswith("Result\n2 of 3 drills held, 1 not run")
+    assert "Read the sections about fog." in element_text(first)
+    rows = [[element_text(cell) for cell in row] for row in second.findall("tbody/tr")]
     assert [row[:2] for row in rows] == [["storm", "HELD"], ["calm", "HELD"], ["fog", "NOT RUN"]]
     targets = {element.get("id") for element in root.iter("section")}
     assert {link.get("href", "").removeprefix("#") for link in root.iter("a")} == targets
-    assert "Left out: rounds: it takes long" in text_of(root)
+    assert "Left out: rounds: it takes long" in element_text(root)
 
 
 def test_junit_has_one_case_per_drill() -> None:
-    broken = report("fog", broken=True, text=EVIL)
+    broken = report("fog", broken=True, text=HOSTILE_TEXT)
     error = DrillRun("calm", None, Unavailable("no node has led"))
-    series = SeriesReport([run_of(report()), run_of(broken), error], [LeftOut("rounds", "it takes long")])
+    series = SeriesReport([make_run(report()), make_run(broken), error], [SkippedDrill("rounds", "it takes long")])
     (suite,) = Xml.fromstring(document(series.to_json()).encode())
     assert {name: suite.get(name) for name in ("tests", "failures", "errors", "skipped", "time")} == {
         "tests": "4",

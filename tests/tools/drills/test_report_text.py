@@ -15,7 +15,7 @@ from raftcoord.tools.drills.drill import Drill
 from raftcoord.tools.drills.faults.failpoints import NodePoint
 from raftcoord.tools.drills.options import FLAGS, DrillOptions
 from raftcoord.tools.drills.report import DrillReport, FaultRecord, OnEvent
-from raftcoord.tools.drills.report_text import shown
+from raftcoord.tools.drills.report_text import format_figure
 from raftcoord.types import TxId
 from raftcoord_cli.main import main
 
@@ -54,7 +54,7 @@ def test_report_sections_appear_in_order() -> None:
 
 def test_report_counts_failpoint_hits() -> None:
     report = DrillReport("storm", [], {}, 1, more={"points": {NodePoint.VOTED: 2, NodePoint.REPLIED: 1}})
-    assert report_text.done(report) == [
+    assert report_text.describe_actions(report) == [
         "points that were hit: 2 x after the votes, before the proposal; 1 x after the reply, before delivery"
     ]
 
@@ -96,7 +96,7 @@ def test_rerun_command_reproduces_options(monkeypatch: pytest.MonkeyPatch) -> No
     ],
 )
 def test_figure_has_label_and_unit(name: str, value: float, label: str, written: str) -> None:
-    assert shown(name, value) == (label, written)
+    assert format_figure(name, value) == (label, written)
 
 
 def test_every_drill_has_a_claim() -> None:

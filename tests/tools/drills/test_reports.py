@@ -13,16 +13,16 @@ import pytest
 
 from raftcoord.errors import ConfigError, Halt
 from raftcoord.tools.bench import cluster as bench
-from raftcoord.tools.bench.cluster import Measured
+from raftcoord.tools.bench.cluster import Measurement
 from raftcoord.tools.bench.measurement import BenchOptions, BenchReport
-from raftcoord.tools.demos.demo import DemoOptions, paid
+from raftcoord.tools.demos.demo import DemoOptions, describe_payments
 from raftcoord.tools.drills import trial
 from raftcoord.tools.drills.audit import AuditViolation
-from raftcoord.tools.drills.catalog import drill_named
+from raftcoord.tools.drills.catalog import get_drill
 from raftcoord.tools.drills.client_history import History
 from raftcoord.tools.drills.cluster import ClusterPlan, spread_banks
 from raftcoord.tools.drills.options import DrillOptions
-from raftcoord.tools.drills.orders import Generated
+from raftcoord.tools.drills.orders import OrderGenerator
 from raftcoord.tools.drills.report import DrillReport, FaultRecord, client_figures, failover_figures
 from raftcoord.types import TxId
 
@@ -53,14 +53,14 @@ def test_verdict_counts_must_add_up() -> None:
 def test_demo_summary_counts_failed_attempts() -> None:
     figures = {**HELD, "orders_paid": 2, "moved_cents": 1_50}
     said = "paid 2 orders, 1.50 in all, each exactly once"
-    assert paid(figures) == f"{said}; failed attempts that were retried: 1 (1 aborted)"
+    assert describe_payments(figures) == f"{said}; failed attempts that were retried: 1 (1 aborted)"
     more = {**figures, "transactions": 6, "never_attempted": 3}
-    assert paid(more) == (
+    assert describe_payments(more) == (
         f"{said}; failed attempts that were retried: 4 (1 aborted, 3 refused before anything was attempted)"
     )
-    assert paid({**figures, "transactions": 2, "aborted": 0}) == said
+    assert describe_payments({**figures, "transactions": 2, "aborted": 0}) == said
     with pytest.raises(Halt, match="one committed transaction"):
-        paid({**figures, "orders_paid": 3})
+        describe_payments({**figures, "orders_paid": 3})
 
 
 def test_wall_time_includes_setup_and_teardown(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -70,7 +70,7 @@ def test_wall_time_includes_setup_and_teardown(monkeypatch: pytest.MonkeyPatch) 
 
     monkeypatch.setattr(trial, "run_on_cluster", run)
     work: Any = None
-    assert trial.report_on(ClusterPlan(3, 1), work).figures["wall_s"] >= 0.05
+    assert trial.run_and_report(ClusterPlan(3, 1), work).figures["wall_s"] >= 0.05
 
 
 def test_failed_report_includes_txid_and_directory() -> None:
@@ -119,9 +119,9 @@ def test_latency_is_nan_for_empty_history() -> None:
     ],
 )
 def test_drill_options_enforce_bounds(good: dict[str, Any], bad: dict[str, Any]) -> None:
-    drill_named("kill-leader").check(DrillOptions(**good))
+    get_drill("kill-leader").check(DrillOptions(**good))
     with pytest.raises(ConfigError, match=r"must be from|needs 3|; use "):
-        drill_named("kill-leader").check(DrillOptions(**bad))
+        get_drill("kill-leader").check(DrillOptions(**bad))
 
 
 @pytest.mark.parametrize(
@@ -162,21 +162,24 @@ def test_bench_options_enforce_bounds(good: dict[str, Any], bad: dict[str, Any])
 @pytest.mark.parametrize(("kills", "nodes"), [(0, 3), (10_001, 3), (1, 1), (1, 4)])
 def test_failover_benchmark_rejects_invalid_arguments(kills: int, nodes: int) -> None:
     with pytest.raises(ConfigError):
-        bench.failover(kills, nodes)
+        bench.bench_failover(kills, nodes)
 
 
 def test_measurements_serialize_to_json() -> None:
-    measured = Measured("decide through the leader", "n1", 64, 5.0, 100, 20.0, 1.0, 2.0, math.nan)
+    measured = Measurement("decide through the leader", "n1", 64, 5.0, 100, 20.0, 1.0, 2.0, math.nan)
     written = json.loads(json.dumps(BenchReport("decide", 3, (measured,)).to_json(), allow_nan=False))
     assert written["results"][0]["rate_per_s"] == 20.0
     assert written["results"][0]["latency_ms_max"] is None
 
 
 def test_home_bank_gets_its_own_process() -> None:
-    opening = Generated(1, banks=5).opening()
+    opening = OrderGenerator(1, banks=5).opening()
     assert spread_banks(opening, 2) == {
         "bank-home": ("bank-home",),
         "banks-1": ("bank-aa", "bank-cc", "bank-ee"),
         "banks-2": ("bank-bb", "bank-dd"),
     }
-    assert spread_banks(Generated(1, banks=1).opening(), 2) == {"bank-home": ("bank-home",), "bank-aa": ("bank-aa",)}
+    assert spread_banks(OrderGenerator(1, banks=1).opening(), 2) == {
+        "bank-home": ("bank-home",),
+        "bank-aa": ("bank-aa",),
+    }

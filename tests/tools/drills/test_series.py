@@ -14,13 +14,13 @@ from raftcoord.tools.drills.catalog import DRILLS
 from raftcoord.tools.drills.drill import Drill
 from raftcoord.tools.drills.options import DrillOptions
 from raftcoord.tools.drills.report import DrillReport, OnEvent
-from raftcoord.tools.drills.series import planned
+from raftcoord.tools.drills.series import plan_series
 from raftcoord_cli.main import main
 
 FIGURES = {"transactions": 9, "faults": 2, "commits_per_s": 187.4, "longest_pause_s": 0.314, "wall_s": 17.2}
 
 
-def drill_of(name: str, done: list[str]) -> Drill:
+def make_stub_drill(name: str, done: list[str]) -> Drill:
     """Return a stub drill that fails for a duration of 13 s, is interrupted for 14 s, and raises for 15 s."""
 
     def run(options: DrillOptions, on_event: OnEvent) -> DrillReport:
@@ -43,7 +43,7 @@ def done(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     for name in tuple(DRILLS):
         monkeypatch.delitem(DRILLS, name)
     for name in ("storm", "calm", "fog"):
-        monkeypatch.setitem(DRILLS, name, drill_of(name, done))
+        monkeypatch.setitem(DRILLS, name, make_stub_drill(name, done))
     return done
 
 
@@ -98,7 +98,7 @@ def test_run_all_skips_slow_and_unavailable_drills(monkeypatch: pytest.MonkeyPat
     lacking = Drill(
         "lacking",
         "",
-        run=drill_of("x", []).run,
+        run=make_stub_drill("x", []).run,
         takes=frozenset(),
         lacks=lambda options: "no MariaDB server was found",
     )
@@ -110,10 +110,10 @@ def test_run_all_skips_slow_and_unavailable_drills(monkeypatch: pytest.MonkeyPat
     assert code == 0
     assert "left out: lacking: no MariaDB server was found" in output
     assert "left out: long: it takes an hour" in output
-    plan = planned(["all", "long"], DrillOptions())
+    plan = plan_series(["all", "long"], DrillOptions())
     assert [drill.name for drill, _ in plan.drills] == ["storm", "calm", "fog", "long"]
     with pytest.raises(ConfigError, match="drill lacking cannot run here: no MariaDB server"):
-        planned(["storm", "lacking"], DrillOptions())
+        plan_series(["storm", "lacking"], DrillOptions())
 
 
 def test_only_fifty_round_drill_is_excluded_from_all() -> None:

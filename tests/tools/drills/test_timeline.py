@@ -10,33 +10,35 @@ from raftcoord.tools.drills.client_history import (
     CAUSES_MAX,
     STEPS_MAX,
     Certainty,
+    Interval,
     PhaseLatency,
-    Stretch,
     Timeline,
     Told,
-    cause,
+    build_timeline,
     latency_during_faults,
-    timeline,
+    normalize_abort_reason,
 )
 from raftcoord.types import State, TxId
 
 BEGAN_S = 1000.0
 
 
-def told(called_s: float, returned_s: float, reason: str = "", certainty: Certainty = "known") -> Told:
+def make_response(called_s: float, returned_s: float, reason: str = "", certainty: Certainty = "known") -> Told:
     """Return a COMMITTED response, or a failed one if ``reason`` is given."""
     state = State.COMMITTED if not reason else State.ABORTED if certainty == "known" else None
     return Told(TxId.new(), 0, "submit", BEGAN_S + called_s, BEGAN_S + returned_s, certainty, state, reason)
 
 
-def of(*answers: Told, faults: tuple[Stretch, ...] = ()) -> Timeline:
-    made = timeline(answers, faults, BEGAN_S)
+def make_timeline(*answers: Told, faults: tuple[Interval, ...] = ()) -> Timeline:
+    made = build_timeline(answers, faults, BEGAN_S)
     assert made is not None
     return made
 
 
 def test_timeline_uses_half_second_steps() -> None:
-    made = of(told(0.0, 0.1), told(0.1, 0.4), told(1.1, 1.2), told(1.5, 2.0))
+    made = make_timeline(
+        make_response(0.0, 0.1), make_response(0.1, 0.4), make_response(1.1, 1.2), make_response(1.5, 2.0)
+    )
     assert list(made.commits_per_s) == [4.0, 0.0, 2.0, 0.0]
     assert made.p50_ms[0] == pytest.approx(100)
     assert made.p99_ms[0] == pytest.approx(300)
@@ -44,38 +46,47 @@ def test_timeline_uses_half_second_steps() -> None:
 
 
 def test_in_flight_count_carries_over_idle_steps() -> None:
-    made = of(told(0.1, 1.6), told(0.2, 1.7), told(0.3, 0.4), told(1.9, 2.0))
+    made = make_timeline(
+        make_response(0.1, 1.6), make_response(0.2, 1.7), make_response(0.3, 0.4), make_response(1.9, 2.0)
+    )
     assert list(made.in_flight) == [3, 2, 2, 2]
 
 
 def test_longest_pause_is_measured_between_commits() -> None:
-    assert of(told(0, 0.25), told(0, 2.0), told(0, 2.5, "no"), told(0, 3.0)).longest_pause == (0.25, 2.0)
-    assert of(told(0, 1)).longest_pause is None
+    assert make_timeline(
+        make_response(0, 0.25), make_response(0, 2.0), make_response(0, 2.5, "no"), make_response(0, 3.0)
+    ).longest_pause == (0.25, 2.0)
+    assert make_timeline(make_response(0, 1)).longest_pause is None
 
 
 def test_new_leader_is_marked_at_first_commit() -> None:
-    terms = [told(0, end_s)._replace(term=term) for end_s, term in ((0.5, 1), (1.0, 1), (1.5, 3), (1.6, 2), (2.0, 4))]
-    assert of(*terms).leaders == [1.5, 2.0]
+    terms = [
+        make_response(0, end_s)._replace(term=term)
+        for end_s, term in ((0.5, 1), (1.0, 1), (1.5, 3), (1.6, 2), (2.0, 4))
+    ]
+    assert make_timeline(*terms).leaders == [1.5, 2.0]
 
 
 def test_in_doubt_series_takes_maximum_per_step() -> None:
-    made = timeline([told(0, 2)], (), BEGAN_S, [(0.1, 3), (0.3, 1), (1.2, 0), (9.0, 7)])
+    made = build_timeline([make_response(0, 2)], (), BEGAN_S, [(0.1, 3), (0.3, 1), (1.2, 0), (9.0, 7)])
     assert made is not None
     assert (made.in_doubt[0], made.in_doubt[2]) == (3, 0)
     assert math.isnan(made.in_doubt[1]), "nobody looked"
 
 
 def test_figures_include_latency_during_faults() -> None:
-    made = of(told(0, 0.5), told(0.9, 1.5), faults=(Stretch(1, 2),))
+    made = make_timeline(make_response(0, 0.5), make_response(0.9, 1.5), faults=(Interval(1, 2),))
     assert latency_during_faults(made) == {
         "commit_latency_before_faults_ms_p99": pytest.approx(500.0),
         "commit_latency_during_faults_ms_p99": pytest.approx(600.0),
     }
-    assert latency_during_faults(of(told(0, 0.5))) == latency_during_faults(None) == {}
+    assert latency_during_faults(make_timeline(make_response(0, 0.5))) == latency_during_faults(None) == {}
 
 
 def test_latency_is_split_by_fault_phase() -> None:
-    made = of(told(0, 0.5), told(0.9, 1.5), told(2.5, 2.75), faults=(Stretch(1, 2),))
+    made = make_timeline(
+        make_response(0, 0.5), make_response(0.9, 1.5), make_response(2.5, 2.75), faults=(Interval(1, 2),)
+    )
     assert made.phases == [
         PhaseLatency("before faults", 1, 500.0, 500.0),
         PhaseLatency("during faults", 1, pytest.approx(600.0), pytest.approx(600.0)),  # type: ignore[arg-type]
@@ -84,19 +95,25 @@ def test_latency_is_split_by_fault_phase() -> None:
 
 
 def test_aborts_are_grouped_by_cause() -> None:
-    poor = [told(0, 1, f"account '{n}' has 0: adding -{n} would leave -{n}, the minimum is 0") for n in range(3)]
-    made = of(*poor, told(0, 1, "n1 (127.0.0.1:7501) was lost", "unknown"), told(0, 1, "stopped", "not attempted"))
+    poor = [
+        make_response(0, 1, f"account '{n}' has 0: adding -{n} would leave -{n}, the minimum is 0") for n in range(3)
+    ]
+    made = make_timeline(
+        *poor,
+        make_response(0, 1, "n1 (127.0.0.1:7501) was lost", "unknown"),
+        make_response(0, 1, "stopped", "not attempted"),
+    )
     assert made.aborts == [
         ("account … has …: adding -… would leave -…, the minimum is …", 3),
         ("in doubt: n1 was lost", 1),
         ("not attempted: stopped", 1),
     ]
-    many = of(*(told(0, 1, "x" * n) for n in range(1, CAUSES_MAX + 4)))
+    many = make_timeline(*(make_response(0, 1, "x" * n) for n in range(1, CAUSES_MAX + 4)))
     assert (len(many.aborts), many.aborts[-1]) == (CAUSES_MAX + 1, ("other causes", 3))
-    assert cause("(only an aside)") == "no reason was given"
+    assert normalize_abort_reason("(only an aside)") == "no reason was given"
 
 
 def test_long_trial_uses_longer_steps() -> None:
-    made = of(told(0, 1), told(0, 24 * 3600.0))
+    made = make_timeline(make_response(0, 1), make_response(0, 24 * 3600.0))
     assert STEPS_MAX // 2 < len(made.commits_per_s) <= STEPS_MAX
-    assert timeline([], (), BEGAN_S) is None
+    assert build_timeline([], (), BEGAN_S) is None

@@ -17,17 +17,17 @@ from raftcoord.errors import RaftcoordError, Unavailable
 from raftcoord.tools.drills import trial as trials
 from raftcoord.tools.drills.audit import Books, LedgerRow
 from raftcoord.tools.drills.faults.record import Act, FaultStep, FaultSteps, Leader
-from raftcoord.tools.drills.orders import HOME_BANK, Generated, Order
+from raftcoord.tools.drills.orders import HOME_BANK, Order, OrderGenerator
 from raftcoord.tools.drills.report import DrillReport, Event
 from raftcoord.tools.drills.trial import Trial
 from raftcoord.types import Answer, Outcome, Payload, State, TxId
 
 T = TypeVar("T")
-SOURCE = Generated(1, banks=1, accounts=5)
+SOURCE = OrderGenerator(1, banks=1, accounts=5)
 ORDERS: tuple[Order, ...] = tuple(islice(SOURCE.orders(), 5))
 
 
-class World:
+class FakeCluster:
     """An in-memory fake of a cluster and its client, with one node and two banks. Every order commits."""
 
     def __init__(self, directory: Path) -> None:
@@ -60,10 +60,10 @@ class World:
         self.asked.append(txid)
         return Why(txid, State.COMMITTED, ["Committed by n1."], [], [], [])
 
-    def crashed(self) -> list[str]:
+    def crashed_nodes(self) -> list[str]:
         return self.down
 
-    async def settled(self, seconds: float) -> str:
+    async def wait_until_settled(self, seconds: float) -> str:
         return self.left
 
     async def ledgers(self, txids: Iterable[TxId]) -> dict[str, dict[TxId, LedgerRow]]:
@@ -75,7 +75,7 @@ class World:
         return {bank: Books(balances, self.finished) for bank, balances in self.balances.items()}
 
 
-def harmless(world: World, error: RaftcoordError | None = None) -> Act:
+def make_fake_fault(world: FakeCluster, error: RaftcoordError | None = None) -> Act:
     """Return a fake fault that only advances the term. If ``error`` is given, healing raises it."""
 
     async def fault(cluster: Any) -> FaultSteps:
@@ -88,7 +88,7 @@ def harmless(world: World, error: RaftcoordError | None = None) -> Act:
     return fault
 
 
-def on_trial(world: World, work: Callable[[Trial], Awaitable[T]]) -> tuple[T, Trial, list[Event]]:
+def run_fake_trial(world: FakeCluster, work: Callable[[Trial], Awaitable[T]]) -> tuple[T, Trial, list[Event]]:
     events: list[Event] = []
 
     async def scenario() -> tuple[T, Trial]:
@@ -99,75 +99,75 @@ def on_trial(world: World, work: Callable[[Trial], Awaitable[T]]) -> tuple[T, Tr
     return result, made, events
 
 
-async def judged(trial: Trial) -> list[str]:
+async def pay_and_audit(trial: Trial) -> list[str]:
     await trial.load.pay_all(ORDERS, 2, 5.0)
     return [violation.kind for violation in (await trial.finish("a trial")).violations]
 
 
 @pytest.fixture
-def world(tmp_path: Path) -> World:
-    return World(tmp_path)
+def world(tmp_path: Path) -> FakeCluster:
+    return FakeCluster(tmp_path)
 
 
-def test_clean_trial_passes_and_keeps_no_files(world: World) -> None:
-    kinds, _, events = on_trial(world, judged)
+def test_clean_trial_passes_and_keeps_no_files(world: FakeCluster) -> None:
+    kinds, _, events = run_fake_trial(world, pay_and_audit)
     assert kinds == []
     assert [event.kind for event in events] == ["settle", "audit"]
     assert not (world.directory / "history.jsonl").exists()
 
 
-def test_trial_without_commits_fails(world: World) -> None:
-    report, _, _ = on_trial(world, lambda trial: trial.finish("a trial"))
+def test_trial_without_commits_fails(world: FakeCluster) -> None:
+    report, _, _ = run_fake_trial(world, lambda trial: trial.finish("a trial"))
     assert [violation.kind for violation in report.violations] == ["nothing done"]
 
 
-def test_audit_violation_fails_trial_and_keeps_files(world: World) -> None:
+def test_audit_violation_fails_trial_and_keeps_files(world: FakeCluster) -> None:
     world.balances[HOME_BANK]["1"] += 1
-    kinds, _, events = on_trial(world, judged)
+    kinds, _, events = run_fake_trial(world, pay_and_audit)
     assert kinds == ["balance", "money"]
     assert events[-1].kind == "kept"
     assert (world.directory / "history.jsonl").read_text().count("\n") == len(ORDERS)
 
 
-def test_violations_include_transaction_history(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(trials, "EXPLAINED_MAX", 3)
+def test_violations_include_transaction_history(world: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(trials, "EXPLANATIONS_MAX", 3)
 
     async def work(trial: Trial) -> DrillReport:
         await trial.load.pay_all(ORDERS, 2, 5.0)
         world.finished = dict.fromkeys(world.finished, State.ABORTED)
         return await trial.finish("a trial")
 
-    violations = on_trial(world, work)[0].violations
+    violations = run_fake_trial(world, work)[0].violations
     explained = [each for each in violations if each.why]
     assert [each.txid for each in explained] == world.asked
     assert (len(explained), len(violations)) == (3, len(ORDERS))
     assert explained[0].to_json()["why"]["why"] == "Committed by n1."
 
 
-def test_unsettled_transaction_is_violation(world: World) -> None:
+def test_unsettled_transaction_is_violation(world: FakeCluster) -> None:
     world.left = "3 open at node n1"
-    assert on_trial(world, judged)[0] == ["unsettled"]
+    assert run_fake_trial(world, pay_and_audit)[0] == ["unsettled"]
 
 
-def test_unreachable_node_fails_audit(world: World) -> None:
+def test_unreachable_node_fails_audit(world: FakeCluster) -> None:
     world.unreachable = True
-    assert on_trial(world, judged)[0] == ["unreachable"]
+    assert run_fake_trial(world, pay_and_audit)[0] == ["unreachable"]
 
 
-def struck(world: World, fault: Act) -> tuple[list[str], Trial]:
+def run_fault(world: FakeCluster, fault: Act) -> tuple[list[str], Trial]:
     async def work(trial: Trial) -> list[str]:
         async with asyncio.TaskGroup() as group:
-            group.create_task(trial.load.at_rate(SOURCE.orders(), 500.0, 8))
-            await trial.strike(fault, 0.02)
+            group.create_task(trial.load.run_at_rate(SOURCE.orders(), 500.0, 8))
+            await trial.run_fault(fault, 0.02)
             trial.load.stop()
         return [violation.kind for violation in trial.broken]
 
-    kinds, trial, _ = on_trial(world, work)
+    kinds, trial, _ = run_fake_trial(world, work)
     return kinds, trial
 
 
-def test_failover_time_ends_at_first_commit_in_new_term(world: World) -> None:
-    kinds, trial = struck(world, harmless(world))
+def test_failover_time_ends_at_first_commit_in_new_term(world: FakeCluster) -> None:
+    kinds, trial = run_fault(world, make_fake_fault(world))
     assert kinds == []
     (record,) = trial.faults
     assert record.first_commit_s is not None
@@ -175,21 +175,21 @@ def test_failover_time_ends_at_first_commit_in_new_term(world: World) -> None:
     assert record.first_commit_s >= 0.02
 
 
-def test_failed_node_restart_is_violation(world: World) -> None:
-    kinds, _ = struck(world, harmless(world, RaftcoordError("node n1 did not start: its node.db is damaged")))
+def test_failed_node_restart_is_violation(world: FakeCluster) -> None:
+    kinds, _ = run_fault(world, make_fake_fault(world, RaftcoordError("node n1 did not start: its node.db is damaged")))
     assert kinds == ["not back"]
 
 
-def test_unexpected_node_exit_is_violation(world: World) -> None:
+def test_unexpected_node_exit_is_violation(world: FakeCluster) -> None:
     world.down = ["n2"]
-    assert struck(world, harmless(world))[0] == ["node fell"]
+    assert run_fault(world, make_fake_fault(world))[0] == ["node fell"]
 
 
-def test_cluster_without_commits_is_reported_as_stalled(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(trials, "BACK_TIMEOUT_S", 0.05)
+def test_cluster_without_commits_is_reported_as_stalled(world: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(trials, "RECOVERY_TIMEOUT_S", 0.05)
 
     async def work(trial: Trial) -> list[str]:
-        await trial.strike(harmless(world), 0.0)
+        await trial.run_fault(make_fake_fault(world), 0.0)
         return [violation.kind for violation in trial.broken]
 
-    assert on_trial(world, work)[0] == ["stalled"]
+    assert run_fake_trial(world, work)[0] == ["stalled"]

@@ -45,7 +45,7 @@ class Staging:
         ended = raftcoord(*self.drill(*arguments, hooks=hooks), "-o", "json")
         return ended.code, json.loads(ended.stdout)
 
-    def is_as_before(self) -> bool:
+    def is_restored(self) -> bool:
         """Return whether all nodes are up, no transaction is open, and only the user's participant is registered."""
         with Client.from_config(self.path) as client:
             names = [row.name for row in client.participants(timeout=20.0)]
@@ -71,14 +71,14 @@ def test_drill_with_hooks_passes_and_restores_cluster(staging: Staging) -> None:
     code, report = staging.run("kill-leader", "--rounds", "1", hooks=staging.hooks)
     assert (code, report["held"], report["figures"]["failovers"]) == (0, True, 1), report["verdict"]
     assert report["cluster"] == staging.cluster.config.cluster
-    until(staging.is_as_before, "everything is as before")
+    until(staging.is_restored, "everything is as before")
 
 
 @pytest.mark.nightly
 def test_participant_fault_needs_no_hooks(staging: Staging) -> None:
     code, report = staging.run("kill-participant", "--rounds", "1")
     assert (code, report["held"]) == (0, True), report["verdict"]
-    until(staging.is_as_before, "everything is as before")
+    until(staging.is_restored, "everything is as before")
 
 
 @pytest.mark.nightly
@@ -93,31 +93,31 @@ def test_ctrl_c_twice_leaves_no_node_down(staging: Staging) -> None:
     for line in running.stdout:
         if "kill -9 of n" in line and "a follower" in line and "drill" not in line and " s  kill" in line:
             break
-    assert not staging.is_as_before()
+    assert not staging.is_restored()
     for _ in range(2):
         running.send_signal(signal.SIGINT)
         time.sleep(0.05)
     running.stdout.read()
     assert running.wait() == 130
-    until(staging.is_as_before, "everything is as before")
+    until(staging.is_restored, "everything is as before")
 
 
 @pytest.mark.nightly
 def test_failing_hook_is_error_not_violation(staging: Staging) -> None:
-    code, said = staging.run(
+    code, result = staging.run(
         "kill-leader", "--rounds", "1", hooks=["kill=sh -c 'echo no such unit; exit 5'", "start=true"]
     )
-    assert (code, "exited with code 5" in said["error"]["message"], "no such unit" in said["error"]["message"]) == (
+    assert (code, "exited with code 5" in result["error"]["message"], "no such unit" in result["error"]["message"]) == (
         1,
         True,
         True,
     )
-    until(staging.is_as_before, "everything is as before")
+    until(staging.is_restored, "everything is as before")
 
 
 def test_dry_run_shows_hooks_without_running_them(staging: Staging) -> None:
-    code, said = staging.run("pause-leader", "--dry-run", hooks=["pause=touch {node}-{host}", "resume=false"])
-    (plan,) = said["would_run"]
+    code, result = staging.run("pause-leader", "--dry-run", hooks=["pause=touch {node}-{host}", "resume=false"])
+    (plan,) = result["would_run"]
     assert code == 0
     assert "to pause n1: touch n1-127.0.0.1" in plan["steps"]
     assert not Path("n1-127.0.0.1").exists()
@@ -132,12 +132,12 @@ def test_cleanup_completes_branches_of_drill_participants(staging: Staging) -> N
         nodes = UserNodes(staging.cluster.config, {}, ["bank-zz"])
 
         def is_given_back() -> bool:
-            nodes.give_back()  # it asks a node that may not have the decisions yet
+            nodes.restore()  # it asks a node that may not have the decisions yet
             return [row["outstanding"] for row in client.transactions("open")] == [["shop"]]
 
         until(is_given_back, "only the user's participant is waited for")
         client.complete(client.transactions("open")[0]["txid"], ["shop"])
-    until(staging.is_as_before, "everything is as before")
+    until(staging.is_restored, "everything is as before")
 
 
 @pytest.mark.parametrize(
@@ -155,15 +155,15 @@ def test_cleanup_completes_branches_of_drill_participants(staging: Staging) -> N
 def test_unsupported_drill_is_rejected_with_reason(
     staging: Staging, arguments: list[str], hooks: list[str], says: str
 ) -> None:
-    code, said = staging.run(*arguments, hooks=hooks)
-    assert (code, says in said["error"]["message"]) == (2, True), said
+    code, result = staging.run(*arguments, hooks=hooks)
+    assert (code, says in result["error"]["message"]) == (2, True), result
 
 
 def test_participant_name_conflict_is_rejected(staging: Staging) -> None:
     staging.cluster.start_participant("bank-aa", staging.path.parent / "aa.db")
     try:
-        code, said = staging.run("kill-participant")
-        assert (code, "has a participant bank-aa" in said["error"]["message"]) == (2, True), said
+        code, result = staging.run("kill-participant")
+        assert (code, "has a participant bank-aa" in result["error"]["message"]) == (2, True), result
     finally:
         staging.cluster.kill_participant("bank-aa")
         with Client.from_config(staging.path) as client:

@@ -16,11 +16,11 @@ from raftcoord.databases import drivers
 from raftcoord.databases.fences import make_table
 from raftcoord.errors import Aborted, InDoubt, Overloaded, RaftcoordError, Unavailable
 from raftcoord.tools.drills import programs
-from raftcoord.tools.drills.banks import prepared_in
+from raftcoord.tools.drills.banks import list_prepared_txids
 from raftcoord.tools.drills.faults.nodes import kill_follower, kill_leader, pause_follower, pause_leader
 from raftcoord.tools.drills.faults.record import Act, FaultStep, FaultSteps, PromiseBroken
 from raftcoord.tools.drills.locking_program import FENCED, LOCKS, TTL_S, UNFENCED, LockingJob, count_under_locks
-from raftcoord.tools.drills.orders import HOME_BANK, Generated, Order
+from raftcoord.tools.drills.orders import HOME_BANK, Order, OrderGenerator
 from raftcoord.tools.drills.programs import Begun, Journal, JournalReader
 from raftcoord.types import TxId
 
@@ -31,21 +31,21 @@ if TYPE_CHECKING:
 IN_FLIGHT: Final = 32
 GREEDY_IN_FLIGHT: Final = 512
 BEGIN_TIMEOUT_S: Final = 15.0
-FREE_TIMEOUT_S: Final = 30.0
+UNLOCK_TIMEOUT_S: Final = 30.0
 """How long a branch may stay prepared after its client is killed. It exceeds the client's transaction timeout."""
 
-_SUBMIT_S: Final = 5.0
-_RETRY_S: Final = 0.05
+_SUBMIT_TIMEOUT_S: Final = 5.0
+_RETRY_DELAY_S: Final = 0.05
 """Backoff after a rejected submit."""
 
-_ORDERS_EACH: Final = 10**9
+_ORDER_IDS_PER_CLIENT: Final = 10**9
 """Size of each client's range of order IDs. Disjoint ranges prevent two clients from paying the same order."""
 
 
 class BusyJob(NamedTuple):
     """Arguments of a busy client.
 
-    ``number`` identifies the client, starting at 1. ``banks`` and ``accounts`` are passed to ``Generated``.
+    ``number`` identifies the client, starting at 1. ``banks`` and ``accounts`` are passed to ``OrderGenerator``.
     """
 
     config: str
@@ -57,8 +57,8 @@ class BusyJob(NamedTuple):
 
     def orders(self) -> Iterator[Order]:
         """Yield this client's orders indefinitely."""
-        for order in Generated(self.number, banks=self.banks, accounts=self.accounts).orders():
-            yield replace(order, order_id=self.number * _ORDERS_EACH + order.order_id)
+        for order in OrderGenerator(self.number, banks=self.banks, accounts=self.accounts).orders():
+            yield replace(order, order_id=self.number * _ORDER_IDS_PER_CLIENT + order.order_id)
 
 
 def submit_all(job: BusyJob) -> None:
@@ -75,9 +75,9 @@ async def _submit_all(job: BusyJob) -> None:
                 txid = TxId.new()
                 journal.write(Begun(txid, order))
                 try:
-                    await client.submit(order.payloads(), txid=txid, timeout=_SUBMIT_S)
+                    await client.submit(order.payloads(), txid=txid, timeout=_SUBMIT_TIMEOUT_S)
                 except (Unavailable, Overloaded):
-                    await asyncio.sleep(_RETRY_S)
+                    await asyncio.sleep(_RETRY_DELAY_S)
                 except (Aborted, InDoubt):
                     pass
 
@@ -94,7 +94,7 @@ class BusyClient:
         self.journal = cluster.directory / f"{name}.jsonl"
         banks, accounts = len(opening) - 1, len(opening[HOME_BANK])
         self.job = BusyJob(str(cluster.config_path), str(self.journal), number, banks, accounts, in_flight)
-        self.process = cluster.program(name, programs.command(submit_all, self.job))
+        self.process = cluster.add_program(name, programs.build_command(submit_all, self.job))
 
     async def start(self) -> None:
         """Start the process and wait until it has created its journal."""
@@ -105,7 +105,7 @@ class BusyClient:
     async def kill(self, cluster: DrillCluster) -> Sequence[TxId]:
         """Kill the process, register the transactions it started with the audit, and return their txids."""
         await asyncio.to_thread(self.process.kill)
-        begun = [entry for entry in JournalReader(self.journal).new() if isinstance(entry, Begun)]
+        begun = [entry for entry in JournalReader(self.journal).read_new() if isinstance(entry, Begun)]
         for txid, order in begun:
             cluster.on_attempt(txid, order)
         return [txid for txid, _ in begun]
@@ -117,21 +117,21 @@ async def kill_client(cluster: DrillCluster) -> FaultSteps:
     await client.start()
     yield FaultStep(f"another client has begun, with {IN_FLIGHT} transactions in flight")
     begun = await client.kill(cluster)
-    if left := await _still_prepared(cluster, set(begun)):
-        raise PromiseBroken("blocked", "its client was killed, and a bank still has it prepared", left[0])
+    if prepared_txids := await _find_stuck_txids(cluster, set(begun)):
+        raise PromiseBroken("blocked", "its client was killed, and a bank still has it prepared", prepared_txids[0])
     yield FaultStep(f"kill -9 of that client; none of its {len(begun)} transactions is left prepared")
 
 
-async def _still_prepared(cluster: DrillCluster, txids: set[TxId]) -> list[TxId]:
-    """Return the txids that are still prepared at a bank after waiting up to FREE_TIMEOUT_S."""
+async def _find_stuck_txids(cluster: DrillCluster, txids: set[TxId]) -> list[TxId]:
+    """Return the txids that are still prepared at a bank after waiting up to UNLOCK_TIMEOUT_S."""
 
-    def left() -> list[TxId]:
-        return [txid for txid in prepared_in(cluster.files) if txid in txids]
+    def prepared_txids() -> list[TxId]:
+        return [txid for txid in list_prepared_txids(cluster.files) if txid in txids]
 
-    return [] if await wait_until(lambda: not left(), FREE_TIMEOUT_S) else left()
+    return [] if await wait_until(lambda: not prepared_txids(), UNLOCK_TIMEOUT_S) else prepared_txids()
 
 
-async def crowd_out(cluster: DrillCluster) -> FaultSteps:
+async def run_greedy_client(cluster: DrillCluster) -> FaultSteps:
     """Run a client that keeps hundreds of transactions in flight while the others have only a few."""
     client = BusyClient(cluster, GREEDY_IN_FLIGHT)
     await client.start()
@@ -143,7 +143,7 @@ async def crowd_out(cluster: DrillCluster) -> FaultSteps:
 # -- programs that take locks: a fence must keep the data exact --------------------------------------------------------
 
 
-PROGRAMS: Final = 8
+LOCK_HOLDER_COUNT: Final = 8
 _TABLES: Final = (
     "CREATE TABLE counters (lock TEXT, kind TEXT, amount INTEGER NOT NULL, PRIMARY KEY (lock, kind))",
     "CREATE TABLE counts (number INTEGER PRIMARY KEY, lock TEXT, kind TEXT, program TEXT)",
@@ -151,7 +151,7 @@ _TABLES: Final = (
 _NODE_FAULTS: Final[tuple[Act, ...]] = (kill_leader, pause_follower, pause_leader, kill_follower)
 """Node faults to inject, in order. Before each fault, some lock holders are paused and one is killed."""
 
-_REST_S: Final = 0.4
+_RECOVERY_S: Final = 0.4
 _PAUSE_S: Final = 2 * TTL_S
 """How long a lock holder is paused. It exceeds the lock's TTL."""
 
@@ -160,31 +160,32 @@ async def disturb_lock_holders(cluster: DrillCluster) -> FaultSteps:
     """Pause and kill lock holders and nodes, then check that no fenced counter lost an increment."""
     number = len(cluster.programs)
     database = cluster.directory / f"counters-{number}.db"
-    await asyncio.to_thread(_prepare, database)
-    counting = [f"program-{number + each}" for each in range(1, PROGRAMS + 1)]
+    await asyncio.to_thread(_create_counters, database)
+    counting = [f"program-{number + each}" for each in range(1, LOCK_HOLDER_COUNT + 1)]
     for name in counting:
         job = LockingJob(str(cluster.config_path), str(database), name)
-        cluster.program(name, programs.command(count_under_locks, job))
+        cluster.add_program(name, programs.build_command(count_under_locks, job))
     await asyncio.gather(*(cluster.start(name, wait_ready=False) for name in counting))
     try:
         for act in _NODE_FAULTS:
-            paused = cluster.rng.sample(counting, PROGRAMS // 2)  # enough to include some current lock holders
+            paused = cluster.rng.sample(counting, LOCK_HOLDER_COUNT // 2)  # enough to include some current lock holders
             await asyncio.gather(*map(cluster.pause, paused))
             await asyncio.sleep(_PAUSE_S)
             await asyncio.gather(*map(cluster.resume, paused))
-            await asyncio.sleep(_REST_S)
+            await asyncio.sleep(_RECOVERY_S)
             killed = cluster.choose(counting)
             await cluster.kill(killed)
             await cluster.start(killed, wait_ready=False)
             async for _ in act(cluster):
                 await asyncio.sleep(_PAUSE_S / 2)
         yield FaultStep(
-            f"{PROGRAMS} programs count under {len(LOCKS)} locks; {PROGRAMS // 2} of them were paused and one killed, "
+            f"{LOCK_HOLDER_COUNT} programs count under {len(LOCKS)} locks; {LOCK_HOLDER_COUNT // 2} of them "
+            "were paused and one killed, "
             f"{len(_NODE_FAULTS)} times; the leader and a follower were paused and killed"
         )
     finally:
         await asyncio.gather(*map(cluster.kill, counting))
-    fenced, unfenced = _lost(database, FENCED), _lost(database, UNFENCED)
+    fenced, unfenced = _count_lost_increments(database, FENCED), _count_lost_increments(database, UNFENCED)
     if fenced[0]:
         raise PromiseBroken(
             "fence", f"{fenced[0]} of {fenced[1]} counts behind a fence were overwritten by a late holder of the lock"
@@ -196,7 +197,7 @@ async def disturb_lock_holders(cluster: DrillCluster) -> FaultSteps:
     )
 
 
-def _prepare(database: Path) -> None:
+def _create_counters(database: Path) -> None:
     with closing(sqlite3.connect(database)) as connection, connection:
         for table in _TABLES:
             connection.execute(table)
@@ -207,7 +208,7 @@ def _prepare(database: Path) -> None:
         make_table(session)
 
 
-def _lost(database: Path, kind: str) -> tuple[int, int]:
+def _count_lost_increments(database: Path, kind: str) -> tuple[int, int]:
     """Return the number of lost increments and the total number of increments for the counters of ``kind``."""
     with closing(sqlite3.connect(database, timeout=10)) as connection:
         ((amount,),) = connection.execute("SELECT sum(amount) FROM counters WHERE kind = ?", (kind,))

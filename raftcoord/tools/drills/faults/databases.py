@@ -26,7 +26,7 @@ from raftcoord.tools.drills.database_banks import PlannedDatabase
 from raftcoord.tools.drills.faults.nodes import kill
 from raftcoord.tools.drills.faults.record import FaultStep, FaultSteps, PromiseBroken
 from raftcoord.tools.drills.load import Load
-from raftcoord.tools.drills.orders import HOME_BANK, Opening, Order
+from raftcoord.tools.drills.orders import HOME_BANK, OpeningBalances, Order
 from raftcoord.tools.drills.paying_program import PayingJob, pay_all
 from raftcoord.tools.drills.programs import Begun, HeldAtPoint, JournalReader, LeftToResolver
 from raftcoord.types import Branch, State, TxId
@@ -40,7 +40,7 @@ ORDERS: Final = Branch("orders")
 """The MariaDB resource, which stores all other banks."""
 
 
-def two_databases(opening: Opening, second: str = "mariadb") -> Mapping[Branch, PlannedDatabase]:
+def plan_two_databases(opening: OpeningBalances, second: str = "mariadb") -> Mapping[Branch, PlannedDatabase]:
     """Plan a PostgreSQL database for the home bank and a database of kind ``second`` for the other banks."""
     others = {bank: accounts for bank, accounts in opening.items() if bank != HOME_BANK}
     return {
@@ -49,7 +49,7 @@ def two_databases(opening: Opening, second: str = "mariadb") -> Mapping[Branch, 
     }
 
 
-def lack_of_databases(*, mysql: bool = False) -> str:
+def describe_missing_databases(*, mysql: bool = False) -> str:
     """Describe the missing database servers and drivers and how to install them, or return "" if none is missing."""
     absent = [why for title, why in servers.missing(variants=mysql).items() if not (mysql and title == "MariaDB")]
     if not all(importlib.util.find_spec(driver) for driver in ("psycopg", "pymysql")):
@@ -66,7 +66,7 @@ STOP_TIMEOUT_S: Final = 30.0
 POINT_TIMEOUT_S: Final = 90.0
 """Timeout for a process to reach its crash point. It spans several job leases."""
 
-_READ_EVERY_S: Final = 0.02
+_POLL_INTERVAL_S: Final = 0.02
 
 
 class PayingProgram:
@@ -80,7 +80,7 @@ class PayingProgram:
         self,
         cluster: DrillCluster,
         job: PayingJob,
-        starts_of_all: int,
+        client_id_step: int,
         orders: Sequence[Order],
         work: Callable[[PayingJob], None],
     ) -> None:
@@ -90,18 +90,18 @@ class PayingProgram:
         self.is_up = False
         self.orders = {order.order_id for order in orders}
         self.journal = JournalReader(job.file("journal"))
-        self.process = cluster.program(job.name)
+        self.process = cluster.add_program(job.name)
         self.job = job
         self._work = work
-        self._starts_of_all = starts_of_all
+        self._client_id_step = client_id_step
         job.file("orders").write_text(json.dumps([astuple(order) for order in orders]), encoding="utf-8")
 
     def start(self) -> None:
         """Start or restart the program, and block until it is ready."""
         self.held_in = None
         self.job.file("stop").unlink(missing_ok=True)
-        self.process.command = programs.command(self._work, self.job)
-        self.job = self.job._replace(client=self.job.client + self._starts_of_all)  # use a new client ID per start
+        self.process.command = programs.build_command(self._work, self.job)
+        self.job = self.job._replace(client=self.job.client + self._client_id_step)  # use a new client ID per start
         self.process.start()
         self.process.wait_ready()
         self.is_up = True
@@ -121,7 +121,7 @@ class PayingProgram:
         await asyncio.to_thread(self.kill)
         return held_in
 
-    def last_line(self) -> str:
+    def last_log_line(self) -> str:
         """Return the last line of the program's log."""
         return "".join(self.process.log_path.read_text(errors="replace").splitlines()[-1:])
 
@@ -170,11 +170,11 @@ class PayingPrograms:
         self._paid: set[int] = set()
 
     @contextlib.asynccontextmanager
-    async def at_work(self) -> AsyncIterator[None]:
+    async def running(self) -> AsyncIterator[None]:
         """Run the programs for the duration of the block. On exit, kill them and read the rest of their journals."""
         try:
             async with asyncio.TaskGroup() as group:  # an unreadable journal cancels the block
-                reading = group.create_task(self._keep_reading())
+                reading = group.create_task(self._poll_journals())
                 try:
                     await asyncio.gather(*(asyncio.to_thread(program.start) for program in self.all))
                     yield
@@ -183,37 +183,37 @@ class PayingPrograms:
         finally:
             for program in self.all:
                 await asyncio.to_thread(program.kill)
-        self._read()
+        self._read_journals()
 
-    async def have_paid(self, orders: float, seconds: float) -> None:
+    async def wait_until_paid(self, orders: float, seconds: float) -> None:
         """Wait until ``orders`` orders are paid, a program fails, or ``seconds`` have passed."""
-        await wait_until(lambda: self.load.paid >= orders or self.failed(), seconds)
+        await wait_until(lambda: self.load.paid >= orders or self.failures(), seconds)
 
-    def unpaid(self) -> list[Order]:
+    def unpaid_orders(self) -> list[Order]:
         """Return the orders for which no program has journaled a commit."""
         return [order for order in self._orders if order.order_id not in self._paid]
 
-    def failed(self) -> list[str]:
+    def failures(self) -> list[str]:
         """Describe each program that exited with orders still unpaid, including its last log line."""
         ended = [program for program in self.all if program.is_up and program.process.pid is None]
         if ended:
-            self._read()  # pick up payments made just before the exit
+            self._read_journals()  # pick up payments made just before the exit
         return [
-            f"{program.name} has ended by itself: {program.last_line()}"
+            f"{program.name} has ended by itself: {program.last_log_line()}"
             for program in ended
             if not self._paid >= program.orders
         ]
 
-    async def _keep_reading(self) -> None:
+    async def _poll_journals(self) -> None:
         while True:
-            self._read()
-            await asyncio.sleep(_READ_EVERY_S)
+            self._read_journals()
+            await asyncio.sleep(_POLL_INTERVAL_S)
 
-    def _read(self) -> None:
+    def _read_journals(self) -> None:
         """Add new journal entries to the history, ordered by response time."""
-        history, told = self.load.history, list[Told]()
+        history, responses = self.load.history, list[Told]()
         for program in self.all:
-            for entry in program.journal.new():
+            for entry in program.journal.read_new():
                 match entry:
                     case Begun(txid, order):
                         history.begin(txid, order)
@@ -224,8 +224,8 @@ class PayingPrograms:
                         self.left_to_resolver += 1
                     case Told():
                         program.has_open = False
-                        told.append(entry)
-        for each in sorted(told, key=lambda each: each.returned_s):
+                        responses.append(entry)
+        for each in sorted(responses, key=lambda each: each.returned_s):
             history.add(each)
             if each.state is State.COMMITTED:
                 self._paid.add(history.attempts[each.txid].order_id)
@@ -254,7 +254,7 @@ async def kill_at(point: str, candidates: Sequence[PayingProgram], cluster: Dril
     program = ended[0]
     program.is_up = False
     if program.process.ended()[1] != -signal.SIGKILL:
-        raise PromiseBroken("program fell", f"{program.name} exited unexpectedly: {program.last_line()}")
+        raise PromiseBroken("program fell", f"{program.name} exited unexpectedly: {program.last_log_line()}")
     yield FaultStep(f"kill -9 of {program.name} {point}")
     await asyncio.to_thread(program.start)
     yield FaultStep(f"{program.name} started again")
@@ -265,7 +265,7 @@ async def kill_in_mid_commit(program: PayingProgram, cluster: DrillCluster) -> F
     left = await program.kill_in_mid_commit()
     since_s = asyncio.get_running_loop().time()
     yield FaultStep(f"kill -9 of {program.name} after its decision to commit, before its commits")
-    held_s = await cluster.unlocked([left], since_s)
+    held_s = await cluster.wait_until_unlocked([left], since_s)
     await asyncio.to_thread(program.start)
     yield FaultStep(f"the resolver committed both sides, {held_s:.2f} s after the kill; {program.name} started again")
 
@@ -281,7 +281,7 @@ async def kill_resolver_in_mid_commit(program: PayingProgram, cluster: DrillClus
     left = await program.kill_in_mid_commit()
     yield FaultStep(f"kill -9 of the resolver, and of {program.name} before its commits")
     await cluster.start("resolver")
-    held_s = await cluster.unlocked([left], asyncio.get_running_loop().time())
+    held_s = await cluster.wait_until_unlocked([left], asyncio.get_running_loop().time())
     await asyncio.to_thread(program.start)
     yield FaultStep(
         f"the resolver started again and committed both sides within {held_s:.2f} s; {program.name} started again"
@@ -298,7 +298,7 @@ async def kill_server(kind: str, cluster: DrillCluster) -> FaultSteps:
     if not (left := await asyncio.to_thread(cluster.databases.prepared, kind)):
         yield FaultStep(f"{title} started again; no branch was left prepared there")
         return
-    held_s = await cluster.unlocked(left, since_s)
+    held_s = await cluster.wait_until_unlocked(left, since_s)
     yield FaultStep(
         f"{title} started again; the branches left prepared there, {len(left)}, were finished within {held_s:.2f} s"
     )

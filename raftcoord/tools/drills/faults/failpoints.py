@@ -14,8 +14,15 @@ from typing import TYPE_CHECKING, Any, Final
 from raftcoord._internal.env import wall_ms
 from raftcoord._internal.loops import wait_until
 from raftcoord.limits import ClockBounds
-from raftcoord.tools.drills.failpoints import NodePoint, PointHit, claimed, forget_claim, read_wish, write_wish
-from raftcoord.tools.drills.faults.nodes import follower, must_still_lead
+from raftcoord.tools.drills.failpoints import (
+    NodePoint,
+    PointHit,
+    clear_claim,
+    read_claim,
+    read_failpoints,
+    write_failpoints,
+)
+from raftcoord.tools.drills.faults.nodes import check_leader_unchanged, find_follower
 from raftcoord.tools.drills.faults.record import Act, FaultStep, FaultSteps, PromiseBroken
 
 if TYPE_CHECKING:
@@ -25,12 +32,12 @@ POINT_TIMEOUT_S: Final = 15.0
 """Timeout for some transaction to reach a crash point. Under load, this takes milliseconds."""
 
 _HOUR_MS: Final = 3600 * 1000
-CLOCK_H: Final = 48
+CLOCK_JUMP_HOURS: Final = 48
 """Size of a clock jump. It exceeds the retention period, so a leader that trusted only its own clock would forget every
 decision.
 """
 
-SYNC_MS: Final = 100
+SYNC_DELAY_MS: Final = 100
 """Extra fsync latency of a slow disk. It is about 100 times a good disk's, but too short to trigger an election."""
 
 
@@ -39,7 +46,7 @@ def kill_at(point: NodePoint) -> Act:
 
     async def kill(cluster: DrillCluster) -> FaultSteps:
         leader = await cluster.leader()
-        hit = await _killed_at(cluster, point)
+        hit = await _trigger_crash(cluster, point)
         if hit is None:
             raise PromiseBroken("not reached", f"no node that coordinates a transaction reached the point {point!s}")
         deposed = leader if hit.name == leader.name else None
@@ -54,44 +61,46 @@ def kill_at(point: NodePoint) -> Act:
     return kill
 
 
-async def _killed_at(cluster: DrillCluster, point: NodePoint) -> PointHit | None:
+async def _trigger_crash(cluster: DrillCluster, point: NodePoint) -> PointHit | None:
     """Arm ``point`` on all running nodes and return the resulting crash, or None after POINT_TIMEOUT_S."""
     directory = cluster.config.data_dir
-    forget_claim(directory)
+    clear_claim(directory)
     for name in cluster.up:
-        _wish(cluster, name, point=point)
-    await wait_until(lambda: claimed(directory), POINT_TIMEOUT_S)
+        _set_failpoint(cluster, name, point=point)
+    await wait_until(lambda: read_claim(directory), POINT_TIMEOUT_S)
     for name in cluster.nodes:
-        write_wish(directory, name, read_wish(directory, name)._replace(point=None))
-    found = claimed(directory)
-    if found is None or not await cluster.ends(found.name, POINT_TIMEOUT_S):
+        write_failpoints(directory, name, read_failpoints(directory, name)._replace(point=None))
+    found = read_claim(directory)
+    if found is None or not await cluster.wait_for_exit(found.name, POINT_TIMEOUT_S):
         return None
     cluster.points_hit[point] += 1
     return found
 
 
-def _wish(cluster: DrillCluster, name: str, **wanted: Any) -> None:
+def _set_failpoint(cluster: DrillCluster, name: str, **wanted: Any) -> None:
     """Update a node's failpoint settings and signal the node to reload them."""
     directory = cluster.config.data_dir
-    write_wish(directory, name, read_wish(directory, name)._replace(**wanted))
+    write_failpoints(directory, name, read_failpoints(directory, name)._replace(**wanted))
     if (pid := cluster.pid(name)) is not None:
         os.kill(pid, signal.SIGUSR1)
 
 
 @contextlib.asynccontextmanager
-async def _wished(cluster: DrillCluster, name: str, wanted: str, value: int) -> AsyncIterator[None]:
-    _wish(cluster, name, **{wanted: value})
+async def _enable_failpoint(cluster: DrillCluster, name: str, wanted: str, value: int) -> AsyncIterator[None]:
+    _set_failpoint(cluster, name, **{wanted: value})
     try:
         yield
     finally:
-        _wish(cluster, name, **{wanted: 0})
+        _set_failpoint(cluster, name, **{wanted: 0})
 
 
-async def jump_ahead(cluster: DrillCluster) -> FaultSteps:
+async def set_leader_clock_ahead(cluster: DrillCluster) -> FaultSteps:
     """Set the leader's clock two days ahead, and check that the horizon does not advance early."""
     leader = await cluster.leader()
-    async with _wished(cluster, leader.name, "clock_ms", CLOCK_H * _HOUR_MS):
-        yield FaultStep(f"the clock of {leader.name}, the leader of term {leader.term}, jumps {CLOCK_H} hours ahead")
+    async with _enable_failpoint(cluster, leader.name, "clock_ms", CLOCK_JUMP_HOURS * _HOUR_MS):
+        yield FaultStep(
+            f"the clock of {leader.name}, the leader of term {leader.term}, jumps {CLOCK_JUMP_HOURS} hours ahead"
+        )
         for name, node in (await cluster.shown()).items():
             early_ms = node["horizon_ms"] - (wall_ms() - node["retention_ms"])
             if early_ms > ClockBounds().spread_ms_max:
@@ -100,29 +109,31 @@ async def jump_ahead(cluster: DrillCluster) -> FaultSteps:
     yield FaultStep(f"nothing was forgotten because of it; the clock of {leader.name} is right again")
 
 
-async def jump_back(cluster: DrillCluster) -> FaultSteps:
+async def set_follower_clock_back(cluster: DrillCluster) -> FaultSteps:
     """Set a follower's clock two days back, so that every new txid appears to come from the future."""
-    name = await follower(cluster)
-    async with _wished(cluster, name, "clock_ms", -CLOCK_H * _HOUR_MS):
-        yield FaultStep(f"the clock of {name}, a follower, jumps {CLOCK_H} hours back")
-        if not await cluster.decides_again(cluster.nodes):
+    name = await find_follower(cluster)
+    async with _enable_failpoint(cluster, name, "clock_ms", -CLOCK_JUMP_HOURS * _HOUR_MS):
+        yield FaultStep(f"the clock of {name}, a follower, jumps {CLOCK_JUMP_HOURS} hours back")
+        if not await cluster.wait_for_decision(cluster.nodes):
             raise PromiseBroken("stalled", f"only the clock of {name} is wrong, and no node decides")
     yield FaultStep(f"the clock of {name} is right again")
 
 
-async def slow_disk_of_leader(cluster: DrillCluster) -> FaultSteps:
+async def slow_leader_disk(cluster: DrillCluster) -> FaultSteps:
     """Slow down the leader's disk. It handles messages between fsyncs, and decisions wait for a majority of disks."""
     leader = await cluster.leader()
-    async with _wished(cluster, leader.name, "sync_ms", SYNC_MS):
-        yield FaultStep(f"each sync of {leader.name}, the leader of term {leader.term}, takes {SYNC_MS} ms longer")
+    async with _enable_failpoint(cluster, leader.name, "sync_ms", SYNC_DELAY_MS):
+        yield FaultStep(
+            f"each sync of {leader.name}, the leader of term {leader.term}, takes {SYNC_DELAY_MS} ms longer"
+        )
     yield FaultStep(f"the disk of {leader.name} is as fast as before")
 
 
-async def slow_disk_of_follower(cluster: DrillCluster) -> FaultSteps:
+async def slow_follower_disk(cluster: DrillCluster) -> FaultSteps:
     """Slow down a follower's disk, and check that the leader keeps its term."""
     before = await cluster.leader()
-    name = await follower(cluster)
-    async with _wished(cluster, name, "sync_ms", SYNC_MS):
-        yield FaultStep(f"each sync of {name}, a follower, takes {SYNC_MS} ms longer")
-        await must_still_lead(cluster, before, f"only the disk of {name} was slow")
+    name = await find_follower(cluster)
+    async with _enable_failpoint(cluster, name, "sync_ms", SYNC_DELAY_MS):
+        yield FaultStep(f"each sync of {name}, a follower, takes {SYNC_DELAY_MS} ms longer")
+        await check_leader_unchanged(cluster, before, f"only the disk of {name} was slow")
     yield FaultStep(f"the disk of {name} is as fast as before; {before.name} leads as before, in term {before.term}")

@@ -11,56 +11,56 @@ import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Final
 
-from raftcoord.tools.drills.faults.nodes import STEADY_S, must_still_lead
+from raftcoord.tools.drills.faults.nodes import LEADER_STABLE_S, check_leader_unchanged
 from raftcoord.tools.drills.faults.record import Act, FaultStep, FaultSteps, Leader, PromiseBroken
 from raftcoord.tools.drills.network import BreakableNetwork
 
 if TYPE_CHECKING:
     from raftcoord.tools.drills.cluster import DrillCluster
 
-SLOW_S: Final = 0.2
+FOLLOWER_DELAY_S: Final = 0.2
 """One-way delay between the leader and a slow follower."""
 
-SLOWED_S: Final = 0.04
+ALL_LINKS_DELAY_S: Final = 0.04
 """One-way delay when all links are slow. It is below the heartbeat interval, so no node is considered down."""
 
 
 @contextlib.contextmanager
-def _healed_after(cluster: DrillCluster) -> Iterator[BreakableNetwork]:
+def _heal_on_exit(cluster: DrillCluster) -> Iterator[BreakableNetwork]:
     try:
         yield cluster.network
     finally:
         cluster.network.heal()
 
 
-def _divide(choose: Callable[[DrillCluster, Leader], Sequence[str]]) -> Act:
+def _make_partition_fault(choose: Callable[[DrillCluster, Leader], Sequence[str]]) -> Act:
     """Return a fault that partitions the minority selected by ``choose`` from the other nodes."""
 
-    async def divide(cluster: DrillCluster) -> FaultSteps:
+    async def partition(cluster: DrillCluster) -> FaultSteps:
         leader = await cluster.leader()
         minority = choose(cluster, leader)
         majority = [name for name in cluster.nodes if name not in minority]
-        ours, theirs = _listed(minority), _listed(majority)
-        with _healed_after(cluster) as network:
-            network.divide(minority, majority)
-            await _must_not_decide(cluster, minority, f"cut off from {theirs}")
+        ours, theirs = _join_names(minority), _join_names(majority)
+        with _heal_on_exit(cluster) as network:
+            network.partition(minority, majority)
+            await _check_cannot_decide(cluster, minority, f"cut off from {theirs}")
             if leader.name in minority:
                 yield FaultStep(f"{ours} cut off from {theirs}; {leader.name} led in term {leader.term}", leader)
             else:
                 yield FaultStep(f"{ours} cut off from {theirs}; {leader.name} leads in term {leader.term}")
-            await _must_decide(cluster, majority)
+            await _check_can_decide(cluster, majority)
         yield FaultStep("all nodes reach each other again")
 
-    return divide
+    return partition
 
 
-def _listed(names: Sequence[str]) -> str:
+def _join_names(names: Sequence[str]) -> str:
     """Join names in the form "n1, n2 and n3"."""
     return " and ".join(filter(None, (", ".join(names[:-1]), names[-1])))
 
 
-partition_leader: Final = _divide(lambda cluster, leader: [leader.name])
-partition_halves: Final = _divide(
+partition_leader: Final = _make_partition_fault(lambda cluster, leader: [leader.name])
+partition_halves: Final = _make_partition_fault(
     lambda cluster, leader: sorted(cluster.rng.sample(cluster.nodes, len(cluster.nodes) // 2))
 )
 """A fault that isolates a random minority of maximum size, which may include the leader."""
@@ -70,11 +70,11 @@ async def deafen_leader(cluster: DrillCluster) -> FaultSteps:
     """Block all messages to the leader. It must step down so that the other nodes can decide again."""
     leader = await cluster.leader()
     others = [name for name in cluster.nodes if name != leader.name]
-    with _healed_after(cluster) as network:
+    with _heal_on_exit(cluster) as network:
         network.cut(others, [leader.name])
-        await _must_not_decide(cluster, [leader.name], "which receives nothing")
+        await _check_cannot_decide(cluster, [leader.name], "which receives nothing")
         yield FaultStep(f"{leader.name}, the leader of term {leader.term}, can send but not receive", leader)
-        await _must_decide(cluster, others)
+        await _check_can_decide(cluster, others)
     yield FaultStep(f"{leader.name} receives messages again")
 
 
@@ -82,11 +82,11 @@ async def deafen_follower(cluster: DrillCluster) -> FaultSteps:
     """Block all messages to a follower, and check that its vote requests do not depose the leader (hazard H12)."""
     before = await cluster.leader()
     name = cluster.choose([name for name in cluster.nodes if name != before.name])
-    with _healed_after(cluster) as network:
+    with _heal_on_exit(cluster) as network:
         network.cut([other for other in cluster.nodes if other != name], [name])
         yield FaultStep(f"{name}, a follower in term {before.term}, can send but not receive")
-    await asyncio.sleep(STEADY_S)
-    await must_still_lead(cluster, before, f"{name} received nothing for a while")
+    await asyncio.sleep(LEADER_STABLE_S)
+    await check_leader_unchanged(cluster, before, f"{name} received nothing for a while")
     yield FaultStep(f"{name} receives messages again; {before.name} leads as before, in term {before.term}")
 
 
@@ -104,13 +104,13 @@ async def form_ring(cluster: DrillCluster) -> FaultSteps:
         for way, other in enumerate(ring[at + 1 :], 1)
         if min(way, len(ring) - way) > reach
     ] or [(ring[0], ring[-1])]
-    with _healed_after(cluster) as network:
+    with _heal_on_exit(cluster) as network:
         for one, other in far:
-            network.divide([one], [other])
+            network.partition([one], [other])
         cut = " and ".join(far[0]) if len(far) == 1 else f"{len(far)} pairs of nodes"
         yield FaultStep(f"{cut} cut off from each other; {before.name} leads in term {before.term}")
-        await _must_decide(cluster, cluster.nodes)
-        await must_still_lead(cluster, before, "each node reached a majority")
+        await _check_can_decide(cluster, cluster.nodes)
+        await check_leader_unchanged(cluster, before, "each node reached a majority")
     yield FaultStep(f"all nodes reach each other again; {before.name} leads as before, in term {before.term}")
 
 
@@ -118,41 +118,45 @@ async def slow_follower(cluster: DrillCluster) -> FaultSteps:
     """Delay the link between the leader and one follower, so that the majority forms without that follower."""
     leader = await cluster.leader()
     name = cluster.choose([name for name in cluster.nodes if name != leader.name])
-    with _healed_after(cluster) as network:
-        network.slow(leader.name, name, SLOW_S)
-        yield FaultStep(f"the link between {leader.name}, the leader, and {name} takes {1000 * SLOW_S:g} ms each way")
+    with _heal_on_exit(cluster) as network:
+        network.slow(leader.name, name, FOLLOWER_DELAY_S)
+        yield FaultStep(
+            f"the link between {leader.name}, the leader, and {name} takes {1000 * FOLLOWER_DELAY_S:g} ms each way"
+        )
     yield FaultStep("the link is fast again")
 
 
 async def slow_links(cluster: DrillCluster) -> FaultSteps:
     """Add latency to every link."""
-    with _healed_after(cluster) as network:
+    with _heal_on_exit(cluster) as network:
         for number, one in enumerate(cluster.nodes):
             for other in cluster.nodes[number + 1 :]:
-                network.slow(one, other, SLOWED_S)
-        yield FaultStep(f"every link between nodes takes {1000 * SLOWED_S:g} ms each way")
+                network.slow(one, other, ALL_LINKS_DELAY_S)
+        yield FaultStep(f"every link between nodes takes {1000 * ALL_LINKS_DELAY_S:g} ms each way")
     yield FaultStep("the links are fast again")
 
 
-async def shake_links(cluster: DrillCluster) -> FaultSteps:
+async def make_links_flaky(cluster: DrillCluster) -> FaultSteps:
     """Make every link lose packets and drop connections."""
-    with _healed_after(cluster) as network:
-        network.shake()
+    with _heal_on_exit(cluster) as network:
+        network.make_flaky()
         yield FaultStep("every link between nodes loses packets and connections")
     yield FaultStep("the links are reliable again")
 
 
-async def _must_not_decide(cluster: DrillCluster, names: Sequence[str], why: str) -> None:
+async def _check_cannot_decide(cluster: DrillCluster, names: Sequence[str], why: str) -> None:
     """Check that none of the nodes can decide. Call this right after a partition, before the leader steps down."""
-    answers = await asyncio.gather(*map(cluster.decides, names))
+    answers = await asyncio.gather(*map(cluster.can_decide, names))
     if alone := [name for name, decided in zip(names, answers, strict=True) if decided]:
         raise PromiseBroken(
             "acknowledged alone", f"{alone[0]}, {why}, has acknowledged a COMMIT that no majority can have"
         )
 
 
-async def _must_decide(cluster: DrillCluster, majority: Sequence[str]) -> None:
+async def _check_can_decide(cluster: DrillCluster, majority: Sequence[str]) -> None:
     """Check that the majority side can decide, unless other faults have left it without a quorum."""
     left = [name for name in majority if name in cluster.up]
-    if 2 * len(left) > len(cluster.nodes) and not await cluster.decides_again(majority):
-        raise PromiseBroken("stalled", f"{_listed(majority)} are a majority and reach each other, but decide nothing")
+    if 2 * len(left) > len(cluster.nodes) and not await cluster.wait_for_decision(majority):
+        raise PromiseBroken(
+            "stalled", f"{_join_names(majority)} are a majority and reach each other, but decide nothing"
+        )

@@ -10,13 +10,13 @@ from raftcoord.tools.drills.faults.record import Act, FaultStep, FaultSteps, Lea
 if TYPE_CHECKING:
     from raftcoord.tools.drills.cluster import DrillCluster
 
-STEADY_S: Final = 1.5
+LEADER_STABLE_S: Final = 1.5
 """How long the leader must keep its term after a follower returns. It exceeds the duration of an election."""
 
-STOP_S: Final = 5.0
+STOP_TIMEOUT_S: Final = 5.0
 """How long a node may take to exit after SIGTERM."""
 
-_CRASH_EVERY_S: Final = (0.05, 0.6)
+_CRASH_INTERVAL_S: Final = (0.05, 0.6)
 """Range of the delay between crashes in a restart storm. A node takes about half a second to start."""
 
 
@@ -25,12 +25,12 @@ def choose_follower(cluster: DrillCluster, leader: Leader) -> str:
     return cluster.choose([name for name in cluster.up if name != leader.name] or cluster.up)
 
 
-async def follower(cluster: DrillCluster) -> str:
+async def find_follower(cluster: DrillCluster) -> str:
     """Pick a running follower of the current leader."""
     return choose_follower(cluster, await cluster.leader())
 
 
-def _kill(which: Literal["node", "leader", "follower", "coordinator"]) -> Act:
+def _make_kill_fault(which: Literal["node", "leader", "follower", "coordinator"]) -> Act:
     async def kill_one(cluster: DrillCluster) -> FaultSteps:
         leader = await cluster.leader()
         match which:
@@ -53,10 +53,10 @@ def _kill(which: Literal["node", "leader", "follower", "coordinator"]) -> Act:
     return kill_one
 
 
-kill_node: Final = _kill("node")
-kill_leader: Final = _kill("leader")
-kill_follower: Final = _kill("follower")
-kill_coordinator: Final = _kill("coordinator")
+kill_node: Final = _make_kill_fault("node")
+kill_leader: Final = _make_kill_fault("leader")
+kill_follower: Final = _make_kill_fault("follower")
+kill_coordinator: Final = _make_kill_fault("coordinator")
 """A fault that kills the busiest coordinator, leaving its participants and clients in doubt."""
 
 
@@ -73,7 +73,7 @@ async def kill_majority(cluster: DrillCluster) -> FaultSteps:
     """Kill a majority of the nodes, and check that the rest cannot decide."""
     names = cluster.rng.sample(list(cluster.up), len(cluster.nodes) // 2 + 1)
     await asyncio.gather(*map(cluster.kill, names))
-    if alone := [name for name in cluster.up if await cluster.decides(name)]:
+    if alone := [name for name in cluster.up if await cluster.can_decide(name)]:
         raise PromiseBroken("acknowledged alone", f"{alone[0]} has no majority, and has acknowledged a COMMIT")
     yield FaultStep(f"kill -9 of {len(names)} nodes of {len(cluster.nodes)}; the rest decides nothing")
     await asyncio.gather(*map(cluster.start, names))
@@ -91,7 +91,7 @@ async def crash_repeatedly(cluster: DrillCluster) -> FaultSteps:
             await cluster.kill(name)
             await cluster.start(name, wait_ready=False)
             crashes += 1
-            await asyncio.sleep(cluster.rng.uniform(*_CRASH_EVERY_S))
+            await asyncio.sleep(cluster.rng.uniform(*_CRASH_INTERVAL_S))
 
     storming = asyncio.create_task(storm())
     try:
@@ -124,12 +124,12 @@ async def pause_follower(cluster: DrillCluster) -> FaultSteps:
     await cluster.pause(name)
     yield FaultStep(f"{name}, a follower in term {before.term}, paused")
     await cluster.resume(name)
-    await asyncio.sleep(STEADY_S)
-    await must_still_lead(cluster, before, f"{name} continued after a pause")
+    await asyncio.sleep(LEADER_STABLE_S)
+    await check_leader_unchanged(cluster, before, f"{name} continued after a pause")
     yield FaultStep(f"{name} continues; {before.name} leads as before, in term {before.term}")
 
 
-async def must_still_lead(cluster: DrillCluster, before: Leader, after: str) -> None:
+async def check_leader_unchanged(cluster: DrillCluster, before: Leader, after: str) -> None:
     """Raise ``PromiseBroken`` if leader ``before`` was deposed. ``after`` describes the fault, for the message."""
     leader = await cluster.leader()
     if leader != before:
@@ -143,7 +143,7 @@ async def must_still_lead(cluster: DrillCluster, before: Leader, after: str) -> 
 # -- restarts and members ---------------------------------------------------------------------------------------------
 
 
-async def restart_in_turn(cluster: DrillCluster) -> FaultSteps:
+async def rolling_restart(cluster: DrillCluster) -> FaultSteps:
     """Gracefully restart each node, leader last, waiting for each to rejoin before stopping the next."""
     leader = await cluster.leader()
     names = sorted(cluster.up, key=lambda name: name == leader.name)
@@ -151,22 +151,22 @@ async def restart_in_turn(cluster: DrillCluster) -> FaultSteps:
     yield FaultStep(f"SIGTERM of {names[0]}, and then of each other node in turn, the leader last")
     await cluster.start(names[0])
     for name, before in zip(names[1:], names, strict=False):
-        await _must_take_part(cluster, before, "restarted")
+        await _check_rejoined(cluster, before, "restarted")
         await _stop(cluster, name)
         await cluster.start(name)
-    await _must_take_part(cluster, names[-1], "restarted")
+    await _check_rejoined(cluster, names[-1], "restarted")
     yield FaultStep(f"all {len(names)} nodes were restarted, and take part")
 
 
 async def _stop(cluster: DrillCluster, name: str) -> None:
     took_s = await cluster.stop(name)
-    if took_s > STOP_S:
+    if took_s > STOP_TIMEOUT_S:
         raise PromiseBroken(
-            "did not stop", f"{name} did not end within {STOP_S:g} s of SIGTERM; it took {took_s:.1f} s"
+            "did not stop", f"{name} did not end within {STOP_TIMEOUT_S:g} s of SIGTERM; it took {took_s:.1f} s"
         )
 
 
-async def _must_take_part(cluster: DrillCluster, name: str, after: str) -> None:
+async def _check_rejoined(cluster: DrillCluster, name: str, after: str) -> None:
     if not await cluster.takes_part(name):
         raise PromiseBroken("not back", f"{name} was {after}, and does not take part")
 
@@ -178,7 +178,7 @@ async def wipe_node(cluster: DrillCluster) -> FaultSteps:
     await _start_without_data(cluster, name)
     what = f"kill -9 of {name}, a follower; its data directory deleted, and it was started without it"
     yield FaultStep(what, leader if name == leader.name else None)
-    refusing = await replace_lost(cluster, name)
+    refusing = await replace_wiped_node(cluster, name)
     yield FaultStep(f"{name} was refused by {refusing}, replaced, and takes part")
 
 
@@ -188,40 +188,40 @@ async def _start_without_data(cluster: DrillCluster, name: str) -> None:
     await cluster.start(name)
 
 
-async def _must_be_refused(cluster: DrillCluster, name: str) -> str:
+async def _check_refused(cluster: DrillCluster, name: str) -> str:
     """Check that a peer refuses the wiped node ``name``, and return the peer's name."""
-    refusing = await cluster.refused_by(name)
+    refusing = await cluster.wait_for_refusal(name)
     if not refusing:
         raise PromiseBroken("not refused", f"{name} was wiped, and no node refused it under its old name")
     return refusing
 
 
-async def replace_lost(cluster: DrillCluster, name: str) -> str:
+async def replace_wiped_node(cluster: DrillCluster, name: str) -> str:
     """Replace the wiped node ``name``, and return the peer that had refused it."""
-    refusing = await _must_be_refused(cluster, name)
+    refusing = await _check_refused(cluster, name)
     await cluster.change_members("replace", name)
-    await _must_take_part(cluster, name, "replaced")
+    await _check_rejoined(cluster, name, "replaced")
     return refusing
 
 
 async def change_members(cluster: DrillCluster) -> FaultSteps:
     """Remove a follower and add it back, killing another node during each change."""
-    name = await follower(cluster)
+    name = await find_follower(cluster)
     killed = await _change_with_kill(cluster, "remove", name)
     yield FaultStep(f"{name} removed from the cluster, during a kill -9 of {killed}")
     killed = await _change_with_kill(cluster, "add", name)
-    await _must_take_part(cluster, name, "added again")
+    await _check_rejoined(cluster, name, "added again")
     yield FaultStep(f"{name} added again, during a kill -9 of {killed}; it takes part")
 
 
 async def replace_member(cluster: DrillCluster) -> FaultSteps:
     """Wipe a follower and replace it, killing another node during the replacement."""
-    name = await follower(cluster)
+    name = await find_follower(cluster)
     await _start_without_data(cluster, name)
     yield FaultStep(f"{name}, a follower, has lost its data")
-    await _must_be_refused(cluster, name)
+    await _check_refused(cluster, name)
     killed = await _change_with_kill(cluster, "replace", name)
-    await _must_take_part(cluster, name, "replaced")
+    await _check_rejoined(cluster, name, "replaced")
     yield FaultStep(f"{name} replaced, during a kill -9 of {killed}; it takes part")
 
 
@@ -262,20 +262,20 @@ def pause_participant(cluster: DrillCluster) -> FaultSteps:
 async def kill(cluster: DrillCluster, name: str) -> FaultSteps:
     """Kill and later restart a node, a participant process or "resolver"."""
     await cluster.kill(name)
-    yield FaultStep(f"kill -9 of {_called(cluster, name)}")
+    yield FaultStep(f"kill -9 of {_display_name(cluster, name)}")
     await cluster.start(name)
-    yield FaultStep(f"{_called(cluster, name)} started again")
+    yield FaultStep(f"{_display_name(cluster, name)} started again")
 
 
 async def pause(cluster: DrillCluster, name: str) -> FaultSteps:
     """Suspend the named process with SIGSTOP, and later resume it with SIGCONT."""
     await cluster.pause(name)
-    yield FaultStep(f"{_called(cluster, name)} paused")
+    yield FaultStep(f"{_display_name(cluster, name)} paused")
     await cluster.resume(name)
-    yield FaultStep(f"{_called(cluster, name)} continues")
+    yield FaultStep(f"{_display_name(cluster, name)} continues")
 
 
-def _called(cluster: DrillCluster, name: str) -> str:
+def _display_name(cluster: DrillCluster, name: str) -> str:
     if name in cluster.participants:
         return f"the participant {name}"
     return "the resolver" if name == "resolver" else name

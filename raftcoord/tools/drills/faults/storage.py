@@ -13,16 +13,16 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from raftcoord.storage.segment import SECTOR, batch_starts
-from raftcoord.tools.drills.faults.nodes import follower, replace_lost
+from raftcoord.tools.drills.faults.nodes import find_follower, replace_wiped_node
 from raftcoord.tools.drills.faults.record import Act, FaultStep, FaultSteps, PromiseBroken
 
 if TYPE_CHECKING:
     from raftcoord.tools.drills.cluster import DrillCluster
 
-FULL_BYTES: Final = 64 << 10
+FILE_SIZE_LIMIT_BYTES: Final = 64 << 10
 """File size limit that simulates a full disk. The journal exceeds it within seconds, but the log file does not."""
 
-FULL_TIMEOUT_S: Final = 30.0
+EXIT_TIMEOUT_S: Final = 30.0
 """Timeout for a node to exit once its disk is full. Under load, a node writes constantly."""
 
 _LOST_SECTORS: Final = 16
@@ -32,7 +32,7 @@ _LOST_BATCHES: Final = 2
 """Number of trailing write batches to discard. One is not enough, because the last may be unacknowledged."""
 
 
-def lack_of_limits() -> str:
+def describe_missing_prlimit() -> str:
     """Return the reason why this machine cannot simulate a full disk, or "" if it can."""
     return "" if hasattr(resource, "prlimit") else "only Linux can limit the files of a running process"
 
@@ -42,23 +42,23 @@ async def fill_disk(cluster: DrillCluster) -> FaultSteps:
 
     The node must exit, because it cannot determine how much of a failed write reached the disk.
     """
-    name = await follower(cluster)
+    name = await find_follower(cluster)
     pid = cluster.pid(name)
     assert pid is not None
     _, hard = resource.prlimit(pid, resource.RLIMIT_FSIZE)
-    resource.prlimit(pid, resource.RLIMIT_FSIZE, (FULL_BYTES, hard))
-    if not await cluster.ends(name, FULL_TIMEOUT_S):
+    resource.prlimit(pid, resource.RLIMIT_FSIZE, (FILE_SIZE_LIMIT_BYTES, hard))
+    if not await cluster.wait_for_exit(name, EXIT_TIMEOUT_S):
         raise PromiseBroken("went on", f"{name} cannot write to its disk, and has not stopped")
     yield FaultStep(f"the disk of {name}, a follower, is full; it stopped by itself")
     await cluster.start(name)
     yield FaultStep(f"there is room again, and {name} was started again")
 
 
-def _damage(harm: Callable[[Path, random.Random], str]) -> Act:
+def _make_corruption_fault(harm: Callable[[Path, random.Random], str]) -> Act:
     """Return a fault that calls ``harm``, which corrupts a follower's directory and returns a description."""
 
     async def damage(cluster: DrillCluster) -> FaultSteps:
-        name = await follower(cluster)
+        name = await find_follower(cluster)
         await cluster.kill(name)
         done = harm(cluster.data_dir(name), cluster.rng)
         if not await cluster.refuses_to_start(name, "is damaged"):
@@ -66,7 +66,7 @@ def _damage(harm: Callable[[Path, random.Random], str]) -> Act:
         yield FaultStep(f"kill -9 of {name}, a follower; {done}; it refused to start")
         await cluster.wipe(name)
         await cluster.start(name)
-        refusing = await replace_lost(cluster, name)
+        refusing = await replace_wiped_node(cluster, name)
         yield FaultStep(f"{name} was started without its data, refused by {refusing}, replaced, and takes part")
 
     return damage
@@ -111,13 +111,13 @@ def _newest_journal(directory: Path) -> tuple[Path, list[int]]:
     return path, [number for number, marker in enumerate(path.read_bytes()[SECTOR - 1 :: SECTOR]) if marker]
 
 
-cut_journal: Final = _damage(_cut_journal)
+cut_journal: Final = _make_corruption_fault(_cut_journal)
 """A fault that truncates the journal in the middle of an acknowledged record (a torn tail)."""
 
-lose_batches: Final = _damage(_lose_batches)
+lose_batches: Final = _make_corruption_fault(_lose_batches)
 """A fault that discards fsynced writes while leaving the journal well-formed."""
 
-flip_bit: Final = _damage(_flip_bit)
+flip_bit: Final = _make_corruption_fault(_flip_bit)
 
 
 async def swap_data(cluster: DrillCluster) -> FaultSteps:

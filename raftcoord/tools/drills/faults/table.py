@@ -9,8 +9,8 @@ from raftcoord.tools.drills.faults import clients, failpoints, links, nodes, sto
 from raftcoord.tools.drills.faults.record import DrillFault
 from raftcoord.tools.drills.user_nodes import KILL, PAUSE, RESUME, START, STOP
 
-_KILLS: Final = (KILL, START)
-_PAUSES: Final = (PAUSE, RESUME)
+_KILL_HOOKS: Final = (KILL, START)
+_PAUSE_HOOKS: Final = (PAUSE, RESUME)
 _POINTS: Final = {
     "before-votes": NodePoint.SUBMITTED,
     "after-votes": NodePoint.VOTED,
@@ -19,28 +19,31 @@ _POINTS: Final = {
     "after-commit": NodePoint.ACKNOWLEDGED,
 }
 
-_ALL: Final = (
-    DrillFault("kill-leader", "kill -9 of the leader", nodes.kill_leader, _KILLS),
-    DrillFault("kill-follower", "kill -9 of a follower", nodes.kill_follower, _KILLS, needs_peers=True),
-    DrillFault("kill-node", "kill -9 of any node", nodes.kill_node, _KILLS),
+_ALL_FAULTS: Final = (
+    DrillFault("kill-leader", "kill -9 of the leader", nodes.kill_leader, _KILL_HOOKS),
+    DrillFault("kill-follower", "kill -9 of a follower", nodes.kill_follower, _KILL_HOOKS, needs_peers=True),
+    DrillFault("kill-node", "kill -9 of any node", nodes.kill_node, _KILL_HOOKS),
     DrillFault(
-        "kill-coordinator", "kill -9 of the node that coordinates the most transactions", nodes.kill_coordinator, _KILLS
+        "kill-coordinator",
+        "kill -9 of the node that coordinates the most transactions",
+        nodes.kill_coordinator,
+        _KILL_HOOKS,
     ),
-    DrillFault("kill-all", "kill -9 of every node that runs", nodes.kill_all, _KILLS),
-    DrillFault("kill-majority", "kill -9 of a majority of the nodes", nodes.kill_majority, _KILLS, alone=True),
-    DrillFault("pause-leader", "the leader is paused", nodes.pause_leader, _PAUSES),
+    DrillFault("kill-all", "kill -9 of every node that runs", nodes.kill_all, _KILL_HOOKS),
+    DrillFault("kill-majority", "kill -9 of a majority of the nodes", nodes.kill_majority, _KILL_HOOKS, alone=True),
+    DrillFault("pause-leader", "the leader is paused", nodes.pause_leader, _PAUSE_HOOKS),
     DrillFault(
         "pause-follower",
         "a follower is paused, and must not depose the leader",
         nodes.pause_follower,
-        _PAUSES,
+        _PAUSE_HOOKS,
         needs_peers=True,
         alone=True,
     ),
     DrillFault(
         "rolling-restart",
         "the nodes are restarted one at a time, as in an upgrade",
-        nodes.restart_in_turn,
+        nodes.rolling_restart,
         (STOP, START),
         alone=True,
     ),
@@ -77,7 +80,7 @@ _ALL: Final = (
     DrillFault(
         "greedy-client",
         "another client keeps 512 transactions in flight",
-        clients.crowd_out,
+        clients.run_greedy_client,
         (),
         needs_running_node=False,
     ),
@@ -97,13 +100,15 @@ _ALL: Final = (
         )
         for name, point in _POINTS.items()
     ),
-    DrillFault("clock-ahead", "the leader's clock is two days ahead", failpoints.jump_ahead, rigged=True),
-    DrillFault("clock-back", "the clock of a follower is two days behind", failpoints.jump_back, rigged=True),
-    DrillFault("slow-disk-of-leader", "the leader's disk is slow", failpoints.slow_disk_of_leader, rigged=True),
+    DrillFault("clock-ahead", "the leader's clock is two days ahead", failpoints.set_leader_clock_ahead, rigged=True),
+    DrillFault(
+        "clock-back", "the clock of a follower is two days behind", failpoints.set_follower_clock_back, rigged=True
+    ),
+    DrillFault("slow-disk-of-leader", "the leader's disk is slow", failpoints.slow_leader_disk, rigged=True),
     DrillFault(
         "slow-disk-of-follower",
         "a follower's disk is slow, and it must not depose the leader",
-        failpoints.slow_disk_of_follower,
+        failpoints.slow_follower_disk,
         needs_peers=True,
         alone=True,
         rigged=True,
@@ -113,7 +118,7 @@ _ALL: Final = (
         "a follower cannot write to its disk",
         storage.fill_disk,
         alone=True,
-        lacks=storage.lack_of_limits,
+        lacks=storage.describe_missing_prlimit,
     ),
     DrillFault(
         "lost-sync",
@@ -159,13 +164,13 @@ _ALL: Final = (
     DrillFault(
         "flaky-links",
         "every link between nodes loses packets and connections",
-        links.shake_links,
+        links.make_links_flaky,
         breaks_links=True,
         needs_running_node=False,
     ),
 )
 
-FAULTS: Final[dict[str, DrillFault]] = {fault.name: fault for fault in _ALL}
+FAULTS: Final[dict[str, DrillFault]] = {fault.name: fault for fault in _ALL_FAULTS}
 """All faults, keyed by name."""
 
-KILLS_AT_POINTS: Final = tuple(f"kill-{name}" for name in _POINTS)
+CRASH_POINT_FAULTS: Final = tuple(f"kill-{name}" for name in _POINTS)
