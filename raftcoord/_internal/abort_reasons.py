@@ -11,12 +11,12 @@ from typing import Final
 
 from raftcoord.errors import AbortCause, code_of
 
-PRESUMED: Final = "(presumed abort)"
-LATER: Final = "try again later"
+PRESUMED_SUFFIX: Final = "(presumed abort)"
+RETRY_SUFFIX: Final = "try again later"
 LATE: Final = "the prepare came after its deadline"
-_LOCK: Final = "the lock "
-_DEADLOCK: Final = "deadlock over "
-PRESUMED_ABORT: Final = f"it was undecided when its outcome was asked for {PRESUMED}"
+_LOCK_PREFIX: Final = "the lock "
+_DEADLOCK_PREFIX: Final = "deadlock over "
+PRESUMED_ABORT: Final = f"it was undecided when its outcome was asked for {PRESUMED_SUFFIX}"
 LOST_REASON: Final = (
     # Clients of other releases compare this text, so it must not change.
     "it may have been decided before the cluster was recovered, and that decision is lost; look at what its other "
@@ -28,12 +28,12 @@ LOST_CODE: Final = "lost"
 
 def presumed_abort(who: str = "") -> str:
     """Return the reason for a presumed abort. ``who`` requested the outcome ("" for an application)."""
-    return f"it was undecided when {who} asked for its outcome {PRESUMED}" if who else PRESUMED_ABORT
+    return f"it was undecided when {who} asked for its outcome {PRESUMED_SUFFIX}" if who else PRESUMED_ABORT
 
 
 def is_presumed(reason: str) -> bool:
     """Return whether ``reason`` comes from ``presumed_abort``."""
-    return reason.endswith(PRESUMED)
+    return reason.endswith(PRESUMED_SUFFIX)
 
 
 def not_connected(branch: str) -> str:
@@ -56,37 +56,39 @@ def too_late(branch: str, after_ms: int) -> str:
 
 def lock_not_free(names: str, why: str) -> str:
     """Return the abort reason for a lock timeout."""
-    return f"{_LOCK}{names} was not free in time: {why}"
+    return f"{_LOCK_PREFIX}{names} was not free in time: {why}"
 
 
 def deadlock(names: str, why: str) -> str:
     """Return the abort reason for a deadlock victim."""
-    return f"{_DEADLOCK}{names}: {why}"
+    return f"{_DEADLOCK_PREFIX}{names}: {why}"
 
 
 def not_now(why: str) -> str:
     """Mark ``why`` as retryable: the participant refused the request before doing any work."""
-    return why if why.endswith(LATER) else f"{why}; {LATER}"
+    return why if why.endswith(RETRY_SUFFIX) else f"{why}; {RETRY_SUFFIX}"
 
 
 def cause_of(reason: str, branch: str | None) -> AbortCause:
     """Infer the cause from the recorded ``reason`` and ``branch``, for an abort that has no cause field."""
     if branch and code_of(reason):
         return AbortCause.VOTED_NO
-    if reason.endswith(PRESUMED):
+    if reason.endswith(PRESUMED_SUFFIX):
         return AbortCause.DECIDED_ELSEWHERE
     if not branch:
-        if _DEADLOCK in reason:
+        if _DEADLOCK_PREFIX in reason:
             return AbortCause.DEADLOCK
-        return AbortCause.LOCKED if _LOCK in reason else AbortCause.OTHER
-    if reason.endswith(LATER):
+        return AbortCause.LOCKED if _LOCK_PREFIX in reason else AbortCause.OTHER
+    if reason.endswith(RETRY_SUFFIX):
         return AbortCause.UNAVAILABLE
     if LATE in reason:
         return AbortCause.NO_ANSWER
-    return next((cause for what, cause in _OF_NODES if f"participant {branch!r} {what}" in reason), AbortCause.VOTED_NO)
+    return next(
+        (cause for what, cause in _CAUSES_BY_PHRASE if f"participant {branch!r} {what}" in reason), AbortCause.VOTED_NO
+    )
 
 
-_OF_NODES: Final = (
+_CAUSES_BY_PHRASE: Final = (
     ("is not connected to this node", AbortCause.NOT_CONNECTED),
     ("gave no vote: ", AbortCause.CONNECTION_LOST),
     ("did not vote within ", AbortCause.NO_ANSWER),

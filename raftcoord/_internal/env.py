@@ -15,7 +15,7 @@ from typing import Final
 
 from raftcoord.limits import ClockBounds
 
-_STEADY: Final = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
+_STEADY_CLOCK_ID: Final = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
 """On Linux, only CLOCK_BOOTTIME counts the time during which the machine was suspended. No clock counts the time during
 which a host paused its virtual machine.
 """
@@ -37,7 +37,9 @@ class Env:
     rng: random.Random
     clocks: ClockBounds = ClockBounds()
     busy_s: Callable[[], float] = lambda: 0.0
-    steady_s: Callable[[], float] = lambda: time.monotonic() if _STEADY is None else time.clock_gettime(_STEADY)
+    steady_s: Callable[[], float] = lambda: (
+        time.monotonic() if _STEADY_CLOCK_ID is None else time.clock_gettime(_STEADY_CLOCK_ID)
+    )
 
     @classmethod
     def real(cls) -> Env:

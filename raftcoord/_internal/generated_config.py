@@ -14,12 +14,12 @@ from typing import Final
 from raftcoord._internal import strict_yaml
 
 DATA: Final = "data"
-_HEAD: Final = re.compile(rf"(cluster: '.*'\ndata_dir: )'((?:/.*)?/{DATA}|{DATA})'(?=\nnodes:\n)")
+_HEADER_PATTERN: Final = re.compile(rf"(cluster: '.*'\ndata_dir: )'((?:/.*)?/{DATA}|{DATA})'(?=\nnodes:\n)")
 
 
 def data_dir(text: str) -> Path | None:
     """Return the ``data_dir`` in ``text``, or None if the file does not begin like a generated one."""
-    found = _HEAD.match(text)
+    found = _HEADER_PATTERN.match(text)
     if found is None or strict_yaml.variables(found[2]):
         return None
     return Path(strict_yaml.expand(found[2].replace("''", "'"), {}))
@@ -28,7 +28,7 @@ def data_dir(text: str) -> Path | None:
 def with_data_dir(text: str, directory: str, comment: str = "") -> str:
     """Replace ``data_dir`` in ``text``. If a ``comment`` is added, the file no longer counts as generated."""
     value = "'" + strict_yaml.escape(directory).replace("'", "''") + "'" + (f"  # {comment}" if comment else "")
-    return _HEAD.sub(lambda found: found[1] + value, text, 1)
+    return _HEADER_PATTERN.sub(lambda found: found[1] + value, text, 1)
 
 
 def has_ledger(directory: Path) -> bool:

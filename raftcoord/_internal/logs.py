@@ -23,7 +23,7 @@ from typing import IO, Final
 
 from raftcoord import limits
 from raftcoord._internal import portable
-from raftcoord._internal.sanitize import JsonLine, OneLine
+from raftcoord._internal.sanitize import JsonFormatter, OneLineFormatter
 from raftcoord.errors import ConfigError
 
 if portable.IS_UNIX:
@@ -43,7 +43,7 @@ _LEVELS: Final = {"debug": logging.DEBUG, "info": logging.INFO, "warning": loggi
 _STDOUT, _STDERR = 1, 2
 
 _LOCK_TRIES: Final = 20
-_LOCK_PAUSE_S: Final = 0.0005
+_LOCK_RETRY_DELAY_S: Final = 0.0005
 """Seconds between attempts to lock a full log that another process may be rotating. All attempts total 10 ms."""
 
 log: Final = logging.getLogger("raftcoord.logs")
@@ -59,9 +59,9 @@ def to_stderr(form: str, *, bytes_max: int = limits.LOG_BYTES_MAX, **about: str)
         raise ConfigError(f"{FORMAT_VARIABLE} is {wanted!r}; set it to text or json")
     if level not in _LEVELS:
         raise ConfigError(f"{LEVEL_VARIABLE} is {level!r}; set it to {', '.join(_LEVELS)}")
-    own = _own_file(bytes_max)
-    handler = logging.StreamHandler(sys.stderr) if own is None else _Bounded(own)
-    handler.setFormatter(JsonLine(about) if wanted == "json" else OneLine(form))
+    own = _find_log_file(bytes_max)
+    handler = logging.StreamHandler(sys.stderr) if own is None else _RotatingHandler(own)
+    handler.setFormatter(JsonFormatter(about) if wanted == "json" else OneLineFormatter(form))
     logging.basicConfig(level=_LEVELS[level], handlers=[handler])
 
 
@@ -71,13 +71,13 @@ def on_hangup(end: Callable[[], object]) -> None:
         end()
         return
     for handler in logging.getLogger().handlers:
-        if isinstance(handler, _Bounded):
+        if isinstance(handler, _RotatingHandler):
             with contextlib.suppress(OSError):
                 handler.file.reopen()
     log.info("SIGHUP: this process keeps running")
 
 
-def make_room(path: Path, *, bytes_max: int = limits.LOG_BYTES_MAX) -> None:
+def rotate_if_full(path: Path, *, bytes_max: int = limits.LOG_BYTES_MAX) -> None:
     """Rotate the log at ``path`` if it is full. Call this before starting a process that writes to the log."""
     with contextlib.suppress(OSError):
         descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
@@ -90,7 +90,7 @@ def make_room(path: Path, *, bytes_max: int = limits.LOG_BYTES_MAX) -> None:
 
 def files(path: Path) -> list[Path]:
     """Return the existing log files of a process, the oldest first."""
-    rotated = [_numbered(path, number) for number in range(limits.LOG_FILES_KEPT, 0, -1)]
+    rotated = [_rotated_path(path, number) for number in range(limits.LOG_FILES_KEPT, 0, -1)]
     return [file for file in (*rotated, path) if file.exists()]
 
 
@@ -109,7 +109,7 @@ class Follow:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._rest = b""
+        self._partial_line = b""
         self._file: IO[bytes] | None = None
         with contextlib.suppress(FileNotFoundError):
             self._file = path.open("rb")
@@ -121,7 +121,7 @@ class Follow:
         while True:
             if self._file is not None:
                 new += self._file.read()
-                if _is_named(self._file.fileno(), self._path) or not self._path.exists():
+                if _is_same_file(self._file.fileno(), self._path) or not self._path.exists():
                     break
                 new += self._file.read()  # lines that were written before the rotation
                 self._file.close()
@@ -130,7 +130,7 @@ class Follow:
                 continue
             self._file = None
             break
-        *lines, self._rest = (self._rest + new).split(b"\n")
+        *lines, self._partial_line = (self._partial_line + new).split(b"\n")
         return [line.decode(errors="replace") for line in lines]
 
     def close(self) -> None:
@@ -144,17 +144,17 @@ class LogFile:
     def __init__(self, path: Path, bytes_max: int) -> None:
         self._path = path
         self._bytes_max = bytes_max
-        self._waits = True
+        self._should_wait = True
 
-    def keep_bounded(self) -> None:
+    def rotate_if_needed(self) -> None:
         """Switch to a new file if the current one is full. Call this before writing a line.
 
         Only the first call waits for another process that is rotating the file, because that process may be suspended.
         """
         try:
             if os.fstat(_STDERR).st_size >= self._bytes_max:
-                self._waits = _rotate(_STDERR, self._path, _LOCK_TRIES if self._waits else 1)
-                if self._waits:
+                self._should_wait = _rotate(_STDERR, self._path, _LOCK_TRIES if self._should_wait else 1)
+                if self._should_wait:
                     self.reopen()
         except OSError:  # for example a full disk: keep using the old file
             pass
@@ -167,24 +167,24 @@ class LogFile:
         os.close(descriptor)
 
 
-class _Bounded(logging.StreamHandler):  # type: ignore[type-arg]
+class _RotatingHandler(logging.StreamHandler):  # type: ignore[type-arg]
     def __init__(self, file: LogFile) -> None:
         super().__init__(sys.stderr)
         self.file = file
 
     def emit(self, record: logging.LogRecord) -> None:
-        self.file.keep_bounded()
+        self.file.rotate_if_needed()
         super().emit(record)
 
 
-def _own_file(bytes_max: int) -> LogFile | None:
+def _find_log_file(bytes_max: int) -> LogFile | None:
     """Return the log file named by FILE_VARIABLE, or None if stderr is not redirected to it.
 
     The variable is removed, so that child processes do not inherit it.
     """
     path = Path(os.environ.pop(FILE_VARIABLE, ""))
     try:
-        return LogFile(path, bytes_max) if _is_named(_STDERR, path) else None
+        return LogFile(path, bytes_max) if _is_same_file(_STDERR, path) else None
     except OSError:
         return None
 
@@ -194,35 +194,35 @@ def _rotate(descriptor: int, path: Path, tries: int = _LOCK_TRIES) -> bool:
 
     Returns False if another process holds the rotation lock.
     """
-    if not _is_locked(descriptor, tries):
+    if not _try_lock(descriptor, tries):
         return False
     try:
-        if _is_named(descriptor, path):
+        if _is_same_file(descriptor, path):
             for number in range(limits.LOG_FILES_KEPT - 1, 0, -1):
                 with contextlib.suppress(FileNotFoundError):
-                    _numbered(path, number).replace(_numbered(path, number + 1))
-            path.rename(_numbered(path, 1))
+                    _rotated_path(path, number).replace(_rotated_path(path, number + 1))
+            path.rename(_rotated_path(path, 1))
         return True
     finally:
         fcntl.flock(descriptor, fcntl.LOCK_UN)
 
 
-def _is_locked(descriptor: int, tries: int) -> bool:
+def _try_lock(descriptor: int, tries: int) -> bool:
     for attempt in range(tries):
         if attempt:
-            time.sleep(_LOCK_PAUSE_S)
+            time.sleep(_LOCK_RETRY_DELAY_S)
         with contextlib.suppress(OSError):
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
             return True
     return False
 
 
-def _is_named(descriptor: int, path: Path) -> bool:
+def _is_same_file(descriptor: int, path: Path) -> bool:
     """Return whether the open file is the one at ``path``."""
     with contextlib.suppress(FileNotFoundError):
         return os.path.samestat(os.fstat(descriptor), path.stat())
     return False
 
 
-def _numbered(path: Path, number: int) -> Path:
+def _rotated_path(path: Path, number: int) -> Path:
     return path.with_name(f"{path.name}.{number}")

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from raftcoord._internal import greenlets, portable
 
-CANCEL_S: Final = 1.0
+CANCEL_TIMEOUT_S: Final = 1.0
 """Seconds to wait for cancelled tasks. Some clients ignore cancellation, or block on a server that is not reading."""
 
 
@@ -28,7 +28,7 @@ class LoopThread:
         _instances.add(self)
 
     def _reset(self) -> None:
-        self._starting = threading.Lock()
+        self._start_lock = threading.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._inner: LoopThread | None = None
         """A second loop for nested ``run`` calls from synchronous code that is blocking this loop."""
@@ -45,7 +45,7 @@ class LoopThread:
             self._inner = self._inner or LoopThread(self._name)
             return self._inner.run(work)
         result: Future[Any] = Future()
-        with self._starting:
+        with self._start_lock:
             if self._is_stopping:
                 work.close()
                 raise CancelledError
@@ -53,7 +53,7 @@ class LoopThread:
                 greenlets.isolate_event_loops()
                 self._loop = asyncio.new_event_loop()
                 threading.Thread(target=self._serve, args=(self._loop,), name=self._name, daemon=True).start()
-            self._loop.call_soon_threadsafe(self._begin, work, result)
+            self._loop.call_soon_threadsafe(self._start_task, work, result)
         wait({result, self._ended}, return_when=FIRST_COMPLETED)
         if not result.done():
             raise CancelledError
@@ -70,7 +70,7 @@ class LoopThread:
             self._inner.stop()
         if self._loop is not None:
             self.run(self._cancel(asyncio.all_tasks))
-        with self._starting:
+        with self._start_lock:
             self._is_stopping = True
         if self._loop is not None:
             self._loop.call_soon_threadsafe(self._loop.stop)
@@ -84,7 +84,7 @@ class LoopThread:
         finally:
             self._ended.set_result(None)
 
-    def _begin(self, work: Coroutine[Any, Any, Any], result: Future[Any]) -> None:
+    def _start_task(self, work: Coroutine[Any, Any, Any], result: Future[Any]) -> None:
         async def finish() -> None:
             try:
                 result.set_result(await work)
@@ -107,7 +107,7 @@ class LoopThread:
         if others := tasks() - {asyncio.current_task()}:
             for task in others:
                 task.cancel()
-            await asyncio.wait(others, timeout=CANCEL_S)
+            await asyncio.wait(others, timeout=CANCEL_TIMEOUT_S)
 
 
 _instances: Final[weakref.WeakSet[LoopThread]] = weakref.WeakSet()

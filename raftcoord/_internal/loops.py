@@ -12,7 +12,7 @@ from raftcoord._internal import greenlets, logs
 from raftcoord._internal.env import monotonic
 
 _T = TypeVar("_T")
-_LOOK_S: Final = 0.01
+_POLL_INTERVAL_S: Final = 0.01
 
 
 def fast() -> Callable[[], asyncio.AbstractEventLoop] | None:
@@ -60,7 +60,7 @@ async def wait_until(condition: Callable[[], Any], seconds: float) -> Any:
             found = await found
         if found or loop.time() >= until_s:
             return found
-        await asyncio.sleep(_LOOK_S)
+        await asyncio.sleep(_POLL_INTERVAL_S)
 
 
 def handle_stop_signals(stop: Callable[[], object], reload: Callable[[], object] | None = None) -> None:

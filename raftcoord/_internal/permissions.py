@@ -23,7 +23,7 @@ from raftcoord.errors import ConfigError
 UMASK: Final = 0o077
 """The umask of every raftcoord process, so that files created by libraries are private too."""
 
-_OTHERS: Final = 0o077
+_NON_OWNER_BITS: Final = 0o077
 
 
 def make_directory(directory: Path) -> None:
@@ -49,9 +49,9 @@ def replace_file(path: Path, text: str, mode: int = 0o600) -> None:
 
     The file keeps its owner if root replaces it, so that a service can still read it.
     """
-    made = path.with_name(f".{path.name}.new")
-    made.unlink(missing_ok=True)
-    descriptor = os.open(made, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
+    temporary = path.with_name(f".{path.name}.new")
+    temporary.unlink(missing_ok=True)
+    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
     with os.fdopen(descriptor, "w", encoding="utf-8") as file:
         if portable.IS_UNIX and os.geteuid() == 0:
             with suppress(FileNotFoundError, PermissionError):
@@ -60,7 +60,7 @@ def replace_file(path: Path, text: str, mode: int = 0o600) -> None:
         file.write(text)
         file.flush()
         portable.sync(descriptor)
-    made.replace(path)
+    temporary.replace(path)
     sync_name(path)
 
 
@@ -86,7 +86,7 @@ def sync_name(path: Path) -> None:
 def mode_for_others(path: Path) -> str:
     """Return the mode of ``path``, such as "0755", if other users have any access to it; else "". Raises OSError."""
     mode = stat.S_IMODE(path.stat().st_mode)
-    return f"{mode:04o}" if mode & _OTHERS else ""
+    return f"{mode:04o}" if mode & _NON_OWNER_BITS else ""
 
 
 def secret_mode_for_others(path: Path) -> str:
@@ -94,9 +94,9 @@ def secret_mode_for_others(path: Path) -> str:
     status = path.stat()
     if not portable.IS_UNIX:  # the mode does not show who has access
         return ""
-    is_given = status.st_uid == 0 and os.getuid() != 0
+    is_provided_by_root = status.st_uid == 0 and os.getuid() != 0
     mode = stat.S_IMODE(status.st_mode)
-    return f"{mode:04o}" if mode & (_OTHERS & ~stat.S_IRGRP if is_given else _OTHERS) else ""
+    return f"{mode:04o}" if mode & (_NON_OWNER_BITS & ~stat.S_IRGRP if is_provided_by_root else _NON_OWNER_BITS) else ""
 
 
 def check_access(directory: Path) -> None:
@@ -121,7 +121,7 @@ def restrict(path: Path) -> bool:
         mode = mode_for_others(path)
         if not mode:
             return False
-        path.chmod(stat.S_IMODE(path.stat().st_mode) & ~_OTHERS)
+        path.chmod(stat.S_IMODE(path.stat().st_mode) & ~_NON_OWNER_BITS)
         refused = f"it stays {mode}" if mode_for_others(path) else ""
     except FileNotFoundError:  # SQLite has just removed it
         return False

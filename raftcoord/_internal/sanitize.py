@@ -25,7 +25,7 @@ LOG_RECORD_LENGTH_MAX: Final = 8_000
 """Maximum characters in one log record, including its traceback."""
 
 
-_CUT: Final = " ..."
+_TRUNCATION_SUFFIX: Final = " ..."
 _URL: Final = re.compile(r"(?<=://)(?:\S*@)?([^\s/?#]*)[^\s'\")]*")
 """Matches the part of a URL after the scheme. Anything but the host may be secret."""
 _JOINER: Final = re.compile("[\u200c\u200d]")
@@ -42,10 +42,12 @@ def is_printable(text: str) -> bool:
     if text.isprintable():
         return True
     joiners = _JOINER.finditer(text)
-    return _JOINER.sub("", text).isprintable() and all(_joins(text[: at.start()], text[at.end() :]) for at in joiners)
+    return _JOINER.sub("", text).isprintable() and all(
+        _is_valid_joiner(text[: at.start()], text[at.end() :]) for at in joiners
+    )
 
 
-def _joins(before: str, after: str) -> bool:
+def _is_valid_joiner(before: str, after: str) -> bool:
     sides = before[-1:], after[:1]
     if any(unicodedata.combining(side) == _VIRAMA for side in sides if side):
         return True
@@ -55,30 +57,34 @@ def _joins(before: str, after: str) -> bool:
 def sanitize(text: object, length_max: int = FOREIGN_LENGTH_MAX) -> str:
     """Return ``text`` as one line, truncated to ``length_max`` characters and with unprintable characters escaped."""
     whole = text if type(text) is str else str(text)
-    made = whole[:length_max]
-    if not is_printable(made):
-        made = "".join(one if one.isprintable() else _escaped(one) for one in made)
-    return made if len(whole) <= length_max and len(made) <= length_max else made[:length_max] + _CUT
+    sanitized = whole[:length_max]
+    if not is_printable(sanitized):
+        sanitized = "".join(one if one.isprintable() else _escape_character(one) for one in sanitized)
+    return (
+        sanitized
+        if len(whole) <= length_max and len(sanitized) <= length_max
+        else sanitized[:length_max] + _TRUNCATION_SUFFIX
+    )
 
 
 def error_for_observers(error: object) -> str:
     """Format an application or outbox target error for reports, reducing each URL to its scheme and host."""
     text = _URL.sub(r"\1", str(error)[: 10 * limits.REASON_LENGTH_MAX])
-    return sanitize(text, limits.REASON_LENGTH_MAX - len(_CUT))
+    return sanitize(text, limits.REASON_LENGTH_MAX - len(_TRUNCATION_SUFFIX))
 
 
-def _escaped(one: str) -> str:
+def _escape_character(one: str) -> str:
     return one.encode("unicode_escape", "backslashreplace").decode("ascii")
 
 
-class OneLine(logging.Formatter):
+class OneLineFormatter(logging.Formatter):
     """Formats a log record on one line of bounded length. A traceback follows, with each line marked."""
 
     def format(self, record: logging.LogRecord) -> str:
-        return shown_lines(super().format(record))
+        return sanitize_lines(super().format(record))
 
 
-class JsonLine(logging.Formatter):
+class JsonFormatter(logging.Formatter):
     """Formats a log record as one line of ASCII JSON, truncating long values.
 
     The fields in ``about``, such as the node name, are added to every line.
@@ -91,24 +97,24 @@ class JsonLine(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
         at = datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds")
         line = {"time": at, "level": record.levelname, **self._about, "logger": record.name}
-        line["message"] = _bounded(record.getMessage())
+        line["message"] = _truncate(record.getMessage())
         if record.exc_info:
-            line["traceback"] = _bounded(self.formatException(record.exc_info))
+            line["traceback"] = _truncate(self.formatException(record.exc_info))
         return json.dumps(line)
 
 
-def _bounded(text: str) -> str:
-    return text if len(text) <= LOG_RECORD_LENGTH_MAX else text[:LOG_RECORD_LENGTH_MAX] + _CUT
+def _truncate(text: str) -> str:
+    return text if len(text) <= LOG_RECORD_LENGTH_MAX else text[:LOG_RECORD_LENGTH_MAX] + _TRUNCATION_SUFFIX
 
 
-def shown_lines(text: str) -> str:
+def sanitize_lines(text: str) -> str:
     """Sanitize and truncate multi-line ``text`` for a log, prefixing each continuation line with "| "."""
     first, *others = text[:LOG_RECORD_LENGTH_MAX].split("\n")
     lines = [
         sanitize(first, LOG_RECORD_LENGTH_MAX),
         *(f"| {sanitize(line, LOG_RECORD_LENGTH_MAX)}" for line in others),
     ]
-    return "\n".join(lines) + (_CUT if len(text) > LOG_RECORD_LENGTH_MAX else "")
+    return "\n".join(lines) + (_TRUNCATION_SUFFIX if len(text) > LOG_RECORD_LENGTH_MAX else "")
 
 
 class RateLimitedLogger:
@@ -138,33 +144,33 @@ class RateLimitedLogger:
     def _write(self, level: int, line: str, args: tuple[Any, ...], exc_info: BaseException | None = None) -> None:
         if not self._log.isEnabledFor(level):
             return
-        left_out = self._kinds.setdefault(line, _TokenBucket(self._clock())).take(self._clock())
-        if left_out is None:
+        suppressed = self._kinds.setdefault(line, _TokenBucket(self._clock())).take(self._clock())
+        if suppressed is None:
             return
-        made = tuple(arg if isinstance(arg, (int, float)) else sanitize(arg) for arg in args)
-        if left_out:
-            self._log.log(level, line + " (%d similar lines were left out)", *made, left_out, exc_info=exc_info)
+        sanitized = tuple(arg if isinstance(arg, (int, float)) else sanitize(arg) for arg in args)
+        if suppressed:
+            self._log.log(level, line + " (%d similar lines were left out)", *sanitized, suppressed, exc_info=exc_info)
         else:
-            self._log.log(level, line, *made, exc_info=exc_info)
+            self._log.log(level, line, *sanitized, exc_info=exc_info)
 
 
 class _TokenBucket:
     """A token bucket that holds FOREIGN_LINES_MAX tokens and gains one per second."""
 
-    __slots__ = ("_at", "_left", "_left_out")
+    __slots__ = ("_at", "_suppressed", "_tokens")
 
     def __init__(self, now: float) -> None:
         self._at = now
-        self._left = float(FOREIGN_LINES_MAX)
-        self._left_out = 0
+        self._tokens = float(FOREIGN_LINES_MAX)
+        self._suppressed = 0
 
     def take(self, now: float) -> int | None:
         """Take a token and return the number of lines suppressed since the last one, or None if no token is left."""
-        self._left = min(float(FOREIGN_LINES_MAX), self._left + now - self._at)
+        self._tokens = min(float(FOREIGN_LINES_MAX), self._tokens + now - self._at)
         self._at = now
-        if self._left < 1.0:
-            self._left_out += 1
+        if self._tokens < 1.0:
+            self._suppressed += 1
             return None
-        self._left -= 1.0
-        left_out, self._left_out = self._left_out, 0
-        return left_out
+        self._tokens -= 1.0
+        suppressed, self._suppressed = self._suppressed, 0
+        return suppressed

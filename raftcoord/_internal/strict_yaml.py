@@ -178,48 +178,48 @@ class Value:
     def mapping(self, required: Collection[str], optional: Collection[str] = ()) -> dict[str, Value]:
         """Read the value as a mapping. Missing ``required`` keys, unknown keys and duplicate keys are errors."""
         if not isinstance(self._node, yaml.MappingNode):
-            example = self._example(required) or "KEY: VALUE, with a space after the colon"
-            raise self.error(f"{self._what} must be a mapping, but is {self._written()}; write {example}")
+            example = self._format_example(required) or "KEY: VALUE, with a space after the colon"
+            raise self.error(f"{self._what} must be a mapping, but is {self._describe()}; write {example}")
         known = [*required, *optional]
         values: dict[str, Value] = {}
-        for key, value in self._pairs(self._node, known):
+        for key, value in self._iter_items(self._node, known):
             if key in values:
                 raise value.error(f"{key!r} is given twice in {self._what}; remove one")
             values[key] = value
         for key in required:
             if key not in values:
-                raise self.error(f"{self._what} lacks the key {key!r}; write {self._example([key])}")
+                raise self.error(f"{self._what} lacks the key {key!r}; write {self._format_example([key])}")
         return values
 
-    def _pairs(self, node: yaml.MappingNode, known: list[str]) -> Iterator[tuple[str, Value]]:
+    def _iter_items(self, node: yaml.MappingNode, known: list[str]) -> Iterator[tuple[str, Value]]:
         for key_node, value_node in node.value:
             key = key_node.value if isinstance(key_node, yaml.ScalarNode) else "a key that is not text"
-            value = Value(value_node, self._document, _shown(key), key_node.start_mark.line + 1)
+            value = Value(value_node, self._document, _format_value(key), key_node.start_mark.line + 1)
             if key not in known:
                 close = difflib.get_close_matches(key, known, 1)
                 advice = f"did you mean {close[0]!r}?" if close else "the valid keys are " + ", ".join(known)
-                raise value.error(f"unknown key {_shown(key)} in {self._what}; {advice}")
+                raise value.error(f"unknown key {_format_value(key)} in {self._what}; {advice}")
             yield key, value
 
     def sequence(self, what: str) -> list[Value]:
         """Read the value as a list. Error messages label each item with ``what`` and its position."""
         if not isinstance(self._node, yaml.SequenceNode):
             raise self.error(
-                f"{self._what} must be a list, but is {self._written()}; write one item per line, each after '- '"
+                f"{self._what} must be a list, but is {self._describe()}; write one item per line, each after '- '"
             )
         return [Value(item, self._document, f"{what} {number}") for number, item in enumerate(self._node.value, 1)]
 
     def text(self, example: str = "") -> str:
         """Read the value as a non-empty string. If it has another type, the error suggests ``example``."""
-        return self._checked_text(self._scalar("str", "text"), example)
+        return self._validate_text(self._read_scalar("str", "text"), example)
 
     def text_as_written(self) -> str:
         """Read the value as a non-empty string, without expanding variables."""
-        return self._checked_text(self._raw("str", "text"), "")
+        return self._validate_text(self._read_raw("str", "text"), "")
 
-    def _checked_text(self, scalar: str | None, example: str) -> str:
+    def _validate_text(self, scalar: str | None, example: str) -> str:
         if scalar is None:
-            written = self._written()
+            written = self._describe()
             if written == "nothing":
                 raise self.error(f"{self._what} has no value; write it after the colon")
             instead = f"write it like {example}" if example else "to use it as text, put it in quotes"
@@ -232,55 +232,55 @@ class Value:
 
     def integer(self, least: int, most: int, unit: str) -> int:
         """Read the value as a decimal integer from ``least`` to ``most``."""
-        return int(self._in_range(_INTEGER, "a whole number", least, most, unit))
+        return int(self._read_number(_INTEGER, "a whole number", least, most, unit))
 
     def number(self, least: float, most: float, unit: str) -> float:
         """Read the value as a decimal number from ``least`` to ``most``."""
-        return float(self._in_range(_NUMBER, "a number", least, most, unit))
+        return float(self._read_number(_NUMBER, "a number", least, most, unit))
 
     def boolean(self) -> bool:
         """Read the value as ``true`` or ``false``. As in YAML, True and TRUE are valid too."""
-        scalar = self._scalar("bool", "boolean")
+        scalar = self._read_scalar("bool", "boolean")
         if scalar not in _BOOLEANS:
-            raise self.error(f"{self._what} must be true or false, but is {self._written()}{self._unquoted()}")
+            raise self.error(f"{self._what} must be true or false, but is {self._describe()}{self._quote_hint()}")
         return _BOOLEANS[scalar]
 
-    def _in_range(self, pattern: re.Pattern[str], kind: str, least: float, most: float, unit: str) -> str:
+    def _read_number(self, pattern: re.Pattern[str], kind: str, least: float, most: float, unit: str) -> str:
         node = self._node
         plain = isinstance(node, yaml.ScalarNode) and (node.style is None or holds_variable(node.value))
         written = str(node.value) if plain else ""
-        value = self._expanded(written)
+        value = self._expand(written)
         if pattern.fullmatch(value) is None or not least <= float(value) <= most:
             raise self.error(
                 f"{self._what} must be {kind} of {unit} from {least:g} to {most:g}, but is "
-                f"{self._written()}{self._unquoted()}"
+                f"{self._describe()}{self._quote_hint()}"
             )
         return value
 
-    def _unquoted(self) -> str:
+    def _quote_hint(self) -> str:
         """Return a hint to remove the quotes if the value is quoted, and otherwise ""."""
         is_quoted = isinstance(self._node, yaml.ScalarNode) and self._node.style in ("'", '"')
         return " in quotes; remove the quotes" if is_quoted else ""
 
-    def _scalar(self, tag: str, kind: str) -> str | None:
-        raw = self._raw(tag, kind)
-        return None if raw is None else self._expanded(raw)
+    def _read_scalar(self, tag: str, kind: str) -> str | None:
+        raw = self._read_raw(tag, kind)
+        return None if raw is None else self._expand(raw)
 
-    def _raw(self, tag: str, kind: str) -> str | None:
+    def _read_raw(self, tag: str, kind: str) -> str | None:
         node = self._node
         if not isinstance(node, yaml.ScalarNode):
-            raise self.error(f"{self._what} must be {kind}, but is {self._written()}; write one value on that line")
+            raise self.error(f"{self._what} must be {kind}, but is {self._describe()}; write one value on that line")
         # The value of a variable always has the requested type.
         fits = node.tag == _TAG + tag or holds_variable(node.value)
         return str(node.value) if fits else None
 
-    def _expanded(self, written: str) -> str:
+    def _expand(self, written: str) -> str:
         try:
             return expand(written, self._document.environ)
         except ConfigError as error:
             raise self.error(f"{self._what}: {error}") from None
 
-    def _written(self) -> str:
+    def _describe(self) -> str:
         match self._node:
             case yaml.MappingNode():
                 return "keys and values"
@@ -289,13 +289,13 @@ class Value:
             case node if node.tag == _TAG + "null":
                 return "nothing"
             case node:
-                return _shown(node.value)
+                return _format_value(node.value)
 
-    def _example(self, keys: Collection[str]) -> str:
+    def _format_example(self, keys: Collection[str]) -> str:
         return ", ".join(self._document.examples.get(key, f"{key}: ...") for key in keys)
 
 
-def _shown(written: str) -> str:
+def _format_value(written: str) -> str:
     """Format a value for an error message. A URL is cut after its scheme, because it may contain a password."""
     before, separator, _ = written.partition("://")
     if separator:

@@ -7,7 +7,7 @@ from typing import Final
 
 from raftcoord.errors import ConfigError
 
-_UTF_16: Final = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
+_UTF_16_BOMS: Final = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 
 
 def decoded(raw: bytes, name: object) -> str:
@@ -16,7 +16,7 @@ def decoded(raw: bytes, name: object) -> str:
     Raises ConfigError with the line number if the contents are neither UTF-8 nor UTF-16.
     """
     try:
-        return raw.decode("utf-16" if raw.startswith(_UTF_16) else "utf-8-sig")
+        return raw.decode("utf-16" if raw.startswith(_UTF_16_BOMS) else "utf-8-sig")
     except UnicodeDecodeError as error:
         line = raw.count(b"\n", 0, error.start) + 1
         raise ConfigError(f"{name}:{line}: not UTF-8; save the file as UTF-8 text") from None
@@ -34,6 +34,6 @@ def plain_lines(raw: bytes, name: object) -> str:
 
 def secret_in(raw: bytes) -> bytes:
     """Extract a secret from a file's contents, which may be text or random bytes. PowerShell writes text as UTF-16."""
-    if raw.startswith(_UTF_16) and (text := raw.decode("utf-16", "replace")).isascii():
+    if raw.startswith(_UTF_16_BOMS) and (text := raw.decode("utf-16", "replace")).isascii():
         raw = text.encode()
     return raw.strip().removeprefix(codecs.BOM_UTF8).strip()

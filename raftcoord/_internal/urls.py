@@ -14,10 +14,10 @@ from urllib.parse import parse_qsl, quote, unquote, urlsplit
 
 from raftcoord._internal.strict_yaml import expand
 
-_PARTS: Final = re.compile(r"([^:]*)://([^/?#]*)([^?#]*)\??([^#]*)#?(.*)", re.DOTALL)
-_LIBPQ_PARTS: Final = re.compile(r"([^:]*)://((?:[^/@]*@)?[^/?]*)([^?]*)\??(.*)()", re.DOTALL)
+_URL_PATTERN: Final = re.compile(r"([^:]*)://([^/?#]*)([^?#]*)\??([^#]*)#?(.*)", re.DOTALL)
+_LIBPQ_URL_PATTERN: Final = re.compile(r"([^:]*)://((?:[^/@]*@)?[^/?]*)([^?]*)\??(.*)()", re.DOTALL)
 _HOST: Final = re.compile(r"(?:\[([^\[\]]+)\]|([^:\[\]]*))(?::[0-9]*)?")
-_ENCODED: Final = re.compile(r"(?:[A-Za-z0-9._~!$&'()*+,;=-]|%[0-9A-Fa-f]{2})*")
+_ENCODED_USERINFO: Final = re.compile(r"(?:[A-Za-z0-9._~!$&'()*+,;=-]|%[0-9A-Fa-f]{2})*")
 """Text that needs no encoding in a URL's user and password (RFC 3986, section 3.2.1, without ':')."""
 _DELIMITERS: Final = re.compile(r"[@/?#:]")
 _PART_LENGTH_MIN: Final = 3
@@ -40,7 +40,7 @@ class Url:
 
         With ``like_libpq``, the password may contain a '?', and a '#' does not begin a fragment.
         """
-        if (parts := (_LIBPQ_PARTS if like_libpq else _PARTS).fullmatch(text)) is None:
+        if (parts := (_LIBPQ_URL_PATTERN if like_libpq else _URL_PATTERN).fullmatch(text)) is None:
             raise ValueError("the URL must begin with SCHEME://")
         return cls(*parts.groups())
 
@@ -100,5 +100,7 @@ def expanded_url(written: str, environ: Mapping[str, str]) -> str:
     """Substitute the variables in ``written``. Values in the user and password are encoded if necessary."""
     login, at, rest = written.rpartition("@")
     used = {name: environ[name] for name in re.findall(r"\w+", login) if name in environ}
-    encoded = {name: value if _ENCODED.fullmatch(value) else quote(value, safe="") for name, value in used.items()}
+    encoded = {
+        name: value if _ENCODED_USERINFO.fullmatch(value) else quote(value, safe="") for name, value in used.items()
+    }
     return expand(login, encoded) + at + expand(rest, environ)

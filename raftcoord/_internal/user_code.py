@@ -41,8 +41,10 @@ _T = TypeVar("_T")
 Runner = Callable[[Coroutine[Any, Any, Any]], Any]
 """Runs a coroutine in an event loop, blocks until it ends, and returns its result."""
 
-_own_loop: Final = LoopThread("raftcoord steps loop")
-_runner: Final[contextvars.ContextVar[Runner]] = contextvars.ContextVar("raftcoord_runner", default=_own_loop.run)
+_background_loop: Final = LoopThread("raftcoord steps loop")
+_runner: Final[contextvars.ContextVar[Runner]] = contextvars.ContextVar(
+    "raftcoord_runner", default=_background_loop.run
+)
 
 _threads: ThreadPoolExecutor
 """A dedicated pool. Duplicate requests that wait for a key could fill the default executor and block the original."""
@@ -70,7 +72,7 @@ def awaiting_with(runner: Runner) -> Iterator[None]:
 def run_in(loop: asyncio.AbstractEventLoop | None, work: Coroutine[Any, Any, Any]) -> Any:
     """Run ``work`` in ``loop`` if another thread is running that loop, and otherwise in the shared background loop."""
     if loop is None or not loop.is_running() or loop is asyncio._get_running_loop():
-        return _own_loop.run(work)
+        return _background_loop.run(work)
     return asyncio.run_coroutine_threadsafe(work, loop).result()
 
 
@@ -78,7 +80,7 @@ def call(function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> A
     """Call ``function`` in this thread, and return its result. An awaitable result is awaited in an event loop."""
     result = function(*arguments, **keywords)
     try:
-        return _finish(_runner.get(), function, result)
+        return _resolve_result(_runner.get(), function, result)
     except CancelledError as error:
         raise RuntimeError(f"{name_of(function)} was cancelled") from error
 
@@ -125,14 +127,14 @@ def run_to_end_with(runner: Runner, function: Callable[..., Any], /, *arguments:
     end the caller.
     """
     try:
-        return _finish(runner, function, function(*arguments, **keywords))
+        return _resolve_result(runner, function, function(*arguments, **keywords))
     except asyncio.CancelledError as error:
         raise RuntimeError(f"{name_of(function)} raised CancelledError") from error
 
 
 async def await_result(function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
     """Call ``function`` and return its result. An awaitable result is awaited in the running event loop."""
-    return await _awaited(function, function(*arguments, **keywords))
+    return await _await_nested(function, function(*arguments, **keywords))
 
 
 def call_blocking(function: Callable[..., _T], /, *arguments: Any, advice: str, **keywords: Any) -> _T:
@@ -183,11 +185,13 @@ def _call_for_future(function: Callable[..., Any], /, *arguments: Any, **keyword
         raise RuntimeError(f"{name_of(function)} raised StopIteration") from error
 
 
-def _finish(runner: Runner, function: Callable[..., Any], result: Any) -> Any:
-    return runner(_awaited(function, result)) if inspect.isawaitable(result) else _refuse_generator(function, result)
+def _resolve_result(runner: Runner, function: Callable[..., Any], result: Any) -> Any:
+    return (
+        runner(_await_nested(function, result)) if inspect.isawaitable(result) else _refuse_generator(function, result)
+    )
 
 
-async def _awaited(function: Callable[..., Any], result: Awaitable[Any] | Any) -> Any:
+async def _await_nested(function: Callable[..., Any], result: Awaitable[Any] | Any) -> Any:
     while inspect.isawaitable(result):  # `async def f(): return g()` lacks an await
         result = await result
     return _refuse_generator(function, result)

@@ -12,17 +12,17 @@ from raftcoord._internal.env import wall_ms
 _LOW_BITS: Final = (1 << 62) - 1
 
 
-def _laid_out(ms: int, rand_a: int, rand_b: int) -> bytes:
+def _pack_fields(ms: int, rand_a: int, rand_b: int) -> bytes:
     """Pack the fields of a UUIDv7. ``rand_a`` has 12 bits, and ``rand_b`` has 62."""
     return (ms << 80 | 7 << 76 | rand_a << 64 | 2 << 62 | rand_b).to_bytes(16, "big")
 
 
 def made(ms: int, tail80: int) -> bytes:
     """Build a UUIDv7 from the Unix time ``ms``, taking the other 74 bits from ``tail80``."""
-    return _laid_out(ms & (1 << 48) - 1, tail80 >> 64 & 0xFFF, tail80 & _LOW_BITS)
+    return _pack_fields(ms & (1 << 48) - 1, tail80 >> 64 & 0xFFF, tail80 & _LOW_BITS)
 
 
-_CLOCK_BACK_MS: Final = 1_000
+_CLOCK_REGRESSION_MS_MAX: Final = 1_000
 
 
 class Generator:
@@ -38,8 +38,8 @@ class Generator:
     def __init__(self) -> None:
         self._pid = os.getpid()
         self._ms = 0
-        chance = random.SystemRandom()
-        self._tails = count(chance.getrandbits(72), 1 + chance.getrandbits(32))  # under 74 bits, leaving room to count
+        rng = random.SystemRandom()
+        self._tails = count(rng.getrandbits(72), 1 + rng.getrandbits(32))  # under 74 bits, leaving room to count
 
     def next(self) -> bytes:
         """Return the next id."""
@@ -47,11 +47,11 @@ class Generator:
         if os.getpid() != self._pid:
             self.__init__()  # type: ignore[misc]
         ms = wall_ms()
-        if self._ms - _CLOCK_BACK_MS <= ms < self._ms:
+        if self._ms - _CLOCK_REGRESSION_MS_MAX <= ms < self._ms:
             ms = self._ms
         self._ms = ms
         tail = next(self._tails)
-        return _laid_out(ms, tail >> 62, tail & _LOW_BITS)
+        return _pack_fields(ms, tail >> 62, tail & _LOW_BITS)
 
 
 _generator = Generator()

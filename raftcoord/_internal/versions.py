@@ -23,10 +23,10 @@ def untested(*names: str) -> list[str]:
         first, end = TESTED[name]
         with suppress(metadata.PackageNotFoundError):
             installed = metadata.version(name)
-            if not _numbers(first) <= _numbers(installed) < _numbers(end):
+            if not _parse_version(first) <= _parse_version(installed) < _parse_version(end):
                 found.append(f"{name} {installed} is installed, but raftcoord is tested with {name}>={first},<{end}")
     return found
 
 
-def _numbers(version: str) -> list[int]:
+def _parse_version(version: str) -> list[int]:
     return [int(each) for each in re.findall(r"\d+", version)]

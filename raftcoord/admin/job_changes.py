@@ -65,7 +65,7 @@ def release(page: Page, changes: Changes, *, is_forced: bool = False) -> None:
     for job in (each for each in page.read() if each.state is JobState.HELD):
         if is_step and job.is_unproven and not is_forced:
             changes.skipped[job.id] = _MAY_BE_COMMITTED
-        elif job.was_held_open or _cannot_commit(page, job, changes):
+        elif job.was_held_open or _ensure_undo_claim(page, job, changes):
             ids.append(job.id)
     held = jobs.table.where(id=ids, state=JobState.HELD)
     jobs.update(f"{held} AND {jobs.table.is_dumped}", *jobs.table.new_seal, origin=ANY_ORIGIN)
@@ -81,7 +81,7 @@ def give_up(page: Page, changes: Changes, *, who: str, why: str) -> None:
             ids = [job.id for job in rows if job.last_error == error]
             page.jobs.apply(transition, page.jobs.table.where(id=ids), last_error=error_text(note))
 
-    rows = [job for job in page.read() if _cannot_commit(page, job, changes)]
+    rows = [job for job in page.read() if _ensure_undo_claim(page, job, changes)]
     page = page._replace(ids=[job.id for job in rows])
     finish(rows, Transition.GIVE_UP_IDLE, "")
     leased = {job.id: job for job in page.read() if job.is_pending}
@@ -112,7 +112,7 @@ def _can_hold(page: Page, job: Job, changes: Changes) -> bool:
     return job.id not in changes.skipped
 
 
-def _cannot_commit(page: Page, job: Job, changes: Changes) -> bool:
+def _ensure_undo_claim(page: Page, job: Job, changes: Changes) -> bool:
     """Claim a step for undo if necessary. If it can still commit, record it as skipped and return False."""
     store, is_open = page.store, job.state is JobState.OPEN
     if page.jobs is store.tasks or not (is_open or (job.state is JobState.HELD and not job.failures)):

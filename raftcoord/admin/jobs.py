@@ -53,11 +53,11 @@ class Homes:
         self._stores = stores
         self.unreachable = unreachable
 
-    def _tables(self, selection: Selection) -> Iterator[tuple[Store, Jobs, str]]:
+    def _matching_tables(self, selection: Selection) -> Iterator[tuple[Store, Jobs, str]]:
         """Yield each table that ``selection`` can match, with its store and SQL condition."""
         for store in self._stores:
             with store.reporting():
-                _settle(store)
+                _settle_claims(store)
             for kind, jobs in (("step", store.steps), ("task", store.tasks)):
                 parts = [jobs.table.where(state=selection.states or PENDING)]
                 if selection.functions:
@@ -70,7 +70,7 @@ class Homes:
     def unfinished(self, limit: int, **filters: Any) -> list[JobRow]:
         """Return the oldest unfinished jobs. ``filters`` takes the fields of Selection, except ``ids``."""
         found: list[JobRow] = []
-        for store, jobs, condition in self._tables(Selection(**filters)):
+        for store, jobs, condition in self._matching_tables(Selection(**filters)):
             with store.reporting():
                 rows = jobs.select(f"{condition} ORDER BY at_ms LIMIT {limit}", has_values=False)
             found += [row_of(store, jobs, job) for job in rows]
@@ -79,7 +79,7 @@ class Homes:
     def totals(self, **filters: Any) -> list[FunctionTotal]:
         """Count the unfinished jobs by function, largest count first."""
         found = []
-        for store, jobs, condition in self._tables(Selection(**filters)):
+        for store, jobs, condition in self._matching_tables(Selection(**filters)):
             place = store.resource.name, "step" if jobs is store.steps else "task"
             with store.reporting():
                 tallies = overdue.tallies(jobs, condition, store.now_ms())
@@ -95,7 +95,7 @@ class Homes:
             found = [self._find(each, allows_finished=allows_finished) for each in selection.ids]
             return list({job.id: Page(store, jobs, [job.id]) for store, jobs, job in found}.values())
         pages, size = [], limits.JOB_PAGE_ROWS
-        for store, jobs, condition in self._tables(selection):
+        for store, jobs, condition in self._matching_tables(selection):
             with store.reporting():  # newest first, because a request's steps are undone in that order
                 ids = sorted((each for (each,) in jobs.columns("id", condition)), reverse=True)
             pages += [Page(store, jobs, ids[first : first + size]) for first in range(0, len(ids), size)]
@@ -134,7 +134,7 @@ class Homes:
         return row._replace(running=bool(changes.running))
 
     def _find(self, job_id: str, *, allows_finished: bool = False) -> tuple[Store, Jobs, Job]:
-        for store, jobs, _ in self._tables(Selection()):
+        for store, jobs, _ in self._matching_tables(Selection()):
             with store.reporting():
                 if (job := jobs.get(job_id.strip().lower().removesuffix("-undo"))) is None:
                     continue
@@ -211,7 +211,7 @@ def details(pages: Iterable[Page]) -> Iterator[tuple[JobRow, dict[str, Any]]]:
             yield row_of(page.store, page.jobs, job), values
 
 
-def _settle(store: Store) -> None:
+def _settle_claims(store: Store) -> None:
     """Settle pending claims. If no worker is running, committed steps would otherwise appear to need an undo."""
     while store.settle_claims():
         pass

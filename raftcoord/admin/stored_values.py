@@ -16,27 +16,31 @@ def as_json(stored: str) -> Any:
     An object becomes a dict of its public attributes. Bytes become hex digits, and other types become text.
     """
     try:
-        return _plain(msgpack.unpackb(bytes.fromhex(stored)))
+        return _to_json_value(msgpack.unpackb(bytes.fromhex(stored)))
     except (ValueError, TypeError, AttributeError, OverflowError, RecursionError):
         return {"unreadable": stored}
 
 
-def _plain(snapshot: Any) -> Any:
+def _to_json_value(snapshot: Any) -> Any:
     match snapshot:
         case ["list" | "tuple" | "set" | "frozenset", *items]:
-            return [_plain(each) for each in items]
+            return [_to_json_value(each) for each in items]
         case ["dict", *pairs]:
-            return {_key(_plain(key)): _plain(each) for key, each in pairs}
+            return {_to_json_key(_to_json_value(key)): _to_json_value(each) for key, each in pairs}
         case ["instance", _, attributes, _, _, extra]:
-            return _plain(attributes | extra)
+            return _to_json_value(attributes | extra)
         case ["subclass", [_, content, state, _]]:
-            return {"value": _plain(content), "attributes": _plain(state)} if state else _plain(content)
+            return (
+                {"value": _to_json_value(content), "attributes": _to_json_value(state)}
+                if state
+                else _to_json_value(content)
+            )
         case ["timedelta", *numbers]:
             return str(timedelta(*numbers))
         case ["instance" | "enum", _, value, *_] | ["zoned_time", [value, *_]] | [_, value, *_]:
-            return _plain(value)
+            return _to_json_value(value)
         case dict():
-            return {name: _plain(each) for name, each in snapshot.items() if not name.startswith("_")}
+            return {name: _to_json_value(each) for name, each in snapshot.items() if not name.startswith("_")}
         case bytes():
             return snapshot.hex()
         case float() if not math.isfinite(snapshot):
@@ -44,5 +48,5 @@ def _plain(snapshot: Any) -> Any:
     return snapshot
 
 
-def _key(value: Any) -> str:
+def _to_json_key(value: Any) -> str:
     return value if isinstance(value, str) else json.dumps(value)

@@ -49,48 +49,48 @@ def insert(connection: Any, row: Row) -> bool:
     Raises LocalProtocolError if the connection is asynchronous, or would commit the row at once.
     """
     if _is_async_sqlalchemy(connection):
-        raise _other_kind(row, is_async=False)
+        raise _sync_mismatch_error(row, is_async=False)
     if _is_sqlalchemy(connection):
-        return _through_sqlalchemy(connection, row)
+        return _insert_with_sqlalchemy(connection, row)
     if is_django := _is_django(connection):
         connection.ensure_connection()
-    session = _session(connection.connection if is_django else connection)
+    session = _wrap_connection(connection.connection if is_django else connection)
     if isinstance(session, AsyncDriverSession):
-        raise _other_kind(row, is_async=False)
+        raise _sync_mismatch_error(row, is_async=False)
     _check_transaction(session is not None and session.commits_each_statement())
-    place = _Place(session, row)
+    inserter = _RowInserter(session, row)
     if isinstance(session, DriverSession):
         with suppress(SqlError, ConnectionLost):  # the driver raises its own error below
-            session.run(place.find())
-    return place.insert(partial(_execute, connection))
+            session.run(inserter.find())
+    return inserter.insert(partial(_execute, connection))
 
 
 async def insert_async(connection: Any, row: Row) -> bool:
     """Like ``insert``, for an asynchronous connection."""
     if _is_async_sqlalchemy(connection):
         outer = connection() if callable(connection) else connection  # a scoped session returns its session
-        return bool(await outer.run_sync(_through_sqlalchemy, row))
+        return bool(await outer.run_sync(_insert_with_sqlalchemy, row))
     if _is_django(connection):
         from asgiref.sync import sync_to_async
 
-        def in_thread() -> bool:
+        def insert_blocking() -> bool:
             # Django connections are thread-local, and the transaction belongs to the sync thread's connection.
             return insert(sys.modules["django.db"].connections[connection.alias], row)
 
-        return await sync_to_async(in_thread)()
-    session = None if _is_sqlalchemy(connection) else _session(connection)
+        return await sync_to_async(insert_blocking)()
+    session = None if _is_sqlalchemy(connection) else _wrap_connection(connection)
     if not isinstance(session, AsyncDriverSession):
-        raise _other_kind(row, is_async=True)
+        raise _sync_mismatch_error(row, is_async=True)
     _check_transaction(session.commits_each_statement())
-    place = _Place(session, row)
+    inserter = _RowInserter(session, row)
     with suppress(SqlError, ConnectionLost):
-        await session.run(place.find())
-    with place.inserting() as statements:
+        await session.run(inserter.find())
+    with inserter.guard_insert() as statements:
         return _is_new([await _execute_async(connection, sql, reads=row.may_exist) for sql in statements][-1])
     return False
 
 
-class _Place:
+class _RowInserter:
     """Locates the table for ``row`` on one connection and inserts the row. ``session`` is None for a SQLite branch."""
 
     def __init__(self, session: BaseSession | None, row: Row) -> None:
@@ -112,12 +112,12 @@ class _Place:
                 self._known[self._row.table] = self._schema
 
     def insert(self, execute: Callable[[str], _Rows]) -> bool:
-        with self.inserting() as statements:
+        with self.guard_insert() as statements:
             return _is_new([execute(sql) for sql in statements][-1])
         return False
 
     @contextmanager
-    def inserting(self) -> Iterator[Sequence[str]]:
+    def guard_insert(self) -> Iterator[Sequence[str]]:
         """Yield the statements, and handle their errors."""
         try:
             yield self._row.statements(self._database, self._dialect, f"{self._schema}{self._row.table}")
@@ -152,10 +152,10 @@ async def _execute_async(connection: Any, sql: str, *, reads: bool) -> _Rows:
     return None
 
 
-def _through_sqlalchemy(given: Any, row: Row) -> bool:
+def _insert_with_sqlalchemy(given: Any, row: Row) -> bool:
     """Insert ``row`` through a synchronous session or connection. With an async engine, this runs in a greenlet."""
     try:
-        connection = given if _is_a(given, "sqlalchemy.engine", "Connection") else given.connection()
+        connection = given if _is_instance(given, "sqlalchemy.engine", "Connection") else given.connection()
     except sys.modules["sqlalchemy.exc"].UnboundExecutionError:
         raise LocalProtocolError(
             "the session has no default engine; pass `session.connection(bind_arguments={'bind': engine})`. Nothing "
@@ -164,7 +164,7 @@ def _through_sqlalchemy(given: Any, row: Row) -> bool:
     if not connection.in_transaction():
         connection.begin()  # as the first statement would; a listener may send BEGIN
     pooled = connection.connection
-    session = _session(pooled.driver_connection if connection.dialect.is_async else pooled.dbapi_connection)
+    session = _wrap_connection(pooled.driver_connection if connection.dialect.is_async else pooled.dbapi_connection)
     if connection.dialect.driver == "asyncpg":  # SQLAlchemy sends BEGIN with the first statement
         _check_transaction(pooled.dbapi_connection.autocommit)
     else:
@@ -175,32 +175,32 @@ def _through_sqlalchemy(given: Any, row: Row) -> bool:
         with closing(connection.exec_driver_sql(sql, execution_options=options)) as result:
             return list(result) if result.returns_rows else None
 
-    place = _Place(session, row)
-    run(place.find(), lambda statement: Result(list(execute(statement.sql) or ()), None, -1))
-    return place.insert(execute)
+    inserter = _RowInserter(session, row)
+    run(inserter.find(), lambda statement: Result(list(execute(statement.sql) or ()), None, -1))
+    return inserter.insert(execute)
 
 
-def _is_a(given: object, module: str, *classes: str) -> bool:
+def _is_instance(given: object, module: str, *classes: str) -> bool:
     """Check ``isinstance`` against classes of an optional module, without importing it."""
     return any(isinstance(given, getattr(sys.modules.get(module), name, ())) for name in classes)
 
 
 def _is_sqlalchemy(given: object) -> bool:
-    return _is_a(given, "sqlalchemy.engine", "Connection") or _is_a(
+    return _is_instance(given, "sqlalchemy.engine", "Connection") or _is_instance(
         given, "sqlalchemy.orm", "Session", "scoped_session"
     )
 
 
 def _is_async_sqlalchemy(given: object) -> bool:
-    return _is_a(given, "sqlalchemy.ext.asyncio", "AsyncConnection", "AsyncSession", "async_scoped_session")
+    return _is_instance(given, "sqlalchemy.ext.asyncio", "AsyncConnection", "AsyncSession", "async_scoped_session")
 
 
 def _is_django(given: object) -> bool:
-    is_default = _is_a(given, "django.utils.connection", "ConnectionProxy")
-    return is_default or _is_a(given, "django.db.backends.base.base", "BaseDatabaseWrapper")
+    is_default = _is_instance(given, "django.utils.connection", "ConnectionProxy")
+    return is_default or _is_instance(given, "django.db.backends.base.base", "BaseDatabaseWrapper")
 
 
-def _session(connection: Any) -> BaseSession | None:
+def _wrap_connection(connection: Any) -> BaseSession | None:
     """Return the session for a driver's connection, or None for a SQLite branch."""
     if isinstance(getattr(connection, "recorder", None), Recorder):
         return None
@@ -215,7 +215,7 @@ def _session(connection: Any) -> BaseSession | None:
     )
 
 
-def _other_kind(row: Row, *, is_async: bool) -> LocalProtocolError:
+def _sync_mismatch_error(row: Row, *, is_async: bool) -> LocalProtocolError:
     kind, right = ("synchronous", row.function) if is_async else ("asynchronous", f"await {row.function}_async")
     return LocalProtocolError(f"the connection is {kind}; use `{right}(...)`. Nothing was written")
 

@@ -42,12 +42,12 @@ def is_new(connection: Any, consumer: str, message_id: str) -> bool:
     Raises:
         LocalProtocolError: An argument is invalid, or the connection is asynchronous or in autocommit mode.
     """
-    return connections.insert(connection, _row(consumer, message_id))
+    return connections.insert(connection, _build_row(consumer, message_id))
 
 
 async def is_new_async(connection: Any, consumer: str, message_id: str) -> bool:
     """Like ``is_new``, for an asynchronous connection."""
-    return await connections.insert_async(connection, _row(consumer, message_id))
+    return await connections.insert_async(connection, _build_row(consumer, message_id))
 
 
 def ensure_inbox(session: DriverSession) -> None:
@@ -60,7 +60,7 @@ def ensure_inbox(session: DriverSession) -> None:
         schema.create(session, prefix, [f"CREATE TABLE IF NOT EXISTS {prefix}{TABLE} ({columns}){suffix}"])
 
 
-def _row(consumer: str, message_id: str) -> connections.Row:
+def _build_row(consumer: str, message_id: str) -> connections.Row:
     is_text = isinstance(message_id, str) and is_printable(message_id)
     if (
         not is_text or not 0 < len(message_id) <= KEY_LENGTH_MAX or message_id.endswith(" ")

@@ -88,7 +88,7 @@ class CheckedAdapter:
     def __init__(self, given: Any) -> None:
         self._loop = LoopThread("raftcoord outbox")
         try:
-            self._adapter = self._created(given)
+            self._adapter = self._resolve_adapter(given)
             if not hasattr(self._adapter, "send"):
                 raise LocalProtocolError(
                     f"{type(self._adapter).__name__} is not an adapter; pass an object with the methods "
@@ -104,7 +104,7 @@ class CheckedAdapter:
         is_inherited = getattr(self._adapter.send, "__func__", None) is BatchAdapter.send
         self.has_batches = is_inherited and isinstance(self._adapter, BatchAdapter)
 
-    def _created(self, given: Any) -> Any:
+    def _resolve_adapter(self, given: Any) -> Any:
         if inspect.isawaitable(given):  # first, because a coroutine also has the methods send and close
             return run_to_end_with(self._loop.run, lambda: given)
         if callable(given) and not hasattr(given, "send"):

@@ -91,7 +91,7 @@ class PendingMessage:
     """A validated message that ``put`` or ``tx.publish`` has yet to write. Raises LocalProtocolError if invalid."""
 
     def __init__(self, topic: str, key: str, body: Payload) -> None:
-        self._topic, self._key, self._json = checked_topic(topic), _checked_key(key), _as_json(body)
+        self._topic, self._key, self._json = validate_topic(topic), _validate_key(key), _encode_json(body)
         self.id = str(TxId.new())
 
     def statements(self, database: Database, dialect: Dialect | None, table: str) -> tuple[str, ...]:
@@ -241,7 +241,7 @@ def count_up_to(session: DriverSession, topic: str, most: int) -> int:
     )
 
 
-def forget_keys(session: DriverSession, topic: str, bounds: limits.OutboxBounds) -> int:
+def prune_keys(session: DriverSession, topic: str, bounds: limits.OutboxBounds) -> int:
     """Delete one page of key rows that have long been unused, and return how many were deleted.
 
     The first query takes no locks. MariaDB locks all rows that a locking query reads, and every writer of the
@@ -250,12 +250,12 @@ def forget_keys(session: DriverSession, topic: str, bounds: limits.OutboxBounds)
     table = f"{table_in(session)}_keys"
     old = f"topic = '{topic}' AND at_ms < {time.time_ns() // 1_000_000 - bounds.key_kept_ms}"
     select = f"SELECT message_key FROM {table} WHERE {old}"
-    found = _keys(session, f"{select} LIMIT {bounds.page_rows}")
+    found = _select_keys(session, f"{select} LIMIT {bounds.page_rows}")
     if not found:
         return 0
     execute(session, session.database.statements.own.begin)
     try:
-        unused = _keys(session, f"{select} AND message_key IN ({', '.join(found)}) FOR UPDATE SKIP LOCKED")
+        unused = _select_keys(session, f"{select} AND message_key IN ({', '.join(found)}) FOR UPDATE SKIP LOCKED")
         if unused:
             execute(session, f"DELETE FROM {table} WHERE topic = '{topic}' AND message_key IN ({', '.join(unused)})")
         return len(unused)
@@ -263,7 +263,7 @@ def forget_keys(session: DriverSession, topic: str, bounds: limits.OutboxBounds)
         execute(session, "COMMIT")
 
 
-def _keys(session: DriverSession, sql: str) -> list[str]:
+def _select_keys(session: DriverSession, sql: str) -> list[str]:
     """Return the keys that ``sql`` selects, as SQL literals."""
     return [literal(session.database, text_of(key)) for (key,) in execute(session, sql, reads=True).rows]
 
@@ -273,12 +273,12 @@ def literal(database: Database, text: str) -> str:
     return database.statements.outbox.text(text)
 
 
-def checked_topic(topic: object) -> str:
+def validate_topic(topic: object) -> str:
     """Return ``topic`` if it is a valid name, and otherwise raise LocalProtocolError."""
     return checked_name(topic, "topic")
 
 
-def _checked_key(key: object) -> str:
+def _validate_key(key: object) -> str:
     if isinstance(key, str) and 0 < len(key) <= KEY_LENGTH_MAX and is_printable(key):
         return key
     raise LocalProtocolError(
@@ -299,15 +299,15 @@ def _check_items(body: Payload) -> None:
                 raise ValueError(f"it contains itself, or has more than {BODY_BYTES_MAX} items")
 
 
-def _as_json(body: Payload) -> str:
+def _encode_json(body: Payload) -> str:
     try:
         _check_items(body)
-        made = json.dumps(body, allow_nan=False)
+        encoded = json.dumps(body, allow_nan=False)
     except (TypeError, ValueError, RecursionError) as error:
         raise LocalProtocolError(f"JSON cannot represent the message: {error}. Nothing was written") from None
-    if len(made) > BODY_BYTES_MAX:
+    if len(encoded) > BODY_BYTES_MAX:
         raise LocalProtocolError(
-            f"the message has {len(made)} bytes, but the limit is {BODY_BYTES_MAX}; send a reference to the content "
+            f"the message has {len(encoded)} bytes, but the limit is {BODY_BYTES_MAX}; send a reference to the content "
             "instead. Nothing was written"
         )
-    return made
+    return encoded

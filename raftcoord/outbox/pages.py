@@ -19,12 +19,12 @@ from raftcoord.databases.session import DriverSession, execute
 from raftcoord.limits import OutboxBounds
 from raftcoord.outbox.messages import OutboxMessage, literal
 
-_ROWS_AT_FIRST: Final = 16
+_INITIAL_PAGE_ROWS: Final = 16
 """Size of the first page, in rows. Later pages adapt to the message size."""
-_PAUSE_FACTOR: Final = 20
+_REREAD_DELAY_FACTOR: Final = 20
 """The delay before repeating a read that reached the end of the table, as a multiple of the read's duration."""
-_PAUSE_S_MAX: Final = 5.0
-_RAISE_S: Final = 0.5
+_REREAD_DELAY_S_MAX: Final = 5.0
+_FLOOR_UPDATE_INTERVAL_S: Final = 0.5
 """How often the floor is raised (s)."""
 
 
@@ -35,16 +35,16 @@ class RowId(NamedTuple):
     id: str
 
 
-class Pages:
+class MessagePager:
     """Pages through the messages of ``topic`` in ``table``. ``rows`` is the size of the next page."""
 
     def __init__(self, session: DriverSession, table: str, topic: str, bounds: OutboxBounds) -> None:
-        self.rows = min(_ROWS_AT_FIRST, bounds.page_rows)
+        self.rows = min(_INITIAL_PAGE_ROWS, bounds.page_rows)
         self._session = session
         self._sql = session.database.statements.outbox
         self._table = table
         self._topic = topic
-        self._of_topic = f"FROM {table} WHERE topic = '{topic}'"
+        self._from_topic_sql = f"FROM {table} WHERE topic = '{topic}'"
         self._bounds = bounds
         self._floor: RowId | None = None
         self._below: dict[str, int] = {}
@@ -58,15 +58,15 @@ class Pages:
         """The keys that the last read left out, if it reached the end of the table."""
         self._repeat_at = 0.0
 
-    def again(self, failed: Collection[RowId]) -> list[OutboxMessage]:
+    def reread(self, failed: Collection[RowId]) -> list[OutboxMessage]:
         """Reread the ``failed`` messages, and return those that still exist. Pass at most ``rows`` messages."""
         numbers, ids = ", ".join([str(each.number) for each in failed]), {each.id for each in failed}
-        found = [each for each in self._messages(f" AND number IN ({numbers})") if each.id in ids]
+        found = [each for each in self._select_messages(f" AND number IN ({numbers})") if each.id in ids]
         if len(found) < len(failed):  # if numbers were reused, the key can have messages below the missing one
             self._floor = None
         return found
 
-    def oldest(self, without: Collection[str], held: Mapping[str, int], now: float) -> list[OutboxMessage]:
+    def read_oldest(self, without: Collection[str], held: Mapping[str, int], now: float) -> list[OutboxMessage]:
         """Return a page of the oldest messages, excluding the keys in ``without``.
 
         ``held`` maps each excluded key that has failed to the number of its first message. ``now`` is the monotonic
@@ -76,15 +76,15 @@ class Pages:
         if self._exhausted and now < self._repeat_at and self._exhausted.issubset(without):
             return []
         began = time.monotonic()
-        page = self._messages(self._above_floor(without), self._sql.by_index)
-        self._repeat_at = now + min(_PAUSE_FACTOR * (time.monotonic() - began), _PAUSE_S_MAX)
+        page = self._select_messages(self._floor_condition(without), self._sql.by_index)
+        self._repeat_at = now + min(_REREAD_DELAY_FACTOR * (time.monotonic() - began), _REREAD_DELAY_S_MAX)
         if not self._has_floor_row():
             self._floor = None
             return []
         self._exhausted = frozenset(without if len(page) < self.rows else ())
         return page
 
-    def fit_to(self, page: Sequence[OutboxMessage]) -> None:
+    def adapt_page_size(self, page: Sequence[OutboxMessage]) -> None:
         """Choose the size of the next page, assuming that its messages are about as large as those in ``page``."""
         if page:
             fitting = len(page) * self._bounds.page_bytes // max(1, sum(len(each.body) for each in page))
@@ -98,15 +98,15 @@ class Pages:
             execute(self._session, f"{delete} WHERE number IN ({numbers}) AND id IN ('{ids}')")
             del accepted[: len(some)]
 
-    def _messages(self, conditions: str, ahead: Sequence[str] = ()) -> list[OutboxMessage]:
+    def _select_messages(self, conditions: str, ahead: Sequence[str] = ()) -> list[OutboxMessage]:
         columns = f"number, id, message_key, {self._sql.body}, at_ms"
-        sql = f"SELECT {columns} {self._of_topic}{conditions} ORDER BY number LIMIT {self.rows}"
+        sql = f"SELECT {columns} {self._from_topic_sql}{conditions} ORDER BY number LIMIT {self.rows}"
         return [
             OutboxMessage(int(number), text_of(message_id), self._topic, text_of(key), text_of(body), int(at_ms))
             for number, message_id, key, body, at_ms in execute(self._session, *ahead, sql, reads=True).rows
         ]
 
-    def _above_floor(self, without: Collection[str]) -> str:
+    def _floor_condition(self, without: Collection[str]) -> str:
         keys = ", ".join(literal(self._session.database, key) for key in without)
         above = f" AND number > {self._floor.number}" if self._floor else ""
         return f"{above} AND message_key NOT IN ({keys})" if keys else above
@@ -122,7 +122,7 @@ class Pages:
             self._set_floor_before(str(min(released)))
         self._below = dict(held)
         if now >= self._raise_at:
-            self._raise_at = now + _RAISE_S
+            self._raise_at = now + _FLOOR_UPDATE_INTERVAL_S
             self._raise_floor(*self._sql.writers)
 
     def _raise_floor(self, after_writers: str, oldest_writer: str) -> None:
@@ -132,16 +132,18 @@ class Pages:
         therefore rises to a number only after every writer that was open when the number was read has finished.
         """
         if self._newest is None:
-            newest = f"SELECT number {self._of_topic}{self._above_floor(())} ORDER BY number DESC LIMIT 1"
+            newest = f"SELECT number {self._from_topic_sql}{self._floor_condition(())} ORDER BY number DESC LIMIT 1"
             for number, writer in self._query(f"SELECT number, {after_writers} FROM ({newest}) AS newest"):
                 self._newest = int(number), int(writer)
         if self._newest is not None and int(self._query(f"SELECT {oldest_writer}")[0][0]) > self._newest[1]:
             end, self._newest = self._newest[0] + 1, None
-            others = f"{self._of_topic}{self._above_floor(self._below)} AND number < {end}"
+            others = f"{self._from_topic_sql}{self._floor_condition(self._below)} AND number < {end}"
             self._set_floor_before(f"COALESCE((SELECT number {others} ORDER BY number LIMIT 1), {end})")
 
     def _set_floor_before(self, number: str) -> None:
-        rows = self._query(f"SELECT number, id {self._of_topic} AND number < {number} ORDER BY number DESC LIMIT 1")
+        rows = self._query(
+            f"SELECT number, id {self._from_topic_sql} AND number < {number} ORDER BY number DESC LIMIT 1"
+        )
         self._floor = RowId(int(rows[0][0]), text_of(rows[0][1])) if rows and self._has_floor_row() else None
 
     def _has_floor_row(self) -> bool:

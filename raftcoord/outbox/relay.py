@@ -31,13 +31,13 @@ from raftcoord.outbox.last_errors import ErrorWriter
 from raftcoord.outbox.messages import (
     TABLE,
     OutboxMessage,
-    checked_topic,
     count_up_to,
     first_messages,
-    forget_keys,
+    prune_keys,
     schemas_with_outbox,
+    validate_topic,
 )
-from raftcoord.outbox.pages import Pages, RowId
+from raftcoord.outbox.pages import MessagePager, RowId
 from raftcoord.outbox.sender import THREADS, Failure, Progress, Sender
 from raftcoord.outbox.topic_lock import TopicLock
 from raftcoord.outbox.unserved import UnservedTopics
@@ -49,11 +49,11 @@ log: Final = logging.getLogger("raftcoord.outbox")
 END_S: Final = 8.0
 """Seconds that a relay waits for in-flight messages at shutdown. `docker stop` kills after 10 s."""
 _POLL_S: Final = 0.1
-_RETRY_S: Final = 1.0
+_RETRY_DELAY_S: Final = 1.0
 """Seconds to wait before reconnecting or retrying the topic lock."""
-_HANDOVER_S: Final = 0.3
+_HANDOVER_DELAY_S: Final = 0.3
 """A standby waits this long before it sends (s), so that the previous relay can detect that its session has ended."""
-_COUNTED_MAX: Final = 10_000
+_BACKLOG_COUNT_MAX: Final = 10_000
 """Waiting messages are counted for the log up to this number."""
 _RELEASED_PER_SUCCESS: Final = 2
 """Number of held keys that are retried early after each successful retry.
@@ -63,7 +63,7 @@ A recovered target receives all keys within a few rounds, and a target that acce
 
 
 @dataclass(slots=True)
-class _Held:
+class _HeldKey:
     """A key whose message in ``row`` has failed. Only that message is read and sent again."""
 
     row: RowId
@@ -107,7 +107,7 @@ class OutboxRelay:
         unserved: UnservedTopics | None = None,
         end_s: float = END_S,
     ) -> None:
-        self.topic = checked_topic(topic)
+        self.topic = validate_topic(topic)
         self._unserved = unserved or UnservedTopics([topic])
         self._url = url
         self._adapter = CheckedAdapter(adapter)
@@ -118,7 +118,7 @@ class OutboxRelay:
         self._sender = Sender(self.topic, self._adapter, bounds)
         self._sending: dict[str, int] = {}
         """The keys in flight, each with the total size of its messages in bytes."""
-        self._held: dict[str, _Held] = {}
+        self._held: dict[str, _HeldKey] = {}
         """The held keys, ordered by their last failure. A key stays here during its retry."""
         self._accepted: list[RowId] = []
         """Accepted messages that have yet to be deleted."""
@@ -128,7 +128,7 @@ class OutboxRelay:
         self._rng = random.Random()
         self._errors = ErrorWriter(self.topic, bounds)
         self._report_at = 0.0
-        self._forget_at = 0.0
+        self._prune_at = 0.0
 
     def run(self, stop: threading.Event) -> None:
         """Send messages until ``stop`` is set, reconnecting to the database as needed.
@@ -151,7 +151,7 @@ class OutboxRelay:
                     self._handle_progress()
                     if self._sending and not self._is_closed:
                         self._adapter.cancel()
-                stop.wait(_RETRY_S)
+                stop.wait(_RETRY_DELAY_S)
         finally:
             self._close()
 
@@ -159,10 +159,10 @@ class OutboxRelay:
         if self._waits_for_lock:
             self._waits_for_lock = False
             log.info("outbox topic %s: this relay is taking over", self.topic)
-            stop.wait(_HANDOVER_S)
+            stop.wait(_HANDOVER_DELAY_S)
         self._errors.reset()
         try:
-            pages = Pages(lock.session, self._find_table(lock.session), self.topic, self._bounds)
+            pages = MessagePager(lock.session, self._find_table(lock.session), self.topic, self._bounds)
             self._serve(lock, pages, stop)
             self._finish(lock, pages)
         except SqlError as error:
@@ -170,7 +170,7 @@ class OutboxRelay:
                 self._errors.update(lock.session, f"the relay's user lacks a privilege: {error}", time.monotonic())
             raise
 
-    def _serve(self, lock: TopicLock, pages: Pages, stop: threading.Event) -> None:
+    def _serve(self, lock: TopicLock, pages: MessagePager, stop: threading.Event) -> None:
         while not stop.is_set():
             lock.check()
             has_more = self._send_page(lock, pages)
@@ -180,11 +180,11 @@ class OutboxRelay:
             now = time.monotonic()
             self._errors.update(lock.session, self._last_error(), now)
             self._report(lock.session, now)
-            self._forget(lock.session, now)
+            self._prune_keys(lock.session, now)
             if not has_more or self._adapter.has_batches:  # a read during a batch would have to leave out all its keys
                 self._wait()
 
-    def _finish(self, lock: TopicLock, pages: Pages) -> None:
+    def _finish(self, lock: TopicLock, pages: MessagePager) -> None:
         self._stopping.set()
         until = time.monotonic() + self._end_s
         while self._sending and time.monotonic() < until:
@@ -228,11 +228,11 @@ class OutboxRelay:
                 self.topic,
                 table,
                 ", ".join(f"{schema}{TABLE}" for schema in others),
-                " ".join(_move(f"{schema}{TABLE}", table) for schema in others),
+                " ".join(_merge_table_sql(f"{schema}{TABLE}", table) for schema in others),
             )
         return table
 
-    def _send_page(self, lock: TopicLock, pages: Pages) -> bool:
+    def _send_page(self, lock: TopicLock, pages: MessagePager) -> bool:
         """Delete accepted messages, read a page, and pass it to the sender. Returns whether there may be more to read.
 
         A message that is accepted after the deletion is not read again: its key stays in ``_sending`` until the next
@@ -246,7 +246,7 @@ class OutboxRelay:
         retries, page = self._read_due(pages, now), []
         taken = self._sending.keys() | self._held.keys()
         if len(taken) < self._bounds.held_keys_max:
-            page = pages.oldest(taken, {key: held.row.number for key, held in self._held.items()}, now)
+            page = pages.read_oldest(taken, {key: held.row.number for key, held in self._held.items()}, now)
             page = [each for each in page if each.key not in taken]  # the database may compare keys differently
         if not lock.is_valid():  # after a slow read, the sender would reject this page and every later one
             lock.check()
@@ -256,31 +256,31 @@ class OutboxRelay:
                 by_key.setdefault(message.key, []).append(message)
                 self._sending[message.key] = self._sending.get(message.key, 0) + len(message.body)
             self._sender.start(by_key.values(), lambda: lock.is_valid() and not self._stopping.is_set())
-        pages.fit_to(page + retries)
+        pages.adapt_page_size(page + retries)
         return len(page) + len(retries) >= rows
 
-    def _read_due(self, pages: Pages, now: float) -> list[OutboxMessage]:
+    def _read_due(self, pages: MessagePager, now: float) -> list[OutboxMessage]:
         """Return the failed messages whose backoff has expired."""
         over = ((key, held.row) for key, held in self._held.items() if held.due <= now and key not in self._sending)
         due = dict(islice(over, pages.rows))
         if not due:
             return []
-        found = {each.key: each for each in pages.again(due.values())}
+        found = {each.key: each for each in pages.reread(due.values())}
         for key in due.keys() - found.keys():  # another relay has sent the message, or it was deleted by hand
             del self._held[key]
         return [found[key] for key in due if key in found]
 
-    def _forget(self, session: DriverSession, now: float) -> None:
+    def _prune_keys(self, session: DriverSession, now: float) -> None:
         """Delete unused key rows once a minute.
 
         A full page is followed by the next without delay, because every message may have its own key.
         """
-        if now < self._forget_at or not session.database.statements.outbox.in_turn:
+        if now < self._prune_at or not session.database.statements.outbox.in_turn:
             return
-        self._forget_at = now + self._bounds.report_ms / 1000
+        self._prune_at = now + self._bounds.report_ms / 1000
         with suppress(SqlError):  # older servers do not support SKIP LOCKED, and keep the rows
-            if forget_keys(session, self.topic, self._bounds) == self._bounds.page_rows:
-                self._forget_at = now
+            if prune_keys(session, self.topic, self._bounds) == self._bounds.page_rows:
+                self._prune_at = now
 
     # -- the target ---------------------------------------------------------------------------------------------------
 
@@ -318,7 +318,7 @@ class OutboxRelay:
         due = max(not_before, now + pause_s)
         if failure.is_busy:  # other keys go first, or a message that is always refused would keep the topic paused
             due = max(not_before, self._sender.throttle.paused_until) + pause_s
-        self._held[failure.key] = _Held(failure.row, failures + 1, failure.why, due, not_before)
+        self._held[failure.key] = _HeldKey(failure.row, failures + 1, failure.why, due, not_before)
         if self._is_closed or (before and before.why == failure.why):
             return
         if failure.is_busy:
@@ -360,12 +360,12 @@ class OutboxRelay:
             next((each for each in first_messages(session) if each.topic == self.topic), None) if self._held else None
         )
         if first is not None:
-            count = count_up_to(session, self.topic, _COUNTED_MAX)
+            count = count_up_to(session, self.topic, _BACKLOG_COUNT_MAX)
             log.warning(
                 "outbox topic %s: %d keys are held back, %s messages are waiting, the oldest for %d s: %s",
                 self.topic,
                 len(self._held),
-                f"{count} or more" if count == _COUNTED_MAX else count,
+                f"{count} or more" if count == _BACKLOG_COUNT_MAX else count,
                 max(0, time.time_ns() // 1_000_000 - first.at_ms) // 1000,
                 sanitize(self._last_error()),
             )
@@ -379,7 +379,7 @@ class OutboxRelay:
         self._unserved.report(session, now, self._bounds)
 
 
-def _move(table: str, first: str) -> str:
+def _merge_table_sql(table: str, first: str) -> str:
     """Return PostgreSQL statements that merge the outbox ``table`` into ``first``."""
     columns = "id, topic, message_key, body, at_ms"
     return (

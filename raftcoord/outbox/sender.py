@@ -26,7 +26,7 @@ log: Final = logging.getLogger("raftcoord.outbox")
 
 THREADS: Final = 16
 """Maximum number of concurrent adapter calls."""
-_CHECK_S: Final = 0.1
+_STOP_CHECK_INTERVAL_S: Final = 0.1
 """How often a waiting thread checks whether the relay has stopped (s)."""
 
 
@@ -69,7 +69,7 @@ class Throttle:
                 if now >= self.paused_until and self._running <= self._successes + now - self.paused_until:
                     self._running += 1
                     return now
-                self._changed.wait(_CHECK_S)
+                self._changed.wait(_STOP_CHECK_INTERVAL_S)
         return None
 
     def leave(self, began: float, progress: Progress) -> None:
@@ -117,11 +117,11 @@ class Sender:
             if (began := self.throttle.enter(can_send)) is None:
                 self.progress.put(Progress(stopped=[stack[0].key for stack in job]))
                 return
-            progress = self._round(job)
+            progress = self._send_round(job)
             self.throttle.leave(began, progress)
             self.progress.put(progress)
 
-    def _round(self, job: deque[list[OutboxMessage]]) -> Progress:
+    def _send_round(self, job: deque[list[OutboxMessage]]) -> Progress:
         stacks, size = [], 0
         while job and size < self._bounds.batch_bytes:
             stacks.append(job.popleft())
@@ -132,7 +132,7 @@ class Sender:
             row = RowId(message.number, message.id)
             if error is not None:
                 why, is_busy = str(error) or "no reason was given", isinstance(error, TargetBusy)
-                failed.append(Failure(message.key, row, why, _pause_s(error), is_busy))
+                failed.append(Failure(message.key, row, why, _retry_delay_s(error), is_busy))
                 error.__traceback__ = None  # its frames would keep the messages until the next garbage collection
                 continue
             accepted.append(row)
@@ -154,7 +154,7 @@ class Sender:
             return [NotDelivered(why)] * len(messages)
 
 
-def _pause_s(error: NotDelivered) -> float:
+def _retry_delay_s(error: NotDelivered) -> float:
     """Return the requested retry delay, or 0 if it is not a number. Adapters may pass a raw Retry-After or None."""
     try:
         pause_s = float(error.pause_s)

@@ -16,15 +16,15 @@ from raftcoord.errors import ConfigError
 from raftcoord.outbox import last_errors
 from raftcoord.outbox.adapters import TIMEOUT_S, Webhook, adapter_for
 from raftcoord.outbox.inbox import ensure_inbox
-from raftcoord.outbox.messages import WaitingMessages, checked_topic, ensure_tables, waiting_in
+from raftcoord.outbox.messages import WaitingMessages, ensure_tables, validate_topic, waiting_in
 from raftcoord.outbox.relay import END_S, OutboxRelay, UnservedTopics
 from raftcoord.processes import daemon
 
 log: Final = logging.getLogger("raftcoord.outbox")
 
-_BROKER_END_S: Final = 1.0
+_BROKER_SHUTDOWN_TIMEOUT_S: Final = 1.0
 """Seconds to wait for a broker's acknowledgements at shutdown. Consumers can detect messages that are resent."""
-_JOIN_S: Final = END_S + 4.0
+_JOIN_TIMEOUT_S: Final = END_S + 4.0
 """Seconds to wait for a relay thread at shutdown, in case its database is unresponsive."""
 
 
@@ -60,19 +60,19 @@ def relaying(
     headers: Mapping[str, Mapping[str, str]] | None = None,
 ) -> Iterator[None]:
     """Run one relay thread per topic for the duration of the block. A relay that fails sets ``stop``."""
-    url, unserved, relays = _url(config, resource), UnservedTopics(targets), list[OutboxRelay]()
+    url, unserved, relays = _resource_url(config, resource), UnservedTopics(targets), list[OutboxRelay]()
     for topic, to in targets.items():
         adapter = adapter_for(to, secret, config, timeout, (headers or {}).get(topic))
-        end_s = END_S if isinstance(adapter, Webhook) else _BROKER_END_S
-        relays.append(OutboxRelay(url, checked_topic(topic), adapter, unserved=unserved, end_s=end_s))
+        end_s = END_S if isinstance(adapter, Webhook) else _BROKER_SHUTDOWN_TIMEOUT_S
+        relays.append(OutboxRelay(url, validate_topic(topic), adapter, unserved=unserved, end_s=end_s))
     logging.getLogger("aiormq").setLevel(logging.CRITICAL)  # the relay logs why a message was not accepted
-    with daemon.in_threads({relay.topic: partial(relay.run, stop) for relay in relays}, stop, _JOIN_S):
+    with daemon.in_threads({relay.topic: partial(relay.run, stop) for relay in relays}, stop, _JOIN_TIMEOUT_S):
         yield
 
 
 def make_tables(config: Config, resource: str) -> None:
     """Create the tables of the outbox if they are missing. Raises ConfigError, SqlError or ConnectionLost."""
-    session = drivers.connect(_url(config, resource))
+    session = drivers.connect(_resource_url(config, resource))
     try:
         ensure_tables(session)
         ensure_inbox(session)
@@ -83,7 +83,7 @@ def make_tables(config: Config, resource: str) -> None:
 
 def waiting(config: Config, resource: str) -> list[WaitingMessages]:
     """Return the number and age of the waiting messages by topic. Raises ConfigError, SqlError or ConnectionLost."""
-    session = drivers.connect(_url(config, resource))
+    session = drivers.connect(_resource_url(config, resource))
     try:
         return waiting_in(session)
     except SqlError as error:
@@ -93,5 +93,5 @@ def waiting(config: Config, resource: str) -> list[WaitingMessages]:
         session.close()
 
 
-def _url(config: Config, resource: str) -> str:
+def _resource_url(config: Config, resource: str) -> str:
     return config.resource(resource).url()

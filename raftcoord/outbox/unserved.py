@@ -16,7 +16,7 @@ from raftcoord.outbox.messages import count_up_to, first_messages
 
 log: Final = logging.getLogger("raftcoord.outbox")
 
-_COUNTED_MAX: Final = 1_000
+_BACKLOG_COUNT_MAX: Final = 1_000
 """An unserved topic's messages are counted only up to this limit."""
 
 
@@ -32,34 +32,34 @@ class UnservedTopics:
         self._first: dict[str, str] = {}
         """The oldest message's id at the previous check, for each topic that this process does not serve."""
         self._due = 0.0
-        self._reading = threading.Lock()
+        self._check_lock = threading.Lock()
         self._limited_log = RateLimitedLogger(log, time.monotonic)
 
     def report(self, session: DriverSession, now: float, bounds: OutboxBounds) -> None:
         """If a check is due, log the topics whose oldest message has not changed since the previous check."""
-        if not self._reading.acquire(blocking=False):  # another relay in this process is already checking
+        if not self._check_lock.acquire(blocking=False):  # another relay in this process is already checking
             return
         try:
             if now >= self._due:
                 self._due = now + bounds.report_ms / 1000
-                self._compare(session)
+                self._log_stalled_topics(session)
         finally:
-            self._reading.release()
+            self._check_lock.release()
 
-    def _compare(self, session: DriverSession) -> None:
+    def _log_stalled_topics(self, session: DriverSession) -> None:
         before, self._first = self._first, {}
         for first in first_messages(session):
             if first.topic in self._served:
                 continue
             self._first[first.topic] = first.id
             if before.get(first.topic) == first.id:
-                count = count_up_to(session, first.topic, _COUNTED_MAX)
+                count = count_up_to(session, first.topic, _BACKLOG_COUNT_MAX)
                 self._limited_log.warning(
                     "outbox topic %s: this relay does not serve it, and its messages are waiting (%s, the oldest for "
                     "%s). Add --to %s=URL, or start a relay for the topic. If another relay serves it, that relay or "
                     "its target may be down",
                     first.topic,
-                    f"{count} or more" if count == _COUNTED_MAX else str(count),
+                    f"{count} or more" if count == _BACKLOG_COUNT_MAX else str(count),
                     span_text(time.time_ns() // 1_000_000 - first.at_ms),
                     first.topic,
                 )

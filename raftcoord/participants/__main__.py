@@ -18,7 +18,7 @@ from raftcoord.participants.serve import accounts_of, serve_accounts
 
 def main(arguments: list[str] | None = None) -> int:
     """Run the SQLite participant until it is stopped. Returns the exit code."""
-    options = _options().parse_args(arguments)
+    options = _build_parser().parse_args(arguments)
     try:
         serve_accounts(
             options.db, options.name, load_clusters(options.config or ["cluster.yaml"]), accounts_of(options.open)
@@ -29,7 +29,7 @@ def main(arguments: list[str] | None = None) -> int:
     return 0
 
 
-def _options() -> argparse.ArgumentParser:
+def _build_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="python -m raftcoord.participants", description="The SQLite participant.")
     parser.add_argument(
         "--config",

@@ -25,9 +25,9 @@ import msgpack
 
 from raftcoord._internal import permissions
 from raftcoord.errors import ConfigError, CorruptionError, RaftcoordError, StorageError
-from raftcoord.participants.clusters import cluster_shown
+from raftcoord.participants.clusters import describe_cluster
 from raftcoord.participants.file_lock import FileLock
-from raftcoord.participants.operations import FENCE
+from raftcoord.participants.operations import FENCE_PREFIX
 from raftcoord.types import TxId, Verdict, is_identity
 
 T = TypeVar("T")
@@ -35,11 +35,11 @@ T = TypeVar("T")
 _log: Final = logging.getLogger("raftcoord.participants")
 
 _VERSION: Final = 1
-_VERSION_OF_SEVERAL: Final = 2
+_MULTI_CLUSTER_VERSION: Final = 2
 """The format version of a file that stores cluster names. Earlier releases cannot read a second cluster's branches."""
-_NAMED: Final = "cluster:"
+_CLUSTER_KEY_PREFIX: Final = "cluster:"
 """The key prefix for cluster names in the meta table."""
-_BUSY_MS: Final = 1_000
+_BUSY_TIMEOUT_MS: Final = 1_000
 _HEADER_BYTES: Final = 100
 _TABLES: Final = {
     "meta": "CREATE TABLE meta(name TEXT PRIMARY KEY, value BLOB NOT NULL) WITHOUT ROWID",
@@ -55,7 +55,7 @@ _TABLES: Final = {
 
 _KEY_BYTES: Final = 24
 _VERDICTS: Final = frozenset(map(int, Verdict))
-_UNREADABLE: Final = (sqlite3.Error, UnicodeDecodeError)
+_READ_ERRORS: Final = (sqlite3.Error, UnicodeDecodeError)
 
 
 class BranchKey(TxId):
@@ -118,7 +118,7 @@ class AccountsFile:
             for db in opened:
                 db.close()
             self._lock.release()
-            raise _translate(path, error) if isinstance(error, _UNREADABLE) else error from None
+            raise _translate_error(path, error) if isinstance(error, _READ_ERRORS) else error from None
         self._db, self._querying = opened
 
     def close(self) -> None:
@@ -136,48 +136,53 @@ class AccountsFile:
 
     def meta(self, name: str) -> bytes:
         """Return a value from the meta table, or b"" if it is missing."""
-        return self._value("SELECT value FROM meta WHERE name = ?", name, bytes, "the entry {!r} in table meta") or b""
+        return (
+            self._read_value("SELECT value FROM meta WHERE name = ?", name, bytes, "the entry {!r} in table meta")
+            or b""
+        )
 
     def identity(self) -> str:
         """Return the state's identity (32 hex digits), or "" for a new file. Raises CorruptionError if invalid."""
         stored = self.meta("identity").decode("ascii", "replace")
         if stored and not is_identity(stored):
-            raise CorruptionError(_corrupt(self.path, "its identity is not 32 hex digits"))
+            raise CorruptionError(_corruption_message(self.path, "its identity is not 32 hex digits"))
         return stored
 
     def cluster_named(self, name: str) -> str:
         """Return the id of the cluster with this name, or ""."""
-        return self.meta(f"{_NAMED}{name}").decode("ascii", "replace")
+        return self.meta(f"{_CLUSTER_KEY_PREFIX}{name}").decode("ascii", "replace")
 
     def name_of(self, cluster: str) -> str:
         """Return the stored name of the cluster with this id, or ""."""
         sql = "SELECT name FROM meta WHERE value = ? AND name LIKE ?"
-        rows = self._read(sql, (cluster.encode(), f"{_NAMED}%"))
-        return str(rows[0][0]).removeprefix(_NAMED) if rows else ""
+        rows = self._read(sql, (cluster.encode(), f"{_CLUSTER_KEY_PREFIX}%"))
+        return str(rows[0][0]).removeprefix(_CLUSTER_KEY_PREFIX) if rows else ""
 
     def name_cluster(self, name: str, cluster: str) -> None:
         """Store the id of the cluster with this name."""
-        self.write(Changes(meta={f"{_NAMED}{name}": cluster.encode()}))
+        self.write(Changes(meta={f"{_CLUSTER_KEY_PREFIX}{name}": cluster.encode()}))
 
     def amount(self, key: str) -> int | None:
         """Return an account's balance or a fence's latest token, or None if ``key`` does not exist."""
-        if key.startswith(FENCE):
+        if key.startswith(FENCE_PREFIX):
             try:
                 return int(self.meta(key) or 0) or None
             except ValueError:
-                what = f"the token of the fence {key.removeprefix(FENCE)!r} is not a number"
-                raise CorruptionError(_corrupt(self.path, what)) from None
-        return self._value("SELECT amount FROM accounts WHERE key = ?", key, int, "the amount of account {!r}")
+                what = f"the token of the fence {key.removeprefix(FENCE_PREFIX)!r} is not a number"
+                raise CorruptionError(_corruption_message(self.path, what)) from None
+        return self._read_value("SELECT amount FROM accounts WHERE key = ?", key, int, "the amount of account {!r}")
 
     def find_old_names(self, locked_keys: Iterable[str]) -> None:
         """Find the accounts and fences that an earlier release stored without normalizing their names to NFC."""
         locked = set(locked_keys)
-        self._db.create_function("is_old", 1, lambda name: _is_old(name.decode(errors="replace")), deterministic=True)
+        self._db.create_function(
+            "is_old", 1, lambda name: _is_unnormalized(name.decode(errors="replace")), deterministic=True
+        )
         sql = (  # as blobs, because SQLite cannot pass invalid UTF-8 to Python as text
             "SELECT key FROM accounts WHERE is_old(CAST(key AS BLOB)) "
             "UNION ALL SELECT name FROM meta WHERE is_old(CAST(name AS BLOB))"
         )
-        for name in {*(name for (name,) in self._read(sql)), *filter(_is_old, locked)}:
+        for name in {*(name for (name,) in self._read(sql)), *filter(_is_unnormalized, locked)}:
             composed = unicodedata.normalize("NFC", name)
             if composed not in locked and self.amount(composed) is None:
                 self._old_names[composed] = name
@@ -197,16 +202,18 @@ class AccountsFile:
     def finished(self, txid: TxId) -> Verdict | None:
         """Return the outcome of a finished txid, or None if it is not recorded."""
         what = "the verdict of transaction {} in table 'finished'"
-        found = self._value("SELECT verdict FROM finished WHERE txid = ?", txid, int, what)
+        found = self._read_value("SELECT verdict FROM finished WHERE txid = ?", txid, int, what)
         if found is not None and found not in _VERDICTS:
-            raise CorruptionError(_corrupt(self.path, f"{what.format(txid)} is {found}"))
+            raise CorruptionError(_corruption_message(self.path, f"{what.format(txid)} is {found}"))
         return None if found is None else Verdict(found)
 
     def finished_before(self, txid: bytes, at_ms: int, limit: int) -> list[bytes]:
         """Return up to ``limit`` of the oldest txids that are below ``txid`` and finished before ``at_ms``."""
         rows = self._read("SELECT txid, at_ms FROM finished WHERE txid < ? ORDER BY txid LIMIT ?", (txid, limit))
         if any(type(raw) is not bytes or type(ended_ms) is not int for raw, ended_ms in rows):
-            raise CorruptionError(_corrupt(self.path, "table 'finished' contains a txid or time of the wrong type"))
+            raise CorruptionError(
+                _corruption_message(self.path, "table 'finished' contains a txid or time of the wrong type")
+            )
         return [raw for raw, ended_ms in rows if ended_ms < at_ms]
 
     def prepared(self) -> Iterator[tuple[TxId, PreparedBranch]]:
@@ -219,21 +226,23 @@ class AccountsFile:
                 key = BranchKey(raw) if len(raw) == _KEY_BYTES else TxId(raw)
                 yield key, PreparedBranch(digest, tuple(keys), writes)
             except (ValueError, TypeError, RaftcoordError):
-                raise CorruptionError(self._corrupt_branch(raw)) from None
+                raise CorruptionError(self._corrupt_branch_message(raw)) from None
 
-    def _corrupt_branch(self, raw: object) -> str:
+    def _corrupt_branch_message(self, raw: object) -> str:
         if not isinstance(raw, bytes):
-            return _corrupt(self.path, f"table 'prepared' has the key {str(raw)[:40]!r}, which is not a txid")
+            return _corruption_message(
+                self.path, f"table 'prepared' has the key {str(raw)[:40]!r}, which is not a txid"
+            )
         txid, cluster = raw[:16].hex(), raw[16:].hex() or self.meta("cluster").decode("ascii", "replace")
         return (
             f"the prepared branch of transaction {txid} in {self.path} is damaged (CRC mismatch). Restore the file "
-            f"from a backup. Alternatively, get the outcome from {cluster_shown(self.name_of(cluster), cluster)}, "
+            f"from a backup. Alternatively, get the outcome from {describe_cluster(self.name_of(cluster), cluster)}, "
             f"because no other cluster has it: `raftcoord txn resolve {txid} -c FILE`, with the cluster.yaml of that "
             f'cluster. Apply the branch by hand if it is COMMITTED, and then remove it: sqlite3 {self.path} "DELETE '
             f"FROM prepared WHERE txid = x'{raw.hex()}'\""
         )
 
-    def _value(self, sql: str, key: str | bytes, kind: type[T], what: str) -> T | None:
+    def _read_value(self, sql: str, key: str | bytes, kind: type[T], what: str) -> T | None:
         """Return the value that ``sql`` selects for ``key``, or None. Raises CorruptionError if it is not a ``kind``.
 
         ``what`` describes the value, with {} for the key. It is formatted only on error, because this is a hot path.
@@ -243,7 +252,7 @@ class AccountsFile:
             return None
         (value,) = rows[0]
         if type(value) is not kind:
-            raise CorruptionError(_corrupt(self.path, f"{what.format(key)} has the wrong type"))
+            raise CorruptionError(_corruption_message(self.path, f"{what.format(key)} has the wrong type"))
         return value
 
     @contextlib.contextmanager
@@ -258,16 +267,16 @@ class AccountsFile:
     def _read(self, sql: str, parameters: tuple[object, ...] = ()) -> list[tuple[Any, ...]]:
         try:
             return self._db.execute(sql, parameters).fetchall()
-        except _UNREADABLE as error:
-            raise _translate(self.path, error) from None
+        except _READ_ERRORS as error:
+            raise _translate_error(self.path, error) from None
 
     def query(self, sql: str, parameters: tuple[object, ...] = ()) -> list[tuple[str | int, ...]]:
         """Run a query on a second connection, which only sees committed data. Can be called from any thread."""
         with self._query_lock:
             try:
                 return self._querying.execute(sql, parameters).fetchall()
-            except _UNREADABLE as error:
-                raise _translate(self.path, error) from None
+            except _READ_ERRORS as error:
+                raise _translate_error(self.path, error) from None
 
     # -- writing --------------------------------------------------------------------------------------------------
 
@@ -282,27 +291,27 @@ class AccountsFile:
             self._execute(changes)
             db.execute("COMMIT")
         except sqlite3.Error as error:
-            if _primary(error) in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_BUSY) and self._roll_back():
-                raise WriteRefused(_refused(self.path, error)) from None
-            raise StorageError(_broken(self.path, error)) from None
+            if _primary_error_code(error) in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_BUSY) and self._roll_back():
+                raise WriteRefused(_write_refused_message(self.path, error)) from None
+            raise StorageError(_write_failed_message(self.path, error)) from None
 
     def _execute(self, changes: Changes) -> None:
         many = self._db.executemany
         if changes.meta:
             many("INSERT OR REPLACE INTO meta VALUES (?, ?)", changes.meta.items())
-            if any(name.startswith(_NAMED) for name in changes.meta):
-                self._db.execute(f"PRAGMA user_version = {_VERSION_OF_SEVERAL}")
+            if any(name.startswith(_CLUSTER_KEY_PREFIX) for name in changes.meta):
+                self._db.execute(f"PRAGMA user_version = {_MULTI_CLUSTER_VERSION}")
         if changes.amounts:
             changed = [(key, amount) for key, amount in changes.amounts.items() if amount is not None]
-            fences = [(key, b"%d" % token) for key, token in changed if key.startswith(FENCE)]
+            fences = [(key, b"%d" % token) for key, token in changed if key.startswith(FENCE_PREFIX)]
             many("INSERT OR REPLACE INTO meta VALUES (?, ?)", fences)
-            accounts = [item for item in changed if not item[0].startswith(FENCE)]
+            accounts = [item for item in changed if not item[0].startswith(FENCE_PREFIX)]
             many("INSERT INTO accounts VALUES (?, ?) ON CONFLICT DO UPDATE SET amount = excluded.amount", accounts)
             if len(changed) < len(changes.amounts):
                 deleted = [(key,) for key, amount in changes.amounts.items() if amount is None]
                 many("DELETE FROM accounts WHERE key = ?", deleted)
         if changes.prepared:
-            many("INSERT INTO prepared VALUES (?, ?, ?)", _records(changes.prepared))
+            many("INSERT INTO prepared VALUES (?, ?, ?)", _encode_prepared(changes.prepared))
             many(
                 "DELETE FROM prepared WHERE txid = ?",
                 [(t,) for t, branch in changes.prepared.items() if branch is None],
@@ -326,7 +335,7 @@ class WriteRefused(StorageError):
     """Nothing was written, because the disk is full or another program has locked the file."""
 
 
-def _records(prepared: Mapping[TxId, PreparedBranch | None]) -> Iterable[tuple[TxId, bytes, int]]:
+def _encode_prepared(prepared: Mapping[TxId, PreparedBranch | None]) -> Iterable[tuple[TxId, bytes, int]]:
     for txid, branch in prepared.items():
         if branch is not None:
             record = msgpack.packb(branch)
@@ -336,7 +345,7 @@ def _records(prepared: Mapping[TxId, PreparedBranch | None]) -> Iterable[tuple[T
 def _connect(path: Path) -> sqlite3.Connection:
     with contextlib.suppress(OSError):  # sqlite3.connect reports the problem
         permissions.make_file(path)
-    db = sqlite3.connect(path, isolation_level=None, check_same_thread=False, timeout=_BUSY_MS / 1000)
+    db = sqlite3.connect(path, isolation_level=None, check_same_thread=False, timeout=_BUSY_TIMEOUT_MS / 1000)
     db.execute("PRAGMA synchronous = EXTRA")  # some file systems do not support WAL, and without it FULL is not enough
     db.execute("PRAGMA fullfsync = 1")  # on macOS, fsync alone does not flush the disk's cache
     return db
@@ -360,51 +369,55 @@ def _prepare_schema(db: sqlite3.Connection, path: Path) -> None:
         db.execute("PRAGMA journal_mode = WAL")
         db.executescript(f"BEGIN IMMEDIATE; {'; '.join(_TABLES.values())}; PRAGMA user_version = {_VERSION}; COMMIT;")
         return
-    if version > _VERSION_OF_SEVERAL and "prepared" in found:
+    if version > _MULTI_CLUSTER_VERSION and "prepared" in found:
         raise ConfigError(
             f"{path} was written by a newer version of raftcoord (format {version}); use the newer version"
         )
-    if version not in (_VERSION, _VERSION_OF_SEVERAL) or not found.keys() >= _TABLES.keys():
+    if version not in (_VERSION, _MULTI_CLUSTER_VERSION) or not found.keys() >= _TABLES.keys():
         raise ConfigError(f"{path} is another program's database; choose a file that does not exist yet")
     for table, sql in _TABLES.items():
         if found[table] != sql:
-            raise CorruptionError(_corrupt(path, f"table {table!r} differs from the one that raftcoord creates"))
+            raise CorruptionError(
+                _corruption_message(path, f"table {table!r} differs from the one that raftcoord creates")
+            )
     for table in ("accounts", "prepared"):
         verdict = db.execute(f"PRAGMA quick_check({table})").fetchone()[0]
         if verdict != "ok":
-            raise CorruptionError(_corrupt(path, verdict))
+            raise CorruptionError(_corruption_message(path, verdict))
     wrong = "SELECT count(*) FROM accounts WHERE typeof(key) <> 'text' OR typeof(amount) <> 'integer'"
     if db.execute(wrong).fetchone()[0]:
         raise CorruptionError(
-            _corrupt(path, "table 'accounts' has a key that is not text or an amount that is not an integer")
+            _corruption_message(path, "table 'accounts' has a key that is not text or an amount that is not an integer")
         )
     db.execute("PRAGMA journal_mode = WAL")
 
 
-def _is_old(name: str) -> bool:
+def _is_unnormalized(name: str) -> bool:
     return not unicodedata.is_normalized("NFC", name)
 
 
-def _primary(error: sqlite3.Error) -> int:
+def _primary_error_code(error: sqlite3.Error) -> int:
     return getattr(error, "sqlite_errorcode", 0) & 0xFF
 
 
-def _translate(path: Path, error: sqlite3.Error | UnicodeDecodeError) -> RaftcoordError:
+def _translate_error(path: Path, error: sqlite3.Error | UnicodeDecodeError) -> RaftcoordError:
     # For invalid UTF-8, the sqlite3 module raises an OperationalError without a code, or a UnicodeDecodeError if its
     # message quotes the text.
-    if isinstance(error, UnicodeDecodeError) or (type(error) is sqlite3.OperationalError and not _primary(error)):
-        return CorruptionError(_corrupt(path, "it contains text that is not UTF-8"))
-    match _primary(error):
+    if isinstance(error, UnicodeDecodeError) or (
+        type(error) is sqlite3.OperationalError and not _primary_error_code(error)
+    ):
+        return CorruptionError(_corruption_message(path, "it contains text that is not UTF-8"))
+    match _primary_error_code(error):
         case sqlite3.SQLITE_NOTADB if _is_text(path):
             return ConfigError(
                 f"{path} is not a SQLite database, and was not changed; give this participant its own file with --db"
             )
         case sqlite3.SQLITE_NOTADB | sqlite3.SQLITE_CORRUPT:
-            return CorruptionError(_corrupt(path, str(error)))
+            return CorruptionError(_corruption_message(path, str(error)))
         case sqlite3.SQLITE_FULL | sqlite3.SQLITE_IOERR:
-            return StorageError(_broken(path, error))
+            return StorageError(_write_failed_message(path, error))
         case sqlite3.SQLITE_BUSY:
-            return StorageError(_refused(path, error))
+            return StorageError(_write_refused_message(path, error))
     return ConfigError(f"{path} is not writable ({error}); check its permissions, or choose another file with --db")
 
 
@@ -417,29 +430,32 @@ def _is_text(path: Path) -> bool:
         return False
 
 
-def _corrupt(path: Path, what: str) -> str:
+def _corruption_message(path: Path, what: str) -> str:
     return (
         f"{path} is damaged ({what}); nothing was changed. Restore it from a backup, or repair it with "
         "`sqlite3 .recover`"
     )
 
 
-def _refused(path: Path, error: sqlite3.Error) -> str:
-    if _primary(error) == sqlite3.SQLITE_BUSY:
+def _write_refused_message(path: Path, error: sqlite3.Error) -> str:
+    if _primary_error_code(error) == sqlite3.SQLITE_BUSY:
         return (
             f"another program is writing to {path}: find it with `fuser {path}`; only its participant may write to it"
         )
-    return f"the disk of {path} is full ({_free(path)} bytes free); nothing was changed. Free up space and try again"
-
-
-def _broken(path: Path, error: sqlite3.Error) -> str:
     return (
-        f"a write to {path} failed ({error}; {_free(path)} bytes free), and the last write may be lost: check the "
-        "disk, then start the participant again"
+        f"the disk of {path} is full ({_format_free_space(path)} bytes free); nothing was changed. Free up space and "
+        "try again"
     )
 
 
-def _free(path: Path) -> str:
+def _write_failed_message(path: Path, error: sqlite3.Error) -> str:
+    return (
+        f"a write to {path} failed ({error}; {_format_free_space(path)} bytes free), and the last write may be lost: "
+        "check the disk, then start the participant again"
+    )
+
+
+def _format_free_space(path: Path) -> str:
     try:
         return str(shutil.disk_usage(path.parent).free)
     except OSError:

@@ -124,22 +124,22 @@ class ClusterPart(Participant):
 
     def prepare(self, txid: TxId, payload: Payload) -> Vote:
         """Prepare a branch for this cluster."""
-        with self._whole.using(self._joined()) as whole:
+        with self._whole.using(self._require_part()) as whole:
             return whole.prepare(txid, payload)
 
     def commit(self, txid: TxId) -> None:
         """Commit one of this cluster's branches."""
-        with self._whole.using(self._joined()) as whole:
+        with self._whole.using(self._require_part()) as whole:
             whole.commit(txid)
 
     def abort(self, txid: TxId) -> None:
         """Abort one of this cluster's branches."""
-        with self._whole.using(self._joined()) as whole:
+        with self._whole.using(self._require_part()) as whole:
             whole.abort(txid)
 
     def prepared(self) -> Collection[TxId]:
         """Return the txids of the branches that this cluster has prepared."""
-        with self._whole.using(self._joined()) as whole:
+        with self._whole.using(self._require_part()) as whole:
             return whole.prepared()
 
     def run(self, batch: Sequence[Request]) -> Sequence[tuple[Request, Reply]]:
@@ -147,7 +147,7 @@ class ClusterPart(Participant):
         for request in batch:
             self._owners[id(request)] = self
         self._open += len(batch)
-        with self._whole.using(self._joined()) as whole:
+        with self._whole.using(self._require_part()) as whole:
             for request, reply in whole.run(batch):
                 owner = self._owners.pop(id(request))
                 owner._open -= 1
@@ -159,7 +159,7 @@ class ClusterPart(Participant):
         """Return when to call ``run`` next. While a request is pending, that is at most one poll interval away."""
         if self._replies:
             return wall_ms()
-        with self._whole.using(self._joined()) as whole:
+        with self._whole.using(self._require_part()) as whole:
             due = whole.due_ms()
         if not self._open or self._whole._has_threads:
             return due
@@ -181,18 +181,18 @@ class ClusterPart(Participant):
         with self._whole.using(self._part) as whole:
             return whole._stop_threads()
 
-    def _joined(self) -> str:
+    def _require_part(self) -> str:
         check(self._part is not None, "a participant was used before it joined its cluster")
         assert self._part is not None
         return self._part
 
 
-def cluster_shown(name: str, cluster: str) -> str:
+def describe_cluster(name: str, cluster: str) -> str:
     """Describe a cluster for messages, using its ``name`` (from ``name_of``) if known, and otherwise its id."""
     return f"cluster {name!r}" if name not in ("", cluster) else f"the cluster with the id {cluster!r}"
 
 
-def warn_of_others(participant: Participant, name: str, clusters: Collection[str]) -> None:
+def warn_of_unserved_clusters(participant: Participant, name: str, clusters: Collection[str]) -> None:
     """Warn if participant ``name`` has prepared branches from a cluster that is not in ``clusters``.
 
     Single-cluster state has no cluster name and needs no warning, because it refuses any other cluster.
@@ -207,12 +207,12 @@ def warn_of_others(participant: Participant, name: str, clusters: Collection[str
                 "branches keep their locks until they are finished. To finish them, restart the participant with that "
                 "cluster's cluster.yaml as well",
                 name,
-                cluster_shown(called, cluster),
+                describe_cluster(called, cluster),
                 count,
             )
 
 
-def parts_of(participant: Participant, clusters: Sequence[str]) -> list[Participant]:
+def split_by_cluster(participant: Participant, clusters: Sequence[str]) -> list[Participant]:
     """Return one participant per cluster name. Raises ConfigError if ``participant`` cannot serve several."""
     if isinstance(participant, SeveralClusters):
         if len(clusters) == 1 and participant.cluster_named(clusters[0]) in ("", participant.cluster()):

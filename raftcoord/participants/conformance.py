@@ -43,8 +43,8 @@ from raftcoord.participants.participant_under_test import (
     CLUSTER,
     ParticipantUnderTest,
     Step,
-    must,
-    must_raise,
+    require,
+    require_raises,
     run_and_kill,
 )
 from raftcoord.types import Payload, TxId, Vote, VoteKind
@@ -54,8 +54,8 @@ __all__ = ["OTHER_CLUSTER", "ParticipantConformance", "Skipped"]
 OTHER_CLUSTER: Final = "00000000000000c2"
 """The id of a cluster that the participants do not belong to."""
 
-_LATER_S: Final = 30 * 24 * 3600
-_JUNK: Final[tuple[Payload, ...]] = (
+_CLOCK_ADVANCE_S: Final = 30 * 24 * 3600
+_MALFORMED_PAYLOADS: Final[tuple[Payload, ...]] = (
     None,
     True,
     0,
@@ -125,10 +125,10 @@ class ParticipantConformance:
     def later(self) -> Iterator[None]:
         """Move the ``time`` module 30 days ahead. Override this if your participant uses another clock."""
         with (
-            mock.patch.object(time, "time", lambda real=time.time: real() + _LATER_S),
-            mock.patch.object(time, "time_ns", lambda real=time.time_ns: real() + _LATER_S * 10**9),
-            mock.patch.object(time, "monotonic", lambda real=time.monotonic: real() + _LATER_S),
-            mock.patch.object(time, "monotonic_ns", lambda real=time.monotonic_ns: real() + _LATER_S * 10**9),
+            mock.patch.object(time, "time", lambda real=time.time: real() + _CLOCK_ADVANCE_S),
+            mock.patch.object(time, "time_ns", lambda real=time.time_ns: real() + _CLOCK_ADVANCE_S * 10**9),
+            mock.patch.object(time, "monotonic", lambda real=time.monotonic: real() + _CLOCK_ADVANCE_S),
+            mock.patch.object(time, "monotonic_ns", lambda real=time.monotonic_ns: real() + _CLOCK_ADVANCE_S * 10**9),
         ):
             yield
 
@@ -140,10 +140,10 @@ class ParticipantConformance:
             done, undone = TxId.new(), TxId.new()
             subject.must_prepare(done, self.good_payload(1))
             subject.must_prepare(undone, self.good_payload(2))
-            must(subject.prepared() == {done, undone}, 1, "prepared() does not list every branch that voted yes")
+            require(subject.prepared() == {done, undone}, 1, "prepared() does not list every branch that voted yes")
             subject.commit(done)
             subject.abort(undone)
-            must(subject.prepared() == set(), 1, "prepared() still lists a finished branch")
+            require(subject.prepared() == set(), 1, "prepared() still lists a finished branch")
 
     def test_a_prepared_branch_does_not_end_with_time(self, tmp_path: Path) -> None:
         """Obligations 1 and 2: a prepared branch does not expire."""
@@ -153,10 +153,10 @@ class ParticipantConformance:
             prepared = subject.observe()
             with self.later():
                 subject.run([])
-                must(subject.prepared() == {txid}, 2, "a prepared branch expired")
-                must(subject.observe() == prepared, 2, "a prepared branch changed the state as time passed")
+                require(subject.prepared() == {txid}, 2, "a prepared branch expired")
+                require(subject.observe() == prepared, 2, "a prepared branch changed the state as time passed")
                 subject.commit(txid)
-                must(subject.observe() != before, 2, "a branch prepared 30 days ago was not committed")
+                require(subject.observe() != before, 2, "a branch prepared 30 days ago was not committed")
 
     # -- 3: commit and abort --------------------------------------------------------------------------------------
 
@@ -166,16 +166,16 @@ class ParticipantConformance:
             txid, before = TxId.new(), subject.observe()
             subject.must_prepare(txid, self.good_payload(1))
             is_visible = subject.observe() != before
-            must(
+            require(
                 is_visible is self.works_at_once,
                 3,
                 f"a branch was {'' if is_visible else 'not '}visible before the commit",
             )
             subject.commit(txid)
             after = subject.observe()
-            must(after != before, 3, "commit had no visible effect; does every good_payload change observe()?")
+            require(after != before, 3, "commit had no visible effect; does every good_payload change observe()?")
             subject.restart()
-            must(subject.observe() == after, 3, "the effect of a commit was lost in a crash")
+            require(subject.observe() == after, 3, "the effect of a commit was lost in a crash")
 
     def test_an_abort_leaves_no_trace(self, tmp_path: Path) -> None:
         """Obligation 2: an abort undoes the branch, and releases its locks."""
@@ -184,7 +184,7 @@ class ParticipantConformance:
             txid = TxId.new()
             subject.must_prepare(txid, self.good_payload(1))
             subject.abort(txid)
-            must(subject.observe() == before, 2, "an aborted branch changed the result of observe()")
+            require(subject.observe() == before, 2, "an aborted branch changed the result of observe()")
             subject.must_prepare(TxId.new(), self.good_payload(1))
 
     # -- 4: commit without a prepare ------------------------------------------------------------------------------
@@ -193,9 +193,9 @@ class ParticipantConformance:
         """Obligation 4: committing an unknown txid raises NotPrepared."""
         for subject in self._subjects(tmp_path):
             before = subject.observe()
-            with must_raise(NotPrepared, 4, "commit of a txid that was never prepared"):
+            with require_raises(NotPrepared, 4, "commit of a txid that was never prepared"):
                 subject.commit(TxId.new())
-            must(subject.observe() == before, 4, "commit of an unknown txid changed the state")
+            require(subject.observe() == before, 4, "commit of an unknown txid changed the state")
 
     def test_commit_of_an_aborted_txid_raises_not_prepared(self, tmp_path: Path) -> None:
         """Obligation 4: committing an aborted txid raises NotPrepared."""
@@ -204,9 +204,9 @@ class ParticipantConformance:
             subject.must_prepare(txid, self.good_payload(1))
             subject.abort(txid)
             before = subject.observe()
-            with must_raise(NotPrepared, 4, "commit of a txid that was aborted"):
+            with require_raises(NotPrepared, 4, "commit of a txid that was aborted"):
                 subject.commit(txid)
-            must(subject.observe() == before, 4, "commit of an aborted txid changed the state")
+            require(subject.observe() == before, 4, "commit of an aborted txid changed the state")
 
     # -- 5: tombstones --------------------------------------------------------------------------------------------
 
@@ -216,7 +216,7 @@ class ParticipantConformance:
             txid = TxId.new()
             subject.abort(txid)
             vote = subject.prepare(txid, self.good_payload(1))
-            must(vote.kind is VoteKind.NO, 5, f"prepare after an abort of the same txid returned {vote.kind.name}")
+            require(vote.kind is VoteKind.NO, 5, f"prepare after an abort of the same txid returned {vote.kind.name}")
 
     # -- 6: idempotence, and never twice --------------------------------------------------------------------------
 
@@ -227,22 +227,24 @@ class ParticipantConformance:
             first = subject.must_prepare(txid, self.good_payload(1))
             again = subject.must_prepare(txid, self.good_payload(1))
             is_same = plain(again.result, "the result") == plain(first.result, "the result")
-            must(is_same, 6, f"a repeated prepare returned {again.result!r}, but the first returned {first.result!r}")
-            must(subject.prepared() == {txid}, 6, "a repeated prepare changed the prepared branches")
+            require(
+                is_same, 6, f"a repeated prepare returned {again.result!r}, but the first returned {first.result!r}"
+            )
+            require(subject.prepared() == {txid}, 6, "a repeated prepare changed the prepared branches")
 
     def test_a_prepared_txid_with_another_payload_is_refused(self, tmp_path: Path) -> None:
         """Obligation 6: a repeated prepare with a different payload gets a no vote."""
         for number, subject in enumerate(self._subjects(tmp_path)):
-            txid, alone = TxId.new(), self._alone(tmp_path / f"alone{number}")
+            txid, alone = TxId.new(), self._observe_single_commit(tmp_path / f"alone{number}")
             subject.must_prepare(txid, self.good_payload(1))
             vote = subject.prepare(txid, self.good_payload(2))
-            must(
+            require(
                 vote.kind is VoteKind.NO,
                 6,
                 f"prepare of a prepared txid with another payload returned {vote.kind.name}",
             )
             subject.commit(txid)
-            must(subject.observe() == alone, 6, "the committed payload is not the one that was prepared first")
+            require(subject.observe() == alone, 6, "the committed payload is not the one that was prepared first")
 
     def test_repeated_outcomes_change_nothing(self, tmp_path: Path) -> None:
         """Obligation 6: ``commit`` and ``abort`` are idempotent."""
@@ -255,7 +257,7 @@ class ParticipantConformance:
             after = subject.observe()
             subject.commit(done)
             subject.abort(undone)
-            must(subject.observe() == after, 6, "a repeated commit or abort changed the state")
+            require(subject.observe() == after, 6, "a repeated commit or abort changed the state")
 
     def test_a_finished_txid_never_runs_again(self, tmp_path: Path) -> None:
         """Obligation 6: preparing a finished txid gets a no vote."""
@@ -267,7 +269,7 @@ class ParticipantConformance:
             subject.abort(undone)
             for txid, ended in ((done, "committed"), (undone, "aborted")):
                 vote = subject.prepare(txid, self.good_payload(3))
-                must(vote.kind is VoteKind.NO, 6, f"prepare of a txid that is {ended} returned {vote.kind.name}")
+                require(vote.kind is VoteKind.NO, 6, f"prepare of a txid that is {ended} returned {vote.kind.name}")
 
     # -- 7: bad payloads ------------------------------------------------------------------------------------------
 
@@ -282,14 +284,14 @@ class ParticipantConformance:
                     f"obligation 7: prepare must vote no on an invalid payload, but raised {type(error).__name__}: "
                     f"{error}"
                 ) from error
-            must(vote.kind is VoteKind.NO, 7, f"a bad payload returned {vote.kind.name}")
-            must(bool(vote.reason.strip()), 7, "the no vote for a bad payload has no reason")
-            must(subject.prepared() == set() and subject.observe() == before, 7, "a bad payload changed the state")
+            require(vote.kind is VoteKind.NO, 7, f"a bad payload returned {vote.kind.name}")
+            require(bool(vote.reason.strip()), 7, "the no vote for a bad payload has no reason")
+            require(subject.prepared() == set() and subject.observe() == before, 7, "a bad payload changed the state")
 
     def test_no_payload_whatever_raises(self, tmp_path: Path) -> None:
         """Obligation 7: ``prepare`` returns a vote for any payload, instead of raising."""
         for subject in self._subjects(tmp_path):
-            for junk in _JUNK:
+            for junk in _MALFORMED_PAYLOADS:
                 txid = TxId.new()
                 try:
                     vote = subject.prepare(txid, junk)
@@ -310,16 +312,16 @@ class ParticipantConformance:
             subject.must_prepare(txid, self.good_payload(1))
             subject.commit(txid)
             after = subject.observe()
-            with must_raise(AlreadyCommitted, 8, "abort of a committed txid"):
+            with require_raises(AlreadyCommitted, 8, "abort of a committed txid"):
                 subject.abort(txid)
-            must(subject.observe() == after, 8, "abort of a committed txid changed the state")
+            require(subject.observe() == after, 8, "abort of a committed txid changed the state")
 
     # -- 9: the cluster -------------------------------------------------------------------------------------------
 
     def test_the_first_cluster_is_remembered_and_any_other_refused(self, tmp_path: Path) -> None:
         """Obligation 9: ``join`` stores the first cluster id and refuses any other."""
         for subject in self._subjects(tmp_path):
-            with must_raise(WrongCluster, 9, "join of another cluster"):
+            with require_raises(WrongCluster, 9, "join of another cluster"):
                 subject.join(OTHER_CLUSTER)
             subject.join(CLUSTER)
 
@@ -335,7 +337,7 @@ class ParticipantConformance:
                     "was started in an empty directory. To enable this check, store os.urandom(16).hex() when the "
                     "state is created, and return that value from identity()"
                 )
-            must(
+            require(
                 len(identity) == 32 and set(identity) <= set("0123456789abcdef"),
                 10,
                 f"identity() returned {identity!r}, not 32 hex digits: generate them with os.urandom(16).hex() when "
@@ -344,14 +346,14 @@ class ParticipantConformance:
             txid = TxId.new()
             subject.must_prepare(txid, self.good_payload(1))
             subject.commit(txid)
-            must(subject.identity() == identity, 10, "a transaction changed the identity")
+            require(subject.identity() == identity, 10, "a transaction changed the identity")
             subject.restart()
-            must(subject.identity() == identity, 10, "the identity was lost in a crash")
+            require(subject.identity() == identity, 10, "the identity was lost in a crash")
 
     def test_another_state_has_another_identity(self, tmp_path: Path) -> None:
         """Obligation 10: separate states have different identities."""
         identities = [identity for subject in self._subjects(tmp_path) if (identity := subject.identity())]
-        must(len(set(identities)) == len(identities), 10, "two states have the same identity: use random digits")
+        require(len(set(identities)) == len(identities), 10, "two states have the same identity: use random digits")
 
     # -- 11: outages of the store ---------------------------------------------------------------------------------
 
@@ -367,17 +369,21 @@ class ParticipantConformance:
                     (reply,) = subject.run([Commit(txid)]).values()
                 except Exception as error:
                     raise AssertionError(f"obligation 11: run() raised {error!r} instead of returning it") from error
-                must(not isinstance(reply, NotPrepared), 11, "commit reported an outage as NotPrepared")
+                require(not isinstance(reply, NotPrepared), 11, "commit reported an outage as NotPrepared")
                 for call in subject.identity, partial(subject.join, CLUSTER), subject.prepared:
                     try:
                         call()
                     except Exception as error:
-                        must(is_outage(error), 11, f"{error!r} is not recognised as an outage; raise StorageError")
+                        require(is_outage(error), 11, f"{error!r} is not recognised as an outage; raise StorageError")
             for _ in range(3):  # a driver may detect a closed connection only by using it
                 if reply is not None:
                     (reply,) = subject.run([Commit(txid)]).values()
-            must(reply is None, 11, f"commit still fails after the outage: {reply}")
-            must(subject.observe() == self._alone(tmp_path / "alone"), 11, "the commit did not take effect once")
+            require(reply is None, 11, f"commit still fails after the outage: {reply}")
+            require(
+                subject.observe() == self._observe_single_commit(tmp_path / "alone"),
+                11,
+                "the commit did not take effect once",
+            )
         finally:
             subject.drop()
 
@@ -394,45 +400,45 @@ class ParticipantConformance:
             )
             batch: list[Request] = [prepare, other, Commit(unknown), Abort(dead), Commit(good)]
             replies = subject.run(batch)
-            must(
+            require(
                 set(replies) == {id(request) for request in batch},
                 0,
                 "run() did not return one reply for each request, paired with the same request object",
             )
             votes = [reply.kind if isinstance(reply := replies[id(each)], Vote) else None for each in (prepare, other)]
-            must(votes[0] is VoteKind.YES, 0, "run() did not vote yes to a good payload")
-            must(votes[1] is not VoteKind.YES, 0, "run() voted yes to a bad payload")
-            must(replies[id(batch[3])] is None, 0, "run() returned an error for an abort request")
-            must(replies[id(batch[4])] is None, 0, "run() failed a commit")
-            must(subject.prepared() == set(), 1, "prepared() lists a branch that the batch has finished")
+            require(votes[0] is VoteKind.YES, 0, "run() did not vote yes to a good payload")
+            require(votes[1] is not VoteKind.YES, 0, "run() voted yes to a bad payload")
+            require(replies[id(batch[3])] is None, 0, "run() returned an error for an abort request")
+            require(replies[id(batch[4])] is None, 0, "run() failed a commit")
+            require(subject.prepared() == set(), 1, "prepared() lists a branch that the batch has finished")
 
     # -- kill -9 --------------------------------------------------------------------------------------------------
 
     def test_a_yes_survives_kill_9(self, tmp_path: Path) -> None:
         """Obligation 1: a prepared branch survives SIGKILL."""
         txid = TxId.new()
-        subject = self._after_kill(tmp_path, [("prepare", txid, self.good_payload(1))])
-        must(subject.prepared() == {txid}, 1, "a branch that voted yes was lost after kill -9")
+        subject = self._restart_after_kill(tmp_path, [("prepare", txid, self.good_payload(1))])
+        require(subject.prepared() == {txid}, 1, "a branch that voted yes was lost after kill -9")
         subject.commit(txid)
         subject.drop()
 
     def test_a_commit_survives_kill_9(self, tmp_path: Path) -> None:
         """Obligation 3: a commit survives SIGKILL."""
         txid = TxId.new()
-        subject = self._after_kill(tmp_path, [("prepare", txid, self.good_payload(1)), ("commit", txid, None)])
-        seen, expected = subject.observe(), self._alone(tmp_path / "alone")
-        must(seen == expected, 3, "the effect of a commit was lost after kill -9")
+        subject = self._restart_after_kill(tmp_path, [("prepare", txid, self.good_payload(1)), ("commit", txid, None)])
+        seen, expected = subject.observe(), self._observe_single_commit(tmp_path / "alone")
+        require(seen == expected, 3, "the effect of a commit was lost after kill -9")
         subject.drop()
 
     def test_a_tombstone_survives_kill_9(self, tmp_path: Path) -> None:
         """Obligation 5: the abort of an unknown txid survives SIGKILL."""
         txid = TxId.new()
-        subject = self._after_kill(tmp_path, [("abort", txid, None)])
+        subject = self._restart_after_kill(tmp_path, [("abort", txid, None)])
         vote = subject.prepare(txid, self.good_payload(1))
-        must(vote.kind is VoteKind.NO, 5, "a tombstone was lost after kill -9")
+        require(vote.kind is VoteKind.NO, 5, "a tombstone was lost after kill -9")
         subject.drop()
 
-    def _after_kill(self, tmp_path: Path, steps: list[Step]) -> ParticipantUnderTest:
+    def _restart_after_kill(self, tmp_path: Path, steps: list[Step]) -> ParticipantUnderTest:
         if not self.importable:
             raise Skipped(
                 "this test needs to kill a real process; to run it, set the `importable` attribute to 'module:callable'"
@@ -452,7 +458,7 @@ class ParticipantConformance:
             finally:
                 subject.drop()
 
-    def _alone(self, directory: Path) -> object:
+    def _observe_single_commit(self, directory: Path) -> object:
         """Return the result of observe() for a new participant that has committed only good_payload(1)."""
         directory.mkdir()
         subject, txid = ParticipantUnderTest(self, directory, crashing=False), TxId.new()

@@ -43,7 +43,7 @@ from raftcoord.participants.interface import (
     failure_of,
 )
 from raftcoord.participants.managed import (
-    GROUP_S,
+    GROUP_COMMIT_S,
     ManagedParticipant,
     TransactionEnded,
     clock_ms,
@@ -51,12 +51,12 @@ from raftcoord.participants.managed import (
     vote_from_record,
 )
 from raftcoord.participants.records import (
-    PAUSES_S,
+    RETRY_DELAYS_S,
     CommitUnconfirmed,
     Records,
     StateRecord,
     ThreadSessions,
-    answer_within,
+    statement_timeout,
 )
 from raftcoord.participants.stored import StoredBranch
 from raftcoord.participants.votes import VoteNo
@@ -105,21 +105,21 @@ class DatabaseBacked(ManagedParticipant):
 
     def identity(self) -> str:
         """Return the identity of the stored state: 32 hex digits."""
-        return self._own().identity
+        return self._read_state_record().identity
 
     def cluster(self) -> str:
         """Return the cluster that the state belongs to."""
-        return self._own().cluster
+        return self._read_state_record().cluster
 
     def join(self, cluster: str) -> None:
         """Store the cluster's id, or raise WrongCluster if another one is stored."""
         checked_cluster_id(cluster)
         self._sessions.retry(lambda session: self._records.join(session, cluster))
-        self._check_joined(cluster, self._own().cluster)
+        self._check_joined(cluster, self._read_state_record().cluster)
 
     def cluster_named(self, name: str) -> str:
         """Return the id of the cluster with this name, or "" if none is stored."""
-        found = self._sessions.retry(self._records.of_cluster(name).own)
+        found = self._sessions.retry(self._records.for_cluster(name).read_state)
         return "" if found is None else found.cluster
 
     def name_of(self, cluster: str) -> str:
@@ -129,7 +129,7 @@ class DatabaseBacked(ManagedParticipant):
 
     def name_cluster(self, name: str, cluster: str) -> None:
         """Store the id of the cluster ``name``, unless an id is already stored."""
-        records, identity = self._records.of_cluster(name), self.identity()
+        records, identity = self._records.for_cluster(name), self.identity()
         self._sessions.retry(lambda session: records.name_cluster(session, identity, checked_cluster_id(cluster)))
 
     def count_prepared(self) -> Mapping[str, int]:
@@ -140,7 +140,7 @@ class DatabaseBacked(ManagedParticipant):
     @property
     def _records(self) -> Records:
         records, cluster = Records(self._name), self._current_call.cluster
-        return records.of_cluster(cluster) if cluster else records
+        return records.for_cluster(cluster) if cluster else records
 
     def prepared(self) -> Collection[TxId]:
         """Return the txids of all prepared branches, and delete branches whose retention period has ended."""
@@ -162,11 +162,11 @@ class DatabaseBacked(ManagedParticipant):
 
     # -- batches --------------------------------------------------------------------------------------------------
 
-    def _serve_together(self, batch: Sequence[Request]) -> Replies:
+    def _serve_as_group(self, batch: Sequence[Request]) -> Replies:
         """Serve a prefix of the batch with one commit and one disk sync. On failure, commit each request separately."""
         if len(batch) > 1:
             try:
-                return self._sessions.retry(lambda session: self._transaction(session, batch), PAUSES_S[:1])
+                return self._sessions.retry(lambda session: self._transaction(session, batch), RETRY_DELAYS_S[:1])
             except TransactionEnded as error:
                 # Only the other requests are retried. This request's function may have committed some of its work, or
                 # may be slow.
@@ -178,10 +178,10 @@ class DatabaseBacked(ManagedParticipant):
     def _find_branch(self, txid: TxId) -> tuple[BranchState, str]:
         return self._sessions.retry(lambda session: self._records.find(session, txid))
 
-    def _serve_alone(self, request: Request, pauses_s: Sequence[float] = PAUSES_S) -> Reply:
+    def _serve_single(self, request: Request, delays_s: Sequence[float] = RETRY_DELAYS_S) -> Reply:
         """Serve one request. Raises the reply if it is an error."""
         try:
-            ((_, reply),) = self._sessions.retry(lambda session: self._transaction(session, [request]), pauses_s)
+            ((_, reply),) = self._sessions.retry(lambda session: self._transaction(session, [request]), delays_s)
         except TransactionEnded as error:
             reply = error.reply
         if isinstance(reply, RaftcoordError):
@@ -192,10 +192,10 @@ class DatabaseBacked(ManagedParticipant):
         """Serve a prefix of the batch in one local transaction, with a savepoint for each request."""
         execute(session, session.database.statements.own.begin)
         replies: Replies = []
-        until = monotonic() + GROUP_S
+        until = monotonic() + GROUP_COMMIT_S
         for request in batch:
             try:
-                replies.append((request, self._serve_inside(session, request)))
+                replies.append((request, self._serve_in_savepoint(session, request)))
             except Exception as error:
                 if len(batch) == 1 or isinstance(error, TransactionEnded) or self._is_transient(session, error):
                     raise
@@ -210,7 +210,7 @@ class DatabaseBacked(ManagedParticipant):
                 self._known.discard(request.txid)
         return replies
 
-    def _serve_inside(self, session: DriverSession, request: Request) -> Reply:
+    def _serve_in_savepoint(self, session: DriverSession, request: Request) -> Reply:
         """Serve one request inside a savepoint.
 
         If the savepoint no longer exists afterwards, the user's function has committed or rolled back.
@@ -247,17 +247,17 @@ class DatabaseBacked(ManagedParticipant):
         try:
             stored, payload = self._new_branch(request)
             if request.deadline_ms <= now_ms:
-                return votes.late()
+                return votes.late_vote()
             self._add(session, txid, BranchState.PREPARED, now_ms, stored.text)
             returned = self._perform(session, request, payload)
             if returned is not None:
                 stored = self._with_result(stored, returned)
         except VoteNo as refused:
-            return votes.raised(refused, self._name)
+            return votes.refusal_vote(refused, self._name)
         except Exception as error:
             if isinstance(error, TransactionEnded) or self._is_transient(session, error):
                 raise
-            return votes.failed(self._functions[Prepare], self._name, error)
+            return votes.failure_vote(self._functions[Prepare], self._name, error)
         if stored.result:
             self._records.store_result(session, txid, stored.text)
         return Vote.yes(stored.plain_result())
@@ -300,12 +300,12 @@ class DatabaseBacked(ManagedParticipant):
 
     def _create(self, session: DriverSession) -> None:
         self._records.create(session)
-        with answer_within(session, None):  # CREATE INDEX can take any time
+        with statement_timeout(session, None):  # CREATE INDEX can take any time
             for sql in self.schema:
                 execute(session, sql)
 
-    def _own(self) -> StateRecord:
-        own = self._sessions.retry(self._records.own)
+    def _read_state_record(self) -> StateRecord:
+        own = self._sessions.retry(self._records.read_state)
         if own is None:
             raise StorageError(
                 f"the table raftcoord_participants has no row for participant {self._name}; stop the participant, and "
@@ -354,7 +354,7 @@ class DatabaseParticipant(DatabaseBacked):
         """Release the reservation after the transaction aborts. The parameters are the same as for ``confirm``."""
 
     def _perform(self, session: DriverSession, request: Prepare, payload: Any) -> Any:
-        return self._checked_reservation(self._call(session, request, session.connection, payload))
+        return self._validate_reserve_result(self._call(session, request, session.connection, payload))
 
     def _finish(self, session: DriverSession, request: Commit | Abort, stored: StoredBranch) -> None:
-        self._finish_inside(session, request, session.connection, stored)
+        self._finish_with_connection(session, request, session.connection, stored)

@@ -19,7 +19,7 @@ from raftcoord.types import TxId
 
 Replies = list[tuple[Request, Reply]]
 
-_FAILED_MAX: Final = 10_000
+_FAILED_OUTCOMES_MAX: Final = 10_000
 """Maximum number of failed outcomes to track. An entry is never cleared if another instance finishes the branch."""
 
 
@@ -32,14 +32,14 @@ class FailedOutcomes:
     def __contains__(self, request: Request) -> bool:
         return not isinstance(request, Prepare) and request.txid in self._txids
 
-    def note(self, request: Request, reply: Reply) -> None:
+    def record(self, request: Request, reply: Reply) -> None:
         """Record whether a commit or abort has failed. Prepare requests are ignored."""
         if isinstance(request, Prepare):
             return
         self._txids.pop(request.txid, None)
         if isinstance(reply, RaftcoordError) and not isinstance(reply, NotPrepared | AlreadyCommitted):
             self._txids[request.txid] = None
-            if len(self._txids) > _FAILED_MAX:
+            if len(self._txids) > _FAILED_OUTCOMES_MAX:
                 del self._txids[next(iter(self._txids))]
 
 
@@ -151,7 +151,7 @@ class Dispatcher:
         waiting = source.branches[request.txid]
         waiting.popleft()
         for _, reply in replies:
-            source.failed.note(request, reply)
+            source.failed.record(request, reply)
             source.replies.append((request, reply))
             while waiting and not isinstance(request, Prepare) and type(waiting[0]) is type(request):
                 source.replies.append((waiting.popleft(), reply))

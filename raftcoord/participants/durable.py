@@ -14,9 +14,9 @@ from typing import Any, Final
 
 from raftcoord.databases.programs import ConnectionLost
 from raftcoord.databases.session import DriverSession, execute
-from raftcoord.participants.records import ANSWER_S, CommitUnconfirmed, answer_within
+from raftcoord.participants.records import STATEMENT_TIMEOUT_S, CommitUnconfirmed, statement_timeout
 
-_BEFORE_COMMIT: Final = (
+_COMMIT_SETTINGS_SQL: Final = (
     "SELECT set_config('client_min_messages', 'warning', true), CASE WHEN current_setting('synchronous_commit') IN "
     "('off', 'local') THEN set_config('synchronous_commit', 'on', true) END"
 )
@@ -29,12 +29,12 @@ def commit_durably(session: DriverSession, seconds: float) -> None:
     The transaction must have written something, or it does not wait for the standby.
     """
     try:
-        with answer_within(session, max(seconds, ANSWER_S)):
+        with statement_timeout(session, max(seconds, STATEMENT_TIMEOUT_S)):
             if session.database.name != "postgresql":
                 execute(session, "COMMIT")
                 return
-            with _warnings(session.connection) as warnings:
-                execute(session, _BEFORE_COMMIT, "COMMIT")
+            with _capture_warnings(session.connection) as warnings:
+                execute(session, _COMMIT_SETTINGS_SQL, "COMMIT")
     except ConnectionLost as error:
         raise CommitUnconfirmed(str(error)) from None
     # The warning has no specific code. An unrelated warning from a deferred trigger costs only one retry, which does
@@ -46,7 +46,7 @@ def commit_durably(session: DriverSession, seconds: float) -> None:
 
 
 @contextmanager
-def _warnings(connection: Any) -> Iterator[list[object]]:
+def _capture_warnings(connection: Any) -> Iterator[list[object]]:
     """Collect the notices that the server sends during the block. The yielded list is complete after the block."""
     found: list[object] = []
     if hasattr(connection, "add_notice_handler"):  # psycopg 3

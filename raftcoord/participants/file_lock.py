@@ -31,7 +31,7 @@ class FileLock:
             self.path = path.resolve()
         except (OSError, RuntimeError) as error:
             raise ConfigError(f"{path} cannot be resolved ({error}); choose another file with --db") from None
-        self._check_one_name(path)
+        self._reject_hard_links(path)
         name = f"{self.path}.lock"
         try:
             self._fd = os.open(name, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -55,7 +55,7 @@ class FileLock:
         except OSError:  # the disk is full; the process id is only for error messages
             pass
 
-    def _check_one_name(self, path: Path) -> None:
+    def _reject_hard_links(self, path: Path) -> None:
         try:
             names = self.path.stat().st_nlink
         except OSError:  # it does not exist, or SQLite reports the problem

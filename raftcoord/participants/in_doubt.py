@@ -1,6 +1,6 @@
 """Tracks in-doubt branches, and schedules the queries for their outcomes.
 
-The worker calls ``take`` to get the queries that are due, and sends them. At most RESOLVES_MAX are in flight. The
+The worker calls ``take`` to get the queries that are due, and sends them. Only a limited number are in flight. The
 caller passes in all times, as seconds on the event loop's clock.
 
 A query is either ``status`` or ``resolve``. ``status`` is read-only, so it is safe while the coordinator collects
@@ -26,11 +26,11 @@ from raftcoord import limits
 from raftcoord._internal.backoff import backoff
 from raftcoord.types import TxId
 
-RESOLVES_MAX: Final = 64
+CONCURRENT_QUERIES_MAX: Final = 64
 """Maximum number of concurrent outcome queries per worker."""
 
 
-ANSWER_S_MAX: Final = 5.0
+QUERY_TIMEOUT_S: Final = 5.0
 """Timeout for an outcome query, in seconds. After it, the next node is queried."""
 
 BACKOFF_S_MIN: Final = 0.2
@@ -40,7 +40,7 @@ RUNNING_BACKOFF_S_MAX: Final = 1.0
 and only that node can end the wait.
 """
 
-RUNS_S: Final = 60.0
+COORDINATOR_TIMEOUT_S: Final = 60.0
 """Seconds to wait after a coordinator last reported a transaction as running.
 
 The coordinator is queried every few seconds. A suspended process stays connected without responding, and must not keep
@@ -52,7 +52,7 @@ PROGRAM: Final = object()
 
 _HEAP_SLACK: Final = 1_024
 
-LEFT_S: Final = 30.0
+OPERATOR_POLL_S: Final = 30.0
 """Seconds between queries for a branch that needs an operator. There may be thousands of such branches."""
 
 
@@ -67,9 +67,9 @@ class OutcomeQuery(NamedTuple):
 @dataclass(slots=True)
 class _InDoubtBranch:
     resolve_at: float
-    ask_at: float
+    query_at: float
     coordinator: object = None
-    asked: int = 0
+    query_count: int = 0
     open: bool = False
     runs: bool = False
     failed_at: float = math.inf
@@ -78,7 +78,7 @@ class _InDoubtBranch:
     @property
     def may_run_anywhere(self) -> bool:
         """Whether the coordinator is unknown and could be a node that has not been queried yet."""
-        return self.coordinator is None and self.asked <= limits.MEMBERS_MAX
+        return self.coordinator is None and self.query_count <= limits.MEMBERS_MAX
 
 
 class InDoubtBranches:
@@ -87,7 +87,7 @@ class InDoubtBranches:
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
         self._doubts: dict[TxId, _InDoubtBranch] = {}
-        self._heap: list[tuple[float, TxId]] = []  # an entry is stale if its time differs from the branch's ask_at
+        self._heap: list[tuple[float, TxId]] = []  # an entry is stale if its time differs from the branch's query_at
         self._due: deque[TxId] = deque()  # due, but too many queries are in flight
         self._open = 0
 
@@ -101,43 +101,43 @@ class InDoubtBranches:
         """Return all branches in doubt."""
         return set(self._doubts)
 
-    def add(self, txid: TxId, resolve_at: float, ask_at: float, coordinator: object = None) -> None:
+    def add(self, txid: TxId, resolve_at: float, query_at: float, coordinator: object = None) -> None:
         """Track ``txid``, unless it is already tracked.
 
-        Queries start at ``ask_at``, and may resolve the transaction after ``resolve_at``. ``coordinator`` is the
+        Queries start at ``query_at``, and may resolve the transaction after ``resolve_at``. ``coordinator`` is the
         connection on which the prepare arrived.
         """
         if txid not in self._doubts:
-            self._doubts[txid] = _InDoubtBranch(resolve_at, ask_at, coordinator)
-            self._push(ask_at, txid)
+            self._doubts[txid] = _InDoubtBranch(resolve_at, query_at, coordinator)
+            self._push(query_at, txid)
 
     def coordinator_lost(self, coordinator: object, resolve_at: float) -> None:
         """Handle a closed ``coordinator`` connection by resolving its branches no later than ``resolve_at``."""
-        for txid, doubt in self._doubts.items():
-            if doubt.coordinator is coordinator and doubt.resolve_at > resolve_at:
-                doubt.resolve_at = resolve_at
-                if doubt.runs:
-                    doubt.coordinator, doubt.runs, doubt.asked = None, False, 0
-                if doubt.ask_at > resolve_at and not doubt.open:
-                    doubt.ask_at = resolve_at
+        for txid, branch in self._doubts.items():
+            if branch.coordinator is coordinator and branch.resolve_at > resolve_at:
+                branch.resolve_at = resolve_at
+                if branch.runs:
+                    branch.coordinator, branch.runs, branch.query_count = None, False, 0
+                if branch.query_at > resolve_at and not branch.open:
+                    branch.query_at = resolve_at
                     self._push(resolve_at, txid)
 
     def coordinator_found(self, txid: TxId, coordinator: object, now: float) -> None:
         """Record that ``coordinator`` is running the transaction, and extend the wait for its decision."""
-        doubt = self._doubts.get(txid)
-        if doubt is not None and doubt.coordinator is not PROGRAM:
-            doubt.coordinator, doubt.runs, doubt.resolve_at = coordinator, True, now + RUNS_S
+        branch = self._doubts.get(txid)
+        if branch is not None and branch.coordinator is not PROGRAM:
+            branch.coordinator, branch.runs, branch.resolve_at = coordinator, True, now + COORDINATOR_TIMEOUT_S
 
-    def does_not_run(self, txid: TxId, node: object, now: float) -> None:
+    def record_not_running(self, txid: TxId, node: object, now: float) -> None:
         """Record that ``node`` is not running the transaction. If it was before, allow a resolve at once."""
-        doubt = self._doubts.get(txid)
-        if doubt is not None and doubt.coordinator is node and doubt.runs:
-            doubt.runs, doubt.resolve_at = False, now
+        branch = self._doubts.get(txid)
+        if branch is not None and branch.coordinator is node and branch.runs:
+            branch.runs, branch.resolve_at = False, now
 
     def failed(self, txid: TxId, error: str, now: float) -> None:
         """Record why the branch cannot be finished."""
-        if (doubt := self._doubts.get(txid)) is not None:
-            doubt.failed_at, doubt.last_error = min(doubt.failed_at, now), error
+        if (branch := self._doubts.get(txid)) is not None:
+            branch.failed_at, branch.last_error = min(branch.failed_at, now), error
 
     def overdue(self, now: float) -> dict[TxId, str]:
         """Return the last error of each branch whose deadline or first failure is at least limits.OVERDUE_MS old."""
@@ -150,68 +150,68 @@ class InDoubtBranches:
 
     def drop(self, txid: TxId) -> None:
         """Stop tracking a finished branch."""
-        doubt = self._doubts.pop(txid, None)
-        if doubt is not None and doubt.open:
+        branch = self._doubts.pop(txid, None)
+        if branch is not None and branch.open:
             self._open -= 1
 
     def take(self, now: float) -> list[OutcomeQuery]:
         """Return the queries to send now. Each counts as in flight until ``retry`` or ``drop`` is called."""
-        questions = []
+        queries = []
         while self._heap and self._heap[0][0] <= now:
-            ask_at, txid = heapq.heappop(self._heap)
-            doubt = self._doubts.get(txid)
-            if doubt is None or doubt.ask_at != ask_at:
+            query_at, txid = heapq.heappop(self._heap)
+            branch = self._doubts.get(txid)
+            if branch is None or branch.query_at != query_at:
                 continue
-            if doubt.open:  # the previous query timed out, so replace it
-                questions.append(self._ask(txid, doubt, now))
+            if branch.open:  # the previous query timed out, so replace it
+                queries.append(self._start_query(txid, branch, now))
             else:
                 self._due.append(txid)
-        while self._due and self._open < RESOLVES_MAX:
+        while self._due and self._open < CONCURRENT_QUERIES_MAX:
             txid = self._due.popleft()
-            doubt = self._doubts.get(txid)
-            if doubt is not None and not doubt.open:
+            branch = self._doubts.get(txid)
+            if branch is not None and not branch.open:
                 self._open += 1
-                doubt.open = True
-                questions.append(self._ask(txid, doubt, now))
-        return questions
+                branch.open = True
+                queries.append(self._start_query(txid, branch, now))
+        return queries
 
-    def _ask(self, txid: TxId, doubt: _InDoubtBranch, now: float) -> OutcomeQuery:
-        doubt.asked += 1
-        doubt.ask_at = now + ANSWER_S_MAX
-        self._push(doubt.ask_at, txid)
-        return OutcomeQuery(txid, now >= doubt.resolve_at and not doubt.may_run_anywhere, doubt.asked)
+    def _start_query(self, txid: TxId, branch: _InDoubtBranch, now: float) -> OutcomeQuery:
+        branch.query_count += 1
+        branch.query_at = now + QUERY_TIMEOUT_S
+        self._push(branch.query_at, txid)
+        return OutcomeQuery(txid, now >= branch.resolve_at and not branch.may_run_anywhere, branch.query_count)
 
-    def retry(self, txid: TxId, now: float, pause_s_min: float = 0.0) -> None:
+    def retry(self, txid: TxId, now: float, delay_s_min: float = 0.0) -> None:
         """Schedule another query with backoff, because the outcome is still unknown or could not be applied."""
-        doubt = self._doubts.get(txid)
-        if doubt is None:
+        branch = self._doubts.get(txid)
+        if branch is None:
             return
-        if doubt.open:
-            doubt.open = False
+        if branch.open:
+            branch.open = False
             self._open -= 1
-        attempt = 0 if doubt.may_run_anywhere else doubt.asked
-        longest_s = BACKOFF_S_MAX if not doubt.runs else RUNNING_BACKOFF_S_MAX
-        pause = backoff(attempt, BACKOFF_S_MIN, longest_s) * (0.5 + self._rng.random() / 2)
-        doubt.ask_at = now + max(pause, pause_s_min)
-        if now < doubt.resolve_at < doubt.ask_at:
-            doubt.ask_at = doubt.resolve_at
-        self._push(doubt.ask_at, txid)
+        attempt = 0 if branch.may_run_anywhere else branch.query_count
+        longest_s = BACKOFF_S_MAX if not branch.runs else RUNNING_BACKOFF_S_MAX
+        delay_s = backoff(attempt, BACKOFF_S_MIN, longest_s) * (0.5 + self._rng.random() / 2)
+        branch.query_at = now + max(delay_s, delay_s_min)
+        if now < branch.resolve_at < branch.query_at:
+            branch.query_at = branch.resolve_at
+        self._push(branch.query_at, txid)
 
     def next_at(self) -> float | None:
         """Return when to call ``take`` next, or None if no branch is in doubt. A time in the past means now."""
-        if self._due and self._open < RESOLVES_MAX:
+        if self._due and self._open < CONCURRENT_QUERIES_MAX:
             return 0.0
         while self._heap:
-            ask_at, txid = self._heap[0]
-            doubt = self._doubts.get(txid)
-            if doubt is not None and doubt.ask_at == ask_at:
-                return ask_at
+            query_at, txid = self._heap[0]
+            branch = self._doubts.get(txid)
+            if branch is not None and branch.query_at == query_at:
+                return query_at
             heapq.heappop(self._heap)
         return None
 
-    def _push(self, ask_at: float, txid: TxId) -> None:
-        heapq.heappush(self._heap, (ask_at, txid))
+    def _push(self, query_at: float, txid: TxId) -> None:
+        heapq.heappush(self._heap, (query_at, txid))
         if len(self._heap) > 2 * len(self._doubts) + _HEAP_SLACK:
             due = set(self._due)
-            self._heap = [(doubt.ask_at, txid) for txid, doubt in self._doubts.items() if txid not in due]
+            self._heap = [(branch.query_at, txid) for txid, branch in self._doubts.items() if txid not in due]
             heapq.heapify(self._heap)

@@ -37,7 +37,7 @@ NOT_PREPARED = "not_prepared"
 ALREADY_COMMITTED = "already_committed"
 
 
-def encodable(text: str) -> str:
+def escape_surrogates(text: str) -> str:
     """Escape lone surrogates, which cannot be sent. Python uses them for undecodable bytes in file names."""
     return text.encode(errors="backslashreplace").decode()
 
@@ -87,9 +87,9 @@ class IncomingRequest:
             except LocalProtocolError as error:
                 reply = error
         if isinstance(reply, Vote) and reply.reason:
-            reply = reply._replace(reason=encodable(reply.reason)[: limits.REASON_LENGTH_MAX])
+            reply = reply._replace(reason=escape_surrogates(reply.reason)[: limits.REASON_LENGTH_MAX])
         elif isinstance(reply, RaftcoordError):
-            text = encodable(str(reply))
+            text = escape_surrogates(str(reply))
             if isinstance(reply, NotPrepared | AlreadyCommitted) and not isinstance(self.request, Prepare):
                 reply = NotPrepared(text) if isinstance(reply, NotPrepared) else AlreadyCommitted(text)
             elif isinstance(self.request, Prepare) or text != str(reply):
@@ -136,7 +136,7 @@ class WorkerLink:
         self.node = str(address)
         self.refused = ""
         """The reason why the worker last refused this node, or ""."""
-        self.said_cluster = ""
+        self.hello_cluster = ""
         """The cluster id sent in the last hello, or "". A node from a different cluster sends no requests."""
         self._details = details
         self._env = env
@@ -151,9 +151,9 @@ class WorkerLink:
             address.port,
             self,
             role="participant",
-            details=self._introduce,
+            details=self._build_hello,
             rng=env.rng,
-            on_up=self._up,
+            on_up=self._on_connected,
             on_down=lambda reason: None,
             max_frame_bytes=limits.CLIENT_FRAME_BYTES_MAX,
             label=f"participant {name} to {address}",
@@ -186,7 +186,7 @@ class WorkerLink:
             return
         self._admitted = True
         self.endpoint = self.endpoint._replace(node=self.node)
-        self._worker._roster_reported(self, self._roster)
+        self._worker._on_roster(self, self._roster)
         waiting, self._waiting = self._waiting, []
         for incoming in waiting:
             try:
@@ -201,13 +201,13 @@ class WorkerLink:
 
     # -- called by the connection ---------------------------------------------------------------------------------
 
-    def _introduce(self) -> dict[str, Any]:
+    def _build_hello(self) -> dict[str, Any]:
         details: dict[str, Any] = dict(self._details())
         self._roster = None
-        self.said_cluster = details.get("cluster", "")
+        self.hello_cluster = details.get("cluster", "")
         return details | {"newest_version": NEWEST, ROSTER: True}
 
-    def _up(self, conn: Connection, hello: dict[str, Any]) -> None:
+    def _on_connected(self, conn: Connection, hello: dict[str, Any]) -> None:
         self._conn = conn
         self._admitted = False
         self._waiting.clear()
@@ -239,7 +239,7 @@ class WorkerLink:
         if method == ROSTER:
             self._roster = params
             if conn is self.conn:
-                self._worker._roster_reported(self, params)
+                self._worker._on_roster(self, params)
 
     def on_closed(self, conn: Connection, reason: str) -> None:
         """Notify the worker of the disconnect. The dialer then reconnects."""

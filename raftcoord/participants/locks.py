@@ -39,7 +39,7 @@ class Locks:
         behind = 0
         for key in wanted:
             queue = self._queues.setdefault(key, [])
-            insort(queue, txid, lo=self._granted(queue))
+            insort(queue, txid, lo=self._count_granted(queue))
             if queue[0] != txid:
                 behind += 1
             elif len(queue) > 1:  # the displaced head was still waiting for another key
@@ -49,7 +49,7 @@ class Locks:
             self._behind[txid] = behind
         return not behind
 
-    def _granted(self, queue: list[TxId]) -> int:
+    def _count_granted(self, queue: list[TxId]) -> int:
         """Return 1 if the head of the queue holds all its locks, and otherwise 0."""
         return int(bool(queue) and queue[0] not in self._behind)
 

@@ -47,7 +47,7 @@ from raftcoord.participants.interface import (
 )
 from raftcoord.participants.pending import BlockedPrepares, PreparedCache
 from raftcoord.participants.records import (
-    PAUSES_S,
+    RETRY_DELAYS_S,
     DatabaseBusy,
 )
 from raftcoord.participants.stored import StoredBranch
@@ -56,7 +56,7 @@ from raftcoord.participants.votes import VoteNo
 from raftcoord.types import Payload, TxId, Vote, checked_name
 
 _log: Final = logging.getLogger("raftcoord.participants")
-GROUP_S: Final = 0.05
+GROUP_COMMIT_S: Final = 0.05
 """The group commit window, in seconds. Requests in one group share a local transaction and wait for its commit."""
 
 
@@ -148,10 +148,10 @@ class ManagedParticipant(SeveralClusters):
         """Return the branch's state, and its stored text if it is prepared."""
 
     @abc.abstractmethod
-    def _serve_alone(self, request: Request, pauses_s: Sequence[float] = PAUSES_S) -> Reply:
+    def _serve_single(self, request: Request, delays_s: Sequence[float] = RETRY_DELAYS_S) -> Reply:
         """Serve one request, and raise the reply if it is an error.
 
-        Raises DatabaseBusy if other writers still interfere after the backoffs in ``pauses_s``.
+        Raises DatabaseBusy if other writers still interfere after the backoffs in ``delays_s``.
         """
 
     def _check_joined(self, cluster: str, stored: str) -> None:
@@ -167,26 +167,26 @@ class ManagedParticipant(SeveralClusters):
         self._current_call.cluster = name
 
     @property
-    def _branches_in_use(self) -> _ClusterBranches:
+    def _current_branches(self) -> _ClusterBranches:
         return self._parts[self._current_call.cluster]
 
     @property
     def _known(self) -> PreparedCache:
-        return self._branches_in_use.known
+        return self._current_branches.known
 
     def prepare(self, txid: TxId, payload: Payload) -> Vote:
         """Call ``reserve`` and vote. A yes is returned after the reservation is synced to disk."""
         deadline_ms = self._current_call.deadline_ms or clock_ms() + limits.TIMEOUT_MS_MAX
-        vote = self._serve_alone(Prepare(txid, payload, deadline_ms))
+        vote = self._serve_single(Prepare(txid, payload, deadline_ms))
         return vote if isinstance(vote, Vote) else broken("prepare did not return a vote")
 
     def commit(self, txid: TxId) -> None:
         """Call ``confirm``, unless the branch is already committed."""
-        self._serve_alone(Commit(txid))
+        self._serve_single(Commit(txid))
 
     def abort(self, txid: TxId) -> None:
         """Call ``cancel``, unless the branch is already aborted. An unknown txid is stored as aborted."""
-        self._serve_alone(Abort(txid))
+        self._serve_single(Abort(txid))
 
     def run(self, batch: Sequence[Request]) -> Sequence[tuple[Request, Reply]]:
         """Serve a batch, either with one group commit or ``concurrency`` transactions at a time.
@@ -194,7 +194,7 @@ class ManagedParticipant(SeveralClusters):
         Requests for one txid stay in order. A prepare that another program blocks is retried later, so that it does not
         delay the others. A worker gets each reply as soon as it is ready. Any other caller waits for the whole batch.
         """
-        part = self._branches_in_use
+        part = self._current_branches
         due = part.blocked.due(clock_ms())
         if self._has_threads:
             self._request_dispatcher.submit(part.source, [*batch, *due])
@@ -208,12 +208,12 @@ class ManagedParticipant(SeveralClusters):
         return replies
 
     def _start_threads(self, on_reply: Callable[[], None]) -> bool:
-        part = self._branches_in_use
+        part = self._current_branches
         part.source.on_reply, part.is_served = on_reply, True
         return self._has_threads
 
     def _stop_threads(self) -> Sequence[tuple[Request, Reply]]:
-        part = self._branches_in_use
+        part = self._current_branches
         self._request_dispatcher.drop_waiting(part.source)
         self._request_dispatcher.wait(part.source)
         part.backlog.clear()
@@ -222,7 +222,7 @@ class ManagedParticipant(SeveralClusters):
 
     def due_ms(self) -> int | None:
         """Return the current time if requests are queued, and otherwise the next retry time of a blocked prepare."""
-        part = self._branches_in_use
+        part = self._current_branches
         return clock_ms() if part.backlog else part.blocked.next_ms()
 
     # -- batches --------------------------------------------------------------------------------------------------
@@ -239,19 +239,19 @@ class ManagedParticipant(SeveralClusters):
         for request in part.backlog:
             (retried if request in part.source.failed or request in part.blocked else new).append(request)
         part.is_retrying = bool(retried) and not (new and part.is_retrying)
-        replies = self._serve_each(retried) if part.is_retrying else self._serve_together(new)
+        replies = self._serve_each(retried) if part.is_retrying else self._serve_as_group(new)
         answered = {id(request) for request, _ in replies}
         part.backlog = deque(
-            each for each in part.backlog if id(each) not in answered and not part.blocked.pauses(each)
+            each for each in part.backlog if id(each) not in answered and not part.blocked.is_backing_off(each)
         )
         for request, reply in replies:
-            part.source.failed.note(request, reply)
+            part.source.failed.record(request, reply)
         return replies
 
     def _serve_each(self, requests: Iterable[Request]) -> Replies:
         """Serve requests with one commit each until the group commit window ends. Blocked prepares get no reply yet."""
         replies: Replies = []
-        until = monotonic() + GROUP_S
+        until = monotonic() + GROUP_COMMIT_S
         for request in requests:
             if not isinstance(request, Prepare):
                 replies.append((request, self._serve(request)))
@@ -263,12 +263,12 @@ class ManagedParticipant(SeveralClusters):
 
     def _attempt(self, request: Prepare) -> Reply:
         """Serve one prepare. If another program blocks it, schedule a retry and return None."""
-        blocked = self._branches_in_use.blocked
+        blocked = self._current_branches.blocked
         last = blocked.take(request)
         try:
             if last and request.deadline_ms - limits.LOCK_REFUSAL_MS <= clock_ms():
                 return self._reply_to_blocked(request.txid, last.error)
-            return self._serve_alone(request, PAUSES_S[:1])
+            return self._serve_single(request, RETRY_DELAYS_S[:1])
         except DatabaseBusy as error:
             if last and request.deadline_ms <= clock_ms():
                 return error
@@ -284,9 +284,9 @@ class ManagedParticipant(SeveralClusters):
         """
         if error.may_be_done or self._find_branch(txid)[0] is BranchState.PREPARED:
             return error
-        return votes.busy(str(error))
+        return votes.busy_vote(str(error))
 
-    def _serve_together(self, batch: Sequence[Request]) -> Replies:
+    def _serve_as_group(self, batch: Sequence[Request]) -> Replies:
         """Serve a prefix of the batch. A subclass can override this to use a single commit."""
         return self._serve_each(batch)
 
@@ -324,10 +324,10 @@ class ManagedParticipant(SeveralClusters):
         )
         _log.warning("transaction %s: %s", request.txid, why)
         if is_stopped:
-            reply = votes.late(why) if is_first else ParticipantFailed(why)
+            reply = votes.late_vote(why) if is_first else ParticipantFailed(why)
             raise TransactionEnded(request, reply)
 
-    def _call_to_finish(
+    def _call_second_phase(
         self, session: DriverSession | None, request: Commit | Abort, first: object, payload: Any, result: Any
     ) -> Any:
         """Call the user's second-phase function, passing ``result`` if the function accepts it."""
@@ -341,14 +341,14 @@ class ManagedParticipant(SeveralClusters):
                 f"{self._functions[Prepare]}() can vote no. Correct the method; the call will be retried"
             ) from None
 
-    def _finish_inside(
+    def _finish_with_connection(
         self, session: DriverSession | None, request: Commit | Abort, connection: object, stored: StoredBranch
     ) -> None:
         """Call a second-phase function with ``connection``.
 
         The function must return None, because a Vote or False is probably a mistaken attempt to vote no.
         """
-        returned = self._call_to_finish(session, request, connection, *self._stored_arguments(request, stored))
+        returned = self._call_second_phase(session, request, connection, *self._stored_arguments(request, stored))
         if returned is not None:
             raise ParticipantFailed(
                 f"the {self._functions[type(request)]}() method of participant {self._name} returned "
@@ -391,7 +391,7 @@ class ManagedParticipant(SeveralClusters):
         payload = self._read(stored.sent_payload())  # a copy: the function may change it, and be called again
         return stored.with_typed_payload(payload) if self.payload else stored, payload
 
-    def _checked_reservation(self, result: Any) -> Any:
+    def _validate_reserve_result(self, result: Any) -> Any:
         """Return the result of ``reserve``. Raises ParticipantFailed if it looks like a vote."""
         is_pair = isinstance(result, tuple | list) and bool(result) and result[0] is False  # return False, "sold out"
         if is_pair or isinstance(result, Vote | int | float | str | bytes | Enum):  # these may be meant as a no
@@ -408,7 +408,7 @@ def vote_from_record(request: Prepare, state: BranchState, text: str) -> Vote | 
     if action is Action.VOTE:
         return None
     if action is Action.REFUSE:
-        return votes.finished(state, request.txid)
+        return votes.already_finished_vote(state, request.txid)
     stored = StoredBranch.parse(text)
     if not stored.has_payload(request.payload):
         return Vote.no(table.other_payload(request.txid))

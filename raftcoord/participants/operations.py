@@ -22,7 +22,7 @@ from raftcoord.types import Payload
 AMOUNT_MIN: Final = -(1 << 63)
 AMOUNT_MAX: Final = (1 << 63) - 1
 
-_KEYS: Final[dict[str, tuple[frozenset[str], frozenset[str]]]] = {  # op: (required keys, allowed keys)
+_FIELDS_BY_OPERATION: Final[dict[str, tuple[frozenset[str], frozenset[str]]]] = {  # op: (required keys, allowed keys)
     "add": (frozenset({"op", "key", "amount"}), frozenset({"op", "key", "amount", "min"})),
     "set": (frozenset({"op", "key", "amount"}), frozenset({"op", "key", "amount"})),
     "delete": (frozenset({"op", "key"}), frozenset({"op", "key"})),
@@ -31,7 +31,7 @@ _KEYS: Final[dict[str, tuple[frozenset[str], frozenset[str]]]] = {  # op: (requi
 }
 _EXAMPLE: Final = '[{"op": "add", "key": "alice", "amount": -10, "min": 0}]'
 
-FENCE: Final = "\x1f"
+FENCE_PREFIX: Final = "\x1f"
 """The key prefix for fences, which store their token as the amount. It is unprintable, unlike any account key."""
 
 
@@ -54,7 +54,7 @@ def parse(payload: Payload, stored_name: Callable[[str], str] = str) -> tuple[Ac
     ``stored_name`` returns the name under which an account is stored.
     """
     if not isinstance(payload, (list, tuple)):
-        raise PayloadRefused(f"the payload must be a list of operations such as {_EXAMPLE}, not {_short(payload)}")
+        raise PayloadRefused(f"the payload must be a list of operations such as {_EXAMPLE}, not {_short_repr(payload)}")
     if not payload:
         raise PayloadRefused(
             "the payload is an empty list; add an operation, or leave this participant out of the transaction"
@@ -64,37 +64,39 @@ def parse(payload: Payload, stored_name: Callable[[str], str] = str) -> tuple[Ac
             f"the payload has {len(payload)} operations, but the limit is {limits.OPERATIONS_MAX}; split it into "
             "several transactions"
         )
-    return tuple(_operation(number, item, stored_name) for number, item in enumerate(payload, 1))
+    return tuple(_parse_operation(number, item, stored_name) for number, item in enumerate(payload, 1))
 
 
-def _operation(number: int, item: Any, stored_name: Callable[[str], str]) -> AccountOperation:
+def _parse_operation(number: int, item: Any, stored_name: Callable[[str], str]) -> AccountOperation:
     if not isinstance(item, dict):
-        raise PayloadRefused(f"operation {number} must be a map such as {_EXAMPLE[1:-1]}, not {_short(item)}")
+        raise PayloadRefused(f"operation {number} must be a map such as {_EXAMPLE[1:-1]}, not {_short_repr(item)}")
     op = item.get("op")
-    if not isinstance(op, str) or op not in _KEYS:
-        what = f"unknown op {_short(op)}" if "op" in item else "the key 'op' is missing"
-        raise PayloadRefused(f"operation {number}: {what}; 'op' must be one of {', '.join(_KEYS)}")
-    required, allowed = _KEYS[op]
+    if not isinstance(op, str) or op not in _FIELDS_BY_OPERATION:
+        what = f"unknown op {_short_repr(op)}" if "op" in item else "the key 'op' is missing"
+        raise PayloadRefused(f"operation {number}: {what}; 'op' must be one of {', '.join(_FIELDS_BY_OPERATION)}")
+    required, allowed = _FIELDS_BY_OPERATION[op]
     for key in sorted(required - item.keys()):
         raise PayloadRefused(f"operation {number} ({op}): the key {key!r} is missing")
     for key in item:
         if key not in allowed:
             raise PayloadRefused(
-                f"operation {number} ({op}): unknown key {_short(key)}; the valid keys for {op} are "
+                f"operation {number} ({op}): unknown key {_short_repr(key)}; the valid keys for {op} are "
                 f"{', '.join(sorted(allowed))}"
             )
     account = item["key"]
     if not _is_key(account):
         raise PayloadRefused(
-            f"operation {number} ({op}): {_short(account)} is not an account key; use a string of 1 to "
+            f"operation {number} ({op}): {_short_repr(account)} is not an account key; use a string of 1 to "
             f"{limits.ACCOUNT_KEY_LENGTH_MAX} printable characters"
         )
     if op == "fence":
-        return AccountOperation(op, stored_name(FENCE + account), _amount(number, op, "token", item["token"]), None)
+        return AccountOperation(
+            op, stored_name(FENCE_PREFIX + account), _parse_amount(number, op, "token", item["token"]), None
+        )
     amount = None
     if "amount" in item and not (op == "expect" and item["amount"] is None):
-        amount = _amount(number, op, "amount", item["amount"])
-    least = _amount(number, op, "min", item["min"]) if "min" in item else None
+        amount = _parse_amount(number, op, "amount", item["amount"])
+    least = _parse_amount(number, op, "min", item["min"]) if "min" in item else None
     return AccountOperation(op, stored_name(account), amount, least)
 
 
@@ -107,12 +109,12 @@ def _is_key(value: object) -> TypeGuard[str]:
     return isinstance(value, str) and 1 <= len(value) <= limits.ACCOUNT_KEY_LENGTH_MAX and is_printable(value)
 
 
-def _amount(number: int, op: str, name: str, value: object) -> int:
+def _parse_amount(number: int, op: str, name: str, value: object) -> int:
     if is_amount(value):
         return value
     outside = f"is outside {AMOUNT_MIN} .. {AMOUNT_MAX}"
     why = outside if type(value) is int else "is not an integer: use whole cents, such as 1050"
-    raise PayloadRefused(f"operation {number} ({op}): {name} {_short(value)} {why}")
+    raise PayloadRefused(f"operation {number} ({op}): {name} {_short_repr(value)} {why}")
 
 
 def evaluate(operations: tuple[AccountOperation, ...], read: Callable[[str], int | None]) -> dict[str, int | None]:
@@ -129,7 +131,7 @@ def evaluate(operations: tuple[AccountOperation, ...], read: Callable[[str], int
         elif op == "set":
             written[key] = amount
         elif op == "fence":
-            written[key] = _newest(key, current, amount or 0)
+            written[key] = _advance_fence(key, current, amount or 0)
         elif current is None:
             raise PayloadRefused(
                 f"account {key!r} does not exist; create it with the operation 'set' before you use '{op}'"
@@ -137,7 +139,7 @@ def evaluate(operations: tuple[AccountOperation, ...], read: Callable[[str], int
         elif op == "delete":
             written[key] = None
         else:
-            written[key] = _sum(key, current, amount or 0, least)
+            written[key] = _add_within_limits(key, current, amount or 0, least)
     return written
 
 
@@ -149,16 +151,16 @@ def _check_expected(key: str, current: int | None, expected: int | None) -> None
     raise PayloadRefused(f"account {key!r} {is_now}, {should}")
 
 
-def _newest(key: str, seen: int | None, token: int) -> int:
+def _advance_fence(key: str, seen: int | None, token: int) -> int:
     if seen is not None and seen > token:
         raise PayloadRefused(
-            f"the lock for fence {key.removeprefix(FENCE)!r} was lost: a later holder has used token {seen}, and this "
-            f"transaction has token {token}. Acquire the lock again"
+            f"the lock for fence {key.removeprefix(FENCE_PREFIX)!r} was lost: a later holder has used token {seen}, "
+            f"and this transaction has token {token}. Acquire the lock again"
         )
     return token
 
 
-def _sum(key: str, current: int, amount: int, least: int | None) -> int:
+def _add_within_limits(key: str, current: int, amount: int, least: int | None) -> int:
     result = current + amount
     if not AMOUNT_MIN <= result <= AMOUNT_MAX:
         raise PayloadRefused(
@@ -173,6 +175,6 @@ def _sum(key: str, current: int, amount: int, least: int | None) -> int:
     return result
 
 
-def _short(value: object) -> str:
+def _short_repr(value: object) -> str:
     text = repr(value)
     return text if len(text) <= 60 else text[:57] + "..."

@@ -15,8 +15,8 @@ _CONNECTION_ERRORS: Final = frozenset(
 )
 """Class names of connection errors. Drivers such as redis-py and PyMongo do not subclass the built-in ones."""
 
-_UNREACHABLE: Final = (errno.EHOSTDOWN, errno.EHOSTUNREACH, errno.ENETDOWN, errno.ENETUNREACH)
-_PERMANENT: Final = (ConfigError, LocalProtocolError, LoginRefused, SqlError, sqlite3.Error)
+_UNREACHABLE_ERRNOS: Final = (errno.EHOSTDOWN, errno.EHOSTUNREACH, errno.ENETDOWN, errno.ENETUNREACH)
+_PERMANENT_ERRORS: Final = (ConfigError, LocalProtocolError, LoginRefused, SqlError, sqlite3.Error)
 
 
 class StoreUnavailable(ParticipantFailed):
@@ -32,13 +32,13 @@ def is_outage(error: BaseException) -> bool:
     chain = [error]
     while (cause := chain[-1].__cause__ or chain[-1].__context__) is not None and cause not in chain:
         chain.append(cause)
-    if any(isinstance(each, _PERMANENT) or type(each).__name__ == "AuthenticationError" for each in chain):
+    if any(isinstance(each, _PERMANENT_ERRORS) or type(each).__name__ == "AuthenticationError" for each in chain):
         return False
     return isinstance(error, StorageError) or any(map(_is_connection_error, chain))
 
 
 def _is_connection_error(error: BaseException) -> bool:
-    if isinstance(error, OSError) and error.errno in _UNREACHABLE:
+    if isinstance(error, OSError) and error.errno in _UNREACHABLE_ERRNOS:
         return True
     return any(base.__name__ in _CONNECTION_ERRORS for base in type(error).__mro__)
 

@@ -37,17 +37,17 @@ Step = tuple[str, bytes, Payload]
 
 _POLL_S: Final = 0.01
 _TIMEOUT_S: Final = 60
-_DONE: Final = b"all steps are done"
+_DONE_MARKER: Final = b"all steps are done"
 
 
-def must(condition: bool, obligation: int, what: str) -> None:
+def require(condition: bool, obligation: int, what: str) -> None:
     """Fail with the message ``what`` unless ``condition`` is true. ``obligation`` is the rule's number, or 0."""
     if not condition:
         raise AssertionError(f"obligation {obligation}: {what}" if obligation else what)
 
 
 @contextmanager
-def must_raise(kind: type[RaftcoordError], obligation: int, what: str) -> Iterator[None]:
+def require_raises(kind: type[RaftcoordError], obligation: int, what: str) -> Iterator[None]:
     """Fail unless the block raises ``kind``."""
     try:
         yield
@@ -88,7 +88,7 @@ class ParticipantUnderTest:
                 if alive() is not None:
                     gc.collect(generation)
 
-    def _next(self) -> Participant:
+    def _participant_for_call(self) -> Participant:
         if self._crashing:
             self.restart()
         if self._participant is None:
@@ -96,44 +96,44 @@ class ParticipantUnderTest:
         return self._participant
 
     def identity(self) -> str:
-        identity: str = run_to_end(self._next().identity)
+        identity: str = run_to_end(self._participant_for_call().identity)
         return identity
 
     def join(self, cluster: str) -> None:
-        run_to_end(self._next().join, cluster)
+        run_to_end(self._participant_for_call().join, cluster)
 
     def prepare(self, txid: TxId, payload: Payload) -> Vote:
-        vote: Vote = run_to_end(self._next().prepare, txid, payload)
+        vote: Vote = run_to_end(self._participant_for_call().prepare, txid, payload)
         return vote
 
     def must_prepare(self, txid: TxId, payload: Payload) -> Vote:
         """Return the vote, and fail unless it is yes."""
         vote = self.prepare(txid, payload)
-        must(vote.kind is VoteKind.YES, 6, f"a good payload returned {vote.kind.name}: {vote.reason}")
+        require(vote.kind is VoteKind.YES, 6, f"a good payload returned {vote.kind.name}: {vote.reason}")
         return vote
 
     def commit(self, txid: TxId) -> None:
-        run_to_end(self._next().commit, txid)
+        run_to_end(self._participant_for_call().commit, txid)
 
     def abort(self, txid: TxId) -> None:
-        run_to_end(self._next().abort, txid)
+        run_to_end(self._participant_for_call().abort, txid)
 
     def prepared(self) -> set[TxId]:
-        return set(run_to_end(self._next().prepared))
+        return set(run_to_end(self._participant_for_call().prepared))
 
     def observe(self) -> object:
-        return run_to_end(self._suite.observe, self._next())
+        return run_to_end(self._suite.observe, self._participant_for_call())
 
     def run(self, batch: list[Request]) -> dict[int, Reply]:
         """Run a batch until every request has its reply. Returns the replies by the id() of their request."""
-        participant = self._next()
+        participant = self._participant_for_call()
         replies = list(run_to_end(participant.run, batch))
         polls = int(self._suite.patience_s / _POLL_S) + 2
         while len(replies) < len(batch) and polls:
             polls -= 1
             time.sleep(_POLL_S)
             replies += run_to_end(participant.run, [])
-        must(len(replies) == len(batch), 0, f"run() returned {len(replies)} replies to {len(batch)} requests")
+        require(len(replies) == len(batch), 0, f"run() returned {len(replies)} replies to {len(batch)} requests")
         return {id(request): reply for request, reply in replies}
 
 
@@ -147,7 +147,7 @@ def run_and_kill(importable: str, directory: Path, steps: list[Step]) -> None:
         timeout=_TIMEOUT_S,
         env={**os.environ, "PYTHONPATH": os.pathsep.join(path or "." for path in sys.path)},
     )
-    if done.returncode != -signal.SIGKILL or not done.stdout.endswith(_DONE):
+    if done.returncode != -signal.SIGKILL or not done.stdout.endswith(_DONE_MARKER):
         raise AssertionError(f"{importable} failed before it was killed:\n{done.stderr.decode(errors='replace')}")
 
 
@@ -172,7 +172,7 @@ def _main(importable: str, directory: str) -> None:
                 run_to_end(participant.commit, TxId(argument))
             case "abort":
                 run_to_end(participant.abort, TxId(argument))
-    os.write(1, _DONE)
+    os.write(1, _DONE_MARKER)
     os.kill(os.getpid(), signal.SIGKILL)
 
 

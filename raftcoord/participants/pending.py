@@ -16,8 +16,8 @@ from raftcoord.types import TxId
 
 _log: Final = logging.getLogger("raftcoord.participants")
 
-_PAUSE_MS_MIN: Final = 20
-_PAUSE_MS_MAX: Final = 800
+_BACKOFF_MS_MIN: Final = 20
+_BACKOFF_MS_MAX: Final = 800
 
 
 class PreparedCache:
@@ -84,15 +84,15 @@ class BlockedPrepares:
     def __contains__(self, request: Request) -> bool:
         return id(request) in self._blocked
 
-    def pauses(self, request: Request) -> bool:
+    def is_backing_off(self, request: Request) -> bool:
         """Return whether ``request`` is waiting for its backoff to expire."""
         return request in self and self._blocked[id(request)].due_ms is not None
 
     def add(self, request: Prepare, error: DatabaseBusy, now_ms: int, last: BlockedPrepare | None) -> None:
         """Schedule a retry of ``request``. ``last`` is its previous attempt, as returned by ``take``."""
         attempt = last.attempt + 1 if last else 0
-        pause_ms = backoff(attempt, _PAUSE_MS_MIN, _PAUSE_MS_MAX)
-        due_ms = min(now_ms + pause_ms, request.deadline_ms - limits.LOCK_REFUSAL_MS)
+        delay_ms = backoff(attempt, _BACKOFF_MS_MIN, _BACKOFF_MS_MAX)
+        due_ms = min(now_ms + delay_ms, request.deadline_ms - limits.LOCK_REFUSAL_MS)
         error.may_be_done |= bool(last and last.error.may_be_done)
         self._blocked[id(request)] = BlockedPrepare(request, due_ms, attempt, error)
 

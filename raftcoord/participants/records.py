@@ -41,7 +41,7 @@ _TABLES: Final = (
 )
 _DELETE_ROWS: Final = 1_000
 """Rows per DELETE."""
-_DELETES_MAX: Final = 30
+_DELETE_BATCHES_MAX: Final = 30
 """Maximum DELETE statements per ``forget`` call. At one call per 30 s, this sustains 1,000 transactions a second."""
 
 _LOCK_WAIT_MS: Final = 250
@@ -49,10 +49,10 @@ _LOCK_WAIT_MS: Final = 250
 anyway. MariaDB supports only whole seconds, and waits for one.
 """
 
-PAUSES_S: Final = (0.0, 0.02, 0.1, 0.3)
+RETRY_DELAYS_S: Final = (0.0, 0.02, 0.1, 0.3)
 """The delay before each attempt, in seconds. Attempts fail on deadlocks, locks, and races with other instances."""
 
-ANSWER_S: Final = 10.0
+STATEMENT_TIMEOUT_S: Final = 10.0
 """Timeout for raftcoord's own statements, in seconds. COMMIT and user functions have separate limits.
 
 After a timeout the connection is replaced, which finds the new primary if the old one hangs.
@@ -73,7 +73,7 @@ class CommitUnconfirmed(Exception):
 
 
 @contextmanager
-def answer_within(session: DriverSession, seconds: float | None) -> Iterator[None]:
+def statement_timeout(session: DriverSession, seconds: float | None) -> Iterator[None]:
     """Override the statement timeout for the duration of the block. None disables the timeout."""
     usual, session.answer_s = session.answer_s, seconds
     try:
@@ -104,7 +104,7 @@ class ThreadSessions:
         """Why the last attempt to connect failed, or ""."""
         database = registry.of_url(url)
         file = database.place.file(url) if database else None
-        self._turn: AbstractContextManager[object] = threading.RLock() if file and is_quick else nullcontext()
+        self._sqlite_lock: AbstractContextManager[object] = threading.RLock() if file and is_quick else nullcontext()
         if file is not None:
             try:
                 permissions.make_file(file)
@@ -112,7 +112,7 @@ class ThreadSessions:
                 why = f"{file} cannot be created ({error.strerror})"
                 raise ConfigError(f"{why}; create the file's directory, or choose another file") from None
 
-    def mine(self) -> DriverSession:
+    def get_session(self) -> DriverSession:
         """Return this thread's connection, whose commits are synced to disk. Raises StorageError on failure."""
         session: DriverSession | None = getattr(self._local, "session", None)
         if session is not None and not session.is_closed():
@@ -121,7 +121,7 @@ class ThreadSessions:
             self._drop(session)
         try:
             session = drivers.connect(self._url)
-            session.answer_s = ANSWER_S
+            session.answer_s = STATEMENT_TIMEOUT_S
             statements = session.database.statements
             for sql in (statements.lock_wait(_LOCK_WAIT_MS), *statements.own.settings):
                 execute(session, sql)
@@ -133,18 +133,18 @@ class ThreadSessions:
         self._open.append(session)
         return session
 
-    def retry(self, work: Callable[[DriverSession], _T], pauses_s: Sequence[float] = PAUSES_S) -> _T:
-        """Call ``work`` with this thread's connection, making one attempt after each delay in ``pauses_s``.
+    def retry(self, work: Callable[[DriverSession], _T], delays_s: Sequence[float] = RETRY_DELAYS_S) -> _T:
+        """Call ``work`` with this thread's connection, making one attempt after each delay in ``delays_s``.
 
         Returns the first successful result, or raises DatabaseBusy. An error that is not transient is raised at once.
         """
         last: Exception | None = None
         may_be_done = False
-        for pause_s in pauses_s:
-            time.sleep(pause_s)
-            session, succeeded = self.mine(), False
+        for delay_s in delays_s:
+            time.sleep(delay_s)
+            session, succeeded = self.get_session(), False
             try:
-                with self._turn:
+                with self._sqlite_lock:
                     result = work(session)
                 succeeded = True
                 return result
@@ -189,12 +189,12 @@ class Records:
 
     def __init__(self, name: str) -> None:
         self._name = name
-        self._mine = f"participant = '{name}'"
+        self._filter = f"participant = '{name}'"
 
     def create(self, session: DriverSession) -> None:
         """Create the tables and the participant's row if they are missing. Existing tables need no CREATE privilege."""
         try:
-            known = self.own(session)
+            known = self.read_state(session)
         except SqlError:
             known = None
             for sql in _TABLES:
@@ -204,27 +204,30 @@ class Records:
             try:
                 execute(session, f"INSERT INTO raftcoord_participants VALUES ('{self._name}', '{identity}', '', '')")
             except SqlError:
-                if self.own(session) is None:  # otherwise another instance has inserted the row
+                if self.read_state(session) is None:  # otherwise another instance has inserted the row
                     raise
 
-    def own(self, session: DriverSession) -> StateRecord | None:
+    def read_state(self, session: DriverSession) -> StateRecord | None:
         """Return the participant's row in raftcoord_participants, or None."""
-        sql = f"SELECT identity, cluster, forgotten FROM raftcoord_participants WHERE {self._mine}"
+        sql = f"SELECT identity, cluster, forgotten FROM raftcoord_participants WHERE {self._filter}"
         rows = execute(session, sql, reads=True).rows
         return StateRecord(*rows[0]) if rows else None
 
     def join(self, session: DriverSession, cluster: str) -> None:
         """Store the cluster id, unless one is already stored."""
-        execute(session, f"UPDATE raftcoord_participants SET cluster = '{cluster}' WHERE {self._mine} AND cluster = ''")
+        execute(
+            session,
+            f"UPDATE raftcoord_participants SET cluster = '{cluster}' WHERE {self._filter} AND cluster = ''",
+        )
 
-    def of_cluster(self, name: str) -> Records:
+    def for_cluster(self, name: str) -> Records:
         """Return this participant's Records for the cluster ``name``."""
         row = f"{self._name}@{name}"
         return Records(row if len(row) <= limits.NAME_LENGTH_MAX else f"@{sha256(row.encode()).hexdigest()[:31]}")
 
     def name_cluster(self, session: DriverSession, identity: str, cluster: str) -> None:
         """Insert this per-cluster row with the given cluster id, unless the row exists."""
-        if self.own(session) is None:
+        if self.read_state(session) is None:
             execute(
                 session, f"INSERT INTO raftcoord_participants VALUES ('{self._name}', '{identity}', '{cluster}', '')"
             )
@@ -250,7 +253,7 @@ class Records:
         """
         sql = (
             "SELECT p.forgotten, b.state, b.payload FROM raftcoord_participants p LEFT JOIN raftcoord_branches b "
-            f"ON b.participant = p.participant AND b.txid = '{txid}' WHERE p.{self._mine}"
+            f"ON b.participant = p.participant AND b.txid = '{txid}' WHERE p.{self._filter}"
         )
         rows = execute(session, *ahead, sql, reads=True).rows
         forgotten, state, payload = rows[0] if rows else ("", None, None)
@@ -267,11 +270,13 @@ class Records:
         """Replace a prepared branch's stored payload and result. Returns False if it is no longer prepared."""
         # MariaDB does not count a row whose values stay the same, as when another instance has stored this result.
         change = f"UPDATE raftcoord_branches SET payload = '{text}', at_ms = at_ms + 1"
-        return execute(session, f"{change} WHERE {self._mine} AND txid = '{txid}' AND state = 'prepared'").touched == 1
+        return (
+            execute(session, f"{change} WHERE {self._filter} AND txid = '{txid}' AND state = 'prepared'").touched == 1
+        )
 
     def touch(self, session: DriverSession, txid: TxId, state: BranchState) -> bool:
         """Rewrite a branch's row, so that the commit waits for the standby. Returns False if it is not in ``state``."""
-        which = f"{self._mine} AND txid = '{txid}' AND state = '{state.value}'"
+        which = f"{self._filter} AND txid = '{txid}' AND state = '{state.value}'"
         return execute(session, f"UPDATE raftcoord_branches SET at_ms = at_ms + 1 WHERE {which}").touched == 1
 
     def reopen(self, session: DriverSession, txid: TxId, text: str) -> None:
@@ -280,7 +285,7 @@ class Records:
         Other states stay as they are.
         """
         change = f"UPDATE raftcoord_branches SET state = 'prepared', payload = '{text}'"
-        execute(session, f"{change} WHERE {self._mine} AND txid = '{txid}' AND state = 'aborted'")
+        execute(session, f"{change} WHERE {self._filter} AND txid = '{txid}' AND state = 'aborted'")
 
     def end(self, session: DriverSession, txid: TxId, state: BranchState, now_ms: int, text: str | None = None) -> bool:
         """Move a prepared branch to its final ``state``. Returns False if another instance changed it first.
@@ -288,14 +293,14 @@ class Records:
         If ``text`` is given, the stored payload and result must still equal it.
         """
         change = f"UPDATE raftcoord_branches SET state = '{state.value}', at_ms = {now_ms}, payload = ''"
-        which = f"{self._mine} AND txid = '{txid}' AND state = 'prepared'"
+        which = f"{self._filter} AND txid = '{txid}' AND state = 'prepared'"
         if text is not None:
             which += f" AND payload = '{text}'"
         return execute(session, f"{change} WHERE {which}").touched == 1
 
     def prepared(self, session: DriverSession) -> set[TxId]:
         """Return the txids of all prepared branches."""
-        sql = f"SELECT txid FROM raftcoord_branches WHERE {self._mine} AND state = 'prepared'"
+        sql = f"SELECT txid FROM raftcoord_branches WHERE {self._filter} AND state = 'prepared'"
         return {TxId.parse(txid) for (txid,) in execute(session, sql, reads=True).rows}
 
     def count_prepared(self, session: DriverSession, identity: str) -> dict[str, int]:
@@ -309,8 +314,8 @@ class Records:
 
     def forget(self, session: DriverSession, before_ms: int) -> None:
         """Delete branches that were created and ended before ``before_ms``, and store the greatest deleted txid."""
-        old = f"{self._mine} AND txid < '{first_txid_of(before_ms).hex()}' AND at_ms < {before_ms} AND state"
-        for _ in range(_DELETES_MAX):
+        old = f"{self._filter} AND txid < '{first_txid_of(before_ms).hex()}' AND at_ms < {before_ms} AND state"
+        for _ in range(_DELETE_BATCHES_MAX):
             found: list[str] = []
             for state in ("committed", "aborted"):
                 sql = f"SELECT txid FROM raftcoord_branches WHERE {old} = '{state}' ORDER BY txid LIMIT {_DELETE_ROWS}"
@@ -321,7 +326,7 @@ class Records:
             execute(
                 session,
                 session.database.statements.own.begin,
-                f"UPDATE raftcoord_participants SET forgotten = '{last}' WHERE {self._mine} AND forgotten < '{last}'",
-                f"DELETE FROM raftcoord_branches WHERE {self._mine} AND txid IN ('{listed}')",
+                f"UPDATE raftcoord_participants SET forgotten = '{last}' WHERE {self._filter} AND forgotten < '{last}'",
+                f"DELETE FROM raftcoord_branches WHERE {self._filter} AND txid IN ('{listed}')",
                 "COMMIT",
             )

@@ -33,7 +33,7 @@ from raftcoord.api import environment
 from raftcoord.api.roster import NodeAddress
 from raftcoord.config import Address, Config, load_clusters, parse_url
 from raftcoord.errors import ConfigError, LocalProtocolError, RaftcoordError
-from raftcoord.participants.clusters import parts_of, warn_of_others
+from raftcoord.participants.clusters import split_by_cluster, warn_of_unserved_clusters
 from raftcoord.participants.functions import check_parameters
 from raftcoord.participants.interface import Participant
 from raftcoord.participants.outages import RestartNeeded, describe, is_outage
@@ -51,8 +51,8 @@ _log: Final = logging.getLogger("raftcoord.participants")
 
 _AMOUNT: Final = re.compile(r"-?[0-9]{1,19}", re.ASCII)
 _SEVERAL_ACCOUNTS: Final = re.compile(r"=\s*-?[0-9]+\s*[,; ]")
-_RESTART_S: Final = 1.0
-_STOP_S: Final = 10.0
+_RESTART_DELAY_S: Final = 1.0
+_STOP_TIMEOUT_S: Final = 10.0
 """Seconds to wait at exit for a participant thread's running requests."""
 
 
@@ -129,7 +129,7 @@ def run(
         StorageError: The participant's storage failed.
     """
     check_parameters(on_ready, ["line"])
-    _run(participant, name, _clusters(name, config), on_ready, metrics)
+    _run(participant, name, _resolve_clusters(name, config), on_ready, metrics)
 
 
 def serve_in_thread(
@@ -163,7 +163,7 @@ def serve_in_thread(
         serve_in_thread(lambda: Stock("stock", "redis://localhost"), "stock")
     """
     _check_participant(participant)
-    clusters, stopping, pid = _clusters(name, config, credentials), threading.Event(), os.getpid()
+    clusters, stopping, pid = _resolve_clusters(name, config, credentials), threading.Event(), os.getpid()
     can_restart = not isinstance(participant, Participant)
 
     def supervise() -> None:
@@ -182,12 +182,12 @@ def serve_in_thread(
                     )
             if not can_restart:
                 return
-            stopping.wait(_RESTART_S)
+            stopping.wait(_RESTART_DELAY_S)
 
     def stop() -> None:
         if os.getpid() == pid:
             stopping.set()
-            thread.join(_STOP_S)
+            thread.join(_STOP_TIMEOUT_S)
 
     thread = threading.Thread(target=supervise, name=f"raftcoord participant {name}", daemon=True)
     thread.start()
@@ -198,7 +198,7 @@ def serve_in_thread(
 
 def run_until(stop: threading.Event, given: Participant | Callable[[], Participant], name: str, config: Config) -> None:
     """Like ``run``, for a thread: serve until ``stop`` is set, and then close the participant."""
-    _run_until(stop, given, name, _clusters(name, config))
+    _run_until(stop, given, name, _resolve_clusters(name, config))
 
 
 def _run_until(
@@ -232,8 +232,8 @@ def _run(
             raise LocalProtocolError(f"the function for participant {name} must return a Participant")
         if participant is not given:
             created.callback(run_to_end, participant.close)
-        warn_of_others(participant, name, names)
-        return parts_of(participant, names)
+        warn_of_unserved_clusters(participant, name, names)
+        return split_by_cluster(participant, names)
 
     with created:
         while parts := daemon.wait_for(store, start, lambda error: describe(error) if is_outage(error) else "", stop):
@@ -245,7 +245,7 @@ def _run(
                 if isinstance(given, Participant) or not (isinstance(error, RestartNeeded) or is_outage(error)):
                     raise
                 _log.warning("participant %s lost its store, and is restarted: %s", name, sanitize(error))
-            if (stop or threading.Event()).wait(_RESTART_S):
+            if (stop or threading.Event()).wait(_RESTART_DELAY_S):
                 return
 
 
@@ -255,7 +255,7 @@ def _check_participant(given: Participant | Callable[[], Participant]) -> None:
         check_parameters(given, ())
 
 
-def _clusters(
+def _resolve_clusters(
     name: str, config: Config | Iterable[Config] | None, credentials: str | Path | None = None
 ) -> list[_Cluster]:
     """Return the clusters in ``config``, or the one in the environment. Raises ConfigError."""
@@ -349,14 +349,14 @@ def accounts_of(options: Iterable[str]) -> dict[str, int]:
     """Parse ``--open KEY=AMOUNT`` options into accounts. Raises ConfigError if an option is invalid."""
     accounts: dict[str, int] = {}
     for text in options:
-        key, amount = _account(text)
+        key, amount = _parse_account(text)
         if key in accounts:
             raise ConfigError(f"--open {text}: the account {key!r} is given twice; remove one")
         accounts[key] = amount
     return accounts
 
 
-def _account(text: str) -> tuple[str, int]:
+def _parse_account(text: str) -> tuple[str, int]:
     if _SEVERAL_ACCOUNTS.search(text):
         raise ConfigError(
             f"--open {text}: only one account is allowed per option; repeat the option for each account, such as "
@@ -381,8 +381,8 @@ async def _serve(
 ) -> None:
     are_several = len(clusters) > 1
     names = [each.name for each in clusters]
-    with ExitStack() as ends:
-        executor = ends.enter_context(ThreadPoolExecutor(1, f"participant {name}")) if are_several else None
+    with ExitStack() as stack:
+        executor = stack.enter_context(ThreadPoolExecutor(1, f"participant {name}")) if are_several else None
         workers = [
             Worker(
                 part,
@@ -417,7 +417,7 @@ async def _serve(
         if metrics is not None:
             from raftcoord.telemetry.metrics import served
 
-            ends.enter_context(served(metrics, [worker.tally for worker in workers]))
+            stack.enter_context(served(metrics, [worker.tally for worker in workers]))
 
         async def announce(worker: Worker, cluster: str) -> None:
             await worker.ready.wait()

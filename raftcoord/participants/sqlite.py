@@ -34,7 +34,7 @@ from raftcoord.core.participant import TABLE, Action, Ask, BranchState
 from raftcoord.errors import LocalProtocolError, RaftcoordError, StorageError, broken
 from raftcoord.participants import operations, votes
 from raftcoord.participants.accounts import AccountsFile, BranchKey, Changes, PreparedBranch, WriteRefused
-from raftcoord.participants.clusters import SeveralClusters, cluster_shown
+from raftcoord.participants.clusters import SeveralClusters, describe_cluster
 from raftcoord.participants.interface import (
     Abort,
     AlreadyCommitted,
@@ -50,16 +50,16 @@ from raftcoord.participants.locks import Locks
 from raftcoord.participants.operations import AccountOperation, PayloadRefused
 from raftcoord.types import Payload, TxId, Verdict, Vote, checked_cluster_id, first_txid_of
 
-FORGET_MIN: Final = 64
+PRUNE_BATCH_MIN: Final = 64
 """Each batch deletes at most this many expired txids, plus one per request."""
 
 
 __all__ = ["SqliteParticipant"]
 
-_ENDED: Final = {Verdict.COMMIT: BranchState.COMMITTED, Verdict.ABORT: BranchState.ABORTED}
+_STATE_BY_VERDICT: Final = {Verdict.COMMIT: BranchState.COMMITTED, Verdict.ABORT: BranchState.ABORTED}
 
 
-class _Waiting(NamedTuple):
+class _WaitingPrepare(NamedTuple):
     """A prepare that waits for its locks. ``requests`` has more than one element if it was repeated."""
 
     requests: list[Prepare]
@@ -104,8 +104,10 @@ class SqliteParticipant(SeveralClusters):
         self._failure: RaftcoordError | None = None
         self._changes = Changes()
         self._replies: list[tuple[Request, Reply]] = []  # replies from the current batch
-        self._late: list[tuple[Request, Reply]] = []  # replies from earlier batches, for the next call of run
-        self._waiting: dict[TxId, _Waiting] = {}
+        self._deferred_replies: list[
+            tuple[Request, Reply]
+        ] = []  # replies from earlier batches, for the next call of run
+        self._waiting: dict[TxId, _WaitingPrepare] = {}
         try:
             self._load()
             self._file.find_old_names(key for branch in self._prepared.values() for key in branch.keys)
@@ -205,7 +207,7 @@ class SqliteParticipant(SeveralClusters):
                 "its original cluster, or give it a new file with --db"
             )
         if not self._cluster:
-            with self._ends_if_broken():
+            with self._escalate_write_failure():
                 self._file.write(Changes(meta={"cluster": cluster.encode()}))
             self._cluster = cluster
 
@@ -220,11 +222,11 @@ class SqliteParticipant(SeveralClusters):
     def name_cluster(self, name: str, cluster: str) -> None:
         """Store the id of the cluster ``name``, unless an id is already stored."""
         if not self._file.cluster_named(name):
-            with self._ends_if_broken():
+            with self._escalate_write_failure():
                 self._file.name_cluster(name, checked_cluster_id(cluster))
 
     @contextmanager
-    def _ends_if_broken(self) -> Iterator[None]:
+    def _escalate_write_failure(self) -> Iterator[None]:
         """Convert a fatal write error to ParticipantFailed, because the worker would retry after a StorageError."""
         try:
             yield
@@ -248,16 +250,16 @@ class SqliteParticipant(SeveralClusters):
 
     def prepare(self, txid: TxId, payload: Payload) -> Vote:
         """Vote without waiting for locks. If another transaction has locked an account, the vote is no."""
-        reply = self._serve_alone(Prepare(txid, payload, self._wall_ms() + self._lock_wait_ms))
+        reply = self._serve_single(Prepare(txid, payload, self._wall_ms() + self._lock_wait_ms))
         return reply if isinstance(reply, Vote) else broken("prepare did not return a vote")
 
     def commit(self, txid: TxId) -> None:
         """Commit a prepared branch, and sync the file."""
-        self._serve_alone(Commit(txid))
+        self._serve_single(Commit(txid))
 
     def abort(self, txid: TxId) -> None:
         """Abort a prepared branch. An unknown txid is stored as aborted."""
-        self._serve_alone(Abort(txid))
+        self._serve_single(Abort(txid))
 
     def prepared(self) -> Collection[TxId]:
         """Return the txids of all prepared branches."""
@@ -265,7 +267,7 @@ class SqliteParticipant(SeveralClusters):
 
     def due_ms(self) -> int | None:
         """Return the time at which the next waiting prepare times out, or the current time if replies are ready."""
-        if self._late:
+        if self._deferred_replies:
             return self._wall_ms()
         return min((waiting.until_ms for waiting in self._waiting.values()), default=None)
 
@@ -279,15 +281,15 @@ class SqliteParticipant(SeveralClusters):
             self._failure = error
             self._file.close()
             raise
-        replies, self._late, self._replies = self._late + self._replies, [], []
+        replies, self._deferred_replies, self._replies = self._deferred_replies + self._replies, [], []
         return replies
 
     def _serve_batch(self, batch: Sequence[Request], now_ms: int) -> None:
         with self._file.reading():
             for request in batch:
                 self._serve_one(request, now_ms)
-            self._give_up(now_ms)
-            self._forget(now_ms, FORGET_MIN + len(batch))
+            self._expire_waiters(now_ms)
+            self._prune_finished(now_ms, PRUNE_BATCH_MIN + len(batch))
         try:
             if self._changes:
                 self._file.write(self._changes)
@@ -295,13 +297,13 @@ class SqliteParticipant(SeveralClusters):
             self._undo_batch(error)
         self._changes = Changes()
 
-    def _serve_alone(self, request: Request) -> Reply:
+    def _serve_single(self, request: Request) -> Reply:
         replies = self.run([request])
         own = [reply for other, reply in replies if other is request]
-        self._late = [(other, reply) for other, reply in replies if other is not request]
+        self._deferred_replies = [(other, reply) for other, reply in replies if other is not request]
         if not own:  # the request is blocked on a lock, but this call cannot wait
             key = self._key(request.txid)
-            vote = votes.busy(f"{self._locked_reason(key)}: try again later")
+            vote = votes.busy_vote(f"{self._locked_reason(key)}: try again later")
             others = self._waiting[key].requests
             others[:] = [other for other in others if other is not request]
             if not others:
@@ -327,12 +329,12 @@ class SqliteParticipant(SeveralClusters):
             return BranchState.PREPARED
         staged = self._changes.finished.get(txid)
         if (ended := staged[0] if staged else self._file.finished(txid)) is not None:
-            return _ENDED[ended]
+            return _STATE_BY_VERDICT[ended]
         return table.state_without_record(txid, self._forgotten, now_ms, self._retention_ms)
 
     def _prepare(self, request: Prepare, txid: TxId, action: Action, state: BranchState, now_ms: int) -> None:
         if action is Action.REFUSE:
-            self._reply(request, votes.finished(state, txid))
+            self._reply(request, votes.already_finished_vote(state, txid))
             return
         try:
             parsed = operations.parse(request.payload, self._file.stored_name)
@@ -350,7 +352,7 @@ class SqliteParticipant(SeveralClusters):
             else:
                 self._reply(request, Vote.no(table.other_payload(txid)))
         elif request.deadline_ms <= now_ms:
-            self._reply(request, votes.late("nothing was done"))
+            self._reply(request, votes.late_vote("nothing was done"))
         elif self._locks.acquire(txid, [operation.key for operation in parsed]):
             if not self._vote(txid, [request], digest, parsed):
                 self._release(txid)
@@ -366,11 +368,11 @@ class SqliteParticipant(SeveralClusters):
                 "again later"
             )
             self._locks.release(txid)
-            self._reply(request, votes.busy(reason))
+            self._reply(request, votes.busy_vote(reason))
             return
         wait_ms = limits.LOCK_WAIT_OLDER_MS if self._locks.waits_for_younger(txid) else self._lock_wait_ms
         latest_ms = max(now_ms, request.deadline_ms - limits.LOCK_REFUSAL_MS)
-        self._waiting[txid] = _Waiting([request], digest, parsed, min(now_ms + wait_ms, latest_ms))
+        self._waiting[txid] = _WaitingPrepare([request], digest, parsed, min(now_ms + wait_ms, latest_ms))
 
     def _vote(self, txid: TxId, requests: list[Prepare], digest: bytes, parsed: tuple[AccountOperation, ...]) -> bool:
         """Run the operations of a transaction that has its locks, and vote. Returns whether it keeps the locks."""
@@ -408,7 +410,7 @@ class SqliteParticipant(SeveralClusters):
         self._changes.finished[txid] = (verdict, now_ms)
         if txid in self._waiting:
             for request in self._waiting[txid].requests:
-                self._reply(request, votes.finished(_ENDED[verdict], txid))
+                self._reply(request, votes.already_finished_vote(_STATE_BY_VERDICT[verdict], txid))
         self._release(txid)
 
     def _release(self, txid: TxId) -> None:
@@ -421,11 +423,11 @@ class SqliteParticipant(SeveralClusters):
             if not self._vote(txid, waiting.requests, waiting.digest, waiting.operations):
                 granted.extend(self._locks.release(txid))
 
-    def _give_up(self, now_ms: int) -> None:
+    def _expire_waiters(self, now_ms: int) -> None:
         for txid in [txid for txid, waiting in self._waiting.items() if waiting.until_ms <= now_ms]:
             if (waiting := self._waiting.get(txid)) is None:  # unblocked by an earlier timeout in this loop
                 continue
-            vote = votes.busy(f"{self._locked_reason(txid)}: try again later")
+            vote = votes.busy_vote(f"{self._locked_reason(txid)}: try again later")
             for request in waiting.requests:
                 self._reply(request, vote)
             self._release(txid)
@@ -436,7 +438,7 @@ class SqliteParticipant(SeveralClusters):
         if holder[16:] == txid[16:]:
             return reason
         cluster = self._cluster_of(holder)
-        return f"{reason} of {cluster_shown(self._file.name_of(cluster), cluster)}"
+        return f"{reason} of {describe_cluster(self._file.name_of(cluster), cluster)}"
 
     def _amount(self, key: str) -> int | None:
         amounts = self._changes.amounts
@@ -447,7 +449,7 @@ class SqliteParticipant(SeveralClusters):
 
     # -- the end of a batch ---------------------------------------------------------------------------------------
 
-    def _forget(self, now_ms: int, limit: int) -> None:
+    def _prune_finished(self, now_ms: int, limit: int) -> None:
         """Delete up to ``limit`` finished txids that were created and ended before the retention period."""
         bound_ms = now_ms - self._retention_ms
         if bound_ms <= 0:

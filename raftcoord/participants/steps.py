@@ -43,7 +43,7 @@ _T = TypeVar("_T")
 _FUNCTIONS: Final = MappingProxyType({Prepare: "do", Commit: "commit", Abort: "undo"})
 
 
-class _BegunSince(Exception):
+class _ConcurrentStart(Exception):
     """Another instance has started the step since ``abort`` read its state."""
 
 
@@ -98,7 +98,7 @@ class DatabaseStep(_Step):
 
     def _finish(self, session: DriverSession, request: Commit | Abort, stored: StoredBranch) -> None:
         if isinstance(request, Abort):
-            self._finish_inside(session, request, session.connection, stored)
+            self._finish_with_connection(session, request, session.connection, stored)
 
 
 class RemoteStep(_Step):
@@ -138,7 +138,7 @@ class RemoteStep(_Step):
 
     def prepare(self, txid: TxId, payload: Payload) -> Vote:
         """Record the branch, call ``do``, and record its result."""
-        key, call = self._key(txid), self._current_call
+        key, call = self._provider_txid(txid), self._current_call
         request = Prepare(txid, payload, call.deadline_ms or wall_ms() + limits.TIMEOUT_MS_MAX)
         try:
             vote = super().prepare(txid, payload)
@@ -152,7 +152,7 @@ class RemoteStep(_Step):
             return Vote.yes(vote.result[0])
         state, text = self._find_branch(txid)
         if state is not BranchState.PREPARED:
-            return votes.finished(state, txid)
+            return votes.already_finished_vote(state, txid)
         if request.deadline_ms <= wall_ms():
             raise ParticipantFailed(f"{LATE}, because the database was slow to record the step")
         return self._do_and_record(request, key, StoredBranch.parse(text)._replace(result="", typed_result=""))
@@ -169,7 +169,7 @@ class RemoteStep(_Step):
                     "the step was refused in this instance of the participant, although another instance has "
                     f"completed it: {refused}"
                 ) from None
-            return votes.raised(refused, self._name)
+            return votes.refusal_vote(refused, self._name)
         except Exception:
             self._write_record(lambda session: self._records.reopen(session, txid, begun.text))
             raise
@@ -184,17 +184,17 @@ class RemoteStep(_Step):
 
     def abort(self, txid: TxId) -> None:
         """Call ``undo`` and record the abort. Both are repeated if another instance changes the branch in between."""
-        key, request, place = self._key(txid), Abort(txid), (self._current_call.cluster, txid)
+        key, request, place = self._provider_txid(txid), Abort(txid), (self._current_call.cluster, txid)
         while True:
             state, text = self._find_branch(txid)
             if state is not BranchState.PREPARED:
                 try:
                     super().abort(txid)
-                except _BegunSince:
+                except _ConcurrentStart:
                     continue
                 break
             payload, result = self._stored_arguments(request, StoredBranch.parse(text))
-            self._call_to_finish(
+            self._call_second_phase(
                 None, request, key, payload, result[0] if result else self._unstored_results.get(place)
             )
             if self._end_if_unchanged(txid, text):
@@ -213,26 +213,26 @@ class RemoteStep(_Step):
     def _attempt(self, request: Prepare) -> Reply:
         """Serve one prepare, unless its deadline passed while it was queued."""
         if request.deadline_ms <= wall_ms():
-            return self._late(request.txid)
+            return self._reply_to_expired(request.txid)
         self._current_call.deadline_ms = request.deadline_ms
         try:
             return self._serve(request)
         finally:
             self._current_call.deadline_ms = None
 
-    def _late(self, txid: TxId) -> Reply:
+    def _reply_to_expired(self, txid: TxId) -> Reply:
         """Reply to an expired prepare. Vote no only if the step never started, because no abort follows a no vote."""
         try:
             is_begun = self._find_branch(txid)[0] is BranchState.PREPARED
         except RaftcoordError as error:
             return error
-        return ParticipantFailed(f"{LATE}, but the step was started earlier") if is_begun else votes.late()
+        return ParticipantFailed(f"{LATE}, but the step was started earlier") if is_begun else votes.late_vote()
 
-    def _key(self, txid: TxId) -> TxId:
+    def _provider_txid(self, txid: TxId) -> TxId:
         """Return the txid that the service gets as the idempotency key."""
         if not self._current_call.cluster:
             return txid
-        return TxId.new(txid.ms, sha256(txid + bytes.fromhex(self._own().cluster)).digest()[:10])
+        return TxId.new(txid.ms, sha256(txid + bytes.fromhex(self._read_state_record().cluster)).digest()[:10])
 
     def _write_record(self, change: Callable[[DriverSession], _T]) -> _T:
         """Make ``change`` in its own transaction, and wait for a synchronous standby."""
@@ -261,7 +261,7 @@ class RemoteStep(_Step):
     def _finish(self, session: DriverSession, request: Commit | Abort, stored: StoredBranch) -> None:
         """Do nothing for a commit. For an abort, raise so that ``abort`` calls ``undo`` outside this transaction."""
         if isinstance(request, Abort):
-            raise _BegunSince
+            raise _ConcurrentStart
 
-    def _serve_together(self, batch: Sequence[Request]) -> Replies:
+    def _serve_as_group(self, batch: Sequence[Request]) -> Replies:
         return self._serve_each(batch)

@@ -27,8 +27,8 @@ from raftcoord.types import Payload
 
 __all__ = ["VoteNo", "reader_of"]
 
-_SHOWN_MAX: Final = 60
-_PLAIN: Final[dict[object, tuple[str, Callable[[Any], bool]]]] = {
+_REPR_LENGTH_MAX: Final = 60
+_PRIMITIVE_CHECKS: Final[dict[object, tuple[str, Callable[[Any], bool]]]] = {
     str: ("text", lambda value: type(value) is str),
     int: ("an integer", lambda value: type(value) is int),  # and not bool, which isinstance would accept
     float: (
@@ -39,14 +39,14 @@ _PLAIN: Final[dict[object, tuple[str, Callable[[Any], bool]]]] = {
     bytes: ("bytes", lambda value: type(value) is bytes),
     type(None): ("null", lambda value: value is None),
 }
-_FROM_TEXT: Final[dict[object, tuple[str, Callable[[str], Any]]]] = {
+_TEXT_PARSERS: Final[dict[object, tuple[str, Callable[[str], Any]]]] = {
     Decimal: ("a decimal number as text, such as '19.99'", Decimal),
     UUID: ("a UUID as text", UUID),
     datetime: ("a date and time as text, such as '2030-01-31T09:30:00+00:00'", datetime.fromisoformat),
     date: ("a date as text, such as '2030-01-31'", date.fromisoformat),
     time: ("a time as text, such as '09:30:00'", time.fromisoformat),
 }
-_NOT_ON_THE_WIRE: Final = frozenset(
+_NON_WIRE_TYPE_ERRORS: Final = frozenset(
     {"is_instance_of", "dataclass_exact_type"}
     | {f"{name}_type" for name in ("datetime", "date", "time", "time_delta", "tuple", "set", "frozen_set")}
 )
@@ -65,19 +65,19 @@ def reader_of(kind: type) -> Callable[[Payload], Any]:
     | None``. Raises LocalProtocolError for anything else.
     """
     if is_struct(kind):
-        return _struct(kind)
+        return _make_struct_reader(kind)
     if is_model(kind):
-        return _model(kind)
+        return _make_model_reader(kind)
     if not dataclasses.is_dataclass(kind):
         raise LocalProtocolError(
             f"the payload's type {kind!r} is not a dataclass, pydantic model or msgspec Struct; decorate the class "
             "with @dataclass"
         )
-    read = _dataclass(kind, {})
+    read = _make_dataclass_reader(kind, {})
     return lambda payload: read(payload, "")
 
 
-def _struct(kind: Any) -> Callable[[Payload], Any]:
+def _make_struct_reader(kind: Any) -> Callable[[Payload], Any]:
     import msgspec
 
     _check_strict(kind, kind.__struct_config__.forbid_unknown_fields, "forbid_unknown_fields=True after msgspec.Struct")
@@ -91,7 +91,7 @@ def _struct(kind: Any) -> Callable[[Payload], Any]:
     return read
 
 
-def _model(kind: Any) -> Callable[[Payload], Any]:
+def _make_model_reader(kind: Any) -> Callable[[Payload], Any]:
     from pydantic import ValidationError
 
     _check_strict(kind, kind.model_config.get("extra") == "forbid", 'model_config = {"extra": "forbid"}')
@@ -104,7 +104,7 @@ def _model(kind: Any) -> Callable[[Payload], Any]:
             try:
                 text = json.dumps(payload)
             except TypeError:
-                if any(each["type"] not in _NOT_ON_THE_WIRE for each in error.errors()):
+                if any(each["type"] not in _NON_WIRE_TYPE_ERRORS for each in error.errors()):
                     raise error from None
                 return kind.model_validate(payload, strict=False)
             return kind.model_validate_json(text)
@@ -127,34 +127,37 @@ def _check_strict(kind: type, is_strict: bool, what: str) -> None:
         )
 
 
-def _reader(kind: Any, where: str, known: dict[type, Reader]) -> Reader:
+def _make_reader(kind: Any, where: str, known: dict[type, Reader]) -> Reader:
     """Build the reader for a type annotation. ``known`` caches dataclass readers, which allows recursive types."""
     origin, arguments = typing.get_origin(kind), typing.get_args(kind)
-    if kind in _PLAIN:
-        return _plain(*_PLAIN[kind])
-    if kind in _FROM_TEXT:
-        return _from_text(*_FROM_TEXT[kind])
+    if kind in _PRIMITIVE_CHECKS:
+        return _make_primitive_reader(*_PRIMITIVE_CHECKS[kind])
+    if kind in _TEXT_PARSERS:
+        return _make_text_reader(*_TEXT_PARSERS[kind])
     if kind is Any:
         return lambda value, _: value
     if origin is typing.Literal:
-        return _plain(
-            f"one of {', '.join(map(repr, arguments))}", lambda value: any(_same(value, a) for a in arguments)
+        return _make_primitive_reader(
+            f"one of {', '.join(map(repr, arguments))}",
+            lambda value: any(_is_strictly_equal(value, a) for a in arguments),
         )
     if origin in (typing.Union, types.UnionType):
-        return _union([_reader(each, where, known) for each in arguments])
+        return _make_union_reader([_make_reader(each, where, known) for each in arguments])
     if origin is list:
-        return _list(_reader(arguments[0], where, known))
+        return _make_list_reader(_make_reader(arguments[0], where, known))
     if origin is tuple and arguments:
-        return _tuple([_reader(each, where, known) for each in arguments if each is not ...], arguments[-1] is ...)
+        return _make_tuple_reader(
+            [_make_reader(each, where, known) for each in arguments if each is not ...], arguments[-1] is ...
+        )
     if origin is dict and arguments[0] is str:
-        return _dict(_reader(arguments[1], where, known))
+        return _make_dict_reader(_make_reader(arguments[1], where, known))
     if isinstance(kind, type) and origin is None:
         if issubclass(kind, Enum):
-            return _enum(kind)
+            return _make_enum_reader(kind)
         if dataclasses.is_dataclass(kind):
-            return _dataclass(kind, known)
+            return _make_dataclass_reader(kind, known)
         if is_model(kind) or is_struct(kind):
-            return _nested(reader_of(kind))
+            return _make_nested_reader(reader_of(kind))
     raise LocalProtocolError(
         f"{where} has the type {kind!r}, which is not supported in a payload; use str, int, float, bool, bytes, "
         "Decimal, UUID, datetime, date, time, an enum, list[...], tuple[...], dict[str, ...], Literal[...] or a "
@@ -162,48 +165,48 @@ def _reader(kind: Any, where: str, known: dict[type, Reader]) -> Reader:
     )
 
 
-def _same(value: object, one: object) -> bool:
+def _is_strictly_equal(value: object, one: object) -> bool:
     return type(value) is type(one) and value == one
 
 
-def _plain(name: str, fits: Callable[[Any], bool]) -> Reader:
+def _make_primitive_reader(name: str, fits: Callable[[Any], bool]) -> Reader:
     def read(value: Payload, where: str) -> Any:
         if not fits(value):
-            raise VoteNo(f"{where or 'the payload'} must be {name}, not {_short(value)}")
+            raise VoteNo(f"{where or 'the payload'} must be {name}, not {_short_repr(value)}")
         return value
 
     return read
 
 
-def _from_text(name: str, parse: Callable[[str], Any]) -> Reader:
+def _make_text_reader(name: str, parse: Callable[[str], Any]) -> Reader:
     def read(value: Payload, where: str) -> Any:
         with suppress(ValueError, ArithmeticError):
             if type(value) is str or (parse is Decimal and type(value) is int):  # a float has already lost digits
-                made = parse(str(value))
-                if not isinstance(made, Decimal) or made.is_finite():
-                    return made
-        raise VoteNo(f"{where or 'the payload'} must be {name}, not {_short(value)}")
+                parsed = parse(str(value))
+                if not isinstance(parsed, Decimal) or parsed.is_finite():
+                    return parsed
+        raise VoteNo(f"{where or 'the payload'} must be {name}, not {_short_repr(value)}")
 
     return read
 
 
-def _enum(kind: type[Enum]) -> Reader:
+def _make_enum_reader(kind: type[Enum]) -> Reader:
     members = [(plain(member, kind.__name__), member) for member in kind]
 
     def read(value: Payload, where: str) -> Any:
         for sent, member in members:
-            if _same(value, sent):
+            if _is_strictly_equal(value, sent):
                 return member
         if issubclass(kind, Flag) and type(value) is int:  # a combination of members
             with suppress(ValueError):
                 return kind(value)
         allowed = ", ".join(repr(sent) for sent, _ in members)
-        raise VoteNo(f"{where or 'the payload'} must be one of {allowed}, not {_short(value)}")
+        raise VoteNo(f"{where or 'the payload'} must be one of {allowed}, not {_short_repr(value)}")
 
     return read
 
 
-def _nested(read_whole: Callable[[Payload], Any]) -> Reader:
+def _make_nested_reader(read_whole: Callable[[Payload], Any]) -> Reader:
     def read(value: Payload, where: str) -> Any:
         try:
             return read_whole(value)
@@ -213,17 +216,17 @@ def _nested(read_whole: Callable[[Payload], Any]) -> Reader:
     return read
 
 
-def _tuple(items: list[Reader], has_any_length: bool) -> Reader:
+def _make_tuple_reader(items: list[Reader], has_any_length: bool) -> Reader:
     def read(value: Payload, where: str) -> Any:
         if type(value) is not list or not (has_any_length or len(value) == len(items)):
             length = "" if has_any_length else f" of {len(items)} items"
-            raise VoteNo(f"{where or 'the payload'} must be a list{length}, not {_short(value)}")
+            raise VoteNo(f"{where or 'the payload'} must be a list{length}, not {_short_repr(value)}")
         return tuple(items[at % len(items)](each, f"{where}[{at}]") for at, each in enumerate(value))
 
     return read
 
 
-def _union(readers: list[Reader]) -> Reader:
+def _make_union_reader(readers: list[Reader]) -> Reader:
     def read(value: Payload, where: str) -> Any:
         reasons = []
         for each in readers:
@@ -236,25 +239,25 @@ def _union(readers: list[Reader]) -> Reader:
     return read
 
 
-def _list(item: Reader) -> Reader:
+def _make_list_reader(item: Reader) -> Reader:
     def read(value: Payload, where: str) -> Any:
         if type(value) is not list:
-            raise VoteNo(f"{where or 'the payload'} must be a list, not {_short(value)}")
+            raise VoteNo(f"{where or 'the payload'} must be a list, not {_short_repr(value)}")
         return [item(each, f"{where}[{number}]") for number, each in enumerate(value)]
 
     return read
 
 
-def _dict(item: Reader) -> Reader:
+def _make_dict_reader(item: Reader) -> Reader:
     def read(value: Payload, where: str) -> Any:
         if type(value) is not dict:
-            raise VoteNo(f"{where or 'the payload'} must be an object, not {_short(value)}")
+            raise VoteNo(f"{where or 'the payload'} must be an object, not {_short_repr(value)}")
         return {key: item(each, f"{where}[{key!r}]") for key, each in value.items()}
 
     return read
 
 
-def _dataclass(kind: type, known: dict[type, Reader]) -> Reader:
+def _make_dataclass_reader(kind: type, known: dict[type, Reader]) -> Reader:
     if kind in known:
         return known[kind]
     try:
@@ -274,24 +277,26 @@ def _dataclass(kind: type, known: dict[type, Reader]) -> Reader:
     def read(value: Payload, where: str) -> Any:
         inside = f"{where}." if where else ""
         if type(value) is not dict:
-            raise VoteNo(f"{where or 'the payload'} must be an object with {', '.join(readers)}, not {_short(value)}")
+            raise VoteNo(
+                f"{where or 'the payload'} must be an object with {', '.join(readers)}, not {_short_repr(value)}"
+            )
         for name in value:
             if name not in readers:
-                raise VoteNo(f"there is no field {_short(inside + str(name))}{did_you_mean(str(name), readers)}")
+                raise VoteNo(f"there is no field {_short_repr(inside + str(name))}{did_you_mean(str(name), readers)}")
         for name in needed:
             if name not in value:
                 raise VoteNo(f"the field {inside + name!r} is missing")
-        made = {name: readers[name](each, inside + name) for name, each in value.items()}
+        parsed = {name: readers[name](each, inside + name) for name, each in value.items()}
         try:
-            return kind(**made)
+            return kind(**parsed)
         except (ValueError, TypeError) as error:  # raised by its __post_init__
             raise VoteNo(str(error) or f"{where or 'the payload'} is refused by {kind.__name__}") from None
 
     known[kind] = read  # registered before the field readers are built, because the type may be recursive
-    readers |= {field.name: _reader(hints[field.name], f"{kind.__name__}.{field.name}", known) for field in fields}
+    readers |= {field.name: _make_reader(hints[field.name], f"{kind.__name__}.{field.name}", known) for field in fields}
     return read
 
 
-def _short(value: object) -> str:
+def _short_repr(value: object) -> str:
     text = repr(value)
-    return text if len(text) <= _SHOWN_MAX else f"{text[: _SHOWN_MAX - 3]}..."
+    return text if len(text) <= _REPR_LENGTH_MAX else f"{text[: _REPR_LENGTH_MAX - 3]}..."

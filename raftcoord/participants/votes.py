@@ -1,6 +1,6 @@
 """Builds a participant's no votes, each with the appropriate abort cause.
 
-Nodes of older releases derive the cause from the reason, so the texts of ``late`` and ``busy`` must not change.
+Nodes of older releases derive the cause from the reason, so the late and busy reasons must not change.
 """
 
 from __future__ import annotations
@@ -38,30 +38,30 @@ class VoteNo(Exception):
             self.code = code
 
 
-def raised(refusal: VoteNo, participant: str) -> Vote:
+def refusal_vote(refusal: VoteNo, participant: str) -> Vote:
     """Return the no vote for a VoteNo that one of ``participant``'s functions raised."""
     reason = str(refusal) or f"participant {participant} gave no reason"
     vote = Vote.no(reason, cause=refusal.cause)  # the reason already begins with the code
     return vote._replace(code=refusal.code) if isinstance(refusal.code, str) else vote
 
 
-def late(detail: str = "") -> Vote:
+def late_vote(detail: str = "") -> Vote:
     """Return the no vote for a prepare whose deadline has passed."""
     return Vote.no(f"{LATE}; {detail}" if detail else LATE, cause=AbortCause.NO_ANSWER)
 
 
-def busy(why: str) -> Vote:
+def busy_vote(why: str) -> Vote:
     """Return a retryable no vote for a request that had no effect."""
     return Vote.no(not_now(why), cause=AbortCause.UNAVAILABLE)
 
 
-def finished(state: BranchState, txid: TxId) -> Vote:
+def already_finished_vote(state: BranchState, txid: TxId) -> Vote:
     """Return the no vote for a finished branch. After an abort, the same work may succeed under a new txid."""
     cause = AbortCause.DECIDED_ELSEWHERE if state is BranchState.ABORTED else AbortCause.VOTED_NO
     return Vote.no(table.refusal(state, txid), cause=cause)
 
 
-def failed(function: str, participant: str, error: Exception) -> Vote:
+def failure_vote(function: str, participant: str, error: Exception) -> Vote:
     """Return the no vote for a user function that raised ``error`` and was rolled back. Log unexpected errors."""
     text = str(error).partition("\n")[0]
     if any(base.__name__ == "IntegrityError" for base in type(error).__mro__):  # DB-API 2.0: a violated constraint

@@ -43,7 +43,7 @@ from raftcoord.api.roster import LearnedMembers, NodeAddress
 from raftcoord.config import Address
 from raftcoord.errors import ConfigError, LocalProtocolError, Overloaded, StorageError
 from raftcoord.participants.clusters import ClusterPart, SeveralClusters
-from raftcoord.participants.in_doubt import LEFT_S, PROGRAM, InDoubtBranches
+from raftcoord.participants.in_doubt import OPERATOR_POLL_S, PROGRAM, InDoubtBranches
 from raftcoord.participants.interface import (
     Abort,
     AlreadyCommitted,
@@ -74,7 +74,7 @@ __all__ = ["Worker"]
 
 _log = logging.getLogger("raftcoord.participants")
 
-GRACE_S: Final = 2.0
+RESOLVE_GRACE_S: Final = 2.0
 """Seconds after its deadline at which a branch is resolved. This gives the outcome time to arrive."""
 
 ORPHANED_GRACE_S: Final = 0.1
@@ -83,30 +83,30 @@ ORPHANED_GRACE_S: Final = 0.1
 RESTORED_GRACE_S: Final = 5.0
 """Seconds before a prepared branch is resolved after a restart. Its original deadline is not stored."""
 
-SWEEP_S: Final = 30.0
+SWEEP_INTERVAL_S: Final = 30.0
 """Seconds between calls of ``prepared()``, which find branches that another instance has left behind."""
 
-TROUBLED_SWEEP_S: Final = 5.0
+OUTAGE_SWEEP_INTERVAL_S: Final = 5.0
 """The sweep interval during a store outage, in seconds. It is shorter, so that recovery is detected soon."""
 
 RESTART_AFTER_S: Final = 30.0
 """Seconds of outage after which a custom participant is recreated. Older participants may never reconnect."""
 
-UNCONNECTED_S: Final = 5.0
+DISCONNECT_WARNING_S: Final = 5.0
 """Seconds without any node connection before a warning is logged. An election takes less time."""
 
-UNCONNECTED_AGAIN_S: Final = 60.0
+DISCONNECT_WARNING_REPEAT_S: Final = 60.0
 """Seconds between repeated warnings that no node is connected."""
 
 RESOLVE_TIMEOUT_MS: Final = 3_000
 """Timeout for a resolve request, in milliseconds."""
 
-_HEAD_START_S: Final = 0.5
+_DISCOVERY_DELAY_S: Final = 0.5
 """Seconds to wait before dialing discovered members, so that the configured addresses can be identified first."""
 
-_DUE_S_MAX: Final = 1.0
+_RUN_DELAY_S_MAX: Final = 1.0
 _START_RETRY_S: Final = 1.0
-_REPORT_S: Final = limits.REPORT_EVERY_MS / 1000
+_REPORT_INTERVAL_S: Final = limits.REPORT_EVERY_MS / 1000
 
 
 def refuse_class(given: object) -> None:
@@ -156,7 +156,7 @@ class Worker:
         self._participant = participant
         self._name = checked_name(name, "participant")
         self._label = f"{cluster_name}/{name}" if is_one_of_several else name
-        self._ends_if_refused = not is_one_of_several
+        self._exits_if_refused = not is_one_of_several
         self._can_restart = can_restart
         self._env = env
         self._executor = executor
@@ -184,7 +184,7 @@ class Worker:
         self.tally = BranchTally(self._label, self._doubts.txids, env.wall_ms)
         self.tally.nodes = lambda: sum(link.conn is not None for link in self._links)
         self._log_postponed = RateLimitedLogger(_log, lambda: asyncio.get_running_loop().time())
-        self._troubled_at: float | None = None
+        self._outage_since: float | None = None
         self._due = False
         self._sweep_due = False
         self._sweeping: asyncio.Task[None] | None = None
@@ -195,9 +195,9 @@ class Worker:
 
     def _new_link(self, endpoint: NodeAddress) -> WorkerLink:
         tls = None if self._keyring is None else self._keyring.dialer()
-        return WorkerLink(endpoint, self._label, self._introduce_self, self._env, self, tls)
+        return WorkerLink(endpoint, self._label, self._build_hello, self._env, self, tls)
 
-    def _introduce_self(self) -> dict[str, str]:
+    def _build_hello(self) -> dict[str, str]:
         return self._hello if self._keyring is None else self._hello | self._keyring.introduction
 
     async def run(self) -> None:
@@ -211,21 +211,21 @@ class Worker:
 
         def on_reply() -> None:
             with suppress(RuntimeError):  # the loop is closed
-                loop.call_soon_threadsafe(self._now_due)
+                loop.call_soon_threadsafe(self._request_run)
 
         has_threads = self._participant._start_threads(on_reply)
         # With a separate thread for the batches, they do not wait for a sweep or for the join of another cluster.
         batches = ThreadPoolExecutor(1, f"participant {self._name} batches") if has_threads else executor
         try:
-            while not await self._introduce(executor):
+            while not await self._load_identity(executor):
                 if self._stopping:
                     break
                 await asyncio.sleep(_START_RETRY_S)
             for link in self._links:
                 link.start()
-            self._set_timer("unconnected", loop.time() + UNCONNECTED_S, self._report_unconnected)
-            if self._can_restart and self._ends_if_refused:
-                self._set_timer("identity", loop.time() + TROUBLED_SWEEP_S, self._wake.set)
+            self._set_timer("unconnected", loop.time() + DISCONNECT_WARNING_S, self._report_unconnected)
+            if self._can_restart and self._exits_if_refused:
+                self._set_timer("identity", loop.time() + OUTAGE_SWEEP_INTERVAL_S, self._wake.set)
             while not self._stopping:
                 await self._wake.wait()
                 self._wake.clear()
@@ -280,7 +280,9 @@ class Worker:
         self._plan_queries()
         if self.ready.is_set() and not any(link.conn for link in self._links):
             self.ready.clear()
-            self._set_timer("unconnected", asyncio.get_running_loop().time() + UNCONNECTED_S, self._report_unconnected)
+            self._set_timer(
+                "unconnected", asyncio.get_running_loop().time() + DISCONNECT_WARNING_S, self._report_unconnected
+            )
 
     def _report_unconnected(self) -> None:
         """Warn while no node is connected. Nothing else would show why the participant gets no transactions."""
@@ -293,7 +295,7 @@ class Worker:
             sanitize(why),
         )
         self._set_timer(
-            "unconnected", asyncio.get_running_loop().time() + UNCONNECTED_AGAIN_S, self._report_unconnected
+            "unconnected", asyncio.get_running_loop().time() + DISCONNECT_WARNING_REPEAT_S, self._report_unconnected
         )
 
     def enqueue(self, incoming: IncomingRequest) -> None:
@@ -306,7 +308,7 @@ class Worker:
         self._queue.append(incoming)
         self._wake.set()
 
-    async def _introduce(self, executor: Executor) -> bool:
+    async def _load_identity(self, executor: Executor) -> bool:
         """Add the participant's identity and cluster to the hello. Return False during an outage of its store."""
         loop = asyncio.get_running_loop()
         try:
@@ -330,10 +332,10 @@ class Worker:
 
         The nodes refuse a participant that started with an empty store, so it must restart once the store is restored.
         """
-        if self._cluster or "identity" in self._timers or not (self._can_restart and self._ends_if_refused):
+        if self._cluster or "identity" in self._timers or not (self._can_restart and self._exits_if_refused):
             return
         loop = asyncio.get_running_loop()
-        self._set_timer("identity", loop.time() + TROUBLED_SWEEP_S, self._wake.set)
+        self._set_timer("identity", loop.time() + OUTAGE_SWEEP_INTERVAL_S, self._wake.set)
         try:
             identity = await loop.run_in_executor(executor, run_to_end, self._participant.identity)
         except Exception as error:
@@ -344,14 +346,14 @@ class Worker:
 
     # -- the cluster ----------------------------------------------------------------------------------------------
 
-    def _roster_reported(self, link: WorkerLink, roster: object) -> None:
+    def _on_roster(self, link: WorkerLink, roster: object) -> None:
         def due() -> None:
             self._members_due = True
             self._wake.set()
 
         self._members.update(roster, link.address.host)
         is_settled = all(each.endpoint.node or each.why_down for each in self._configured)
-        self._set_timer("members", asyncio.get_running_loop().time() + (0 if is_settled else _HEAD_START_S), due)
+        self._set_timer("members", asyncio.get_running_loop().time() + (0 if is_settled else _DISCOVERY_DELAY_S), due)
 
     async def _follow_members(self) -> None:
         """Keep one link to each member. A node closes the older of two connections from the same instance."""
@@ -380,7 +382,7 @@ class Worker:
                 self._report_outage_or_raise(error)
                 conn.close(f"the participant cannot use its state now: {error}")
             else:
-                if link.said_cluster not in ("", cluster):
+                if link.hello_cluster not in ("", cluster):
                     # The hello named the participant's previous cluster, so the node sends no requests on this
                     # connection.
                     conn.close("the participant has joined this cluster and is reconnecting")
@@ -422,7 +424,7 @@ class Worker:
             )
         self.tally.failed("node refused")
         link.refuse(conn, str(error))
-        if isinstance(error, WrongCluster) and self._ends_if_refused and all(link.refused for link in self._links):
+        if isinstance(error, WrongCluster) and self._exits_if_refused and all(link.refused for link in self._links):
             raise error
 
     # -- batches --------------------------------------------------------------------------------------------------
@@ -439,8 +441,8 @@ class Worker:
         replies, due_ms = await loop.run_in_executor(executor, self._run_in_thread, batch)
         self._send_replies(replies)
         if due_ms is not None:
-            delay = min(max(due_ms - self._env.wall_ms(), 0) / 1000, _DUE_S_MAX)
-            self._set_timer("due", loop.time() + delay, self._now_due)
+            delay = min(max(due_ms - self._env.wall_ms(), 0) / 1000, _RUN_DELAY_S_MAX)
+            self._set_timer("due", loop.time() + delay, self._request_run)
         self._plan_queries()
         self._check_state()
 
@@ -456,7 +458,7 @@ class Worker:
             self._track(request, reply, answered.conn, answered.is_call)
             answered.reply_from_participant(reply)
 
-    def _now_due(self) -> None:
+    def _request_run(self) -> None:
         self._due = True
         self._wake.set()
 
@@ -475,14 +477,14 @@ class Worker:
             case Prepare(), _:
                 left_ms = request.deadline_ms - self._env.wall_ms()
                 # Clamped, because the wall clock may have been changed.
-                left_s = min(max(left_ms, 0), limits.TIMEOUT_MS_MAX) / 1000 + GRACE_S
+                left_s = min(max(left_ms, 0), limits.TIMEOUT_MS_MAX) / 1000 + RESOLVE_GRACE_S
                 if conn is not None and conn.closed and not is_call:
                     left_s = ORPHANED_GRACE_S
                 resolve_at = asyncio.get_running_loop().time() + left_s
                 if isinstance(reply, Vote):
                     self._doubts.add(txid, resolve_at, resolve_at, PROGRAM if is_call else conn)
                 else:  # the branch may be prepared, and its coordinator may not send an outcome
-                    self._set_timer("sweep", resolve_at, self._now_sweep)
+                    self._set_timer("sweep", resolve_at, self._request_sweep)
             case _, (NotPrepared() | AlreadyCommitted()) as error:
                 _log.error("participant %s: %s", self._label, sanitize(error))
                 tally.failed("not prepared" if isinstance(error, NotPrepared) else "already committed")
@@ -533,35 +535,35 @@ class Worker:
         self._check_state()
         if not self._can_restart or isinstance(self._participant, SeveralClusters | ClusterPart):  # these reconnect
             return
-        if self._troubled_at is not None and asyncio.get_running_loop().time() - self._troubled_at >= RESTART_AFTER_S:
+        if self._outage_since is not None and asyncio.get_running_loop().time() - self._outage_since >= RESTART_AFTER_S:
             raise RestartNeeded(self._store_error)
 
     def _check_state(self) -> None:
         """Log the start and the end of an outage of the participant's store, and report both to the nodes."""
         trouble, now = self._state_trouble(), asyncio.get_running_loop().time()
-        if trouble and self._troubled_at is None:
+        if trouble and self._outage_since is None:
             _log.warning("participant %s is waiting for its store: %s", self._label, sanitize(trouble))
-            self._troubled_at = now
-            self._set_timer("sweep", now + TROUBLED_SWEEP_S, self._now_sweep)
+            self._outage_since = now
+            self._set_timer("sweep", now + OUTAGE_SWEEP_INTERVAL_S, self._request_sweep)
             self._report()
-        elif not trouble and self._troubled_at is not None:
-            _log.warning("participant %s can use its store again, after %.0f s", self._label, now - self._troubled_at)
-            self._troubled_at = None
+        elif not trouble and self._outage_since is not None:
+            _log.warning("participant %s can use its store again, after %.0f s", self._label, now - self._outage_since)
+            self._outage_since = None
             self._report()
 
     def _report(self) -> None:
         report, now = ReportRequest(self._name, 2 * self._hello["instance"]), asyncio.get_running_loop().time()
-        if self._troubled_at is not None:
+        if self._outage_since is not None:
             why = sanitize(self._state_trouble(), limits.REASON_LENGTH_MAX)
-            report = report._replace(trouble=why, trouble_ms=int((now - self._troubled_at) * 1000))
+            report = report._replace(trouble=why, trouble_ms=int((now - self._outage_since) * 1000))
         if late := self._doubts.overdue(now):
             oldest, error = min(late), error_for_observers(next(filter(None, late.values()), ""))
             age_ms = max(0, self._env.wall_ms() - oldest.ms)
             work = OverdueWork(WorkKind.BRANCHES, "", len(late), age_ms, True, error, str(oldest))
             report = report._replace(overdue=(work,))
         self._send_to_all(REPORT, report._replace(prepared=len(self._doubts)))
-        if self._doubts or self._troubled_at is not None:
-            self._set_timer("report", now + _REPORT_S, self._report)
+        if self._doubts or self._outage_since is not None:
+            self._set_timer("report", now + _REPORT_INTERVAL_S, self._report)
 
     def _send_to_all(self, operation: Operation[R, None], request: R) -> None:
         """Send a request to every connected node. Failures are ignored, because it is only informational."""
@@ -583,7 +585,7 @@ class Worker:
             if not self._cluster:  # the first sweep is part of a node's admission
                 raise
             self._report_outage_or_raise(error)
-            self._set_timer("sweep", loop.time() + TROUBLED_SWEEP_S, self._now_sweep)
+            self._set_timer("sweep", loop.time() + OUTAGE_SWEEP_INTERVAL_S, self._request_sweep)
             return
         self._store_error, now = "", loop.time()
         for txid in sorted(before - prepared):
@@ -593,7 +595,11 @@ class Worker:
         for txid in sorted(prepared - running):
             self._doubts.add(txid, now + RESTORED_GRACE_S, now)
         self._check_state()
-        self._set_timer("sweep", now + (SWEEP_S if self._troubled_at is None else TROUBLED_SWEEP_S), self._now_sweep)
+        self._set_timer(
+            "sweep",
+            now + (SWEEP_INTERVAL_S if self._outage_since is None else OUTAGE_SWEEP_INTERVAL_S),
+            self._request_sweep,
+        )
         self._plan_queries()
 
     def _sweep_in_background(self, executor: Executor) -> None:
@@ -605,13 +611,13 @@ class Worker:
             self._sweeping = asyncio.create_task(self._sweep(executor))
             self._sweeping.add_done_callback(lambda _: self._wake.set())
 
-    def _now_sweep(self) -> None:
+    def _request_sweep(self) -> None:
         self._sweep_due = bool(self._cluster)  # join must come first
         self._wake.set()
 
     def _plan_queries(self) -> None:
         if self._doubts and "report" not in self._timers:
-            self._set_timer("report", asyncio.get_running_loop().time() + _REPORT_S, self._report)
+            self._set_timer("report", asyncio.get_running_loop().time() + _REPORT_INTERVAL_S, self._report)
         at = self._doubts.next_at()
         if at is not None and any(link.conn for link in self._links):
             self._set_timer("queries", at, self._send_queries)
@@ -637,7 +643,7 @@ class Worker:
             except UnreadableAnswer:
                 status = None
             if status is not None and status.state is State.UNDECIDED and not conn.closed:
-                note = self._doubts.coordinator_found if status.reason else self._doubts.does_not_run
+                note = self._doubts.coordinator_found if status.reason else self._doubts.record_not_running
                 note(txid, conn, asyncio.get_running_loop().time())
             self._handle_status(txid, status)
 
@@ -648,7 +654,7 @@ class Worker:
         if txid not in self._doubts:
             return
         state = None if status is None else status.state
-        if is_left := status is not None and state is State.FORGOTTEN:  # an operator must record the outcome
+        if needs_operator := status is not None and state is State.FORGOTTEN:  # an operator must record the outcome
             self._doubts.failed(txid, status.reason, asyncio.get_running_loop().time())
             self._log_postponed.warning(
                 "participant %s: transaction %s stays prepared: %s", self._label, str(txid), status.reason
@@ -659,7 +665,7 @@ class Worker:
             self._queue.append(IncomingRequest(request))
             self._wake.set()
         else:
-            self._doubts.retry(txid, asyncio.get_running_loop().time(), LEFT_S if is_left else 0.0)
+            self._doubts.retry(txid, asyncio.get_running_loop().time(), OPERATOR_POLL_S if needs_operator else 0.0)
             self._plan_queries()
 
     def _set_timer(self, name: str, at: float, action: Any) -> None:
@@ -670,8 +676,8 @@ class Worker:
                 return
             pending.cancel()
 
-        def go() -> None:
+        def fire() -> None:
             del self._timers[name]
             action()
 
-        self._timers[name] = asyncio.get_running_loop().call_at(at, go), at
+        self._timers[name] = asyncio.get_running_loop().call_at(at, fire), at

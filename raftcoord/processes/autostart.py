@@ -33,16 +33,16 @@ from raftcoord.storage.started import check_no_leftovers
 from raftcoord.types import Branch
 
 FILE: Final = "cluster.yaml"
-_LIST: Final = r"^{}:.*?(?=(?:^(?:#[^\n]*)?\n)*(?:^[^\s#-]|\Z))"
+_YAML_LIST_TEMPLATE: Final = r"^{}:.*?(?=(?:^(?:#[^\n]*)?\n)*(?:^[^\s#-]|\Z))"
 """A pattern template for a top-level YAML list. A match ends before the next key and that key's comments.
 
 The items may start in the first column, with comments between them.
 """
-_RESOURCES: Final = re.compile(_LIST.format("resources"), re.M | re.S)
-_NODES: Final = re.compile(_LIST.format("nodes"), re.M | re.S)
-_ITEM: Final = re.compile(r"(?:[ ]*(?:#[^\n]*)?\n)*([ ]*)- ")
+_RESOURCES: Final = re.compile(_YAML_LIST_TEMPLATE.format("resources"), re.M | re.S)
+_NODES: Final = re.compile(_YAML_LIST_TEMPLATE.format("nodes"), re.M | re.S)
+_LIST_ITEM: Final = re.compile(r"(?:[ ]*(?:#[^\n]*)?\n)*([ ]*)- ")
 
-_held: Final[set[int]] = set()
+_lock_descriptors: Final[set[int]] = set()
 """File descriptors of the directories that this process has locked."""
 
 
@@ -56,7 +56,7 @@ def ensure_running(directory: str | Path, resources: Mapping[str, str]) -> Confi
     if where.exists() and not where.is_dir():
         raise ConfigError(f"{where} is a file; use a directory for raftcoord's data")
     if why := data_directory.why_unusable(where):
-        raise _unusable(where, why)
+        raise _unusable_directory_error(where, why)
     try:
         permissions.make_directory(where)
         permissions.check_access(where)
@@ -70,11 +70,11 @@ def ensure_running(directory: str | Path, resources: Mapping[str, str]) -> Confi
             prepare_resolvers(config)
             cluster.start_resolver()
     except OSError as error:
-        raise _unusable(where, str(error.strerror)) from None
+        raise _unusable_directory_error(where, str(error.strerror)) from None
     return config
 
 
-def _unusable(directory: Path, why: str) -> ConfigError:
+def _unusable_directory_error(directory: Path, why: str) -> ConfigError:
     return ConfigError(
         f"the directory {directory} cannot be used for raftcoord's data: {why}; use one that this user can write to "
         '(in Django, as RAFTCOORD["DIRECTORY"])'
@@ -84,10 +84,10 @@ def _unusable(directory: Path, why: str) -> ConfigError:
 def not_stored(config: Config, urls: Mapping[str, str]) -> dict[str, str]:
     """Return the entries of ``urls`` that are missing from cluster.yaml or differ from it."""
     known = {str(each.name): each for each in config.resources}
-    return {name: url for name, url in urls.items() if not _leads_to(known.get(name), url)}
+    return {name: url for name, url in urls.items() if not _has_url(known.get(name), url)}
 
 
-def offer_login(directory: Path, urls: Mapping[str, str]) -> Config:
+def update_resolver_login(directory: Path, urls: Mapping[str, str]) -> Config:
     """Switch a running resolver to ``urls`` and this process's environment, if these credentials can log in."""
     with locked_directory(directory):
         Config.load(directory)  # raises if cluster.yaml was deleted, so that it is not recreated
@@ -114,9 +114,9 @@ def start_another_node(config: Config, name: str) -> Config:
     before = path.read_text(encoding="utf-8")
     peer, client, http = free_ports(3)
     page = f", http: '127.0.0.1:{http}'" if any(node.http for node in config.nodes) else ""
-    line = f"- {{name: {_quoted(name)}, peer: '127.0.0.1:{peer}', client: '127.0.0.1:{client}'{page}}}\n"
+    line = f"- {{name: {_quote_yaml(name)}, peer: '127.0.0.1:{peer}', client: '127.0.0.1:{client}'{page}}}\n"
     nodes = _NODES.search(before)
-    margin = nodes and _ITEM.match(nodes[0].partition("\n")[2])
+    margin = nodes and _LIST_ITEM.match(nodes[0].partition("\n")[2])
     if not nodes or not margin:  # the list is written in one line
         raise ConfigError(f"add this line to the nodes in {path}, start the node, and leave out --here: {line.strip()}")
     text = f"{before[: nodes.end()].rstrip()}\n{margin[1]}{line}{before[nodes.end() :]}"
@@ -138,7 +138,7 @@ def locked_directory(directory: Path, *, wait: bool = True) -> Iterator[bool]:
     """
     descriptor = os.open(directory, os.O_RDONLY | os.O_CLOEXEC)
     try:
-        _held.add(descriptor)
+        _lock_descriptors.add(descriptor)
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX if wait else fcntl.LOCK_EX | fcntl.LOCK_NB)
             is_locked = True
@@ -146,16 +146,16 @@ def locked_directory(directory: Path, *, wait: bool = True) -> Iterator[bool]:
             is_locked = False
         yield is_locked
     finally:
-        if descriptor in _held:
+        if descriptor in _lock_descriptors:
             fcntl.flock(descriptor, fcntl.LOCK_UN)  # some servers fork without running Python's hooks
-            _held.discard(descriptor)
+            _lock_descriptors.discard(descriptor)
             os.close(descriptor)
 
 
 def _close_inherited() -> None:
     """Close the lock descriptors in a forked child, which would otherwise keep the lock if its parent is killed."""
-    while _held:
-        os.close(_held.pop())
+    while _lock_descriptors:
+        os.close(_lock_descriptors.pop())
 
 
 os.register_at_fork(after_in_child=_close_inherited)
@@ -182,7 +182,7 @@ def _write_config(
             del changed[name]
     if changed:
         written = {name: each.written for name, each in known.items()} | changed
-        lines = [f"  - {{name: {_quoted(name)}, url: {_quoted(url)}}}\n" for name, url in written.items()]
+        lines = [f"  - {{name: {_quote_yaml(name)}, url: {_quote_yaml(url)}}}\n" for name, url in written.items()]
         text = _RESOURCES.sub("", path.read_text(encoding="utf-8").rstrip("\n") + "\n").rstrip("\n")
         text = f"{text}\nresources:\n{''.join(lines)}"
         Config.parse(text, path)  # validate before writing
@@ -204,7 +204,7 @@ def _check_options(resource: ResourceConfig) -> None:
             raise ConfigError(f"resource {resource.name!r}: {error}") from None
 
 
-def _leads_to(known: ResourceConfig | None, url: str) -> bool:
+def _has_url(known: ResourceConfig | None, url: str) -> bool:
     """Return whether ``known`` expands to ``url``.
 
     Comparing the expanded URL prevents a variable in cluster.yaml from being replaced with the literal password.
@@ -239,5 +239,5 @@ def _locations(resource: ResourceConfig, environ: Mapping[str, str]) -> set[obje
     return kind.place.locations(url)
 
 
-def _quoted(text: str) -> str:
+def _quote_yaml(text: str) -> str:
     return "'" + text.replace("'", "''") + "'"

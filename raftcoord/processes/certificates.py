@@ -26,10 +26,10 @@ if TYPE_CHECKING:
     from raftcoord.tls.authority import Authority
 
 DIRECTORY: Final = "certs"
-_HERE: Final = ("localhost", "127.0.0.1", "::1")
+_LOOPBACK_HOSTS: Final = ("localhost", "127.0.0.1", "::1")
 
 
-def _authorities() -> type[Authority]:
+def _import_authority() -> type[Authority]:
     try:
         from raftcoord.tls.authority import Authority
     except ImportError as error:
@@ -39,12 +39,12 @@ def _authorities() -> type[Authority]:
 
 def check_installed() -> None:
     """Raise ConfigError unless keys and certificates can be created here."""
-    _authorities()
+    _import_authority()
 
 
 def authority_of(config: Config, *, may_found: bool = False) -> Authority:
     """Load the cluster's certificate authority, creating a missing one if ``may_found`` is true. Raises ConfigError."""
-    authorities = _authorities()
+    authority_class = _import_authority()
     directory = _directory(config)
     if is_authority_elsewhere(config):
         raise ConfigError(
@@ -52,8 +52,8 @@ def authority_of(config: Config, *, may_found: bool = False) -> Authority:
             f"the directory of the authority, or restore that directory from a backup. If it is lost, {NEW_AUTHORITY}"
         )
     if may_found and not (directory / issued.AUTHORITY).exists():
-        return authorities.init(directory, config.cluster)
-    return authorities.load(directory, config.cluster)
+        return authority_class.init(directory, config.cluster)
+    return authority_class.load(directory, config.cluster)
 
 
 def is_authority_elsewhere(config: Config) -> bool:
@@ -65,10 +65,10 @@ def is_authority_elsewhere(config: Config) -> bool:
 
 def replace_lost_authority(config: Config) -> list[Path]:
     """Create an authority for an existing cluster, and issue certificates for all members. Returns the new files."""
-    authorities = _authorities()
+    authority_class = _import_authority()
     if joined_name(config):
         raise ConfigError(f"the authority must not be in a node's directory. Nothing was changed; {NEW_AUTHORITY}")
-    authority = authorities.init(_directory(config), config.cluster)
+    authority = authority_class.init(_directory(config), config.cluster)
     return [
         *authority.renew(LONGEST_DAYS, only_due=False),
         *prepare(config, days=LONGEST_DAYS, nodes=members_of(config)),
@@ -115,7 +115,7 @@ def hosts_of(config: Config, principal: Principal) -> list[str]:
         return []
     found = [node for node in (*config.nodes, *members_of(config)) if node.name == principal.name]
     there = [address.host for node in found for address in (node.client, node.http) if address is not None]
-    return list(dict.fromkeys((*there, *_HERE)))
+    return list(dict.fromkeys((*there, *_LOOPBACK_HOSTS)))
 
 
 def with_tls(config: Config) -> Config:

@@ -27,7 +27,7 @@ def _is_python(path: str) -> bool:
     return name.startswith(("python", "pypy", "platform-python")) and os.access(path, os.X_OK)
 
 
-def _interpreter() -> str:
+def _find_interpreter() -> str:
     """Return the path of an interpreter that can import this process's modules, or "" if there is none."""
     if not _is_embedded():
         return sys.executable
@@ -38,7 +38,7 @@ def _interpreter() -> str:
 
 def check_interpreter(what: str) -> None:
     """Raise ConfigError if there is no Python to run the process ``what``."""
-    if not _interpreter():
+    if not _find_interpreter():
         raise ConfigError(
             f"{what} cannot be started from this program: sys.executable ({sys.executable!r}) is not Python, and there "
             f"is no interpreter in {Path(sys.prefix, 'bin')}. Start it before the program: raftcoord up -d -c DIRECTORY"
@@ -54,7 +54,7 @@ def environment() -> dict[str, str]:
 
 def python(module: str, *arguments: str) -> list[str]:
     """Return the command line for ``python -m module``."""
-    return [_interpreter(), "-m", module, *arguments]
+    return [_find_interpreter(), "-m", module, *arguments]
 
 
 def node(config: Path, name: str, module: str = NODE) -> list[str]:

@@ -27,9 +27,9 @@ _T = TypeVar("_T")
 PARENT_VARIABLE: Final = "RAFTCOORD_LIFELINE"
 """The environment variable that holds the file descriptor of the pipe from the parent process."""
 
-_RETRY_S: Final = 1.0
+_RETRY_DELAY_S: Final = 1.0
 """Seconds between attempts in ``wait_for``."""
-_REPEAT_S: Final = 60.0
+_LOG_INTERVAL_S: Final = 60.0
 """Seconds between log messages in ``wait_for``."""
 
 
@@ -110,11 +110,11 @@ def wait_for(
                     _log.warning("%s is available", what)
                 return result
             if time.monotonic() >= log_at:
-                log_at = time.monotonic() + _REPEAT_S
+                log_at = time.monotonic() + _LOG_INTERVAL_S
                 _log.warning("waiting for %s: %s", what, sanitize(why))
             if stop is None:
-                time.sleep(_RETRY_S)
-            elif stop.wait(_RETRY_S):
+                time.sleep(_RETRY_DELAY_S)
+            elif stop.wait(_RETRY_DELAY_S):
                 return None
     except KeyboardInterrupt:
         return None
@@ -142,9 +142,9 @@ def exit_with_parent() -> None:
         os.set_inheritable(descriptor, False)
     except OSError:  # the variable was inherited without the descriptor
         return
-    threading.Thread(target=_wait, args=(descriptor,), name="parent", daemon=True).start()
+    threading.Thread(target=_exit_on_eof, args=(descriptor,), name="parent", daemon=True).start()
 
 
-def _wait(descriptor: int) -> None:
+def _exit_on_eof(descriptor: int) -> None:
     os.read(descriptor, 1)  # returns only at the end of the file, because nothing is written
     os._exit(1)

@@ -35,7 +35,7 @@ def locate_data(path: Path) -> None:
     if not with_data and not started.list_path(path).exists():  # written by 0.3, or copied without the other files
         raise started.missing_data(config, path)
     started.record(config, with_data)
-    beside, used = (path.parent / DATA).resolve(), _in_use(config).resolve()
+    beside, used = (path.parent / DATA).resolve(), _find_active_data_dir(config).resolve()
     if used == beside:
         corrected = generated_config.with_data_dir(text, DATA)
     elif has_ledger(beside):
@@ -52,7 +52,7 @@ def locate_data(path: Path) -> None:
         permissions.replace_file(path, corrected)
 
 
-def _in_use(config: Config) -> Path:
+def _find_active_data_dir(config: Config) -> Path:
     """Return the data directory of the running nodes. It differs from ``data_dir`` if their pid files were copied."""
     cluster = LocalCluster(config)
     for node in config.nodes:

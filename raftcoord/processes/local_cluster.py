@@ -23,7 +23,7 @@ from raftcoord.errors import ConfigError
 from raftcoord.processes import commands, logins, readiness
 from raftcoord.processes.local_process import STOP_TIMEOUT_S, LocalProcess
 from raftcoord.processes.ports import free_ports
-from raftcoord.processes.readiness import OnReading, ignore_progress
+from raftcoord.processes.readiness import ProgressCallback, ignore_progress
 from raftcoord.storage.known_members import is_grown, local_nodes
 from raftcoord.storage.started import check_data, list_path
 from raftcoord.tls.keyring import VARIABLE
@@ -55,15 +55,17 @@ class LocalCluster:
         self._file = config.path.parent.resolve() / config.path.name  # a deployment may later delete the symlink
         self._nodes: dict[str, LocalProcess] = {}
         self._participants: dict[str, LocalProcess] = {}
-        self._credentials = _credentials(config, config.path.read_text(encoding="utf-8"))
+        self._resolver_only_variables = _resolver_only_variables(config, config.path.read_text(encoding="utf-8"))
         for node in config.nodes:
             command = commands.node(files.get(node.name, self._file), node.name, node_module)
-            self._nodes[node.name] = self._process(f"node {node.name}", command, node.name, self._credentials)
-        self.resolver = self._process("resolver", commands.resolver(self._file), "resolver.1", ())
+            self._nodes[node.name] = self._make_process(
+                f"node {node.name}", command, node.name, self._resolver_only_variables
+            )
+        self.resolver = self._make_process("resolver", commands.resolver(self._file), "resolver.1", ())
         """The resolver process. It receives database credentials in its environment, never as arguments."""
         self.resolver.notes = partial(_login_notes, config, is_tested=False)
 
-    def start(self, name: str, *, wait_ready: bool = True, on_reading: OnReading = ignore_progress) -> None:
+    def start(self, name: str, *, wait_ready: bool = True, on_reading: ProgressCallback = ignore_progress) -> None:
         """Start node ``name``. If it fails to start, raise ConfigError or RaftcoordError with the node's message.
 
         Waits as long as the node makes progress with reading its data, and calls ``on_reading``. Any other exception,
@@ -80,7 +82,7 @@ class LocalCluster:
                 process.stop()
             raise
 
-    def start_all(self, *, wait_ready: bool = True, on_reading: OnReading = ignore_progress) -> list[str]:
+    def start_all(self, *, wait_ready: bool = True, on_reading: ProgressCallback = ignore_progress) -> list[str]:
         """Start every node that is not running, and return their names.
 
         If one fails, all nodes that this call started are stopped.
@@ -104,15 +106,15 @@ class LocalCluster:
 
     def stop(self, name: str) -> bool:
         """Stop a current or former node with SIGTERM, then SIGKILL after 10 s. Returns False if it was not running."""
-        return bool(_stop_on_purpose([self._former().get(name) or self._node(name)]))
+        return bool(_stop_without_restart([self._find_former_nodes().get(name) or self._node(name)]))
 
     def former(self) -> list[str]:
         """Return the nodes that are still running on this machine but are no longer in cluster.yaml."""
-        return list(self._former())
+        return list(self._find_former_nodes())
 
-    def _former(self) -> dict[str, LocalProcess]:
+    def _find_former_nodes(self) -> dict[str, LocalProcess]:
         names = sorted({path.stem for path in self.config.data_dir.glob("*.pid")} - self._nodes.keys())
-        processes = {name: self._process(f"node {name}", [], name, ()) for name in names if "." not in name}
+        processes = {name: self._make_process(f"node {name}", [], name, ()) for name in names if "." not in name}
         return {name: process for name, process in processes.items() if process.pid is not None}
 
     def kill(self, name: str) -> bool:
@@ -174,7 +176,7 @@ class LocalCluster:
 
     def stop_nodes(self, names: Iterable[str]) -> list[str]:
         """Stop the nodes concurrently, and return the labels (``node n1``) of those that were running."""
-        return _stop_on_purpose([self._node(name) for name in names])
+        return _stop_without_restart([self._node(name) for name in names])
 
     def start_resolver(self) -> bool:
         """Start the resolver if any resource is configured, and return whether it was started. Raises ConfigError.
@@ -217,7 +219,7 @@ class LocalCluster:
         Returns the labels of those that were running, such as ``node n1`` and ``participant bank-a``.
         """
         participants = [self._participant(name) for name in self.participants()]
-        return _stop_on_purpose([self.resolver, *participants, *self._nodes.values()])
+        return _stop_without_restart([self.resolver, *participants, *self._nodes.values()])
 
     def _node(self, name: str) -> LocalProcess:
         return self._nodes[self.config.node(name).name]
@@ -226,12 +228,12 @@ class LocalCluster:
         checked_name(name, "participant")
         process = self._participants.get(name)
         if process is None:
-            process = self._participants[name] = self._process(
-                f"participant {name}", [], f"participant.{name}", self._credentials
+            process = self._participants[name] = self._make_process(
+                f"participant {name}", [], f"participant.{name}", self._resolver_only_variables
             )
         return process
 
-    def _process(self, what: str, command: Sequence[str], stem: str, without: Collection[str]) -> LocalProcess:
+    def _make_process(self, what: str, command: Sequence[str], stem: str, without: Collection[str]) -> LocalProcess:
         directory = self.config.data_dir
         return LocalProcess(
             what,
@@ -247,11 +249,11 @@ def _login_notes(config: Config, *, is_tested: bool) -> dict[str, object]:
     return {"login": logins.environment_digest(config.resources), "tested": is_tested}
 
 
-def _credentials(config: Config, text: str) -> frozenset[str]:
+def _resolver_only_variables(config: Config, text: str) -> frozenset[str]:
     """Return the environment variables that only resource URLs use. Only the resolver inherits them."""
     named = frozenset[str]().union(*(variables(resource.written) for resource in config.resources))
 
-    def needless(name: str) -> bool:
+    def is_optional(name: str) -> bool:
         try:
             Config.parse(
                 text, config.path or "", {other: value for other, value in os.environ.items() if other != name}
@@ -260,7 +262,7 @@ def _credentials(config: Config, text: str) -> frozenset[str]:
             return False
         return True
 
-    return frozenset(filter(needless, named))
+    return frozenset(filter(is_optional, named))
 
 
 def _stop(processes: Iterable[LocalProcess]) -> list[str]:
@@ -270,7 +272,7 @@ def _stop(processes: Iterable[LocalProcess]) -> list[str]:
     return [process.what for process in stopping]
 
 
-def _stop_on_purpose(processes: Sequence[LocalProcess]) -> list[str]:
+def _stop_without_restart(processes: Sequence[LocalProcess]) -> list[str]:
     """Stop the processes and mark them as stopped, so that no local client restarts them."""
     for process in processes:
         process.keep_stopped()

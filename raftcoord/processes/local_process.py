@@ -27,17 +27,17 @@ from typing import IO, Any, Final, NamedTuple
 from raftcoord._internal import logs, permissions
 from raftcoord.errors import ConfigError
 from raftcoord.processes import commands, daemon
-from raftcoord.processes.readiness import START_TIMEOUT_S, OnReading, StartupLog, ignore_progress, wait_ready
+from raftcoord.processes.readiness import START_TIMEOUT_S, ProgressCallback, StartupLog, ignore_progress, wait_ready
 
 STOP_TIMEOUT_S: Final = 10.0
 """Seconds to wait after SIGTERM before sending SIGKILL, which is safe for the process's data."""
 
-PID_FILE_S: Final = 5.0
+PID_LOCK_TIMEOUT_S: Final = 5.0
 """Timeout for locking a pid file, in seconds. raftcoord itself holds the lock for milliseconds."""
 
 _POLL_S: Final = 0.02
 
-_spawning = threading.RLock()
+_spawn_lock = threading.RLock()
 """Held while a process is spawned and its pid is written. Forks and program exit wait for this lock.
 
 A forked child would inherit the pipe on which Popen waits, and an exit would leave a process without a pid file.
@@ -45,17 +45,19 @@ A forked child would inherit the pipe on which Popen waits, and an exit would le
 
 
 def _wait_for_spawning() -> None:
-    if _spawning.acquire(timeout=PID_FILE_S):
-        _spawning.release()
+    if _spawn_lock.acquire(timeout=PID_LOCK_TIMEOUT_S):
+        _spawn_lock.release()
 
 
-def _renew_spawning() -> None:
-    global _spawning
-    _spawning = threading.RLock()  # replaced instead of released, because some servers run only the child hook
+def _reset_spawn_lock() -> None:
+    global _spawn_lock
+    _spawn_lock = threading.RLock()  # replaced instead of released, because some servers run only the child hook
 
 
 os.register_at_fork(
-    before=lambda: _spawning.acquire(), after_in_parent=lambda: _spawning.release(), after_in_child=_renew_spawning
+    before=lambda: _spawn_lock.acquire(),
+    after_in_parent=lambda: _spawn_lock.release(),
+    after_in_child=_reset_spawn_lock,
 )
 atexit.register(_wait_for_spawning)
 
@@ -97,7 +99,7 @@ class LocalProcess:
         self._without = frozenset(without)
         self._throwaway = throwaway
         self._child: subprocess.Popen[bytes] | None = None
-        self._ending: int | None = None  # the pid that last got SIGTERM or SIGKILL
+        self._signalled_pid: int | None = None  # the pid that last got SIGTERM or SIGKILL
 
     @property
     def pid(self) -> int | None:
@@ -118,27 +120,27 @@ class LocalProcess:
     @property
     def was_stopped(self) -> bool:
         """Whether ``keep_stopped`` has been called since the process was last started."""
-        with self._reading() as file:
+        with self._open_pid_file() as file:
             return file is not None and _is_stopped(file)
 
     @property
     def has_died(self) -> bool:
         """Whether the process has exited without being stopped deliberately; see ``keep_stopped``."""
-        with self._reading() as file:
+        with self._open_pid_file() as file:
             return file is not None and self._has_died(file)
 
     @property
     def is_outdated(self) -> bool:
         """Whether the process was started from an older release. Releases up to 0.2.0 did not record their version."""
-        with self._reading() as file:
-            recorded = None if file is None else _record(file).get("release")
+        with self._open_pid_file() as file:
+            recorded = None if file is None else _read_pid_file(file).get("release")
         is_known = isinstance(recorded, list) and all(type(part) is int for part in recorded)
-        return not is_known or list(recorded or ()) < _release()
+        return not is_known or list(recorded or ()) < _installed_release()
 
     def noted(self, name: str) -> object:
         """Return a field from the pid file ("directory" or one of ``notes``), or None if the process is not running."""
-        with self._reading() as file:
-            return None if file is None or self._alive(file)[0] is None else _record(file).get(name)
+        with self._open_pid_file() as file:
+            return None if file is None or self._find_live_process(file)[0] is None else _read_pid_file(file).get(name)
 
     def keep_stopped(self) -> None:
         """Mark the process as deliberately stopped, so that programs do not restart it.
@@ -146,8 +148,8 @@ class LocalProcess:
         Call this before stopping the process. The next ``start`` clears the mark.
         """
         # A disk that fails must not prevent the stop.
-        with suppress(OSError), _locked(self.pid_path, "r+", fcntl.LOCK_EX) as file:
-            _write(file, _record(file) | {"stopped": True})
+        with suppress(OSError), _open_locked(self.pid_path, "r+", fcntl.LOCK_EX) as file:
+            _write_pid_file(file, _read_pid_file(file) | {"stopped": True})
 
     def start(self) -> None:
         """Start the process without waiting for it; see ``wait_ready``.
@@ -165,22 +167,22 @@ class LocalProcess:
 
     def _start(self, *, only_if_died: bool) -> bool:
         commands.check_interpreter(self.what)
-        release = _release()
+        release = _installed_release()
         try:
             permissions.make_directory(self.pid_path.parent)
-            logs.make_room(self.log_path)
+            logs.rotate_if_full(self.log_path)
             for path in (self.pid_path, self.log_path):
                 permissions.make_file(path)
                 permissions.restrict(path)
             with (
-                _locked(self.pid_path, "r+", fcntl.LOCK_EX) as file,
+                _open_locked(self.pid_path, "r+", fcntl.LOCK_EX) as file,
                 self.log_path.open("ab") as log,
-                _interrupted_later(),
-                _spawning,
+                _defer_sigint(),
+                _spawn_lock,
             ):
                 if only_if_died and not self._has_died(file):  # checked under the lock that ``keep_stopped`` takes
                     return False
-                if (pid := self._alive(file)[0]) is not None:
+                if (pid := self._find_live_process(file)[0]) is not None:
                     raise ConfigError(f"{self.what} is already running (pid {pid}); nothing was started")
                 self.starting = StartupLog(self.what, self.log_path)
                 self._child = subprocess.Popen(
@@ -196,7 +198,7 @@ class LocalProcess:
                 try:
                     seen = look_at(self._child.pid)
                     own = {"pid": self._child.pid, "started": seen.started if seen else "", "release": release}
-                    _write(file, {**own, "directory": str(self.pid_path.parent.resolve()), **self.notes()})
+                    _write_pid_file(file, {**own, "directory": str(self.pid_path.parent.resolve()), **self.notes()})
                 except OSError:
                     self._child.kill()  # without a pid file it could not be found again
                     raise
@@ -207,7 +209,7 @@ class LocalProcess:
             ) from None
         return True
 
-    def wait_ready(self, timeout_s: float = START_TIMEOUT_S, on_reading: OnReading = ignore_progress) -> None:
+    def wait_ready(self, timeout_s: float = START_TIMEOUT_S, on_reading: ProgressCallback = ignore_progress) -> None:
         """Wait until the process logs that it is ready; see ``readiness.wait_ready``."""
         wait_ready([self], timeout_s, on_reading)
 
@@ -218,7 +220,7 @@ class LocalProcess:
 
     def kill(self) -> bool:
         """Send SIGKILL and wait for the process to exit. Returns False if it was not running."""
-        return self._signal(signal.SIGKILL) and self._gone(STOP_TIMEOUT_S)
+        return self._signal(signal.SIGKILL) and self._wait_for_exit(STOP_TIMEOUT_S)
 
     def terminate(self) -> bool:
         """Send SIGTERM, and resume the process if it is suspended. Returns False if it was not running."""
@@ -226,7 +228,7 @@ class LocalProcess:
 
     def wait_stopped(self, timeout_s: float = STOP_TIMEOUT_S) -> None:
         """Wait for the process to exit, and kill it after ``timeout_s``."""
-        if not self._gone(timeout_s):
+        if not self._wait_for_exit(timeout_s):
             self.kill()
 
     def stop(self) -> bool:
@@ -252,7 +254,7 @@ class LocalProcess:
         if pid is None:
             return False
         if number in (signal.SIGTERM, signal.SIGKILL):
-            self._ending = pid
+            self._signalled_pid = pid
         try:
             os.kill(pid, number)
         except ProcessLookupError:
@@ -261,21 +263,21 @@ class LocalProcess:
             raise ConfigError(f"{self.what} (pid {pid}) belongs to another user; use that account") from None
         return True
 
-    def _gone(self, timeout_s: float) -> bool:
+    def _wait_for_exit(self, timeout_s: float) -> bool:
         # Watch the specific pid, because a local client may start a replacement before the exit is observed here.
-        ending = self._ending or self.pid
+        ending = self._signalled_pid or self.pid
         return ending is None or wait(lambda: self.pid != ending, timeout_s)
 
     def _find(self) -> tuple[int | None, ProcessState | None]:
-        with self._reading() as file:
-            return (None, None) if file is None else self._alive(file)
+        with self._open_pid_file() as file:
+            return (None, None) if file is None else self._find_live_process(file)
 
     @contextmanager
-    def _reading(self) -> Iterator[IO[str] | None]:
+    def _open_pid_file(self) -> Iterator[IO[str] | None]:
         """Yield the pid file under a shared lock, or None if it does not exist."""
         with ExitStack() as stack:
             try:
-                file = stack.enter_context(_locked(self.pid_path, "r", fcntl.LOCK_SH))
+                file = stack.enter_context(_open_locked(self.pid_path, "r", fcntl.LOCK_SH))
             except (FileNotFoundError, NotADirectoryError):
                 file = None
             except PermissionError:
@@ -285,18 +287,18 @@ class LocalProcess:
             yield file
 
     def _has_died(self, file: IO[str]) -> bool:
-        return self._alive(file)[0] is None and not _is_stopped(file)
+        return self._find_live_process(file)[0] is None and not _is_stopped(file)
 
-    def _alive(self, file: IO[str]) -> tuple[int | None, ProcessState | None]:
+    def _find_live_process(self, file: IO[str]) -> tuple[int | None, ProcessState | None]:
         if self._child is not None:
             self._child.poll()  # reap the child if it has exited
-        written = _record(file)
+        written = _read_pid_file(file)
         try:
             pid, started = int(written["pid"]), str(written["started"])
         except (ValueError, KeyError, TypeError):
             return None, None
         seen = look_at(pid)
-        is_same = seen is not None and (seen.started == started or _started_in_local_time(pid) == str(started))
+        is_same = seen is not None and (seen.started == started or _legacy_start_time(pid) == str(started))
         return (pid, seen) if is_same else (None, None)
 
     def _environment(self) -> dict[str, str]:
@@ -308,23 +310,23 @@ class LocalProcess:
 
 
 @contextmanager
-def _interrupted_later() -> Iterator[None]:
+def _defer_sigint() -> Iterator[None]:
     """Delay Ctrl-C until the pid file is written, so that the caller can stop the process."""
     usual = signal.getsignal(signal.SIGINT)
     if threading.current_thread() is not threading.main_thread() or not callable(usual):
         yield
         return
-    came: list[int] = []
-    signal.signal(signal.SIGINT, lambda number, _: came.append(number))
+    received: list[int] = []
+    signal.signal(signal.SIGINT, lambda number, _: received.append(number))
     try:
         yield
     finally:
         signal.signal(signal.SIGINT, usual)
-        if came:
+        if received:
             signal.raise_signal(signal.SIGINT)
 
 
-def _release() -> list[int]:
+def _installed_release() -> list[int]:
     """Return a sort key for the installed release: its three version numbers and its installation time.
 
     The time orders builds that have the same version.
@@ -342,7 +344,7 @@ def _release() -> list[int]:
     return [*[*numbers, 0, 0, 0][:3], installed_s]
 
 
-def _record(file: IO[str]) -> dict[str, Any]:
+def _read_pid_file(file: IO[str]) -> dict[str, Any]:
     """Parse a pid file, or return {} if it is damaged."""
     file.seek(0)
     try:
@@ -353,10 +355,10 @@ def _record(file: IO[str]) -> dict[str, Any]:
 
 
 def _is_stopped(file: IO[str]) -> bool:
-    return _record(file).get("stopped") is True
+    return _read_pid_file(file).get("stopped") is True
 
 
-def _write(file: IO[str], record: dict[str, Any]) -> None:
+def _write_pid_file(file: IO[str], record: dict[str, Any]) -> None:
     file.seek(0)
     file.write(json.dumps(record))
     file.truncate()  # after the write, so that the file keeps its block on a full disk
@@ -364,9 +366,9 @@ def _write(file: IO[str], record: dict[str, Any]) -> None:
 
 
 @contextmanager
-def _locked(path: Path, mode: str, lock: int) -> Iterator[IO[str]]:
+def _open_locked(path: Path, mode: str, lock: int) -> Iterator[IO[str]]:
     with path.open(mode) as file:
-        if not wait(lambda: _flock(file, lock), PID_FILE_S):
+        if not wait(lambda: _flock(file, lock), PID_LOCK_TIMEOUT_S):
             raise ConfigError(
                 f"{path} is locked by another program, and raftcoord holds it for milliseconds only: `fuser {path}` "
                 "names it; end that one"
@@ -400,11 +402,11 @@ def wait(condition: Callable[[], bool], timeout_s: float) -> bool:
 def look_at(pid: int) -> ProcessState | None:
     """Return the state of process ``pid``, or None if it does not exist or is a zombie."""
     if Path("/proc/self/stat").exists():
-        return _look_in_proc(pid)
-    return _look_with_ps(pid)
+        return _inspect_with_proc(pid)
+    return _inspect_with_ps(pid)
 
 
-def _look_in_proc(pid: int) -> ProcessState | None:
+def _inspect_with_proc(pid: int) -> ProcessState | None:
     try:
         stat = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8", errors="replace")
         boot = Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
@@ -418,13 +420,13 @@ def _look_in_proc(pid: int) -> ProcessState | None:
     return None if ended else ProcessState(f"{boot} {start_ticks}", state in "Tt")
 
 
-def _started_in_local_time(pid: int) -> str | None:
+def _legacy_start_time(pid: int) -> str | None:
     """Return a process's start time in the format that releases up to 0.2.0 used on systems without /proc."""
-    seen = None if Path("/proc/self/stat").exists() else _look_with_ps(pid, in_utc=False)
+    seen = None if Path("/proc/self/stat").exists() else _inspect_with_ps(pid, in_utc=False)
     return seen.started if seen else None
 
 
-def _look_with_ps(pid: int, *, in_utc: bool = True) -> ProcessState | None:
+def _inspect_with_ps(pid: int, *, in_utc: bool = True) -> ProcessState | None:
     command = ["ps", "-o", "stat=,lstart=", "-p", str(pid)]
     shown = subprocess.run(
         command,

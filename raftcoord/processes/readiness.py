@@ -23,7 +23,7 @@ log.setLevel(logging.INFO)  # regardless of the configured level, because the pa
 
 EVERY_S: Final = 1.0
 
-_WORK_S: Final = 0.02
+_PROGRESS_CPU_S_MIN: Final = 0.02
 """CPU time (s) within EVERY_S that counts as progress. A waiting process uses a tenth of it."""
 
 
@@ -50,15 +50,15 @@ class ProgressReporter:
         self._stopped.set()
 
     def _watch(self) -> None:
-        seconds, said, cpu_s, blocks = 0.0, "", *_resource_usage()
+        seconds, last_message, cpu_s, blocks = 0.0, "", *_resource_usage()
         while not self._stopped.wait(EVERY_S):
             seconds += EVERY_S
             now_cpu_s, now_blocks = _resource_usage()
             now = str(self.reading)
-            if now and (now != said or now_cpu_s >= cpu_s + _WORK_S or now_blocks > blocks):
+            if now and (now != last_message or now_cpu_s >= cpu_s + _PROGRESS_CPU_S_MIN or now_blocks > blocks):
                 log.info("reading %s, for %.0f s", now, seconds)
                 self._on_progress(f"reading {now}")
-            said, cpu_s, blocks = now, now_cpu_s, now_blocks
+            last_message, cpu_s, blocks = now, now_cpu_s, now_blocks
 
 
 def _resource_usage() -> tuple[float, int]:
@@ -73,13 +73,13 @@ START_TIMEOUT_S: Final = 30.0
 """How long a process may take to become ready (s), counted from its last progress."""
 
 _POLL_S: Final = 0.02
-_READY: Final = re.compile(rb"raftcoord \w+ \S+ ready\b")
-_READING: Final = re.compile(
+_READY_LINE: Final = re.compile(rb"raftcoord \w+ \S+ ready\b")
+_PROGRESS_LINE: Final = re.compile(
     rb' raftcoord\.node(?:\.start)?: (reading .*)|"raftcoord\.node(?:\.start)?", "message": "(reading [^"]*)"'
 )
 """Matches a progress line in either the text or the JSON log format."""
 
-OnReading = Callable[[str, str], None]
+ProgressCallback = Callable[[str, str], None]
 """Called with ``node n1`` and its progress, such as ``reading decisions: 1,200,000 of 4,700,000``."""
 
 
@@ -102,7 +102,7 @@ class StartupLog:
         self._file: IO[bytes] | None = None
         self._rest = b""
 
-    def look(self) -> bool:
+    def read_new_lines(self) -> bool:
         """Read the new lines. Returns whether there was progress."""
         if self._file is None:
             self._file = self._log_path.open("rb")
@@ -110,8 +110,8 @@ class StartupLog:
         *lines, self._rest = (self._rest + self._file.read()).split(b"\n")
         reading = self.reading
         for line in lines:
-            self.ready = self.ready or _READY.match(line) is not None
-            if (found := _READING.search(line)) is not None:
+            self.ready = self.ready or _READY_LINE.match(line) is not None
+            if (found := _PROGRESS_LINE.search(line)) is not None:
                 self.reading = (found[1] or found[2]).decode(errors="replace")
             self.last_line = line.decode(errors="replace").strip() or self.last_line
         if reading != self.reading:
@@ -121,7 +121,7 @@ class StartupLog:
 
     def finish(self) -> None:
         """Read the rest of the log, including an unterminated last line, and close it."""
-        self.look()
+        self.read_new_lines()
         self.last_line = self._rest.decode(errors="replace").strip() or self.last_line
         self.close()
 
@@ -142,7 +142,9 @@ class StartedProcess(Protocol):
 
 
 def wait_ready(
-    processes: Collection[StartedProcess], timeout_s: float = START_TIMEOUT_S, on_reading: OnReading = ignore_progress
+    processes: Collection[StartedProcess],
+    timeout_s: float = START_TIMEOUT_S,
+    on_reading: ProgressCallback = ignore_progress,
 ) -> None:
     """Wait until every process has logged that it is ready.
 
@@ -151,9 +153,9 @@ def wait_ready(
     """
     waiting = [(process, process.starting) for process in processes if process.starting is not None]
     try:
-        for process, starting in _each_until_ready(waiting):
+        for process, starting in _poll_unready(waiting):
             ended, code = process.ended()  # checked first, so that the log has its last line
-            if starting.look() and not starting.ready:
+            if starting.read_new_lines() and not starting.ready:
                 on_reading(process.what, starting.reading)
             if starting.ready:
                 continue
@@ -164,9 +166,9 @@ def wait_ready(
                 raise (ConfigError if code == 2 else RaftcoordError)(f"{process.what} did not start: {why}")
             if time.monotonic() >= starting.progress_at + timeout_s:
                 starting.finish()
-                said = f"its last line: {starting.last_line}" if starting.last_line else "it wrote nothing"
+                last_message = f"its last line: {starting.last_line}" if starting.last_line else "it wrote nothing"
                 raise RaftcoordError(
-                    f"{process.what} is not ready after {timeout_s:g} s without progress ({said}); look at "
+                    f"{process.what} is not ready after {timeout_s:g} s without progress ({last_message}); look at "
                     f"{process.log_path}"
                 )
     finally:
@@ -175,7 +177,7 @@ def wait_ready(
             process.starting = None
 
 
-def _each_until_ready(waiting: list[tuple[StartedProcess, StartupLog]]) -> Iterator[tuple[StartedProcess, StartupLog]]:
+def _poll_unready(waiting: list[tuple[StartedProcess, StartupLog]]) -> Iterator[tuple[StartedProcess, StartupLog]]:
     while left := [each for each in waiting if not each[1].ready]:
         yield from left
         time.sleep(_POLL_S)

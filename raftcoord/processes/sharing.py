@@ -28,7 +28,7 @@ class Sharing:
     def __init__(self, config: Config, resources: Sequence[ResourceConfig], cluster_id: Callable[[], str]) -> None:
         self._config = config
         self._resources = resources
-        self._ask_id = cluster_id
+        self._fetch_cluster_id = cluster_id
         self._cluster = ""
         self._is_private = all(node.client.loopback for node in config.nodes)
         self.needs_ledger = len(resources) > 1
@@ -44,20 +44,20 @@ class Sharing:
         """
         for resource in self._resources:
             with suppress(RaftcoordError, ConnectionLost, SqlError), closing(drivers.connect(resource.url())) as opened:
-                self._look_in(opened, resource, is_new)
+                self._check_database(opened, resource, is_new)
 
     def use_locks(self) -> None:
         """Record that the program uses locks, and so depends on the ledger. This method does not block."""
         self.needs_ledger = True
-        self._warn_of_other()
+        self._warn_of_other_node()
         if self._former:
             self._warn(self._former)
 
-    def _look_in(self, session: DriverSession, resource: ResourceConfig, is_new: bool) -> None:
+    def _check_database(self, session: DriverSession, resource: ResourceConfig, is_new: bool) -> None:
         owners = session.run(session.dialect.owners())
         if owners is None:
             return
-        cluster = self._cluster = self._cluster or self._ask_id()
+        cluster = self._cluster = self._cluster or self._fetch_cluster_id()
         if (owner := Owner(cluster, resource.name)) not in owners:
             claim(session, owner, resource.elsewhere(self._config.resources))
         if not self._is_private:
@@ -68,14 +68,14 @@ class Sharing:
             local_ledgers.renew(session, cluster, wall_ms())
         if others := local_ledgers.recent(session, wall_ms()) - {cluster}:
             self._other = (resource.name, min(others), wall_ms())
-            self._warn_of_other()
+            self._warn_of_other_node()
         elif is_new and (former := {each.cluster for each in owners} - {cluster}):
             self._former = (
                 f"is new, but the database {resource.name!r} was used with another one (cluster {min(former)})"
             )
             self._warn(self._former)
 
-    def _warn_of_other(self) -> None:
+    def _warn_of_other_node(self) -> None:
         if self._other is not None:
             name, cluster, at_ms = self._other
             if wall_ms() - at_ms < local_ledgers.RECENT_MS:

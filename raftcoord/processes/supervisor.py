@@ -29,7 +29,7 @@ from raftcoord._internal.sanitize import sanitize
 from raftcoord.config import Config
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.errors import RaftcoordError
-from raftcoord.processes.autostart import locked_directory, not_stored, offer_login
+from raftcoord.processes.autostart import locked_directory, not_stored, update_resolver_login
 from raftcoord.processes.local_cluster import LocalCluster
 from raftcoord.processes.local_process import LocalProcess
 from raftcoord.processes.logins import can_log_in
@@ -46,7 +46,7 @@ PAUSE_S_MIN: Final = 1.0
 PAUSE_S_MAX: Final = 30.0
 """Upper limit of the restart backoff, in seconds. The backoff is reset once the process has run for this long."""
 
-LOOK_EVERY_S: Final = 60.0
+DATABASE_CHECK_INTERVAL_S: Final = 60.0
 """Seconds between checks for other local nodes. It also limits the backoff between login tests."""
 
 
@@ -57,7 +57,7 @@ class _Restart(NamedTuple):
     attempt: int
 
     @property
-    def pause_s(self) -> float:
+    def backoff_s(self) -> float:
         """The backoff before the next restart, in seconds."""
         return backoff(self.attempt, PAUSE_S_MIN, PAUSE_S_MAX)
 
@@ -73,7 +73,7 @@ class LocalSupervisor:
         self._sharing = sharing
         self._urls = dict(urls or {})
         self._database_thread: threading.Thread | None = None
-        self._look_at = time.monotonic() + LOOK_EVERY_S
+        self._next_database_check = time.monotonic() + DATABASE_CHECK_INTERVAL_S
         self._offer_at, self._offers = time.monotonic() + PAUSE_S_MIN, 0
         self._pid = 0
         self._closed = False
@@ -103,7 +103,7 @@ class LocalSupervisor:
         """Record that the program uses locks, and so depends on the ledger. This method does not block."""
         if self._sharing is not None and not self._sharing.needs_ledger:
             self._sharing.use_locks()
-            self._look_at = 0.0
+            self._next_database_check = 0.0
 
     def advice(self) -> str:
         """Return advice for a user whose request could not reach any node."""
@@ -126,10 +126,13 @@ class LocalSupervisor:
         if self._closed or (self._database_thread is not None and self._database_thread.is_alive()):
             return
         work: Callable[[], None]
-        if self._sharing is not None and self._sharing.needs_ledger and now >= self._look_at:
-            self._look_at, work = now + LOOK_EVERY_S, self._sharing.look
+        if self._sharing is not None and self._sharing.needs_ledger and now >= self._next_database_check:
+            self._next_database_check, work = now + DATABASE_CHECK_INTERVAL_S, self._sharing.look
         elif now >= self._offer_at and (self._urls or self._resolver_may_be_locked_out()):
-            self._offer_at, work = now + backoff(self._offers, PAUSE_S_MIN, LOOK_EVERY_S), self._offer_login
+            self._offer_at, work = (
+                now + backoff(self._offers, PAUSE_S_MIN, DATABASE_CHECK_INTERVAL_S),
+                self._offer_login,
+            )
             self._offers += 1
         else:
             return
@@ -141,21 +144,21 @@ class LocalSupervisor:
 
         Tested credentials are kept, or two programs with different valid logins would keep replacing the resolver.
         """
-        cluster = self._current()
+        cluster = self._load_cluster()
         return cluster.has_other_login and not cluster.resolver.noted("tested")
 
     def _offer_login(self) -> None:
         with suppress(RaftcoordError, OSError):
             # Test first, so that a database that hangs does not keep the directory locked.
             own = [ResourceConfig.of_program(*each) for each in self._urls.items()]
-            works = any(map(can_log_in, own)) if own else all(map(can_log_in, self._current().config.resources))
+            works = any(map(can_log_in, own)) if own else all(map(can_log_in, self._load_cluster().config.resources))
             if works and not self._closed:
-                self._urls = not_stored(offer_login(self._path.parent, self._urls), self._urls)
+                self._urls = not_stored(update_resolver_login(self._path.parent, self._urls), self._urls)
 
     def check(self, now: float) -> None:
         """Restart the dead processes whose backoff has expired by ``now`` (monotonic seconds)."""
         try:
-            cluster = self._current()
+            cluster = self._load_cluster()
             nodes = [cluster.process(node.name) for node in cluster.config.nodes]
             self._stopped = next((process.what for process in nodes if process.was_stopped), "")
             watched = [*nodes, cluster.resolver] if cluster.config.resources else nodes
@@ -171,7 +174,7 @@ class LocalSupervisor:
         except (RaftcoordError, OSError) as error:  # for example, the directory was removed
             self._problem = sanitize(str(error))
 
-    def _current(self) -> LocalCluster:
+    def _load_cluster(self) -> LocalCluster:
         """Return the cluster, reloading cluster.yaml if it has changed. Programs and operators can modify it."""
         changed_ns = self._path.stat().st_mtime_ns
         if self._cluster is None or changed_ns != self._changed_ns:
@@ -180,7 +183,7 @@ class LocalSupervisor:
 
     def _is_due(self, process: LocalProcess, now: float) -> bool:
         last = self._restarts.get(process.what)
-        if last is not None and now < last.at + last.pause_s:
+        if last is not None and now < last.at + last.backoff_s:
             return False
         return abs(time.time() - process.pid_path.stat().st_mtime) >= PAUSE_S_MIN  # another program may have tried
 
@@ -197,5 +200,5 @@ class LocalSupervisor:
                 self._problem = sanitize(str(error))
                 log.error("%s has died, and the restart failed: %s", process.what, self._problem)
         last = self._restarts.get(process.what)
-        attempt = 0 if last is None or now >= last.at + last.pause_s + PAUSE_S_MAX else last.attempt + 1
+        attempt = 0 if last is None or now >= last.at + last.backoff_s + PAUSE_S_MAX else last.attempt + 1
         self._restarts[process.what] = _Restart(now + time.monotonic() - began, attempt)

@@ -48,12 +48,12 @@ def cluster(resources: Mapping[str, str] = _NONE) -> Iterator[OneNodeCluster]:
     require_unix("the node of a test cluster")
     from raftcoord.testing.one_node import OneNodeCluster
 
-    with _directory() as directory, OneNodeCluster(directory, resources) as made:
+    with _temporary_directory() as directory, OneNodeCluster(directory, resources) as made:
         yield made
 
 
 @contextmanager
-def _directory() -> Iterator[Path]:
+def _temporary_directory() -> Iterator[Path]:
     """Yield a temporary directory. Unlike ``tempfile.TemporaryDirectory``, it is not deleted by a forked child."""
     made, owner = Path(mkdtemp(prefix="raftcoord-")), os.getpid()
 

@@ -17,14 +17,16 @@ from typing import Any, Final
 from raftcoord._internal import failure_points, user_code
 from raftcoord.errors import LocalProtocolError
 from raftcoord.steps.states import Job, JobState
-from raftcoord.testing.deaths import FUNCTIONS, Process, Processes, Visit
+from raftcoord.testing.deaths import USER_FUNCTION_KINDS, Process, ProcessRunner, Visit
 from raftcoord.testing.recovery import Recovery
 
 __tracebackhide__ = True
 
 _NO_FAULT: Final = "no fault"
-_RUN: Final = re.compile(r"(no fault|(death|timeout) [^;]+)(; (settle|worker (death|timeout) [^;]+))?(; retry)?")
-_PROTOCOL: Final = ("prepare", "decision", "commit")
+_RUN_NAME_PATTERN: Final = re.compile(
+    r"(no fault|(death|timeout) [^;]+)(; (settle|worker (death|timeout) [^;]+))?(; retry)?"
+)
+_COMMIT_PHASES: Final = ("prepare", "decision", "commit")
 _PHRASES: Final = {
     "call": "the call of `{}`",
     "http": "the request to `{}`",
@@ -33,7 +35,7 @@ _PHRASES: Final = {
     "decision": "the decision",
     "commit": "`{}` was committed",
 }
-_NEVER_COMMITTED: Final = (
+_NEVER_COMMITTED_WARNING: Final = (
     "a step completed, but no run of this crash test committed, so the commit and the tasks were not tested. Check "
     "that the setup creates all the data that the action needs, and assert the response's status in the action"
 )
@@ -56,7 +58,7 @@ class CrashTest:
         user_code.check_signature(action, ["key"])
         user_code.check_signature(check, [])
         user_code.check_signature(self._setup, [])
-        self._processes = Processes()
+        self._processes = ProcessRunner()
         self._runs: list[str] = []
         self._history: list[tuple[str, Process]] = []
         """The current run's processes, each with its role: "program", "retry" or "worker"."""
@@ -65,44 +67,46 @@ class CrashTest:
         self._has_committed = False
 
     def run(self, only: str | None) -> list[str]:
-        if only is not None and not (isinstance(only, str) and _RUN.fullmatch(only)):
+        if only is not None and not (isinstance(only, str) and _RUN_NAME_PATTERN.fullmatch(only)):
             raise LocalProtocolError(f"only must name a run, got {only!r:.80}; copy the name from a failure message")
         with failure_points.installed(self._processes):
             self._recovery.finish_earlier_jobs()  # before the setup, which deletes their effects
             if only is not None:
-                self._play(only)
+                self._execute_run(only)
             else:
                 program = self._explore(_NO_FAULT)
-                for fault in _faults(program, is_program=True):
+                for fault in _possible_faults(program, is_program=True):
                     self._explore(fault)
                 for second, fault in self._worker_faults.items():  # last, so that the simplest failure is reported
-                    self._play(f"{fault}; worker {second}")
+                    self._execute_run(f"{fault}; worker {second}")
                     if second.startswith("death"):  # after a failed undo, a retry may rightly be told to wait
-                        self._play(f"{fault}; worker {second}; retry")
+                        self._execute_run(f"{fault}; worker {second}; retry")
                 if not self._has_committed and any(each.point[:2] == ("after", "step") for each in program.visits):
-                    warnings.warn(_NEVER_COMMITTED, RuntimeWarning, stacklevel=3)
+                    warnings.warn(_NEVER_COMMITTED_WARNING, RuntimeWarning, stacklevel=3)
         return self._runs
 
     def _explore(self, fault: str) -> Process:
         """Run ``fault`` with each recovery sequence, and return the program's Process from the first run."""
-        self._play(fault)
+        self._execute_run(fault)
         (_, program), (_, worker) = self._history
-        self._play(f"{fault}; retry")
+        self._execute_run(f"{fault}; retry")
         if worker.visits:
-            self._play(f"{fault}; settle; retry")
-        for second in _faults(worker, is_program=False):
+            self._execute_run(f"{fault}; settle; retry")
+        for second in _possible_faults(worker, is_program=False):
             self._worker_faults.setdefault(second, fault)
         return program
 
-    def _play(self, run: str) -> None:
+    def _execute_run(self, run: str) -> None:
         self._runs.append(run)
         self._history = []
         fault, *events = run.split("; ")
         action = partial(self._action, str(uuid.uuid4()))
         user_code.call(self._setup)
         if left := self._recovery.finish_earlier_jobs():
-            raise LocalProtocolError(f"before the action, {_unfinished(left)}; discard them with the cluster's reset()")
-        self._recovery.note_locks()
+            raise LocalProtocolError(
+                f"before the action, {_describe_unfinished(left)}; discard them with the cluster's reset()"
+            )
+        self._recovery.record_held_locks()
         try:
             self._start("program", action, "" if fault == _NO_FAULT else fault)
             for event in (*events, "settle"):
@@ -119,7 +123,7 @@ class CrashTest:
         loop = next((each for each in self._history[0][1].transactions.values() if each and each.is_running()), None)
         with user_code.awaiting_with(partial(user_code.run_in, loop)) if loop else nullcontext():
             if left := self._recovery.run_jobs():
-                raise AssertionError(_unfinished(left))
+                raise AssertionError(_describe_unfinished(left))
 
     def _start(self, role: str, function: Callable[[], Any], fault: str) -> None:
         """Run one simulated process, and then run recovery."""
@@ -127,14 +131,14 @@ class CrashTest:
         try:
             self._processes.run(process, function)
         except TimeoutError as stuck:
-            raise self._failure(role, stuck) from stuck
+            raise self._build_failure(role, stuck) from stuck
         self._recovery.check_clients(process)
-        self._recovery.after(process)
+        self._recovery.recover_after(process)
         self._has_committed |= any(each.has_committed for each in process.transactions)
         if process.failed_at is not None:
             return
         if (error := process.ended.exception()) is not None:
-            raise self._failure(role, error) from error
+            raise self._build_failure(role, error) from error
         if fault:
             reached = ", ".join(visit.place for visit in process.visits) or "no failure point"
             advice = (
@@ -155,32 +159,32 @@ class CrashTest:
 
     def _verify(self) -> None:
         try:
-            with self._processes.limiting_time():
+            with self._processes.time_limit():
                 result = user_code.call(self._check)
             if result is False:
                 raise AssertionError("it returned False")
         except Exception as error:
-            raise self._failure("check", error) from error
+            raise self._build_failure("check", error) from error
         except BaseException as error:  # pytest.fail raises one
-            error.add_note(str(self._failure("check", error)))
+            error.add_note(str(self._build_failure("check", error)))
             raise
 
-    def _failure(self, role: str, error: BaseException) -> AssertionError:
+    def _build_failure(self, role: str, error: BaseException) -> AssertionError:
         detail = str(error).partition("\n")[0] if isinstance(error, AssertionError) else repr(error)
         if not isinstance(error, AssertionError) and any(process.is_dead for _, process in self._history):
             detail += "\nA death closes the enlisted connections, so open them inside the action, or use a pool."
         return AssertionError(
-            f"{', '.join(_story(self._history))}.\n"
+            f"{', '.join(_describe_run(self._history))}.\n"
             f"Then the {role} failed{': ' + detail if detail else '.'}\n"
             f"To repeat only this run, pass only={self._runs[-1]!r}"
         )
 
 
-def _unfinished(jobs: list[Job]) -> str:
-    return f"undos or tasks are unfinished ({'; '.join(map(_reason, jobs))})"
+def _describe_unfinished(jobs: list[Job]) -> str:
+    return f"undos or tasks are unfinished ({'; '.join(map(_describe_job, jobs))})"
 
 
-def _reason(job: Job) -> str:
+def _describe_job(job: Job) -> str:
     text = f"`{job.name}`: {job.last_error or 'it has not run'}"
     if job.undo_ms is not None:
         return f"the undo of {text}"
@@ -189,22 +193,22 @@ def _reason(job: Job) -> str:
     return text
 
 
-def _faults(process: Process, *, is_program: bool) -> Iterator[str]:
+def _possible_faults(process: Process, *, is_program: bool) -> Iterator[str]:
     """Yield the faults that can be injected at the points that ``process`` visited."""
     committing = None
     for point, place, can_die, txid in process.visits:
         # Within one commit, nothing happens between the end of a phase and the start of the next.
-        is_same = point.when == "before" and point.kind in _PROTOCOL and txid == committing
+        is_same = point.when == "before" and point.kind in _COMMIT_PHASES and txid == committing
         if can_die and not is_same:
             yield f"death {place}"
         if can_die and is_program and point.kind == "step" and point.when != "after failed":
             yield f"timeout {place}"
         if point.kind == "provider" and (txid or not is_program):  # the program's undos also run in a worker
             yield f"timeout {place}"
-        committing = txid if point.kind in _PROTOCOL else None
+        committing = txid if point.kind in _COMMIT_PHASES else None
 
 
-def _story(history: list[tuple[str, Process]]) -> Iterator[str]:
+def _describe_run(history: list[tuple[str, Process]]) -> Iterator[str]:
     """Yield the clauses of a sentence that describes a run, starting at its fault."""
     keys: dict[tuple[str, str], set[str]] = {}
     for role, process in history:
@@ -212,24 +216,24 @@ def _story(history: list[tuple[str, Process]]) -> Iterator[str]:
             yield "the request was retried"
         elif role == "program" and process.failed_at is None:
             yield "The program ran with no injected fault"
-        is_told = role != "program" or process.failed_at is None
+        is_described = role != "program" or process.failed_at is None
         for visit in process.visits:
             when, kind, name, key = visit.point
-            if when == "after" and kind in FUNCTIONS:
+            if when == "after" and kind in USER_FUNCTION_KINDS:
                 earlier = keys.setdefault((kind, name), set())
                 again = f" again with {'the same' if key in earlier else 'a new'} key" if earlier else ""
                 earlier.add(key)
-                if is_told:
+                if is_described:
                     yield f"a worker ran `{name}`{again}" if role == "worker" else f"`{name}` ran{again}"
-            elif is_told and (when, kind) == ("after", "commit"):
+            elif is_described and (when, kind) == ("after", "commit"):
                 yield _PHRASES[kind].format(name)
             if visit is process.failed_at:
-                is_told = True
+                is_described = True
                 what = "died" if process.is_dead else "got a timeout"
-                yield f"{'The program' if role == 'program' else 'the worker'} {what} {_phrase(visit)}"
+                yield f"{'The program' if role == 'program' else 'the worker'} {what} {_describe_visit(visit)}"
 
 
-def _phrase(visit: Visit) -> str:
+def _describe_visit(visit: Visit) -> str:
     when, kind, name, _ = visit.point
     text = f"after `{name}` failed" if when == "after failed" else f"{when} {_PHRASES.get(kind, '`{}`').format(name)}"
     return text + visit.place.removeprefix(str(visit.point))

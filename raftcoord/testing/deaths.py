@@ -24,14 +24,14 @@ from raftcoord.client.txn.home_branch import HomeBranch
 from raftcoord.errors import LocalProtocolError
 from raftcoord.types import TxId
 
-FUNCTIONS: Final = ("step", "lookup", "undo", "task")
+USER_FUNCTION_KINDS: Final = ("step", "lookup", "undo", "task")
 """The kinds of failure points that surround a call of application code."""
 
-_STUCK_S: Final = 60.0
-_CHECK_S: Final = 60.0
+_PROCESS_TIMEOUT_S: Final = 60.0
+_CHECK_TIMEOUT_S: Final = 60.0
 
 
-def _stuck(seconds: float) -> TimeoutError:
+def _timeout_error(seconds: float) -> TimeoutError:
     return TimeoutError(
         f"no result after {seconds:g} s. The code may be waiting for a lock, a connection or an event loop that the "
         "dead program holds; create these inside the action"
@@ -86,11 +86,11 @@ class Process:
                 return user_code.call(function)
 
         self.ended = user_code.start_apart(call)
-        if not wait((self.ended, self._disconnected), _STUCK_S, FIRST_COMPLETED).done:
+        if not wait((self.ended, self._disconnected), _PROCESS_TIMEOUT_S, FIRST_COMPLETED).done:
             self.is_dead = True
-            raise _stuck(_STUCK_S)
+            raise _timeout_error(_PROCESS_TIMEOUT_S)
         if self.is_dead:
-            self._disconnected.result(_STUCK_S)
+            self._disconnected.result(_PROCESS_TIMEOUT_S)
 
     def release(self) -> None:
         """Cancel the suspended threads and tasks, and wait for the function to exit."""
@@ -99,12 +99,12 @@ class Process:
                 wrapper.invalidate()
         self._released.set_result(None)
         if self._thread is not None:
-            self._thread.join(_STUCK_S)
+            self._thread.join(_PROCESS_TIMEOUT_S)
             if self._thread.is_alive():
                 raise LocalProtocolError("the action kept running after its death; let it propagate CancelledError")
         for each in list(self.transactions):  # a step in another thread would change the data of the next run
             if isinstance(each.home, HomeBranch):
-                each.home.request.wait_for_calls(list(each.home.request.known), monotonic() + _STUCK_S)
+                each.home.request.wait_for_calls(list(each.home.request.known), monotonic() + _PROCESS_TIMEOUT_S)
 
     async def reach(self, point: Point, coordinator: ClientCoordinator | None) -> None:
         """Record a visit to ``point``, and inject the fault if it is scheduled there."""
@@ -119,23 +119,23 @@ class Process:
             dying = self._die(asyncio.wrap_future, is_first=not was_dead)
             await dying if services.wait is None else services.wait(dying)
         else:
-            await self._die(_blocking, is_first=not was_dead)
+            await self._die(_wait_blocking, is_first=not was_dead)
 
     def times_out(self, point: Point) -> bool:
         """Record a provider call made by a step, lookup, undo or task, and return whether it must time out."""
         with self._lock:
             # A job that has failed has no point at its end. Only the steps of a transaction run concurrently.
-            around = [each for each in self.visits if each.point.kind in FUNCTIONS]
+            around = [each for each in self.visits if each.point.kind in USER_FUNCTION_KINDS]
             steps = Counter(each.point.when == "before" for each in around if each.txid is not None)
             is_inside = steps[True] > steps[False] or (bool(around) and around[-1].point.when == "before")
             if self.is_dead or not is_inside:
                 return False
-            self.visits.append(visit := Visit(point, self._place(point), False, around[-1].txid))
+            self.visits.append(visit := Visit(point, self._label_visit(point), False, around[-1].txid))
             if self.fault == f"timeout {visit.place}":
                 self.failed_at = visit
             return self.failed_at is visit
 
-    def _place(self, point: Point) -> str:
+    def _label_visit(self, point: Point) -> str:
         self._counts[str(point)] += 1
         count = self._counts[str(point)]
         return f"{point} #{count}" if count > 1 else str(point)
@@ -144,7 +144,7 @@ class Process:
         self._check_clients(self)
         # An open transaction waits for its undos in another thread, and would continue without them.
         can_die = coordinator is not None or all(each.is_over or each.home is None for each in self.transactions)
-        place = self._place(point)
+        place = self._label_visit(point)
         self.visits.append(visit := Visit(point, place, can_die, coordinator.minted if coordinator else None))
         if self.fault == f"death {visit.place}":
             self.failed_at, self.is_dead = visit, True
@@ -175,7 +175,7 @@ class Process:
         raise _Died("crash_test has ended this program")
 
 
-async def _blocking(future: Future[None]) -> None:
+async def _wait_blocking(future: Future[None]) -> None:
     future.result()
 
 
@@ -227,7 +227,7 @@ def closing_django_connections() -> Iterator[None]:
                 wrapper.close()
 
 
-class Processes(Hook):
+class ProcessRunner(Hook):
     """Routes each failure point to its process. One process runs at a time, and none during setup and check."""
 
     is_repeatable = True
@@ -253,19 +253,19 @@ class Processes(Hook):
         self._blocked_loops |= process.blocked_loops
 
     @contextmanager
-    def limiting_time(self) -> Iterator[None]:
+    def time_limit(self) -> Iterator[None]:
         """If the block takes too long, release the dead processes that may block it, and raise TimeoutError."""
         if not any(process.is_dead for process in self._started):
             yield
             return
-        (timer := threading.Timer(_CHECK_S, self.release)).start()
+        (timer := threading.Timer(_CHECK_TIMEOUT_S, self.release)).start()
         try:
             yield
         finally:
             timer.cancel()
             timer.join()
             if not self._started:
-                raise _stuck(_CHECK_S)
+                raise _timeout_error(_CHECK_TIMEOUT_S)
 
     def release(self) -> None:
         """Release all processes. A transaction started by a dead process's cleanup code fails at its first point."""

@@ -22,8 +22,8 @@ from raftcoord.types import Verdict
 
 _HOST: Final = "127.0.0.1"
 _HEADER_BYTES: Final = 4
-_REFUSED: Final = "the test cluster refuses this transaction on purpose, by fail_next('before-decision')"
-_LOST: Final = "the response was lost on purpose, by fail_next('after-decision')"
+_REFUSED_MESSAGE: Final = "the test cluster refuses this transaction on purpose, by fail_next('before-decision')"
+_LOST_MESSAGE: Final = "the response was lost on purpose, by fail_next('after-decision')"
 
 
 class DecisionFault(enum.StrEnum):
@@ -33,7 +33,7 @@ class DecisionFault(enum.StrEnum):
     AFTER = "after-decision"
 
 
-def fault_of(name: str) -> DecisionFault:
+def parse_fault(name: str) -> DecisionFault:
     """Parse a fault name. Raises LocalProtocolError if it is unknown."""
     try:
         return DecisionFault(name)
@@ -42,30 +42,30 @@ def fault_of(name: str) -> DecisionFault:
         raise LocalProtocolError(f"the fault must be {known}, got {name!r:.60}") from None
 
 
-class Relay:
+class FaultProxy:
     """A fault-injecting proxy in front of the node's client port ``upstream``.
 
-    ``planned`` queues the faults for the next decisions, and any thread may append to it. While ``is_away`` is true,
+    ``planned`` queues the faults for the next decisions, and any thread may append to it. While ``is_offline`` is true,
     new connections are closed immediately.
     """
 
     def __init__(self, upstream: int) -> None:
         self.planned: deque[DecisionFault] = deque()
         self.upstream = upstream
-        self.is_away = False
+        self.is_offline = False
         self._refused: set[bytes] = set()
         self._serving: set[asyncio.Task[None]] = set()
         self._server: asyncio.Server | None = None
 
     @contextmanager
-    def failing_commit(self) -> Iterator[None]:
+    def inject_commit_fault(self) -> Iterator[None]:
         """Apply the next fault to a commit that needs no decision, and so does not pass this proxy."""
         fault = self.planned.popleft() if self.planned else None
         if fault is DecisionFault.BEFORE:
-            raise CannotPrepare(_REFUSED, AbortCause.UNAVAILABLE)
+            raise CannotPrepare(_REFUSED_MESSAGE, AbortCause.UNAVAILABLE)
         yield
         if fault is DecisionFault.AFTER:
-            raise ConnectionLost(_LOST)
+            raise ConnectionLost(_LOST_MESSAGE)
 
     async def start(self) -> int:
         """Start listening, and return the port."""
@@ -77,20 +77,20 @@ class Relay:
         """Stop listening, and close all connections."""
         if self._server is not None:
             self._server.close()
-        await self._hang_up()
+        await self._close_connections()
 
-    async def leave(self) -> None:
+    async def go_offline(self) -> None:
         """Close all connections, and refuse new ones."""
-        self.is_away = True
-        await self._hang_up()
+        self.is_offline = True
+        await self._close_connections()
 
-    async def _hang_up(self) -> None:
+    async def _close_connections(self) -> None:
         for task in self._serving:
             task.cancel()
         await asyncio.gather(*self._serving, return_exceptions=True)
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        if self.is_away:
+        if self.is_offline:
             writer.transport.abort()
             return
         task = asyncio.get_running_loop().create_task(self._serve(reader, writer))
@@ -106,8 +106,10 @@ class Relay:
             to_client.close()
             return
         ways = [
-            asyncio.ensure_future(_forward(client, to_node, lambda body: self._refusal(body, lost), to_client)),
-            asyncio.ensure_future(_forward(node, to_client, lambda body: _without(body, lost), to_client)),
+            asyncio.ensure_future(
+                _forward(client, to_node, lambda body: self._intercept_request(body, lost), to_client)
+            ),
+            asyncio.ensure_future(_forward(node, to_client, lambda body: _intercept_response(body, lost), to_client)),
         ]
         try:
             await asyncio.wait(ways, return_when=asyncio.FIRST_COMPLETED)
@@ -122,28 +124,30 @@ class Relay:
             to_client.close()
             await asyncio.gather(*ways, to_node.wait_closed(), to_client.wait_closed(), return_exceptions=True)
 
-    def _refusal(self, body: bytes, lost: dict[int, bytes]) -> bytes | None:
+    def _intercept_request(self, body: bytes, lost: dict[int, bytes]) -> bytes | None:
         """Return an error response if the request must be refused, or None to forward it to the node."""
         if not self.planned and not self._refused:
             return None
         match frames.decode(body):
-            case [frames.REQUEST, number, method, [bytes(txid), second, *_]] if _decides(method, second):
+            case [frames.REQUEST, number, method, [bytes(txid), second, *_]] if _is_commit_request(method, second):
                 if txid not in self._refused and self.planned:
                     if self.planned.popleft() is DecisionFault.AFTER:
                         lost[number] = txid
                         return None
                     self._refused.add(txid)  # so that the client's retries are refused too
                 if txid in self._refused:
-                    return _frame((frames.RESPONSE, number, [codes.UNAVAILABLE, _REFUSED, {codes.FINAL: True}], None))
+                    return _encode_frame(
+                        (frames.RESPONSE, number, [codes.UNAVAILABLE, _REFUSED_MESSAGE, {codes.FINAL: True}], None)
+                    )
         return None
 
 
-def _decides(method: str, second: Any) -> bool:
+def _is_commit_request(method: str, second: Any) -> bool:
     """Return whether the request may commit a transaction. Programs do not wait for an abort to be recorded."""
     return method in (SUBMIT.method, SAGA.method) or (method == DECIDE.method and second == Verdict.COMMIT)
 
 
-def _without(body: bytes, lost: dict[int, bytes]) -> bytes | None:
+def _intercept_response(body: bytes, lost: dict[int, bytes]) -> bytes | None:
     """Return an in-doubt error in place of a response that must be dropped, or None to forward the response.
 
     Errors are forwarded, because they are not decisions.
@@ -151,12 +155,12 @@ def _without(body: bytes, lost: dict[int, bytes]) -> bytes | None:
     if lost:
         match frames.decode(body):
             case [frames.RESPONSE, number, None, _] if number in lost:
-                detail = {"txid": lost.pop(number), "why": _LOST, codes.FINAL: True}
-                return _frame((frames.RESPONSE, number, [codes.IN_DOUBT, _LOST, detail], None))
+                detail = {"txid": lost.pop(number), "why": _LOST_MESSAGE, codes.FINAL: True}
+                return _encode_frame((frames.RESPONSE, number, [codes.IN_DOUBT, _LOST_MESSAGE, detail], None))
     return None
 
 
-def _frame(message: tuple[Any, ...]) -> bytes:
+def _encode_frame(message: tuple[Any, ...]) -> bytes:
     return frames.encode(message, frames.packer(), limits.CLIENT_FRAME_BYTES_MAX)
 
 

@@ -62,28 +62,28 @@ class _Proxy:
         return repr(self._target)
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
-        self._reach("before")
-        with _in_call():
+        self._maybe_time_out("before")
+        with _mark_provider_call():
             result = self._target(*args, **kwargs)
         if inspect.iscoroutine(result):
             return self._finish(result)
-        self._reach("after")
+        self._maybe_time_out("after")
         return result
 
     async def _finish(self, call: Awaitable[Any]) -> Any:
-        with _in_call():
+        with _mark_provider_call():
             result = await call
-        self._reach("after")
+        self._maybe_time_out("after")
         return result
 
-    def _reach(self, when: When) -> None:
+    def _maybe_time_out(self, when: When) -> None:
         point, hook = Point(when, "provider", self._name), failure_points.hook
         if hook is not None and not _is_in_call.get() and hook.times_out(point):
             raise self._error(f"crash_test simulates a timeout {point}")
 
 
 @contextmanager
-def _in_call() -> Iterator[None]:
+def _mark_provider_call() -> Iterator[None]:
     token = _is_in_call.set(True)
     try:
         yield

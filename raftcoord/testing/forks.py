@@ -13,21 +13,21 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Final
 
-Pause = Callable[[ExitStack], None]
+PauseCallback = Callable[[ExitStack], None]
 """A callback that pauses threads until the given stack is closed."""
 
-_WAIT_S: Final = 1.0
+_PAUSE_TIMEOUT_S: Final = 1.0
 """Maximum seconds to wait for a thread to pause.
 
 A slower thread is probably waiting for a disk or server, and holds none of SQLite's shared locks.
 """
 
-_pauses: list[Pause] = []
+_pauses: list[PauseCallback] = []
 _forking = threading.local()
 
 
 @contextmanager
-def at_each_fork(pause: Pause) -> Iterator[None]:
+def pause_during_forks(pause: PauseCallback) -> Iterator[None]:
     """Inside the block, call ``pause`` before each fork, and resume the threads after it."""
     _pauses.append(pause)
     try:
@@ -37,15 +37,15 @@ def at_each_fork(pause: Pause) -> Iterator[None]:
             _pauses.remove(pause)
 
 
-def hold(locks: Iterable[threading.Lock], stack: ExitStack) -> None:
+def hold_locks(locks: Iterable[threading.Lock], stack: ExitStack) -> None:
     """Pause threads that each hold one of ``locks`` while they work."""
-    deadline = time.monotonic() + _WAIT_S
+    deadline = time.monotonic() + _PAUSE_TIMEOUT_S
     for lock in locks:
         if lock.acquire(timeout=max(0.0, deadline - time.monotonic())):
             stack.callback(lock.release)
 
 
-def occupy(submit: Callable[[Callable[[], None]], object], stack: ExitStack) -> None:
+def block_thread(submit: Callable[[Callable[[], None]], object], stack: ExitStack) -> None:
     """Pause the thread that runs the functions given to ``submit``."""
     paused, resumed = threading.Event(), threading.Event()
 
@@ -55,7 +55,7 @@ def occupy(submit: Callable[[Callable[[], None]], object], stack: ExitStack) -> 
 
     stack.callback(resumed.set)
     submit(wait)
-    paused.wait(_WAIT_S)
+    paused.wait(_PAUSE_TIMEOUT_S)
 
 
 def _pause() -> None:

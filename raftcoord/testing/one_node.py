@@ -59,18 +59,18 @@ from raftcoord.telemetry.events import Applied
 from raftcoord.testing import forks
 from raftcoord.testing.crashes import CrashTest
 from raftcoord.testing.deaths import closing_django_connections
-from raftcoord.testing.fault_proxy import Relay, fault_of
-from raftcoord.testing.recovery import Recovery, settled_home
+from raftcoord.testing.fault_proxy import FaultProxy, parse_fault
+from raftcoord.testing.recovery import Recovery, open_settled_home
 from raftcoord.types import Branch, NodeName
 
 _CLUSTER: Final = "test"
-_NAME: Final = NodeName("n1")
-_ANY: Final = Address("127.0.0.1", 0)
+_NODE_NAME: Final = NodeName("n1")
+_ANY_PORT: Final = Address("127.0.0.1", 0)
 
 _TIMING: Final = Timing(heartbeat_ms=10, election_ms_min=30, election_ms_max=31)
 """A short election timeout, which makes the single node become leader sooner."""
 
-_SETTLE_S: Final = 20.0
+_SETTLE_TIMEOUT_S: Final = 20.0
 
 _T = TypeVar("_T")
 
@@ -87,8 +87,8 @@ class OneNodeCluster:
     def __init__(self, directory: Path, resources: Mapping[str, str]) -> None:
         """Create a cluster in the empty ``directory``. See ``cluster`` for ``resources``."""
         self._directory = directory
-        self._resources = tuple(_resource(name, url) for name, url in resources.items())
-        self._ready: Future[tuple[asyncio.AbstractEventLoop, Relay, int]] = Future()
+        self._resources = tuple(_make_resource(name, url) for name, url in resources.items())
+        self._ready: Future[tuple[asyncio.AbstractEventLoop, FaultProxy, int]] = Future()
         self._founded = asyncio.Event()
         self._stop = asyncio.Event()
         self._halted: Exception | None = None
@@ -119,7 +119,7 @@ class OneNodeCluster:
         """Create an AsyncClient. You must close it in the event loop that uses it."""
         self._check_open()
         client = AsyncClient.from_config(self.config, **{"name": "test", **options})
-        client._settings.around_home_commit = self._relay.failing_commit
+        client._settings.around_home_commit = self._relay.inject_commit_fault
         self._clients.append(client._settings)
         return client
 
@@ -132,7 +132,7 @@ class OneNodeCluster:
             participant: A Participant, a factory that returns one, or the URL of a local HTTP service. A participant
                 created by a factory is closed when the cluster stops.
         """
-        self._check_here()
+        self._check_owner_process()
         if isinstance(participant, str):
             participant = HttpParticipant(trusted(participant, b""))
             self._to_close.append(participant)
@@ -141,7 +141,7 @@ class OneNodeCluster:
             self._to_close.append(participant)
         elif self.closes_participants:
             self._to_close.append(participant)
-        self._do(self._admit(cast("Participant", participant), name))
+        self._run_in_loop(self._start_participant(cast("Participant", participant), name))
 
     def fail_next(self, when: str) -> None:
         """Make the next transaction fail when it requests its decision.
@@ -156,8 +156,8 @@ class OneNodeCluster:
 
         Any other value raises LocalProtocolError.
         """
-        self._check_here()
-        self._relay.planned.append(fault_of(when))
+        self._check_owner_process()
+        self._relay.planned.append(parse_fault(when))
 
     @contextmanager
     def unreachable(self) -> Iterator[None]:
@@ -165,12 +165,12 @@ class OneNodeCluster:
 
         Transactions that start in the block raise Unavailable after their timeout. Participants stay connected.
         """
-        self._check_here()
-        self._do(self._relay.leave())
+        self._check_owner_process()
+        self._run_in_loop(self._relay.go_offline())
         try:
             yield
         finally:
-            self._relay.is_away = False
+            self._relay.is_offline = False
 
     def heal(self) -> None:
         """Cancel any pending failures that were scheduled with ``fail_next``."""
@@ -210,18 +210,19 @@ class OneNodeCluster:
 
     def _finish_in_process(self) -> None:
         """Wait for the participants, and for the hooks of joined services."""
-        self._do(self._finish_participants())
+        self._run_in_loop(self._finish_participants())
         self._clients = [each for each in self._clients if not each.is_home_closed]
-        if not all(each.joined.hooks.wait(_SETTLE_S) for each in self._clients if each.joined is not None):
-            raise Unavailable(f"after {_SETTLE_S:g} s, the hooks of a joined service have not finished")
+        if not all(each.joined.hooks.wait(_SETTLE_TIMEOUT_S) for each in self._clients if each.joined is not None):
+            raise Unavailable(f"after {_SETTLE_TIMEOUT_S:g} s, the hooks of a joined service have not finished")
 
     async def _finish_participants(self) -> None:
-        def busy() -> list[str]:
+        def busy_participants() -> list[str]:
             return [name for name, (worker, running) in self._served.items() if worker.is_busy and not running.done()]
 
-        if not await loops.wait_until(lambda: not busy(), _SETTLE_S):
+        if not await loops.wait_until(lambda: not busy_participants(), _SETTLE_TIMEOUT_S):
             raise Unavailable(
-                f"after {_SETTLE_S:g} s, {', '.join(busy())} has not applied every outcome; see its log for the reason"
+                f"after {_SETTLE_TIMEOUT_S:g} s, {', '.join(busy_participants())} has not applied every outcome; see "
+                "its log for the reason"
             )
 
     def settle(self) -> None:
@@ -235,7 +236,7 @@ class OneNodeCluster:
         if os.getpid() == self._pid:
             self._finish_in_process()
         for resource in homes_among(self.config.resources)[0]:
-            with closing(settled_home(self.config.resources, resource.name)) as home:
+            with closing(open_settled_home(self.config.resources, resource.name)) as home:
                 if left := StepWorker(home).run_pending():
                     reasons = "; ".join(f"{job.name}: {job.last_error or 'it has not run'}" for job in left)
                     raise Unavailable(f"compensations or tasks are unfinished ({reasons})")
@@ -269,7 +270,7 @@ class OneNodeCluster:
             LocalProtocolError: The action reached no failure point, or did not reach the same points in each run.
             ConfigError: The action's client uses another cluster or an unknown database.
         """
-        self._check_here()
+        self._check_owner_process()
         if asyncio._get_running_loop() and any(map(inspect.iscoroutinefunction, (action, check, setup))):
             raise LocalProtocolError("crash_test would block the running event loop; await crash_test_async instead")
         with ExitStack() as stack, self._awaiting():
@@ -318,10 +319,10 @@ class OneNodeCluster:
         self._loop, self._relay, port = self._ready.result()
         atexit.register(self.__exit__)  # before the interpreter stops threads, or it would wait for this one forever
         try:
-            self.config = self._written(port)
+            self.config = self._write_config(port)
             if self.config.resources:
-                self._resolving = self._open.enter_context(_resolver(self.config))
-            self._open.enter_context(forks.at_each_fork(self._pause))
+                self._resolving = self._open.enter_context(_run_resolver(self.config))
+            self._open.enter_context(forks.pause_during_forks(self._pause))
         except BaseException:
             self.__exit__()
             raise
@@ -346,19 +347,21 @@ class OneNodeCluster:
         if self._halted is not None:
             return
         files = {each.name for each in self._resources if each.database().dialect.name == "sqlite"}
-        forks.hold([each.sweeping for each in self._resolving if each.name in files], stack)
+        forks.hold_locks([each.sweeping for each in self._resolving if each.name in files], stack)
         with suppress(RuntimeError):  # the node halted, which closed the loop
             if threading.current_thread() is not self._thread:
-                forks.occupy(self._loop.call_soon_threadsafe, stack)
-            forks.occupy(lambda wait: self._disk.run(wait, lambda *_: None), stack)
+                forks.block_thread(self._loop.call_soon_threadsafe, stack)
+            forks.block_thread(lambda wait: self._disk.run(wait, lambda *_: None), stack)
 
-    def _written(self, port: int) -> Config:
+    def _write_config(self, port: int) -> Config:
         """Write and load the cluster.yaml for clients.
 
         The peer address is unused, and is set to the node's real client port behind the proxy.
         """
-        directory = self._directory / "data" / _NAME
-        node = NodeConfig(_NAME, Address(_ANY.host, self._relay.upstream), Address(_ANY.host, port), directory)
+        directory = self._directory / "data" / _NODE_NAME
+        node = NodeConfig(
+            _NODE_NAME, Address(_ANY_PORT.host, self._relay.upstream), Address(_ANY_PORT.host, port), directory
+        )
         path = self._directory / "cluster.yaml"
         path.write_text(Config(_CLUSTER, (node,), _TIMING, resources=self._resources).to_yaml(), encoding="utf-8")
         return Config.load(path)
@@ -367,7 +370,7 @@ class OneNodeCluster:
         if self._is_closed:
             raise LocalProtocolError("this cluster is closed; create a new one with raftcoord.testing.cluster()")
 
-    def _check_here(self) -> None:
+    def _check_owner_process(self) -> None:
         """Raise LocalProtocolError if the cluster is closed, or in a forked child, which lacks the node's thread."""
         self._check_open()
         if os.getpid() != self._pid:
@@ -375,7 +378,7 @@ class OneNodeCluster:
                 "this cluster runs in the parent process; call this method in the parent, not in a forked child"
             )
 
-    def _do(self, work: Coroutine[Any, Any, _T]) -> _T:
+    def _run_in_loop(self, work: Coroutine[Any, Any, _T]) -> _T:
         return asyncio.run_coroutine_threadsafe(work, self._loop).result()
 
     def _run(self) -> None:
@@ -388,8 +391,8 @@ class OneNodeCluster:
             self._ready.set_exception(error)
 
     async def _serve(self) -> None:
-        async with self._node() as node:
-            relay = Relay(node.client_port)
+        async with self._run_node() as node:
+            relay = FaultProxy(node.client_port)
             self._ready.set_result((asyncio.get_running_loop(), relay, await relay.start()))
             await self._stop.wait()
             await relay.close()  # first, because responses of a halted node may be wrong
@@ -398,27 +401,27 @@ class OneNodeCluster:
             await asyncio.gather(*(running for _, running in self._served.values()), return_exceptions=True)
 
     @asynccontextmanager
-    async def _node(self) -> AsyncIterator[Node]:
+    async def _run_node(self) -> AsyncIterator[Node]:
         """Start the node, and yield it once it is the leader and the cluster has an id."""
-        place = NodeConfig(_NAME, _ANY, _ANY, self._directory / "data" / _NAME)
+        place = NodeConfig(_NODE_NAME, _ANY_PORT, _ANY_PORT, self._directory / "data" / _NODE_NAME)
         config = Config(_CLUSTER, (place,), _TIMING, resources=self._resources)
-        db = NodeDb.open(config.node(_NAME).data_dir, cluster_name=_CLUSTER, node=_NAME)
+        db = NodeDb.open(config.node(_NODE_NAME).data_dir, cluster_name=_CLUSTER, node=_NODE_NAME)
         env = Env.real()
-        self._disk = SyncThread(f"{_NAME} sync")
-        consensus = Consensus(config, _NAME, db, env, on_halt=self._halt, runner=self._disk)
+        self._disk = SyncThread(f"{_NODE_NAME} sync")
+        consensus = Consensus(config, _NODE_NAME, db, env, on_halt=self._halt, runner=self._disk)
 
-        def look(event: object) -> None:
+        def on_event(event: object) -> None:
             if type(event) is Applied and consensus.ledger.cluster:
                 self._founded.set()
 
-        consensus.events.attach(look, holds=True, decisions=False)
-        node = Node(config, _NAME, consensus, db, env, on_halt=self._halt)
+        consensus.events.attach(on_event, holds=True, decisions=False)
+        node = Node(config, _NODE_NAME, consensus, db, env, on_halt=self._halt)
         try:
             await node.start()
             await self._founded.wait()
             if self._halted is not None:
                 raise self._halted
-            consensus.events.detach(look)
+            consensus.events.detach(on_event)
             yield node
         finally:
             await node.stop()
@@ -429,12 +432,12 @@ class OneNodeCluster:
         self._founded.set()
         self._stop.set()
 
-    async def _admit(self, participant: Participant, name: str) -> None:
+    async def _start_participant(self, participant: Participant, name: str) -> None:
         worker = Worker(
-            participant, name, [Address(_ANY.host, self._relay.upstream)], Env.real(), cluster_name=_CLUSTER
+            participant, name, [Address(_ANY_PORT.host, self._relay.upstream)], Env.real(), cluster_name=_CLUSTER
         )
         if name in self._served:
-            await self._dismiss(name)
+            await self._remove_participant(name)
         running = asyncio.create_task(worker.run())
         ready = asyncio.create_task(worker.ready.wait())
         await asyncio.wait((running, ready), return_when=asyncio.FIRST_COMPLETED)
@@ -443,12 +446,12 @@ class OneNodeCluster:
             running.result()
         self._served[name] = worker, running
 
-    async def _dismiss(self, name: str) -> None:
+    async def _remove_participant(self, name: str) -> None:
         """Stop the participant that is served as ``name``, and remove its state from the ledger."""
         worker, running = self._served.pop(name)
         worker.stop()
         await asyncio.wait([running])
-        async with AsyncClient.from_addresses([f"{_ANY.host}:{self._relay.upstream}"]) as client:
+        async with AsyncClient.from_addresses([f"{_ANY_PORT.host}:{self._relay.upstream}"]) as client:
             while known := [each for each in await client.participants() if each.name == name]:
                 if known[0].sessions:
                     await asyncio.sleep(0.001)
@@ -456,7 +459,7 @@ class OneNodeCluster:
                     await client.forget_participant(name, "the test")
 
 
-def _resource(name: str, url: str) -> ResourceConfig:
+def _make_resource(name: str, url: str) -> ResourceConfig:
     """Build a resource's configuration, resolving a relative SQLite path against the working directory."""
     resource = ResourceConfig(Branch(name), url, directory=Path.cwd())
     kind = registry.of_url(url)
@@ -469,7 +472,7 @@ def _has_prepared(resource: ResourceConfig) -> bool:
 
 
 @contextmanager
-def _resolver(config: Config) -> Iterator[list[Resource]]:
+def _run_resolver(config: Config) -> Iterator[list[Resource]]:
     """Create raftcoord's tables in each resource, and run an in-process resolver for the duration of the block."""
     with Client.from_config(config, name="resolver") as client:
         cluster = client.cluster_id()

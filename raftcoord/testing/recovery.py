@@ -20,8 +20,8 @@ from raftcoord.steps.states import HAS_LEASE, UNFINISHED, Job, JobState, Transit
 from raftcoord.steps.worker import StepWorker
 from raftcoord.testing.deaths import Process
 
-_WAIT_S: Final = 20.0
-_AT_ONCE: Final = ("postgresql", "sqlite")
+_TIMEOUT_S: Final = 20.0
+_NO_SETTLE_DIALECTS: Final = ("postgresql", "sqlite")
 """Databases whose branches can be finished immediately. Others can lose a branch that is finished while its session is
 closing (resolver/holds.py).
 """
@@ -45,12 +45,12 @@ class Recovery:
         self._resources: dict[str, Resource] = {}
         names = frozenset(each.name for each in config.resources)
         for each in config.resources:
-            settle_ms = 0 if each.database().dialect.name in _AT_ONCE else ResolverBounds.settle_ms
+            settle_ms = 0 if each.database().dialect.name in _NO_SETTLE_DIALECTS else ResolverBounds.settle_ms
             bounds, elsewhere = ResolverBounds(settle_ms=settle_ms, every_ms=20), each.elsewhere(config.resources)
             resource = Resource(each, names, self._client, safety_s=0, elsewhere=elsewhere, bounds=bounds)
             self._resources[each.name] = stack.enter_context(closing(resource))
 
-    def note_locks(self) -> None:
+    def record_held_locks(self) -> None:
         """Record the locks that are held now. They belong to the test, so a simulated crash does not release them."""
         self._earlier_tokens = {row.token for row in self._client.admin.held_locks().rows}
 
@@ -65,7 +65,7 @@ class Recovery:
                     "pass the databases to cluster(), or return them from the fixture raftcoord_resources"
                 )
 
-    def after(self, process: Process) -> None:
+    def recover_after(self, process: Process) -> None:
         """Finish a terminated process's transactions. If it crashed, also release its locks and leases."""
         for each in process.transactions:
             prepared = [branch.gid.branch for branch in each._branches if branch.touched]
@@ -75,15 +75,15 @@ class Recovery:
                 for name in (*prepared, *each.service_calls.taken.intersection(self._resources)):
                     self._sweep(self._resources[name])
             if (names := each._calls.unfinished()) and (process.is_dead or each.is_over):
-                self._client.ask(operations.FINISH, each.minted, names, timeout=_WAIT_S)
+                self._client.ask(operations.FINISH, each.minted, names, timeout=_TIMEOUT_S)
         self._finish_participants()
         if process.is_dead:
             self._end_leases()
 
     def _sweep(self, resource: Resource) -> None:
-        report = resource.once(monotonic() + _WAIT_S)
+        report = resource.once(monotonic() + _TIMEOUT_S)
         if report is None or report.waiting:
-            reason = resource.trouble or f"a branch is still prepared after {_WAIT_S:g} s; see the resolver's log"
+            reason = resource.trouble or f"a branch is still prepared after {_TIMEOUT_S:g} s; see the resolver's log"
             raise Unavailable(f"resource {resource.name} ({resource.where}): {reason}")
 
     def _end_leases(self) -> None:
@@ -91,18 +91,18 @@ class Recovery:
             if row.token and row.token not in self._earlier_tokens and not (row.txid or row.lost):
                 with suppress(LocalProtocolError):  # it was released in the meantime
                     self._client.admin.break_lock(row.names[0], "crash_test", "its holder died")
-        for store in (home.open() for home in self._found_homes()):
+        for store in (home.open() for home in self._find_homes()):
             with store.reporting():
                 for jobs in (store.steps, store.tasks):
                     jobs.apply(Transition.END_TRY, f"{has_state(*UNFINISHED)} AND {HAS_LEASE}", due_ms=0)
 
     def run_jobs(self) -> list[Job]:
         """Run the pending undos and tasks, and return those that remain unfinished."""
-        return [job for home in self._found_homes() for job in StepWorker(home).run_pending()]
+        return [job for home in self._find_homes() for job in StepWorker(home).run_pending()]
 
     def finish_earlier_jobs(self) -> list[Job]:
         """Run the jobs left by earlier runs, so that they add no failure points to the next. Return any unfinished."""
-        stores, until = [home.open() for home in self._found_homes()], monotonic() + _WAIT_S
+        stores, until = [home.open() for home in self._find_homes()], monotonic() + _TIMEOUT_S
         for store in stores:
             with store.reporting():  # a lookup that has found nothing is repeated until its key expires
                 for job in store.steps.select(has_state(JobState.RECHECK)):
@@ -113,15 +113,17 @@ class Recovery:
             sleep(0.01)  # a worker leased the job before the workers were paused
         return left
 
-    def _found_homes(self) -> list[Home]:
+    def _find_homes(self) -> list[Home]:
         if not self._homes:  # the action may create the tables
             resources = self._config.resources
             found = homes_among(resources)[0]
-            self._homes = [self._stack.enter_context(closing(settled_home(resources, each.name))) for each in found]
+            self._homes = [
+                self._stack.enter_context(closing(open_settled_home(resources, each.name))) for each in found
+            ]
         return self._homes
 
 
-def settled_home(resources: Sequence[ResourceConfig], name: str) -> Home:
+def open_settled_home(resources: Sequence[ResourceConfig], name: str) -> Home:
     """Return a Home that runs jobs without waiting for services, whose branches the test cluster has finished."""
     home = Home(resources, name)
     home.ledger.outstanding = lambda txid, seconds: []

@@ -17,7 +17,7 @@ import pytest
 
 from raftcoord import limits
 from raftcoord._internal import logs
-from raftcoord._internal.sanitize import LOG_RECORD_LENGTH_MAX, JsonLine, OneLine
+from raftcoord._internal.sanitize import LOG_RECORD_LENGTH_MAX, JsonFormatter, OneLineFormatter
 from raftcoord.processes import readiness
 from raftcoord.processes.local_process import LocalProcess
 
@@ -88,7 +88,7 @@ def test_writer_waits_briefly_for_concurrent_rotation(
     with log.open() as other:
         fcntl.flock(other, fcntl.LOCK_EX)
         monkeypatch.setattr(logs.time, "sleep", lambda _: fcntl.flock(other, fcntl.LOCK_UN) if goes_on else None)
-        logs.make_room(log, bytes_max=SMALL)
+        logs.rotate_if_full(log, bytes_max=SMALL)
     assert log.exists() is not goes_on
 
 
@@ -113,7 +113,7 @@ def test_rotation_requires_redirected_stderr(tmp_path: Path) -> None:
 def test_full_log_is_rotated_before_start(tmp_path: Path, size: int, rotated: bool) -> None:
     log = tmp_path / "x.log"
     log.write_bytes(b"x" * size)
-    logs.make_room(log, bytes_max=SMALL)
+    logs.rotate_if_full(log, bytes_max=SMALL)
     assert logs.files(log) == [tmp_path / "x.log.1" if rotated else log]
 
 
@@ -232,13 +232,15 @@ def in_format(form: str, program: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, env=environment, check=False)
 
 
-@pytest.mark.parametrize("formatter", [OneLine("%(asctime)s n1 %(levelname)s %(name)s: %(message)s"), JsonLine({})])
+@pytest.mark.parametrize(
+    "formatter", [OneLineFormatter("%(asctime)s n1 %(levelname)s %(name)s: %(message)s"), JsonFormatter({})]
+)
 def test_startup_progress_is_parsed_from_text_and_json(tmp_path: Path, formatter: logging.Formatter) -> None:
     log = tmp_path / "n1.log"
     log.touch()
     started = readiness.StartupLog("node n1", log)
     record = {"name": readiness.log.name, "levelname": "INFO", "msg": "reading decisions: 1,200 of 4,700, for 3 s"}
     log.write_text(formatter.format(logging.makeLogRecord(record)) + "\n")
-    assert started.look()
+    assert started.read_new_lines()
     started.close()
     assert started.reading == "reading decisions: 1,200 of 4,700, for 3 s"

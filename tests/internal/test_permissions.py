@@ -199,7 +199,7 @@ def test_existing_directory_and_link_target_keep_modes(place: Path) -> None:
 
 
 def test_locked_pid_file_is_reported(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftcoord.processes.local_process.PID_FILE_S", 0.2)
+    monkeypatch.setattr("raftcoord.processes.local_process.PID_LOCK_TIMEOUT_S", 0.2)
     cluster = LocalCluster(write_local_config(place))
     cluster.config.data_dir.mkdir()
     pid_file = cluster.config.data_dir / "n1.pid"

@@ -19,7 +19,7 @@ from raftcoord._internal import permissions
 from raftcoord.databases import drivers
 from raftcoord.databases.session import NO_BRANCH
 from raftcoord.node.main import raise_open_files
-from raftcoord.processes.local_process import _look_with_ps
+from raftcoord.processes.local_process import _inspect_with_ps
 
 WINDOWS = """
 import asyncio, concurrent.futures.thread, os, select, signal, socket, sqlite3, subprocess, sys, time, uuid, pytest
@@ -77,7 +77,7 @@ def test_process_start_time_ignores_time_zone(monkeypatch: pytest.MonkeyPatch) -
     seen = set()
     for zone in ("UTC", "CET-1"):
         monkeypatch.setenv("TZ", zone)
-        seen.add(_look_with_ps(os.getpid()).started)
+        seen.add(_inspect_with_ps(os.getpid()).started)
     assert len(seen) == 1
 
 

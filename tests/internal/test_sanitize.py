@@ -12,7 +12,7 @@ from raftcoord._internal.sanitize import (
     FOREIGN_LENGTH_MAX,
     FOREIGN_LINES_MAX,
     LOG_RECORD_LENGTH_MAX,
-    OneLine,
+    OneLineFormatter,
     RateLimitedLogger,
     is_printable,
     sanitize,
@@ -42,7 +42,7 @@ def test_long_text_is_truncated() -> None:
 def written(record: logging.LogRecord | None = None) -> tuple[logging.Logger, io.StringIO]:
     stream = io.StringIO()
     handler = logging.StreamHandler(stream)
-    handler.setFormatter(OneLine("%(levelname)s %(message)s"))
+    handler.setFormatter(OneLineFormatter("%(levelname)s %(message)s"))
     logger = logging.Logger("test")
     logger.addHandler(handler)
     return logger, stream

@@ -580,7 +580,7 @@ def test_key_pruning_does_not_block_writers(
             return result
 
         monkeypatch.setattr(messages, "execute", execute)
-        assert messages.forget_keys(other, "orders", OutboxBounds()) == 1
+        assert messages.prune_keys(other, "orders", OutboxBounds()) == 1
     assert len(wrote) == 2
 
 

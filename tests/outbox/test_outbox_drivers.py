@@ -228,7 +228,7 @@ def test_unused_keys_are_deleted(kind: str, request: pytest.FixtureRequest, tmp_
             put(connection, "orders", key, 1)
             connection.commit()
         put(connection, "orders", "new", 2)  # the transaction is still open
-        messages.forget_keys(other, "orders", OutboxBounds(key_kept_ms=-1000))
+        messages.prune_keys(other, "orders", OutboxBounds(key_kept_ms=-1000))
         left = Statement(f"SELECT message_key FROM {messages.table_in(other)}_keys", reads=True)
         assert other.execute(left).rows == [("new",)]
         connection.commit()

@@ -13,7 +13,7 @@ from raftcoord.databases.session import DriverSession, execute
 from raftcoord.limits import OutboxBounds
 from raftcoord.outbox import OutboxMessage, put
 from raftcoord.outbox.messages import table_in
-from raftcoord.outbox.pages import Pages, RowId
+from raftcoord.outbox.pages import MessagePager, RowId
 from tests.outbox.programs import made, program, write
 from tests.outbox.targets import speaking
 from tests.support.until import until
@@ -22,18 +22,18 @@ HELD = {"held": 1}
 BACKLOG = 2_000
 
 
-def filled(session: DriverSession) -> Pages:
+def filled(session: DriverSession) -> MessagePager:
     table, rows = table_in(session), ", ".join(f"('{n:032}', 'orders', 'held', '1', 0)" for n in range(BACKLOG))
     execute(session, f"INSERT INTO {table} (id, topic, message_key, body, at_ms) VALUES {rows}")
-    return Pages(session, table, "orders", OutboxBounds())
+    return MessagePager(session, table, "orders", OutboxBounds())
 
 
-def poll(pages: Pages, held: dict[str, int] = HELD) -> list[OutboxMessage]:
+def poll(pages: MessagePager, held: dict[str, int] = HELD) -> list[OutboxMessage]:
     """Read a page, advancing the clock past any reread delay."""
-    return pages.oldest(held, held, time.monotonic_ns())
+    return pages.read_oldest(held, held, time.monotonic_ns())
 
 
-def effort_of_a_poll(session: DriverSession, pages: Pages) -> int:
+def effort_of_a_poll(session: DriverSession, pages: MessagePager) -> int:
     """Return the rows that the server reads; for SQLite, tens of instructions."""
     if session.database.name == "sqlite":
         ticks: list[None] = []
@@ -95,11 +95,11 @@ def test_exhausted_read_is_repeated_after_delay(request: pytest.FixtureRequest, 
     url = made(request, "sqlite", tmp_path)
     with speaking(url) as session:
         pages = filled(session)
-        assert not pages.oldest(HELD, {}, 0)
+        assert not pages.read_oldest(HELD, {}, 0)
         write(url, ["bob"])
-        assert not pages.oldest(HELD, {}, 0)
-        assert pages.oldest(HELD, {}, 5)
-        assert pages.oldest((), {}, 5), "a released key does not wait"
+        assert not pages.read_oldest(HELD, {}, 0)
+        assert pages.read_oldest(HELD, {}, 5)
+        assert pages.read_oldest((), {}, 5), "a released key does not wait"
 
 
 @pytest.mark.nightly
@@ -109,7 +109,7 @@ def test_page_matches_full_scan(kind: str, request: pytest.FixtureRequest, tmp_p
     with speaking(url) as session, ExitStack() as stack:
         writers = {key: stack.enter_context(closing(program(url))) for key in "abcde"}
         table = table_in(session)
-        pages = Pages(session, table, "orders", OutboxBounds())
+        pages = MessagePager(session, table, "orders", OutboxBounds())
         for _ in range(1_500):
             key = rng.choice("abcde")
             put(writers[key], "orders", key, 1)

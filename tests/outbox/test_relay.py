@@ -20,7 +20,7 @@ from raftcoord.outbox import NotDelivered, OutboxMessage, TargetBusy, last_error
 from raftcoord.outbox.adapters import KafkaTopic
 from raftcoord.outbox.interface import BatchAdapter
 from raftcoord.outbox.messages import all_messages
-from raftcoord.outbox.pages import Pages
+from raftcoord.outbox.pages import MessagePager
 from raftcoord.outbox.sender import THREADS
 from tests.databases.proxy import Proxy
 from tests.outbox.brokers import Nats, Redis
@@ -160,7 +160,7 @@ def test_non_numeric_retry_delay_is_ignored(url: str, kind: Any, retry_after: st
 
 def test_reused_message_number_keeps_order(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """SQLite reuses numbers after a deletion by hand, and a server after a failover that lost transactions."""
-    monkeypatch.setattr("raftcoord.outbox.pages._RAISE_S", 0)
+    monkeypatch.setattr("raftcoord.outbox.pages._FLOOR_UPDATE_INTERVAL_S", 0)
     target = Remembering()
 
     def refuses(sent: OutboxMessage) -> str:
@@ -183,13 +183,13 @@ def test_reused_message_number_keeps_order(url: str, monkeypatch: pytest.MonkeyP
 
 @pytest.mark.parametrize("url", ["postgresql"], indirect=True)
 def test_page_is_sent_after_slow_read(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    adapter, reads, oldest = Batches(), list[None](), Pages.oldest
+    adapter, reads, oldest = Batches(), list[None](), MessagePager.read_oldest
 
     def slowly(*arguments: Any) -> list[OutboxMessage]:
         reads.append(None)
         return oldest(*arguments)
 
-    monkeypatch.setattr(Pages, "oldest", slowly)
+    monkeypatch.setattr(MessagePager, "read_oldest", slowly)
     monkeypatch.setattr("raftcoord.outbox.topic_lock.monotonic", lambda: len(reads) * OutboxBounds().lock_idle_s * 0.6)
     write(url, "a")
     with relaying(url, adapter):

@@ -15,7 +15,7 @@ import pytest
 
 from raftcoord.core.participant import TABLE, Action, Ask, BranchState
 from raftcoord.errors import ConfigError
-from raftcoord.participants.clusters import ClusterPart, SeveralClusters, parts_of, warn_of_others
+from raftcoord.participants.clusters import ClusterPart, SeveralClusters, split_by_cluster, warn_of_unserved_clusters
 from raftcoord.participants.conformance import ParticipantConformance
 from raftcoord.participants.interface import AlreadyCommitted, Commit, NotPrepared, Participant, Prepare, WrongCluster
 from raftcoord.participants.sqlite import SqliteParticipant
@@ -118,7 +118,7 @@ def kind(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Kin
 
 def joined(whole: SeveralClusters, **clusters: str) -> list[Participant]:
     """Return the parts of the clusters, by name, after each has joined."""
-    parts = parts_of(whole, list(clusters))
+    parts = split_by_cluster(whole, list(clusters))
     for part, cluster in zip(parts, clusters.values(), strict=True):
         part.cluster()
         part.join(cluster)
@@ -170,7 +170,7 @@ def test_known_cluster_name_with_new_id_is_refused(kind: Kind, tmp_path: Path) -
     whole.close()
     whole = make(tmp_path)
     for name in ("east", "west"):
-        (part,) = (part for part in parts_of(whole, ["east", "west"]) if getattr(part, "_name", "") == name)
+        (part,) = (part for part in split_by_cluster(whole, ["east", "west"]) if getattr(part, "_name", "") == name)
         assert part.cluster() == {"east": EAST, "west": WEST}[name]
         with pytest.raises(WrongCluster, match=f"'{name}' now refers to {NORTH}: .* give it a new name"):
             part.join(NORTH)
@@ -210,7 +210,7 @@ def test_crash_during_join_locks_out_no_cluster(
         raise KeyboardInterrupt
 
     make, payload = kind
-    _, west = parts_of(whole := make(tmp_path), ["east", "west"])
+    _, west = split_by_cluster(whole := make(tmp_path), ["east", "west"])
     monkeypatch.setattr(whole, step, crash)
     with pytest.raises(KeyboardInterrupt):
         west.join(WEST)
@@ -307,14 +307,14 @@ def test_unserved_cluster_branches_are_reported(kind: Kind, tmp_path: Path, capl
     whole, long = make(tmp_path), "north" * 6
     (alone,) = joined(whole, east=EAST)
     assert alone.prepare(TxId.new(), payload("a")).kind is VoteKind.YES
-    warn_of_others(whole, "till", ["east"])
+    warn_of_unserved_clusters(whole, "till", ["east"])
     _, west, north = joined(whole, **{"east": EAST, "west": WEST, long: NORTH})
     assert west.prepare(TxId.new(), payload("b")).kind is VoteKind.YES
     assert north.prepare(TxId.new(), payload("c")).kind is VoteKind.YES
-    warn_of_others(whole, "till", ["west", "east", long])
+    warn_of_unserved_clusters(whole, "till", ["west", "east", long])
     assert not caplog.records
-    warn_of_others(whole, "till", ["west", long])
-    warn_of_others(whole, "till", ["east", "west"])
+    warn_of_unserved_clusters(whole, "till", ["west", long])
+    warn_of_unserved_clusters(whole, "till", ["east", "west"])
     first, second = (record.message for record in caplog.records)
     assert first.startswith(
         "participant till is not configured for cluster 'east', but still has prepared branches from that cluster (1)"
@@ -325,9 +325,9 @@ def test_unserved_cluster_branches_are_reported(kind: Kind, tmp_path: Path, capl
 
 def test_single_cluster_participant_refuses_several(tmp_path: Path) -> None:
     toy = Toy(tmp_path)
-    assert parts_of(toy, ["east"]) == [toy]
+    assert split_by_cluster(toy, ["east"]) == [toy]
     with pytest.raises(ConfigError, match=r"Toy supports only one cluster\. Start one process for each cluster"):
-        parts_of(toy, ["east", "west"])
+        split_by_cluster(toy, ["east", "west"])
 
 
 @pytest.mark.parametrize("release", ["c6556bf5", "2ead508", "4e3fdea"])

@@ -394,7 +394,9 @@ def test_batch_commits_once_and_isolates_requests(tmp_path: Path, monkeypatch: p
         return execute(self, statement)
 
     monkeypatch.setattr(SqliteSession, "execute", noted)
-    monkeypatch.setattr("raftcoord.participants.database.GROUP_S", 60.0)  # a busy machine would end the batch early
+    monkeypatch.setattr(
+        "raftcoord.participants.database.GROUP_COMMIT_S", 60.0
+    )  # a busy machine would end the batch early
     good = prepares("x", "constraint", "y", "bug", "z")
     kinds = [reply.kind for _, reply in till.run([*good, Commit(TxId.new())]) if isinstance(reply, Vote)]
     assert kinds == [VoteKind.YES, VoteKind.NO, VoteKind.YES, VoteKind.NO, VoteKind.YES]
@@ -591,7 +593,7 @@ def test_prepared_branches_survive_server_outage(
         silent.bind(("127.0.0.1", 0))
         nobody = f"postgresql://nobody@127.0.0.1:{silent.getsockname()[1]}/x"
         monkeypatch.setattr(drivers, "connect", lambda _: connect(nobody))
-        till._sessions.mine().connection.close()
+        till._sessions.get_session().connection.close()
         with pytest.raises(StorageError, match="the participant's database cannot be used"):
             till.commit(txid)
         assert till.prepared() == (txid,), "the worker must keep asking for its outcome"

@@ -7,10 +7,10 @@ import pytest
 from raftcoord import limits
 from raftcoord.participants import worker
 from raftcoord.participants.in_doubt import (
-    ANSWER_S_MAX,
     BACKOFF_S_MAX,
-    RESOLVES_MAX,
-    RUNS_S,
+    CONCURRENT_QUERIES_MAX,
+    COORDINATOR_TIMEOUT_S,
+    QUERY_TIMEOUT_S,
     InDoubtBranches,
     OutcomeQuery,
 )
@@ -25,7 +25,7 @@ def doubts() -> InDoubtBranches:
 
 
 def test_status_queries_precede_resolve(doubts: InDoubtBranches) -> None:
-    doubts.add(T[0], resolve_at=10.0, ask_at=1.0, coordinator="n1")
+    doubts.add(T[0], resolve_at=10.0, query_at=1.0, coordinator="n1")
     assert doubts.take(0.9) == []
     assert doubts.next_at() == 1.0
     assert doubts.take(1.0) == [OutcomeQuery(T[0], resolve=False, number=1)]
@@ -37,8 +37,8 @@ def test_status_queries_precede_resolve(doubts: InDoubtBranches) -> None:
 def test_unanswered_query_is_retried(doubts: InDoubtBranches) -> None:
     doubts.add(T[0], 1.0, 1.0)
     assert len(doubts.take(1.0)) == 1
-    assert doubts.take(1.0 + ANSWER_S_MAX - 0.01) == []
-    assert len(doubts.take(1.0 + ANSWER_S_MAX)) == 1
+    assert doubts.take(1.0 + QUERY_TIMEOUT_S - 0.01) == []
+    assert len(doubts.take(1.0 + QUERY_TIMEOUT_S)) == 1
 
 
 def test_backoff_is_capped_and_retries_continue(doubts: InDoubtBranches) -> None:
@@ -75,9 +75,9 @@ def test_concurrent_queries_are_limited(doubts: InDoubtBranches) -> None:
     for txid in T:
         doubts.add(txid, 1.0, 1.0)
     first = doubts.take(1.0)
-    assert len(first) == RESOLVES_MAX
+    assert len(first) == CONCURRENT_QUERIES_MAX
     assert doubts.take(1.0) == []
-    assert doubts.next_at() == 1.0 + ANSWER_S_MAX  # nothing to do before an answer or its absence
+    assert doubts.next_at() == 1.0 + QUERY_TIMEOUT_S  # nothing to do before an answer or its absence
     doubts.drop(first[0].txid)
     doubts.retry(first[1].txid, 1.0)
     assert doubts.next_at() == 0.0
@@ -88,15 +88,15 @@ def test_unanswered_queries_do_not_block_others(doubts: InDoubtBranches) -> None
     for txid in T:
         doubts.add(txid, 1.0, 1.0)
     doubts.take(1.0)
-    assert len(doubts.take(1.0 + ANSWER_S_MAX)) == RESOLVES_MAX
+    assert len(doubts.take(1.0 + QUERY_TIMEOUT_S)) == CONCURRENT_QUERIES_MAX
     asked = 0
-    for query in doubts.take(1.0 + 2 * ANSWER_S_MAX):
+    for query in doubts.take(1.0 + 2 * QUERY_TIMEOUT_S):
         doubts.drop(query.txid)
     while doubts:
         for query in doubts.take(20.0):
             asked += 1
             doubts.drop(query.txid)
-    assert asked == len(T) - RESOLVES_MAX
+    assert asked == len(T) - CONCURRENT_QUERIES_MAX
 
 
 def test_schedule_does_not_grow_with_finished_branches(doubts: InDoubtBranches) -> None:
@@ -124,7 +124,7 @@ def test_every_node_is_queried_before_resolve(seed: int) -> None:
     abort it.
     """
     doubts = InDoubtBranches(random.Random(seed))
-    doubts.add(T[0], resolve_at=worker.RESTORED_GRACE_S, ask_at=0.0)
+    doubts.add(T[0], resolve_at=worker.RESTORED_GRACE_S, query_at=0.0)
     asked = []
     while not asked or not asked[-1].resolve:
         now = doubts.next_at()
@@ -139,9 +139,9 @@ def test_every_node_is_queried_before_resolve(seed: int) -> None:
 def test_query_timeout_does_not_trigger_resolve() -> None:
     """The first node is paused, and the next one runs the transaction, so it must not be aborted."""
     doubts = InDoubtBranches(random.Random(1))
-    doubts.add(T[0], resolve_at=worker.RESTORED_GRACE_S, ask_at=0.0)
+    doubts.add(T[0], resolve_at=worker.RESTORED_GRACE_S, query_at=0.0)
     assert [query.resolve for query in doubts.take(0.0)] == [False]
-    assert [query.resolve for query in doubts.take(ANSWER_S_MAX)] == [False]
+    assert [query.resolve for query in doubts.take(QUERY_TIMEOUT_S)] == [False]
 
 
 @pytest.mark.parametrize("answers_s", [0.0, 1_000.0])
@@ -150,7 +150,7 @@ def test_branch_stops_waiting_for_hung_coordinator(
 ) -> None:
     """A process that is paused after its answer keeps its connection. The branch must not wait for it permanently."""
     doubts, now, node = InDoubtBranches(random.Random(1)), 0.0, object()
-    doubts.add(T[0], resolve_at=worker.RESTORED_GRACE_S, ask_at=0.0)
+    doubts.add(T[0], resolve_at=worker.RESTORED_GRACE_S, query_at=0.0)
     while True:
         at = doubts.next_at()
         assert at is not None
@@ -160,7 +160,7 @@ def test_branch_stops_waiting_for_hung_coordinator(
         if now <= answers_s:
             doubts.coordinator_found(T[0], node, now)
         doubts.retry(T[0], now)
-    assert answers_s + RUNS_S - BACKOFF_S_MAX <= now <= answers_s + RUNS_S + BACKOFF_S_MAX
+    assert answers_s + COORDINATOR_TIMEOUT_S - BACKOFF_S_MAX <= now <= answers_s + COORDINATOR_TIMEOUT_S + BACKOFF_S_MAX
 
 
 def test_running_transaction_polls_five_nodes_in_5_s() -> None:

@@ -25,9 +25,9 @@ Start = Callable[..., Callable[[], None]]
 @pytest.fixture
 def client(monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
     for module, name in (
-        *((worker, each) for each in ("SWEEP_S", "TROUBLED_SWEEP_S", "_START_RETRY_S")),
-        (daemon, "_RETRY_S"),
-        (serve, "_RESTART_S"),
+        *((worker, each) for each in ("SWEEP_INTERVAL_S", "OUTAGE_SWEEP_INTERVAL_S", "_START_RETRY_S")),
+        (daemon, "_RETRY_DELAY_S"),
+        (serve, "_RESTART_DELAY_S"),
     ):
         monkeypatch.setattr(module, name, 0.02)
     with testing.cluster() as cluster, cluster.client() as client:

@@ -13,7 +13,7 @@ import pytest
 from raftcoord._internal.env import Env, wall_ms
 from raftcoord.errors import AbortCause
 from raftcoord.participants import records
-from raftcoord.participants.clusters import parts_of
+from raftcoord.participants.clusters import split_by_cluster
 from raftcoord.participants.database import DatabaseParticipant
 from raftcoord.participants.interface import Abort, Commit, ParticipantFailed, Prepare
 from raftcoord.participants.steps import RemoteStep
@@ -119,7 +119,7 @@ def test_slow_call_does_not_delay_another_cluster(flights: Flights) -> None:
             with ThreadPoolExecutor(1) as shared:
                 east, west = (
                     Worker(part, "flights", [node.address], Env.real(), executor=shared)
-                    for part, node in zip(parts_of(flights, ["east", "west"]), nodes, strict=True)
+                    for part, node in zip(split_by_cluster(flights, ["east", "west"]), nodes, strict=True)
                 )
                 txid = TxId.new()
                 async with running(east):
@@ -143,7 +143,7 @@ def test_sweep_does_not_disturb_running_calls(flights: Flights) -> None:
             await worker._sweep(None)  # type: ignore[arg-type]
             assert slow_txid not in worker._doubts, "it would be resolved long before its deadline"
             flights.is_listing_slow = True
-            worker._now_sweep()
+            worker._request_sweep()
             await async_until(lambda: "list" in flights.calls)
             assert await node.prepare(quick_txid, "quick") == YES
             flights.gate.set()
@@ -218,7 +218,9 @@ def test_functions_obey_deadline_and_outcome_timeout(
         assert (vote.cause, sleeper.calls) == (AbortCause.NO_ANSWER, 1)
         assert "reserve of participant sleeper ran longer than" in caplog.text
 
-        monkeypatch.setattr(records, "ANSWER_S", 0.4)  # the limit of raftcoord's own statements does not apply
+        monkeypatch.setattr(
+            records, "STATEMENT_TIMEOUT_S", 0.4
+        )  # the limit of raftcoord's own statements does not apply
         assert sleeper.run([Prepare(txid, [0.6, 5], wall_ms() + 120_000)])[0][1] == Vote.yes()
 
         monkeypatch.setattr(Sleeper, "outcome_timeout", 0.1)

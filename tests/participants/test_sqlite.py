@@ -22,7 +22,7 @@ from raftcoord.participants.interface import (
     Request,
     WrongCluster,
 )
-from raftcoord.participants.sqlite import FORGET_MIN, SqliteParticipant
+from raftcoord.participants.sqlite import PRUNE_BATCH_MIN, SqliteParticipant
 from raftcoord.types import TxId, Verdict, Vote, VoteKind
 
 START_MS = 1_700_000_000_000
@@ -471,8 +471,8 @@ def test_recently_finished_old_txid_is_kept(bank: SqliteParticipant, clock: Cloc
 
 
 def test_pruning_is_limited_per_batch(bank: SqliteParticipant, clock: Clock) -> None:
-    bank.run([Abort(txid(i)) for i in range(FORGET_MIN + 2)])
-    clock.ms += limits.PARTICIPANT_RETENTION_MS + FORGET_MIN + 2
+    bank.run([Abort(txid(i)) for i in range(PRUNE_BATCH_MIN + 2)])
+    clock.ms += limits.PARTICIPANT_RETENTION_MS + PRUNE_BATCH_MIN + 2
 
     def remembered() -> int:
         return sum(bank.finished(TxId(row[0])) is not None for row in rows(bank, "SELECT txid FROM finished"))

@@ -42,11 +42,11 @@ def bank(tmp_path: Path) -> Iterator[SqliteParticipant]:
 
 @pytest.fixture
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(worker, "GRACE_S", 0.02)
+    monkeypatch.setattr(worker, "RESOLVE_GRACE_S", 0.02)
     monkeypatch.setattr(worker, "RESTORED_GRACE_S", 0.1)
     monkeypatch.setattr(in_doubt, "BACKOFF_S_MIN", 0.001)
     monkeypatch.setattr(in_doubt, "BACKOFF_S_MAX", 0.02)
-    monkeypatch.setattr(worker, "LEFT_S", 0.02)
+    monkeypatch.setattr(worker, "OPERATOR_POLL_S", 0.02)
 
 
 def run(test: Callable[[], Coroutine[Any, Any, None]]) -> None:
@@ -347,7 +347,7 @@ def test_foreign_node_is_refused_and_others_are_served(
 def test_disconnected_participant_logs_warning(
     bank: SqliteParticipant, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftcoord.participants.worker.UNCONNECTED_S", 0.05)
+    monkeypatch.setattr("raftcoord.participants.worker.DISCONNECT_WARNING_S", 0.05)
     (port,) = free_ports(1)
 
     async def test() -> None:
@@ -381,8 +381,8 @@ def test_join_is_retried_after_database_outage(caplog: pytest.LogCaptureFixture)
 
 
 def test_disconnect_warning_is_rate_limited(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftcoord.participants.worker.UNCONNECTED_S", 0.01)
-    monkeypatch.setattr("raftcoord.participants.worker.UNCONNECTED_AGAIN_S", 3600.0)
+    monkeypatch.setattr("raftcoord.participants.worker.DISCONNECT_WARNING_S", 0.01)
+    monkeypatch.setattr("raftcoord.participants.worker.DISCONNECT_WARNING_REPEAT_S", 3600.0)
 
     class Down(Gate):
         def join(self, cluster: str) -> None:
@@ -671,7 +671,7 @@ def test_failure_to_apply_outcome_is_reported(bank: SqliteParticipant) -> None:
 
 @pytest.mark.usefixtures("impatient")
 def test_query_timeout_tries_next_node(bank: SqliteParticipant, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(in_doubt, "ANSWER_S_MAX", 0.02)
+    monkeypatch.setattr(in_doubt, "QUERY_TIMEOUT_S", 0.02)
     ts = [TxId.new() for _ in range(2)]
     for t, key in zip(ts, ("alice", "bob"), strict=True):
         bank.prepare(t, [{"op": "add", "key": key, "amount": 1}])
@@ -707,7 +707,7 @@ def test_in_doubt_branches_resolve_on_reconnect(bank: SqliteParticipant) -> None
 
 @pytest.mark.usefixtures("impatient")
 def test_sweep_finds_branches_of_another_instance(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(worker, "SWEEP_S", 0.02)
+    monkeypatch.setattr(worker, "SWEEP_INTERVAL_S", 0.02)
 
     async def test() -> None:
         gate, node = Gate(), FakeNode()
@@ -783,7 +783,7 @@ def test_invalid_result_keeps_connection_open(items: int) -> None:
 
 
 def test_expired_timer_can_be_rescheduled() -> None:
-    """This happens if more than RESOLVES_MAX branches wait. uvloop's timer then has no time, which must not stop
+    """This happens if too many branches wait. uvloop's timer then has no time, which must not stop
     the participant.
     """
 
@@ -799,7 +799,7 @@ def test_expired_timer_can_be_rescheduled() -> None:
 
 
 def test_branches_finished_elsewhere_are_not_queried(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(worker, "SWEEP_S", 0.02)
+    monkeypatch.setattr(worker, "SWEEP_INTERVAL_S", 0.02)
 
     async def test() -> None:
         gate, node = Gate(), FakeNode()

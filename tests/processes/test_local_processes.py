@@ -263,7 +263,7 @@ def test_exit_during_lookup_still_reports_exit_code(room: Room, monkeypatch: pyt
         os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
         return look_at(pid)
 
-    monkeypatch.setattr(local_process, "look_at", look_when_it_has_ended)
+    monkeypatch.setattr(local_process, look_at.__name__, look_when_it_has_ended)
     assert process.ended() == (True, 7)
 
 

@@ -102,7 +102,7 @@ def test_async_tasks_run_in_application_loop(shop: Shop) -> None:
 
 
 def test_check_blocked_by_dead_program_times_out(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(deaths, "_CHECK_S", 0.05)
+    monkeypatch.setattr(deaths, "_CHECK_TIMEOUT_S", 0.05)
     lock = threading.Lock()
 
     def action(key: str) -> None:

@@ -38,7 +38,7 @@ def is_true_in_a_child(condition: Callable[[], object]) -> bool:
 
 @pytest.mark.parametrize("thread", ["event loop", "disk", "resolver"])
 def test_fork_waits_for_busy_thread(cluster: OneNodeCluster, thread: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(forks, "_WAIT_S", 60)
+    monkeypatch.setattr(forks, "_PAUSE_TIMEOUT_S", 60)
     begun, finished = threading.Event(), threading.Event()
 
     def work(*_: object) -> float:
@@ -59,7 +59,7 @@ def test_fork_waits_for_busy_thread(cluster: OneNodeCluster, thread: str, monkey
 
 
 def test_fork_continues_if_thread_does_not_pause(cluster: OneNodeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(forks, "_WAIT_S", 0.05)
+    monkeypatch.setattr(forks, "_PAUSE_TIMEOUT_S", 0.05)
     forked, finished = threading.Event(), threading.Event()
     cluster._loop.call_soon_threadsafe(lambda: (forked.wait(60), finished.set()))
     assert not is_true_in_a_child(finished.is_set)

@@ -71,7 +71,7 @@ def write(directory: Path, target: Path) -> tuple[Manifest, int]:
     """
     if target.exists():
         raise ConfigError(f"{target} exists, and a backup never overwrites a file; choose another name")
-    must_have_node(directory)
+    require_node_data(directory)
     if files.is_of_earlier_release(directory):
         raise ConfigError(
             f"the data in {directory} was written by an earlier release and must be converted before a backup: stop "
@@ -81,7 +81,7 @@ def write(directory: Path, target: Path) -> tuple[Manifest, int]:
     if is_in_use(directory):  # let the node store the decisions that it has already reported
         time.sleep(2 * STORE_DELAY)
     try:
-        _leave_room(directory / files.DB_FILE, target.absolute().parent)
+        _check_free_space(directory / files.DB_FILE, target.absolute().parent)
         with scratch_directory(target.absolute().parent, f".raftcoord-backup-{owner.uuid.hex()}-") as place:
             copy = place / _LEDGER
             info = write_snapshot(directory / files.DB_FILE, copy, owner.cluster_name)
@@ -98,7 +98,7 @@ def write(directory: Path, target: Path) -> tuple[Manifest, int]:
                 archive.writestr(_MANIFEST, json.dumps(manifest._asdict(), indent=2) + "\n")
                 archive.write(copy, _LEDGER)
             sync_file(unfinished)
-            _name(unfinished, target)
+            _link_into_place(unfinished, target)
         sync_file(target.absolute().parent)
     except FileExistsError:
         raise ConfigError(f"{target} exists, and a backup never overwrites a file; choose another name") from None
@@ -109,7 +109,7 @@ def write(directory: Path, target: Path) -> tuple[Manifest, int]:
     return manifest, known_ms
 
 
-def _name(whole: Path, target: Path) -> None:
+def _link_into_place(whole: Path, target: Path) -> None:
     """Give the finished backup its final name.
 
     Raises FileExistsError if ``target`` exists. A hard link is used because a rename would overwrite it.
@@ -127,7 +127,7 @@ def _name(whole: Path, target: Path) -> None:
             raise
 
 
-def _leave_room(node_db: Path, place: Path) -> None:
+def _check_free_space(node_db: Path, place: Path) -> None:
     """Raise StorageError if a backup in ``place`` could fill the disk of the node, which would stop the node."""
     status = node_db.stat()
     needed = 2 * status.st_size  # for the copy, and for the archive that it is packed into
@@ -145,7 +145,7 @@ def opened(path: Path) -> Iterator[tuple[Manifest, Path]]:
         copy = Path(name) / _LEDGER
         try:
             with zipfile.ZipFile(path) as archive:
-                manifest = _manifest_of(archive, path)
+                manifest = _read_manifest(archive, path)
                 with archive.open(_LEDGER) as packed, copy.open("wb") as file:
                     shutil.copyfileobj(packed, file, 1 << 20)
         except FileNotFoundError:
@@ -163,7 +163,7 @@ def opened(path: Path) -> Iterator[tuple[Manifest, Path]]:
         yield manifest, copy
 
 
-def _manifest_of(archive: zipfile.ZipFile, path: Path) -> Manifest:
+def _read_manifest(archive: zipfile.ZipFile, path: Path) -> Manifest:
     if archive.getinfo(_MANIFEST).file_size > _MANIFEST_BYTES_MAX:
         raise KeyError(f"its {_MANIFEST} is too long")
     try:
@@ -192,7 +192,7 @@ class Source(NamedTuple):
     directory: Path
 
 
-def must_have_node(directory: Path) -> None:
+def require_node_data(directory: Path) -> None:
     """Raise ConfigError if ``directory`` contains no node data, or if this user cannot read it."""
     if not files.has_node(directory):
         raise ConfigError(
@@ -206,7 +206,7 @@ def inspect_node(directory: Path) -> Source:
 
     Raises ConfigError, CorruptionError or StorageError.
     """
-    must_have_node(directory)
+    require_node_data(directory)
     with opening(directory / files.DB_FILE):
         node, last = files.owner(directory).node, LastEntry(*files.applied(directory))
         return Source(last, is_in_use(directory), node, directory)

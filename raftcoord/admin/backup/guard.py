@@ -22,9 +22,9 @@ def check_down(config: Config, name: str, members: Members | None, warn: Callabl
 
     ``name`` is the node to recover, and ``members`` is the membership in the recovered ledger.
     """
-    running = running_nodes(config, _in_ledger(config, members))
+    running = running_nodes(config, _ledger_members(config, members))
     if not running:
-        _check_all_asked(config, members)
+        _check_all_nodes_probed(config, members)
         return
     if _is_rehearsal(config, members) and not running_nodes(config):
         warn(
@@ -47,7 +47,7 @@ def check_down(config: Config, name: str, members: Members | None, warn: Callabl
     )
 
 
-def _in_ledger(config: Config, members: Members | None) -> Iterator[NodeConfig]:
+def _ledger_members(config: Config, members: Members | None) -> Iterator[NodeConfig]:
     """Yield the ledger's members with their original addresses. A new cluster.yaml may reuse their names."""
     listed = {node.name for node in config.nodes}
     for each in members.members if members else ():
@@ -60,11 +60,11 @@ def _in_ledger(config: Config, members: Members | None) -> Iterator[NodeConfig]:
 def _is_rehearsal(config: Config, members: Members | None) -> bool:
     """Return whether the restored cluster is isolated from the original, which may then keep running."""
     is_listed = members is None or set(members.names) <= {node.name for node in config.nodes}
-    has_address = not {node.peer for node in _in_ledger(config, members)}.isdisjoint(n.peer for n in config.nodes)
+    has_address = not {node.peer for node in _ledger_members(config, members)}.isdisjoint(n.peer for n in config.nodes)
     return not (has_grown_files(config) or has_address) and (is_listed or not config.resources)
 
 
-def _check_all_asked(config: Config, members: Members | None) -> None:
+def _check_all_nodes_probed(config: Config, members: Members | None) -> None:
     """Raise ConfigError if some nodes could not be probed, because they joined after the ledger was saved and no file
     records their addresses.
     """

@@ -54,7 +54,7 @@ _ENTRIES_PER_MS: Final = 64
 Otherwise, programs that have seen the lost nodes' entries (`txn watch --after`) would miss new ones.
 """
 
-_NEWEST: Final = 100
+_RECENT_DECISION_COUNT: Final = 100
 """Number of recent decisions whose timestamps are read."""
 
 _TERM_STEP: Final = 1 << 16
@@ -65,10 +65,10 @@ that remember an earlier leader accept the new one.
 AHEAD_MS_MAX: Final = ClockBounds().future_ms_max
 """Maximum time by which an accepted txid can be ahead of the node's clock."""
 
-CONNECT_S: Final = 2.0
+CONNECT_TIMEOUT_S: Final = 2.0
 """Connect timeout for probing a node, in seconds."""
 
-HELD_S: Final = 0.5
+PROBE_WAIT_S: Final = 0.5
 """Seconds for which a connection must stay open to count as a running node.
 
 A node waits longer for the first message. A proxy or tunnel with no node behind it disconnects sooner.
@@ -112,22 +112,24 @@ def recover_cluster(
                 f"{target} already contains data, so nothing was changed; if the data is no longer needed, move it "
                 "away and try again"
             )
-        _clear(unfinished)
+        _remove_unfinished(unfinished)
         unfinished.parent.mkdir(parents=True, exist_ok=True)
         with closing(NodeDb.open(unfinished, cluster_name=config.cluster, node=node.name)) as db:
             own = db.identity.uuid.hex()
-            place = Member(0, node.name, own, True, str(node.peer), str(node.client))
+            first_member = Member(0, node.name, own, True, str(node.peer), str(node.client))
             names = tuple(sorted(each.name for each in config.nodes))
-            head, info = edited(copy, lambda before: _beginning(before, place, names, until_ms, now_ms))
+            head, info = edited(
+                copy, lambda before: _build_snapshot_head(before, first_member, names, until_ms, now_ms)
+            )
             db.write(Write(None, [], (head.term, None), NO_CHANGES, None, None))
             db.install(copy, info)
         if os.geteuid() == 0:
-            _hand_over(unfinished, target if target.exists() else target.parent)
+            _copy_ownership(unfinished, target if target.exists() else target.parent)
         if target.exists():
             if moved is None:
                 target.rmdir()
             else:
-                _move_away(target, moved)
+                _move_data_directory(target, moved)
         unfinished.rename(target)
         sync_file(target.parent)
     except OSError as error:
@@ -137,7 +139,7 @@ def recover_cluster(
     return RecoveredCluster(node.name, target, head.fields["members"], head.fields["gap"], moved)
 
 
-def _clear(unfinished: Path) -> None:
+def _remove_unfinished(unfinished: Path) -> None:
     """Delete the files left by an interrupted recovery. Raises ConfigError if another command is using them."""
     if unfinished.exists():
         try:
@@ -152,14 +154,14 @@ def _clear(unfinished: Path) -> None:
             lock.release()
 
 
-def _hand_over(directory: Path, like: Path) -> None:
+def _copy_ownership(directory: Path, like: Path) -> None:
     """Give files that root has created to the owner of ``like``, so that the node can read them."""
     owner = like.stat()
     for path in (directory, *permissions.plain_files(directory)):
         os.chown(path, owner.st_uid, owner.st_gid)
 
 
-def _move_away(directory: Path, moved: Path) -> None:
+def _move_data_directory(directory: Path, moved: Path) -> None:
     """Rename a data directory under its lock. Raises ConfigError if a supervisor has restarted the node."""
     lock = DirectoryLock(directory)
     try:
@@ -177,10 +179,10 @@ def _newest_times_ms(ledger: Path) -> list[int]:
     """Return the timestamps of the ledger's newest decisions."""
     with opening(ledger), closing(connect(ledger, "mode=ro")) as connection:
         rows = connection.execute(
-            f"SELECT {', '.join(ROWS.columns)} FROM decisions ORDER BY txid DESC LIMIT {_NEWEST}"
+            f"SELECT {', '.join(ROWS.columns)} FROM decisions ORDER BY txid DESC LIMIT {_RECENT_DECISION_COUNT}"
         ).fetchall()
     decisions = sorted(decision for row in rows for decision in decisions_in(*row))
-    return [decision.at_ms for decision in decisions[-_NEWEST:]]
+    return [decision.at_ms for decision in decisions[-_RECENT_DECISION_COUNT:]]
 
 
 def checked_now_ms(now_ms: int, copy: Path) -> int:
@@ -204,25 +206,27 @@ def latest_lost_ms(now_ms: int, ahead_ms: int = AHEAD_MS_MAX) -> int:
     return now_ms + min(ahead_ms, AHEAD_MS_MAX)
 
 
-def _beginning(
-    before: SnapshotHead, place: Member, names: tuple[NodeName, ...], until_ms: int, now_ms: int
+def _build_snapshot_head(
+    before: SnapshotHead, first_member: Member, names: tuple[NodeName, ...], until_ms: int, now_ms: int
 ) -> SnapshotHead:
-    """Return the snapshot header for the recovered ledger, with ``place`` as its only member."""
+    """Return the snapshot header for the recovered ledger, with ``first_member`` as its only member."""
     known: Members | None = before.fields["members"]
     if known is None:  # written by a release that did not store the membership
         known = Members(1, 1, ())
-    member = place._replace(id=known.next_id)
+    member = first_member._replace(id=known.next_id)
     past = [*known.past, *dict.fromkeys((known.names, names))] if known.members else [names]
-    others = tuple(each for each in past if each != (place.name,))[-limits.MEMBERS_PAST_MAX :]
+    others = tuple(each for each in past if each != (first_member.name,))[-limits.MEMBERS_PAST_MAX :]
     members = Members(known.epoch + 1, known.next_id + 1, (member,), others)
-    gap = extend_range(before.fields["gap"], _since_ms(before.fields["horizon_ms"], until_ms), until_ms, now_ms)
+    gap = extend_range(
+        before.fields["gap"], _lost_range_start_ms(before.fields["horizon_ms"], until_ms), until_ms, now_ms
+    )
     # Use the newest cluster version: no old node can rejoin, and recording lost outcomes requires it.
     fields = {**before.fields, "members": members, "gap": gap, ClusterVersion.name: NEWEST}
     index = max(before.index + 1, max(until_ms, latest_lost_ms(now_ms)) * _ENTRIES_PER_MS)
     return before._replace(index=index, term=before.term + _TERM_STEP, fields=fields)
 
 
-def _since_ms(horizon_ms: int, until_ms: int) -> int:
+def _lost_range_start_ms(horizon_ms: int, until_ms: int) -> int:
     """Return the start of the lost range. This is normally the horizon, because older transactions cannot be decided.
 
     A horizon that is later than any retention allows was set by a wrong clock. It may have been lowered after the
@@ -241,23 +245,23 @@ def running_nodes(config: Config, more: Iterable[NodeConfig] = ()) -> list[str]:
     nodes: dict[Address, NodeConfig] = {}
     for node in (*members_of(config), *more, *config.nodes):
         nodes.setdefault(node.peer, node)  # a member may have the address of a former one
-    return asyncio.run(_running(nodes.values()))
+    return asyncio.run(_probe_nodes(nodes.values()))
 
 
-async def _running(nodes: Iterable[NodeConfig]) -> list[str]:
+async def _probe_nodes(nodes: Iterable[NodeConfig]) -> list[str]:
     places = [(node.name, address) for node in nodes for address in (node.client, node.peer)]
-    held = await asyncio.gather(*(_is_held(address) for _, address in places))
+    held = await asyncio.gather(*(_keeps_connection_open(address) for _, address in places))
     return list(dict.fromkeys(name for (name, _), is_held in zip(places, held, strict=True) if is_held))
 
 
-async def _is_held(address: Address) -> bool:
+async def _keeps_connection_open(address: Address) -> bool:
     try:
-        async with asyncio.timeout(CONNECT_S):
+        async with asyncio.timeout(CONNECT_TIMEOUT_S):
             reader, writer = await asyncio.open_connection(address.host, address.port)
     except (OSError, TimeoutError):
         return False
     try:
-        async with asyncio.timeout(HELD_S):
+        async with asyncio.timeout(PROBE_WAIT_S):
             return bool(await reader.read(1))
     except TimeoutError:
         return True

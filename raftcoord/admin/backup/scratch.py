@@ -22,11 +22,11 @@ from raftcoord.storage.directory import DirectoryLock
 def scratch_directory(place: Path, prefix: str) -> Iterator[Path]:
     """Yield a temporary directory in ``place`` whose name starts with ``prefix``. Raises OSError."""
     for left in place.glob(f"{prefix}*"):
-        if (lock := _locked(left)) is not None:
+        if (lock := _try_lock(left)) is not None:
             shutil.rmtree(left, ignore_errors=True)
             lock.release()
     with tempfile.TemporaryDirectory(prefix=prefix, dir=place) as name:
-        lock = _locked(Path(name))
+        lock = _try_lock(Path(name))
         try:
             yield Path(name)
         finally:
@@ -34,7 +34,7 @@ def scratch_directory(place: Path, prefix: str) -> Iterator[Path]:
                 lock.release()
 
 
-def _locked(directory: Path) -> DirectoryLock | None:
+def _try_lock(directory: Path) -> DirectoryLock | None:
     """Lock ``directory``, or return None if it is in use or its file system does not support directory locks."""
     try:
         return DirectoryLock(directory)

@@ -128,14 +128,14 @@ def latest(survivors: list[Survivor]) -> Survivor:
         )
     ahead = max(known, key=lambda each: each.applied)
     term = ahead.term_at(ahead.applied)
-    able = [each for each in known if each is ahead or (term is not None and each.term_at(ahead.applied) == term)]
-    best = max(able, key=lambda each: each.last)
+    candidates = [each for each in known if each is ahead or (term is not None and each.term_at(ahead.applied) == term)]
+    best = max(candidates, key=lambda each: each.last)
     # The latest log contains every committed entry, including the cluster id that the others have applied.
     ids = {each.directory: each.cluster or each.proposed for each in (*founded, best)}
     if len(set(ids.values())) > 1:
-        told = ", ".join(f"{directory}: {cluster}" for directory, cluster in ids.items())
+        listing = ", ".join(f"{directory}: {cluster}" for directory, cluster in ids.items())
         raise ConfigError(
-            f"the directories belong to different clusters ({told}); specify the directories of only one cluster"
+            f"the directories belong to different clusters ({listing}); specify the directories of only one cluster"
         )
     return best
 

@@ -35,19 +35,21 @@ from raftcoord.errors import RaftcoordError
 from raftcoord.tls.keyring import node_credentials
 from raftcoord.types import State, TxId
 
-_FIRST: Final = bytes(16)
-_END: Final = b"\xff" * 16
-_AGAIN_S: Final = 1.0
+_TXID_MIN: Final = bytes(16)
+_TXID_MAX: Final = b"\xff" * 16
+_REREAD_DELAY_S: Final = 1.0
 """Seconds to wait before rereading a branch that is neither prepared nor committed. It may be mid-commit."""
 
-_UNDO: Final = "the ledger is authoritative; undo this branch's changes manually"
-_DECIDE: Final = (
+_UNDO_ADVICE: Final = "the ledger is authoritative; undo this branch's changes manually"
+_RESOLVE_ADVICE: Final = (
     "the branch was committed manually. Decide the transaction with `raftcoord txn resolve {0}`, then correct the "
     "branch to match the outcome"
 )
-_FINISH: Final = "to commit the branch, start its participant or the resolver (raftcoord resolver run --once)"
-_BY_HAND: Final = "the ledger is authoritative; check the other branches, and make the same change here manually"
-_TOO_OLD: Final = (
+_COMMIT_ADVICE: Final = "to commit the branch, start its participant or the resolver (raftcoord resolver run --once)"
+_MANUAL_REPAIR_ADVICE: Final = (
+    "the ledger is authoritative; check the other branches, and make the same change here manually"
+)
+_PAST_HORIZON_ADVICE: Final = (
     "the transaction is older than the horizon, so no outcome can be recorded: check the other branches, and finish "
     "this one manually"
 )
@@ -90,11 +92,11 @@ class AuditReport:
     unheard: dict[str, str] = field(default_factory=dict)
 
 
-def audit(config: Config, files: Mapping[str, Path], tell: Callable[[AuditFinding], None]) -> AuditReport:
+def audit(config: Config, files: Mapping[str, Path], on_finding: Callable[[AuditFinding], None]) -> AuditReport:
     """Compare every resource in ``config`` and the given SQLite participants with the ledger.
 
-    ``files`` maps participant names to their files, and ``tell`` is called with each finding. This function blocks, and
-    raises Unavailable if the nodes are unreachable.
+    ``files`` maps participant names to their files, and ``on_finding`` is called with each finding. This function
+    blocks, and raises Unavailable if the nodes are unreachable.
     """
     with (
         Client.from_config(config, name="audit", credentials=node_credentials(config.tls)) as client,
@@ -109,34 +111,34 @@ def audit(config: Config, files: Mapping[str, Path], tell: Callable[[AuditFindin
                 for name, file in files.items()
             },
         }
-        witnesses = []
+        readers = []
         for name, opened in opening.items():
             try:
-                witnesses.append(stack.enter_context(closing(opened())))
+                readers.append(stack.enter_context(closing(opened())))
             except RaftcoordError as error:
                 report.unheard[name] = str(error)
-        Audit(client, witnesses, tell, report, config.retention_ms).run()
+        Audit(client, readers, on_finding, report, config.retention_ms).run()
         return report
 
 
 class Audit:
-    """Compares the branches from ``witnesses`` with the ledger.
+    """Compares the branches from ``readers`` with the ledger.
 
-    Each finding is passed to ``tell`` and counted in ``report``. ``retention_ms`` is how long databases keep their
-    markers.
+    Each finding is passed to ``on_finding`` and counted in ``report``. ``retention_ms`` is how long databases keep
+    their markers.
     """
 
     def __init__(
         self,
         client: Client,
-        witnesses: list[BranchReader],
-        tell: Callable[[AuditFinding], None],
+        readers: list[BranchReader],
+        on_finding: Callable[[AuditFinding], None],
         report: AuditReport,
         retention_ms: int,
     ) -> None:
         self._client = client
-        self._witnesses = witnesses
-        self._tell = tell
+        self._readers = readers
+        self._on_finding = on_finding
         self._report = report
         self._retention_ms = retention_ms
         self._lost_until_ms = 0
@@ -145,65 +147,65 @@ class Audit:
     def run(self) -> None:
         self._lost_until_ms = self._client.node_info().get("lost_until_ms", 0)
         if self._lost_until_ms:
-            self._judge_lost()
-        for since, before, rows in self._decisions():
-            self._each(lambda witness: self._compare(witness, since, before, rows))  # noqa: B023 - called at once
+            self._check_lost()
+        for since, before, rows in self._iter_decision_pages():
+            self._for_each_reader(lambda reader: self._compare(reader, since, before, rows))  # noqa: B023 - called at once
 
-    def _each(self, look: Callable[[BranchReader], None]) -> None:
-        """Call ``look`` with each reader. A reader that fails is excluded from the rest of the audit."""
-        for witness in tuple(self._witnesses):
+    def _for_each_reader(self, check: Callable[[BranchReader], None]) -> None:
+        """Call ``check`` with each reader. A reader that fails is excluded from the rest of the audit."""
+        for reader in tuple(self._readers):
             try:
-                look(witness)
+                check(reader)
             except Unreadable as error:
-                self._report.unheard[witness.name] = str(error)
-                self._witnesses.remove(witness)
+                self._report.unheard[reader.name] = str(error)
+                self._readers.remove(reader)
 
-    def _decisions(self) -> Iterator[tuple[bytes, bytes, list[Row]]]:
+    def _iter_decision_pages(self) -> Iterator[tuple[bytes, bytes, list[Row]]]:
         """Yield the ledger's decisions in pages, as (inclusive lower txid, exclusive upper txid, rows)."""
         before: TxId | None = None
         while True:
             page = self._client.transactions(limit=limits.ROWS_MAX, before=before)
             is_last = len(page) < limits.ROWS_MAX
-            yield _FIRST if is_last else page[-1]["txid"], before or _END, page
+            yield _TXID_MIN if is_last else page[-1]["txid"], before or _TXID_MAX, page
             if is_last:
                 return
             before = page[-1]["txid"]
 
-    def _compare(self, witness: BranchReader, since: bytes, before: bytes, rows: list[Row]) -> None:
+    def _compare(self, reader: BranchReader, since: bytes, before: bytes, rows: list[Row]) -> None:
         """Compare one page. The database may have many more committed branches than the page has decisions."""
         is_last = False
         while not is_last:
-            committed = witness.committed(since, before, limits.ROWS_MAX)
+            committed = reader.committed(since, before, limits.ROWS_MAX)
             is_last = len(committed) < limits.ROWS_MAX
             reached = since if is_last else committed[-1]
             known = {row["txid"]: row for row in rows if reached <= row["txid"] < before}
-            self._judge_committed(witness.name, committed, known)
+            self._check_committed(reader.name, committed, known)
             for txid in committed:
                 known.pop(txid, None)
-            self._judge_missing(witness, known)
+            self._check_missing(reader, known)
             before = reached
 
     # -- committed here -------------------------------------------------------------------------------------------
 
-    def _judge_committed(self, name: str, txids: list[TxId], known: Mapping[TxId, Row]) -> None:
+    def _check_committed(self, name: str, txids: list[TxId], known: Mapping[TxId, Row]) -> None:
         past_ms = 0 if known.keys() >= set(txids) else max(self._horizon_ms(), self._lost_until_ms)
         for txid in txids:
             row = known.get(txid)
             if row is None and txid.ms >= past_ms:
-                row = self._row(txid)
+                row = self._fetch_row(txid)
             if row is None:  # deleted, or its decision may be lost
                 self._report.unknown += 1
             elif row["state"] is not State.COMMITTED:
-                fix = _UNDO if row["state"] is State.ABORTED else _DECIDE.format(txid)
-                self._contradicts(txid, name, "committed", row["state"].name, fix)
+                fix = _UNDO_ADVICE if row["state"] is State.ABORTED else _RESOLVE_ADVICE.format(txid)
+                self._report_contradiction(txid, name, "committed", row["state"].name, fix)
             elif (
                 name in row["branches"] or row["reason"]
             ):  # an operator who records a COMMIT names only the open branches
                 self._report.agree += 1
             else:
-                self._contradicts(txid, name, "committed", "COMMITTED without this branch", _UNDO)
+                self._report_contradiction(txid, name, "committed", "COMMITTED without this branch", _UNDO_ADVICE)
 
-    def _row(self, txid: TxId) -> Row | None:
+    def _fetch_row(self, txid: TxId) -> Row | None:
         """Return the ledger's current row for a transaction, or None if it was deleted."""
         state = self._client.status(txid).state
         if state is State.COMMITTED:
@@ -212,36 +214,41 @@ class Audit:
 
     # -- committed by the ledger ----------------------------------------------------------------------------------
 
-    def _judge_missing(self, witness: BranchReader, rows: Mapping[TxId, Row]) -> None:
-        name = witness.name
-        due = {txid: row for txid, row in rows.items() if row["state"] is State.COMMITTED and _is_due(row, name)}
+    def _check_missing(self, reader: BranchReader, rows: Mapping[TxId, Row]) -> None:
+        name = reader.name
+        due = {txid: row for txid, row in rows.items() if row["state"] is State.COMMITTED and _must_commit(row, name)}
         if not due:
             return
-        effects = dict(witness.effects(due))
+        statuses = dict(reader.read_statuses(due))
         again = [
-            txid for txid, row in due.items() if effects[txid] is BranchStatus.ABSENT and name in row["outstanding"]
+            txid for txid, row in due.items() if statuses[txid] is BranchStatus.ABSENT and name in row["outstanding"]
         ]
         if again:
-            time.sleep(_AGAIN_S)
-            effects.update(witness.effects(again))
+            time.sleep(_REREAD_DELAY_S)
+            statuses.update(reader.read_statuses(again))
         past_ms = self._lost_until_ms - self._retention_ms
-        if BranchStatus.ABSENT in effects.values():
+        if BranchStatus.ABSENT in statuses.values():
             past_ms = max(past_ms, self._client.ask(operations.FINISHED).before_ms)
         for txid, row in due.items():
             is_open = name in row["outstanding"]
-            match effects[txid]:
+            match statuses[txid]:
                 case BranchStatus.ABSENT if txid.ms < past_ms:
                     # The transaction was finished and its marker deleted. A restored backup of the ledger contains it
                     # again, or a node is behind and still lists it as open.
                     self._report.unknown += 1
                 case BranchStatus.PREPARED if not is_open:
-                    shown, fix = "prepared", f"{_FINISH} while the ledger still has the outcome"
-                    self._contradicts(txid, name, shown, "COMMITTED, and carried out by this branch", fix)
+                    shown, fix = "prepared", f"{_COMMIT_ADVICE} while the ledger still has the outcome"
+                    self._report_contradiction(txid, name, shown, "COMMITTED, and carried out by this branch", fix)
                 case BranchStatus.ABSENT if is_open:
-                    self._contradicts(txid, name, "neither prepared nor committed", "COMMITTED", _BY_HAND)
+                    self._report_contradiction(
+                        txid, name, "neither prepared nor committed", "COMMITTED", _MANUAL_REPAIR_ADVICE
+                    )
                 case BranchStatus.ABSENT:
-                    shown, fix = "not committed", f"the database may have been restored from a backup, but {_BY_HAND}"
-                    self._contradicts(txid, name, shown, "COMMITTED, and carried out by this branch", fix)
+                    shown, fix = (
+                        "not committed",
+                        f"the database may have been restored from a backup, but {_MANUAL_REPAIR_ADVICE}",
+                    )
+                    self._report_contradiction(txid, name, shown, "COMMITTED, and carried out by this branch", fix)
                 case BranchStatus.UNKNOWN:
                     self._report.unknown += 1
                 case _:
@@ -249,41 +256,41 @@ class Audit:
 
     def _horizon_ms(self) -> int:
         """Return the highest horizon of any node, because some nodes may lag. Older records may have been deleted."""
-        told = self._client.nodes().values()
-        return max((said["horizon_ms"] for said in told if isinstance(said, dict)), default=0)
+        statuses = self._client.nodes().values()
+        return max((node_status["horizon_ms"] for node_status in statuses if isinstance(node_status, dict)), default=0)
 
     # -- lost decisions -------------------------------------------------------------------------------------------
 
-    def _judge_lost(self) -> None:
+    def _check_lost(self) -> None:
         """Report prepared branches that will not get an outcome, because their decision may be lost."""
         waiting: dict[TxId, list[str]] = {}
 
-        def listed(witness: BranchReader) -> None:
-            if witness.joins():
-                self._services.add(witness.name)
-            for txid in witness.prepared():
+        def collect_prepared(reader: BranchReader) -> None:
+            if reader.has_joined_service():
+                self._services.add(reader.name)
+            for txid in reader.prepared():
                 if txid.ms < self._lost_until_ms:
-                    waiting.setdefault(txid, []).append(witness.name)
+                    waiting.setdefault(txid, []).append(reader.name)
 
-        self._each(listed)
+        self._for_each_reader(collect_prepared)
         horizon_ms = self._horizon_ms() if waiting else 0
         for txid, names in sorted(waiting.items()):
             answer = self._client.status(txid)
             if answer.state is State.FORGOTTEN and answer.code == LOST_CODE:
-                self._tell_lost(txid, names, horizon_ms)
+                self._report_lost(txid, names, horizon_ms)
 
-    def _tell_lost(self, txid: TxId, names: list[str], horizon_ms: int) -> None:
+    def _report_lost(self, txid: TxId, names: list[str], horizon_ms: int) -> None:
         committed: list[str] = []
         silent: list[str] = []
 
-        def look(witness: BranchReader) -> None:
-            match witness.effects([txid])[txid]:
+        def check(reader: BranchReader) -> None:
+            match reader.read_statuses([txid])[txid]:
                 case BranchStatus.COMMITTED:
-                    committed.append(witness.name)
+                    committed.append(reader.name)
                 case BranchStatus.UNKNOWN:
-                    silent.append(witness.name)
+                    silent.append(reader.name)
 
-        self._each(look)
+        self._for_each_reader(check)
         outcome = "committed" if committed else "aborted"
         unproven = [name for name in names if committed and name in self._services]
         options = "".join(f" --branch {name}" for name in names if name not in unproven)
@@ -296,19 +303,21 @@ class Audit:
         if not committed:
             fix = f"if no other branch of the transaction is committed, run: {fix}"
         if txid.ms < horizon_ms:
-            fix = _TOO_OLD
+            fix = _PAST_HORIZON_ADVICE
         others = f"{', '.join(committed)} committed it" if committed else "none of the checked branches has committed"
         if silent and not committed:
             others = f"no branch shows that it was committed, and {', '.join(silent)} may have deleted its record"
         for name in names:
             self._report.lost += 1
-            self._tell(AuditFinding(txid, name, f"prepared; {others}", "its decision may be lost", fix, lost=True))
+            self._on_finding(
+                AuditFinding(txid, name, f"prepared; {others}", "its decision may be lost", fix, lost=True)
+            )
 
-    def _contradicts(self, txid: TxId, name: str, shown: str, ledger: str, fix: str) -> None:
+    def _report_contradiction(self, txid: TxId, name: str, shown: str, ledger: str, fix: str) -> None:
         self._report.contradictions += 1
-        self._tell(AuditFinding(txid, name, shown, ledger, fix))
+        self._on_finding(AuditFinding(txid, name, shown, ledger, fix))
 
 
-def _is_due(row: Row, name: str) -> bool:
+def _must_commit(row: Row, name: str) -> bool:
     """Return whether the branch must commit, and no operator has closed it."""
     return name in row["branches"] and all(closing["branch"] != name for closing in row.get("closed", ()))

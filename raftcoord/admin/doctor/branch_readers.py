@@ -39,10 +39,10 @@ class BranchReader(Protocol):
     def prepared(self) -> frozenset[TxId]:
         """Return the prepared transactions."""
 
-    def effects(self, txids: Collection[TxId]) -> Mapping[TxId, BranchStatus]:
+    def read_statuses(self, txids: Collection[TxId]) -> Mapping[TxId, BranchStatus]:
         """Return the state of each transaction's branch."""
 
-    def joins(self) -> bool:
+    def has_joined_service(self) -> bool:
         """Return whether a joined service uses this database, in which case a COMMIT may omit a prepared branch."""
 
     def close(self) -> None:
@@ -81,7 +81,7 @@ class ResourceReader:
         listed = self._run(self._dialect.list_prepared(self._cluster))
         return frozenset(each.gid.txid for each in listed if each.here and each.gid.branch == self.name)
 
-    def effects(self, txids: Collection[TxId]) -> Mapping[TxId, BranchStatus]:
+    def read_statuses(self, txids: Collection[TxId]) -> Mapping[TxId, BranchStatus]:
         """Return the state of each transaction's branch.
 
         The prepared branches are read first, so a branch that commits in between is found by its marker.
@@ -96,7 +96,7 @@ class ResourceReader:
             found[txid] = BranchStatus.UNKNOWN
         return found
 
-    def joins(self) -> bool:
+    def has_joined_service(self) -> bool:
         return self._run(self._dialect.has_join_flag(owners.Owner(self._cluster, Branch(self.name))))
 
     def close(self) -> None:
@@ -115,18 +115,18 @@ class ResourceReader:
 
 
 _PREPARED: Final = 2
-_EFFECTS: Final = {
+_STATUS_BY_CODE: Final = {
     int(Verdict.COMMIT): BranchStatus.COMMITTED,
     int(Verdict.ABORT): BranchStatus.ABSENT,
     _PREPARED: BranchStatus.PREPARED,
 }
-_EFFECT: Final = (
+_STATUS_QUERY: Final = (
     f"SELECT {_PREPARED} FROM prepared WHERE txid = ?1 UNION ALL SELECT verdict FROM finished WHERE txid = ?1"
 )
 _TXID_BYTES: Final = 16
-_PART: Final = f"length(txid) = {_TXID_BYTES} + length(?1) AND substr(txid, {_TXID_BYTES + 1}) = ?1"
+_CLUSTER_FILTER: Final = f"length(txid) = {_TXID_BYTES} + length(?1) AND substr(txid, {_TXID_BYTES + 1}) = ?1"
 """An SQL condition that selects one cluster's branches. For all but the first cluster, its id follows the txid."""
-_FORGOTTEN: Final = "SELECT 1 FROM meta WHERE name = 'forgotten' AND value >= ?"
+_FORGOTTEN_QUERY: Final = "SELECT 1 FROM meta WHERE name = 'forgotten' AND value >= ?"
 
 
 class AccountsReader:
@@ -157,26 +157,26 @@ class AccountsReader:
 
     def committed(self, since: bytes, before: bytes, limit: int) -> list[TxId]:
         sql = (
-            f"SELECT txid FROM finished WHERE {_PART} AND verdict = ? AND txid >= ? AND txid < ? ORDER BY "
+            f"SELECT txid FROM finished WHERE {_CLUSTER_FILTER} AND verdict = ? AND txid >= ? AND txid < ? ORDER BY "
             "txid DESC LIMIT ?"
         )
         rows = self._read(sql, self._suffix, int(Verdict.COMMIT), since, before, limit)
         return [TxId(raw[:_TXID_BYTES]) for (raw,) in rows]
 
     def prepared(self) -> frozenset[TxId]:
-        rows = self._read(f"SELECT txid FROM prepared WHERE {_PART}", self._suffix)
+        rows = self._read(f"SELECT txid FROM prepared WHERE {_CLUSTER_FILTER}", self._suffix)
         return frozenset(TxId(raw[:_TXID_BYTES]) for (raw,) in rows)
 
-    def effects(self, txids: Collection[TxId]) -> Mapping[TxId, BranchStatus]:
+    def read_statuses(self, txids: Collection[TxId]) -> Mapping[TxId, BranchStatus]:
         """Return the state of each transaction's branch, or UNKNOWN if its record may have been deleted."""
-        return {txid: self._effect(txid) for txid in txids}
+        return {txid: self._read_status(txid) for txid in txids}
 
-    def _effect(self, txid: TxId) -> BranchStatus:
-        if rows := self._read(_EFFECT, txid + self._suffix):
-            return _EFFECTS[rows[0][0]]
-        return BranchStatus.UNKNOWN if self._read(_FORGOTTEN, txid) else BranchStatus.ABSENT
+    def _read_status(self, txid: TxId) -> BranchStatus:
+        if rows := self._read(_STATUS_QUERY, txid + self._suffix):
+            return _STATUS_BY_CODE[rows[0][0]]
+        return BranchStatus.UNKNOWN if self._read(_FORGOTTEN_QUERY, txid) else BranchStatus.ABSENT
 
-    def joins(self) -> bool:
+    def has_joined_service(self) -> bool:
         return False
 
     def close(self) -> None:

@@ -23,10 +23,10 @@ ORPHAN_S: Final = 60.0
 A resolver finishes the branches of a crashed program in about two seconds.
 """
 
-SHOWN_MAX: Final = 20
+LISTED_BRANCHES_MAX: Final = 20
 """Maximum number of branches listed individually for one resource."""
 
-LATE_S: Final = 60.0
+ACK_OVERDUE_S: Final = 60.0
 """Seconds within which all participants should have acknowledged a decision."""
 
 UNFINISHED_MAX: Final = 200
@@ -35,7 +35,7 @@ UNFINISHED_MAX: Final = 200
 UNFINISHED: Final = "unfinished"
 
 
-class PreparedFound(NamedTuple):
+class PreparedBranches(NamedTuple):
     """The prepared branches of one resource.
 
     Attributes:
@@ -53,14 +53,14 @@ class PreparedFound(NamedTuple):
     elsewhere: Collection[Gid] = ()
 
 
-def questions(found: PreparedFound, cluster: str) -> list[TxId]:
+def find_orphan_txids(found: PreparedBranches, cluster: str) -> list[TxId]:
     """Return the txids of this cluster's orphaned branches, which the caller must look up in the ledger."""
     stale = [each.gid.txid for each, age_s in found.ours if each.gid.cluster == cluster and age_s >= ORPHAN_S]
-    return list(dict.fromkeys(stale))[:SHOWN_MAX]
+    return list(dict.fromkeys(stale))[:LISTED_BRANCHES_MAX]
 
 
 def judge_prepared(
-    resource: str, named: frozenset[str], found: PreparedFound, cluster: str, states: Mapping[TxId, State | None]
+    resource: str, named: frozenset[str], found: PreparedBranches, cluster: str, states: Mapping[TxId, State | None]
 ) -> list[Row]:
     """Return the report rows for the prepared branches of ``resource``.
 
@@ -80,8 +80,12 @@ def judge_prepared(
             rows.append(Row(subject, "prepared", Severity.NOTE, what))
     else:
         mine = [(each, age_s) for each, age_s in found.ours if each.gid.cluster == cluster]
-        rows += _ours(subject, resource, named, mine, found, states)
-        rows += [_of_another(subject, other, number, found) for other, number in clusters.items() if other != cluster]
+        rows += _check_own_branches(subject, resource, named, mine, found, states)
+        rows += [
+            _check_other_cluster(subject, other, number, found)
+            for other, number in clusters.items()
+            if other != cluster
+        ]
     if found.others:
         names = ", ".join(repr(name) for name in found.others[:3])
         more = f" and {len(found.others) - 3} more" if len(found.others) > 3 else ""
@@ -90,12 +94,12 @@ def judge_prepared(
     return rows
 
 
-def _ours(
+def _check_own_branches(
     subject: str,
     resource: str,
     named: frozenset[str],
     mine: list[tuple[PreparedHere, float]],
-    found: PreparedFound,
+    found: PreparedBranches,
     states: Mapping[TxId, State | None],
 ) -> list[Row]:
     stale = [
@@ -110,7 +114,7 @@ def _ours(
         else ("no branches prepared by this cluster")
     )
     rows = [Row(subject, "prepared", Severity.OK, what)] if fresh or not stale else []
-    for each, age_s in stale[:SHOWN_MAX]:
+    for each, age_s in stale[:LISTED_BRANCHES_MAX]:
         state = states.get(each.gid.txid)
         what = (
             f"{each.gid} has been prepared for {span_text(int(age_s * 1000))} and holds its locks; "
@@ -119,22 +123,22 @@ def _ours(
         if state is State.FORGOTTEN:  # the outcome is unknown, so an operator must determine it
             advice = what, f"run `raftcoord txn show {each.gid.txid}` to see why the outcome is unknown and what to do"
         else:
-            advice = _advice(each, what, resource, found)
+            advice = _orphan_advice(each, what, resource, found)
         rows.append(Row(subject, "orphan", Severity.ERROR, *advice))
-    if len(stale) > SHOWN_MAX:
+    if len(stale) > LISTED_BRANCHES_MAX:
         rows.append(
             Row(
                 subject,
                 "orphan",
                 Severity.ERROR,
-                f"{len(stale) - SHOWN_MAX} more",
+                f"{len(stale) - LISTED_BRANCHES_MAX} more",
                 "list all branches with: raftcoord resource ls",
             )
         )
     return rows
 
 
-def _advice(each: PreparedHere, what: str, resource: str, found: PreparedFound) -> tuple[str, str]:
+def _orphan_advice(each: PreparedHere, what: str, resource: str, found: PreparedBranches) -> tuple[str, str]:
     owner = found.owners.get(str(each.gid), "")
     if each.gid.branch != resource:
         return what, f"add the resource {each.gid.branch!r} to cluster.yaml, and restart the resolver"
@@ -148,7 +152,7 @@ def _advice(each: PreparedHere, what: str, resource: str, found: PreparedFound) 
     return what, "raftcoord resolver run --once, which finishes the branch or reports why it cannot"
 
 
-def _of_another(subject: str, cluster: str, number: int, found: PreparedFound) -> Row:
+def _check_other_cluster(subject: str, cluster: str, number: int, found: PreparedBranches) -> Row:
     oldest = max(age_s for each, age_s in found.ours if each.gid.cluster == cluster)
     what = (
         f"{number} prepared by cluster {cluster}, the oldest {span_text(int(oldest * 1000))} ago; this cluster does "
@@ -166,7 +170,7 @@ def _of_another(subject: str, cluster: str, number: int, found: PreparedFound) -
     return Row(subject, "other clusters", Severity.NOTE, what, fix)
 
 
-def judge_unfinished(
+def check_unfinished(
     unfinished: Iterable[Mapping[str, Any]] | RaftcoordError, damaged: Collection[tuple[TxId, str]], now_ms: int
 ) -> Iterator[Row]:
     """Yield a row for each participant that is late in applying decisions.
@@ -185,7 +189,7 @@ def judge_unfinished(
         )
         return
     waiting: dict[str, list[Mapping[str, Any]]] = {}
-    for decision in (each for each in unfinished if now_ms - each["at_ms"] >= LATE_S * 1000):
+    for decision in (each for each in unfinished if now_ms - each["at_ms"] >= ACK_OVERDUE_S * 1000):
         for branch in decision["outstanding"]:
             if (decision["txid"], branch) not in damaged:
                 waiting.setdefault(str(branch), []).append(decision)
@@ -200,7 +204,7 @@ def judge_unfinished(
         yield Row(f"participant {participant}", UNFINISHED, Severity.WARNING, what, fix)
 
 
-def judge_damages(found: DamagePage | RaftcoordError) -> list[Row]:
+def check_damages(found: DamagePage | RaftcoordError) -> list[Row]:
     """Return a row for each damaged branch that no operator has acknowledged."""
     if isinstance(found, RaftcoordError):
         what = f"cannot check for damaged branches: {found}"

@@ -10,21 +10,21 @@ from raftcoord.databases.database import ConnectionLimit
 from raftcoord.databases.session import DriverSession
 
 CONNECTIONS: Final = "connections"
-NEAR_PERCENT: Final = 80
+USAGE_WARNING_PERCENT: Final = 80
 
-_WORKER: Final = (
+_WORKER_ADVICE: Final = (
     'run jobs in a separate worker instead of in each web process (Django: "WORKER": False and '
     "`manage.py raftcoord_worker`; otherwise `raftcoord worker`)"
 )
-IF_FULL: Final = (
-    f". If the server has no free connection slots, {_WORKER}; or raise max_connections, or the limit of the user or "
-    "database; or use a connection pooler"
+SERVER_FULL_ADVICE: Final = (
+    f". If the server has no free connection slots, {_WORKER_ADVICE}; or raise max_connections, or the limit of the "
+    "user or database; or use a connection pooler"
 )
 """Appended to the advice for a failed login. libpq gives no error code for logins, so a full server is undetectable.
 """
 
 
-def look(session: DriverSession) -> list[ConnectionLimit]:
+def read_limits(session: DriverSession) -> list[ConnectionLimit]:
     """Return the connection limits that apply to ``session``. Raises SqlError or ConnectionLost."""
     limits = session.run(session.database.checks.connection_limits())
     if session.is_pooled():  # a server connection has the name of its latest client
@@ -32,7 +32,7 @@ def look(session: DriverSession) -> list[ConnectionLimit]:
     return limits
 
 
-def judge(by_resource: Mapping[str, Sequence[ConnectionLimit]]) -> Iterator[Row]:
+def check_limits(by_resource: Mapping[str, Sequence[ConnectionLimit]]) -> Iterator[Row]:
     """Yield one row for each limit, even if several resources share it."""
     shared: dict[tuple[str, str], dict[str, ConnectionLimit]] = {}
     for resource, limits in by_resource.items():
@@ -48,8 +48,8 @@ def judge(by_resource: Mapping[str, Sequence[ConnectionLimit]]) -> Iterator[Row]
             else f"raftcoord's share is unknown, because {limit.ours}"
         )
         what = f"{limit.used} of {limit.allowed} connections are in use ({limit.name}{also}); {share}"
-        if limit.used * 100 < limit.allowed * NEAR_PERCENT:
+        if limit.used * 100 < limit.allowed * USAGE_WARNING_PERCENT:
             yield Row(f"resource {first}", CONNECTIONS, Severity.OK, what)
         else:
-            fix = f"{_WORKER}; or {limit.fix}; or limit the connections with a pooler"
+            fix = f"{_WORKER_ADVICE}; or {limit.fix}; or limit the connections with a pooler"
             yield Row(f"resource {first}", CONNECTIONS, Severity.WARNING, what, fix)

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from raftcoord.admin.doctor import branches, connections, disks, tables
-from raftcoord.admin.doctor.branches import PreparedFound
+from raftcoord.admin.doctor.branches import PreparedBranches
 from raftcoord.admin.doctor.findings import REACHABLE, Row, Severity
 from raftcoord.databases import local_ledgers
 from raftcoord.databases.database import ConnectionLimit
@@ -24,11 +24,11 @@ from raftcoord.databases.session import DriverSession
 from raftcoord.errors import ConfigError
 
 LOGIN: Final = "login"
-SECOND_LOOK_S: Final = 1.0
+RECHECK_DELAY_S: Final = 1.0
 """Seconds to wait before listing branches of unknown age again. A running program commits within milliseconds."""
 
 
-class DatabaseLook(NamedTuple):
+class DatabaseReport(NamedTuple):
     """The results of checking one resource.
 
     ``found`` holds the prepared branches, which the caller compares with the ledger, or None if they could not be
@@ -36,69 +36,69 @@ class DatabaseLook(NamedTuple):
     """
 
     rows: list[Row]
-    found: PreparedFound | None
+    found: PreparedBranches | None
     limits: Sequence[ConnectionLimit] = ()
 
 
-def look(resource: ResourceConfig, now_ms: Callable[[], int]) -> DatabaseLook:
+def look(resource: ResourceConfig, now_ms: Callable[[], int]) -> DatabaseReport:
     """Run all checks on ``resource``. ``now_ms`` returns the wall-clock time."""
     subject = f"resource {resource.name}"
     try:
         where, url = resource.shown(), resource.url()
     except ConfigError as error:
         fix = "export the missing variable, or correct the resource in cluster.yaml"
-        return DatabaseLook([Row(subject, "url", Severity.ERROR, str(error), fix)], None)
+        return DatabaseReport([Row(subject, "url", Severity.ERROR, str(error), fix)], None)
     try:
         session = connect(url)
     except ConfigError as error:
         fix = "install the driver, or correct the resource in cluster.yaml"
-        return DatabaseLook([Row(subject, "url", Severity.ERROR, resource.scrub(str(error)), fix)], None)
+        return DatabaseReport([Row(subject, "url", Severity.ERROR, resource.scrub(str(error)), fix)], None)
     except LoginRefused as error:
         what = f"{where}: {resource.scrub(str(error))}"
         fix = "correct the user, password and database in the URL in cluster.yaml, or in its environment variables"
-        return DatabaseLook([Row(subject, LOGIN, Severity.ERROR, what, fix + _if_full(resource))], None)
+        return DatabaseReport([Row(subject, LOGIN, Severity.ERROR, what, fix + _server_full_advice(resource))], None)
     except ConnectionLost as error:
-        row = unreachable(resource.name, f"{where}: {resource.scrub(str(error))}")
-        return DatabaseLook([row._replace(fix=row.fix + _if_full(resource))], None)
+        row = unreachable_row(resource.name, f"{where}: {resource.scrub(str(error))}")
+        return DatabaseReport([row._replace(fix=row.fix + _server_full_advice(resource))], None)
     rows: list[Row] = []
     limits: list[ConnectionLimit] = []
     try:
         try:
-            limits = connections.look(session)
+            limits = connections.read_limits(session)
         except SqlError as error:
             what = f"the connections could not be counted: {resource.scrub(str(error))}"
             rows.append(Row(subject, connections.CONNECTIONS, Severity.NOTE, what))
-        return DatabaseLook(rows, _look(session, resource.name, where, url, now_ms, rows), limits)
+        return DatabaseReport(rows, _run_checks(session, resource.name, where, url, now_ms, rows), limits)
     except ConnectionLost as error:
-        rows.append(unreachable(resource.name, f"{where}: {resource.scrub(str(error))}"))
+        rows.append(unreachable_row(resource.name, f"{where}: {resource.scrub(str(error))}"))
     except SqlError as error:
         what = f"{where} refuses to list its branches: {resource.scrub(session.database.explained(error))}"
         fix = "grant that privilege to the user in the URL; the resolver also requires it"
         rows.append(Row(subject, "rights", Severity.ERROR, what, fix))
     finally:
         session.close()
-    return DatabaseLook(rows, None, limits)
+    return DatabaseReport(rows, None, limits)
 
 
-def _if_full(resource: ResourceConfig) -> str:
-    return connections.IF_FULL if resource.database().server else ""
+def _server_full_advice(resource: ResourceConfig) -> str:
+    return connections.SERVER_FULL_ADVICE if resource.database().server else ""
 
 
-def unreachable(name: str, why: str) -> Row:
+def unreachable_row(name: str, why: str) -> Row:
     """Return the report row for an unreachable resource."""
     fix = "start the database (SQLite: create the file), or correct the URL in cluster.yaml"
     return Row(f"resource {name}", REACHABLE, Severity.ERROR, why, fix)
 
 
-def _look(
+def _run_checks(
     session: DriverSession, name: str, where: str, url: str, now_ms: Callable[[], int], rows: list[Row]
-) -> PreparedFound | None:
+) -> PreparedBranches | None:
     subject, database = f"resource {name}", session.database
     checks = database.checks
     ((version,),) = session.execute(Statement(checks.version, reads=True, outside=True)).rows
     rows.append(Row(subject, REACHABLE, Severity.OK, f"{where}, {checks.runs} {version}"))
     if (path := database.place.file(url)) is not None:
-        rows += _file(subject, path)
+        rows += _check_sqlite_file(subject, path)
     fix = "correct or remove the option in cluster.yaml"
     rows += [Row(subject, "url", Severity.WARNING, warning, fix) for warning in session.warnings]
     findings = session.run(checks.check())
@@ -108,9 +108,9 @@ def _look(
         rows.append(Row(subject, "set-up", verdict, finding.what, fix))
     if not findings:
         rows.append(Row(subject, "set-up", Severity.OK, "settings, privileges and markers are correct"))
-    aged = _aged(session, now_ms)
+    aged = _list_prepared_with_age(session, now_ms)
     located = session.run(session.dialect.located([each for each, _ in aged]))
-    found = PreparedFound(
+    found = PreparedBranches(
         aged,
         session.run(checks.others()),
         session.run(checks.limited_user()),
@@ -118,14 +118,14 @@ def _look(
         {each.gid for each in located if not each.here},
     )
     try:
-        rows += _local_ledgers(subject, session, now_ms())
-        rows += tables.look(subject, session, path)
+        rows += _check_local_ledgers(subject, session, now_ms())
+        rows += tables.check_tables(subject, session, path)
     except (SqlError, ConnectionLost) as error:
         rows.append(Row(subject, "tables", Severity.NOTE, f"raftcoord's tables could not be checked: {error}"))
     return found
 
 
-def _local_ledgers(subject: str, session: DriverSession, now_ms: int) -> list[Row]:
+def _check_local_ledgers(subject: str, session: DriverSession, now_ms: int) -> list[Row]:
     try:
         count = len(local_ledgers.recent(session, now_ms))
     except SqlError:  # the set-up check reports a missing table or privilege
@@ -137,7 +137,7 @@ def _local_ledgers(subject: str, session: DriverSession, now_ms: int) -> list[Ro
     return [Row(subject, "ledgers", Severity.WARNING, what, local_ledgers.FIX)] if count > 1 else []
 
 
-def _aged(session: DriverSession, now_ms: Callable[[], int]) -> list[tuple[PreparedHere, float]]:
+def _list_prepared_with_age(session: DriverSession, now_ms: Callable[[], int]) -> list[tuple[PreparedHere, float]]:
     """Return the prepared branches with their ages, using the txid's age if the database reports none.
 
     An old transaction may have prepared its branch just now, so such branches are confirmed by a second listing.
@@ -145,7 +145,7 @@ def _aged(session: DriverSession, now_ms: Callable[[], int]) -> list[tuple[Prepa
     listed = session.run(session.dialect.list_prepared(None))
     aged = [(each, _age_s(each, now_ms())) for each in listed]
     if any(each.age_s is None and age_s >= branches.ORPHAN_S for each, age_s in aged):
-        time.sleep(SECOND_LOOK_S)
+        time.sleep(RECHECK_DELAY_S)
         still = {each.gid for each in session.run(session.dialect.list_prepared(None))}
         aged = [(each, age_s) for each, age_s in aged if each.gid in still]
     return aged
@@ -155,9 +155,9 @@ def _age_s(each: PreparedHere, now_ms: int) -> float:
     return max(0.0, (now_ms - each.gid.txid.ms) / 1000) if each.age_s is None else each.age_s
 
 
-def _file(subject: str, path: Path) -> list[Row]:
+def _check_sqlite_file(subject: str, path: Path) -> list[Row]:
     """Check a SQLite file, and also its directory, which holds the journal."""
-    rows = disks.look(subject, path.parent)
+    rows = disks.check_directory(subject, path.parent)
     if not os.access(path, os.W_OK):
         fix = f"use chown or chmod to give the resolver's user write access to {path}"
         rows.append(Row(subject, "rights", Severity.ERROR, f"{path} cannot be written by this user", fix))

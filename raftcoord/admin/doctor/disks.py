@@ -34,16 +34,16 @@ Its Raft log can take 64 MiB, and the write-ahead log of node.db 15 MiB.
 FREE_BYTES_WARNING: Final = 1 << 30
 """Free bytes below which the doctor warns. A busy day or a snapshot for a lagging node can need this much."""
 
-HONEST_S: Final = 20e-6
+FSYNC_PLAUSIBLE_S_MIN: Final = 20e-6
 """The shortest plausible fdatasync (s).
 
 The fastest NVMe disks with a protected cache need about this for one write and flush.
 """
 
-SLOW_S: Final = 0.02
+FSYNC_WARNING_S: Final = 0.02
 """Median fdatasync latency above which the doctor warns, in seconds. Each decision waits for a majority to sync."""
 
-PROBES: Final = 50
+PROBE_COUNT: Final = 50
 PROBE_S_MAX: Final = 0.5
 _PROBE_BYTES: Final = 512
 
@@ -51,7 +51,7 @@ _FSYNC_DISABLERS: Final = ("libeatmydata", "libnosync")
 """Libraries that replace fsync with a function that does nothing, if they are preloaded."""
 
 
-class Speed(NamedTuple):
+class FsyncLatency(NamedTuple):
     """The measured fdatasync latency after small appends, in seconds."""
 
     median_s: float
@@ -59,7 +59,7 @@ class Speed(NamedTuple):
     times: int
 
 
-def look(subject: str, directory: Path, *, measure: bool = True) -> list[Row]:
+def check_directory(subject: str, directory: Path, *, measure: bool = True) -> list[Row]:
     """Check ``directory``, including its fsync latency if ``measure`` is true. Blocks if the file system hangs."""
     if not directory.is_dir():
         what = f"{directory} does not exist"
@@ -70,12 +70,12 @@ def look(subject: str, directory: Path, *, measure: bool = True) -> list[Row]:
         what = f"{directory} cannot be written by this user; its fsync was not measured"
         return [
             Row(subject, "directory", Severity.WARNING, what, "to check it, run this command as the node's user"),
-            *_place(subject, directory),
+            *_check_volume(subject, directory),
         ]
-    rows = [Row(subject, "directory", Severity.OK, f"{directory} is writable"), *_place(subject, directory)]
+    rows = [Row(subject, "directory", Severity.OK, f"{directory} is writable"), *_check_volume(subject, directory)]
     if measure:
         try:
-            rows.append(judge_speed(subject, speed(directory)))
+            rows.append(check_fsync_latency(subject, measure_fsync(directory)))
         except OSError as error:
             what = f"a test file cannot be written to {directory}: {error.strerror}"
             fix = "free up disk space" if error.errno in (errno.ENOSPC, errno.EDQUOT) else "check dmesg and the mount"
@@ -83,11 +83,14 @@ def look(subject: str, directory: Path, *, measure: bool = True) -> list[Row]:
     return rows
 
 
-def _place(subject: str, directory: Path) -> list[Row]:
-    return [judge_kind(subject, directory, kind_of(directory)), judge_room(subject, shutil.disk_usage(directory).free)]
+def _check_volume(subject: str, directory: Path) -> list[Row]:
+    return [
+        check_file_system(subject, directory, kind_of(directory)),
+        check_free_space(subject, shutil.disk_usage(directory).free),
+    ]
 
 
-def judge_kind(subject: str, directory: Path, kind: str) -> Row:
+def check_file_system(subject: str, directory: Path, kind: str) -> Row:
     """Return the report row for the file system type ``kind``, as mount(8) names it ("" if unknown)."""
     check, fix = (
         "file system",
@@ -115,7 +118,7 @@ def judge_kind(subject: str, directory: Path, kind: str) -> Row:
     return Row(subject, check, Severity.OK, kind)
 
 
-def judge_room(subject: str, free_bytes: int) -> Row:
+def check_free_space(subject: str, free_bytes: int) -> Row:
     """Return the report row for free disk space."""
     what, fix = f"{free_bytes / (1 << 30):.1f} GiB free", "free up disk space; the node stops when a write fails"
     if free_bytes < FREE_BYTES_ERROR:
@@ -127,13 +130,13 @@ def judge_room(subject: str, free_bytes: int) -> Row:
     )
 
 
-def judge_speed(subject: str, found: Speed) -> Row:
+def check_fsync_latency(subject: str, found: FsyncLatency) -> Row:
     """Return the report row for fdatasync latency."""
     figure = (
-        f"fdatasync of {_PROBE_BYTES} bytes: median {_ms(found.median_s)}, slowest {_ms(found.slowest_s)} of "
-        f"{found.times}"
+        f"fdatasync of {_PROBE_BYTES} bytes: median {_format_ms(found.median_s)}, slowest "
+        f"{_format_ms(found.slowest_s)} of {found.times}"
     )
-    if found.median_s < HONEST_S:
+    if found.median_s < FSYNC_PLAUSIBLE_S_MIN:
         what = (
             f"{figure}: this is too fast for a real disk, so fdatasync has no effect and a power failure can lose "
             "decisions"
@@ -142,7 +145,7 @@ def judge_speed(subject: str, found: Speed) -> Row:
             "do not use tmpfs, eatmydata, the mount options barrier=0 or nobarrier, or a virtual disk with cache=unsafe"
         )
         return Row(subject, "fsync", Severity.WARNING, what, fix)
-    if found.median_s > SLOW_S:
+    if found.median_s > FSYNC_WARNING_S:
         what = f"{figure}: each decision waits for a sync on a majority of the nodes"
         return Row(subject, "fsync", Severity.WARNING, what, "use a faster disk, or one with a protected write cache")
     unknown = (
@@ -151,23 +154,23 @@ def judge_speed(subject: str, found: Speed) -> Row:
     return Row(subject, "fsync", Severity.OK, f"{figure}; {unknown}")
 
 
-def speed(directory: Path, clock: Callable[[], float] = time.perf_counter) -> Speed:
-    """Append to an unnamed file in ``directory`` and sync it, PROBES times or until PROBE_S_MAX has passed.
+def measure_fsync(directory: Path, clock: Callable[[], float] = time.perf_counter) -> FsyncLatency:
+    """Append to an unnamed file in ``directory`` and sync it, PROBE_COUNT times or until PROBE_S_MAX has passed.
 
     Raises OSError.
     """
     took: list[float] = []
     with tempfile.TemporaryFile(dir=directory, buffering=0) as file:
         until = clock() + PROBE_S_MAX
-        while len(took) < PROBES and (not took or clock() < until):
+        while len(took) < PROBE_COUNT and (not took or clock() < until):
             file.write(bytes(_PROBE_BYTES))
             began = clock()
             portable.sync(file.fileno(), data_only=True)
             took.append(clock() - began)
-    return Speed(statistics.median(took), max(took), len(took))
+    return FsyncLatency(statistics.median(took), max(took), len(took))
 
 
-def judge_process(subject: str, pid: int) -> list[Row]:
+def check_fsync_enabled(subject: str, pid: int) -> list[Row]:
     """Return an error row if process ``pid`` has loaded a library that disables fsync.
 
     The result is empty if it has not, or if the process cannot be inspected.
@@ -188,11 +191,11 @@ def judge_process(subject: str, pid: int) -> list[Row]:
     return []
 
 
-def _ms(seconds: float) -> str:
+def _format_ms(seconds: float) -> str:
     return f"{seconds * 1000:.3f} ms" if seconds < 0.001 else f"{seconds * 1000:.1f} ms"
 
 
-def judge_files(subject: str, directory: Path, beside: Iterable[Path]) -> Row:
+def check_permissions(subject: str, directory: Path, beside: Iterable[Path]) -> Row:
     """Check whether other users can access a node's ``directory``, its files, or the paths in ``beside``.
 
     Raises OSError.
@@ -212,14 +215,14 @@ def judge_files(subject: str, directory: Path, beside: Iterable[Path]) -> Row:
     )
 
 
-def directories(config: Config) -> list[Row]:
+def check_local_nodes(config: Config) -> list[Row]:
     """Check the data directories and processes of this machine's nodes. This function blocks."""
     rows: list[Row] = []
     measured_devices: set[int] = set()
     local = LocalCluster(config)
     for node in members_of(config) if is_grown(config) else config.nodes:
         try:
-            rows += _directory(node, local, measured_devices)
+            rows += _check_node(node, local, measured_devices)
         except (OSError, ConfigError) as error:
             what = f"{node.data_dir} cannot be read: {getattr(error, 'strerror', None) or error}"
             rows.append(
@@ -228,7 +231,7 @@ def directories(config: Config) -> list[Row]:
     return rows
 
 
-def _directory(node: NodeConfig, local: LocalCluster, measured_devices: set[int]) -> list[Row]:
+def _check_node(node: NodeConfig, local: LocalCluster, measured_devices: set[int]) -> list[Row]:
     """Check one node's directory and process. The fsync probe is skipped for devices in ``measured_devices``."""
     subject, directory = f"node {node.name}", node.data_dir
     pid = local.pid(node.name) if node in local.config.nodes else None
@@ -237,7 +240,7 @@ def _directory(node: NodeConfig, local: LocalCluster, measured_devices: set[int]
         what = f"{directory} is not on this machine, or the node was never started here; it was not checked"
         return [Row(subject, "directory", Severity.NOTE, what, "on the node's machine: raftcoord doctor")]
     device = directory.stat().st_dev if there else -1
-    rows = look(subject, directory, measure=device not in measured_devices)
-    rows.append(judge_files(subject, directory, local.files_of(node.name)))
+    rows = check_directory(subject, directory, measure=device not in measured_devices)
+    rows.append(check_permissions(subject, directory, local.files_of(node.name)))
     measured_devices.add(device)
-    return rows if pid is None else [*rows, *judge_process(subject, pid)]
+    return rows if pid is None else [*rows, *check_fsync_enabled(subject, pid)]

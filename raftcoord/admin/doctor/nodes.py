@@ -14,7 +14,7 @@ from typing import Final
 from raftcoord import __version__
 from raftcoord._internal.env import wall_ms
 from raftcoord.admin import advice, revocations
-from raftcoord.admin.doctor.clocks import ClockOffset, measured
+from raftcoord.admin.doctor.clocks import ClockOffset, estimate_offset
 from raftcoord.admin.doctor.findings import CLUSTER, LEADER, REACHABLE, Row, Severity
 from raftcoord.api.answers import NodeStatus, not_raised
 from raftcoord.api.leader import leader_among, not_voting, voters, waiting
@@ -26,48 +26,50 @@ from raftcoord.node.main import OPEN_TO_ALL
 from raftcoord.processes.local_cluster import LocalCluster
 from raftcoord.tls.keyring import is_late, node_renewal
 
-ASK_S: Final = 3.0
+REQUEST_TIMEOUT_S: Final = 3.0
 """Timeout for a request to a node, in seconds."""
 
-CLOCK_LOOKS: Final = 3
+CLOCK_SAMPLES: Final = 3
 """Number of samples taken of each clock. The fastest request gives the most precise result."""
 
-SETTLED_S: Final = 15.0
+STARTUP_GRACE_S: Final = 15.0
 """Seconds after a node starts during which missing participants are ignored. They reconnect within a few seconds."""
 
-SHOWN_MAX: Final = 8
+LISTED_PARTICIPANTS_MAX: Final = 8
 """Maximum number of participants listed in one row."""
 
-BEHIND_ENTRIES: Final = 1_000
+LAG_WARNING_ENTRIES: Final = 1_000
 """Lag, in log entries, above which a node counts as behind. Under load this is well below a second."""
 
-NodeAnswers = Mapping[str, NodeStatus | RaftcoordError]
+NodeResponses = Mapping[str, NodeStatus | RaftcoordError]
 """Each node's status or request error, keyed by node name."""
 
 RESOLVER: Final = ("resolver", "running")
 """The subject and check name of the row that reports whether a resolver is running."""
 
 
-async def clocks(client: AsyncClient, answers: NodeAnswers, now_ms: Callable[[], int]) -> dict[str, ClockOffset]:
+async def measure_clocks(
+    client: AsyncClient, answers: NodeResponses, now_ms: Callable[[], int]
+) -> dict[str, ClockOffset]:
     """Measure the clock offset of each reachable node, using its fastest response."""
     loop = asyncio.get_running_loop()
 
-    async def ask(name: str) -> ClockOffset:
+    async def sample_clock(name: str) -> ClockOffset:
         asked_ms, began = now_ms(), loop.time()
-        info = await client.node_info(name, timeout=ASK_S / CLOCK_LOOKS)
-        return measured(asked_ms, info["wall_ms"], (loop.time() - began) * 1000)
+        info = await client.node_info(name, timeout=REQUEST_TIMEOUT_S / CLOCK_SAMPLES)
+        return estimate_offset(asked_ms, info["wall_ms"], (loop.time() - began) * 1000)
 
     found: dict[str, ClockOffset] = {}
     for name in [name for name, info in answers.items() if isinstance(info, dict)]:
         try:
-            looks = [await ask(name) for _ in range(CLOCK_LOOKS)]
+            samples = [await sample_clock(name) for _ in range(CLOCK_SAMPLES)]
         except RaftcoordError:  # the node has just stopped responding, which another row reports
             continue
-        found[name] = min(looks, key=lambda clock: clock.error_ms)
+        found[name] = min(samples, key=lambda clock: clock.error_ms)
     return found
 
 
-def judge(answers: NodeAnswers, is_grown: bool = False) -> list[Row]:
+def check_statuses(answers: NodeResponses, is_grown: bool = False) -> list[Row]:
     """Return the report rows for the nodes' statuses. ``is_grown`` is true if the nodes joined by invitation."""
     answering = {name: info for name, info in answers.items() if isinstance(info, dict)}
     leads = leader_among(answering)
@@ -75,24 +77,24 @@ def judge(answers: NodeAnswers, is_grown: bool = False) -> list[Row]:
     known = {member["name"] for member in (answering[leader].get("members") or ())} if leader is not None else set()
     removed = {
         name for name in answers.keys() - answering.keys() if known and name not in known
-    }  # judge_members has a row for them
-    rows = [_reachable(name, answers, is_grown) for name in answers if name not in removed]
-    rows.append(_led(leader, answers, is_grown))
-    rows += judge_members(answering, tuple(answers), leader, is_grown)
+    }  # check_members has a row for them
+    rows = [_check_reachable(name, answers, is_grown) for name in answers if name not in removed]
+    rows.append(_check_leader(leader, answers, is_grown))
+    rows += check_members(answering, tuple(answers), leader, is_grown)
     if is_grown and leader is None and (empty := waiting(answering)):
         fix = "put its data directory back, if you have it"
         rows += [Row(f"node {name}", "takes part", Severity.ERROR, advice.NO_DATA, fix) for name in empty]
     else:
-        rows += [*_waiting(answering), *_links(answering)]
-    rows += _participants(answering)
-    rows += _problems(answering)
+        rows += [*_check_awaited_peers(answering), *_check_peer_links(answering)]
+    rows += _check_participants(answering)
+    rows += _check_reported_problems(answering)
     if leader is not None:
-        rows += _behind(answering, answering[leader]["commit_index"])
-    rows += _versions(answering)
+        rows += _check_lag(answering, answering[leader]["commit_index"])
+    rows += _check_versions(answering)
     return rows
 
 
-def _reachable(name: str, answers: NodeAnswers, is_grown: bool) -> Row:
+def _check_reachable(name: str, answers: NodeResponses, is_grown: bool) -> Row:
     subject, info = f"node {name}", answers[name]
     if isinstance(info, dict):
         return Row(subject, REACHABLE, Severity.OK, f"{info['role']} in term {info['term']}, release {info['version']}")
@@ -104,7 +106,7 @@ def _reachable(name: str, answers: NodeAnswers, is_grown: bool) -> Row:
     return Row(subject, REACHABLE, Severity.ERROR, str(info), fix)
 
 
-def _led(leader: str | None, answers: NodeAnswers, is_grown: bool) -> Row:
+def _check_leader(leader: str | None, answers: NodeResponses, is_grown: bool) -> Row:
     answering, idle = sum(isinstance(info, dict) for info in answers.values()), len(not_voting(answers))
     votes = f", {answering - idle} of them vote" if idle else ""
     if leader is not None:
@@ -128,7 +130,7 @@ def _led(leader: str | None, answers: NodeAnswers, is_grown: bool) -> Row:
     return Row(CLUSTER, LEADER, Severity.ERROR, what, fix)
 
 
-def _waiting(answering: Mapping[str, NodeStatus]) -> Iterator[Row]:
+def _check_awaited_peers(answering: Mapping[str, NodeStatus]) -> Iterator[Row]:
     refused = {peer for info in answering.values() for peer, link in info["peers"].items() if link["refused"]}
     for name, info in answering.items():
         awaited = [peer for peer, link in info["peers"].items() if link["awaited"]]
@@ -144,7 +146,7 @@ def _waiting(answering: Mapping[str, NodeStatus]) -> Iterator[Row]:
             yield Row(f"node {name}", "takes part", Severity.ERROR, what, fix)
 
 
-def _links(answering: Mapping[str, NodeStatus]) -> Iterator[Row]:
+def _check_peer_links(answering: Mapping[str, NodeStatus]) -> Iterator[Row]:
     """Yield a warning for each missing connection between two reachable nodes."""
     refusing = {
         name: {peer for peer, link in info["peers"].items() if link["refused"]} for name, info in answering.items()
@@ -167,17 +169,20 @@ def _links(answering: Mapping[str, NodeStatus]) -> Iterator[Row]:
                 )
 
 
-def _participants(answering: Mapping[str, NodeStatus]) -> Iterator[Row]:
+def _check_participants(answering: Mapping[str, NodeStatus]) -> Iterator[Row]:
     """Yield a warning for each node that lacks participants which other nodes have. It aborts their transactions."""
     voting = {name: info for name, info in answering.items() if info["role"] not in ("waiting", "removed")}
     known = sorted({each for info in voting.values() for each in info["participants"]})
     for name, info in voting.items():
         missing = [each for each in known if each not in info["participants"]]
-        if missing and info["uptime_s"] >= SETTLED_S:
-            more = f" and {len(missing) - SHOWN_MAX} more" if len(missing) > SHOWN_MAX else ""
+        if missing and info["uptime_s"] >= STARTUP_GRACE_S:
+            more = (
+                f" and {len(missing) - LISTED_PARTICIPANTS_MAX} more" if len(missing) > LISTED_PARTICIPANTS_MAX else ""
+            )
             what = (
-                f"participants connected to other nodes but not to this one: {', '.join(missing[:SHOWN_MAX])}{more}; "
-                "this node aborts every transaction that it coordinates with them"
+                "participants connected to other nodes but not to this one: "
+                f"{', '.join(missing[:LISTED_PARTICIPANTS_MAX])}{more}; this node aborts every transaction that it "
+                "coordinates with them"
             )
             fix = (
                 f"restart the participants with a cluster.yaml that has the current address of {name}, and make sure "
@@ -186,7 +191,7 @@ def _participants(answering: Mapping[str, NodeStatus]) -> Iterator[Row]:
             yield Row(f"node {name}", "participants", Severity.WARNING, what, fix)
 
 
-def _problems(answering: Mapping[str, NodeStatus]) -> Iterator[Row]:
+def _check_reported_problems(answering: Mapping[str, NodeStatus]) -> Iterator[Row]:
     """Yield a row for each problem that a resolver or participant has reported to the nodes."""
     problems = problems_of(answering)
     resources = {name for info in answering.values() for name in info.get("resources", ())}
@@ -211,10 +216,10 @@ def as_strict(row: Row) -> Row:
     return row._replace(verdict=Severity.ERROR) if is_work and row.verdict is Severity.WARNING else row
 
 
-def _behind(answering: Mapping[str, NodeStatus], committed: int) -> Iterator[Row]:
+def _check_lag(answering: Mapping[str, NodeStatus], committed: int) -> Iterator[Row]:
     for name, info in answering.items():
         behind = committed - info["applied_index"]
-        if behind > BEHIND_ENTRIES:
+        if behind > LAG_WARNING_ENTRIES:
             what = f"the node is {behind:,} log entries behind the leader"
             fix = (
                 "wait for the node to catch up before you stop another one; if it stays behind, check its disk and "
@@ -223,7 +228,7 @@ def _behind(answering: Mapping[str, NodeStatus], committed: int) -> Iterator[Row
             yield Row(f"node {name}", "behind", Severity.WARNING, what, fix)
 
 
-def _versions(answering: Mapping[str, NodeStatus]) -> Iterator[Row]:
+def _check_versions(answering: Mapping[str, NodeStatus]) -> Iterator[Row]:
     for name, info in answering.items():
         if info["version"] != __version__:
             what = f"the node runs release {info['version']}, but this command is release {__version__}"
@@ -233,7 +238,7 @@ def _versions(answering: Mapping[str, NodeStatus]) -> Iterator[Row]:
         yield Row(CLUSTER, "version", Severity.NOTE, what, "to make the upgrade permanent, run: raftcoord upgrade")
 
 
-def judge_resolver(config: Config) -> list[Row]:
+def check_resolver(config: Config) -> list[Row]:
     """Check whether a locally started resolver is running. This function blocks."""
     if not config.resources:
         return []
@@ -247,7 +252,7 @@ def judge_resolver(config: Config) -> list[Row]:
     return [Row(*RESOLVER, Severity.WARNING, what, "raftcoord up, or raftcoord resolver run on its machine")]
 
 
-def judge_members(
+def check_members(
     answering: Mapping[str, NodeStatus], file: tuple[str, ...], leader: str | None, is_grown: bool = False
 ) -> Iterator[Row]:
     """Compare the leader's membership with ``file``, the node names in cluster.yaml."""
@@ -276,7 +281,7 @@ def judge_members(
         yield Row(CLUSTER, "members", Severity.OK, f"epoch {epoch}: {', '.join(names)}")
 
 
-def judge_certificates(answers: Mapping[str, NodeStatus], is_grown: bool = False) -> Iterator[Row]:
+def check_certificates(answers: Mapping[str, NodeStatus], is_grown: bool = False) -> Iterator[Row]:
     """Yield a row for each reachable node's certificate, if the cluster uses TLS."""
     for name, status in answers.items():
         if "certificate" in status:
@@ -297,7 +302,7 @@ def judge_certificates(answers: Mapping[str, NodeStatus], is_grown: bool = False
                 yield Row(f"node {name}", "certificate", Severity.OK, what)
 
 
-async def judge_revocations(client: AsyncClient, directory: Path | None) -> list[Row]:
+async def check_revocations(client: AsyncClient, directory: Path | None) -> list[Row]:
     """Return a row for each node that accepts credentials which the authority or another node has revoked."""
     try:
         lacking = [] if directory is None else (await revocations.compare(client, directory)).lacking
@@ -308,7 +313,7 @@ async def judge_revocations(client: AsyncClient, directory: Path | None) -> list
     return [Row(f"node {name}", "revocations", Severity.WARNING, what, fix) for name in lacking]
 
 
-def judge_ports(config: Config) -> Iterator[Row]:
+def check_exposed_ports(config: Config) -> Iterator[Row]:
     """Yield a row for each node that other machines can reach without TLS."""
     if config.tls is not None:
         return

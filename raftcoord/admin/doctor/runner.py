@@ -16,7 +16,7 @@ from typing import Final, NamedTuple, TypeVar
 from raftcoord._internal import versions
 from raftcoord._internal.env import Env
 from raftcoord.admin.doctor import branches, clocks, connections, databases, disks, nodes
-from raftcoord.admin.doctor.databases import DatabaseLook
+from raftcoord.admin.doctor.databases import DatabaseReport
 from raftcoord.admin.doctor.findings import CLUSTER, DoctorReport, Row, Severity
 from raftcoord.api.answers import DamagePage
 from raftcoord.client.asynchronous import AsyncClient
@@ -32,27 +32,27 @@ from raftcoord.tls.keyring import VARIABLE, keyring_for, node_credentials
 from raftcoord.tls.principals import Role
 from raftcoord.types import State, TxId
 
-DATABASE_S: Final = 9.0
+DATABASE_TIMEOUT_S: Final = 9.0
 """Timeout for checking one database, in seconds. Connecting can take 5 s, and old branches are listed twice."""
 
-DISK_S: Final = 9.0
+DISK_TIMEOUT_S: Final = 9.0
 
-LEDGER_S: Final = 2.0
+LEDGER_TIMEOUT_S: Final = 2.0
 """Timeout for querying one transaction's state, in seconds."""
 
-TELL_AFTER_S: Final = 2.0
+PROGRESS_INTERVAL_S: Final = 2.0
 """Seconds between progress messages while checks are still running."""
 
-DAMAGES_SHOWN: Final = 20
+LISTED_DAMAGES_MAX: Final = 20
 _T = TypeVar("_T")
 
 
-def examine(config: Config, tell: Callable[[str], None] = lambda _: None) -> DoctorReport:
+def examine(config: Config, on_progress: Callable[[str], None] = lambda _: None) -> DoctorReport:
     """Run all checks on ``config``, whose ``path`` must be a file.
 
-    This function blocks, and passes progress messages to ``tell`` if the checks are slow.
+    This function blocks, and passes progress messages to ``on_progress`` if the checks are slow.
     """
-    return asyncio.run(_Examination(config, tell).run())
+    return asyncio.run(_CheckRunner(config, on_progress).run())
 
 
 class _FoundCredentials(NamedTuple):
@@ -71,150 +71,166 @@ def _find_credentials(config: Config) -> _FoundCredentials:
     return _FoundCredentials() if keyring is None else _FoundCredentials(keyring.path, keyring.held.principal.role)
 
 
-class _Examination:
-    def __init__(self, config: Config, tell: Callable[[str], None]) -> None:
+class _CheckRunner:
+    def __init__(self, config: Config, on_progress: Callable[[str], None]) -> None:
         self._config = config
-        self._tell = tell
+        self._on_progress = on_progress
         self._now_ms = Env.real().wall_ms
         self._waiting: dict[str, None] = {}
         self._credentials = _find_credentials(config)
 
     async def run(self) -> DoctorReport:
-        teller = asyncio.create_task(self._progress())
+        progress_task = asyncio.create_task(self._report_progress())
         try:
             async with asyncio.TaskGroup() as group:
-                looks = [group.create_task(self._database(resource)) for resource in self._config.resources]
-                local = group.create_task(self._local())
-                named = group.create_task(self._waits("the nodes' host names", listening(self._config)))
-                asked = group.create_task(self._nodes(looks))
+                database_tasks = [
+                    group.create_task(self._check_database(resource)) for resource in self._config.resources
+                ]
+                local = group.create_task(self._check_local())
+                named = group.create_task(self._track_progress("the nodes' host names", listening(self._config)))
+                node_task = group.create_task(self._check_nodes(database_tasks))
         finally:
-            teller.cancel()
-        rows = asked.result()
-        looked = zip(self._config.resources, looks, strict=True)
-        rows += connections.judge({resource.name: look.result().limits for resource, look in looked})
+            progress_task.cancel()
+        rows = node_task.result()
+        reports = zip(self._config.resources, database_tasks, strict=True)
+        rows += connections.check_limits({resource.name: task.result().limits for resource, task in reports})
         if any(row[:2] == nodes.RESOLVER for row in rows):  # the nodes' row covers every machine
             here = [row for row in local.result() if row[:2] != nodes.RESOLVER]
         else:
             here = local.result()
-        return DoctorReport([_read(self._config), *rows, *named.result(), *here])
+        return DoctorReport([_summarize_config(self._config), *rows, *named.result(), *here])
 
     # -- the nodes, and the prepared branches about which they are asked ----------------------------------------------
 
-    async def _nodes(self, looks: list[asyncio.Task[DatabaseLook]]) -> list[Row]:
+    async def _check_nodes(self, database_tasks: list[asyncio.Task[DatabaseReport]]) -> list[Row]:
         if self._credentials.error:
             what = f"the nodes and the prepared branches were not checked: {self._credentials.error}"
             fix = f"run this command as the node's user, or set {VARIABLE} to a valid certificate or token"
             unchecked = Row(CLUSTER, "credentials", Severity.ERROR, what, fix)
-            return [unchecked, *(row for each in await asyncio.gather(*looks) for row in each.rows)]
+            return [unchecked, *(row for each in await asyncio.gather(*database_tasks) for row in each.rows)]
         rows: list[Row] = []
         found: DamagePage | RaftcoordError = Unavailable("no node of the cluster is reachable")
         states: dict[TxId, State | None] = {}
         async with AsyncClient.from_config(self._config, name="doctor", credentials=self._credentials.path) as client:
-            answers = await self._waits("the nodes", client.nodes(timeout=nodes.ASK_S))
+            answers = await self._track_progress("the nodes", client.nodes(timeout=nodes.REQUEST_TIMEOUT_S))
             ids = [info["cluster"] for info in answers.values() if isinstance(info, dict) and info["cluster"]]
             cluster = str(ids[0]) if ids else ""
-            times = await nodes.clocks(client, answers, self._now_ms)
+            times = await nodes.measure_clocks(client, answers, self._now_ms)
             answering = {name: info for name, info in answers.items() if isinstance(info, dict)}
-            rows += clocks.judge_clocks(times, self._config.retention_ms)
+            rows += clocks.check_clocks(times, self._config.retention_ms)
             remember_answers(self._config, answers)
-            rows += nodes.judge_certificates(answering, is_grown(self._config))
-            rows += await nodes.judge_revocations(client, self._config.tls) if answering else []
-            rows += clocks.judge_horizon(answering, times, self._now_ms(), self._config.retention_ms)
-            found = await self._damages(client) if ids else found
-            rows += await self._unfinished(client, found) if ids else []
-            looked = await asyncio.gather(*looks)
-            states = await self._states(client, looked, cluster) if ids else states
+            rows += nodes.check_certificates(answering, is_grown(self._config))
+            rows += await nodes.check_revocations(client, self._config.tls) if answering else []
+            rows += clocks.check_horizon(answering, times, self._now_ms(), self._config.retention_ms)
+            found = await self._fetch_damages(client) if ids else found
+            rows += await self._check_unfinished(client, found) if ids else []
+            reports = await asyncio.gather(*database_tasks)
+            states = await self._fetch_states(client, reports, cluster) if ids else states
         named = frozenset(resource.name for resource in self._config.resources)
-        for resource, each in zip(self._config.resources, looked, strict=True):
+        for resource, each in zip(self._config.resources, reports, strict=True):
             rows += each.rows
             if each.found is not None:
                 rows += branches.judge_prepared(resource.name, named, each.found, cluster, states)
-        return [*nodes.judge(answers, is_grown(self._config)), *branches.judge_damages(found), *rows]
+        return [*nodes.check_statuses(answers, is_grown(self._config)), *branches.check_damages(found), *rows]
 
-    async def _damages(self, client: AsyncClient) -> DamagePage | RaftcoordError:
+    async def _fetch_damages(self, client: AsyncClient) -> DamagePage | RaftcoordError:
         try:
-            return await client.damages(limit=DAMAGES_SHOWN, timeout=nodes.ASK_S)
+            return await client.damages(limit=LISTED_DAMAGES_MAX, timeout=nodes.REQUEST_TIMEOUT_S)
         except RaftcoordError as error:
             return error
 
-    async def _unfinished(self, client: AsyncClient, found: DamagePage | RaftcoordError) -> list[Row]:
+    async def _check_unfinished(self, client: AsyncClient, found: DamagePage | RaftcoordError) -> list[Row]:
         """Check for decisions that participants have not applied, skipping the damaged branches in ``found``."""
         now_ms = self._now_ms()
-        late = TxId.new(now_ms - int(branches.LATE_S * 1000))
+        late = TxId.new(now_ms - int(branches.ACK_OVERDUE_S * 1000))
         try:
-            answers = await client.transactions("open", limit=branches.UNFINISHED_MAX, before=late, timeout=nodes.ASK_S)
+            answers = await client.transactions(
+                "open", limit=branches.UNFINISHED_MAX, before=late, timeout=nodes.REQUEST_TIMEOUT_S
+            )
         except RaftcoordError as error:
-            return list(branches.judge_unfinished(error, (), now_ms))
+            return list(branches.check_unfinished(error, (), now_ms))
         damaged = {(each.txid, each.branch) for each in found.shown} if isinstance(found, DamagePage) else ()
-        return list(branches.judge_unfinished(answers, damaged, now_ms))
+        return list(branches.check_unfinished(answers, damaged, now_ms))
 
-    async def _states(self, client: AsyncClient, looked: list[DatabaseLook], cluster: str) -> dict[TxId, State | None]:
+    async def _fetch_states(
+        self, client: AsyncClient, reports: list[DatabaseReport], cluster: str
+    ) -> dict[TxId, State | None]:
         """Look up each orphaned branch's transaction in the ledger. Its state is None if the request fails."""
 
-        async def ask(txid: TxId) -> tuple[TxId, State | None]:
+        async def fetch_state(txid: TxId) -> tuple[TxId, State | None]:
             try:
-                return txid, (await client.status(txid, timeout=LEDGER_S)).state
+                return txid, (await client.status(txid, timeout=LEDGER_TIMEOUT_S)).state
             except RaftcoordError:
                 return txid, None
 
-        txids = {txid for each in looked if each.found for txid in branches.questions(each.found, cluster)}
-        return dict(await asyncio.gather(*map(ask, txids)))
+        txids = {txid for each in reports if each.found for txid in branches.find_orphan_txids(each.found, cluster)}
+        return dict(await asyncio.gather(*map(fetch_state, txids)))
 
     # -- in threads -----------------------------------------------------------------------------------------------
 
-    async def _database(self, resource: ResourceConfig) -> DatabaseLook:
+    async def _check_database(self, resource: ResourceConfig) -> DatabaseReport:
         name = f"resource {resource.name}"
         if self._credentials.role is Role.NODE:
             try:
                 resource.url()
             except ConfigError as error:  # a node does not need the passwords of databases
                 fix = "run raftcoord doctor with the resolver's environment variables"
-                return DatabaseLook([Row(name, "url", Severity.NOTE, f"not checked on this node: {error}", fix)], None)
+                return DatabaseReport(
+                    [Row(name, "url", Severity.NOTE, f"not checked on this node: {error}", fix)], None
+                )
         try:
-            work = in_thread(lambda: databases.look(resource, self._now_ms), DATABASE_S)
-            return await self._waits(name, work)
+            work = run_in_thread(lambda: databases.look(resource, self._now_ms), DATABASE_TIMEOUT_S)
+            return await self._track_progress(name, work)
         except TimeoutError:
-            what = f"the database did not respond within {DATABASE_S:g} s"
-            return DatabaseLook([databases.unreachable(resource.name, what)], None)
+            what = f"the database did not respond within {DATABASE_TIMEOUT_S:g} s"
+            return DatabaseReport([databases.unreachable_row(resource.name, what)], None)
         except Exception as error:  # drivers have their own exceptions
             what = f"the driver failed: {type(error).__name__}: {resource.scrub(str(error))}"
-            return DatabaseLook([databases.unreachable(resource.name, what)], None)
+            return DatabaseReport([databases.unreachable_row(resource.name, what)], None)
 
-    async def _local(self) -> list[Row]:
+    async def _check_local(self) -> list[Row]:
         try:
-            return await self._waits("the data directories", in_thread(self._here, DISK_S))
+            return await self._track_progress(
+                "the data directories", run_in_thread(self._check_local_blocking, DISK_TIMEOUT_S)
+            )
         except TimeoutError:
-            what = f"the data directories did not respond within {DISK_S:g} s; their file system is unresponsive"
-            return [Row(clocks.HERE, "directory", Severity.ERROR, what, "check dmesg and the mount")]
+            what = (
+                f"the data directories did not respond within {DISK_TIMEOUT_S:g} s; their file system is unresponsive"
+            )
+            return [Row(clocks.THIS_MACHINE, "directory", Severity.ERROR, what, "check dmesg and the mount")]
         except OSError as error:
             what = f"cannot check the processes of this machine: {error.strerror}: {error.filename}"
-            return [Row(clocks.HERE, "directory", Severity.WARNING, what, "run this as the user that runs the nodes")]
+            return [
+                Row(
+                    clocks.THIS_MACHINE, "directory", Severity.WARNING, what, "run this as the user that runs the nodes"
+                )
+            ]
 
-    def _here(self) -> list[Row]:
+    def _check_local_blocking(self) -> list[Row]:
         here = [Row(who, "certificate", Severity.WARNING, *rest) for who, *rest in expiring(self._config.tls)]
         fix = "install a tested version, upgrade raftcoord, or run your crash tests with this version"
-        here += [Row(clocks.HERE, "packages", Severity.WARNING, what, fix) for what in versions.untested()]
+        here += [Row(clocks.THIS_MACHINE, "packages", Severity.WARNING, what, fix) for what in versions.untested()]
         if not self._config.url:
-            here += [*disks.directories(self._config), *nodes.judge_resolver(self._config)]
-        return [*here, *nodes.judge_ports(self._config)]
+            here += [*disks.check_local_nodes(self._config), *nodes.check_resolver(self._config)]
+        return [*here, *nodes.check_exposed_ports(self._config)]
 
     # -- progress --------------------------------------------------------------------------------------------------
 
-    async def _waits(self, what: str, work: Awaitable[_T]) -> _T:
+    async def _track_progress(self, what: str, work: Awaitable[_T]) -> _T:
         self._waiting[what] = None
         try:
             return await work
         finally:
             del self._waiting[what]
 
-    async def _progress(self) -> None:
+    async def _report_progress(self) -> None:
         while True:
-            await asyncio.sleep(TELL_AFTER_S)
+            await asyncio.sleep(PROGRESS_INTERVAL_S)
             if self._waiting:
-                self._tell(f"waiting for {', '.join(self._waiting)}")
+                self._on_progress(f"waiting for {', '.join(self._waiting)}")
 
 
-def _read(config: Config) -> Row:
+def _summarize_config(config: Config) -> Row:
     count = len(members_of(config) if is_grown(config) else config.nodes)
     resources = f", {len(config.resources)} resources" if config.resources else ", no resources"
     return Row(
@@ -225,7 +241,7 @@ def _read(config: Config) -> Row:
     )
 
 
-async def in_thread(work: Callable[[], _T], timeout_s: float) -> _T:
+async def run_in_thread(work: Callable[[], _T], timeout_s: float) -> _T:
     """Run ``work`` in a daemon thread and return its result. Raises TimeoutError after ``timeout_s``.
 
     If the thread hangs on a database or network file system, it blocks neither the event loop nor process exit. With
@@ -259,12 +275,12 @@ async def in_thread(work: Callable[[], _T], timeout_s: float) -> _T:
 async def listening(config: Config) -> list[Row]:
     """Return a row for each node whose host name resolves to a loopback address here."""
 
-    async def judge(node: NodeConfig) -> list[Row]:
+    async def check_node(node: NodeConfig) -> list[Row]:
         try:
-            what = await in_thread(lambda: why_local_only(node), LOOKUP_S_MAX)
+            what = await run_in_thread(lambda: why_local_only(node), LOOKUP_S_MAX)
         except TimeoutError:  # another row reports the name server
             return []
         fix = f"add {LISTEN} to node {node.name} in cluster.yaml"
         return [Row(f"node {node.name}", "address", Severity.WARNING, what, fix)] if what else []
 
-    return [row for rows in await asyncio.gather(*map(judge, local_nodes(config))) for row in rows]
+    return [row for rows in await asyncio.gather(*map(check_node, local_nodes(config))) for row in rows]

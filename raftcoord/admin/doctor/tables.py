@@ -15,7 +15,7 @@ from raftcoord.outbox import inbox, messages
 from raftcoord.steps import journal, tables
 
 
-def look(subject: str, session: DriverSession, file: Path | None) -> Iterator[Row]:
+def check_tables(subject: str, session: DriverSession, file: Path | None) -> Iterator[Row]:
     """Yield the report rows for the existing tables. ``file`` is the database's path for SQLite, otherwise None."""
     session.preamble = session.run(session.dialect.configure(limits.MIGRATION_WAIT_MS))  # a branch may lock a table
     prefixes = {}
@@ -31,14 +31,14 @@ def look(subject: str, session: DriverSession, file: Path | None) -> Iterator[Ro
         fix = "make sure that each subscriber has the same tables and columns, or its replication stops"
         yield Row(subject, "publication", Severity.NOTE, what, fix)
     if tables.KEYS in prefixes:
-        yield _version(subject, session, prefixes, file, is_published=bool(published))
+        yield _check_version(subject, session, prefixes, file, is_published=bool(published))
         prefixes = dict.fromkeys(tables.NAMES, prefixes[tables.KEYS]) | prefixes  # MariaDB hides inaccessible tables
     if denied := {table: at for table, at in prefixes.items() if file is None and schema.is_denied(session, at, table)}:
         what = f"this user lacks privileges that programs and workers need on {', '.join(denied)}"
         yield Row(subject, "rights", Severity.WARNING, what, "; ".join(schema.grants(session, denied)))
 
 
-def _version(
+def _check_version(
     subject: str, session: DriverSession, prefixes: dict[str, str], file: Path | None, *, is_published: bool
 ) -> Row:
     database, prefix = session.database, prefixes[tables.KEYS]

@@ -29,7 +29,7 @@ class AddressOptions(NamedTuple):
 
     def at(self, port: int) -> Address:
         """Return the address at which other machines reach ``port``."""
-        found = _address("--address", self.address or "", port)
+        found = _parse_address("--address", self.address or "", port)
         if found.everywhere:
             raise ConfigError(f"other machines cannot connect to {found.host}; pass this machine's IP with --address")
         return found
@@ -37,7 +37,7 @@ class AddressOptions(NamedTuple):
     def bind_host(self) -> str:
         """Return the host to listen on, or "" for the address itself."""
         if self.listen:
-            return _address("--listen", self.listen, 1).host
+            return _parse_address("--listen", self.listen, 1).host
         own = self.at(1)
         try:
             resolved = Address(to_bind(own.host, 0)[1][0], 0)
@@ -68,7 +68,7 @@ class AddressOptions(NamedTuple):
             )
 
 
-def _address(option: str, host: str, port: int) -> Address:
+def _parse_address(option: str, host: str, port: int) -> Address:
     try:
         return Address.parse(str(Address(host.strip("[]"), port)))
     except ConfigError:
@@ -104,7 +104,7 @@ def check_ports(node: NodeConfig, own: Collection[int] = ()) -> None:
             listen_on(node.listens_at(address), f"--{kind}-port").close()
 
 
-def yaml_item(node: NodeConfig) -> str:
+def format_node_yaml(node: NodeConfig) -> str:
     """Format ``node`` as an entry of the node list in cluster.yaml."""
     values = {"name": node.name, "peer": node.peer, "client": node.client, "http": node.http, "listen": node.listen}
     return "  - {" + ", ".join(f"{key}: {json.dumps(str(value))}" for key, value in values.items() if value) + "}\n"

@@ -10,7 +10,7 @@ import dataclasses
 from typing import Final
 
 from raftcoord._internal import permissions
-from raftcoord.admin.joining.addresses import AddressOptions, check_ports, yaml_item
+from raftcoord.admin.joining.addresses import AddressOptions, check_ports, format_node_yaml
 from raftcoord.config import Config
 from raftcoord.errors import ConfigError, RaftcoordError
 from raftcoord.processes import certificates
@@ -20,7 +20,7 @@ from raftcoord.storage.known_members import is_grown, members_of, other_members
 from raftcoord.tls.principals import Principal, Role
 
 _LOCAL_CLIENT: Final = Principal(Role.CLIENT, "local")
-_MOVING: Final = "moving"
+_MOVE_MARKER_FILE: Final = "moving"
 """This file in data_dir exists while the processes are being restarted."""
 
 
@@ -29,7 +29,7 @@ def must_move(config: Config, options: AddressOptions) -> bool:
     return config.tls is None or all(node.peer.loopback and not options.at(1).loopback for node in members_of(config))
 
 
-def is_corrected(config: Config, options: AddressOptions) -> bool:
+def should_reconfigure(config: Config, options: AddressOptions) -> bool:
     """Return whether ``options`` change the first node, and this command can restart it with them.
 
     Once other nodes have its addresses in their files, only its HTTP port can change.
@@ -44,7 +44,7 @@ def is_corrected(config: Config, options: AddressOptions) -> bool:
 def resume(config: Config) -> None:
     """Finish an interrupted ``move`` by starting any stopped processes with the current configuration."""
     assert config.path is not None
-    marker = config.data_dir / _MOVING
+    marker = config.data_dir / _MOVE_MARKER_FILE
     if marker.exists():
         with locked_directory(config.path.parent):
             _start(config)
@@ -82,13 +82,13 @@ def move(config: Config, options: AddressOptions, members: int, days: int) -> Co
         new = options.node(old.name, config.data_dir)
         new = dataclasses.replace(new, http=new.http or old.http)
         check_ports(new, [each.port for each in (old.peer, old.client, old.http) if each])
-        text = _NODES.sub(lambda _: f"nodes:\n{yaml_item(new)}", before.rstrip("\n") + "\n")
+        text = _NODES.sub(lambda _: f"nodes:\n{format_node_yaml(new)}", before.rstrip("\n") + "\n")
         text += "" if config.tls else f"tls: {certificates.DIRECTORY}\n"
         moved = Config.parse(text, path)
         for resource in moved.resources:
             resource.url()  # fail now if a variable that the resolver needs is missing
-        _issue(moved, cluster.participants(), days)
-        permissions.replace_file(config.data_dir / _MOVING, "")
+        _issue_certificates(moved, cluster.participants(), days)
+        permissions.replace_file(config.data_dir / _MOVE_MARKER_FILE, "")
         cluster.resolver.stop()  # first, or it would wait for the stopped node
         cluster.process(old.name).stop()  # before the file changes, so that a running node always matches the file
         try:
@@ -102,7 +102,7 @@ def move(config: Config, options: AddressOptions, members: int, days: int) -> Co
     return moved
 
 
-def _issue(config: Config, participants: list[str], days: int) -> None:
+def _issue_certificates(config: Config, participants: list[str], days: int) -> None:
     authority = certificates.authority_of(config, may_found=True)
     node = Principal(Role.NODE, config.nodes[0].name)
     authority.issue(node, days=days, hosts=certificates.hosts_of(config, node))
@@ -115,4 +115,4 @@ def _start(config: Config) -> None:
     cluster = LocalCluster(config)
     cluster.start_all()
     cluster.start_resolver()
-    (config.data_dir / _MOVING).unlink(missing_ok=True)
+    (config.data_dir / _MOVE_MARKER_FILE).unlink(missing_ok=True)

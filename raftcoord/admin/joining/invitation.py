@@ -33,7 +33,7 @@ class Invitation:
 
 
 @contextmanager
-def locked(directory: Path) -> Iterator[None]:
+def hold_lock(directory: Path) -> Iterator[None]:
     """Hold the lock that allows one ``node invite`` at a time. Raises ConfigError if it is taken."""
     path = directory / f".{_FILE}.lock"
     permissions.make_file(path)

@@ -37,14 +37,14 @@ from raftcoord.tls.keyring import VARIABLE, keyring_for
 from raftcoord.tls.principals import Principal, Role
 from raftcoord.types import NodeName, checked_name
 
-_CONNECTION_S: Final = 30.0
+_CONNECTION_TIMEOUT_S: Final = 30.0
 """How long one connection may last (s)."""
-_CATCH_UP_S: Final = 600.0
+_CATCH_UP_TIMEOUT_S: Final = 600.0
 """How long the command waits for a node that has used its token (s)."""
 _POLL_S: Final = 0.2
 _POLLS_BEFORE_REPORT: Final = 15
 """Polls to wait before reporting a new member as disconnected. Connecting normally takes up to a second."""
-_NEW_TOKEN: Final = "Get a new one with `raftcoord node invite`"
+_NEW_TOKEN_ADVICE: Final = "Get a new one with `raftcoord node invite`"
 
 
 class InviteOptions(NamedTuple):
@@ -74,8 +74,8 @@ def invite(
     own = addresses.at(options.port)
     with listen_on(Address(addresses.bind_host() or own.host, own.port), "--port") as listener:
         first_node.resume(config)
-        if first_node.must_move(config, addresses) or first_node.is_corrected(config, addresses):
-            members = asyncio.run(_members_of(config))
+        if first_node.must_move(config, addresses) or first_node.should_reconfigure(config, addresses):
+            members = asyncio.run(_fetch_members(config))
             _check_name(options, members)
             config = first_node.move(config, addresses, len(members), options.days)
             report(
@@ -85,7 +85,7 @@ def invite(
         else:
             _check_addresses(config, addresses, report)
         assert config.tls is not None
-        with invitation.locked(config.tls):
+        with invitation.hold_lock(config.tls):
             asyncio.run(_Inviter(config, options, own, report).run(listener, on_token))
 
 
@@ -135,7 +135,7 @@ def _own_host(config: Config) -> str:
     return here[0].peer.host
 
 
-async def _members_of(config: Config) -> list[dict[str, Any]]:
+async def _fetch_members(config: Config) -> list[dict[str, Any]]:
     async with AsyncClient.from_config(config, name="invite") as client:
         return list((await _status(client))["members"])
 
@@ -173,7 +173,7 @@ class _Inviter:
     """One run of ``raftcoord node invite``. ``own`` is the address to which the new node connects."""
 
     _client: AsyncClient
-    _open: Invitation
+    _invitation: Invitation
 
     def __init__(self, config: Config, options: InviteOptions, own: Address, report: Callable[[str], None]) -> None:
         assert config.tls is not None
@@ -186,26 +186,26 @@ class _Inviter:
         self._context = self._authority.inviter_context()
         self._delivered = False
         self._has_leader = True
-        self._former: list[str] = []
+        self._former_members: list[str] = []
 
     @property
     def _token(self) -> JoinToken:
-        return JoinToken.parse(self._open.token)
+        return JoinToken.parse(self._invitation.token)
 
     async def run(self, listener: socket.socket, on_token: Callable[[str, JoinToken], None]) -> None:
         async with AsyncClient.from_config(self._config, name="invite") as self._client:
-            self._open = self._interrupted() or self._create(await self._members())
+            self._invitation = self._load_interrupted() or self._create(await self._members())
             self._authority.add_revoked((await revocations.compare(self._client, self._directory)).revoked)
-            await self._record("invited to renew its certificate" if self._open.renews else "invited")
-            invitation.store(self._directory, self._open)
+            await self._record("invited to renew its certificate" if self._invitation.renews else "invited")
+            invitation.store(self._directory, self._invitation)
             try:
                 with closing(await asyncio.start_server(self._serve, sock=listener)):
-                    on_token(self._open.node, self._token)
+                    on_token(self._invitation.node, self._token)
                     self._report(self._next_step())
                     await self._wait_until_used()
                     await self._finish()
             finally:
-                if not self._open.certificate:  # Ctrl-C cancels an unused token
+                if not self._invitation.certificate:  # Ctrl-C cancels an unused token
                     invitation.close(self._directory)
 
     async def _members(self) -> list[dict[str, Any]]:
@@ -220,21 +220,21 @@ class _Inviter:
 
     async def _status(self) -> dict[str, Any]:
         status = await _status(self._client)
-        self._former = status.get("former_members", [])
+        self._former_members = status.get("former_members", [])
         if status["cluster"]:
             remember_status(self._config, status)
         return status
 
     def _next_step(self) -> str:
-        name = self._open.node
-        if not self._open.certificate or self._open.renews:
+        name = self._invitation.node
+        if not self._invitation.certificate or self._invitation.renews:
             return f"waiting for node {name}; run that line on its machine"
         return (
             f"continuing the join of node {name}, which has used this token; it works for no other node. To give that "
             f"node up, press Ctrl-C and run `raftcoord certs revoke node:{name}`"
         )
 
-    def _interrupted(self) -> Invitation | None:
+    def _load_interrupted(self) -> Invitation | None:
         """Return the stored invitation, if this run repeats the command that created it."""
         found, options = invitation.load(self._directory), self._options
         if found is None or options.name not in ("", found.node):
@@ -258,7 +258,7 @@ class _Inviter:
         principals = [each.principal for each in issued.read(self._directory, issued.ISSUED)]
         taken = {each.name for each in principals if each.role is Role.NODE}
         taken |= {member["name"] for member in members} | {node.name for node in self._config.nodes}
-        taken.update(self._former)
+        taken.update(self._former_members)
         if options.name in taken and not options.renew:
             raise LocalProtocolError(
                 f"the name {options.name} was used before, and other nodes may still connect to the address of the "
@@ -273,36 +273,36 @@ class _Inviter:
 
     async def _record(self, what: str) -> None:
         number = hashlib.sha256(self._token.secret).hexdigest()[:8]
-        entry = self._open.node, f"{what} (invitation {number})", self._options.why
+        entry = self._invitation.node, f"{what} (invitation {number})", self._options.why
         try:
             if self._has_leader:
                 await self._client.ask(operations.RECORD_INVITATION, *entry)
         except (Unavailable, InDoubt):
-            if not self._open.renews:
+            if not self._invitation.renews:
                 raise
             self._has_leader = False
 
     async def _wait_until_used(self) -> None:
-        while not (self._delivered if self._open.renews else self._open.certificate):
+        while not (self._delivered if self._invitation.renews else self._invitation.certificate):
             if wall_ms() >= self._token.expires_s * 1000:
-                raise Unavailable(f"the token has expired, and no node has joined. {_NEW_TOKEN}")
+                raise Unavailable(f"the token has expired, and no node has joined. {_NEW_TOKEN_ADVICE}")
             await asyncio.sleep(_POLL_S)
 
     async def _finish(self) -> None:
-        name = self._open.node
-        self._report(f"node {name} at {self._open.peer} has received its certificate")
+        name = self._invitation.node
+        self._report(f"node {name} at {self._invitation.peer} has received its certificate")
         if not self._has_leader:
             self._report("the cluster has no quorum, so this renewal is not in the audit log")
-        if not self._open.renews:
+        if not self._invitation.renews:
             try:
-                async with asyncio.timeout(_CATCH_UP_S):
+                async with asyncio.timeout(_CATCH_UP_TIMEOUT_S):
                     voters = await self._add(name)
             except TimeoutError:
                 invitation.close(self._directory)
                 raise Unavailable(
-                    f"node {name} has not become a voter after {_CATCH_UP_S:g} s. Check that it is running and that "
-                    f"the other nodes can reach {self._open.peer}; then run `raftcoord node add {name}`. To abandon "
-                    f"the new node, run `raftcoord certs revoke node:{name}`"
+                    f"node {name} has not become a voter after {_CATCH_UP_TIMEOUT_S:g} s. Check that it is running and "
+                    f"that the other nodes can reach {self._invitation.peer}; then run `raftcoord node add {name}`. To "
+                    f"abandon the new node, run `raftcoord certs revoke node:{name}`"
                 ) from None
             advice = ". Two nodes stop if either fails, so invite a third" if len(voters) == 2 else ""
             self._report(f"node {name} is a voting member; the members are {', '.join(voters)}{advice}")
@@ -322,9 +322,9 @@ class _Inviter:
                     polls_down = polls_down + 1 if why else 0
                     if polls_down == _POLLS_BEFORE_REPORT:
                         self._report(
-                            f"node {status['node']} cannot connect to node {name} at {self._open.peer}: {why}. Check "
-                            f"that it runs and that the port is open. If the address is wrong, run `raftcoord node "
-                            f"remove {name}` and invite again"
+                            f"node {status['node']} cannot connect to node {name} at {self._invitation.peer}: {why}. "
+                            "Check that it runs and that the port is open. If the address is wrong, run `raftcoord "
+                            f"node remove {name}` and invite again"
                         )
                 elif 0 < added_epoch < status["epoch"]:
                     invitation.close(self._directory)
@@ -339,15 +339,15 @@ class _Inviter:
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         # Port scanners and health checks connect too. They do not end the invitation.
         with closing(writer), suppress(OSError, ValueError, RecursionError, asyncio.CancelledError):
-            async with asyncio.timeout(_CONNECTION_S):
-                writer.write(_line({"authority": self._authority.certificate}))
+            async with asyncio.timeout(_CONNECTION_TIMEOUT_S):
+                writer.write(_encode_line({"authority": self._authority.certificate}))
                 await writer.start_tls(self._context)
                 try:
                     response = await self._respond(json.loads(await reader.readline()))
                 except RaftcoordError as error:
                     self._report(f"refused a request: {error}")
                     response = {"refused": str(error)}
-                writer.write(_line(response))
+                writer.write(_encode_line(response))
                 await reader.read(1)  # until the other side has read the response and closed
                 self._delivered |= "certificate" in response
 
@@ -364,43 +364,48 @@ class _Inviter:
                 self._check_token(secret, csr)
             case _:
                 raise LocalProtocolError("the request is malformed; use the same raftcoord release on both machines")
-        name = self._open.node
-        if existing != (name if self._open.renews else ""):
-            wanted = f"the directory of node {name}" if self._open.renews else "a new directory"
+        name = self._invitation.node
+        if existing != (name if self._invitation.renews else ""):
+            wanted = f"the directory of node {name}" if self._invitation.renews else "a new directory"
             raise ConfigError(
                 f"the token is for node {name}, and must be used with {wanted}; pass that directory with --directory"
             )
-        config = self._config_for(_node(name, peer, client), await self._members())
+        config = self._config_for(_make_node_config(name, peer, client), await self._members())
         if dry_run:
             return {"node": name}
         self._check_token(secret, csr)  # another request may have used the token during the await
-        if not self._open.certificate:
+        if not self._invitation.certificate:
             principal = Principal(Role.NODE, name)
             certificate = self._authority.sign(principal, csr, hosts_of(config, principal), self._options.days)
-            used = dataclasses.replace(self._open, certificate=certificate, peer=peer)
+            used = dataclasses.replace(self._invitation, certificate=certificate, peer=peer)
             invitation.store(self._directory, used)
-            self._open = used
-        await self._record(f"{'renews its certificate' if self._open.renews else 'joins'} from {peer}")
+            self._invitation = used
+        await self._record(f"{'renews its certificate' if self._invitation.renews else 'joins'} from {peer}")
         lists = {
             each: "".join(f"{line}\n" for line in issued.read(self._directory, each))
             for each in (issued.REVOKED, issued.TOKENS)
         }
-        return {"node": name, "certificate": self._open.certificate, "config": config.to_yaml(), **lists}
+        return {"node": name, "certificate": self._invitation.certificate, "config": config.to_yaml(), **lists}
 
     def _check_token(self, secret: str, csr: str) -> None:
         if not hmac.compare_digest(secret.encode(), self._token.secret.hex().encode()):
             raise NotTrusted("the token was already used, has expired or was cancelled. Use the newest token")
-        if self._open.certificate:
-            if not has_same_key(self._open.certificate, csr):
-                raise NotTrusted(f"the token was already used by the node at {self._open.peer}. {_NEW_TOKEN}")
+        if self._invitation.certificate:
+            if not has_same_key(self._invitation.certificate, csr):
+                raise NotTrusted(
+                    f"the token was already used by the node at {self._invitation.peer}. {_NEW_TOKEN_ADVICE}"
+                )
         elif wall_ms() >= self._token.expires_s * 1000:
-            raise NotTrusted(f"the token has expired. {_NEW_TOKEN}")
+            raise NotTrusted(f"the token has expired. {_NEW_TOKEN_ADVICE}")
 
     def _config_for(self, new: NodeConfig, members: list[dict[str, Any]]) -> Config:
         """Return the new node's configuration. It has no resources, because their URLs contain passwords."""
-        known = {str(each.name): _node(each.name, str(each.peer), str(each.client)) for each in self._config.nodes}
+        known = {
+            str(each.name): _make_node_config(each.name, str(each.peer), str(each.client))
+            for each in self._config.nodes
+        }
         others = [
-            known.get(each["name"]) or _node(each["name"], each["peer"], each["client"])
+            known.get(each["name"]) or _make_node_config(each["name"], each["peer"], each["client"])
             for each in members
             if each["name"] != new.name
         ]
@@ -413,9 +418,9 @@ class _Inviter:
         return dataclasses.replace(self._config, nodes=(*others, new), resources=(), path=None, tls=Path("certs"))
 
 
-def _node(name: str, peer: str, client: str) -> NodeConfig:
+def _make_node_config(name: str, peer: str, client: str) -> NodeConfig:
     return NodeConfig(NodeName(name), Address.parse(peer), Address.parse(client), Path("data", name))
 
 
-def _line(message: dict[str, Any]) -> bytes:
+def _encode_line(message: dict[str, Any]) -> bytes:
     return json.dumps(message).encode() + b"\n"

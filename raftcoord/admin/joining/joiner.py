@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple
 
 from raftcoord._internal import permissions
 from raftcoord._internal.env import wall_ms
-from raftcoord.admin.joining.addresses import AddressOptions, check_ports, yaml_item
+from raftcoord.admin.joining.addresses import AddressOptions, check_ports, format_node_yaml
 from raftcoord.admin.joining.tokens import JoinToken
 from raftcoord.api.times import clock_text
 from raftcoord.client.synchronous import Client
@@ -35,17 +35,17 @@ from raftcoord.tls.keyring import credentials_of
 from raftcoord.tls.principals import Principal, Role
 from raftcoord.types import checked_name
 
-_KEY: Final = "join.key"
+_KEY_FILE: Final = "join.key"
 _TIMEOUT_S: Final = 30.0
-_ADDED_S: Final = 60.0
+_ADD_TIMEOUT_S: Final = 60.0
 """How long a running node waits for the inviter to add it (s)."""
-_CATCH_UP_S: Final = 600.0
+_CATCH_UP_TIMEOUT_S: Final = 600.0
 _POLL_S: Final = 0.2
 _LINE_BYTES_MAX: Final = 16 << 20
 """Maximum response size. It is large because a response lists all tokens and revoked certificates."""
 
 
-class Joined(NamedTuple):
+class JoinResult(NamedTuple):
     """A node that is ready to start. ``renewed`` is true if an existing node has received a new certificate."""
 
     config: Config
@@ -53,7 +53,7 @@ class Joined(NamedTuple):
     renewed: bool = False
 
 
-def join(token: JoinToken, directory: Path, options: AddressOptions) -> Joined:
+def join(token: JoinToken, directory: Path, options: AddressOptions) -> JoinResult:
     """Set up the node in ``directory``, unless that was done with this token already. Raises a RaftcoordError."""
     try:
         return _join(token, directory.absolute(), options)
@@ -63,18 +63,18 @@ def join(token: JoinToken, directory: Path, options: AddressOptions) -> Joined:
         ) from None
 
 
-def _join(token: JoinToken, directory: Path, options: AddressOptions) -> Joined:
+def _join(token: JoinToken, directory: Path, options: AddressOptions) -> JoinResult:
     existing, *used = _read(directory / JOINED).split() or [""]
-    stored_key = _read(directory / _KEY)
+    stored_key = _read(directory / _KEY_FILE)
     if existing:
         config = Config.load(directory)
         node = config.node(existing)
         if issued.token_id(token.text) in used:
             options._replace(http_port=None).check_unchanged(node, config.path)
-            (directory / _KEY).unlink(missing_ok=True)
-            return Joined(_with_http_port(config, node, options) if options.differences(node) else config, existing)
+            (directory / _KEY_FILE).unlink(missing_ok=True)
+            return JoinResult(_set_http_port(config, node, options) if options.differences(node) else config, existing)
         options.check_unchanged(node, config.path)
-        if token.fingerprint not in authority.fingerprints_in(_credentials(config, existing)):
+        if token.fingerprint not in authority.fingerprints_in(_credentials_path(config, existing)):
             raise NotTrusted(
                 f"the token is for another cluster, not for the cluster of node {existing} in {directory}. Nothing "
                 "was changed. Use a token from that node's cluster, or another --directory"
@@ -99,9 +99,9 @@ def _join(token: JoinToken, directory: Path, options: AddressOptions) -> Joined:
     name = checked_name(_exchange(token, request | {"dry_run": True}).get("node"), "node")
     permissions.make_directory(directory)
     with locked_directory(directory):
-        if _read(directory / _KEY) != stored_key or _read(directory / JOINED).split()[1:] != used:
+        if _read(directory / _KEY_FILE) != stored_key or _read(directory / JOINED).split()[1:] != used:
             raise ConfigError(f"another `raftcoord node join` has just changed {directory}; repeat this command")
-        permissions.replace_file(directory / _KEY, key)
+        permissions.replace_file(directory / _KEY_FILE, key)
         response = _exchange(token, request | {"dry_run": False})
         if not existing:
             permissions.replace_file(directory / FILE, _config_text(response["config"], name, node))
@@ -112,11 +112,11 @@ def _join(token: JoinToken, directory: Path, options: AddressOptions) -> Joined:
         permissions.replace_file(config.tls / issued.TOKENS, response[issued.TOKENS])
         permissions.replace_file(config.tls / f"node.{name}.pem", key + response["certificate"])
         permissions.replace_file(directory / JOINED, "\n".join([name, *used, issued.token_id(token.text), ""]))
-        (directory / _KEY).unlink(missing_ok=True)
-    return Joined(config, name, renewed=bool(existing))
+        (directory / _KEY_FILE).unlink(missing_ok=True)
+    return JoinResult(config, name, renewed=bool(existing))
 
 
-def _with_http_port(config: Config, node: NodeConfig, options: AddressOptions) -> Config:
+def _set_http_port(config: Config, node: NodeConfig, options: AddressOptions) -> Config:
     """Write the HTTP port of ``options`` into cluster.yaml. A node reads that file only when it starts."""
     path = config.path
     assert path is not None
@@ -127,7 +127,7 @@ def _with_http_port(config: Config, node: NodeConfig, options: AddressOptions) -
         )
     changed = dataclasses.replace(node, http=Address(node.client.host, options.http_port or 0))
     check_ports(changed)
-    lines = "".join(yaml_item(changed if each is node else each) for each in config.nodes)
+    lines = "".join(format_node_yaml(changed if each is node else each) for each in config.nodes)
     text = _NODES.sub(lambda _: f"nodes:\n{lines}", _read(path))
     config = Config.parse(text, path)
     permissions.replace_file(path, text)
@@ -138,7 +138,7 @@ def _read(path: Path) -> str:
     return path.read_text(encoding="utf-8") if path.exists() else ""
 
 
-def _credentials(config: Config, name: str) -> Path:
+def _credentials_path(config: Config, name: str) -> Path:
     assert config.tls is not None
     return credentials_of(config.tls, Principal(Role.NODE, name))
 
@@ -217,8 +217,8 @@ def start_in_background(config: Config, name: str) -> list[str]:
     cluster = LocalCluster(config)
     if cluster.pid(name) is None:
         cluster.start(name)
-    began, limit_s = time.monotonic(), _ADDED_S
-    with Client.from_config(config, name="join", credentials=_credentials(config, name)) as client:
+    began, limit_s = time.monotonic(), _ADD_TIMEOUT_S
+    with Client.from_config(config, name="join", credentials=_credentials_path(config, name)) as client:
         while time.monotonic() < began + limit_s and cluster.pid(name) is not None:
             statuses = {node: each for node, each in client.nodes().items() if isinstance(each, dict)}
             if status := statuses.get(name):
@@ -233,7 +233,7 @@ def start_in_background(config: Config, name: str) -> list[str]:
                 votes = {member["name"]: member["voter"] for member in status["members"]}
                 if votes.get(name):
                     return sorted(votes)
-                limit_s = _CATCH_UP_S if name in votes else _ADDED_S
+                limit_s = _CATCH_UP_TIMEOUT_S if name in votes else _ADD_TIMEOUT_S
             time.sleep(_POLL_S)
     raise Unavailable(
         f"node {name} was started, but does not vote yet; see {cluster.log_path(name)}. Check that the nodes can "

@@ -15,7 +15,7 @@ COMMAND: Final = "raftcoord node join"
 SECRET_BYTES: Final = 16
 
 _PREFIX: Final = "rcjoin1"
-_FIXED: Final = struct.Struct(f">32s{SECRET_BYTES}sI")
+_HEADER_STRUCT: Final = struct.Struct(f">32s{SECRET_BYTES}sI")
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,7 +30,7 @@ class JoinToken:
     @property
     def text(self) -> str:
         """The encoded token, which contains no whitespace."""
-        body = _FIXED.pack(self.fingerprint, self.secret, self.expires_s) + str(self.inviter).encode()
+        body = _HEADER_STRUCT.pack(self.fingerprint, self.secret, self.expires_s) + str(self.inviter).encode()
         return _PREFIX + base64.b32encode(body + _checksum(body)).decode().rstrip("=").lower()
 
     @classmethod
@@ -48,13 +48,13 @@ class JoinToken:
         except ValueError:
             raw = b""
         body = raw[:-4]
-        if len(body) <= _FIXED.size or raw[-4:] != _checksum(body):
+        if len(body) <= _HEADER_STRUCT.size or raw[-4:] != _checksum(body):
             raise ConfigError(
                 "the token is truncated or mistyped. Nothing was changed. Copy the whole line that `raftcoord node "
                 "invite` printed"
             )
-        fingerprint, secret, expires_s = _FIXED.unpack_from(body)
-        return cls(fingerprint, secret, expires_s, Address.parse(body[_FIXED.size :].decode(errors="replace")))
+        fingerprint, secret, expires_s = _HEADER_STRUCT.unpack_from(body)
+        return cls(fingerprint, secret, expires_s, Address.parse(body[_HEADER_STRUCT.size :].decode(errors="replace")))
 
 
 def _checksum(body: bytes) -> bytes:

@@ -14,17 +14,17 @@ from raftcoord.errors import ConfigError
 from raftcoord.outbox.interface import BatchAdapter, NotDelivered
 from raftcoord.outbox.messages import OutboxMessage
 
-CONNECT_S: Final = 5.0
+CONNECT_TIMEOUT_S: Final = 5.0
 """Connect timeout per host, in seconds. After it, the next host is tried."""
 HEARTBEAT_S: Final = 5
 """Seconds between heartbeats. The clients close a connection after about three missed heartbeats."""
 ANSWER_S: Final = 30.0
 """Timeout for a broker's acknowledgement, in seconds."""
-CLOSE_S: Final = 1.0
+CLOSE_TIMEOUT_S: Final = 1.0
 """Timeout for closing a connection, in seconds. The clients flush first, which hangs if the broker is not reading."""
 
 
-def missing(broker: str, package: str) -> ConfigError:
+def missing_client_error(broker: str, package: str) -> ConfigError:
     return ConfigError(f"the {broker} client library is not installed: pip install {package}")
 
 
@@ -48,7 +48,7 @@ class AsyncAdapter(BatchAdapter):
         self._loop = LoopThread("raftcoord outbox")
         self._connecting = asyncio.Lock()
         self._closing: set[asyncio.Task[None]] = set()
-        self._trouble = ""
+        self._last_error = ""
         """The last connection error."""
 
     def send_many(self, messages: Sequence[OutboxMessage]) -> Sequence[NotDelivered | None]:
@@ -59,7 +59,7 @@ class AsyncAdapter(BatchAdapter):
 
     def cancel(self) -> None:
         self._loop.cancel_calls()
-        self._loop.run(self._shut())
+        self._loop.run(self._close_connection())
 
     def close(self) -> None:
         try:
@@ -75,7 +75,7 @@ class AsyncAdapter(BatchAdapter):
     def _disconnect(self) -> None:
         """Drop the current connection, if any, and close it in the background."""
 
-    def _in_background(self, closing: Awaitable[object]) -> None:
+    def _close_in_background(self, closing: Awaitable[object]) -> None:
         async def close() -> None:
             with suppress(Exception):
                 await closing
@@ -83,7 +83,7 @@ class AsyncAdapter(BatchAdapter):
         self._closing.add(task := asyncio.create_task(close()))
         task.add_done_callback(self._closing.discard)
 
-    def _refusal(self, error: BaseException) -> NotDelivered:
+    def _to_delivery_error(self, error: BaseException) -> NotDelivered:
         if isinstance(error, NotDelivered):
             return error
         return NotDelivered(f"{self._broker} did not accept the message: {text_of_error(error)}")
@@ -95,17 +95,17 @@ class AsyncAdapter(BatchAdapter):
             await asyncio.wait({task}, timeout=ANSWER_S)
         finally:
             task.cancel()
-        cause = f" ({self._trouble})" if self._trouble else ""
+        cause = f" ({self._last_error})" if self._last_error else ""
         if not task.done():
             rest = NotDelivered(f"{self._broker} did not acknowledge the message within {ANSWER_S:g} s{cause}")
             self._disconnect()  # the connection may be dead, while a new one works
         elif not task.cancelled() and (error := task.exception()):
-            rest = self._refusal(error)
+            rest = self._to_delivery_error(error)
         else:
             rest = NotDelivered(f"the connection to {self._broker} was lost{cause}")
         return [results.get(position, rest) for position in range(len(messages))]
 
-    async def _shut(self) -> None:
+    async def _close_connection(self) -> None:
         self._disconnect()
         if self._closing:
-            await asyncio.wait(self._closing, timeout=CLOSE_S)
+            await asyncio.wait(self._closing, timeout=CLOSE_TIMEOUT_S)

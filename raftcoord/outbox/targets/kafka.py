@@ -20,9 +20,9 @@ _quiet_log: Final = log.getChild("kafka")
 """A logger that passes only warnings about ineffective settings. Other problems surface as delivery errors."""
 _quiet_log.addFilter(lambda record: record.levelno >= logging.CRITICAL or "CONFWARN" in (record.args or ()))
 
-_SILENT_MS: Final = 10_000
+_SOCKET_TIMEOUT_MS: Final = 10_000
 """After this time without a response, the client opens a new connection (ms)."""
-_METADATA_S: Final = 1.0
+_METADATA_TIMEOUT_S: Final = 1.0
 _POLL_S: Final = 0.01
 
 
@@ -37,7 +37,7 @@ class KafkaTopic(BatchAdapter):
         try:
             import confluent_kafka
         except ImportError:
-            raise common.missing("Kafka", "confluent-kafka") from None
+            raise common.missing_client_error("Kafka", "confluent-kafka") from None
         self._kafka: Any = confluent_kafka
         parts = BrokerUrl(url, "Kafka")
         self._log = log if parts.options.keys() & {"debug", "log_level"} else _quiet_log
@@ -47,8 +47,8 @@ class KafkaTopic(BatchAdapter):
             "bootstrap.servers": ",".join(parts.hosts),
             "client.id": "raftcoord",
             "delivery.timeout.ms": round(common.ANSWER_S * 1000),
-            "socket.timeout.ms": _SILENT_MS,
-            "socket.connection.setup.timeout.ms": _SILENT_MS,
+            "socket.timeout.ms": _SOCKET_TIMEOUT_MS,
+            "socket.connection.setup.timeout.ms": _SOCKET_TIMEOUT_MS,
             "socket.keepalive.enable": True,
             **parts.options,
             "enable.idempotence": True,  # implies acks=all, and preserves the order across retries
@@ -70,10 +70,10 @@ class KafkaTopic(BatchAdapter):
                     parts.warn(option, "the connection is not encrypted without security.protocol=SSL or SASL_SSL")
         if any(parts.hosts) and "bootstrap.servers" in parts.options:
             log.warning("bootstrap.servers overrides the hosts in the Kafka URL; specify only one of them")
-        self._trouble = ""
+        self._last_error = ""
         """The last connection error."""
         self._producer = self._new_producer()
-        self._producing = threading.Lock()
+        self._producer_lock = threading.Lock()
         self._cancelled = threading.Event()
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._serve, name="raftcoord kafka", daemon=True)
@@ -83,11 +83,11 @@ class KafkaTopic(BatchAdapter):
         try:
             return self._kafka.Producer(self._settings, logger=self._log)
         except (self._kafka.KafkaException, TypeError, ValueError) as error:
-            raise ConfigError(f"the Kafka URL cannot be used: {_kafka_text(error)}") from None
+            raise ConfigError(f"the Kafka URL cannot be used: {_format_kafka_error(error)}") from None
 
     def _on_error(self, error: Any) -> None:
-        if not self._trouble or error.code() != self._kafka.KafkaError._ALL_BROKERS_DOWN:  # keep the root cause
-            self._trouble = error.str()
+        if not self._last_error or error.code() != self._kafka.KafkaError._ALL_BROKERS_DOWN:  # keep the root cause
+            self._last_error = error.str()
 
     def _serve(self) -> None:
         """Handle the errors and log lines of an idle producer."""
@@ -100,13 +100,15 @@ class KafkaTopic(BatchAdapter):
         try:
             method(timeout_s)
         except self._kafka.KafkaException as error:
-            self._trouble = _kafka_text(error)
-            with self._producing:
+            self._last_error = _format_kafka_error(error)
+            with self._producer_lock:
                 if producer is not self._producer:
                     return
                 self._producer = self._new_producer()
             producer.purge()
-            self._run_callbacks(producer, producer.flush, common.CLOSE_S)  # fails the sends that are still waiting
+            self._run_callbacks(
+                producer, producer.flush, common.CLOSE_TIMEOUT_S
+            )  # fails the sends that are still waiting
 
     def send_many(self, messages: Sequence[OutboxMessage]) -> Sequence[NotDelivered | None]:
         topic, cancelled, codes = self._topic or messages[0].topic, self._cancelled, self._kafka.KafkaError
@@ -117,9 +119,9 @@ class KafkaTopic(BatchAdapter):
                 (errors[position],) = self._produce(topic, [messages[position]], cancelled)
         failed = {error.code() for error in errors if error is not None}
         if not failed:
-            self._trouble = ""
+            self._last_error = ""
         is_unexplained = failed & {codes._MSG_TIMED_OUT, codes._UNKNOWN_TOPIC, codes.UNKNOWN_TOPIC_OR_PART}
-        cause = (self._topic_trouble(topic) if is_unexplained else "") or self._trouble
+        cause = (self._fetch_topic_error(topic) if is_unexplained else "") or self._last_error
         cause = cause and f" ({cause})"
         return [
             None if each is None else NotDelivered(f"Kafka did not accept the message: {each.str()}{cause}")
@@ -131,10 +133,10 @@ class KafkaTopic(BatchAdapter):
         errors: dict[int, Any] = {}
         count = len(messages)
 
-        def delivered(position: int, error: Any, _: object = None) -> None:
+        def record_delivery(position: int, error: Any, _: object = None) -> None:
             errors[position] = error
 
-        with self._producing:
+        with self._producer_lock:
             producer = self._producer
             for position, message in enumerate(() if cancelled.is_set() else messages):
                 try:
@@ -143,12 +145,12 @@ class KafkaTopic(BatchAdapter):
                         message.body.encode(),
                         message.key.encode(),
                         headers={"id": message.id.encode()},
-                        on_delivery=partial(delivered, position),
+                        on_delivery=partial(record_delivery, position),
                     )
                 except self._kafka.KafkaException as error:
-                    delivered(position, error.args[0])
+                    record_delivery(position, error.args[0])
                 except BufferError:
-                    delivered(position, self._kafka.KafkaError(self._kafka.KafkaError._QUEUE_FULL))
+                    record_delivery(position, self._kafka.KafkaError(self._kafka.KafkaError._QUEUE_FULL))
         if self._flushes:  # the client has collected the batch during linger.ms, and need not wait any longer
             self._run_callbacks(producer, producer.flush, _POLL_S)
         while len(errors) < count:  # the client gives up by itself after ``delivery.timeout.ms``
@@ -157,13 +159,13 @@ class KafkaTopic(BatchAdapter):
             self._run_callbacks(producer, producer.poll, _POLL_S)
         return [errors[position] for position in range(count)]
 
-    def _topic_trouble(self, topic: str) -> str:
+    def _fetch_topic_error(self, topic: str) -> str:
         """Return the topic's metadata error, or "".
 
         The client reports a missing topic only as a timeout. This query also lets it discover a new topic.
         """
         try:
-            error = self._producer.list_topics(topic, timeout=_METADATA_S).topics[topic].error
+            error = self._producer.list_topics(topic, timeout=_METADATA_TIMEOUT_S).topics[topic].error
         except (self._kafka.KafkaException, KeyError):
             return ""
         if error is None:
@@ -173,7 +175,7 @@ class KafkaTopic(BatchAdapter):
         return f"topic {topic!r}: {error.str()}"
 
     def cancel(self) -> None:
-        with self._producing:
+        with self._producer_lock:
             self._cancelled.set()
             if not self._stopping.is_set():
                 self._cancelled = threading.Event()
@@ -183,10 +185,10 @@ class KafkaTopic(BatchAdapter):
         self._stopping.set()
         self._thread.join()
         self.cancel()
-        self._producer.flush(common.CLOSE_S)
+        self._producer.flush(common.CLOSE_TIMEOUT_S)
 
 
-def _kafka_text(error: BaseException) -> str:
+def _format_kafka_error(error: BaseException) -> str:
     """Extract the message from a Kafka exception, whose ``str`` is only a repr."""
     found = error.args[0] if error.args else error
     return str(found.str()) if hasattr(found, "str") else str(found)

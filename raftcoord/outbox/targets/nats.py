@@ -23,9 +23,9 @@ _KEY_FILES: Final = {"creds": "user_credentials", "nkey": "nkeys_seed"}
 _TLS_FILES: Final = ("cafile", "certfile", "keyfile")
 _HEADER_BYTES: Final = len("NATS/1.0\r\nNats-Msg-Id: \r\nRaftcoord-Key: \r\n\r\n")
 _NO_RESPONDERS: Final = "503"
-_ANNOUNCED_MAX: Final = 16
+_ANNOUNCED_SERVERS_MAX: Final = 16
 """Maximum number of announced servers to remember for the next client."""
-_CHECK_S: Final = 0.05
+_RECONNECT_POLL_S: Final = 0.05
 
 
 class _Batch(NamedTuple):
@@ -50,7 +50,7 @@ class NatsSubject(common.AsyncAdapter):
         try:
             import nats
         except ImportError:
-            raise common.missing(self._broker, "nats-py") from None
+            raise common.missing_client_error(self._broker, "nats-py") from None
         self._nats: Any = nats
         parts = BrokerUrl(url, self._broker, path_has_at=True)
         parts.keep_only((*_KEY_FILES, *_TLS_FILES))
@@ -74,7 +74,7 @@ class NatsSubject(common.AsyncAdapter):
             while self._inbox and not self._client.is_closed:
                 if self._client.is_connected:
                     return self._client
-                await asyncio.sleep(_CHECK_S)  # the client is trying its other servers
+                await asyncio.sleep(_RECONNECT_POLL_S)  # the client is trying its other servers
             self._disconnect()
             return await self._new_client()
 
@@ -84,16 +84,16 @@ class NatsSubject(common.AsyncAdapter):
 
         async def on_error(error: Exception) -> None:
             if client is self._client:
-                self._trouble = common.text_of_error(error)
+                self._last_error = common.text_of_error(error)
                 if not self._inbox:
                     connect_errors.append(error)
-                    self._trouble = _causes(connect_errors)
+                    self._last_error = _format_connect_errors(connect_errors)
 
         async def on_disconnect() -> None:
             if client is self._client:
                 if client.last_error is not None:
                     await on_error(client.last_error)
-                self._on_lost()
+                self._on_connection_lost()
 
         try:
             await client.connect(
@@ -102,7 +102,7 @@ class NatsSubject(common.AsyncAdapter):
                 dont_randomize=True,
                 max_reconnect_attempts=1,  # per server; then the relay reports the error and retries with a new client
                 reconnect_time_wait=0.1,
-                connect_timeout=common.CONNECT_S,
+                connect_timeout=common.CONNECT_TIMEOUT_S,
                 ping_interval=common.HEARTBEAT_S,
                 max_outstanding_pings=2,
                 error_cb=on_error,
@@ -110,18 +110,18 @@ class NatsSubject(common.AsyncAdapter):
                 **self._credentials,
             )
         except self._nats.errors.NoServersError:
-            raise NotDelivered(f"there is no connection to NATS: {self._trouble}") from None
+            raise NotDelivered(f"there is no connection to NATS: {self._last_error}") from None
         # The client's publish_async never completes a message that the stream refuses.
         inbox = client.new_inbox()
-        await client.subscribe(f"{inbox}.*", cb=self._on_answer)
+        await client.subscribe(f"{inbox}.*", cb=self._on_response)
         if client is not self._client:  # another batch has timed out
-            self._in_background(client.close())
+            self._close_in_background(client.close())
             raise NotDelivered("there is no connection to NATS: no server responded in time")
         self._inbox = inbox
         return client
 
     async def _publish(self, messages: Sequence[OutboxMessage], results: common.Results) -> None:
-        client, number, self._trouble = await self._connect(), next(self._numbers), ""
+        client, number, self._last_error = await self._connect(), next(self._numbers), ""
         batch = _Batch(self._subject or messages[0].topic, len(messages), results, asyncio.Event())
         self._batches[number] = batch
         try:
@@ -143,28 +143,28 @@ class NatsSubject(common.AsyncAdapter):
         finally:
             del self._batches[number]
 
-    async def _on_answer(self, answer: Any) -> None:
-        number, position = map(int, answer.subject.rpartition(".")[2].split("-"))
+    async def _on_response(self, response: Any) -> None:
+        number, position = map(int, response.subject.rpartition(".")[2].split("-"))
         if (batch := self._batches.get(number)) is not None:
-            batch.results.setdefault(position, _refusal_in(answer, batch.subject))
+            batch.results.setdefault(position, _parse_ack(response, batch.subject))
             if len(batch.results) == batch.length:
                 batch.ended.set()
 
-    def _on_lost(self) -> None:
+    def _on_connection_lost(self) -> None:
         announced = [*(each.geturl() for each in self._client.discovered_servers), *self._announced]
-        self._announced = list(dict.fromkeys(announced))[:_ANNOUNCED_MAX]
+        self._announced = list(dict.fromkeys(announced))[:_ANNOUNCED_SERVERS_MAX]
         for batch in self._batches.values():
             batch.ended.set()
 
     def _disconnect(self) -> None:
         if self._client is not None:
-            self._on_lost()
-            self._in_background(self._client.close())
+            self._on_connection_lost()
+            self._close_in_background(self._client.close())
             self._client, self._inbox = None, ""
             self._servers.append(self._servers.pop(0))  # a partitioned server still accepts clients
 
 
-def _causes(connect_errors: Sequence[Exception]) -> str:
+def _format_connect_errors(connect_errors: Sequence[Exception]) -> str:
     """Format all distinct errors, because one server may refuse the login while the next is down."""
     causes = "; ".join(dict.fromkeys(map(common.text_of_error, connect_errors)))
     # The client writes PING before it reads the response to its login, so a reset can replace the refusal.
@@ -173,14 +173,14 @@ def _causes(connect_errors: Sequence[Exception]) -> str:
     return causes
 
 
-def _refusal_in(answer: Any, subject: str) -> NotDelivered | None:
-    """Return None if ``answer`` is a stream's acknowledgement, and otherwise the delivery error."""
-    if answer.headers and answer.headers.get("Status") == _NO_RESPONDERS:
+def _parse_ack(response: Any, subject: str) -> NotDelivered | None:
+    """Return None if ``response`` is a stream's acknowledgement, and otherwise the delivery error."""
+    if response.headers and response.headers.get("Status") == _NO_RESPONDERS:
         return NotDelivered(
             f"no JetStream stream stores the subject {subject!r}: add one, or wait until it has a leader"
         )
     try:
-        content = json.loads(answer.data)
+        content = json.loads(response.data)
     except ValueError:
         content = None
     match content:

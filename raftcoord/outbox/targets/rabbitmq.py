@@ -27,9 +27,9 @@ _OPTIONS: Final = (
 )
 _TLS_OPTIONS: Final = ("cafile", "capath", "cadata", "certfile", "keyfile", "no_verify_ssl")
 _ROUTING_KEY_BYTES_MAX: Final = 255
-_CHECK_S: Final = 1.0
+_CONFIRM_POLL_S: Final = 1.0
 """How often the connection is checked while confirms are missing (s)."""
-_RENEW_S: Final = 2.0
+_RECONNECT_AFTER_NACK_S: Final = 2.0
 """How long a connection is kept after RabbitMQ has refused a message on it (s)."""
 _TOO_LARGE: Final = re.compile(r"is larger than (?:configured )?max size ([0-9]+)")
 
@@ -47,7 +47,7 @@ class RabbitMqExchange(common.AsyncAdapter):
         try:
             import aio_pika
         except ImportError:
-            raise common.missing(self._broker, "aio-pika") from None
+            raise common.missing_client_error(self._broker, "aio-pika") from None
         self._pika: Any = aio_pika
         self._url = BrokerUrl(url, self._broker, path_has_at=True)
         self._url.keep_only(_OPTIONS + _TLS_OPTIONS if self._url.scheme == "amqps" else _OPTIONS)
@@ -89,7 +89,7 @@ class RabbitMqExchange(common.AsyncAdapter):
 
     async def _open(self) -> Any:
         errors = []
-        timeout_s = common.CONNECT_S if len(self._hosts) > 1 else common.ANSWER_S
+        timeout_s = common.CONNECT_TIMEOUT_S if len(self._hosts) > 1 else common.ANSWER_S
         for host in list(self._hosts):
             self._hosts.rotate(-1)  # the next connection tries this host last
             try:
@@ -105,10 +105,10 @@ class RabbitMqExchange(common.AsyncAdapter):
         positions = {}
         for position, message in enumerate(messages):
             if message.id not in unconfirmed:
-                unconfirmed[message.id] = asyncio.create_task(self._confirmed(exchange, message))
+                unconfirmed[message.id] = asyncio.create_task(self._publish_and_confirm(exchange, message))
             positions[unconfirmed[message.id]] = position
         while positions:
-            done, waiting = await asyncio.wait(positions, timeout=_CHECK_S)
+            done, waiting = await asyncio.wait(positions, timeout=_CONFIRM_POLL_S)
             for task in done:
                 position = positions.pop(task)
                 unconfirmed.pop(messages[position].id, None)
@@ -119,9 +119,9 @@ class RabbitMqExchange(common.AsyncAdapter):
             if waiting:
                 await _check_unblocked(connection)
 
-    async def _confirmed(self, exchange: Any, message: OutboxMessage) -> NotDelivered | None:
+    async def _publish_and_confirm(self, exchange: Any, message: OutboxMessage) -> NotDelivered | None:
         routing_key = self._routing_key or message.topic
-        made = self._pika.Message(
+        amqp_message = self._pika.Message(
             message.body.encode(),
             message_id=message.id,
             headers={"key": message.key},
@@ -130,9 +130,9 @@ class RabbitMqExchange(common.AsyncAdapter):
         )
         separate = None
         try:
-            if len(made.body) > self._body_bytes_max:  # RabbitMQ would close the channel of the other messages
+            if len(amqp_message.body) > self._body_bytes_max:  # RabbitMQ would close the channel of the other messages
                 exchange = separate = await self._exchange_on_new_channel()
-            await exchange.publish(made, routing_key=routing_key, mandatory=True)
+            await exchange.publish(amqp_message, routing_key=routing_key, mandatory=True)
         except self._pika.exceptions.PublishError:
             if self._exchange_name:
                 missing = f"binding from exchange {self._exchange_name!r} to a queue for {routing_key!r}"
@@ -141,22 +141,22 @@ class RabbitMqExchange(common.AsyncAdapter):
             return NotDelivered(f"RabbitMQ has no {missing}")
         except self._pika.exceptions.DeliveryError:
             # A channel opened just after a quorum queue's leader failed can be refused even after the election.
-            self._renew_at = min(self._renew_at, asyncio.get_running_loop().time() + _RENEW_S)
+            self._renew_at = min(self._renew_at, asyncio.get_running_loop().time() + _RECONNECT_AFTER_NACK_S)
             return NotDelivered("RabbitMQ refused the message, usually because a queue is full or has no leader")
         except Exception as error:
             if found := _TOO_LARGE.search(str(error)):
                 self._body_bytes_max = int(found[1])
-            return self._refusal(error)
+            return self._to_delivery_error(error)
         finally:
             if separate is not None:
-                self._in_background(separate.channel.close())
+                self._close_in_background(separate.channel.close())
         return None
 
     def _disconnect(self) -> None:
         for task in self._unconfirmed.values():
             task.cancel()
         if self._connection is not None:
-            self._in_background(self._connection.close())
+            self._close_in_background(self._connection.close())
         self._connection, self._exchange, self._unconfirmed = None, None, {}
         self._renew_at = math.inf
 

@@ -34,7 +34,7 @@ class RedisStream(BatchAdapter):
         try:
             import redis
         except ImportError:
-            raise common.missing("Redis", "redis") from None
+            raise common.missing_client_error("Redis", "redis") from None
         self._redis: Any = redis
         # The last three are raised if ``cancel`` closes the connection during a call.
         self._errors = (redis.RedisError, redis.exceptions.RedisClusterException, OSError, ValueError, AttributeError)
@@ -42,7 +42,7 @@ class RedisStream(BatchAdapter):
         self._service = parts.options.pop("sentinel", "")
         self._sentinel_password = parts.options.pop("sentinel_password", None) if self._service else None
         self._is_tls = parts.scheme == "rediss"
-        self._options: dict[str, Any] = {"socket_timeout": ANSWER_S, "socket_connect_timeout": common.CONNECT_S}
+        self._options: dict[str, Any] = {"socket_timeout": ANSWER_S, "socket_connect_timeout": common.CONNECT_TIMEOUT_S}
         if self._is_tls and parts.options.get("ssl_cert_reqs") != "none":
             self._options["ssl_check_hostname"] = True  # redis-py 5 accepts a certificate for any host by default
         self._hosts: deque[tuple[str, int]] = deque()
@@ -78,7 +78,7 @@ class RedisStream(BatchAdapter):
         for _ in range(len(self._hosts) + 1):  # the first host is tried again, because its address may have moved
             host, client = self._hosts[0], None
             try:
-                client = self._connected()
+                client = self._get_client()
                 if cancellations != self._cancellations:
                     raise NotDelivered("the relay has stopped sending")
                 answers = _append(client, [messages[position] for position in unsent])
@@ -91,7 +91,7 @@ class RedisStream(BatchAdapter):
                 self._check_eviction(client)
                 break
             unsent, first = list(failed), next(iter(failed.values()))
-            causes[host] = self._cause(first)
+            causes[host] = self._describe_error(first)
             refusal = NotDelivered(f"Redis did not accept the message: {'; '.join(sorted(set(causes.values())))}")
             for position in unsent:
                 results[position] = refusal
@@ -106,7 +106,7 @@ class RedisStream(BatchAdapter):
     def close(self) -> None:
         self.cancel()
 
-    def _connected(self) -> Any:
+    def _get_client(self) -> Any:
         with self._connecting:
             if (client := self._client) is None:
                 client = self._client = self._new_client()
@@ -131,7 +131,7 @@ class RedisStream(BatchAdapter):
             redis.ConnectionPool(self._connection_class, host=host, port=port, **self._options)
         )
 
-    def _cause(self, error: Exception) -> str:
+    def _describe_error(self, error: Exception) -> str:
         if isinstance(error, self._redis.sentinel.MasterNotFoundError):  # its text can reveal connection options
             return f"no sentinel has a primary for {self._service!r}: check the name, the hosts and sentinel_password"
         return common.text_of_error(error)

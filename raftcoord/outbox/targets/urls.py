@@ -17,8 +17,10 @@ log: Final = logging.getLogger("raftcoord.outbox")
 
 _SECRET_OPTION: Final = re.compile(r"password|passphrase|secret|token$")
 _SPECIAL_IN_QUERY: Final = re.compile(r"[+&#\s]|%(?![0-9A-Fa-f]{2})")
-_LIST: Final = "specify the scheme and the login once, as in SCHEME://USER:PASSWORD@HOST:PORT,HOST:PORT/PATH"
-_ENCODE: Final = "In a password, write '/' as %2F, '?' as %3F and '#' as %23, or pass it as ${VARIABLE}"
+_HOST_LIST_ADVICE: Final = (
+    "specify the scheme and the login once, as in SCHEME://USER:PASSWORD@HOST:PORT,HOST:PORT/PATH"
+)
+_ENCODING_ADVICE: Final = "In a password, write '/' as %2F, '?' as %3F and '#' as %23, or pass it as ${VARIABLE}"
 
 
 def with_variables(written: str, environ: Mapping[str, str]) -> str:
@@ -43,23 +45,23 @@ class BrokerUrl:
             self.hosts = [each.strip() for each in read.host_list.split(",") if each.strip()] or [""]
             addresses = [parse_host(each) for each in self.hosts]
         except ValueError:
-            raise self._unreadable() from None
+            raise self._parse_error() from None
         if any(port == 0 or re.search(r"\s", host) for host, port in addresses):
-            raise self._unreadable()
+            raise self._parse_error()
         self.scheme, self.login, self.path = read.scheme, read.login, read.path
         if len(self.hosts) > 1 and read.host_list.endswith(":") and self.path.startswith("//"):
-            raise ConfigError(f"the {broker} URL is a list of URLs: {_LIST}")
+            raise ConfigError(f"the {broker} URL is a list of URLs: {_HOST_LIST_ADVICE}")
         if re.fullmatch(r"([^@]+)(@[^@]+,\1)+", self.login):
-            log.warning("the %s URL repeats its login, so only the last host is used: %s", broker, _LIST)
+            log.warning("the %s URL repeats its login, so only the last host is used: %s", broker, _HOST_LIST_ADVICE)
         # After a '/' in a password, the beginning of the password would be looked up as a host, and logged.
         if re.search(r"@.*(:[0-9]|/.)" if path_has_at else "@", self.path) or "@" in read.fragment:
-            raise self._unreadable()
+            raise self._parse_error()
         if read.fragment:
-            log.warning("the part of the %s URL after '#' has no effect; remove it. %s", broker, _ENCODE)
+            log.warning("the part of the %s URL after '#' has no effect; remove it. %s", broker, _ENCODING_ADVICE)
         self.options: dict[str, str] = {}
         for written, _, value in (each.partition("=") for each in read.query.split("&") if each):
             if "@" in (name := unquote_plus(written)):
-                raise self._unreadable()
+                raise self._parse_error()
             if not value:
                 self.warn(name, "it has no value")
                 continue
@@ -87,7 +89,8 @@ class BrokerUrl:
         query = "&".join(f"{quote(name)}={quote(value, safe='')}" for name, value in self.options.items())
         return f"{self.scheme}://{self.login and f'{self.login}@'}{host}{self.path}{query and f'?{query}'}"
 
-    def _unreadable(self) -> ConfigError:
+    def _parse_error(self) -> ConfigError:
         return ConfigError(
-            f"the {self._broker} URL is invalid: expected SCHEME://USER:PASSWORD@HOST:PORT,HOST:PORT/PATH. {_ENCODE}"
+            f"the {self._broker} URL is invalid: expected SCHEME://USER:PASSWORD@HOST:PORT,HOST:PORT/PATH. "
+            f"{_ENCODING_ADVICE}"
         )

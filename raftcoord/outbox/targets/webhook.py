@@ -20,9 +20,9 @@ TIMEOUT_S: Final = 60.0
 """Default timeout for delivering one message, in seconds."""
 RETRY_AFTER_S_MAX: Final = 3600.0
 """Upper limit on a receiver's Retry-After value, in seconds."""
-_BUSY: Final = (429, 503)
+_BUSY_STATUSES: Final = (429, 503)
 _HEADER_NAME: Final = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]+")
-_OWN_HEADER: Final = re.compile(
+_RESERVED_HEADER: Final = re.compile(
     r"content-length|transfer-encoding|idempotency-key|raftcoord-.*|webhook-(id|timestamp|signature)", re.IGNORECASE
 )
 _SECRET_LENGTH_MIN: Final = 6
@@ -54,7 +54,7 @@ class Webhook:
         self._service = trusted(url, secret, allow_remote=allow_remote, has_query=True)
         self._timeout_s = timeout
         self._keys = _signing_keys(secret)
-        given = dict(_checked_header(*each) for each in (headers or {}).items())
+        given = dict(_validate_header(*each) for each in (headers or {}).items())
         self._headers = {"Content-Type": "application/json", **given}
         parts = Url.parse(url)
         values = (each.partition("=")[2] for each in parts.query.split("&"))
@@ -81,7 +81,7 @@ class Webhook:
         except ServiceLate as error:  # the receiver may still be processing it, so back off for another timeout
             raise NotDelivered(str(error), pause_s=self._timeout_s) from None
         except ServiceFailed as error:
-            kind = TargetBusy if error.status in _BUSY else NotDelivered
+            kind = TargetBusy if error.status in _BUSY_STATUSES else NotDelivered
             raise kind(str(error), pause_s=min(error.retry_after_s, RETRY_AFTER_S_MAX)) from None
 
     def close(self) -> None:
@@ -105,10 +105,10 @@ def _signing_keys(secret: bytes) -> list[bytes]:
     return [decoded] if secret.startswith(b"whsec_") else [decoded, secret]
 
 
-def _checked_header(name: str, value: str) -> tuple[str, str]:
+def _validate_header(name: str, value: str) -> tuple[str, str]:
     if not _HEADER_NAME.fullmatch(name):
         raise ConfigError("a header name is invalid: use letters, digits and '-'")
-    if _OWN_HEADER.fullmatch(name):
+    if _RESERVED_HEADER.fullmatch(name):
         raise ConfigError(f"the relay sets the header {name} itself: remove it")
     if not (value.isascii() and value.isprintable()):
         raise ConfigError(f"the value of the header {name} is invalid: use printable ASCII characters on one line")

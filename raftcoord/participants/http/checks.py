@@ -23,12 +23,21 @@ from raftcoord.types import Payload, TxId, VoteKind
 
 COMMITTED, ABORTED, UNKNOWN = ServiceState.COMMITTED, ServiceState.ABORTED, ServiceState.UNKNOWN
 
-_JUNK: Final[tuple[Payload, ...]] = (None, True, -1.5, "junk", [], [None], {"no such field": []}, {"": {"": {}}})
+_MALFORMED_PAYLOADS: Final[tuple[Payload, ...]] = (
+    None,
+    True,
+    -1.5,
+    "junk",
+    [],
+    [None],
+    {"no such field": []},
+    {"": {"": {}}},
+)
 _THREADS: Final = 8
 _ROUNDS: Final = 5
 _BRANCHES_MAX: Final = 300
 """Maximum number of branches in one load round. Each is verified afterwards."""
-_LOAD_S: Final = (0.05, 0.5)
+_KILL_DELAY_RANGE_S: Final = (0.05, 0.5)
 """The range of the random delay before the service is killed in a load round, in seconds."""
 
 
@@ -136,7 +145,7 @@ def _check_late_prepare(service: ServiceUnderTest) -> None:
     txid = TxId.new()
     state = service.abort(txid)
     require(state is ABORTED, f"POST abort of an unknown txid returned {state}, not aborted")
-    _must_refuse(service, txid, f"was aborted before{service.restart()}")
+    _require_no_vote(service, txid, f"was aborted before{service.restart()}")
 
 
 def _check_finished(service: ServiceUnderTest) -> None:
@@ -144,8 +153,8 @@ def _check_finished(service: ServiceUnderTest) -> None:
     service.commit(done)
     service.abort(undone)
     service.restart()
-    _must_refuse(service, done, "is committed")
-    _must_refuse(service, undone, "is aborted")
+    _require_no_vote(service, done, "is committed")
+    _require_no_vote(service, undone, "is aborted")
 
 
 def _check_repeated_prepare(service: ServiceUnderTest) -> None:
@@ -186,14 +195,14 @@ def _check_abort_during_prepare(service: ServiceUnderTest) -> None:
 
 
 def _check_invalid_payload(service: ServiceUnderTest) -> None:
-    for junk in _JUNK:
+    for junk in _MALFORMED_PAYLOADS:
         txid = TxId.new()
-        answer = send_prepare(service.service, txid, junk, CALL_S)
-        vote = read_vote(service.service, answer)
+        response = send_prepare(service.service, txid, junk, CALL_S)
+        vote = read_vote(service.service, response)
         if vote.kind is VoteKind.YES:
             service.abort(txid)
         require(
-            vote.kind is not VoteKind.NO or has_reason(answer),
+            vote.kind is not VoteKind.NO or has_reason(response),
             f'the payload {junk!r} received a no vote without a "reason"',
         )
 
@@ -242,7 +251,7 @@ def _load_until_killed(service: ServiceUnderTest) -> list[_LoadBranch]:
     branches: list[_LoadBranch] = []
     over = threading.Event()
 
-    def load() -> None:
+    def generate_load() -> None:
         while not over.is_set() and len(branches) < _BRANCHES_MAX:
             branch = _LoadBranch()
             branches.append(branch)
@@ -252,16 +261,19 @@ def _load_until_killed(service: ServiceUnderTest) -> list[_LoadBranch]:
                     continue
                 branch.outcome = random.choice(("commit", "commit", "abort"))
                 state = service.commit(branch.txid) if branch.outcome == "commit" else service.abort(branch.txid)
-                require(state is _END[branch.outcome], f"POST {branch.outcome} of a prepared branch returned {state}")
+                require(
+                    state is _FINAL_STATES[branch.outcome],
+                    f"POST {branch.outcome} of a prepared branch returned {state}",
+                )
                 branch.is_done = True
             except ServiceFailed:
                 if over.wait(0.01):
                     return
 
     with ThreadPoolExecutor(_THREADS) as threads:
-        loads = [threads.submit(load) for _ in range(_THREADS)]
+        loads = [threads.submit(generate_load) for _ in range(_THREADS)]
         try:
-            time.sleep(random.uniform(*_LOAD_S))
+            time.sleep(random.uniform(*_KILL_DELAY_RANGE_S))
             service.kill()
         finally:  # also after Ctrl-C
             over.set()
@@ -270,22 +282,25 @@ def _load_until_killed(service: ServiceUnderTest) -> list[_LoadBranch]:
     return branches
 
 
-_END: Final = {"commit": COMMITTED, "abort": ABORTED}
+_FINAL_STATES: Final = {"commit": COMMITTED, "abort": ABORTED}
 
 
 def _check_branch(service: ServiceUnderTest, branch: _LoadBranch, prepared: frozenset[TxId]) -> None:
     """Verify the branch's state against the responses received before the kill, and then finish it."""
     txid = branch.txid
     if branch.is_done:
-        require(txid not in prepared, f"{txid} was reported as {_END[branch.outcome]}, but is prepared after kill -9")
+        require(
+            txid not in prepared,
+            f"{txid} was reported as {_FINAL_STATES[branch.outcome]}, but is prepared after kill -9",
+        )
     elif branch.is_yes and not branch.outcome:
         require(txid in prepared, f"{txid} voted yes, but GET prepared does not list it after kill -9")
     outcome = branch.outcome or "abort"
     state = service.commit(txid) if outcome == "commit" else service.abort(txid)
-    require(state is _END[outcome], f"{txid} should be {_END[outcome]} after kill -9, but is {state}")
+    require(state is _FINAL_STATES[outcome], f"{txid} should be {_FINAL_STATES[outcome]} after kill -9, but is {state}")
 
 
-def _must_refuse(service: ServiceUnderTest, txid: TxId, why: str) -> None:
+def _require_no_vote(service: ServiceUnderTest, txid: TxId, why: str) -> None:
     vote = service.prepare(txid, service.payload())
     require(vote.kind is VoteKind.NO, f"POST prepare of a txid that {why} returned {vote.kind.name}, not no")
 

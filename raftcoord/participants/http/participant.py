@@ -48,9 +48,9 @@ _log: Final = logging.getLogger("raftcoord.participants")
 
 CALLS_MAX: Final = 32
 """Maximum number of concurrent requests to the service."""
-_PAUSE_S: Final = 0.5
+_RETRY_DELAY_S: Final = 0.5
 """Seconds between attempts to reach an unresponsive service."""
-_RESTART_S: Final = 15.0
+_RESTART_TIMEOUT_S: Final = 15.0
 """How long to wait for a service that is restarting (s) before its identity or cluster counts as unavailable."""
 _INTEGER_MAX: Final = (1 << 53) - 1
 """RFC 7493 section 2.2: some JSON parsers round larger integers."""
@@ -184,7 +184,7 @@ class HttpParticipant(Participant):
             return super()._serve(request)
         left_s = (request.deadline_ms - self._wall_ms()) / 1000
         if left_s <= 0:
-            return votes.busy("the service was too busy to be called before the deadline; nothing was done")
+            return votes.busy_vote("the service was too busy to be called before the deadline; nothing was done")
         try:
             return self._prepare(request.txid, request.payload, left_s)
         except ServiceFailed as error:
@@ -203,12 +203,12 @@ class HttpParticipant(Participant):
         except ServiceFailed as error:
             if error.was_sent or txid in self._known:  # a branch that votes no gets no abort
                 raise
-            return votes.busy(str(error))
+            return votes.busy_vote(str(error))
         if vote.kind is VoteKind.YES:
             self._known.add(txid)
         return vote
 
-    def _join(self, given: dict[str, str], wait_s: float = _RESTART_S) -> JoinReply:
+    def _join(self, given: dict[str, str], wait_s: float = _RESTART_TIMEOUT_S) -> JoinReply:
         """Retry POST join until the service responds or ``wait_s`` has passed.
 
         Each request offers a new identity, and the service keeps the first one.
@@ -223,7 +223,7 @@ class HttpParticipant(Participant):
                 if str(error) != last:
                     last = str(error)
                     _log.warning("waiting for the service: %s", sanitize(last))
-                time.sleep(_PAUSE_S)
+                time.sleep(_RETRY_DELAY_S)
 
 
 def _check_json(payload: Payload) -> None:

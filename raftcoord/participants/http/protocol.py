@@ -7,7 +7,7 @@
     GET prepared                           {"identity", "prepared": [txid, ...]}
     POST join       {"identity"?, "cluster"?}   {"identity", "cluster"}: the first of each that the service was given
 
-Any other answer raises ServiceFailed. The branch may then be prepared or not.
+Any other response raises ServiceFailed, and leaves the state of the branch unknown.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from raftcoord.errors import AbortCause, LocalProtocolError
 from raftcoord.rpc.http_service import Service, ServiceFailed
 from raftcoord.types import Payload, TxId, Vote, is_identity
 
-_QUOTED_MAX: Final = 200
+_QUOTED_LENGTH_MAX: Final = 200
 _NO_REASON: Final = "the service voted no and gave no reason"
 
 
@@ -55,80 +55,82 @@ def request_vote(service: Service, txid: TxId, payload: Payload, timeout_s: floa
 
 def send_prepare(service: Service, txid: TxId, payload: Payload, timeout_s: float) -> dict[str, Any]:
     """Send POST prepare, and return the response for ``read_vote``."""
-    answer = service.ask("POST", "prepare", {"txid": str(txid), "payload": payload}, timeout_s)
-    _check_txid("POST prepare", answer, txid)
-    return answer
+    response = service.ask("POST", "prepare", {"txid": str(txid), "payload": payload}, timeout_s)
+    _check_txid("POST prepare", response, txid)
+    return response
 
 
-def read_vote(service: Service, answer: dict[str, Any]) -> Vote:
+def read_vote(service: Service, response: dict[str, Any]) -> Vote:
     """Parse the vote from a response to POST prepare."""
     what = "POST prepare"
-    match answer:
+    match response:
         case {"vote": "yes"}:
             try:
-                return Vote.yes(checked_result(answer.get("result"), service.url))
+                return Vote.yes(checked_result(response.get("result"), service.url))
             except LocalProtocolError as error:
-                _refuse(what, answer, str(error))
+                _reject_response(what, response, str(error))
         case {"vote": "read-only"}:
             return Vote.read_only()
         case {"vote": "no"}:
-            retryable = answer.get("retryable")
+            retryable = response.get("retryable")
             if not isinstance(retryable, bool | None):
-                _refuse(what, answer, '"retryable" must be true or false')
-            reason = sanitize(answer["reason"]) if has_reason(answer) else _NO_REASON
+                _reject_response(what, response, '"retryable" must be true or false')
+            reason = sanitize(response["reason"]) if has_reason(response) else _NO_REASON
             cause = AbortCause.UNAVAILABLE if retryable else AbortCause.VOTED_NO
             try:
-                return Vote.no(reason, answer.get("code"), cause=cause)
+                return Vote.no(reason, response.get("code"), cause=cause)
             except ValueError as error:
-                _refuse(what, answer, str(error))
-    _refuse(what, answer, 'the "vote" must be "yes", "no" with a "reason", or "read-only"')
+                _reject_response(what, response, str(error))
+    _reject_response(what, response, 'the "vote" must be "yes", "no" with a "reason", or "read-only"')
 
 
-def has_reason(answer: dict[str, Any]) -> bool:
+def has_reason(response: dict[str, Any]) -> bool:
     """Return whether a response to POST prepare has a non-blank reason."""
-    reason = answer.get("reason")
+    reason = response.get("reason")
     return isinstance(reason, str) and bool(reason.strip())
 
 
 def send_outcome(service: Service, verb: str, txid: TxId, timeout_s: float) -> ServiceState:
     """Send POST commit or POST abort, and return the state of the branch afterwards."""
-    answer = service.ask("POST", verb, {"txid": str(txid)}, timeout_s)
-    _check_txid(f"POST {verb}", answer, txid)
-    state = answer.get("state")
+    response = service.ask("POST", verb, {"txid": str(txid)}, timeout_s)
+    _check_txid(f"POST {verb}", response, txid)
+    state = response.get("state")
     if isinstance(state, str) and state in tuple(ServiceState):
         return ServiceState(state)
-    _refuse(f"POST {verb}", answer, f'the "state" must be one of {", ".join(ServiceState)}')
+    _reject_response(f"POST {verb}", response, f'the "state" must be one of {", ".join(ServiceState)}')
 
 
 def list_prepared(service: Service, timeout_s: float) -> PreparedList:
     """Send GET prepared."""
-    answer = service.ask("GET", "prepared", None, timeout_s)
-    match answer:
+    response = service.ask("GET", "prepared", None, timeout_s)
+    match response:
         case {"identity": identity, "prepared": list(txids)} if is_identity(identity):
             try:
                 return PreparedList(identity, frozenset(TxId.parse(txid) for txid in txids))
             except LocalProtocolError as error:
-                _refuse("GET prepared", answer, str(error))
-    _refuse(
+                _reject_response("GET prepared", response, str(error))
+    _reject_response(
         "GET prepared",
-        answer,
+        response,
         '"identity" must be the first identity that POST join sent, and "prepared" must be a list of txids',
     )
 
 
 def join_service(service: Service, given: dict[str, str], timeout_s: float) -> JoinReply:
     """Send POST join with the identity and cluster in ``given``."""
-    answer = service.ask("POST", "join", given, timeout_s)
-    match answer:
-        case {"identity": identity} if is_identity(identity) and isinstance(answer.get("cluster", ""), str):
-            return JoinReply(identity, answer.get("cluster", ""))
-    _refuse("POST join", answer, 'store the first "identity" and the first "cluster" that you receive, and return both')
+    response = service.ask("POST", "join", given, timeout_s)
+    match response:
+        case {"identity": identity} if is_identity(identity) and isinstance(response.get("cluster", ""), str):
+            return JoinReply(identity, response.get("cluster", ""))
+    _reject_response(
+        "POST join", response, 'store the first "identity" and the first "cluster" that you receive, and return both'
+    )
 
 
-def _check_txid(what: str, answer: dict[str, Any], txid: TxId) -> None:
-    if answer.get("txid") != str(txid):
-        _refuse(what, answer, f'the "txid" must match the request\'s txid, {txid}')
+def _check_txid(what: str, response: dict[str, Any], txid: TxId) -> None:
+    if response.get("txid") != str(txid):
+        _reject_response(what, response, f'the "txid" must match the request\'s txid, {txid}')
 
 
-def _refuse(what: str, answer: dict[str, Any], rule: str) -> NoReturn:
-    raise ServiceFailed(f"{what} returned {sanitize(answer, _QUOTED_MAX)}; correct the service: {rule}")
+def _reject_response(what: str, response: dict[str, Any], rule: str) -> NoReturn:
+    raise ServiceFailed(f"{what} returned {sanitize(response, _QUOTED_LENGTH_MAX)}; correct the service: {rule}")

@@ -32,12 +32,12 @@ from raftcoord.participants.participant_under_test import CLUSTER
 from raftcoord.rpc.http_service import ANSWER_BYTES_MAX, CALL_S, Service, ServiceFailed
 from raftcoord.types import Payload, TxId, Vote, VoteKind
 
-START_S: Final = 30.0
+START_TIMEOUT_S: Final = 30.0
 """Startup timeout in seconds. The service may have to be compiled first."""
 _POLL_S: Final = 0.05
-_NUMBER: Final = "{n}"
-_OUTPUT_MAX: Final = 500
-_DIRECT: Final = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+_NUMBER_PLACEHOLDER: Final = "{n}"
+_OUTPUT_BYTES_MAX: Final = 500
+_NO_PROXY_OPENER: Final = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 """Fetches pages without a proxy, like the calls to the service."""
 
 
@@ -115,7 +115,7 @@ class ServiceUnderTest:
                 )
             except OSError as error:
                 raise ConfigError(f"--run {self._command[0]!r} cannot be started: {error.strerror}") from None
-        until = time.monotonic() + START_S
+        until = time.monotonic() + START_TIMEOUT_S
         while True:
             try:
                 reply = join_service(self.service, {"identity": os.urandom(16).hex()}, CALL_S)
@@ -155,14 +155,14 @@ class ServiceUnderTest:
 
     def _last_output(self) -> str:
         size = self._output.seek(0, os.SEEK_END)
-        self._output.seek(max(0, size - _OUTPUT_MAX))
+        self._output.seek(max(0, size - _OUTPUT_BYTES_MAX))
         return sanitize(self._output.read().decode("utf-8", "replace").strip()) or "no output"
 
     # -- requests -------------------------------------------------------------------------------------------------
 
     def payload(self) -> Payload:
         """Return a new payload, with the next number substituted for "{n}"."""
-        return json.loads(self._payload.replace(_NUMBER, str(next(self._numbers))))
+        return json.loads(self._payload.replace(_NUMBER_PLACEHOLDER, str(next(self._numbers))))
 
     def prepare(self, txid: TxId, payload: Payload) -> Vote:
         """Send POST prepare, and return the vote."""
@@ -209,7 +209,7 @@ class ServiceUnderTest:
         if not self.watch:
             return b""
         try:
-            with _DIRECT.open(self.watch, timeout=CALL_S) as page:
+            with _NO_PROXY_OPENER.open(self.watch, timeout=CALL_S) as page:
                 return bytes(page.read(ANSWER_BYTES_MAX))
         except (OSError, ValueError, urllib.error.URLError) as error:
             raise ConfigError(

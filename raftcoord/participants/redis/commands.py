@@ -34,30 +34,32 @@ class _Syntax(NamedTuple):
     fields: slice | None = None
 
 
-def _commands(names: str, syntax: _Syntax) -> dict[str, _Syntax]:
+def _define_commands(names: str, syntax: _Syntax) -> dict[str, _Syntax]:
     return dict.fromkeys(names.split(), syntax)
 
 
 READS: Final = {
-    **_commands("EXISTS MGET SDIFF SINTER SUNION", _Syntax(keys=_ALL_KEYS)),
-    **_commands("TYPE TTL PTTL EXPIRETIME PEXPIRETIME GET GETRANGE STRLEN HGETALL HKEYS HLEN HVALS HSCAN", _Syntax()),
-    **_commands("SCARD SMEMBERS SRANDMEMBER SSCAN LINDEX LLEN LPOS LRANGE", _Syntax()),
-    **_commands("ZCARD ZCOUNT ZRANGE ZRANGEBYSCORE ZRANK ZREVRANGE ZREVRANGEBYSCORE ZREVRANK ZSCAN", _Syntax()),
-    **_commands("HEXISTS HGET HMGET SISMEMBER SMISMEMBER ZSCORE ZMSCORE", _Syntax(fields=_ALL_FIELDS)),
+    **_define_commands("EXISTS MGET SDIFF SINTER SUNION", _Syntax(keys=_ALL_KEYS)),
+    **_define_commands(
+        "TYPE TTL PTTL EXPIRETIME PEXPIRETIME GET GETRANGE STRLEN HGETALL HKEYS HLEN HVALS HSCAN", _Syntax()
+    ),
+    **_define_commands("SCARD SMEMBERS SRANDMEMBER SSCAN LINDEX LLEN LPOS LRANGE", _Syntax()),
+    **_define_commands("ZCARD ZCOUNT ZRANGE ZRANGEBYSCORE ZRANK ZREVRANGE ZREVRANGEBYSCORE ZREVRANK ZSCAN", _Syntax()),
+    **_define_commands("HEXISTS HGET HMGET SISMEMBER SMISMEMBER ZSCORE ZMSCORE", _Syntax(fields=_ALL_FIELDS)),
 }
 WRITES: Final = {
-    **_commands("DEL UNLINK", _Syntax(keys=_ALL_KEYS)),
-    **_commands("EXPIRE EXPIREAT PEXPIRE PEXPIREAT PERSIST", _Syntax()),
-    **_commands("SET SETEX PSETEX APPEND INCRBY DECRBY INCRBYFLOAT", _Syntax("string")),
+    **_define_commands("DEL UNLINK", _Syntax(keys=_ALL_KEYS)),
+    **_define_commands("EXPIRE EXPIREAT PEXPIRE PEXPIREAT PERSIST", _Syntax()),
+    **_define_commands("SET SETEX PSETEX APPEND INCRBY DECRBY INCRBYFLOAT", _Syntax("string")),
     "MSET": _Syntax("string", keys=slice(1, None, 2)),
     "HSET": _Syntax("hash", fields=slice(2, None, 2)),
-    **_commands("HSETNX HINCRBY HINCRBYFLOAT", _Syntax("hash", fields=_ONE_FIELD)),
+    **_define_commands("HSETNX HINCRBY HINCRBYFLOAT", _Syntax("hash", fields=_ONE_FIELD)),
     "HDEL": _Syntax("hash", fields=_ALL_FIELDS),
-    **_commands("SADD SREM", _Syntax("set", fields=_ALL_FIELDS)),
-    **_commands("ZADD ZINCRBY", _Syntax("sorted set", fields=slice(None, 2, -2))),
+    **_define_commands("SADD SREM", _Syntax("set", fields=_ALL_FIELDS)),
+    **_define_commands("ZADD ZINCRBY", _Syntax("sorted set", fields=slice(None, 2, -2))),
     "ZREM": _Syntax("sorted set", fields=_ALL_FIELDS),
-    **_commands("ZREMRANGEBYRANK ZREMRANGEBYSCORE", _Syntax("sorted set")),
-    **_commands("LPUSH RPUSH LINSERT LREM LTRIM", _Syntax("list")),
+    **_define_commands("ZREMRANGEBYRANK ZREMRANGEBYSCORE", _Syntax("sorted set")),
+    **_define_commands("LPUSH RPUSH LINSERT LREM LTRIM", _Syntax("list")),
 }
 _ALTERNATIVES: Final = {
     **dict.fromkeys(("LPOP", "RPOP"), "use lindex and ltrim"),
@@ -75,7 +77,7 @@ class Write(NamedTuple):
     hash_fields: list[bytes]
 
 
-class ResultOfQueuedWrite:
+class QueuedWriteResult:
     """The return value of a write. Any use of it raises LocalProtocolError."""
 
     def __init__(self, command: str) -> None:
@@ -123,7 +125,7 @@ class WatchedCommands(CoreCommands):
         if self._is_finished:
             raise LocalProtocolError("`redis` cannot be used after the participant's function has returned")
         for each in arguments:
-            if isinstance(each, ResultOfQueuedWrite):
+            if isinstance(each, QueuedWriteResult):
                 each.refuse()
         words = [bytes(self._connection.encoder.encode(each)) for each in arguments]
         name = words[0].decode().upper()
@@ -133,7 +135,7 @@ class WatchedCommands(CoreCommands):
             advice = _ALTERNATIVES.get(name, "use plain commands on strings, hashes, sets, sorted sets or lists")
             raise LocalProtocolError(f"{name} is not supported in a participant's function; {advice}")
         self._queue(name, words)
-        return ResultOfQueuedWrite(name)
+        return QueuedWriteResult(name)
 
     def _read(self, name: str, words: list[bytes], options: dict[str, Any]) -> Any:
         syntax = READS[name]
@@ -142,8 +144,8 @@ class WatchedCommands(CoreCommands):
             written = self._written.get(key)
             if written and (syntax.fields is None or not written.isdisjoint([None, *words[syntax.fields]])):
                 raise LocalProtocolError(
-                    f"{name} reads {_shown(key)}, which this function has already written. Writes are queued until the "
-                    "function returns, so read first"
+                    f"{name} reads {_format_key(key)}, which this function has already written. Writes are queued "
+                    "until the function returns, so read first"
                 )
         options.pop("keys", None)  # for redis-py's cache
         watch = [["WATCH", *keys]] if keys else []
@@ -159,7 +161,7 @@ class WatchedCommands(CoreCommands):
             # A stand-in can become empty when its key does not, and would then accept another type.
             elif syntax.type and self._types.setdefault(key, syntax.type) != syntax.type:
                 raise LocalProtocolError(
-                    f"{name} writes {_shown(key)} as a {syntax.type}, but this function has written it as a "
+                    f"{name} writes {_format_key(key)} as a {syntax.type}, but this function has written it as a "
                     f"{self._types[key]}; delete it first, or use another key"
                 )
             self._written.setdefault(key, set()).update(fields or [None])
@@ -184,5 +186,5 @@ def _check_arguments(name: str, words: list[bytes]) -> None:
         raise LocalProtocolError("ZINCRBY requires a finite amount; use zadd to set an infinite score")
 
 
-def _shown(key: bytes) -> str:
+def _format_key(key: bytes) -> str:
     return repr(key[:80].decode(errors="replace"))

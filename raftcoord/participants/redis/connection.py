@@ -14,13 +14,13 @@ from urllib.parse import urlsplit
 import redis
 
 from raftcoord.errors import ConfigError, StorageError
-from raftcoord.participants.records import ANSWER_S
+from raftcoord.participants.records import STATEMENT_TIMEOUT_S
 
 _T = TypeVar("_T")
 
 _VERSION_MIN: Final = 7
-_DURABLE: Final = {"appendonly": "yes", "appendfsync": "always", "no-appendfsync-on-rewrite": "no"}
-_ACCEPT_RISK: Final = "pass check_durability=False to accept the risk"
+_DURABLE_SETTINGS: Final = {"appendonly": "yes", "appendfsync": "always", "no-appendfsync-on-rewrite": "no"}
+_ACCEPT_RISK_ADVICE: Final = "pass check_durability=False to accept the risk"
 
 
 class RedisConnection:
@@ -76,7 +76,10 @@ class RedisConnections:
     def __init__(self, url: str, *, check_durability: bool) -> None:
         self._check_durability = check_durability
         self._idle_by_pid: dict[int, list[RedisConnection]] = {}
-        defaults: dict[str, Any] = {"socket_timeout": ANSWER_S, "socket_connect_timeout": ANSWER_S}
+        defaults: dict[str, Any] = {
+            "socket_timeout": STATEMENT_TIMEOUT_S,
+            "socket_connect_timeout": STATEMENT_TIMEOUT_S,
+        }
         try:
             parts = urlsplit(url)
             if parts.scheme != "unix" and not (parts.path.strip("/") or "0").isdecimal():
@@ -145,18 +148,20 @@ class RedisConnections:
         if not self._check_durability:
             return
         try:
-            found = connection.call(["CONFIG GET", *_DURABLE, "maxmemory-policy"])
+            found = connection.call(["CONFIG GET", *_DURABLE_SETTINGS, "maxmemory-policy"])
         except redis.ResponseError as error:
             raise ConfigError(
                 f"{self.name} refuses CONFIG GET ({error}), so its durability cannot be checked; allow the command, "
-                f"or {_ACCEPT_RISK}"
+                f"or {_ACCEPT_RISK_ADVICE}"
             ) from None
-        wrong = {name: value for name, value in _DURABLE.items() if found.get(name) != value}
+        wrong = {name: value for name, value in _DURABLE_SETTINGS.items() if found.get(name) != value}
         if not found.get("maxmemory-policy", "").startswith(("noeviction", "volatile-")):  # our keys never expire
             wrong["maxmemory-policy"] = "noeviction"
         if wrong:
             fixes = ", ".join(f"`{name} {value}` (now {found.get(name)})" for name, value in wrong.items())
-            raise ConfigError(f"{self.name} can lose a vote; set {fixes} in its configuration, or {_ACCEPT_RISK}")
+            raise ConfigError(
+                f"{self.name} can lose a vote; set {fixes} in its configuration, or {_ACCEPT_RISK_ADVICE}"
+            )
         # After `CONFIG SET appendonly yes`, no write is durable until the first rewrite has succeeded.
         is_rewriting = info.get("aof_rewrite_in_progress") or info.get("aof_rewrite_scheduled")
         if not info.get("aof_base_size") and (is_rewriting or info.get("aof_last_bgrewrite_status") == "err"):

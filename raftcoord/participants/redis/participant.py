@@ -26,8 +26,14 @@ from raftcoord.participants.interface import (
     Reply,
     Request,
 )
-from raftcoord.participants.managed import GROUP_S, ManagedParticipant, clock_ms, outcome_rule, vote_from_record
-from raftcoord.participants.records import PAUSES_S, DatabaseBusy
+from raftcoord.participants.managed import (
+    GROUP_COMMIT_S,
+    ManagedParticipant,
+    clock_ms,
+    outcome_rule,
+    vote_from_record,
+)
+from raftcoord.participants.records import RETRY_DELAYS_S, DatabaseBusy
 from raftcoord.participants.redis.commands import WatchedCommands
 from raftcoord.participants.redis.connection import RedisConnections
 from raftcoord.participants.redis.records import (
@@ -176,10 +182,10 @@ class RedisParticipant(ManagedParticipant):
         found = self._with_records(lambda records: records.find(txid, clock_ms(), self._retention_ms))
         return found.state, found.text
 
-    def _serve_alone(self, request: Request, pauses_s: Sequence[float] = PAUSES_S) -> Reply:
+    def _serve_single(self, request: Request, delays_s: Sequence[float] = RETRY_DELAYS_S) -> Reply:
         limit_s = self._time_limit_s(request)
-        if self._branches_in_use.is_served:  # the request is retried later, so that others need not wait for it
-            limit_s = min(limit_s, GROUP_S + sum(pauses_s))
+        if self._current_branches.is_served:  # the request is retried later, so that others need not wait for it
+            limit_s = min(limit_s, GROUP_COMMIT_S + sum(delays_s))
         until = monotonic() + limit_s
         for attempt in itertools.count():
             is_valid, reply = self._with_records(lambda records: self._try_request(records, request))
@@ -196,8 +202,8 @@ class RedisParticipant(ManagedParticipant):
         if not isinstance(request, Prepare):
             raise reply
         if isinstance(reply, VoteNo):
-            return votes.raised(reply, self._name)
-        return votes.failed("reserve", self._name, reply)
+            return votes.refusal_vote(reply, self._name)
+        return votes.failure_vote("reserve", self._name, reply)
 
     def _try_request(self, records: RedisRecords, request: Request) -> tuple[bool, Vote | Exception | None]:
         """Make one attempt. Return whether it was free of conflicts, and its vote or error."""
@@ -215,11 +221,11 @@ class RedisParticipant(ManagedParticipant):
         if (vote := vote_from_record(request, branch.state, branch.text)) is not None:
             return True, vote
         if request.deadline_ms <= clock_ms():
-            return True, votes.late()
+            return True, votes.late_vote()
         commands = WatchedCommands(records.connection)
         try:
             stored, payload = self._new_branch(request)
-            if (result := self._checked_reservation(self._call(None, request, commands, payload))) is not None:
+            if (result := self._validate_reserve_result(self._call(None, request, commands, payload))) is not None:
                 stored = self._with_result(stored, result)
         except Exception as error:  # the error counts only if the function's reads were consistent
             return records.apply(branch), error
@@ -227,7 +233,7 @@ class RedisParticipant(ManagedParticipant):
             writes = commands.finish()
         if request.deadline_ms <= clock_ms():
             records.apply(branch)  # ends the WATCH
-            return True, votes.late()
+            return True, votes.late_vote()
         return records.add(branch, stored.text, writes), Vote.yes(stored.plain_result())
 
     def _try_outcome(
@@ -239,7 +245,7 @@ class RedisParticipant(ManagedParticipant):
         commands = WatchedCommands(records.connection)
         try:
             if action is not Action.TOMBSTONE:
-                self._finish_inside(None, request, commands, StoredBranch.parse(branch.text))
+                self._finish_with_connection(None, request, commands, StoredBranch.parse(branch.text))
         except Exception as error:
             return records.apply(branch), error
         finally:

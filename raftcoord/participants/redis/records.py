@@ -92,31 +92,31 @@ class RedisRecords:
 
     def add(self, branch: BranchRecord, text: str, writes: Sequence[Write]) -> bool:
         """Apply ``writes``, and record the branch as prepared. See ``apply``."""
-        return self.apply(branch, [*writes, self._write("HSET", "prepared", branch.txid, text)])
+        return self.apply(branch, [*writes, self._build_write("HSET", "prepared", branch.txid, text)])
 
     def end(self, branch: BranchRecord, state: BranchState, now_ms: int, writes: Sequence[Write]) -> bool:
         """Apply ``writes``, and record the branch as committed or aborted. See ``apply``."""
-        finish = self._write("ZADD", state.value, max(now_ms, branch.txid.ms), branch.txid)
-        return self.apply(branch, [*writes, self._write("HDEL", "prepared", branch.txid), finish])
+        finish = self._build_write("ZADD", state.value, max(now_ms, branch.txid.ms), branch.txid)
+        return self.apply(branch, [*writes, self._build_write("HDEL", "prepared", branch.txid), finish])
 
     def apply(self, branch: BranchRecord, writes: Sequence[Write] = ()) -> bool:
         """Apply all writes or none. Return False if the branch or a watched key has changed. Raises WriteRejected."""
-        script = self._script("apply", str(branch.txid), branch.version, writes)
+        script = self._build_eval_command("apply", str(branch.txid), branch.version, writes)
         responses = self.connection.pipeline(["MULTI"], script, ["EXEC"])[-1]
         if responses is None:
             return False
-        status, *detail = self._checked(responses[0])
+        status, *detail = self._unwrap_response(responses[0])
         if status == b"rejected":
             raise WriteRejected(f"Redis rejected {detail[0].decode(errors='replace')}. Nothing was written")
         return bool(status == b"applied")
 
-    def _write(self, command: str, key: str, *arguments: object) -> Write:
+    def _build_write(self, command: str, key: str, *arguments: object) -> Write:
         return Write([str(each).encode() for each in (command, self._prefix + key, *arguments)], [1], [])
 
     def _call(self, operation: str, *arguments: object) -> Any:
-        return self._checked(self.connection.pipeline(self._script(operation, *arguments))[0])
+        return self._unwrap_response(self.connection.pipeline(self._build_eval_command(operation, *arguments))[0])
 
-    def _script(self, operation: str, *arguments: object) -> list[Any]:
+    def _build_eval_command(self, operation: str, *arguments: object) -> list[Any]:
         # With this first line, Redis checks its memory limit before the script starts, and not halfway through.
         # The listing must fail on a full server too, because the worker takes its success as the end of the outage.
         flags = b"#!lua\n" if operation in ("apply", "prepared") else b"#!lua flags=allow-oom\n"
@@ -125,7 +125,7 @@ class RedisRecords:
         packed = msgpack.packb(arguments, use_bin_type=False)  # Lua's decoder has no binary type
         return ["EVAL", flags + _SCRIPT, len(keys), *keys, operation, self._identity, packed]
 
-    def _checked(self, response: Any) -> Any:
+    def _unwrap_response(self, response: Any) -> Any:
         if isinstance(response, Exception):
             raise response
         if (found := response[0].decode()) != self._identity:

@@ -31,7 +31,7 @@ def troubles(rows: Iterable[Row]) -> list[Row]:
 
 
 def run(steps: SqlProgram[_T], replies: dict[str, list[tuple[Any, ...]] | SqlError]) -> _T:
-    """Return the result of ``steps``. Each statement gets the first of ``replies`` whose key it contains, or no rows."""
+    """Run ``steps``. Each statement gets the first of ``replies`` whose key it contains, or no rows."""
     try:
         statement = next(steps)
         while True:

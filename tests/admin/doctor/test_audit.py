@@ -22,7 +22,7 @@ from raftcoord.databases.owners import Owner
 from raftcoord.databases.programs import BranchStatus
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.errors import ConfigError, RaftcoordError
-from raftcoord.participants.clusters import parts_of
+from raftcoord.participants.clusters import split_by_cluster
 from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.types import Branch, Verdict, Vote
 from tests.databases.banks import CLUSTER, OTHER_CLUSTER, Bank
@@ -62,7 +62,7 @@ def committed(bank: Bank, gid: Gid) -> Gid:
 @pytest.mark.parametrize("page", [2, limits.ROWS_MAX])
 def test_audit_reports_exactly_the_contradictions(bank: Bank, page: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "ROWS_MAX", page)
-    monkeypatch.setattr("raftcoord.admin.doctor.audit._AGAIN_S", 0.05)
+    monkeypatch.setattr("raftcoord.admin.doctor.audit._REREAD_DELAY_S", 0.05)
     name = new_name()
     with running() as nodes:
         looked = witness(bank, name)
@@ -149,9 +149,11 @@ def test_lagging_node_causes_no_contradictions(bank: Bank, is_open: bool) -> Non
 
 def test_deleted_record_does_not_imply_abort() -> None:
     found: list[AuditFinding] = []
-    forgetful: Any = SimpleNamespace(name="bank-a", effects=lambda txids: dict.fromkeys(txids, BranchStatus.UNKNOWN))
+    forgetful: Any = SimpleNamespace(
+        name="bank-a", read_statuses=lambda txids: dict.fromkeys(txids, BranchStatus.UNKNOWN)
+    )
     client: Any = None
-    Audit(client, [forgetful], found.append, AuditReport(), 0)._tell_lost(TxId.new(), ["till"], 0)
+    Audit(client, [forgetful], found.append, AuditReport(), 0)._report_lost(TxId.new(), ["till"], 0)
     assert found[0].shown.endswith("no branch shows that it was committed, and bank-a may have deleted its record")
 
 
@@ -200,7 +202,7 @@ def test_lost_decision_lists_other_branch_states(bank: Bank, tmp_path: Path) -> 
 def test_reader_separates_clusters_in_shared_file(tmp_path: Path) -> None:
     till = SqliteParticipant(file := tmp_path / "till.db")
     both, east_only = TxId.new(), TxId.new()
-    for part, cluster in zip(parts_of(till, ["east", "west"]), (CLUSTER, OTHER_CLUSTER), strict=True):
+    for part, cluster in zip(split_by_cluster(till, ["east", "west"]), (CLUSTER, OTHER_CLUSTER), strict=True):
         part.join(cluster)
         for txid in (both, east_only) if cluster == CLUSTER else (both,):
             assert part.prepare(txid, [{"op": "set", "key": f"{cluster}-{txid}"[-40:], "amount": 1}]) == Vote.yes()
@@ -209,8 +211,8 @@ def test_reader_separates_clusters_in_shared_file(tmp_path: Path) -> None:
     east, west = (AccountsReader("till", file, cluster) for cluster in (CLUSTER, OTHER_CLUSTER))
     assert (east.prepared(), east.committed(bytes(16), b"\xff" * 16, 9)) == ({both, east_only}, [])
     assert (west.prepared(), west.committed(bytes(16), b"\xff" * 16, 9)) == (set(), [both])
-    assert east.effects([both]) == {both: BranchStatus.PREPARED}
-    assert west.effects([both, east_only]) == {both: BranchStatus.COMMITTED, east_only: BranchStatus.ABSENT}
+    assert east.read_statuses([both]) == {both: BranchStatus.PREPARED}
+    assert west.read_statuses([both, east_only]) == {both: BranchStatus.COMMITTED, east_only: BranchStatus.ABSENT}
     with pytest.raises(ConfigError, match="does not belong to a participant of cluster"):
         AccountsReader("till", file, "0" * 16)
     till.close()

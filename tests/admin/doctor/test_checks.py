@@ -13,11 +13,11 @@ import pytest
 
 from raftcoord import TxId, __version__, limits
 from raftcoord.admin.doctor import branches, clocks, disks, nodes
-from raftcoord.admin.doctor.branches import PreparedFound
+from raftcoord.admin.doctor.branches import PreparedBranches
 from raftcoord.admin.doctor.clocks import ClockOffset
-from raftcoord.admin.doctor.disks import Speed
+from raftcoord.admin.doctor.disks import FsyncLatency
 from raftcoord.admin.doctor.findings import DAMAGE, LEADER, REACHABLE, DoctorReport, Row, Severity
-from raftcoord.admin.doctor.nodes import judge_members
+from raftcoord.admin.doctor.nodes import check_members
 from raftcoord.api.answers import DamagePage, DamageRow
 from raftcoord.config import Address, Config, NodeConfig
 from raftcoord.databases import gid as gids
@@ -62,7 +62,7 @@ MYSQL_SETTINGS = {
 
 def judged(retention_ms: int = HOUR_MS, **ahead_ms: float) -> list[Row]:
     """Return the rows for ``ahead_ms`` of each node, with an uncertainty of 10 ms."""
-    return clocks.judge_clocks({name: ClockOffset(ahead, 10) for name, ahead in ahead_ms.items()}, retention_ms)
+    return clocks.check_clocks({name: ClockOffset(ahead, 10) for name, ahead in ahead_ms.items()}, retention_ms)
 
 
 def of(rows: list[Row], subject: str) -> Row:
@@ -71,7 +71,7 @@ def of(rows: list[Row], subject: str) -> Row:
 
 
 def test_clock_uncertainty_is_half_the_round_trip() -> None:
-    assert clocks.measured(1_000, 1_600, 200) == ClockOffset(500, 100)
+    assert clocks.estimate_offset(1_000, 1_600, 200) == ClockOffset(500, 100)
 
 
 def test_synchronized_clocks_are_ok() -> None:
@@ -83,8 +83,8 @@ def test_synchronized_clocks_are_ok() -> None:
 @pytest.mark.parametrize(
     ("apart_ms", "verdict"),
     [
-        (clocks.APART_MS + 20, Severity.OK),
-        (clocks.APART_MS + 21, Severity.WARNING),
+        (clocks.SKEW_WARNING_MS + 20, Severity.OK),
+        (clocks.SKEW_WARNING_MS + 21, Severity.WARNING),
         (limits.ClockBounds.spread_ms_max + 20, Severity.WARNING),
         (limits.ClockBounds.spread_ms_max + 21, Severity.ERROR),
     ],
@@ -95,13 +95,13 @@ def test_skewed_node_clock_is_reported(apart_ms: int, verdict: Severity, sign: i
     row = of(rows, "node n2")
     assert row.verdict is verdict
     assert bool(row.fix) is (verdict is not Severity.OK)
-    assert of(rows, "node n1").verdict is of(rows, clocks.HERE).verdict is Severity.OK
+    assert of(rows, "node n1").verdict is of(rows, clocks.THIS_MACHINE).verdict is Severity.OK
 
 
 @pytest.mark.parametrize(
     ("ahead_ms", "verdict"),
     [
-        (clocks.APART_MS + 11, Severity.WARNING),
+        (clocks.SKEW_WARNING_MS + 11, Severity.WARNING),
         (limits.ClockBounds.future_ms_max + 10, Severity.WARNING),
         (limits.ClockBounds.future_ms_max + 11, Severity.ERROR),
         (-limits.ClockBounds.future_ms_max - 11, Severity.WARNING),
@@ -110,8 +110,8 @@ def test_skewed_node_clock_is_reported(apart_ms: int, verdict: Severity, sign: i
 )
 def test_local_clock_is_reported_if_nodes_agree(ahead_ms: int, verdict: Severity) -> None:
     rows = judged(n1=-ahead_ms, n2=-ahead_ms, n3=-ahead_ms)
-    assert of(rows, clocks.HERE).verdict is verdict
-    assert all(row.verdict is Severity.OK for row in rows if row.subject != clocks.HERE)
+    assert of(rows, clocks.THIS_MACHINE).verdict is verdict
+    assert all(row.verdict is Severity.OK for row in rows if row.subject != clocks.THIS_MACHINE)
 
 
 def test_clock_check_is_skipped_without_responses() -> None:
@@ -131,7 +131,7 @@ def of_horizon(ahead_ms: int, retentions: tuple[int, ...] = (HOUR_MS, HOUR_MS, H
         for name, kept in zip(names, retentions, strict=True)
     }
     times = {name: ClockOffset(clock.get(name, 0), 10) for name in names}
-    return clocks.judge_horizon(answering, times, NOW_MS, HOUR_MS)
+    return clocks.check_horizon(answering, times, NOW_MS, HOUR_MS)
 
 
 @pytest.mark.parametrize(
@@ -187,13 +187,13 @@ def link(*, up: bool = True, awaited: bool = False, refused: str = "", why: str 
 
 
 def test_healthy_cluster_is_ok() -> None:
-    rows = nodes.judge({"n1": told("leader"), "n2": told(), "n3": told()})
+    rows = nodes.check_statuses({"n1": told("leader"), "n2": told(), "n3": told()})
     assert not troubles(rows)
     assert having(rows, "n1 is the leader").check == LEADER
 
 
 def test_unreachable_node_error_suggests_start() -> None:
-    rows = nodes.judge({"n1": told("leader"), "n2": told(), "n3": Unavailable("refused")})
+    rows = nodes.check_statuses({"n1": told("leader"), "n2": told(), "n3": Unavailable("refused")})
     row = having(rows, "node n3", REACHABLE)
     assert row.verdict is Severity.ERROR
     assert "raftcoord node start n3" in row.fix
@@ -203,29 +203,31 @@ def test_unreachable_node_error_suggests_start() -> None:
 def test_removed_node_advice_is_to_edit_config() -> None:
     members = [{"name": name, "voter": True} for name in ("n1", "n2", "n3")]
     leader = told("leader", epoch=7, members=members)
-    rows = nodes.judge({"n1": leader, "n2": told(), "n3": told(), "n4": Unavailable("refused")})
+    rows = nodes.check_statuses({"n1": leader, "n2": told(), "n3": told(), "n4": Unavailable("refused")})
     (row,) = troubles(rows)
     assert "remove it from cluster.yaml" in row.fix
 
 
 def test_no_leader_error_reports_quorum_size() -> None:
-    rows = nodes.judge({"n1": told("candidate"), "n2": Unavailable("gone"), "n3": Unavailable("gone")})
+    rows = nodes.check_statuses({"n1": told("candidate"), "n2": Unavailable("gone"), "n3": Unavailable("gone")})
     row = having(rows, LEADER, "1 of 3 nodes are reachable, but 2 are needed")
     assert row.verdict is Severity.ERROR
     assert DoctorReport(rows).fails(LEADER)
 
 
-@pytest.mark.parametrize(("behind", "verdict"), [(nodes.BEHIND_ENTRIES, None), (nodes.BEHIND_ENTRIES + 1, "warning")])
+@pytest.mark.parametrize(
+    ("behind", "verdict"), [(nodes.LAG_WARNING_ENTRIES, None), (nodes.LAG_WARNING_ENTRIES + 1, "warning")]
+)
 def test_lagging_node_is_reported(behind: int, verdict: str | None) -> None:
     at = {"n1": told("leader", commit_index=50_000, applied=50_000), "n2": told(applied=50_000 - behind), "n3": told()}
     at["n3"]["applied_index"] = 50_000
-    found = [row.verdict.name.lower() for row in troubles(nodes.judge(at)) if row.subject == "node n2"]
+    found = [row.verdict.name.lower() for row in troubles(nodes.check_statuses(at)) if row.subject == "node n2"]
     assert found == ([verdict] if verdict else [])
 
 
 def test_waiting_node_lists_peers_to_start() -> None:
     waiting = told("waiting", peers={"n1": link(up=False, awaited=True), "n2": link()})
-    row = having(nodes.judge({"n1": Unavailable("x"), "n2": told(), "n3": waiting}), "node n3", "takes part")
+    row = having(nodes.check_statuses({"n1": Unavailable("x"), "n2": told(), "n3": waiting}), "node n3", "takes part")
     assert (row.verdict, row.fix) == (Severity.ERROR, "start n1")
 
 
@@ -236,14 +238,14 @@ def test_wiped_node_advice_is_node_replace() -> None:
         "n2": told(),
         "n3": waiting,
     }
-    row = having(nodes.judge(at), "node n3", "takes part")
+    row = having(nodes.check_statuses(at), "node n3", "takes part")
     assert row.verdict is Severity.ERROR
     assert row.fix.endswith("raftcoord node replace n3")
 
 
 def test_missing_peer_link_is_reported() -> None:
     at = {"n1": told("leader", peers={"n2": link(up=False, why="refused")}), "n2": told(), "n3": told()}
-    row = having(nodes.judge(at), "node n1", "the node is not connected to n2: refused")
+    row = having(nodes.check_statuses(at), "node n1", "the node is not connected to n2: refused")
     assert row.verdict is Severity.WARNING
     assert "firewall" in row.fix
 
@@ -255,45 +257,49 @@ def test_refused_link_does_not_suggest_firewall() -> None:
         "n2": told(peers={"n1": link(up=False, why=why)}),
     }
     for row in (
-        having(nodes.judge(at), "the node is not connected to n2: node n2 was"),
-        having(nodes.judge(at), "the node is not connected to n1: node n2 was"),
+        having(nodes.check_statuses(at), "the node is not connected to n2: node n2 was"),
+        having(nodes.check_statuses(at), "the node is not connected to n1: node n2 was"),
     ):
         assert "firewall" not in row.fix
         assert row.fix.startswith("follow the advice in the message")
 
 
 def test_foreign_cluster_address_is_reported() -> None:
-    rows = nodes.judge({"n1": told("leader"), "n2": ConfigError("it is a node of cluster 'shop'")})
+    rows = nodes.check_statuses({"n1": told("leader"), "n2": ConfigError("it is a node of cluster 'shop'")})
     assert having(rows, "node n2", REACHABLE).fix.startswith("correct the addresses of n2")
 
 
 def test_partly_connected_participant_is_reported() -> None:
     at = {"n1": told("leader", participants=["bank-a", "bank-b"]), "n2": told(participants=["bank-b"])}
-    row = having(nodes.judge(at), "node n2", "not to this one: bank-a;")
+    row = having(nodes.check_statuses(at), "node n2", "not to this one: bank-a;")
     assert row.verdict is Severity.WARNING
     assert "restart" in row.fix
-    assert troubles(nodes.judge(at)) == [row]
-    for about in ({"uptime_s": nodes.SETTLED_S - 0.1}, {"role": "removed"}, {"participants": ["bank-a", "bank-b"]}):
-        assert not troubles(nodes.judge({**at, "n2": {**at["n2"], **about}}))
+    assert troubles(nodes.check_statuses(at)) == [row]
+    for about in (
+        {"uptime_s": nodes.STARTUP_GRACE_S - 0.1},
+        {"role": "removed"},
+        {"participants": ["bank-a", "bank-b"]},
+    ):
+        assert not troubles(nodes.check_statuses({**at, "n2": {**at["n2"], **about}}))
 
 
 def test_upgrade_is_suggested_if_all_nodes_support_it() -> None:
     new = told("leader", cluster_version=3, newest_version=4)
-    row = having(nodes.judge({"n1": new}), "every node can read version 4, but the cluster uses version 3")
+    row = having(nodes.check_statuses({"n1": new}), "every node can read version 4, but the cluster uses version 3")
     assert (row.verdict, "raftcoord upgrade" in row.fix) == (Severity.NOTE, True)
-    lacking(nodes.judge({"n1": new, "n2": told("follower")}), "every node reads")
-    lacking(nodes.judge({"n1": told("leader", cluster_version=4, newest_version=4)}), "every node reads")
+    lacking(nodes.check_statuses({"n1": new, "n2": told("follower")}), "every node reads")
+    lacking(nodes.check_statuses({"n1": told("leader", cluster_version=4, newest_version=4)}), "every node reads")
 
 
 def test_release_mismatch_is_reported() -> None:
-    row = having(nodes.judge({"n1": told("leader", version="0.0.1")}), "release 0.0.1, but this command is")
+    row = having(nodes.check_statuses({"n1": told("leader", version="0.0.1")}), "release 0.0.1, but this command is")
     assert row.verdict is Severity.WARNING
 
 
 def test_unacknowledged_damage_is_error() -> None:
     txid = TxId.new()
     pending, seen = DamageRow(txid, "bank", "rolled back by hand", 1, ""), DamageRow(txid, "other", "seen", 1, "ann")
-    rows = branches.judge_damages(DamagePage([pending, seen], 3, 4))
+    rows = branches.check_damages(DamagePage([pending, seen], 3, 4))
     row = having(rows, DAMAGE, "rolled back by hand")
     assert row.verdict is Severity.ERROR
     assert f"raftcoord txn acknowledge {txid} bank --as NAME" in row.fix
@@ -302,8 +308,8 @@ def test_unacknowledged_damage_is_error() -> None:
 
 
 def test_acknowledged_damage_is_ok_and_failed_check_warns() -> None:
-    assert having(branches.judge_damages(DamagePage([], 0, 4)), "4 acknowledged").verdict is Severity.OK
-    row = having(branches.judge_damages(Unavailable("nobody")), "cannot check for damaged branches")
+    assert having(branches.check_damages(DamagePage([], 0, 4)), "4 acknowledged").verdict is Severity.OK
+    row = having(branches.check_damages(Unavailable("nobody")), "cannot check for damaged branches")
     assert row.verdict is Severity.WARNING
     assert not DoctorReport([row]).fails(DAMAGE)
 
@@ -322,7 +328,7 @@ def test_acknowledged_damage_is_ok_and_failed_check_warns() -> None:
     ],
 )
 def test_severity_depends_on_file_system_type(kind: str, verdict: Severity) -> None:
-    row = disks.judge_kind("node n1", Path("/data"), kind)
+    row = disks.check_file_system("node n1", Path("/data"), kind)
     assert row.verdict is verdict
     assert bool(row.fix) is (verdict > Severity.NOTE)
 
@@ -337,20 +343,20 @@ def test_severity_depends_on_file_system_type(kind: str, verdict: Severity) -> N
     ],
 )
 def test_free_space_thresholds(free: int, verdict: Severity) -> None:
-    assert disks.judge_room("node n1", free).verdict is verdict
+    assert disks.check_free_space("node n1", free).verdict is verdict
 
 
 @pytest.mark.parametrize(
     ("median_s", "part", "verdict"),
     [
-        (disks.HONEST_S * 0.99, "this is too fast for a real disk", Severity.WARNING),
-        (disks.HONEST_S, "raftcoord cannot check whether the disk", Severity.OK),
-        (disks.SLOW_S, "raftcoord cannot check whether the disk", Severity.OK),
-        (disks.SLOW_S * 1.01, "each decision waits", Severity.WARNING),
+        (disks.FSYNC_PLAUSIBLE_S_MIN * 0.99, "this is too fast for a real disk", Severity.WARNING),
+        (disks.FSYNC_PLAUSIBLE_S_MIN, "raftcoord cannot check whether the disk", Severity.OK),
+        (disks.FSYNC_WARNING_S, "raftcoord cannot check whether the disk", Severity.OK),
+        (disks.FSYNC_WARNING_S * 1.01, "each decision waits", Severity.WARNING),
     ],
 )
 def test_implausibly_fast_fdatasync_is_warning(median_s: float, part: str, verdict: Severity) -> None:
-    row = disks.judge_speed("node n1", Speed(median_s, 0.1, 50))
+    row = disks.check_fsync_latency("node n1", FsyncLatency(median_s, 0.1, 50))
     assert row.verdict is verdict
     assert part in row.what
     assert f"median {median_s * 1000:.3f} ms" in row.what or f"median {median_s * 1000:.1f} ms" in row.what
@@ -358,36 +364,40 @@ def test_implausibly_fast_fdatasync_is_warning(median_s: float, part: str, verdi
 
 def test_fsync_probe_is_bounded_and_leaves_no_file(tmp_path: Path) -> None:
     ticks = iter(range(1000))
-    found = disks.speed(tmp_path, clock=lambda: next(ticks) * disks.PROBE_S_MAX)
+    found = disks.measure_fsync(tmp_path, clock=lambda: next(ticks) * disks.PROBE_S_MAX)
     assert found.times == 1
-    assert 1 <= disks.speed(tmp_path).times <= disks.PROBES
+    assert 1 <= disks.measure_fsync(tmp_path).times <= disks.PROBE_COUNT
     assert list(tmp_path.iterdir()) == []
 
 
 def test_checking_directory_leaves_no_file(tmp_path: Path) -> None:
-    rows = disks.look("node n1", tmp_path)
+    rows = disks.check_directory("node n1", tmp_path)
     assert {row.check for row in rows} == {"directory", "file system", "room", "fsync"}
-    assert {row.check for row in disks.look("node n1", tmp_path, measure=False)} == {"directory", "file system", "room"}
+    assert {row.check for row in disks.check_directory("node n1", tmp_path, measure=False)} == {
+        "directory",
+        "file system",
+        "room",
+    }
     assert list(tmp_path.iterdir()) == []
 
 
 def test_missing_directory_is_error(tmp_path: Path) -> None:
-    assert having(disks.look("node n1", tmp_path / "gone"), "does not exist").verdict is Severity.ERROR
+    assert having(disks.check_directory("node n1", tmp_path / "gone"), "does not exist").verdict is Severity.ERROR
 
 
 def test_unwritable_directory_is_warning(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "access", lambda *_: False)
-    rows = disks.look("node n1", tmp_path)
+    rows = disks.check_directory("node n1", tmp_path)
     assert having(rows, "cannot be written").verdict is Severity.WARNING
     lacking(rows, "fdatasync of")
 
 
 def test_full_disk_is_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def full(_: Path) -> Speed:
+    def full(_: Path) -> FsyncLatency:
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr(disks, "speed", full)
-    row = having(disks.look("node n1", tmp_path), "No space left")
+    monkeypatch.setattr(disks, "measure_fsync", full)
+    row = having(disks.check_directory("node n1", tmp_path), "No space left")
     assert (row.verdict, row.fix) == (Severity.ERROR, "free up disk space")
 
 
@@ -411,7 +421,7 @@ def test_tmpfs_is_detected_by_fsync_latency() -> None:
     memory = Path("/dev/shm")
     if kind_of(memory) != "tmpfs":
         pytest.skip("there is no tmpfs here")
-    rows = disks.look("node n1", memory)
+    rows = disks.check_directory("node n1", memory)
     assert having(rows, "file system", "in memory").verdict is Severity.ERROR
 
 
@@ -427,21 +437,21 @@ def test_library_that_disables_fsync_is_detected(tmp_path: Path) -> None:
     try:
         assert child.stdout is not None
         child.stdout.readline()
-        (row,) = disks.judge_process("node n1", child.pid)
+        (row,) = disks.check_fsync_enabled("node n1", child.pid)
         assert row.verdict is Severity.ERROR
         assert "LD_PRELOAD" in row.fix
-        assert disks.judge_process("node n1", os.getpid()) == []
+        assert disks.check_fsync_enabled("node n1", os.getpid()) == []
     finally:
         child.kill()
         child.communicate()
-    assert disks.judge_process("node n1", child.pid) == []
+    assert disks.check_fsync_enabled("node n1", child.pid) == []
 
 
 def test_fsync_is_measured_once_per_local_device(tmp_path: Path) -> None:
     config = write_local_config(tmp_path)
     for name in ("n1", "n2"):
         config.node(name).data_dir.mkdir(parents=True)
-    rows = disks.directories(config)
+    rows = disks.check_local_nodes(config)
     assert [row.subject for row in rows if row.check == "fsync"] == ["node n1"]
     assert having(rows, "node n2", "is writable")
     assert having(rows, "node n3").verdict is Severity.NOTE
@@ -454,18 +464,18 @@ def test_inaccessible_directory_is_warning(tmp_path: Path, monkeypatch: pytest.M
         raise PermissionError(13, "Permission denied")
 
     monkeypatch.setattr(Path, "exists", denied)
-    rows = disks.directories(config)
+    rows = disks.check_local_nodes(config)
     assert {row.subject for row in rows} == {"node n1", "node n2", "node n3"}
     assert all(row.verdict is Severity.WARNING and "Permission denied" in row.what for row in rows)
 
 
 def test_missing_resolver_is_warning(tmp_path: Path) -> None:
     config = write_local_config(tmp_path)
-    assert nodes.judge_resolver(config) == []
+    assert nodes.check_resolver(config) == []
     assert config.path is not None
     with config.path.open("a") as file:
         file.write("resources: [{name: audit, url: 'sqlite:///a.db'}]\n")
-    (row,) = nodes.judge_resolver(Config.load(config.path))
+    (row,) = nodes.check_resolver(Config.load(config.path))
     assert row.verdict is Severity.WARNING
     assert "raftcoord resolver run" in row.fix
 
@@ -631,26 +641,26 @@ def test_missing_xa_recover_admin_is_fatal() -> None:
 
 
 def test_orphan_list_is_truncated() -> None:
-    number = branches.SHOWN_MAX + 5
+    number = branches.LISTED_BRANCHES_MAX + 5
     each = [PreparedHere(gids.make("a" * 16, TxId.new(), "bank"), 90.0, "db", True) for _ in range(number)]
-    found = PreparedFound([(one, 90.0) for one in each], [])
+    found = PreparedBranches([(one, 90.0) for one in each], [])
     rows = branches.judge_prepared("bank", frozenset({"bank"}), found, "a" * 16, {})
-    assert sum(row.check == "orphan" for row in rows) == branches.SHOWN_MAX + 1
+    assert sum(row.check == "orphan" for row in rows) == branches.LISTED_BRANCHES_MAX + 1
     assert "5 more" in having(rows, "5 more").what
-    assert len(branches.questions(found, "a" * 16)) == branches.SHOWN_MAX
+    assert len(branches.find_orphan_txids(found, "a" * 16)) == branches.LISTED_BRANCHES_MAX
 
 
 @pytest.mark.parametrize(("age_s", "orphans"), [(branches.ORPHAN_S, 1), (branches.ORPHAN_S - 0.1, 0)])
 def test_branch_becomes_orphan_at_age_threshold(age_s: float, orphans: int) -> None:
     each = PreparedHere(gids.make("a" * 16, TxId.new(), "bank"), age_s, "db", True)
-    rows = branches.judge_prepared("bank", frozenset({"bank"}), PreparedFound([(each, age_s)], []), "a" * 16, {})
+    rows = branches.judge_prepared("bank", frozenset({"bank"}), PreparedBranches([(each, age_s)], []), "a" * 16, {})
     assert sum(row.check == "orphan" for row in rows) == orphans
     assert any(row.verdict is Severity.OK for row in rows) == (not orphans)
 
 
 def test_branch_is_reported_only_for_its_own_resource() -> None:
     each = PreparedHere(gids.make("a" * 16, TxId.new(), "other"), 90.0, "db", True)
-    found = PreparedFound([(each, 90.0)], [])
+    found = PreparedBranches([(each, 90.0)], [])
     assert not troubles(branches.judge_prepared("bank", frozenset({"bank", "other"}), found, "a" * 16, {}))
     assert troubles(branches.judge_prepared("other", frozenset({"bank", "other"}), found, "a" * 16, {}))
 
@@ -681,10 +691,10 @@ def test_open_file_permissions_suggest_chmod(tmp_path: Path) -> None:
     for path in (log, directory / "node.db"):
         path.write_text("")
         path.chmod(0o600)
-    assert disks.judge_files("node n1", directory, [log]).verdict is Severity.OK
+    assert disks.check_permissions("node n1", directory, [log]).verdict is Severity.OK
     (directory / "node.db").chmod(0o640)
     log.chmod(0o604)
-    row = disks.judge_files("node n1", directory, [log, tmp_path / "n1.pid"])
+    row = disks.check_permissions("node n1", directory, [log, tmp_path / "n1.pid"])
     assert row.verdict is Severity.ERROR
     assert row.fix.startswith(f"chmod go-rwx {directory / 'node.db'} {log};")
 
@@ -695,7 +705,7 @@ def test_exposed_ports_without_tls_warn() -> None:
         for n in (1, 2, 3)
     ]
     config = Config("demo", tuple(ports), allow_remote=True)
-    rows = list(nodes.judge_ports(config))
+    rows = list(nodes.check_exposed_ports(config))
     assert [row.subject for row in rows] == ["node n1", "node n2", "node n3"]
     assert rows[0].verdict is Severity.WARNING
     assert rows[0].what.startswith("10.0.0.1:1 can be reached from other machines (allow_remote): without TLS")
@@ -709,12 +719,12 @@ def said(*names: str, learner: str = "") -> dict[str, dict[str, Any]]:
 
 
 def test_members_matching_config_are_ok() -> None:
-    (row,) = judge_members(said("n1", "n2", "n3"), ("n3", "n1", "n2"), "n1")
+    (row,) = check_members(said("n1", "n2", "n3"), ("n3", "n1", "n2"), "n1")
     assert (row.verdict, row.what) == (Severity.OK, "epoch 4: n1, n2, n3")
 
 
 def test_member_check_is_skipped_without_leader() -> None:
-    assert list(judge_members({}, ("n1",), None)) == []
+    assert list(check_members({}, ("n1",), None)) == []
 
 
 @pytest.mark.parametrize(
@@ -737,7 +747,7 @@ def test_member_check_is_skipped_without_leader() -> None:
     ],
 )
 def test_member_mismatch_warns_with_advice(info: Any, file: tuple[str, ...], what: str, way: str) -> None:
-    (row,) = judge_members(info, file, "n1")
+    (row,) = check_members(info, file, "n1")
     assert row.verdict is Severity.WARNING
     assert what in row.what
     assert way in row.fix

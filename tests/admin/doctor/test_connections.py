@@ -82,7 +82,7 @@ def foreign(stack: ExitStack, server: DatabaseServer, count: int) -> None:
 
 
 def row(session: DriverSession, *parts: str) -> Row:
-    return until(lambda: having(connections.judge({"shop": connections.look(session)}), *parts))
+    return until(lambda: having(connections.check_limits({"shop": connections.read_limits(session)}), *parts))
 
 
 @pytest.mark.parametrize("user", ["postgres", "app"])

@@ -13,7 +13,7 @@ import pytest
 
 from raftcoord import TxId
 from raftcoord.admin.doctor import branches, databases
-from raftcoord.admin.doctor.databases import DatabaseLook
+from raftcoord.admin.doctor.databases import DatabaseReport
 from raftcoord.admin.doctor.findings import REACHABLE, Row, Severity
 from raftcoord.databases import drivers, registry
 from raftcoord.databases import gid as gids
@@ -38,7 +38,7 @@ def now_ms() -> int:
     return int(time.time() * 1000)
 
 
-def look(url: str) -> DatabaseLook:
+def look(url: str) -> DatabaseReport:
     return databases.look(ResourceConfig(Branch(NAME), url), now_ms)
 
 
@@ -198,7 +198,7 @@ def test_orphan_shows_age_and_ledger_state(bank: PostgreSqlBank, monkeypatch: py
     monkeypatch.setattr(branches, "ORPHAN_S", 0.0)
     found = look(bank.url).found
     assert found is not None
-    assert branches.questions(found, OURS) == [gid.txid]
+    assert branches.find_orphan_txids(found, OURS) == [gid.txid]
     row = having(judged(bank.url, {gid.txid: State.FORGOTTEN}), "orphan", str(gid), "the ledger records FORGOTTEN")
     assert f"raftcoord txn show {gid.txid}" in row.fix
     row = having(judged(bank.url, {gid.txid: State.COMMITTED}), "orphan", str(gid), "the ledger records COMMITTED")
@@ -234,7 +234,7 @@ def test_orphan_names_unconfigured_resource(bank: PostgreSqlBank, monkeypatch: p
 def test_foreign_prepared_branches_are_reported(
     kind: str, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(databases, "SECOND_LOOK_S", 0.1)
+    monkeypatch.setattr(databases, "RECHECK_DELAY_S", 0.1)
     bank: Bank = request.getfixturevalue(kind)
     for _ in range(2):
         leave_prepared(bank, new_gid(OTHER, age_s=300))
@@ -365,7 +365,7 @@ def test_committing_branch_is_not_orphan(maria: MariaDbBank, monkeypatch: pytest
 
     def second_look(seconds: float) -> None:
         """Intercept only the doctor's sleep. The statement watchdog thread also sleeps."""
-        if seconds == databases.SECOND_LOOK_S:
+        if seconds == databases.RECHECK_DELAY_S:
             maria.other.run(maria.dialect.rollback_prepared(gid))
         else:
             sleep(seconds)

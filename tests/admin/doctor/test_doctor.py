@@ -117,7 +117,7 @@ def test_unacknowledged_damage_exits_6(cluster: LocalCluster) -> None:
 
 
 def test_unapplied_decision_is_warning(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(branches, "LATE_S", 0.0)
+    monkeypatch.setattr(branches, "ACK_OVERDUE_S", 0.0)
     with Client.from_config(cluster.config) as client:
         txid = client.decide(TxId.new(), Verdict.COMMIT, ["bank-b"], timeout=30).txid
         until(lambda: branches.UNFINISHED in checks(cluster.config), "the node that is asked has applied it")
@@ -201,10 +201,10 @@ def test_hanging_driver_and_file_system_are_reported(
     cluster: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     never = threading.Event()
-    monkeypatch.setattr(runner, "DATABASE_S", 0.2)
-    monkeypatch.setattr(runner, "DISK_S", 0.2)
+    monkeypatch.setattr(runner, "DATABASE_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(runner, "DISK_TIMEOUT_S", 0.2)
     monkeypatch.setattr(databases, "look", lambda *_: never.wait())
-    monkeypatch.setattr(disks, "directories", lambda *_: never.wait())
+    monkeypatch.setattr(disks, "check_local_nodes", lambda *_: never.wait())
     report = runner.examine(with_resources(cluster.config, tmp_path, audit="sqlite:///audit.db"))
     never.set()
     assert having(report.rows, "resource audit", REACHABLE, "did not respond within 0.2 s").verdict is Severity.ERROR
@@ -216,7 +216,7 @@ def test_unreadable_pid_file_is_warning(cluster: LocalCluster, monkeypatch: pyte
     def denied(_: Config) -> None:
         raise PermissionError(13, "Permission denied", "resolver.1.pid")
 
-    monkeypatch.setattr(nodes, "judge_resolver", denied)
+    monkeypatch.setattr(nodes, "check_resolver", denied)
     row = having(runner.examine(cluster.config).rows, "Permission denied: resolver.1.pid")
     assert row.verdict is Severity.WARNING
 
@@ -269,8 +269,8 @@ def test_unresolvable_hosts_are_reported(
 def test_hanging_thread_does_not_block_exit() -> None:
     program = (
         "import asyncio, threading\n"
-        "from raftcoord.admin.doctor.runner import in_thread\n"
-        "try: asyncio.run(in_thread(threading.Event().wait, 0.05))\n"
+        "from raftcoord.admin.doctor.runner import run_in_thread\n"
+        "try: asyncio.run(run_in_thread(threading.Event().wait, 0.05))\n"
         "except TimeoutError: print('given up')\n"
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, timeout=HANGS_S)
@@ -278,9 +278,9 @@ def test_hanging_thread_does_not_block_exit() -> None:
 
 
 def test_run_in_thread_propagates_result_and_error() -> None:
-    assert asyncio.run(runner.in_thread(lambda: 7, HANGS_S)) == 7
+    assert asyncio.run(runner.run_in_thread(lambda: 7, HANGS_S)) == 7
     with pytest.raises(ZeroDivisionError):
-        asyncio.run(runner.in_thread(lambda: 1 // 0, HANGS_S))
+        asyncio.run(runner.run_in_thread(lambda: 1 // 0, HANGS_S))
 
 
 # -- clocks and the ledger ------------------------------------------------------------------------------------------
@@ -293,7 +293,7 @@ def test_node_clock_offset_is_measured() -> None:
             address = f"127.0.0.1:{served.node.client_port}"
             async with AsyncClient.from_addresses([address]) as client:
                 told = await client.nodes(timeout=30)
-                return await nodes.clocks(client, told, lambda: clock.ms - 90_000)
+                return await nodes.measure_clocks(client, told, lambda: clock.ms - 90_000)
 
     ((name, found),) = asyncio.run(measure()).items()
     assert name == "n1"

@@ -29,7 +29,7 @@ main()
 """Runs a node that does not listen at its addresses, as behind a firewall."""
 
 
-def use_without_starting(site: Site, inviter: subprocess.Popen[str], directory: str) -> joiner.Joined:
+def use_without_starting(site: Site, inviter: subprocess.Popen[str], directory: str) -> joiner.JoinResult:
     peer, client = map(int, site.join(directory)[-3::2])
     options = AddressOptions(peer_port=peer, client_port=client)
     return joiner.join(JoinToken.parse(token_of(inviter)), site.root / directory, options)

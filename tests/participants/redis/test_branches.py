@@ -17,7 +17,7 @@ import redis
 
 from raftcoord import ConfigError, StorageError, TxId, Vote, VoteKind, testing
 from raftcoord.participants import worker
-from raftcoord.participants.clusters import parts_of
+from raftcoord.participants.clusters import split_by_cluster
 from raftcoord.participants.redis.connection import RedisConnection
 from raftcoord.participants.serve import serve_in_thread
 from raftcoord.processes.ports import free_ports
@@ -85,7 +85,7 @@ def test_lost_response_does_not_repeat_writes(
 
 
 def test_clusters_have_separate_branches(scripted: Scripted) -> None:
-    east, west = parts_of(scripted, ["east", "west"])
+    east, west = split_by_cluster(scripted, ["east", "west"])
     east.join("1" * 16)
     west.join("2" * 16)
     east.abort(txid := TxId.new())
@@ -207,7 +207,7 @@ def test_server_is_unavailable_until_first_aof_is_written(tmp_path: Path) -> Non
 
 
 def test_worker_resumes_after_flushed_server_is_restored(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(worker, "TROUBLED_SWEEP_S", 0.05)
+    monkeypatch.setattr(worker, "OUTAGE_SWEEP_INTERVAL_S", 0.05)
     with testing.cluster() as cluster, cluster.client() as client, ExitStack() as stack:
         start = partial(serve_in_thread, lambda: Scripted("stock", server.url), "stock", cluster.config)
         stop = stack.callback(start())
