@@ -3,7 +3,7 @@ info:
   title: A participant of raftcoord over HTTP
   version: "1"
   description: >
-    The rules are in docs/guides/participants.md. `raftcoord participant check` judges a service. Every answer below has status 200;
+    The rules are in docs/reference/http-participants.md. `raftcoord participant check` judges a service. Every answer below has status 200;
     any other status, and any other content, means that the request may or may not have been carried out, and it is sent again.
 paths:
   /prepare:
