@@ -1,4 +1,4 @@
-"""Shared code of the integrations: savepoints for calls, the reason of an abort, and attempts."""
+"""Code shared by the integrations: savepoints for participant calls, abort reasons, and retries."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from raftcoord.client.synchronous import Client
 from raftcoord.client.txn.request import Request
 from raftcoord.client.txn.retry import RetryPolicy, run_request, work_done
 from raftcoord.client.txn.transaction import Transaction
-from raftcoord.databases.failures import transient_cause, unavailable
+from raftcoord.databases.failures import as_unavailable, transient_cause
 from raftcoord.errors import LocalProtocolError
 
 _T = TypeVar("_T")
@@ -21,7 +21,7 @@ _JITTER: Final = random.SystemRandom()
 
 
 class CallLog:
-    """The calls of one transaction, for savepoints that a framework sets and rolls back.
+    """Records a transaction's calls, so that a framework's savepoints can roll them back.
 
     Such a savepoint can be older than the Transaction, and the savepoints of different connections can end in any
     order. So a savepoint is a position in this log, which only grows.
@@ -39,22 +39,22 @@ class CallLog:
         """Add the call that ``tx`` makes next."""
         self._marks.append(tx.mark_calls())
 
-    def take_back(self, position: int) -> None:
+    def roll_back_to(self, position: int) -> None:
         """Undo the calls from ``position`` on. Their participants are released in the background."""
         for take_back in self._marks[position:]:
             take_back()
 
 
 def roll_back(tx: Transaction, error: BaseException | None) -> None:
-    """Roll ``tx`` back, and record ``error`` as the reason. None: the application rolled back without an exception."""
+    """Roll back ``tx`` with ``error`` as the reason. ``error`` is None if the application rolled back explicitly."""
     cause = None if error is None else error.__cause__
     if cause is not None and transient_cause(cause):  # frameworks wrap the driver's error, such as a deadlock
         error = cause
     tx.__exit__(Exception, error)
 
 
-def synchronous_client(client: object, function: str) -> Client:
-    """``client``, or LocalProtocolError if it is not a Client. ``function``: the name of the caller."""
+def require_sync_client(client: object, function: str) -> Client:
+    """Return ``client`` if it is a Client. Otherwise raise LocalProtocolError, naming the calling ``function``."""
     if isinstance(client, Client):
         return client
     found = "an AsyncClient" if isinstance(client, AsyncClient) else type(client).__name__
@@ -70,27 +70,27 @@ def run_in_blocks(
     attempts: int,
     wrapped: type[Exception],
 ) -> _T:
-    """``Client.run`` for a framework, whose ``block`` begins a transaction for ``request`` and ends it.
+    """Run ``work`` with retries like ``Client.run``, using a framework's ``block`` for each attempt's transaction.
 
-    ``wrapped``: the framework's class for errors of drivers.
+    ``wrapped`` is the exception class in which the framework wraps driver errors.
     """
     last: Transaction | None = None
 
-    def once() -> _T:
+    def run_attempt() -> _T:
         nonlocal last
         last = None
         try:
             with block() as last:
                 result = work_done(last, work())
         except Exception as error:
-            if last is not None and last._coordinator.has_committed:  # it must not be retried or answered as a refusal
+            if last is not None and last._coordinator.has_committed:  # never retry a commit or report it as refused
                 raise after_commit(error) from error
             if not isinstance(error, wrapped) or error.__cause__ is None or not transient_cause(error.__cause__):
                 raise
-            raise unavailable(error) from error
+            raise as_unavailable(error) from error
         return result
 
-    result = run_request(request, once, RetryPolicy(attempts, _JITTER), lambda: last)
+    result = run_request(request, run_attempt, RetryPolicy(attempts, _JITTER), lambda: last)
     if (run_hooks := request.if_committed.get(request.committed_by)) is not None:
         try:
             run_hooks()

@@ -1,4 +1,4 @@
-"""One HTTP request to a decorated view, in any framework: which responses commit, are stored, and are replayed."""
+"""Framework-independent handling of a request to a decorated view: commit, store and replay its response."""
 
 from __future__ import annotations
 
@@ -29,14 +29,14 @@ _log: Final = logging.getLogger("raftcoord.http")
 
 @dataclass(frozen=True)
 class Rules:
-    """The options that the decorators of all frameworks take under these names. Raises LocalProtocolError."""
+    """The decorator options that all frameworks share. Invalid values raise LocalProtocolError."""
 
     rollback_statuses: Collection[int] | None = None
-    """The statuses of returned responses that roll back, such as ``range(500, 600)``. None: see Exchange."""
+    """The response statuses that cause a rollback, such as ``range(500, 600)``. See Exchange for the default."""
     render_error: Callable[[Any, Failure], Any] | None = None
     """Takes the framework's request and a Failure. Returns a response, or None for the default."""
     join: bool = False
-    """The view commits with its caller."""
+    """Whether the view commits with its caller."""
 
     def check_attempts(self, attempts: int) -> None:
         if self.join and attempts != 1:
@@ -57,12 +57,12 @@ class Rules:
 
 
 class Exchange(ABC):
-    """A framework implements the abstract methods, and calls ``respond`` after its authentication.
+    """Handles one HTTP request. Each framework subclasses it, and calls ``respond`` after authentication.
 
-    ``request``: the framework's. ``is_plain``: the defaults are those of Django's own ``atomic``: every status commits,
-    and errors are raised. Otherwise statuses from 400 on roll back, and errors become JSON responses.
+    ``request`` is the framework's request object. By default, statuses of 400 and above roll back, and errors become
+    JSON responses. With ``is_plain``, every status commits and errors are raised, as with Django's own ``atomic``.
 
-    ``join``: for a joined view, or a request with a ticket. ``run`` must verify it and pass it to the Request. The
+    ``join`` is set for a joined view or a request with a ticket. ``run`` must verify it and pass it to the Request. The
     framework must add its headers to the final response, even if ``respond`` raises an exception.
     """
 
@@ -72,13 +72,13 @@ class Exchange(ABC):
         self._rules = rules
         self._is_plain = is_plain and join is None
         self._options = KeyOptions()
-        self._made: tuple[StoredResponse | None, Any] | None = None
+        self._last_response: tuple[StoredResponse | None, Any] | None = None
         self.running: Request | None = None
-        """``run`` sets it, for the warning about steps that commit under a server error."""
+        """The current Request, set by ``run``. Used to warn about steps that commit despite a server error."""
 
     @abstractmethod
     def key_options(self) -> KeyOptions:
-        """The result of ``idempotency.key_options``, or ``KeyOptions()`` without a key. Raises InvalidKey."""
+        """Return the result of ``idempotency.key_options``, or ``KeyOptions()`` without a key. Raises InvalidKey."""
 
     @abstractmethod
     def run(self, work: Callable[[], Any], options: KeyOptions) -> Any:
@@ -86,29 +86,29 @@ class Exchange(ABC):
 
     @abstractmethod
     def call_view(self) -> Any:
-        """The view's response in one attempt. Raise ErrorResponse to roll back and send it, whatever its status."""
+        """Call the view once and return its response. Raise ErrorResponse to roll back regardless of the status."""
 
     @abstractmethod
     def parts(self, response: Any) -> tuple[int, Iterable[tuple[str, str]], bytes | None]:
-        """The status, the view's own headers, and the body (None for a stream). Only keys and joins need it."""
+        """Return the status, the view's own headers, and the body (None for a stream). Only keys and joins need it."""
 
     @abstractmethod
     def replayed(self, status: int, headers: list[tuple[str, str]], body: bytes) -> Any:
-        """The framework's response for a stored one. ``headers`` includes Idempotent-Replayed."""
+        """Build a framework response from a stored one. ``headers`` includes Idempotent-Replayed."""
 
     @abstractmethod
     def json_response(self, failure: Failure) -> Any:
-        """The default response for one of raftcoord's errors."""
+        """Return the default response for one of raftcoord's errors."""
 
-    def rolls_back(self, status: int) -> bool:
+    def should_roll_back(self, status: int) -> bool:
         statuses = self._rules.rollback_statuses
         return not self._is_plain and status in _ERROR_STATUSES if statuses is None else status in statuses
 
     def respond(self, *, form_timeout_s: float | None = None) -> Any:
-        """The view's response, the stored response of its key, or the response for an error.
+        """Return the view's response, the response stored for the key, or an error response.
 
-        ``form_timeout_s``: the transaction's timeout, if the request is a form whose key is not in a header. A browser
-        does not retry after 409, so such a duplicate waits for as long as the first request can take.
+        Pass the transaction timeout as ``form_timeout_s`` if the key comes from a form. Browsers do not retry after
+        409, so a duplicate form waits for as long as the first request can take.
         """
         try:
             with nullcontext() if self.join is None else self.join.running():
@@ -117,33 +117,33 @@ class Exchange(ABC):
                 self._options = self.key_options()
                 wait_s = None if form_timeout_s is None or self.join else form_timeout_s + DUPLICATE_WAIT_S
                 stored = self._run_until(None if wait_s is None else monotonic() + wait_s)
-                if self._made is not None and self._made[0] == stored:
-                    warn_of_steps(getattr(self._made[1], "status_code", 0), self.running)
-                    return self._made[1]
-                replay = idempotency.to_replay(stored, self._options)
+                if self._last_response is not None and self._last_response[0] == stored:
+                    warn_if_steps_committed(getattr(self._last_response[1], "status_code", 0), self.running)
+                    return self._last_response[1]
+                replay = idempotency.to_replayed_response(stored, self._options)
         except ErrorResponse as error:
             return error.response
-        except idempotency.ANSWERED as error:
-            if (response := self._failed(error)) is None:
+        except idempotency.HANDLED_ERRORS as error:
+            if (response := self._error_response(error)) is None:
                 raise
             return response
         return self.replayed(*replay)
 
     def _run_until(self, until: float | None) -> Any:
-        while True:  # each wait has a new transaction, so that the view has its time if the first request fails
-            self._made = None
+        while True:  # a new transaction per wait gives the view its full timeout if the first request fails
+            self._last_response = None
             try:
-                return self.run(self._work, self._options)
+                return self.run(self._run_view, self._options)
             except RequestInProgress:
                 if until is None or self._options.key is None or monotonic() >= until:
                     raise
             sleep(PAUSE_S_MIN)
 
-    def _work(self) -> StoredResponse | None:
-        self._made, stored = None, None
+    def _run_view(self) -> StoredResponse | None:
+        self._last_response, stored = None, None
         with nullcontext() if self.join is None else self.join.in_view():
             response = self.call_view()
-            if self.rolls_back(getattr(response, "status_code", 0)):
+            if self.should_roll_back(getattr(response, "status_code", 0)):
                 raise ErrorResponse(response)
         if self.join is not None and self.parts(response)[2] is None:
             raise LocalProtocolError("a joined view cannot stream its response, whose code would run after the prepare")
@@ -154,21 +154,21 @@ class Exchange(ABC):
                     "a streaming response cannot be stored with an idempotency key; return the content in an ordinary "
                     "response"
                 )
-            stored = idempotency.to_store(status, headers, body, self._options)
-        self._made = stored, response
+            stored = idempotency.to_stored_response(status, headers, body, self._options)
+        self._last_response = stored, response
         return stored
 
-    def _failed(self, error: Exception) -> Any:
+    def _error_response(self, error: Exception) -> Any:
         render = self._rules.render_error
         if self._is_plain and render is None:
             return None
-        failure = Failure(error, *idempotency.answer(error, has_key=self._options.key is not None))
+        failure = Failure(error, *idempotency.error_response(error, has_key=self._options.key is not None))
         response = None if render is None else render(self.request, failure)
         return self.json_response(failure) if response is None and not self._is_plain else response
 
 
-def warn_of_steps(status: int, committed: Request | None) -> None:
-    """Log a warning if the request has kept a step although its response is a server error."""
+def warn_if_steps_committed(status: int, committed: Request | None) -> None:
+    """Log a warning if a request committed steps even though its response is a server error."""
     if status >= _FIRST_SERVER_ERROR and committed is not None and committed.kept_steps:
         _log.warning(
             "transaction %s was committed even though the view returned status %d, so its steps will not be undone. "

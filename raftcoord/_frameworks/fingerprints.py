@@ -24,7 +24,7 @@ from urllib.parse import unquote_to_bytes
 
 MULTIPART: Final = "multipart/form-data"
 URLENCODED: Final = "application/x-www-form-urlencoded"
-FORMS: Final = (MULTIPART, URLENCODED)
+FORM_CONTENT_TYPES: Final = (MULTIPART, URLENCODED)
 
 _PARSED_BYTES_MAX: Final = 1 << 26
 _FIELDS_MAX: Final = 10_000
@@ -38,13 +38,13 @@ class Upload(NamedTuple):
     file: IO[bytes]
 
 
-def of_query(query: bytes) -> str:
-    """The hash of a query string, as it was sent."""
-    return of_form(_urlencoded(query))
+def hash_query(query: bytes) -> str:
+    """Hash a raw query string."""
+    return hash_form(_parse_urlencoded(query))
 
 
-def of_form(fields: Iterable[tuple[str, str | Upload | None]], ignored: Collection[str] = ()) -> str:
-    """The hash of a form that the framework has parsed. ``ignored``: fields such as a CSRF token."""
+def hash_form(fields: Iterable[tuple[str, str | Upload | None]], ignored: Collection[str] = ()) -> str:
+    """Hash a form that the framework has parsed, skipping ``ignored`` fields such as a CSRF token."""
     found = [
         (name, [value.filename, _file_digest(value.file).hex()] if isinstance(value, Upload) else value)
         for name, value in fields
@@ -53,10 +53,10 @@ def of_form(fields: Iterable[tuple[str, str | Upload | None]], ignored: Collecti
     return _hash("form", sorted(found, key=itemgetter(0)))
 
 
-def of_body(headers: Mapping[str, str], body: bytes | IO[bytes], ignored: Collection[str] = ()) -> str:
-    """The hash of a body of any type. For a form, it equals ``of_form``.
+def hash_body(headers: Mapping[str, str], body: bytes | IO[bytes], ignored: Collection[str] = ()) -> str:
+    """Hash a body of any content type. For a form, the result equals that of ``hash_form``.
 
-    ``headers``: the request's, which ignore case. ``body``: a file must be seekable, and keeps its position.
+    ``headers`` must be case-insensitive. If ``body`` is a file, it must be seekable, and its position is preserved.
     """
     file = io.BytesIO(body) if isinstance(body, bytes) else body
     position, size = file.tell(), file.seek(0, io.SEEK_END)
@@ -67,48 +67,48 @@ def of_body(headers: Mapping[str, str], body: bytes | IO[bytes], ignored: Collec
     is_json = kind.endswith(("/json", "+json"))
     try:
         if not size and not any(described):
-            return of_form(())
-        if (is_json or kind in FORMS) and size <= _PARSED_BYTES_MAX and not any(described):
+            return hash_form(())
+        if (is_json or kind in FORM_CONTENT_TYPES) and size <= _PARSED_BYTES_MAX and not any(described):
             file.seek(0)
             with suppress(ValueError, LookupError, ArithmeticError, RecursionError):
                 data = file.read()
                 if kind == MULTIPART:
-                    return of_form(_multipart(data, header.get_boundary("")), ignored)
+                    return hash_form(_parse_multipart(data, header.get_boundary("")), ignored)
                 if is_json or data.lstrip().startswith((b"{", b"[")):  # `curl -d` labels JSON as a form
-                    return _hash(kind, _json(data.decode(charset)))
+                    return _hash(kind, _canonical_json(data.decode(charset)))
                 if charset == "utf-8" and data.count(b"&") < _FIELDS_MAX:
-                    return of_form(_urlencoded(data), ignored)
+                    return hash_form(_parse_urlencoded(data), ignored)
         return _hash("bytes", kind, charset, described, _file_digest(file).hex())
     finally:
         file.seek(position)
 
 
-def _json(text: str) -> object:
-    """Objects and numbers become dictionaries with different tags, so that no value can imitate another."""
+def _canonical_json(text: str) -> object:
+    """Parse JSON into a canonical form. Objects and numbers are tagged, so that different values cannot collide."""
     return json.loads(
         text,
         object_pairs_hook=lambda pairs: {"object": sorted(pairs, key=itemgetter(0))},
-        parse_int=_number,
-        parse_float=_number,
+        parse_int=_canonical_number,
+        parse_float=_canonical_number,
     )
 
 
-def _number(text: str) -> object:
+def _canonical_number(text: str) -> object:
     sign, digits, exponent = Decimal(text).as_tuple()  # Decimal.normalize would round to 28 digits
     significant = "".join(map(str, digits)).rstrip("0")
     return {"number": [sign, significant, int(exponent) + len(digits) - len(significant) if significant else 0]}
 
 
-def _urlencoded(data: bytes) -> list[tuple[str, str | None]]:
+def _parse_urlencoded(data: bytes) -> list[tuple[str, str | None]]:
     parts = [each.partition(b"=") for each in data.replace(b"+", b" ").split(b"&") if each]
     return [
-        (_text(unquote_to_bytes(name)), _text(unquote_to_bytes(value)) if equals else None)
+        (_decode(unquote_to_bytes(name)), _decode(unquote_to_bytes(value)) if equals else None)
         for name, equals, value in parts
     ]
 
 
-def _multipart(data: bytes, boundary: str) -> list[tuple[str, str | Upload]]:
-    """Raises ValueError for anything that a framework might read in another way."""
+def _parse_multipart(data: bytes, boundary: str) -> list[tuple[str, str | Upload]]:
+    """Parse a multipart body. Raises ValueError for anything that a framework might interpret differently."""
     before, *parts, after = (b"\r\n" + data).split(b"\r\n--" + boundary.encode(), _FIELDS_MAX)
     if not boundary or before.strip() or after.strip() != b"--":
         raise ValueError("incomplete multipart body")
@@ -119,11 +119,11 @@ def _multipart(data: bytes, boundary: str) -> list[tuple[str, str | Upload]]:
         name, filename = headers.get_param("name", header="content-disposition"), headers.get_filename()
         if not isinstance(name, str) or headers.get("content-transfer-encoding", "binary") not in ("binary", "8bit"):
             raise ValueError("unusual multipart field")
-        fields.append((name, Upload(filename, io.BytesIO(content)) if filename else _text(content)))
+        fields.append((name, Upload(filename, io.BytesIO(content)) if filename else _decode(content)))
     return fields
 
 
-def _text(data: bytes) -> str:
+def _decode(data: bytes) -> str:
     return data.decode(errors="surrogateescape")  # different invalid bytes stay different
 
 
@@ -140,15 +140,15 @@ def _file_digest(file: IO[bytes]) -> bytes:
     return digest.digest()
 
 
-def released_body(body: bytes) -> object:
-    """A body in the fingerprints of release 0.3.0."""
+def legacy_body(body: bytes) -> object:
+    """Return the body as release 0.3.0 represents it in fingerprints."""
     try:
         return json.dumps(json.loads(body, parse_float=lambda text: {"": text}), sort_keys=True)
     except (ValueError, RecursionError):
         return body
 
 
-def released_form(fields: Iterable[tuple[str, Any]]) -> object:
-    """A form in the fingerprints of release 0.3.0. A value is a str, or has the attribute ``file``."""
+def legacy_form(fields: Iterable[tuple[str, Any]]) -> object:
+    """Return the form as release 0.3.0 represents it in fingerprints. Uploads must have a ``file`` attribute."""
     found = [(name, value if isinstance(value, str) else _file_digest(value.file)) for name, value in fields]
     return sorted(found, key=itemgetter(0))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from typing import Final, NamedTuple
 
-from raftcoord.databases.failures import cannot_connect
+from raftcoord.databases.failures import is_connect_error
 from raftcoord.errors import (
     Aborted,
     Declined,
@@ -130,7 +130,7 @@ def answer(error: Exception, ask: str = "") -> tuple[dict[str, str], int, dict[s
         text = "a request with this idempotency key is in progress; repeat it later to get its response"
         return {"error": text, "code": "RequestInProgress"}, 409, {"Retry-After": str(RETRY_AFTER_S)}
     if not isinstance(error, NOT_COMMITTED):
-        if not cannot_connect(error):
+        if not is_connect_error(error):
             raise error
         error = Unavailable(f"{type(error).__name__}: {error}")
     _log.warning("%s: %s", type(error).__name__, error)

@@ -20,16 +20,16 @@ from raftcoord.databases.programs import ConnectionLost
 from raftcoord.errors import InDoubt, KeyReused, LocalProtocolError, Refused
 from raftcoord.steps import values
 
-REPLAYED: Final = "Idempotent-Replayed"
+REPLAYED_HEADER: Final = "Idempotent-Replayed"
 """The header that marks a stored response."""
 SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
-ANSWERED: Final[tuple[type[Exception], ...]] = (*http.NOT_COMMITTED, Refused, KeyReused, ConnectionLost)
-"""The errors to pass to ``answer``."""
+HANDLED_ERRORS: Final[tuple[type[Exception], ...]] = (*http.NOT_COMMITTED, Refused, KeyReused, ConnectionLost)
+"""The errors to pass to ``error_response``."""
 
 StoredResponse = tuple[int, list[tuple[str, str]], bytes]
-"""Status, headers and body. A class would store its module's name in every row."""
+"""The status, headers and body. It is a plain tuple, because a class would add its module name to every stored row."""
 
-_REQUEST: Final = "Idempotent-Request"
+_FINGERPRINT_HEADER: Final = "Idempotent-Request"
 """A stored header with the current fingerprint, for tables that are not migrated and so cannot compare it."""
 
 _log: Final = logging.getLogger("raftcoord.http")
@@ -49,19 +49,19 @@ class ErrorResponse(Exception):
         self.response = response
 
 
-def header_key(name: str, value: str | None) -> str:
-    """The key in the header ``name``. The draft puts it in quotes, and most clients do not. Raises InvalidKey."""
+def parse_key_header(name: str, value: str | None) -> str:
+    """Parse the key from the header's value. The IETF draft quotes it, but most clients do not. Raises InvalidKey."""
     if not value:
         raise InvalidKey(
             f"the header {name} is missing; send a new random value with each request, and reuse that value when you "
             "retry the request"
         )
     quoted = re.fullmatch(r'"((?:[^"\\]|\\["\\])*)"', value.strip())
-    return checked_key(re.sub(r"\\(.)", r"\1", quoted[1]) if quoted else value.strip())
+    return validate_key(re.sub(r"\\(.)", r"\1", quoted[1]) if quoted else value.strip())
 
 
-def checked_key(key: object) -> str:
-    """A key that a web client has sent. Raises InvalidKey."""
+def validate_key(key: object) -> str:
+    """Validate and return a key that a web client has sent. Raises InvalidKey."""
     try:
         return checked_id(key, "").key
     except LocalProtocolError:
@@ -70,8 +70,8 @@ def checked_key(key: object) -> str:
         ) from None
 
 
-def is_random(key: str) -> bool:
-    """Whether the key is a random UUID, which two callers do not choose by accident."""
+def is_random_uuid(key: str) -> bool:
+    """Return whether the key is a random UUID, which two callers do not choose by accident."""
     try:
         return UUID(key).version in (4, 7)
     except ValueError:
@@ -94,22 +94,22 @@ class Caller(NamedTuple):
     user_class: str = ""
     """A stable name for the kind of user, if the framework has authenticated one."""
     credentials: Sequence[str | None] = ()
-    """They identify a caller without an id: the result of ``credentials``, a session cookie, and so on."""
+    """Values that identify a caller who has no user id, such as authentication headers and the session cookie."""
     tenant: str = ""
     """The tenant, if the framework can detect it, such as the name of a schema."""
 
 
 def credentials(headers: Mapping[str, str]) -> list[str | None]:
-    """The values of the usual authentication headers."""
+    """Return the values of the usual authentication headers."""
     return [headers.get(name) for name in ("authorization", "x-api-key", "api-key", "x-auth-token")]
 
 
 def key_options(key: str, caller: Caller, method: str, path: str, content: object, released: object) -> KeyOptions:
-    """Identify a request. Raises LocalProtocolError if an authenticated caller cannot be distinguished from others.
+    """Build a request's KeyOptions. Raises LocalProtocolError if an authenticated caller cannot be identified.
 
-    ``content``: ``[fingerprints.of_query(...), fingerprints.of_body(...)]``, or the result of the application's
-    ``fingerprint`` function. ``released``: exactly the fingerprint that release 0.3.0 computes for this request, so
-    that each release replays the keys of the other; None if neither may replay them.
+    ``content`` is the hashes of the query and body, or the result of the application's ``fingerprint`` function.
+    ``released`` is the exact fingerprint that release 0.3.0 computes, so that the releases can replay each other's
+    keys. Pass None to prevent such replays.
     """
     owner = caller.user_id if caller.scope is None else caller.scope
     if owner is None and caller.user_class and not any(caller.credentials):
@@ -118,33 +118,38 @@ def key_options(key: str, caller: Caller, method: str, path: str, content: objec
             "another caller. Nothing was done. Pass a function that returns the caller's id as the `scope` argument"
         )
     scope = "" if owner is None else id_text(owner, "scope")
-    identity = [_site(caller.host), caller.tenant, caller.user_class if caller.scope is None else ""]
+    identity = [_tenant_host(caller.host), caller.tenant, caller.user_class if caller.scope is None else ""]
     current = values.fingerprints([identity, [] if scope else list(caller.credentials), method, path, content])[0]
     earlier: tuple[str, ...] = ()
-    with suppress(LocalProtocolError):  # too large for that release
+    with suppress(LocalProtocolError):  # too large for release 0.3.0
         earlier = () if released is None else values.fingerprints(released)
     was_anonymous = bool(scope and caller.user_class) and caller.user_id is None
     return KeyOptions(key, scope, HttpFingerprint(current, earlier[-1] if earlier else current, was_anonymous))
 
 
-def _site(host: str) -> str:
-    """The part of a Host header that can select a tenant. Ports and addresses differ between one site's servers."""
+def _tenant_host(host: str) -> str:
+    """Return the part of a Host header that can select a tenant.
+
+    Ports and addresses differ between one site's servers.
+    """
     name = re.sub(r":\d*$", "", host.lower()).rstrip(".")
     return "" if re.fullmatch(r"[\d.]+|\[.*\]|localhost", name) else name
 
 
-def to_store(status: int, headers: Iterable[tuple[str, str]], body: bytes, options: KeyOptions) -> StoredResponse:
-    """Cookies are not stored for anonymous callers, because another caller with the same key would get them."""
+def to_stored_response(
+    status: int, headers: Iterable[tuple[str, str]], body: bytes, options: KeyOptions
+) -> StoredResponse:
+    """Convert a response for storage. Cookies are dropped for anonymous callers, who could share a key."""
     kept = [each for each in headers if options.scope or each[0].lower() != "set-cookie"]
-    return int(status), [*kept, (_REQUEST, _short_fingerprint(options))], bytes(body)
+    return int(status), [*kept, (_FINGERPRINT_HEADER, _short_fingerprint(options))], bytes(body)
 
 
-def to_replay(stored: StoredResponse, options: KeyOptions) -> StoredResponse:
-    """The response for a retry. Raises KeyReused if it was stored for another caller or request."""
+def to_replayed_response(stored: StoredResponse, options: KeyOptions) -> StoredResponse:
+    """Return the response for a retry. Raises KeyReused if it was stored for another caller or request."""
     status, headers, body = stored
-    if any(name == _REQUEST and value != _short_fingerprint(options) for name, value in headers):
+    if any(name == _FINGERPRINT_HEADER and value != _short_fingerprint(options) for name, value in headers):
         raise key_reused(checked_id(options.key, options.scope))
-    return status, [*(each for each in headers if each[0] != _REQUEST), (REPLAYED, "true")], body
+    return status, [*(each for each in headers if each[0] != _FINGERPRINT_HEADER), (REPLAYED_HEADER, "true")], body
 
 
 def _short_fingerprint(options: KeyOptions) -> str:
@@ -152,8 +157,8 @@ def _short_fingerprint(options: KeyOptions) -> str:
     return options.fingerprint.current[:16]
 
 
-def answer(error: Exception, *, has_key: bool) -> tuple[dict[str, str], int, dict[str, str]]:
-    """Like ``http.answer``. With a key, a client can repeat a request whose outcome is unknown."""
+def error_response(error: Exception, *, has_key: bool) -> tuple[dict[str, str], int, dict[str, str]]:
+    """Convert an error to a response like ``http.answer``. With a key, an unknown outcome is reported as retryable."""
     if has_key and isinstance(error, InDoubt | ConnectionLost):
         _log.warning("%s: %s", type(error).__name__, error)
         text = "the outcome is not known yet; repeat the request with the same idempotency key"

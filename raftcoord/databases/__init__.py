@@ -1,1 +1,1 @@
-"""Branches in databases: PostgreSQL, MariaDB, MySQL and SQLite, over the connections of programs."""
+"""Runs branches in PostgreSQL, MariaDB, MySQL and SQLite, on the application's own connections."""

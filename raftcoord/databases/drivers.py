@@ -2,7 +2,7 @@
 
 A driver's module is imported only for a connection of that driver. Sessions raise SqlError if the server refused a
 statement, and ConnectionLost for any other error of the driver, because it is then not known whether the statement was
-executed. They read rows as tuples, whatever row factory the program uses.
+executed. They read rows as tuples, whatever row factory the application uses.
 """
 
 from __future__ import annotations
@@ -18,58 +18,58 @@ from raftcoord.databases.database import Database, Driver
 from raftcoord.databases.hosts import DatabaseHost
 from raftcoord.databases.programs import ConnectionLost, LoginRefused, SqlError
 from raftcoord.databases.session import AsyncDriverSession, BaseSession, DriverSession
-from raftcoord.databases.timeouts import KEEPALIVE_OPTIONS, keep_alive
+from raftcoord.databases.timeouts import KEEPALIVE_OPTIONS, enable_keepalive
 from raftcoord.errors import ConfigError, LocalProtocolError
 from raftcoord.types import Branch
 
 log: Final = logging.getLogger("raftcoord.databases")
 
-_INSTEAD: Final = {
+_WRONG_TYPE_ADVICE: Final = {
     "sqlalchemy": "use raftcoord.integrations.sqlalchemy, whose Session enlists automatically",
     "django": "use raftcoord.integrations.django, whose atomic() enlists automatically",
 }
-"""As Database.instead, for objects that belong to no single database."""
-_USE_ASYNC: Final = (
+"""Like ``Database.instead``, for objects that are not specific to one database."""
+_USE_ASYNC_ADVICE: Final = (
     "Client requires a synchronous connection; use `async with AsyncClient.transaction()` and `await tx.enlist(...)`"
 )
-_USE_SYNC: Final = "AsyncClient requires an asynchronous or sqlite3 connection; use `with Client.transaction()`"
+_USE_SYNC_ADVICE: Final = "AsyncClient requires an asynchronous or sqlite3 connection; use `with Client.transaction()`"
 
 
 def session(connection: Any, branch: Branch) -> DriverSession:
-    """The session for a synchronous ``connection``. Raises LocalProtocolError if its type is not supported."""
-    driver = _driver(connection)
+    """Return the session for a synchronous ``connection``. Raises LocalProtocolError if its type is not supported."""
+    driver = _find_driver(connection)
     if driver is None or driver.asynchronous:
-        raise _unsupported(connection, branch, driver, _USE_ASYNC)
+        raise _unsupported_connection_error(connection, branch, driver, _USE_ASYNC_ADVICE)
     made: DriverSession = _new_session(driver, connection, branch)
     return made
 
 
 def async_session(connection: Any, branch: Branch) -> AsyncDriverSession | DriverSession:
-    """The session for a ``connection`` that is asynchronous or of sqlite3. Raises LocalProtocolError for any other."""
-    driver = _driver(connection)
+    """Return the session for an asynchronous or sqlite3 ``connection``. Raises LocalProtocolError for other types."""
+    driver = _find_driver(connection)
     if driver is None or not (driver.asynchronous or driver.everywhere):
-        raise _unsupported(connection, branch, driver, _USE_SYNC)
+        raise _unsupported_connection_error(connection, branch, driver, _USE_SYNC_ADVICE)
     made: AsyncDriverSession | DriverSession = _new_session(driver, connection, branch)
     return made
 
 
 def session_of_either_kind(connection: Any, branch: Branch) -> BaseSession:
-    """The session for a synchronous or asynchronous ``connection``.
+    """Return the session for a synchronous or asynchronous ``connection``.
 
     Raises LocalProtocolError if its type is not supported.
     """
-    driver = _driver(connection)
+    driver = _find_driver(connection)
     if driver is None:
-        raise _unsupported(connection, branch, None, "")
+        raise _unsupported_connection_error(connection, branch, None, "")
     made: BaseSession = _new_session(driver, connection, branch)
     return made
 
 
 def connect(url: str) -> DriverSession:
-    """Connect to the ``url`` of a resource, in autocommit mode, with the first synchronous driver that is installed.
+    """Connect to ``url`` in autocommit mode, using the first synchronous driver that is installed.
 
-    Raises ConfigError for a wrong URL or a missing driver, LoginRefused, and ConnectionLost if the database does not
-    answer. On the new session, a protocol that takes too long raises ConnectionLost too.
+    Raises ConfigError for an invalid URL or a missing driver, LoginRefused if the login fails, and ConnectionLost if
+    the database is unreachable. The returned session also raises ConnectionLost when a protocol times out.
     """
     connector = Connector(url)
     errors: dict[str, ConnectionLost] = {}
@@ -86,34 +86,34 @@ def connect(url: str) -> DriverSession:
 
 
 class Connector:
-    """The driver for ``url``, and its ``hosts`` in the order to try them. Raises ConfigError."""
+    """Opens sessions for a URL. ``hosts`` lists its hosts in connection order. An invalid URL raises ConfigError."""
 
     def __init__(self, url: str) -> None:
         kind = registry.of_url(url)
         if kind is None:
-            raise ConfigError(f"a database URL must begin with {registry.beginnings()}")
+            raise ConfigError(f"a database URL must begin with {registry.format_url_prefixes()}")
         driver = kind.synchronous_driver()
         if driver is None:
             raise ConfigError(f"no driver for {kind.name} is installed: pip install '{kind.package}'")
         self._session_class = driver.session_class()
         base, options = kind.place.split(url)
-        self._warnings = tuple(options.remove_unsupported(self._session_class.takes_option, driver.called))
+        self._warnings = tuple(options.remove_unsupported(self._session_class.supports_option, driver.called))
         for warning in self._warnings:
             _warn_once(warning)
-        self._keepalive = {name: value for name in KEEPALIVE_OPTIONS if (value := options.whole(name)) is not None}
+        self._keepalive = {name: value for name in KEEPALIVE_OPTIONS if (value := options.get_int(name)) is not None}
         self.hosts = kind.place.hosts(base, options)
 
     def open(self, host: DatabaseHost) -> DriverSession:
-        """A session on one host. Raises the same errors as ``connect``."""
+        """Open a session on ``host``. Raises the same errors as ``connect``."""
         try:
             made: DriverSession = self._session_class.connect(host.url)
         except SqlError as error:
             raise LoginRefused(f"the server refuses the login: {error}") from None
         except ConnectionLost:
-            host.failed()
+            host.record_failure()
             raise
-        host.answered()
-        keep_alive(made.fileno(), self._keepalive)
+        host.record_success()
+        enable_keepalive(made.fileno(), self._keepalive)
         made.answer_s, made.host, made.warnings = limits.RESOURCE_ANSWER_MS / 1000, host, self._warnings
         return made
 
@@ -123,18 +123,20 @@ def _warn_once(warning: str) -> None:
     log.warning("%s; correct or remove it", warning)
 
 
-def _driver(connection: Any) -> Driver | None:
-    kind: type = type(_unwrapped(connection))
-    return _driver_of(kind, registry.DATABASES)
+def _find_driver(connection: Any) -> Driver | None:
+    kind: type = type(_unwrap_proxy(connection))
+    return _find_driver_for_type(kind, registry.DATABASES)
 
 
 @lru_cache(maxsize=256)
-def _driver_of(connection: type, databases: tuple[Database, ...]) -> Driver | None:
-    if _instead(connection):
+def _find_driver_for_type(connection: type, databases: tuple[Database, ...]) -> Driver | None:
+    if _advice_for_type(connection):
         return None
-    driver = next((driver for each in databases for driver in each.drivers if driver.makes(connection)), None)
+    driver = next(
+        (driver for each in databases for driver in each.drivers if driver.is_connection_type(connection)), None
+    )
     if driver is not None and not driver.asynchronous and _has_coroutines(connection):
-        return None  # its session would drop the coroutines, so that its statements never ran
+        return None  # a synchronous session would never await the statements
     return driver
 
 
@@ -144,19 +146,19 @@ def _has_coroutines(connection: type) -> bool:
     )
 
 
-def _unwrapped(connection: Any) -> Any:
-    """The driver's own connection. Tracing (OpenTelemetry, Datadog) puts it into a proxy, as ``__wrapped__``."""
+def _unwrap_proxy(connection: Any) -> Any:
+    """Return the driver's connection without any tracing proxies (OpenTelemetry, Datadog)."""
     wrapped = getattr(connection, "__wrapped__", None)
-    return _unwrapped(wrapped) if wrapped is not None and isinstance(connection, type(wrapped)) else connection
+    return _unwrap_proxy(wrapped) if wrapped is not None and isinstance(connection, type(wrapped)) else connection
 
 
 def _new_session(driver: Driver, connection: Any, branch: Branch) -> Any:
-    made = driver.session_class()(_unwrapped(connection), branch)
-    made.given = connection  # the program keeps its proxy, so that its statements are traced
+    made = driver.session_class()(_unwrap_proxy(connection), branch)
+    made.given = connection  # the application keeps its proxy, so that its statements are traced
     return made
 
 
-def _unsupported(connection: Any, branch: str, driver: Driver | None, rule: str) -> LocalProtocolError:
+def _unsupported_connection_error(connection: Any, branch: str, driver: Driver | None, rule: str) -> LocalProtocolError:
     kind = type(connection)
     what = f"branch {branch!r}: {kind.__module__}.{kind.__qualname__}"
     if driver is not None:
@@ -165,24 +167,27 @@ def _unsupported(connection: Any, branch: str, driver: Driver | None, rule: str)
         return LocalProtocolError(
             f"{what} is not a connection; await the driver's connect() first. Nothing was changed"
         )
-    instead = _instead(kind) or f"enlist a connection of {_supported()}, not its wrapper"
+    instead = _advice_for_type(kind) or f"enlist a connection of {_format_driver_names()}, not its wrapper"
     return LocalProtocolError(f"{what} is not a supported connection; {instead}. Nothing was changed")
 
 
-def _instead(connection: type) -> str:
-    """The advice for a type that programs often enlist by mistake, or ""."""
+def _advice_for_type(connection: type) -> str:
+    """Return the advice for a type that programs often enlist by mistake, or ""."""
     if hasattr(connection, "fetchall") and not hasattr(connection, "commit"):
         return "enlist the connection, not its cursor"
     name = f"{connection.__module__}.{connection.__qualname__}."
-    known = {**_INSTEAD, **{begins: advice for each in registry.DATABASES for begins, advice in each.instead.items()}}
+    known = {
+        **_WRONG_TYPE_ADVICE,
+        **{begins: advice for each in registry.DATABASES for begins, advice in each.instead.items()},
+    }
     return next((advice for begins, advice in known.items() if name.startswith(f"{begins}.")), "")
 
 
-def _supported() -> str:
-    """The names of all drivers, for messages."""
+def _format_driver_names() -> str:
+    """Return the names of all drivers, for messages."""
     drivers = [driver for each in registry.DATABASES for driver in each.drivers]
     synchronous, asynchronous = (
-        registry.either([driver.called for driver in drivers if driver.asynchronous is kind], "and")
+        registry.join_words([driver.called for driver in drivers if driver.asynchronous is kind], "and")
         for kind in (False, True)
     )
     return f"{synchronous} (synchronous), {asynchronous} (asynchronous)"

@@ -1,5 +1,4 @@
-"""Fences: rows that store the newest token of a lock, so that a transaction of an earlier holder of the
-lock is refused.
+"""Fences: rows that store a lock's newest fencing token, so that transactions of previous holders are rejected.
 
 A branch updates the row of its fence in its own transaction, and so locks the row until that transaction has ended. If
 two programs both think that they hold the lock, one waits for the other at this row. The one with the older token then
@@ -10,9 +9,9 @@ The column ``uses`` gets a number that identifies the transaction. Before it com
 again. So it notices if a rollback to a savepoint, possibly by a framework, has undone the update. PostgreSQL then also
 releases the row lock, and other transactions may have passed the fence.
 
-The table is ``rc_fences``. For a SQLite branch it is like any table of the program. In PostgreSQL it is in the schema
-``raftcoord``, so that all programs use the same one, whatever their search_path is. If an earlier release has created
-it elsewhere, that one is used.
+The table is ``rc_fences``. For a SQLite branch it is like any table of the application. In PostgreSQL it is in the
+schema ``raftcoord``, so that all programs use the same one, whatever their search_path is. If an earlier release has
+created it elsewhere, that one is used.
 """
 
 from __future__ import annotations
@@ -31,11 +30,11 @@ TABLE: Final = "rc_fences"
 
 
 def moved(database: Database, name: str, token: int, mark: int, place: str = "") -> SqlProgram[int]:
-    """Show ``token`` to the fence ``name``, and return the newest token it has seen. If that is larger, the
-    lock was lost.
+    """Advance the fence ``name`` to ``token`` and return its newest token. A larger result means that the lock was
+    lost.
 
-    ``mark``: a number below 2**62 that no other transaction has. ``place``: the prefix of the table (``place_of``). All
-    holders of the lock must use the same row.
+    ``mark`` is a number below 2**62 that is unique to the transaction. ``place`` is the table's schema prefix.
+    All holders of the lock must use the same row.
     """
     key, table = database.statements.outbox.text(name), f"{place or database.dialect.home}{TABLE}"
     move = (
@@ -61,9 +60,9 @@ def moved(database: Database, name: str, token: int, mark: int, place: str = "")
 
 
 def still_passed(database: Database, tokens: Mapping[str, int], mark: int, place: str = "") -> SqlProgram[bool]:
-    """Whether the transaction with that ``mark`` still holds all its fences.
+    """Return whether the transaction identified by ``mark`` still holds all its fences.
 
-    ``tokens``: the tokens it has shown, by name.
+    ``tokens`` contains the transaction's fencing tokens, keyed by fence name.
     """
     names = ", ".join(map(database.statements.outbox.text, tokens))
     table = f"{place or database.dialect.home}{TABLE}"
@@ -72,24 +71,24 @@ def still_passed(database: Database, tokens: Mapping[str, int], mark: int, place
 
 
 def place_of(database: Database) -> SqlProgram[str]:
-    """The SQL prefix of the table, or "" if a connection finds it by its name."""
+    """Return the fence table's schema prefix, or "" if none is needed."""
     found = yield from database.dialect.places(TABLE)
     return found[0] if found else ""
 
 
 def make_table(session: DriverSession) -> None:
-    """Create the table unless it exists. If it does, no right to create tables is needed."""
+    """Create the fence table if it is missing. The CREATE privilege is only needed in that case."""
     if session.run(session.dialect.places(TABLE)):
         return
     words = session.database.statements.outbox
     name = words.name.format(limits.LOCK_NAME_LENGTH_MAX)
     columns = f"name {name} NOT NULL PRIMARY KEY, token BIGINT NOT NULL, uses BIGINT NOT NULL"
     try:
-        session.run(_one(f"SELECT token FROM {TABLE} LIMIT 1"))
+        session.run(_execute_outside_transaction(f"SELECT token FROM {TABLE} LIMIT 1"))
     except SqlError:
         prefix, suffix = session.run(session.dialect.make_home()), session.database.statements.table
         schema.create(session, prefix, [f"CREATE TABLE IF NOT EXISTS {prefix}{TABLE} ({columns}){suffix}"])
 
 
-def _one(sql: str) -> SqlProgram[None]:
+def _execute_outside_transaction(sql: str) -> SqlProgram[None]:
     yield Statement(sql, outside=True)

@@ -16,20 +16,20 @@ from raftcoord.errors import LocalProtocolError
 from raftcoord.types import Branch, TxId, checked_branch, checked_cluster_id
 
 PREFIX: Final = "rc1."
-"""The version of this format. A later one gets another number, so that older resolvers ignore its branches."""
+"""The prefix contains the format version, so that older resolvers ignore branches in a newer format."""
 
 XA_FORMAT: Final = 1
 """The default formatID of XA START."""
 
 XA_PART_BYTES_MAX: Final = 64
-"""The largest gtrid and bqual (MAXGTRIDSIZE and MAXBQUALSIZE of the XA specification)."""
+"""The maximum length of a gtrid or bqual (MAXGTRIDSIZE and MAXBQUALSIZE in the XA specification)."""
 
 POSTGRESQL_BYTES_MAX: Final = 199
-"""The largest gid of PREPARE TRANSACTION, which must be shorter than 200 bytes."""
+"""The maximum gid length that PREPARE TRANSACTION accepts."""
 
 
 class Gid(NamedTuple):
-    """One branch of one transaction of one cluster. Create it with ``make`` or ``parse``, which check the parts."""
+    """The globally unique identifier of a branch. Create it with ``make`` or ``parse``, which validate the parts."""
 
     cluster: str
     txid: TxId
@@ -37,17 +37,17 @@ class Gid(NamedTuple):
 
     @property
     def gtrid(self) -> str:
-        """XA's name of the transaction."""
+        """The XA global transaction identifier."""
         return f"{PREFIX}{self.cluster}.{self.txid.hex()}"
 
     @property
     def bqual(self) -> str:
-        """XA's name of the branch."""
+        """The XA branch qualifier."""
         return self.branch
 
     @property
     def xid(self) -> str:
-        """Both, quoted for XA statements."""
+        """The gtrid and bqual, quoted for use in XA statements."""
         return f"'{self.gtrid}','{self.branch}'"
 
     def __str__(self) -> str:
@@ -55,12 +55,12 @@ class Gid(NamedTuple):
 
 
 def make(cluster: object, txid: object, branch: object) -> Gid:
-    """Raises LocalProtocolError if a part is invalid."""
+    """Build a Gid from its parts. Raises LocalProtocolError if a part is invalid."""
     return Gid(checked_cluster_id(cluster), TxId.parse(txid), checked_branch(branch))
 
 
 def parse(text: object) -> Gid | None:
-    """The Gid with this text, or None if it is not one of raftcoord."""
+    """Parse ``text`` as a Gid. Return None if raftcoord did not generate it."""
     if not isinstance(text, str) or not text.startswith(PREFIX):
         return None
     parts = text.removeprefix(PREFIX).split(".")
@@ -74,9 +74,7 @@ def parse(text: object) -> Gid | None:
 
 
 def parse_xa(format_id: object, gtrid_bytes: object, bqual_bytes: object, joined: object) -> Gid | None:
-    """The Gid in one row of XA RECOVER (formatID, gtrid_length, bqual_length, data), or None if it is not one
-    of raftcoord.
-    """
+    """Parse an XA RECOVER row (formatID, gtrid_length, bqual_length, data). Return None if it is not raftcoord's."""
     if isinstance(joined, (bytes, bytearray)):
         joined = bytes(joined).decode("latin-1")
     if not isinstance(joined, str) or not isinstance(gtrid_bytes, int) or not isinstance(bqual_bytes, int):

@@ -1,4 +1,4 @@
-"""A URL with several hosts, of which one is the primary.
+"""Host selection for URLs that list a primary and its standbys.
 
 raftcoord tries the hosts itself, so that a host that has failed comes last. libpq would begin with the first one each
 time, and wait for the whole connect timeout if that one hangs.
@@ -14,39 +14,42 @@ from raftcoord._internal.urls import Url
 from raftcoord.databases.options import Options
 from raftcoord.errors import ConfigError
 
-INVALID_HOST: Final = "the database URL is invalid; check its host and port in cluster.yaml"
-_WANTED: Final = "target_session_attrs"
+INVALID_HOST_MESSAGE: Final = "the database URL is invalid; check its host and port in cluster.yaml"
+_TARGET_SESSION_OPTION: Final = "target_session_attrs"
 
 _failed_at: Final[dict[str, float]] = {}
-"""When a connection of this process to each host last failed, unless one has been opened since."""
+"""The time of the last connection failure, keyed by host. A successful connection removes the entry."""
 
 
 class DatabaseHost(NamedTuple):
-    """``name``: host and port, or "" for the only host of a URL; ``url``: leads to this host only."""
+    """One host from a database URL.
+
+    ``name`` is "host:port", or "" if the URL has a single host. ``url`` connects to this host only.
+    """
 
     name: str
     url: str
 
-    def failed(self) -> None:
-        """Move this host to the end of the order."""
+    def record_failure(self) -> None:
+        """Record a connection failure, so that this host is tried last."""
         if self.name:
             _failed_at[self.name] = monotonic()
 
-    def answered(self) -> None:
-        """Try this host in the order of its URL again."""
+    def record_success(self) -> None:
+        """Record a successful connection, which restores this host's position in the connection order."""
         _failed_at.pop(self.name, None)
 
 
-def in_order(base: str, options: Options) -> list[DatabaseHost]:
-    """The hosts of a PostgreSQL URL in the order to try them.
+def order_hosts(base: str, options: Options) -> list[DatabaseHost]:
+    """Return the hosts of a PostgreSQL URL in connection order.
 
-    ``base``: the URL without its ``options``. Raises ConfigError.
+    ``base`` is the URL without its options. Raises ConfigError.
     """
     try:
         url = Url.parse(base, like_libpq=True)
         written = url.hosts()
     except ValueError:
-        raise ConfigError(INVALID_HOST) from None
+        raise ConfigError(INVALID_HOST_MESSAGE) from None
     lists = {"host": [name for name, _ in written], "port": ["" if port is None else str(port) for _, port in written]}
     lists = {name: values for name, values in lists.items() if any(values)}
     lists |= {name: options[name].split(",") for name in ("host", "hostaddr", "port") if name in options}
@@ -59,15 +62,15 @@ def in_order(base: str, options: Options) -> list[DatabaseHost]:
         raise ConfigError("the options host, hostaddr and port of the database URL must have the same number of items")
     without_hosts = f"{url.scheme}://{url.authority.removesuffix(url.host_list)}{url.path}"
 
-    def host(index: int, wanted: str) -> DatabaseHost:
+    def build_host(index: int, wanted: str) -> DatabaseHost:
         own = {name: values[index] for name, values in lists.items()}
         name = f"{own.get('hostaddr') or own.get('host')}:{own.get('port') or 5432}"
-        return DatabaseHost(name, without_hosts + Options({**options, **own, _WANTED: wanted}).query())
+        return DatabaseHost(name, without_hosts + Options({**options, **own, _TARGET_SESSION_OPTION: wanted}).query())
 
     indexes = list(range(count))
     if options.choice("load_balance_hosts", {"disable": False, "random": True}):
         random.SystemRandom().shuffle(indexes)
-    indexes.sort(key=lambda index: _failed_at.get(host(index, "").name, 0.0))
-    wanted = options.get(_WANTED, "read-write")  # otherwise a reconnect after a failure would end at a standby
+    indexes.sort(key=lambda index: _failed_at.get(build_host(index, "").name, 0.0))
+    wanted = options.get(_TARGET_SESSION_OPTION, "read-write")  # avoid reconnecting to a standby after a failure
     passes = ("standby", "any") if wanted == "prefer-standby" else (wanted,)
-    return [host(index, each) for each in passes for index in indexes]
+    return [build_host(index, each) for each in passes for index in indexes]

@@ -18,7 +18,7 @@ from raftcoord.errors import LocalProtocolError
 from raftcoord.types import checked_cluster_id
 
 RECENT_MS: Final = 5 * 60_000
-"""How long a row counts after it was written."""
+"""How long a row counts as recent after it was written."""
 _RENEW_MS: Final = 2 * 60_000
 _PREFIX: Final = "local."
 
@@ -32,30 +32,30 @@ FIX: Final = (
 )
 
 
-class _Row(Owner):
+class _LocalLedgerRow(Owner):
     def __str__(self) -> str:
         return f"{_PREFIX}{checked_cluster_id(self.cluster)}"
 
 
 def recent(session: DriverSession, now_ms: int) -> set[str]:
-    """The ids of the clusters with a recent row. The marker table must exist."""
-    return {cluster for cluster, at_ms in _read(session).items() if now_ms - at_ms < RECENT_MS}
+    """Return the ids of the clusters with a recent row. The marker table must exist."""
+    return {cluster for cluster, at_ms in _read_timestamps(session).items() if now_ms - at_ms < RECENT_MS}
 
 
 def renew(session: DriverSession, cluster: str, now_ms: int) -> None:
-    """Keep the row of ``cluster`` recent, and delete the expired rows, as far as the user's privileges allow."""
-    rows, dialect = _read(session), session.dialect
+    """Refresh the row for ``cluster`` and delete expired rows, as far as the user's privileges allow."""
+    rows, dialect = _read_timestamps(session), session.dialect
     if now_ms - rows.get(cluster, 0) < _RENEW_MS:
         return
     with suppress(SqlError):
         for each, at_ms in rows.items():
             if each == cluster or now_ms - at_ms >= RECENT_MS:
-                session.run(dialect.deleted(f"FROM {dialect.marks} WHERE gid = '{_Row(each, '')}'"))
+                session.run(dialect.deleted(f"FROM {dialect.marks} WHERE gid = '{_LocalLedgerRow(each, '')}'"))
     with suppress(SqlError):
-        session.run(dialect.add_owner(_Row(cluster, "")))
+        session.run(dialect.add_owner(_LocalLedgerRow(cluster, "")))
 
 
-def _read(session: DriverSession) -> dict[str, float]:
+def _read_timestamps(session: DriverSession) -> dict[str, float]:
     dialect, found = session.dialect, {}
     query = f"SELECT gid, {dialect.marked_ms} FROM {dialect.marks} WHERE gid >= '{_PREFIX}' AND gid < 'local/'"
     for gid, at_ms in execute(session, query, reads=True).rows:

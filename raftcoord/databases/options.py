@@ -1,4 +1,4 @@
-"""The options of a database URL, after the '?'. Each one takes effect, or is named in a warning or an error.
+"""Parses the query options of database URLs. Unsupported options cause a warning or an error.
 
 Messages show no values except paths, because a value may be a password.
 """
@@ -19,31 +19,31 @@ from urllib.parse import quote
 from raftcoord.errors import ConfigError
 
 _T = TypeVar("_T")
-OPTION: Final = re.compile(r"([A-Za-z_][A-Za-z0-9_.-]*)=(.*)", re.DOTALL)
-_SECURITY: Final = re.compile(
+OPTION_PATTERN: Final = re.compile(r"([A-Za-z_][A-Za-z0-9_.-]*)=(.*)", re.DOTALL)
+_SECURITY_OPTION_PATTERN: Final = re.compile(
     r"ssl|tls|cert|verify|secur|crypt|cipher|auth|pass|pwd|token|scram|gss|krb|channel|peer|user|key(?!s)|^ca$"
     r"|host|sock|^port$|^db|database|service|default.?(file|group)"
 )
-"""Names of options about encryption, the login, or which server and database the connection leads to."""
+"""Matches the names of options that affect encryption, authentication, or the choice of server and database."""
 _OFTEN_MISTYPED: Final = ("sslmode", "ssl_ca", "sslrootcert", "requiressl", "channel_binding")
-_FLAGS: Final = {
+_BOOLEAN_VALUES: Final = {
     **dict.fromkeys(("true", "yes", "on", "1"), True),
     **dict.fromkeys(("false", "no", "off", "0"), False),
 }
 
 
 class Options(dict[str, str]):
-    """Decoded values by name.
+    """Decoded URL options, keyed by name.
 
     The methods return None for a missing option, and raise ConfigError for an invalid value.
     """
 
     @classmethod
     def parse(cls, query: str, decode: Callable[[str], str]) -> Options:
-        """Raises ConfigError if a part is not NAME=VALUE, or an option has two values."""
+        """Parse a query string. Raises ConfigError for a malformed option or conflicting values."""
         options = cls()
         for part in filter(None, query.split("&")):
-            found = OPTION.fullmatch(decode(part))
+            found = OPTION_PATTERN.fullmatch(decode(part))
             if found is None:
                 raise ConfigError(
                     "the options of the database URL must have the form ?NAME=VALUE&NAME=VALUE; write '&' in "
@@ -55,25 +55,25 @@ class Options(dict[str, str]):
         return options
 
     def query(self) -> str:
-        """The end of a URL with these options, including the '?'."""
+        """Return the options as a query string, including the leading '?'."""
         return "?" * bool(self) + "&".join(f"{name}={quote(value, safe='/,')}" for name, value in self.items())
 
     def choice(self, name: str, choices: Mapping[str, _T]) -> _T | None:
-        """The meaning of the value. ``choices``: in lower case."""
+        """Look up the option's value in ``choices``, whose keys must be lowercase."""
         if name not in self:
             return None
         if self[name].lower() not in choices:
-            raise invalid(name, f"one of {', '.join(choices)}")
+            raise invalid_option_error(name, f"one of {', '.join(choices)}")
         return choices[self[name].lower()]
 
     def flag(self, name: str) -> bool | None:
-        return self.choice(name, _FLAGS)
+        return self.choice(name, _BOOLEAN_VALUES)
 
-    def whole(self, name: str, least: int = 0) -> int | None:
+    def get_int(self, name: str, least: int = 0) -> int | None:
         if name not in self:
             return None
         if not re.fullmatch("[0-9]{1,7}", self[name]) or int(self[name]) < least:
-            raise invalid(name, f"a whole number from {least} to 9999999")
+            raise invalid_option_error(name, f"a whole number from {least} to 9999999")
         return int(self[name])
 
     def seconds(self, name: str) -> float | None:
@@ -84,16 +84,16 @@ class Options(dict[str, str]):
         except ValueError:
             value = math.nan
         if not 0 <= value <= 1_000_000:
-            raise invalid(name, "a number of seconds from 0 to 1000000")
+            raise invalid_option_error(name, "a number of seconds from 0 to 1000000")
         return value
 
     def path(self, name: str) -> str | None:
-        """The name of a file or directory that exists."""
+        """Return the option's value, which must be the path of an existing file or directory."""
         if name not in self:
             return None
         try:
             if not self[name]:
-                raise invalid(name, "a path")
+                raise invalid_option_error(name, "a path")
             Path(self[name]).stat()
         except OSError as error:
             raise ConfigError(
@@ -110,7 +110,9 @@ class Options(dict[str, str]):
         warnings = []
         for name in [name for name, value in self.items() if not takes(name, value)]:
             why = f"the option {name} of the database URL is unknown or not supported with {driver}"
-            if _SECURITY.search(name.lower()) or difflib.get_close_matches(name.lower(), _OFTEN_MISTYPED, cutoff=0.8):
+            if _SECURITY_OPTION_PATTERN.search(name.lower()) or difflib.get_close_matches(
+                name.lower(), _OFTEN_MISTYPED, cutoff=0.8
+            ):
                 raise ConfigError(
                     f"{why}. The option affects security, so no connection was opened; correct or remove it"
                 )
@@ -119,13 +121,13 @@ class Options(dict[str, str]):
         return warnings
 
 
-def invalid(name: str, expected: str) -> ConfigError:
-    """The error for an option with a wrong value."""
+def invalid_option_error(name: str, expected: str) -> ConfigError:
+    """Return the error for an invalid option value."""
     return ConfigError(f"the option {name} of the database URL must be {expected}")
 
 
 class TlsMode(enum.IntEnum):
-    """The TLS requirement of a connection. Each mode from REQUIRED on includes the one before it."""
+    """A connection's TLS requirement. From REQUIRED upward, each mode implies the previous one."""
 
     DISABLED = enum.auto()
     PREFERRED = enum.auto()
@@ -135,7 +137,7 @@ class TlsMode(enum.IntEnum):
 
 
 @dataclass(frozen=True)
-class Tls:
+class TlsOptions:
     """The TLS options of a URL. Without ``ca`` and ``capath``, the system's authorities are trusted."""
 
     mode: TlsMode
@@ -147,7 +149,7 @@ class Tls:
     cipher: str | None = None
 
     def context(self) -> ssl.SSLContext:
-        """The context for a driver that is written in Python. Raises ConfigError."""
+        """Build an SSL context for a pure Python driver. Raises ConfigError."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname = self.mode is TlsMode.VERIFY_IDENTITY
         what = "the certificate authority"

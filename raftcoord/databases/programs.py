@@ -1,7 +1,7 @@
 """The types that SQL protocols are written with, the errors that they raise, and the functions that run them.
 
 A protocol is a generator. It yields a Statement and receives its Result. If the statement fails, SqlError or
-ConnectionLost is raised at the ``yield``, and the protocol can continue with another statement. So one text serves
+ConnectionLost is raised at the ``yield``, and the protocol can continue with another statement. The same code serves
 synchronous and asynchronous drivers, the client and the resolver.
 
 - SqlError means that the database refused the statement. It has the SQLSTATE or error number; protocols never decide
@@ -35,25 +35,24 @@ class Statement(NamedTuple):
 
     sql: str
     params: tuple[Any, ...] | dict[str, Any] = ()
-    """Values for ``?``, in SQLite only. The other databases have ``values``, or checked constants in ``sql``."""
+    """The values for ``?`` placeholders (SQLite only). Other databases use ``values`` or validated literals."""
     reads: bool = False
-    """The caller needs the rows. Otherwise ``tag`` and ``touched`` are enough."""
+    """Whether the caller needs the result rows, and not just the command tag and row count."""
     outside: bool = False
-    """It must not run inside a transaction, as COMMIT PREPARED. A driver must not begin one for it."""
+    """Whether the statement must run outside a transaction, like COMMIT PREPARED. The driver must not send BEGIN."""
     ahead: tuple[str, ...] = ()
-    """Statements to execute before it, in the same round trip if the driver can do that. An error in one of them is
-    raised for all.
+    """Statements to execute first, in the same round trip if possible.
+
+    An error in any of them fails the whole batch.
     """
     apart: bool = False
-    """SQLite only: execute it on a second connection to the same file, without any settings of the
-    program's connection.
-    """
+    """Whether to run on a second connection to the file, without the application's settings (SQLite only)."""
     given: bool = False
-    """SQLite only: execute it on the object that the program uses, which must record the change."""
+    """Whether to run through the application's Recorder, so that the change is recorded (SQLite only)."""
     replicated: bool = False
-    """PostgreSQL only, and not with ``reads``: it waits for synchronous standbys.
+    """Whether to raise NotReplicated if the wait for synchronous standbys is cancelled.
 
-    Raise NotReplicated if that is cancelled.
+    PostgreSQL only. Cannot be combined with ``reads``.
     """
     proof: str = ""
     """PostgreSQL only: a query that returns the command tag if the statement has taken effect.
@@ -61,7 +60,7 @@ class Statement(NamedTuple):
     A driver that cannot read the tag sends it in the same round trip.
     """
     values: tuple[str | int | None, ...] = ()
-    """PostgreSQL only: one for each ``%s``. A session that cannot send parameters writes them into the SQL."""
+    """The values for ``%s`` placeholders (PostgreSQL only). Sessions without parameter support inline them."""
 
 
 class Result(NamedTuple):
@@ -84,7 +83,7 @@ def run(
 ) -> _T:
     """Run a protocol, and return its result.
 
-    ``answer_to_first``: returns the result of a statement that it has already yielded.
+    If the protocol has already yielded its first statement, ``answer_to_first`` must return that statement's result.
     """
     result: Any = None
     failed: SqlError | ConnectionLost | None = None
@@ -97,7 +96,7 @@ def run(
         while True:
             try:
                 statement = program.send(result) if failed is None else program.throw(failed)
-            except StopIteration as ended:  # only here, because a driver may raise StopIteration as well
+            except StopIteration as ended:  # keep the try block narrow: a driver may also raise StopIteration
                 returned: _T = ended.value
                 return returned
             result = failed = None
@@ -106,12 +105,12 @@ def run(
             except (SqlError, ConnectionLost) as error:
                 failed = error
     finally:
-        del failed  # its traceback has this frame, and the frame would keep the caller's connections alive
+        del failed  # break the traceback's reference cycle, which would keep the caller's connections alive
         program.close()
 
 
 async def run_async(program: SqlProgram[_T], execute: Callable[[Statement], Awaitable[Result]]) -> _T:
-    """The same, awaited."""
+    """Run a protocol asynchronously, and return its result."""
     result: Any = None
     failed: SqlError | ConnectionLost | None = None
     try:
@@ -132,9 +131,9 @@ async def run_async(program: SqlProgram[_T], execute: Callable[[Statement], Awai
 
 
 class SqlError(RaftcoordError):
-    """The database refused a statement.
+    """The database rejected a statement.
 
-    ``code``: SQLSTATE (PostgreSQL), error number as text (MariaDB), or name (SQLite).
+    ``code`` is PostgreSQL's SQLSTATE, MariaDB's error number as a string, or SQLite's error name.
     """
 
     def __init__(self, code: str, text: str) -> None:
@@ -155,7 +154,7 @@ class ConnectionLost(RaftcoordError):
 
 
 class LoginRefused(ConnectionLost):
-    """The server answered, and refused this user, password or database."""
+    """The server is reachable, but rejected the user, password or database."""
 
 
 class NeverSent(ConnectionLost):
@@ -163,9 +162,9 @@ class NeverSent(ConnectionLost):
 
 
 class CannotPrepare(RaftcoordError):
-    """A branch cannot be prepared, for the given reason. Its changes are gone once it is rolled back.
+    """A branch cannot be prepared, and must be rolled back.
 
-    REFUSED is final. A fault that can pass needs another ``cause``.
+    The default cause, REFUSED, is permanent. Pass a different ``cause`` for a transient failure.
     """
 
     def __init__(self, why: str, cause: AbortCause = AbortCause.REFUSED) -> None:
@@ -182,7 +181,7 @@ class BranchExists(CannotPrepare):
 
 
 class Outdated(CannotPrepare):
-    """A fact that was stored for the connection, such as the result of ``Dialect.fastest``, is no longer true."""
+    """Cached information about the connection, such as the result of ``Dialect.fastest``, is stale."""
 
 
 class NotSetUp(CannotPrepare):
@@ -190,24 +189,22 @@ class NotSetUp(CannotPrepare):
 
 
 class PrepareDisabled(NotSetUp):
-    """The server allows no prepared transactions. Its branches can only read, or commit alone."""
+    """Prepared transactions are disabled on the server. Branches can only read or commit in one phase."""
 
 
 class Occupied(CannotPrepare):
-    """Another transaction is in the way. The same work may succeed later."""
+    """The branch conflicts with another transaction. A retry may succeed."""
 
     def __init__(self, why: str, cause: AbortCause = AbortCause.LOCKED) -> None:
         super().__init__(why, cause)
 
 
 class BranchEnded(RaftcoordError):
-    """The branch's transaction was ended by something else: commit() or rollback() inside the block, or the
-    connection's pool.
-    """
+    """The branch's transaction was ended by commit() or rollback() inside the block, or by the connection pool."""
 
 
-POOLED: Final = "its connection was returned to the pool inside the block; return it after the block"
-CLOSED: Final = (
+RETURNED_TO_POOL_MESSAGE: Final = "its connection was returned to the pool inside the block; return it after the block"
+CLOSED_IN_BLOCK_MESSAGE: Final = (
     "its connection was closed inside the block, and may have committed first, as psycopg's `with connection:` does; "
     "open it before the block, and close it afterwards"
 )
@@ -218,13 +215,13 @@ class BranchStatus(enum.Enum):
     """The state of a branch, as the database shows it."""
 
     COMMITTED = "committed"
-    """It has a marker, or the session that prepared it got success for its COMMIT."""
+    """The branch has a marker, or its COMMIT succeeded on the session that prepared it."""
     PREPARED = "prepared"
-    """It is listed as prepared."""
+    """The database lists the branch as prepared."""
     ABSENT = "absent"
-    """Neither prepared nor marked: it was rolled back, or never prepared."""
+    """The branch is not prepared and has no marker, so it was rolled back or never prepared."""
     UNKNOWN = "unknown"
-    """Not prepared, and the database has no table of markers that could tell more."""
+    """The branch is not prepared, and there is no marker table to show whether it committed."""
 
 
 class PreparedHere(NamedTuple):
@@ -232,47 +229,41 @@ class PreparedHere(NamedTuple):
 
     gid: Gid
     age_s: float | None
-    """None if the database does not tell."""
+    """Seconds since the branch was prepared, or None if the database does not report it."""
     database: str
     here: bool
-    """Whether this session can end it. PostgreSQL also lists the branches of the server's other databases."""
+    """Whether this session can finish the branch. PostgreSQL also lists branches in the server's other databases."""
 
 
 class Holders(NamedTuple):
-    """The sessions of a server in which a prepared branch stays bound to its session.
-
-    Sessions are named by their ids.
-    """
+    """Session ids on a server that binds each prepared branch to the session that prepared it."""
 
     locking: Mapping[Gid, int]
-    """The session that has the lock of each branch, which it took with the prepare.
-
-    Branches of older releases have no lock.
-    """
+    """The session that holds each branch's named lock. Branches prepared by older releases have no lock."""
     sessions: frozenset[int]
     """All other sessions that this user may see."""
     busy: frozenset[int]
-    """Those of them that are executing a statement."""
+    """The sessions that are currently executing a statement."""
 
 
 class PrimaryTimeline(NamedTuple):
-    """A primary's place in the history of its servers. ``system``: the same for a primary and its standbys."""
+    """A primary's replication timeline. ``system`` is the system identifier, which its standbys share."""
 
     system: str
     number: int
-    """It grows with each promotion."""
+    """The timeline number, which increases with each promotion."""
 
     def is_after(self, other: PrimaryTimeline) -> bool:
-        """Whether this primary was promoted after ``other``."""
+        """Return whether this primary was promoted after ``other``."""
         return self.system == other.system and self.number > other.number
 
 
 INIT: Final = "raftcoord resource init"
-"""The command that creates the table of markers."""
+"""The command that creates the marker table."""
 
 
 class Finding(NamedTuple):
-    """A problem of a database, and how to fix it. ``fatal``: no branch can be prepared."""
+    """A database problem and its fix. ``fatal`` means that no branch can be prepared."""
 
     what: str
     fix: str
@@ -280,5 +271,5 @@ class Finding(NamedTuple):
 
 
 def text_of(value: object) -> str:
-    """A text from a database. Some drivers return bytes, for example if the database has no encoding."""
+    """Convert a column value to a string. Some drivers return bytes, for example if the database has no encoding."""
     return value.decode(errors="replace") if isinstance(value, bytes) else str(value)

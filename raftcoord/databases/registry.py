@@ -22,28 +22,28 @@ VARIANTS: Final = (MYSQL,)
 
 
 def named(name: str) -> Database:
-    """The kind ``name``. Raises KeyError."""
+    """Return the database product called ``name``. Raises KeyError."""
     return {database.name: database for database in (*DATABASES, *VARIANTS)}[name]
 
 
 def of_url(url: str) -> Database | None:
-    """The kind of database that ``url`` leads to, or None if it is not supported."""
+    """Return the database product for ``url``, or None if its scheme is not supported."""
     scheme, separator, _ = url.partition("://")
     scheme = scheme.partition("+")[0]
     return next((each for each in DATABASES if separator and scheme in each.place.schemes), None)
 
 
-def beginnings() -> str:
-    """The beginnings of supported URLs, for messages."""
-    return either(database.place.beginning for database in DATABASES)
+def format_url_prefixes() -> str:
+    """List the supported URL prefixes for an error message."""
+    return join_words(database.place.url_prefix for database in DATABASES)
 
 
-def examples() -> str:
-    """A URL of each kind, for messages."""
-    return either(database.place.example for database in DATABASES)
+def format_example_urls() -> str:
+    """List an example URL for each database product, for an error message."""
+    return join_words(database.place.example for database in DATABASES)
 
 
-def either(words: Iterable[str], conjunction: str = "or") -> str:
-    """``a, b or c``."""
+def join_words(words: Iterable[str], conjunction: str = "or") -> str:
+    """Join ``words`` in the form "a, b or c"."""
     *most, last = words
     return f"{', '.join(most)} {conjunction} {last}" if most else last

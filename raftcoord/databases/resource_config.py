@@ -1,4 +1,4 @@
-"""A resource of cluster.yaml: a database, with the URL to connect to it and the name of its branches.
+"""The configuration of a resource in cluster.yaml: a database URL and a name.
 
 Error messages name the mistake in a URL and the correct form, but never show the URL, because it may contain a
 password. Variables in a URL are only replaced before connecting: nodes and clients read the same cluster.yaml, and do
@@ -22,9 +22,10 @@ from raftcoord.types import Branch, checked_name
 
 @dataclass(frozen=True, slots=True)
 class ResourceConfig:
-    """One resource. ``name``: also the name of its branches; ``written``: the URL as in the file, with its variables.
+    """A resource's configuration.
 
-    ``place``: file and line, for errors; ``directory``: the path of a SQLite file is relative to it.
+    ``name`` is also the name of its branches. ``written`` is the URL before variable expansion. ``place`` is the file
+    and line for error messages. SQLite paths are relative to ``directory``.
     """
 
     name: Branch
@@ -34,8 +35,9 @@ class ResourceConfig:
 
     @classmethod
     def of_program(cls, name: str, url: object) -> ResourceConfig:
-        """A resource whose URL a program has passed. It has no variables, and a path is relative to the working
-        directory. Raises ConfigError or LocalProtocolError.
+        """Create a resource from a URL passed by the application. Raises ConfigError or LocalProtocolError.
+
+        Variables are not expanded, and paths are relative to the working directory.
         """
         if not isinstance(url, str):
             raise LocalProtocolError(f"the resource {name!r} must be a database URL, got {type(url).__name__}")
@@ -44,7 +46,7 @@ class ResourceConfig:
         return resource
 
     def check(self) -> None:
-        """Raise ConfigError for a mistake that does not depend on the values of variables."""
+        """Validate everything that does not depend on environment variables. Raises ConfigError."""
         if "://" in self.name:
             raise self._error(
                 "a resource name must not be a URL; use a name such as 'name: ledger', and put the URL after 'url:'"
@@ -57,66 +59,66 @@ class ResourceConfig:
             self.url()
 
     def url(self, environ: Mapping[str, str] | None = None) -> str:
-        """The URL to connect with, in the form that all drivers read. It may contain a password.
+        """Return the normalized connection URL, which may contain a password.
 
-        ``environ``: the variables; None: this process's environment. Raises ConfigError if the URL is wrong or a
+        Variables are read from ``environ`` (default: ``os.environ``). Raises ConfigError if the URL is invalid or a
         variable is not set.
         """
         kind = registry.of_url(self.written)
         substitute = expanded_url if kind is None or kind.place.has_login else expand
         try:
             url = substitute(self.written, os.environ if environ is None else environ)
-            what, absolute = _fault(url, self.directory)
+            what, absolute = _validate_url(url, self.directory)
         except ConfigError as error:
             raise self._error(str(error)) from None
         if what:
-            raise self._error(f"the URL of resource {self.name!r} {what}; expected {registry.examples()}")
+            raise self._error(f"the URL of resource {self.name!r} {what}; expected {registry.format_example_urls()}")
         return absolute
 
     def shown(self, environ: Mapping[str, str] | None = None) -> str:
-        """Kind, host, port and database, for messages, without user and password. Raises ConfigError."""
+        """Describe the database's type and location for messages, without credentials. Raises ConfigError."""
         url = self.url(environ)
-        return _known(url).place.shown(url)
+        return _require_database(url).place.shown(url)
 
     def location(self) -> str:
-        """A text that is equal for two resources in one database, whichever scheme they use. Raises ConfigError."""
+        """Return a string that identifies the database, regardless of the URL scheme. Raises ConfigError."""
         return f"{self.database().name} {self.shown().partition(' ')[2]}"
 
     def database(self) -> Database:
-        """The kind of database. Raises ConfigError."""
-        return _known(self.url())
+        """Return the kind of database. Raises ConfigError."""
+        return _require_database(self.url())
 
     def scrub(self, text: str, environ: Mapping[str, str] | None = None) -> str:
-        """Remove the password from ``text``, whole or in the parts into which a driver may have split the URL."""
+        """Remove the password from ``text``, including any fragments left by a driver that misparsed the URL."""
         return Url.parse(self.url(environ)).scrub(text)
 
     def elsewhere(self, resources: Iterable[ResourceConfig]) -> frozenset[str]:
-        """The names of those ``resources`` whose url leads to another database, or cannot be read here."""
+        """Return the names of the ``resources`` whose URL points to another database or cannot be expanded."""
         here = self.location()
 
-        def where(resource: ResourceConfig) -> str:
+        def location_or_empty(resource: ResourceConfig) -> str:
             try:
                 return resource.location()
-            except ConfigError:  # a variable of its url is not set
+            except ConfigError:  # the URL uses a variable that is not set
                 return ""
 
-        return frozenset(each.name for each in resources if where(each) != here)
+        return frozenset(each.name for each in resources if location_or_empty(each) != here)
 
     def _error(self, message: str) -> ConfigError:
         return ConfigError(f"{self.place}: {message}" if self.place else message)
 
 
-def _fault(url: str, directory: Path) -> tuple[str, str]:
-    """The mistake in ``url``, or "", and the URL in the form that all drivers read."""
+def _validate_url(url: str, directory: Path) -> tuple[str, str]:
+    """Validate ``url``, and return a description of the problem ("" if none) and the normalized URL."""
     kind = registry.of_url(url)
     if kind is None:
-        return f"does not begin with {registry.beginnings()}", ""
+        return f"does not begin with {registry.format_url_prefixes()}", ""
     if not url.isprintable() or " " in url:
         return "contains a space or a control character; encode it, for example as %20", ""
     return kind.place.read(url, directory)
 
 
-def _known(url: str) -> Database:
+def _require_database(url: str) -> Database:
     kind = registry.of_url(url)
     assert kind is not None, "url() has checked that"
     return kind

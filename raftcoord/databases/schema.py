@@ -1,4 +1,4 @@
-"""Creates and migrates raftcoord's tables in the databases of programs.
+"""Creates and migrates raftcoord's tables in application databases.
 
 A migration only adds nullable columns. So processes of earlier releases keep working after it, and this release works
 without it. The version is derived from the columns that exist: a table for it would need new grants, and could disagree
@@ -25,7 +25,7 @@ class Published(ConfigError):
 
 
 class Column(NamedTuple):
-    """A column that the tables have from ``version`` on."""
+    """A column that was added in schema version ``version``."""
 
     version: int
     table: str
@@ -52,24 +52,24 @@ MIGRATIONS: Final = (
     Column(2, "rc_tasks", "origin", "TEXT"),
     Column(2, "rc_tasks", "seal", "SEAL"),
 )
-"""In the order in which they are added. Only append to it."""
+"""The added columns, in migration order. This list is append-only."""
 VERSION: Final = MIGRATIONS[-1].version
 
 
 def version(missing: Iterable[Column]) -> int:
-    """The version of tables that lack these columns."""
+    """Return the version of tables that lack these columns."""
     return min((column.version - 1 for column in missing), default=VERSION)
 
 
 def columns_of(session: DriverSession, prefix: str, table: str) -> list[str]:
-    """The column names of ``table``, or [] if it does not exist. ``prefix``: its schema with a dot, or ""."""
+    """Return the column names of ``table``, or [] if it does not exist. ``prefix`` is "schema." or ""."""
     statements = session.database.statements
     sql = statements.schema.columns.format(prefix=statements.outbox.text(prefix), table=table)
     return [text_of(name) for (name,) in execute(session, sql, reads=True).rows]
 
 
 def missing_columns(session: DriverSession, prefix: str, tables: Collection[str]) -> list[Column]:
-    """The columns that ``tables`` lack."""
+    """Return the columns that ``tables`` lack."""
     wanted = [each for each in MIGRATIONS if each.table in tables]
     present = {table: columns_of(session, prefix, table) for table in {each.table for each in wanted}}
     return [each for each in wanted if each.name not in present[each.table]]
@@ -84,7 +84,7 @@ def create(session: DriverSession, prefix: str, statements: Iterable[str]) -> No
 
 
 def create_marks(session: DriverSession, related: Iterable[str] = ()) -> None:
-    """Create the marker table if it is missing. ``related``: more statements for the text of Published."""
+    """Create the marker table if it is missing. A Published error also lists the ``related`` statements."""
     dialect = session.dialect
     if dialect.home and not columns_of(session, dialect.home, dialect.marks.removeprefix(dialect.home)):
         # A row that a subscriber has inserted itself would conflict with the replicated one.
@@ -94,7 +94,7 @@ def create_marks(session: DriverSession, related: Iterable[str] = ()) -> None:
 
 
 def marks_sql(database: Database) -> list[str]:
-    """The statements that create the marker table in a new database on a server."""
+    """Return the statements that create the marker table in a new database on a server."""
     statements: list[str] = []
 
     def record(statement: Statement) -> Result:
@@ -119,15 +119,15 @@ def check_unpublished(session: DriverSession, prefix: str, statements: Iterable[
 
 
 def migration_sql(database: Database, prefix: str, missing: Collection[Column]) -> list[str]:
-    """The statements that add these columns."""
+    """Return the statements that add these columns."""
     add = database.statements.schema.add_column
     return [add.format(table=prefix + each.table, column=each.definition(database)) for each in missing]
 
 
 def migrate(session: DriverSession, prefix: str, table: str) -> None:
-    """Add the missing columns to ``table``. It changes the session's settings, so close the session afterwards.
+    """Add the missing columns to ``table``. This changes session settings, so close the session afterwards.
 
-    Raises Published, SqlError, or Occupied if a transaction is in the way.
+    Raises Published, SqlError, or Occupied if another transaction blocks the migration.
     """
     database, wait_ms = session.database, limits.MIGRATION_WAIT_MS
     begin = [sql.format(ms=wait_ms, s=math.ceil(wait_ms / 1000)) for sql in database.statements.schema.begin]
@@ -137,7 +137,7 @@ def migrate(session: DriverSession, prefix: str, table: str) -> None:
     while missing:
         changes = [*migration_sql(database, prefix, missing), "COMMIT"]
         try:
-            if not session.freezes:  # in one round trip, so that a program cannot stall while it has the lock
+            if not session.freezes:  # in one round trip, so that an application cannot stall while it has the lock
                 execute(session, *begin, *changes)
                 return
             execute(session, *begin)
@@ -157,7 +157,7 @@ def migrate(session: DriverSession, prefix: str, table: str) -> None:
 
 
 def is_denied(session: DriverSession, prefix: str, table: str) -> bool:
-    """Whether the user lacks one of the rights in ``grants``. EXPLAIN checks them without running the statement."""
+    """Return whether the user lacks a required privilege on ``table``. Uses EXPLAIN, so no data is changed."""
     name, column = prefix + table, next(iter(columns_of(session, prefix, table)), "id")
     for sql in (
         f"INSERT INTO {name} ({column}) SELECT {column} FROM {name}",
@@ -173,7 +173,7 @@ def is_denied(session: DriverSession, prefix: str, table: str) -> bool:
 
 
 def grants(session: DriverSession, tables: Mapping[str, str]) -> list[str]:
-    """The statements that let the session's user work with ``tables``, which maps their names to their prefixes."""
+    """Return the GRANT statements that the session's user needs. ``tables`` maps names to schema prefixes."""
     if not (query := session.database.statements.schema.user):
         return []
     user = text_of(execute(session, query, reads=True).rows[0][0])
@@ -184,5 +184,5 @@ def grants(session: DriverSession, tables: Mapping[str, str]) -> list[str]:
 
 
 def script(statements: Iterable[str]) -> str:
-    """The statements as an indented block for a message."""
+    """Format the statements as an indented block for a message."""
     return textwrap.indent("".join(f"{each};\n" for each in statements), "    ")

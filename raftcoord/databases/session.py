@@ -1,7 +1,7 @@
-"""A session runs SQL protocols (programs.py) on one connection: that of a program, or one of the resolver.
+"""Sessions run SQL protocols (programs.py) on one connection, which belongs to the application or to raftcoord.
 
-A subclass knows how one driver executes a statement. The order of the statements is up to the dialect. Each session
-ends with ``clean``, which returns the connection in its original state and outside of a transaction, or with ``close``.
+Each subclass executes statements through one driver, and the dialect chooses the statements. Every session must end
+with ``clean``, which restores the connection's original state, or with ``close``.
 """
 
 from __future__ import annotations
@@ -26,17 +26,17 @@ NO_BRANCH: Final = Branch("resource")
 
 
 class BaseSession(abc.ABC):
-    """For synchronous and asynchronous sessions."""
+    """The base class for synchronous and asynchronous sessions."""
 
     database: Database
     at_once = False
-    """The driver can send several statements in one round trip."""
+    """Whether the driver can send several statements in one round trip."""
     overlaps = False
-    """A protocol can be started, and other sessions used before its answer is read."""
+    """Whether other sessions can be used while this one is waiting for a response."""
     freezes = False
-    """A prepared branch blocks all other writers of the database, not only those of the same rows."""
+    """Whether a prepared branch blocks all other writers, even those that change different rows."""
     joined = False
-    """The program may have worked in the transaction before it was enlisted."""
+    """Whether the application may have used the transaction before it was enlisted."""
     preamble = ""
     """SQL that is sent in front of a single statement if no transaction is open (Dialect.configure)."""
     lock_wait_s = 0.0
@@ -44,9 +44,9 @@ class BaseSession(abc.ABC):
 
     def __init__(self, connection: Any, branch: Branch = NO_BRANCH) -> None:
         self.connection = connection
-        """The connection of the driver."""
+        """The underlying driver connection."""
         self.given = connection
-        """The object that the program works on. It may be a wrapper of the connection."""
+        """The object that the application uses, which may be a wrapper around the connection."""
         self.branch = branch
 
     @property
@@ -63,53 +63,53 @@ class BaseSession(abc.ABC):
 
     @abc.abstractmethod
     def is_closed(self) -> bool:
-        """Whether the connection is closed or known to be broken."""
+        """Return whether the connection is closed or known to be broken."""
 
     @abc.abstractmethod
     def is_autocommit(self) -> bool:
-        """Whether each statement is committed by itself."""
+        """Return whether the connection is in autocommit mode."""
 
     def is_failed(self) -> bool:
-        """Whether the open transaction has failed, so that the server refuses further statements."""
+        """Return whether the open transaction has failed, so that the server refuses further statements."""
         return False
 
     def is_in_transaction(self) -> bool:
-        """Whether a transaction is open, as far as the driver knows.
+        """Return whether a transaction is open, as far as the driver knows.
 
         Not needed for MariaDB, where XA START then fails.
         """
         return False
 
     def has_ended(self) -> bool:
-        """In a branch: whether its transaction has ended, so that the next statement may commit by itself.
+        """Return whether the branch's transaction has ended, so that the next statement might autocommit.
 
         Not needed for MariaDB, which refuses COMMIT and ROLLBACK in a branch.
         """
         return False
 
     def is_idle(self) -> bool:
-        """Whether ``check_fit``, ``enter`` and ``clean`` would send nothing now, and so need no time limit."""
+        """Return whether ``check_fit``, ``enter`` and ``clean`` would send nothing now, and so need no time limit."""
         return False
 
-    def is_begun(self) -> bool:
-        """Whether the program has opened a transaction with its own BEGIN, in autocommit mode."""
+    def has_explicit_transaction(self) -> bool:
+        """Return whether the application has opened a transaction with its own BEGIN, in autocommit mode."""
         return self.is_in_transaction()
 
     def commits_each_statement(self) -> bool:
-        """Whether the program's next statement would commit at once. This may take a round trip."""
-        return self.is_autocommit() and not self.is_begun()
+        """Return whether the application's next statement would commit at once. This may take a round trip."""
+        return self.is_autocommit() and not self.has_explicit_transaction()
 
     def check_work(self) -> None:  # noqa: B027 - only SQLite needs it
-        """Raise CannotPrepare if the program worked on the branch in a way that prepare would not notice."""
+        """Raise CannotPrepare if the application made changes that prepare would miss."""
 
-    def check_held(self) -> None:  # noqa: B027 - only where the program can commit the branch itself
-        """Raise BranchEnded if the program closed the connection, because it may have committed before."""
+    def check_held(self) -> None:  # noqa: B027 - only where the application can commit the branch itself
+        """Raise BranchEnded if the application closed the connection, because it may have committed before."""
 
     def taken_back(self) -> None:  # noqa: B027 - few drivers need it
-        """The program has stopped using the connection, at least until it gets it again."""
+        """Notify the session that the application has stopped using the connection for now."""
 
-    def was_closed_here(self) -> bool:
-        """For a closed connection: whether the program closed it, and not the server or the network."""
+    def was_closed_by_application(self) -> bool:
+        """Return whether a closed connection was closed by the application rather than by the server or the network."""
         return False
 
     def check_fit(self) -> None:
@@ -117,19 +117,19 @@ class BaseSession(abc.ABC):
         connection was lost.
         """
         if self.is_closed():
-            error = self.unfit("is closed", "open a new one")
-            raise error if self.was_closed_here() else Unavailable(str(error))
+            error = self.cannot_enlist_error("is closed", "open a new one")
+            raise error if self.was_closed_by_application() else Unavailable(str(error))
         if self.is_failed():
-            raise self.unfit("is in a failed transaction", "call rollback() before enlisting it")
+            raise self.cannot_enlist_error("is in a failed transaction", "call rollback() before enlisting it")
         if self.is_in_transaction():
-            raise self.unfit("has an open transaction", "call commit() or rollback() before enlisting it")
+            raise self.cannot_enlist_error("has an open transaction", "call commit() or rollback() before enlisting it")
 
-    def _with_literals(self, statement: Statement) -> Statement:
+    def _inline_values(self, statement: Statement) -> Statement:
         literals = tuple(map(self.database.statements.literal, statement.values))
         return statement._replace(sql=statement.sql % literals, values=())
 
-    def unfit(self, what: str, fix: str) -> LocalProtocolError:
-        """The error for a connection that cannot be enlisted."""
+    def cannot_enlist_error(self, what: str, fix: str) -> LocalProtocolError:
+        """Return the error for a connection that cannot be enlisted."""
         return LocalProtocolError(f"branch {self.branch!r}: the connection {what}; {fix}. Nothing was changed")
 
 
@@ -137,42 +137,40 @@ class DriverSession(BaseSession):
     """A synchronous session."""
 
     answer_s: float | None = None
-    """How long a protocol may take (s). None on the program's connections, for which the client has its own timeout."""
+    """The timeout per protocol (s). None on application connections, where the client enforces its own timeout."""
     host = DatabaseHost("", "")
     """The host that raftcoord has connected to."""
     warnings: tuple[str, ...] = ()
-    """One for each option of the URL that has no effect."""
+    """A warning for each URL option that was ignored."""
     is_read_only = False
-    """The server has refused a write, as a former primary does."""
+    """Whether the server has rejected a write as read-only, for example after a failover."""
 
     @classmethod
-    def takes_option(cls, name: str, value: str) -> bool:
-        """Whether this option of a URL takes effect when raftcoord connects with this driver."""
+    def supports_option(cls, name: str, value: str) -> bool:
+        """Return whether raftcoord supports this URL option with this driver."""
         return False
 
     def fileno(self) -> int:
-        """The connection's socket, or -1 for a file."""
+        """Return the connection's socket, or -1 for a file."""
         return int(self.connection.fileno())
 
     @abc.abstractmethod
     def execute(self, statement: Statement) -> Result:
-        """Execute one statement, after those in ``ahead`` if ``at_once``. Raises SqlError or ConnectionLost."""
+        """Execute a statement, including its ``ahead`` statements if ``at_once``. Raises SqlError or ConnectionLost."""
 
     def is_lost(self) -> bool:
-        """``is_closed`` after an error in a statement of the program. This may take a round trip."""
+        """Return whether the connection was lost during a failed application statement. This may take a round trip."""
         return self.is_closed()
 
     def is_pooled(self) -> bool:
-        """Whether the connection leads to a connection pooler, which may use another server session for each
-        transaction.
-        """
+        """Return whether the connection goes through a pooler, which may switch sessions between transactions."""
         return False
 
     def reserve(self) -> None:
-        """Only raftcoord uses this connection, and not for branches. So it may keep state in the server's session."""
+        """Reserve the connection for internal use outside branches, so that it can keep server-side session state."""
 
-    def takes_values(self, statement: Statement) -> bool:
-        """Whether ``execute`` can send the values of ``statement`` as parameters. This may take a round trip."""
+    def can_bind_values(self, statement: Statement) -> bool:
+        """Return whether ``execute`` can send the values of ``statement`` as parameters. This may take a round trip."""
         return False
 
     def forget_notifications(self) -> None:
@@ -183,7 +181,7 @@ class DriverSession(BaseSession):
 
     @abc.abstractmethod
     def clean(self) -> None:
-        """Restore the state in which the connection was given, outside of a transaction.
+        """End any open transaction and restore the connection's original settings.
 
         After any error, call ``close``.
         """
@@ -201,12 +199,12 @@ class DriverSession(BaseSession):
             with within(self, self.answer_s):
                 return run(program, self._execute_all)
         except ConnectionLost:
-            self.host.failed()
+            self.host.record_failure()
             raise
 
     def _execute_all(self, statement: Statement) -> Result:
-        if statement.values and not self.takes_values(statement):
-            statement = self._with_literals(statement)
+        if statement.values and not self.can_bind_values(statement):
+            statement = self._inline_values(statement)
         if self.preamble and not (statement.outside or statement.ahead or self.is_closed() or self.is_in_transaction()):
             statement = statement._replace(sql=self.preamble + statement.sql)
         try:
@@ -221,7 +219,7 @@ class DriverSession(BaseSession):
 
 
 class OverlappingSession(DriverSession):
-    """A synchronous session whose driver can send a statement now and read the answer later."""
+    """A synchronous session whose driver can send a statement now and read the response later."""
 
     overlaps = True
     _started: tuple[SqlProgram[Any], Statement]
@@ -233,7 +231,7 @@ class OverlappingSession(DriverSession):
 
     @abc.abstractmethod
     def answer(self, statement: Statement) -> Result:
-        """Wait for the answer. Raises SqlError or ConnectionLost."""
+        """Wait for the response. Raises SqlError or ConnectionLost."""
 
     def start(self, program: SqlProgram[Any]) -> None:
         """Send the first statement of a protocol. Afterwards call ``finish``, or close the connection."""
@@ -248,9 +246,9 @@ class OverlappingSession(DriverSession):
 
     def finish(self) -> Any:
         """Run the rest of the protocol that was started, and return its result."""
-        return run(self._started[0], self._execute_all, self._answer_to_first)
+        return run(self._started[0], self._execute_all, self._read_first_response)
 
-    def _answer_to_first(self) -> Result:
+    def _read_first_response(self) -> Result:
         if self._send_error is not None:
             raise self._send_error
         return self.answer(self._started[1])
@@ -267,14 +265,14 @@ class AsyncDriverSession(BaseSession):
 
     @abc.abstractmethod
     async def execute(self, statement: Statement) -> Result:
-        """Execute one statement, after those in ``ahead`` if ``at_once``. Raises SqlError or ConnectionLost."""
+        """Execute a statement, including its ``ahead`` statements if ``at_once``. Raises SqlError or ConnectionLost."""
 
     async def enter(self) -> None:
         """Prepare the connection for a branch, before its first statement."""
 
     @abc.abstractmethod
     async def clean(self) -> None:
-        """Restore the state in which the connection was given, outside of a transaction.
+        """End any open transaction and restore the connection's original settings.
 
         After any error, call ``close``.
         """
@@ -283,19 +281,17 @@ class AsyncDriverSession(BaseSession):
     async def close(self) -> None:
         """Close the connection, whatever its state."""
 
-    async def check_alone(self) -> None:
-        """Before a protocol: raise ConnectionLost if another task reads from the connection, and would get
-        our answers.
-        """
+    async def check_exclusive_use(self) -> None:
+        """Raise ConnectionLost if another task is reading from the connection. Called before each protocol."""
 
     async def run(self, program: SqlProgram[_T]) -> _T:
         """Run a protocol, and return its result. If this is cancelled, close the connection."""
-        await self.check_alone()
+        await self.check_exclusive_use()
         return await run_async(program, self._execute_all)
 
     async def _execute_all(self, statement: Statement) -> Result:
         if statement.values:
-            statement = self._with_literals(statement)
+            statement = self._inline_values(statement)
         if self.at_once or not statement.ahead:
             return await self.execute(statement)
         for sql in statement.ahead:

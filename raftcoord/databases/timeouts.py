@@ -23,8 +23,8 @@ from raftcoord._internal.portable import KEEPIDLE
 from raftcoord._internal.signal_safe import holding
 from raftcoord.databases.programs import ConnectionLost
 
-CONNECT_S: Final = limits.RESOURCE_CONNECT_MS // 1000
-"""Whole seconds, as the C libraries take them."""
+CONNECT_TIMEOUT_S: Final = limits.RESOURCE_CONNECT_MS // 1000
+"""The connect timeout in whole seconds, as the C libraries require."""
 
 KEEPALIVE_OPTIONS: Final = {
     "keepalives": "SO_KEEPALIVE",
@@ -33,21 +33,21 @@ KEEPALIVE_OPTIONS: Final = {
     "keepalives_count": "TCP_KEEPCNT",
     "tcp_user_timeout": "TCP_USER_TIMEOUT",
 }
-"""libpq's URL options, and the socket option of each."""
+"""Maps libpq's keepalive URL options to socket options."""
 
-_GRAIN_S: Final = 0.1
-"""How often the waits are compared with the clock (s)."""
+_CHECK_INTERVAL_S: Final = 0.1
+"""How often the watchdog checks the deadlines (s)."""
 
 
 class HasSocket(Protocol):
     """A synchronous session."""
 
     def fileno(self) -> int:
-        """Its socket, or -1."""
+        """Return the socket descriptor, or -1 if there is none."""
 
 
-class _StatementWait:
-    """A context manager: the session has ``seconds`` for its answers inside. It can be entered again.
+class _StatementTimeout:
+    """A reusable context manager that limits the wait for a session's responses to ``seconds``.
 
     It surrounds every statement, so it takes no lock and makes no system call.
     """
@@ -57,7 +57,7 @@ class _StatementWait:
     def __init__(self, session: HasSocket, seconds: float) -> None:
         self.seconds = seconds
         self.until = math.inf
-        """When to hang up, while the thread waits."""
+        """The deadline of the running statement, or infinity if none is running."""
         self.fileno = -1
         self.hung_up = False
         """Set before the socket is shut down."""
@@ -65,10 +65,10 @@ class _StatementWait:
         self._session = session
 
     def __enter__(self) -> None:
-        # Even if the last answer has arrived, the connection is of no use any more.
+        # A connection that has timed out is unusable, even if its last response did arrive.
         if self.hung_up and _watch.has_hung_up(self):
-            raise _too_late(self.seconds)
-        try:  # now, because some drivers do not return it while they wait
+            raise _timeout_error(self.seconds)
+        try:  # read the descriptor now: some drivers do not return it during a statement
             self.fileno = self._session.fileno()
         except Exception:  # the connection is closed, as the next statement shows
             self.fileno = -1
@@ -81,131 +81,132 @@ class _StatementWait:
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         self.until = math.inf
         if self.hung_up and _watch.has_hung_up(self) and isinstance(error, ConnectionLost):
-            raise _too_late(self.seconds) from error.__cause__
+            raise _timeout_error(self.seconds) from error.__cause__
 
 
 class _WatchdogThread:
-    """The waits of all synchronous sessions, and a thread that compares them with the clock while there are any."""
+    """A background thread that enforces the statement deadlines of all synchronous sessions."""
 
     def __init__(self) -> None:
-        self._waits: set[_StatementWait] = set()
+        self._waits: set[_StatementTimeout] = set()
         self._lock = threading.RLock()  # a finalizer may use a database while its thread holds the lock
-        self._any = threading.Event()
+        self._has_waits = threading.Event()
         self._thread: threading.Thread | None = None
 
-    def add(self, wait: _StatementWait) -> None:
-        """Watch it until ``remove``."""
+    def add(self, wait: _StatementTimeout) -> None:
+        """Monitor ``wait`` until it is removed."""
         self._waits.add(wait)
-        if not self._any.is_set():
+        if not self._has_waits.is_set():
             if self._thread is None:
                 holding(self._lock, self._start)
-            self._any.set()
+            self._has_waits.set()
         wait.is_watched = True  # last, in case Ctrl-C interrupts this
 
-    def remove(self, wait: _StatementWait) -> None:
-        """Its thread does not wait, even if Ctrl-C came before ``__exit__``."""
+    def remove(self, wait: _StatementTimeout) -> None:
+        """Stop monitoring ``wait``, and clear its deadline in case Ctrl-C prevented ``__exit__`` from running."""
         wait.until = math.inf
         wait.is_watched = False
         if wait.hung_up:
             self.has_hung_up(wait)
         self._waits.discard(wait)
 
-    def has_hung_up(self, wait: _StatementWait) -> bool:
-        """Whether its socket was shut down. Returns after that has ended."""
+    def has_hung_up(self, wait: _StatementTimeout) -> bool:
+        """Return whether the socket was shut down, waiting for any shutdown in progress."""
         return holding(self._lock, lambda: wait.hung_up)
 
     def _start(self) -> None:
         if self._thread is None:
-            self._thread = threading.Thread(target=self._look, name="raftcoord patience", daemon=True)
+            self._thread = threading.Thread(target=self._run, name="raftcoord patience", daemon=True)
             self._thread.start()
 
-    def _look(self) -> None:
-        while self._any.wait():
-            sleep(_GRAIN_S)
-            self._any.clear()  # before the waits are read: ``add`` sets it again
+    def _run(self) -> None:
+        while self._has_waits.wait():
+            sleep(_CHECK_INTERVAL_S)
+            self._has_waits.clear()  # before the waits are read: ``add`` sets it again
             self._hang_up_overdue()
 
     def _hang_up_overdue(self) -> None:
-        """In ``_look`` these variables would keep a dropped session and its transaction alive while the
-        thread sleeps.
+        """Shut down the sockets whose deadline has passed.
+
+        This is a separate method so that its locals do not keep a dropped session alive while the thread sleeps.
         """
         waits = self._waits.copy()
         if waits:
-            self._any.set()
+            self._has_waits.set()
         now = monotonic()
         for wait in waits:
             if wait.until <= now:
                 with self._lock:
                     self._hang_up(wait, now)
 
-    def _hang_up(self, wait: _StatementWait, now: float) -> None:
-        """Shut its socket down, unless its thread has just stopped waiting.
+    def _hang_up(self, wait: _StatementTimeout, now: float) -> None:
+        """Shut down the socket, unless the statement has just completed.
 
-        That thread sets ``until`` and then reads ``hung_up``. Here ``hung_up`` is set before ``until`` is read. So one
-        of the two notices the other, and the number of the socket is not used again before the socket is shut down.
+        The statement's thread sets ``until`` and then reads ``hung_up``, and this method does the reverse. At least one
+        side sees the other's write, so the descriptor cannot be reused before the shutdown.
         """
         wait.hung_up = True
         if wait.until > now:
             wait.hung_up = False
             return
         self._waits.discard(wait)
-        with contextlib.suppress(Exception):  # the driver has closed it itself
+        with contextlib.suppress(Exception):  # the driver has already closed the socket
             shut_down(wait.fileno)
 
 
 _watch = _WatchdogThread()
 
 
-def _forked() -> None:
-    """A child has neither the thread of its parent nor its waits."""
+def _reset_after_fork() -> None:
+    """Replace the watchdog in a forked child, which does not inherit the parent's thread."""
     global _watch
     _watch = _WatchdogThread()
 
 
-portable.at_fork(after_in_child=_forked)
+portable.at_fork(after_in_child=_reset_after_fork)
 
 
 class RunningTimer(Protocol):
     """The result of an event loop's call_later."""
 
     def cancel(self) -> object:
-        """Do not call it."""
+        """Cancel the scheduled callback."""
 
 
 class StatementWatchdog:
-    """``within`` for several statements in a row, to a few sessions. Call ``let_go`` after the last one."""
+    """Applies timeouts to a series of statements on several sessions. Call ``let_go`` after the last statement."""
 
     def __init__(self) -> None:
-        self._waits: dict[HasSocket, _StatementWait] = {}
+        self._waits: dict[HasSocket, _StatementTimeout] = {}
 
     def within(self, session: HasSocket, seconds: float) -> contextlib.AbstractContextManager[None]:
-        """The statement inside ends within ``seconds``, or raises ConnectionLost."""
+        """Return a context manager that fails the enclosed statement with ConnectionLost after ``seconds``."""
         wait = self._waits.get(session)
         if wait is None:
-            wait = self._waits[session] = _StatementWait(session, seconds)
+            wait = self._waits[session] = _StatementTimeout(session, seconds)
         wait.seconds = seconds
         return wait
 
     def has_hung_up(self, session: HasSocket) -> bool:
-        """Whether the session's socket may have been shut down."""
+        """Return whether the session's socket may have been shut down."""
         wait = self._waits.get(session)
         return wait is not None and wait.hung_up
 
     def forget(self, session: HasSocket) -> None:
-        """The session is about to be closed."""
+        """Stop monitoring a session that is about to be closed."""
         wait = self._waits.pop(session, None)
         if wait is not None:
             _watch.remove(wait)
 
     def let_go(self) -> None:
-        """No statement follows for now."""
+        """Stop monitoring all sessions until their next statement."""
         for wait in self._waits.values():
             _watch.remove(wait)
 
 
 @contextlib.contextmanager
-def _within(session: HasSocket, seconds: float) -> Iterator[None]:
-    wait = _StatementWait(session, seconds)
+def _enforce_timeout(session: HasSocket, seconds: float) -> Iterator[None]:
+    wait = _StatementTimeout(session, seconds)
     try:
         with wait:
             yield
@@ -214,15 +215,15 @@ def _within(session: HasSocket, seconds: float) -> Iterator[None]:
 
 
 def within(session: HasSocket, seconds: float | None) -> contextlib.AbstractContextManager[None]:
-    """The statements inside end within ``seconds``, or raise ConnectionLost. None: no limit."""
-    return _UNLIMITED if seconds is None else _within(session, seconds)
+    """Return a context manager that fails the enclosed statements with ConnectionLost after ``seconds``, if given."""
+    return _NO_TIMEOUT if seconds is None else _enforce_timeout(session, seconds)
 
 
-_UNLIMITED: Final = contextlib.nullcontext()
+_NO_TIMEOUT: Final = contextlib.nullcontext()
 
 
 class LoopWait:
-    """``within`` for an asynchronous session. ``hang_up``: makes its statement fail."""
+    """A statement timeout for asynchronous sessions. On expiry it calls ``hang_up`` to make the statement fail."""
 
     __slots__ = ("_call_later", "_hang_up", "_hung_up", "_seconds", "_timer")
 
@@ -235,26 +236,26 @@ class LoopWait:
         self._call_later, self._hang_up, self._seconds, self._hung_up = call_later, hang_up, seconds, False
 
     def __enter__(self) -> None:
-        self._timer = self._call_later(self._seconds, self._end)
+        self._timer = self._call_later(self._seconds, self._on_timeout)
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         self._timer.cancel()
         if self._hung_up and isinstance(error, ConnectionLost):
-            raise _too_late(self._seconds) from error.__cause__
+            raise _timeout_error(self._seconds) from error.__cause__
 
-    def _end(self) -> None:
+    def _on_timeout(self) -> None:
         self._hung_up = True
-        with contextlib.suppress(Exception):  # the driver has closed it itself
+        with contextlib.suppress(Exception):  # the driver has already closed the connection
             self._hang_up()
 
 
-def _too_late(seconds: float) -> ConnectionLost:
+def _timeout_error(seconds: float) -> ConnectionLost:
     return ConnectionLost(f"the database did not answer within {seconds:.3g} s, so the connection was closed")
 
 
 @contextlib.contextmanager
-def borrowed(fileno: int) -> Iterator[socket.socket]:
-    """A socket object for a driver's connection. Its descriptor stays open, and keeps its blocking mode."""
+def borrow_socket(fileno: int) -> Iterator[socket.socket]:
+    """Wrap a driver's descriptor in a temporary socket object, without closing it or changing its blocking mode."""
     # With SOCK_NONBLOCK, Python does not apply its default timeout, which would make the descriptor non-blocking.
     sock = _socket.socket(-1, socket.SOCK_STREAM | getattr(socket, "SOCK_NONBLOCK", 0), 0, fileno)
     try:
@@ -264,16 +265,15 @@ def borrowed(fileno: int) -> Iterator[socket.socket]:
 
 
 def shut_down(fileno: int) -> None:
-    """Shut down the connection with this socket, while a driver may be reading from it."""
-    with borrowed(fileno) as copy:
+    """Shut down a socket, even while a driver is reading from it."""
+    with borrow_socket(fileno) as copy:
         copy.shutdown(socket.SHUT_RDWR)
 
 
-def keep_alive(fileno: int, given: Mapping[str, int]) -> None:
-    """Make the kernel check whether the server's host is still up. ``fileno``: -1 if there is no socket.
+def enable_keepalive(fileno: int, given: Mapping[str, int]) -> None:
+    """Enable TCP keepalive on the socket. Does nothing if ``fileno`` is -1.
 
-    ``given``: values of KEEPALIVE_OPTIONS that replace the defaults. As in libpq, 0 leaves a time or count
-    to the system.
+    ``given`` overrides the defaults for KEEPALIVE_OPTIONS. As in libpq, a time or count of 0 means the system default.
     """
     if fileno < 0:
         return
@@ -285,7 +285,7 @@ def keep_alive(fileno: int, given: Mapping[str, int]) -> None:
         "tcp_user_timeout": limits.RESOURCE_SILENT_MS,
         **given,
     }
-    with contextlib.suppress(OSError), borrowed(fileno) as copy:
+    with contextlib.suppress(OSError), borrow_socket(fileno) as copy:
         copy.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, values.pop("keepalives", 1))
         for option, value in values.items():
             name = KEEPALIVE_OPTIONS[option]

@@ -23,7 +23,7 @@ from raftcoord.steps.context import job_context
 from raftcoord.steps.home import Home
 
 IS_FLUSHING: Final = ContextVar("raftcoord_is_flushing", default=False)
-"""Set by our ``flush``. Django's sends ``post_migrate`` only after the user has confirmed and the rows are deleted."""
+"""True during our ``flush`` command. Django sends ``post_migrate`` only once the flush is confirmed and done."""
 
 
 class RaftcoordConfig(AppConfig):  # type: ignore[misc]
@@ -42,13 +42,13 @@ class RaftcoordConfig(AppConfig):  # type: ignore[misc]
         pre_migrate.connect(runtime.begin_migration, sender=self)
         post_migrate.connect(create_tables, sender=self)
         post_migrate.connect(runtime.end_migration, sender=self)
-        request_started.connect(servers.stop_worker_with_uvicorn)  # a program can import uvicorn after the project
+        request_started.connect(servers.stop_worker_with_uvicorn)  # an application can import uvicorn after the project
         request_started.connect(runtime.start_worker_soon)
         request_started.connect(handover.watch_requests)
         rendering.skip_repeated_hooks()
         joins.add_receipts_to_errors()
-        job_context("django.language", _language, translation.override, required=False)
-        job_context("django.time_zone", _time_zone, _in_time_zone, required=False)
+        job_context("django.language", _active_language, translation.override, required=False)
+        job_context("django.time_zone", _active_time_zone, _override_time_zone, required=False)
         servers.start_worker_with_server()
 
 
@@ -82,18 +82,18 @@ def check_flush(**_: Any) -> list[Any]:
     return [django_checks.Warning(message, hint=hint, id="raftcoord.W007")]
 
 
-def _language() -> str | None:
+def _active_language() -> str | None:
     language: str | None = translation.get_language()
     return None if language == settings.LANGUAGE_CODE else language
 
 
-def _time_zone() -> str | int | None:
-    """The name of the active time zone, or else its offset in minutes. None for the default."""
+def _active_time_zone() -> str | int | None:
+    """Return the name of the active time zone, or else its offset in minutes. None for the default."""
     zone = private.activated_time_zone()
     if zone is None:
         return None
     return getattr(zone, "key", None) or (datetime.now(zone).utcoffset() or timedelta()) // timedelta(minutes=1)
 
 
-def _in_time_zone(zone: Any) -> Any:
+def _override_time_zone(zone: Any) -> Any:
     return timezone.override(zone if isinstance(zone, str) else timezone.get_fixed_timezone(zone))

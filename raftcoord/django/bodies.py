@@ -20,7 +20,7 @@ from raftcoord.django import private
 _CSRF_FIELD: Final = "csrfmiddlewaretoken"
 
 
-def keep(request: Any) -> None:
+def buffer_body(request: Any) -> None:
     """Copy an unread body to a file, because the server's stream can be read only once."""
     raw = private.http_request(request)
     if private.is_unread(raw):
@@ -46,12 +46,12 @@ def rewind(request: Any) -> None:
         file.seek(0)
 
 
-def released(request: Any) -> object:
-    """The body in the fingerprints of release 0.3.0, or None if that release refuses the request."""
+def legacy_body(request: Any) -> object:
+    """Return the body as release 0.3.0 represents it in fingerprints, or None if that release rejects the request."""
     try:
         if isinstance(request, HttpRequest):
-            if request.method != "POST" or getattr(request, "content_type", "") not in fingerprints.FORMS:
-                return fingerprints.released_body(request.body)
+            if request.method != "POST" or getattr(request, "content_type", "") not in fingerprints.FORM_CONTENT_TYPES:
+                return fingerprints.legacy_body(request.body)
             fields = _fields(request.POST) + _fields(request.FILES)
         elif not _can_parse(request):
             return None
@@ -61,18 +61,18 @@ def released(request: Any) -> object:
             return json.dumps(request.data, sort_keys=True, default=str)
     except (RequestDataTooBig, RawPostDataException):
         return None
-    return fingerprints.released_form(each for each in fields if each[0] != _CSRF_FIELD)
+    return fingerprints.legacy_form(each for each in fields if each[0] != _CSRF_FIELD)
 
 
-def canonical(request: Any) -> str:
-    """The hash of the body, after ``keep`` and ``released``."""
+def canonical_hash(request: Any) -> str:
+    """Return the body's canonical hash. Call ``buffer_body`` and ``legacy_body`` first."""
     raw, parsed = private.http_request(request), private.parsed_data(request)
     # A middleware may have consumed a multipart body, and a large one is too expensive to parse twice.
     if getattr(raw, "content_type", "") == fingerprints.MULTIPART:
         if hasattr(parsed, "lists"):
-            return _of_form(_fields(parsed))
+            return _hash_form(_fields(parsed))
         if raw is request and raw.method == "POST":
-            return _of_form(_fields(raw.POST) + _fields(raw.FILES))
+            return _hash_form(_fields(raw.POST) + _fields(raw.FILES))
     try:
         body = raw._raftcoord_body if hasattr(raw, "_raftcoord_body") and not private.has_cached_body(raw) else raw.body
     except RawPostDataException:
@@ -80,20 +80,23 @@ def canonical(request: Any) -> str:
             raise
         # A permission class has read request.data.
         if hasattr(request.data, "lists"):
-            return _of_form(_fields(request.data))
-        body = json.dumps(request.data, default=lambda value: _of_form([("", value)])).encode()
-    return fingerprints.of_body(raw.headers, body.encode() if isinstance(body, str) else body or b"", [_CSRF_FIELD])
+            return _hash_form(_fields(request.data))
+        body = json.dumps(request.data, default=lambda value: _hash_form([("", value)])).encode()
+    return fingerprints.hash_body(raw.headers, body.encode() if isinstance(body, str) else body or b"", [_CSRF_FIELD])
 
 
 def _can_parse(request: Any) -> bool:
-    """Whether REST framework can parse the body. If not, the view gets the error when it reads ``request.data``."""
+    """Return whether REST framework can parse the body.
+
+    If not, the view gets the error when it reads ``request.data``.
+    """
     from rest_framework.exceptions import ParseError, UnsupportedMediaType
 
     before = dict(vars(request))
     try:
         _ = request.data
     except (ParseError, UnsupportedMediaType, RequestDataTooBig):
-        vars(request).update(before)  # it has stored empty data
+        vars(request).update(before)  # discard the empty data that REST framework has cached
         return False
     return True
 
@@ -106,8 +109,8 @@ def _fields(data: Any) -> list[tuple[str, Any]]:
     )
 
 
-def _of_form(fields: list[tuple[str, Any]]) -> str:
-    return fingerprints.of_form(
+def _hash_form(fields: list[tuple[str, Any]]) -> str:
+    return fingerprints.hash_form(
         [
             (name, fingerprints.Upload(each.name, each.file) if isinstance(each, File) else str(each))
             for name, each in fields

@@ -10,64 +10,69 @@ from django.db import connections
 
 from raftcoord._frameworks import idempotency
 from raftcoord.django import conf
-from raftcoord.django.placement import Placement
+from raftcoord.django.placement import ViewCall
 
 
-def caller(place: Placement, scope: object, *, has_scope: bool, check_host: bool) -> idempotency.Caller:
-    """``scope``: the result of the application's function, if ``has_scope``. With None, the caller is anonymous."""
+def identify_caller(place: ViewCall, scope: object, *, has_scope: bool, check_host: bool) -> idempotency.Caller:
+    """Identify the request's sender.
+
+    If ``has_scope``, ``scope`` is the result of the application's scope function, and None means an anonymous caller.
+    """
     request = place.request
     user = getattr(request, "user", None)
     user_id = getattr(user, "pk", None)
-    if not getattr(user, "is_authenticated", True) and id_of(user) is None:  # a Mock, in django-ninja's TestClient
+    if (
+        not getattr(user, "is_authenticated", True) and principal_id(user) is None
+    ):  # a Mock, in django-ninja's TestClient
         user_id = None
     who = user if user_id is not None else principal(request)
-    # A token can be renewed between two retries, so an authenticated row counts instead of its credentials.
+    # A token can be renewed between retries, so prefer the authenticated object's id to its credentials.
     known = [] if getattr(who, "pk", None) is not None else credentials(place)
     return idempotency.Caller(
         host=_host(request.META) if check_host else "",
         scope=scope,
         user_id=None if has_scope and scope is None else user_id,
-        user_class="" if who is None else kind_of(who),
-        credentials=[id_of(who), *known],
-        tenant=str(getattr(connections[conf.load().home], "schema_name", "")),  # of django-tenants
+        user_class="" if who is None else principal_type(who),
+        credentials=[principal_id(who), *known],
+        tenant=str(getattr(connections[conf.load().home], "schema_name", "")),  # set by django-tenants
     )
 
 
-def was_ambiguous(place: Placement, found: idempotency.Caller) -> bool:
-    """Whether the caller is identified by something that release 0.3.0 does not store with a key."""
+def is_ambiguous_in_legacy_keys(place: ViewCall, found: idempotency.Caller) -> bool:
+    """Return whether the caller is identified by something that release 0.3.0 does not store with a key."""
     if found.scope is not None:
         return False
     if found.tenant:
         return True
-    return found.user_id is None and any(found.credentials) and not has_released_credentials(place.request)
+    return found.user_id is None and any(found.credentials) and not has_legacy_credentials(place.request)
 
 
-def has_released_credentials(request: Any) -> bool:
-    """Whether the request has credentials that release 0.3.0 compares."""
+def has_legacy_credentials(request: Any) -> bool:
+    """Return whether the request has credentials that release 0.3.0 compares."""
     return bool(request.headers.get("Authorization") or request.COOKIES.get(settings.SESSION_COOKIE_NAME))
 
 
 def principal(request: Any) -> Any:
-    """The result of the framework's authentication, or None."""
+    """Return the result of the framework's authentication, or None."""
     user = getattr(request, "user", None)
     is_authenticated = getattr(user, "is_authenticated", getattr(user, "pk", user) is not None)
     return user if is_authenticated else getattr(request, "auth", None)
 
 
-def kind_of(who: Any) -> str:
-    """A name that stays the same for a proxy model, and after a class has moved to another module."""
+def principal_type(who: Any) -> str:
+    """Return a stable type name for a user, which is unaffected by proxy models and by moving the class."""
     model = getattr(getattr(who, "_meta", None), "concrete_model", None)
     return str(who.__class__.__name__ if model is None else model._meta.label)
 
 
-def id_of(who: Any) -> str | None:
+def principal_id(who: Any) -> str | None:
     found = getattr(who, "pk", None)
     found = getattr(who, "id", who) if found is None else found
     return str(found) if isinstance(found, str | int | UUID) and not isinstance(found, bool) else None
 
 
-def credentials(place: Placement) -> list[str | None]:
-    """The authentication headers, the session cookie, and django-ninja's API keys."""
+def credentials(place: ViewCall) -> list[str | None]:
+    """Return the authentication headers, the session cookie, and django-ninja's API keys."""
     request, schemes = place.request, getattr(place.operation, "auth_callbacks", ())
     sources = {"header": request.headers, "cookie": request.COOKIES, "query": request.GET}
     keys = [sources[each.openapi_in].get(each.param_name) for each in schemes if hasattr(each, "openapi_in")]
@@ -75,6 +80,6 @@ def credentials(place: Placement) -> list[str | None]:
 
 
 def _host(meta: dict[str, str]) -> str:
-    """As ``request.get_host``, which would also refuse requests that a project without that check accepts."""
+    """Return the host like ``request.get_host``, but without validating it against ALLOWED_HOSTS."""
     forwarded = meta.get("HTTP_X_FORWARDED_HOST") if settings.USE_X_FORWARDED_HOST else None
     return forwarded or meta.get("HTTP_HOST", "")

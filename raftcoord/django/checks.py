@@ -12,7 +12,7 @@ from django.db import DatabaseError, connections
 from raftcoord._internal import portable, versions
 from raftcoord.config import Config
 from raftcoord.databases import drivers
-from raftcoord.databases.postgresql.dialect import MAX_PREPARED
+from raftcoord.databases.postgresql.dialect import MAX_PREPARED_ADVICE
 from raftcoord.django import conf, decorator, runtime
 from raftcoord.errors import RaftcoordError, Unavailable
 from raftcoord.steps.functions import STEPS
@@ -20,22 +20,22 @@ from raftcoord.steps.home import Home, homes_among
 from raftcoord.steps.pending import unrunnable
 from raftcoord.steps.store import Store
 
-_CANNOT_PREPARE: Final = {"postgresql": "SELECT current_setting('max_prepared_transactions') = '0'"}
-_IS_READ_ONLY: Final = {
+_PREPARE_DISABLED_QUERIES: Final = {"postgresql": "SELECT current_setting('max_prepared_transactions') = '0'"}
+_READ_ONLY_QUERIES: Final = {
     "postgresql": "SELECT current_setting('transaction_read_only') = 'on'",
     "mysql": "SELECT CAST(@@read_only AS CHAR) NOT IN ('0', 'OFF')",
 }
 
 
 def check_settings(**_: Any) -> list[Any]:
-    """The mistakes in the settings, the decorators and the steps, and untested versions of packages."""
+    """Report errors in the settings, decorators and steps, and warn about untested package versions."""
     runtime.import_views()
     try:
         options = conf.load()
         Home((), undo_after=options.undo_after, key_ttl=options.key_ttl)
-        for aliases in decorator.DECORATED:
+        for aliases in decorator.DECORATED_ALIASES:
             options.branches(aliases)
-        found = [*_databases(options), *_cluster(options), *_directory(options), *_versions()]
+        found = [*_check_databases(options), *_check_cluster(options), *_check_directory(options), *_check_versions()]
     except RaftcoordError as error:
         return [checks.Error(str(error), id="raftcoord.E001")]
     return found + [
@@ -47,13 +47,13 @@ def check_settings(**_: Any) -> list[Any]:
     ]
 
 
-def _versions() -> Iterator[Any]:
+def _check_versions() -> Iterator[Any]:
     hint = "raftcoord uses private names of this package. Install a tested version, or upgrade raftcoord."
     for message in versions.untested():
         yield checks.Warning(message, hint=hint, id="raftcoord.W006")
 
 
-def _databases(options: conf.AppSettings) -> Iterator[Any]:
+def _check_databases(options: conf.AppSettings) -> Iterator[Any]:
     hint = 'Correct its entry in DATABASES or RAFTCOORD["URLS"], or leave it out of RAFTCOORD["DATABASES"].'
     for alias in options.resources:
         try:
@@ -67,7 +67,7 @@ def _databases(options: conf.AppSettings) -> Iterator[Any]:
             yield checks.Error(f"database {alias!r}: AUTOCOMMIT is off", hint=hint, id="raftcoord.E002")
 
 
-def _cluster(options: conf.AppSettings) -> Iterator[Any]:
+def _check_cluster(options: conf.AppSettings) -> Iterator[Any]:
     if options.config is None or options.resolver or runtime.is_testing():
         return
     known = [str(each.name) for each in Config.load(options.config).resources]
@@ -80,8 +80,8 @@ def _cluster(options: conf.AppSettings) -> Iterator[Any]:
             )
 
 
-def _directory(options: conf.AppSettings) -> Iterator[Any]:
-    """It is a warning, because builds and migrations often run as another user or without the volume."""
+def _check_directory(options: conf.AppSettings) -> Iterator[Any]:
+    """Warn if the data directory is unwritable. Builds and migrations often lack access, so this is not an error."""
     if not options.is_local or runtime.is_testing() or not portable.IS_UNIX:
         return
     from raftcoord.processes.data_directory import why_unusable
@@ -95,7 +95,7 @@ def _directory(options: conf.AppSettings) -> Iterator[Any]:
 
 
 def check_servers(databases: Sequence[str] | None = None, **_: Any) -> list[Any]:
-    """The read-only databases, and the PostgreSQL servers that cannot prepare if there is a second database."""
+    """Warn about read-only databases and, with several databases, about servers that cannot prepare transactions."""
     try:
         aliases = conf.load().resources
     except RaftcoordError:  # check_settings reports it
@@ -104,11 +104,11 @@ def check_servers(databases: Sequence[str] | None = None, **_: Any) -> list[Any]
         checks.Warning(
             f"the server for database {alias!r} has max_prepared_transactions = 0, so a transaction cannot write to "
             "both this database and another one",
-            hint=MAX_PREPARED,
+            hint=MAX_PREPARED_ADVICE,
             id="raftcoord.W001",
         )
         for alias in databases or ()
-        if alias in aliases and len(aliases) > 1 and _is_true(alias, _CANNOT_PREPARE)
+        if alias in aliases and len(aliases) > 1 and _query_flag(alias, _PREPARE_DISABLED_QUERIES)
     ] + [
         checks.Warning(
             f'DATABASES["{alias}"] is read-only, but atomic() includes this database when it is called without aliases',
@@ -116,12 +116,12 @@ def check_servers(databases: Sequence[str] | None = None, **_: Any) -> list[Any]
             id="raftcoord.W004",
         )
         for alias in databases or ()
-        if alias in aliases and _is_true(alias, _IS_READ_ONLY)
+        if alias in aliases and _query_flag(alias, _READ_ONLY_QUERIES)
     ]
 
 
 def check_pending_jobs(databases: Sequence[str] | None = None, **_: Any) -> list[Any]:
-    """The pending undos and tasks that this version of the project cannot run."""
+    """Warn about pending undos and tasks that this version of the project cannot run."""
     try:
         options = conf.load()
         if options.home not in (databases or ()) or conf.is_in_memory(options.home):
@@ -136,7 +136,7 @@ def check_pending_jobs(databases: Sequence[str] | None = None, **_: Any) -> list
     return []
 
 
-def _is_true(alias: str, queries: dict[str, str]) -> bool:
+def _query_flag(alias: str, queries: dict[str, str]) -> bool:
     wrapper = connections[alias]
     if wrapper.vendor not in queries:
         return False
@@ -149,7 +149,7 @@ def _is_true(alias: str, queries: dict[str, str]) -> bool:
 
 
 def check_deployment(**_: Any) -> list[Any]:
-    """For ``check --deploy``: decisions that are on one disk only."""
+    """Warn in ``check --deploy`` if decisions are stored on a single disk."""
     try:
         options = conf.load()
     except RaftcoordError:

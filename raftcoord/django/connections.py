@@ -1,4 +1,4 @@
-"""One Django connection during a block of block.py.
+"""Manages one Django connection for the duration of a Block.
 
 The block enters and leaves one of Django's own Atomic objects for each alias, because ORM caches wrap their methods to
 detect transactions. Only the statements that begin and end the transaction are left out: ``client.transaction()`` sends
@@ -22,23 +22,23 @@ from raftcoord._internal.user_code import await_result, call_blocking
 from raftcoord.client.txn.operations import Operations, Scope
 from raftcoord.client.txn.transaction import Transaction
 from raftcoord.databases import drivers, registry
-from raftcoord.databases.failures import cannot_connect, unavailable
+from raftcoord.databases.failures import as_unavailable, is_connect_error
 from raftcoord.django import handover
 from raftcoord.errors import ConfigError, LocalProtocolError
 from raftcoord.types import checked_branch
 
-NEEDS_ROLLBACK: Final = (
+NEEDS_ROLLBACK_MESSAGE: Final = (
     "a statement failed and its error was swallowed, or set_rollback(True) was called; let the error leave the block, "
     "or put the statement into an inner transaction.atomic(), which is a savepoint"
 )
-_REPLACED: Final = ("close", "savepoint", "savepoint_commit", "savepoint_rollback")
+_PATCHED_METHODS: Final = ("close", "savepoint", "savepoint_commit", "savepoint_rollback")
 """The methods of Django's connection that are replaced during a block."""
 
 
 class BlockConnection:
-    """One alias in the block.
+    """One database alias in a block.
 
-    ``wrapper``: Django's connection object. ``raw``: the driver's connection below it, once enlisted.
+    ``wrapper`` is Django's connection object, and ``raw`` is the underlying driver connection once it is enlisted.
     """
 
     def __init__(self, wrapper: Any, branch: str) -> None:
@@ -82,28 +82,28 @@ class BlockConnection:
             )
 
     def _connect(self) -> None:
-        """Raise Unavailable if the database cannot be reached. The error is also an instance of Django's own."""
+        """Connect to the database. A failure is raised as an instance of both Unavailable and Django's exception."""
         try:
             self.wrapper.ensure_connection()
         except Exception as error:
-            if cannot_connect(error):
-                raise unavailable(error) from error
+            if is_connect_error(error):
+                raise as_unavailable(error) from error
             raise
 
     def take(self, tx: Transaction, calls: CallLog, advice: str) -> None:
-        """Start the branch, and enter or continue an outermost Atomic. ``advice``: see Block."""
+        """Start the branch, and enter or continue an outermost Atomic. See Block for ``advice``."""
         wrapper = self.wrapper
-        self._atomic, self._operations = handover.take(wrapper), tx._operations
+        self._atomic, self._operations = handover.claim_block(wrapper), tx._operations
         if self._atomic is None:
             wrapper.set_autocommit(False)
         self.raw = wrapper.connection
         try:
-            given = tx.enlist(self.raw, self.branch) if self._atomic is None else self._enlist_begun(tx)
+            given = tx.enlist(self.raw, self.branch) if self._atomic is None else self._enlist_open_transaction(tx)
         except (ConfigError, LocalProtocolError) as error:
             if advice:
                 error.args = (f"{advice.format(alias=wrapper.alias)}: {error}",)
             raise
-        if given is not self.raw:  # SQLite: a recorder of the program's changes
+        if given is not self.raw:  # SQLite: a recorder of the application's changes
             from raftcoord.django.sqlite import Recorded
 
             wrapper.connection = Recorded(given)
@@ -111,7 +111,7 @@ class BlockConnection:
         if self._atomic is None:
             atomic = transaction.atomic(using=wrapper.alias)
             # It is entered last and sends nothing, so it cannot fail after a cache has noted the new transaction.
-            with replaced(wrapper, get_autocommit=lambda: True, set_autocommit=_do_nothing):
+            with patch_methods(wrapper, get_autocommit=lambda: True, set_autocommit=_do_nothing):
                 atomic.__enter__()
                 self._atomic = atomic
         wrapper.close = self._refuse_to_close
@@ -119,10 +119,10 @@ class BlockConnection:
         wrapper.savepoint_commit = functools.partial(self._release_savepoint, wrapper.savepoint_commit)
         wrapper.savepoint_rollback = functools.partial(self._roll_back_to, wrapper.savepoint_rollback, calls)
 
-    def _enlist_begun(self, tx: Transaction) -> Any:
+    def _enlist_open_transaction(self, tx: Transaction) -> Any:
         session = drivers.session(self.raw, self.branch)
         session.joined = True
-        with replaced(session, check_fit=_do_nothing):  # it refuses an open transaction
+        with patch_methods(session, check_fit=_do_nothing):  # check_fit would reject the open transaction
             tx.enlist_session(session)
         return self.raw
 
@@ -149,7 +149,7 @@ class BlockConnection:
             original(sid)
             if (index := self._index_of(sid)) is not None:
                 _, position, scope = self._savepoints[index]
-                calls.take_back(position)
+                calls.roll_back_to(position)
                 if scope.has_foreign_work:  # otherwise it stays open, because Django can roll back to it again
                     self._operations.savepoint_ended(scope, is_rolled_back=True)
                 self._forget_savepoints(index + 1)
@@ -158,45 +158,42 @@ class BlockConnection:
             raise
 
     def _index_of(self, sid: str) -> int | None:
-        """The newest savepoint with this id. Ids repeat after ``clean_savepoints``."""
+        """Return the index of the newest savepoint with this id. Ids repeat after ``clean_savepoints``."""
         return next((i for i in reversed(range(len(self._savepoints))) if self._savepoints[i][0] == sid), None)
 
     def _refuse_to_close(self) -> None:
-        """A pool would give the connection, with its open branch, to another request."""
+        """Reject ``close()`` during the block, because a pool would hand the open branch to another request."""
         self.wrapper.needs_rollback = True
         raise TransactionManagementError(
             f"cannot close the connection of alias {self.wrapper.alias!r} during a raftcoord transaction; close the "
             "connection after the atomic block"
         )
 
-    def why_not(self) -> str:
-        """The reason why the block cannot be committed, or ""."""
+    def abort_reason(self) -> str:
+        """Return the reason why the block cannot be committed, or ""."""
         if self.wrapper.needs_rollback:
-            return NEEDS_ROLLBACK
+            return NEEDS_ROLLBACK_MESSAGE
         if self.wrapper.atomic_blocks != [self._atomic]:
             return "an inner atomic() block is still open"
         return ""
 
     def is_closed(self) -> bool:
-        """Whether the connection is closed or lost.
+        """Return whether the connection is closed or lost.
 
         It counts as closed before it is enlisted, because then it is released only after a failure.
         """
         return self.raw is None or drivers.session(self.raw, self.branch).is_closed()
 
     def is_lost(self) -> bool:
-        """The same after an error. This may take a round trip."""
+        """Return whether the connection was lost during a failed statement. This may take a round trip."""
         return self.raw is None or drivers.session(self.raw, self.branch).is_lost()
 
-    def let_go(self) -> None:
-        """Set Django's state as at the end of an outermost block.
-
-        It does not fail; if it is interrupted, it is called again.
-        """
+    def release(self) -> None:
+        """Reset Django's connection state as at the end of an outermost block. Safe to repeat after an interruption."""
         wrapper = self.wrapper
         self._hooks = self._hooks or wrapper.run_on_commit
         wrapper.run_on_commit = []
-        _restore(wrapper, *_REPLACED)
+        _restore(wrapper, *_PATCHED_METHODS)
         self._forget_savepoints(0)
         wrapper.in_atomic_block = False
         wrapper.needs_rollback = False
@@ -214,9 +211,9 @@ class BlockConnection:
         self.is_free = True
 
     def leave_atomic(self, error: BaseException | None, *, run_hooks: bool) -> None:
-        """Leave the Atomic, after every connection of the block was released.
+        """Exit Django's Atomic once all of the block's connections are released.
 
-        ``error``: why the work is undone, or None.
+        ``error`` is the reason for the rollback, or None if the work may have committed.
         """
         if self._atomic is None:
             return
@@ -228,7 +225,7 @@ class BlockConnection:
             if run_hooks:
                 self.run_hooks()
 
-        with replaced(wrapper, commit=_do_nothing, rollback=_do_nothing, set_autocommit=after_end):
+        with patch_methods(wrapper, commit=_do_nothing, rollback=_do_nothing, set_autocommit=after_end):
             self._atomic.__exit__(None if error is None else type(error), error, None)
 
     def run_hooks(self) -> None:
@@ -243,27 +240,27 @@ class BlockConnection:
 
 def run_hooks(wrapper: Any, hooks: list[Any]) -> None:
     """Run entries of ``run_on_commit`` as Django does."""
-    wrapper.run_on_commit = [(sids, _to_its_end(hook), robust) for sids, hook, robust in hooks]
+    wrapper.run_on_commit = [(sids, _make_blocking(hook), robust) for sids, hook, robust in hooks]
     wrapper.run_and_clear_commit_hooks()
 
 
-def _to_its_end(hook: Callable[[], object]) -> Callable[[], object]:
-    """``hook``, with an awaitable result awaited. In an asynchronous view, that happens in the view's event loop."""
+def _make_blocking(hook: Callable[[], object]) -> Callable[[], object]:
+    """Wrap ``hook`` so that an awaitable result is awaited, in the view's event loop if there is one."""
 
     @functools.wraps(hook)
-    def awaiting() -> object:
+    def call_and_await() -> object:
         result = hook()
         return async_to_sync(await_result)(lambda: result) if inspect.isawaitable(result) else result
 
     @functools.wraps(hook)
     def run() -> object:
-        return call_blocking(awaiting, advice="await its result")
+        return call_blocking(call_and_await, advice="await its result")
 
     return run
 
 
 @contextlib.contextmanager
-def replaced(wrapper: Any, **methods: Callable[..., object]) -> Iterator[None]:
+def patch_methods(wrapper: Any, **methods: Callable[..., object]) -> Iterator[None]:
     """Replace methods of one object during the block."""
     try:
         vars(wrapper).update(methods)
@@ -278,4 +275,4 @@ def _restore(wrapper: Any, *methods: str) -> None:
 
 
 def _do_nothing(*_: object, **__: object) -> None:
-    """Replaces a method whose statement the transaction sends instead."""
+    """Stand in for a Django method whose statement is sent by raftcoord instead."""

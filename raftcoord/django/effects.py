@@ -17,19 +17,21 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final
 
-_SEEN: Final = "_raftcoord_seen"
-"""The attribute of Django's Atomic after its first statement."""
+_EFFECTS_ATTRIBUTE: Final = "_raftcoord_seen"
+"""The attribute of Django's Atomic that records its effects. It is set by the first statement."""
 
-_START: Final = r"(?:[\s(]|/\*(?!M?!).*?\*/|--[^\n]*)*+"
-_QUERY: Final = re.compile(_START + r"((SELECT|WITH)\b.*\bFROM\b|SELECT VERSION\()", re.I | re.S)
-"""A query without a table usually calls a function for its effect."""
-_HARMLESS: Final = re.compile(_START + r"((RELEASE |ROLLBACK TO )?SAVEPOINT|SET search_path)\b", re.I | re.S)
-_POSTGRESQL_CALLS: Final = re.compile(r'\b(set_config|pg_notify|pg_\w*advisory_xact_lock\w*)"?\s*\(', re.I)
+_LEADING_COMMENTS: Final = r"(?:[\s(]|/\*(?!M?!).*?\*/|--[^\n]*)*+"
+_QUERY_PATTERN: Final = re.compile(_LEADING_COMMENTS + r"((SELECT|WITH)\b.*\bFROM\b|SELECT VERSION\()", re.I | re.S)
+"""Matches plain queries. FROM is required, because a SELECT without it usually calls a function for its effect."""
+_NO_EFFECT_PATTERN: Final = re.compile(
+    _LEADING_COMMENTS + r"((RELEASE |ROLLBACK TO )?SAVEPOINT|SET search_path)\b", re.I | re.S
+)
+_POSTGRESQL_EFFECT_FUNCTIONS: Final = re.compile(r'\b(set_config|pg_notify|pg_\w*advisory_xact_lock\w*)"?\s*\(', re.I)
 _MYSQL_LOCKS: Final = re.compile(r"\b(FOR\s+(UPDATE|SHARE)|LOCK\s+IN\s+SHARE)\b", re.I)
 
 
 @dataclass
-class _Seen:
+class _BlockEffects:
     total_changes: int
     """SQLite's counter before the first statement."""
     has_effect: bool = False
@@ -44,41 +46,43 @@ def watch(wrapper: Any) -> None:
 def _execute(execute: Callable[..., Any], sql: object, params: Any, many: bool, context: Any) -> Any:
     wrapper = context["connection"]
     changes = getattr(wrapper.connection, "total_changes", 0) if wrapper.atomic_blocks else 0
-    seen = [vars(block).setdefault(_SEEN, _Seen(changes)) for block in wrapper.atomic_blocks]
+    seen = [vars(block).setdefault(_EFFECTS_ATTRIBUTE, _BlockEffects(changes)) for block in wrapper.atomic_blocks]
     try:
         result = execute(sql, params, many, context)
     except Exception:
-        if wrapper.vendor == "mysql" and not _QUERY.match(str(sql)):  # a failed procedure keeps its earlier writes
-            _mark(seen)
+        if wrapper.vendor == "mysql" and not _QUERY_PATTERN.match(
+            str(sql)
+        ):  # a failed procedure keeps its earlier writes
+            _record_effect(seen)
         raise
     if seen and _has_effect(wrapper.vendor, sql, context["cursor"]):
-        _mark(seen)
+        _record_effect(seen)
     return result
 
 
-def _mark(seen: list[_Seen]) -> None:
+def _record_effect(seen: list[_BlockEffects]) -> None:
     for each in seen:
         each.has_effect = True
 
 
 def _has_effect(vendor: str, sql: object, cursor: Any) -> bool:
-    """Whether an executed statement may have an effect that the database does not report later."""
+    """Return whether an executed statement may have an effect that the database does not report later."""
     if vendor == "sqlite":
         return bool(cursor.rowcount >= 0)  # a write that finds no row still locks the file
     if not isinstance(sql, str):
         return True
-    if not _QUERY.match(sql):
-        return not _HARMLESS.match(sql)
+    if not _QUERY_PATTERN.match(sql):
+        return not _NO_EFFECT_PATTERN.match(sql)
     if vendor == "postgresql":
-        return bool(_POSTGRESQL_CALLS.search(sql))
+        return bool(_POSTGRESQL_EFFECT_FUNCTIONS.search(sql))
     return cursor.description is None or bool(_MYSQL_LOCKS.search(sql))
 
 
 def has_effects(wrapper: Any, block: Any) -> bool:
-    """Whether the open Atomic ``block`` may have done more than read."""
+    """Return whether the open Atomic ``block`` may have done more than read."""
     if _execute not in wrapper.execute_wrappers:
         return True
-    seen: _Seen | None = getattr(block, _SEEN, None)
+    seen: _BlockEffects | None = getattr(block, _EFFECTS_ATTRIBUTE, None)
     if seen is None or seen.has_effect:
         return seen is not None
     if wrapper.vendor == "postgresql":
@@ -90,4 +94,4 @@ def has_effects(wrapper: Any, block: Any) -> bool:
 
 def forget(block: Any) -> None:
     """Reset an Atomic that is about to begin another transaction."""
-    vars(block).pop(_SEEN, None)
+    vars(block).pop(_EFFECTS_ATTRIBUTE, None)

@@ -17,8 +17,8 @@ from raftcoord.databases import registry
 from raftcoord.django import effects
 from raftcoord.errors import LocalProtocolError
 
-_IS_OFFERED: Final = "_raftcoord_is_offered"
-"""An attribute of Django's Atomic, which is a new object for each request."""
+_OFFERED_ATTRIBUTE: Final = "_raftcoord_is_offered"
+"""The attribute that marks a request's Atomic as available for raftcoord's block to continue."""
 
 
 def _has_work(wrapper: Any, block: Any) -> bool:
@@ -27,17 +27,18 @@ def _has_work(wrapper: Any, block: Any) -> bool:
 
 
 def watch_requests(**_: Any) -> None:
-    """For the signal ``request_started``: detect the statements that do more than read."""
+    """Handle ``request_started`` by watching ATOMIC_REQUESTS connections for statements that do more than read."""
     for alias, entry in connections.settings.items():
         if entry["ATOMIC_REQUESTS"]:
             effects.watch(connections[alias])
 
 
 @contextmanager
-def handing_over(blocks: Mapping[str, Any], *, can_be_savepoint: bool) -> Iterator[bool]:
-    """Surround a handler. Yields whether its block continues earlier work. Raises LocalProtocolError.
+def hand_over_transactions(blocks: Mapping[str, Any], *, can_be_savepoint: bool) -> Iterator[bool]:
+    """Hand the request's transactions over to a handler, and yield whether its block continues earlier work.
 
-    ``blocks``: the request's Atomic for each alias. ``can_be_savepoint``: the handler also works inside that Atomic.
+    ``blocks`` maps each alias to the request's Atomic. If a transaction cannot be handed over, raises
+    LocalProtocolError unless the handler ``can_be_savepoint``.
     """
     used = [alias for alias, block in blocks.items() if _has_work(connections[alias], block)]
     vendors = [each.django for each in registry.DATABASES if each.joins]
@@ -54,18 +55,18 @@ def handing_over(blocks: Mapping[str, Any], *, can_be_savepoint: bool) -> Iterat
         return
     with ExitStack() as stack:
         for alias, block in blocks.items():
-            stack.callback(_enter_again, connections[alias], block)
+            stack.callback(_reenter_block, connections[alias], block)
             if alias in used:
-                setattr(block, _IS_OFFERED, True)
-                stack.callback(_roll_back_unless_taken, connections[alias])
+                setattr(block, _OFFERED_ATTRIBUTE, True)
+                stack.callback(_roll_back_if_unclaimed, connections[alias])
             else:
                 block.__exit__(None, None, None)
             stack.callback(effects.forget, block)
         yield bool(used)
 
 
-def _enter_again(wrapper: Any, block: Any) -> None:
-    """Django leaves the block after the view. An outage at this point must not replace the handler's response."""
+def _reenter_block(wrapper: Any, block: Any) -> None:
+    """Re-enter the Atomic, which Django exits after the view. An outage must not replace the handler's response."""
     try:
         block.__enter__()
     except Error:
@@ -76,16 +77,16 @@ def _enter_again(wrapper: Any, block: Any) -> None:
 
 
 def is_offered(block: Any) -> bool:
-    """Whether the next block of raftcoord continues this Atomic."""
-    return hasattr(block, _IS_OFFERED)
+    """Return whether raftcoord's next block will continue this Atomic."""
+    return hasattr(block, _OFFERED_ATTRIBUTE)
 
 
-def take(wrapper: Any) -> Any:
-    """The Atomic to continue on this connection, or None. The caller must leave it."""
-    return next((block for block in wrapper.atomic_blocks[-1:] if vars(block).pop(_IS_OFFERED, False)), None)
+def claim_block(wrapper: Any) -> Any:
+    """Claim and return the Atomic offered on this connection, or None. The caller must exit it."""
+    return next((block for block in wrapper.atomic_blocks[-1:] if vars(block).pop(_OFFERED_ATTRIBUTE, False)), None)
 
 
-def _roll_back_unless_taken(wrapper: Any) -> None:
-    """The request was refused or has a stored response, so its earlier writes must not be committed."""
-    if (block := take(wrapper)) is not None:
+def _roll_back_if_unclaimed(wrapper: Any) -> None:
+    """Roll back the request's earlier writes if the handler did not run, because it was refused or replayed."""
+    if (block := claim_block(wrapper)) is not None:
         block.__exit__(Exception, Exception(), None)

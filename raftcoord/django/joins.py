@@ -9,24 +9,24 @@ from raftcoord.api.tickets import TICKET_HEADER
 from raftcoord.client.txn.joined.join import Join
 from raftcoord.django import private
 
-_META: Final = "HTTP_" + TICKET_HEADER.upper().replace("-", "_")
-_JOIN: Final = "_raftcoord_join"
+_TICKET_META_KEY: Final = "HTTP_" + TICKET_HEADER.upper().replace("-", "_")
+_JOIN_ATTRIBUTE: Final = "_raftcoord_join"
 
 
 def has_ticket(request: Any) -> bool:
-    return _META in private.http_request(request).META
+    return _TICKET_META_KEY in private.http_request(request).META
 
 
 def begin(request: Any) -> Join:
-    """Take the ticket out of the request, because Django's error reports show all headers."""
+    """Create the request's Join and remove its ticket header, which Django's error reports would expose."""
     raw = private.http_request(request)
-    join = Join(raw.META.pop(_META, None))
-    vars(raw).setdefault(_JOIN, join)
+    join = Join(raw.META.pop(_TICKET_META_KEY, None))
+    vars(raw).setdefault(_JOIN_ATTRIBUTE, join)
     return join
 
 
 def add_receipt(request: Any, response: Any) -> None:
-    join: Join | None = vars(private.http_request(request)).get(_JOIN)
+    join: Join | None = vars(private.http_request(request)).get(_JOIN_ATTRIBUTE)
     if join is not None:
         for name, value in join.headers(response.status_code).items():
             response[name] = value
@@ -34,5 +34,5 @@ def add_receipt(request: Any, response: Any) -> None:
 
 @functools.cache
 def add_receipts_to_errors() -> None:
-    """The response for a raised exception is created outside of the view's decorator."""
-    private.after_middleware(add_receipt)
+    """Add receipts to error responses, which Django creates outside the view's decorator."""
+    private.add_response_hook(add_receipt)

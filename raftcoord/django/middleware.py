@@ -17,7 +17,7 @@ from django.db import connections
 from django.http import JsonResponse
 from django.utils.module_loading import import_string
 
-from raftcoord._frameworks.common import synchronous_client
+from raftcoord._frameworks.common import require_sync_client
 from raftcoord._frameworks.http import NOT_COMMITTED, answer
 from raftcoord.api import fields
 from raftcoord.client.synchronous import Client
@@ -25,8 +25,8 @@ from raftcoord.django import private
 from raftcoord.django.block import Block, in_thread
 from raftcoord.errors import Aborted, InDoubt, Refused, Unavailable
 
-_OPEN: Final = "_raftcoord_open"
-_ERRORS: Final = 400
+_TRANSACTION_ATTRIBUTE: Final = "_raftcoord_open"
+_FIRST_ERROR_STATUS: Final = 400
 """The first status code that reports an error."""
 
 
@@ -56,7 +56,7 @@ class AtomicRequests:
         wait: str = fields.DECIDED,
         ask: str = "",
     ) -> None:
-        self._client = client if callable(client) else synchronous_client(client, "AtomicRequests")
+        self._client = client if callable(client) else require_sync_client(client, "AtomicRequests")
         self._wait = fields.WAIT.give(wait)
         self._branches = dict(branches)
         self._timeout = timeout
@@ -91,9 +91,9 @@ class AtomicRequests:
 
 
 class _RequestTransaction:
-    """Enters ``block`` for a request.
+    """The open ``block`` of one request.
 
-    ``wrappers``: its Django connections. ``error``: the exception that left the view.
+    ``wrappers`` are the block's Django connections, and ``error`` is the exception that the view raised, if any.
     """
 
     def __init__(self, block: Block, wrappers: list[Any]) -> None:
@@ -104,9 +104,9 @@ class _RequestTransaction:
         for wrapper, own in self._settings:
             wrapper.settings_dict = {**own, "ATOMIC_REQUESTS": True}
 
-    def refusal(self, error: Exception) -> Exception | None:
-        """The error to answer with, if ``error`` comes from this transaction: a call has failed, or a
-        connection is lost.
+    def error_to_render(self, error: Exception) -> Exception | None:
+        """Return the error to respond with if ``error`` is a refusal, a failed call or a lost connection, otherwise
+        None.
         """
         if isinstance(error, Refused):
             return error
@@ -115,20 +115,18 @@ class _RequestTransaction:
         return error if txid is not None and txid == self.transaction.txid else self._block.lost(error)
 
     def end(self, error: BaseException | None, status: int) -> None:
-        """``error``: the exception that reached the middleware, or None. ``status``: the status code of
-        the response.
-        """
+        """Commit or roll back, depending on the exception that reached the middleware and on the response status."""
         for wrapper, own in self._settings:
             wrapper.settings_dict = own
         error, self.error = error or self.error, None
         if error is not None:
             with contextlib.suppress(Unavailable):  # a lost connection, which process_exception has answered
                 self._block.__exit__(type(error), error)
-        elif status >= _ERRORS and any(wrapper.needs_rollback for wrapper, _ in self._settings):
+        elif status >= _FIRST_ERROR_STATUS and any(wrapper.needs_rollback for wrapper, _ in self._settings):
             self._block.__exit__(Aborted)
         else:
             self._block.__exit__(None)
-            self._block._warn_of_steps(status)
+            self._block._warn_if_steps_committed(status)
 
 
 class _Middleware:
@@ -142,52 +140,52 @@ class _Middleware:
 
     def __call__(self, request: Any) -> Any:
         if iscoroutinefunction(self):
-            return self._later(request)
+            return self._call_async(request)
         try:
             response = self._get_response(request)
         except BaseException as error:
-            _end(request, error)
+            _end_transaction(request, error)
             raise
         try:
-            _end(request, None, response.status_code)
+            _end_transaction(request, None, response.status_code)
         except NOT_COMMITTED as error:
             return self._requests.refuse(error)
         return response
 
-    async def _later(self, request: Any) -> Any:
+    async def _call_async(self, request: Any) -> Any:
         try:
             response = await self._get_response(request)
         except BaseException as error:  # a client that disconnects cancels the view
-            await in_thread(_end, request, error)
+            await in_thread(_end_transaction, request, error)
             raise
         try:
-            await in_thread(_end, request, None, response.status_code)
+            await in_thread(_end_transaction, request, None, response.status_code)
         except NOT_COMMITTED as error:
             return self._requests.refuse(error)
         return response
 
     def process_view(self, request: Any, view: Any, args: Any, kwargs: Any) -> JsonResponse | None:
-        """Django calls this in the thread of the request."""
+        """Begin the transaction. Django calls this hook in the request's thread."""
         try:
             begun = self._requests.begin(view)
         except NOT_COMMITTED as error:
             return self._requests.refuse(error)
-        setattr(request, _OPEN, begun)
+        setattr(request, _TRANSACTION_ATTRIBUTE, begun)
         request.raftcoord_transaction = None if begun is None else begun.transaction
         return None
 
     def process_exception(self, request: Any, error: Exception) -> JsonResponse | None:
-        """An exception has left the view."""
-        begun: _RequestTransaction | None = getattr(request, _OPEN, None)
+        """Record the view's exception, and convert it to a response if the transaction caused it."""
+        begun: _RequestTransaction | None = getattr(request, _TRANSACTION_ATTRIBUTE, None)
         if begun is None:
             return None
         begun.error = error
-        refusal = begun.refusal(error)
+        refusal = begun.error_to_render(error)
         return None if refusal is None else self._requests.refuse(refusal)
 
 
-def _end(request: Any, error: BaseException | None, status: int = 0) -> None:
-    begun: _RequestTransaction | None = getattr(request, _OPEN, None)
+def _end_transaction(request: Any, error: BaseException | None, status: int = 0) -> None:
+    begun: _RequestTransaction | None = getattr(request, _TRANSACTION_ATTRIBUTE, None)
     if begun is not None:
-        setattr(request, _OPEN, None)
+        setattr(request, _TRANSACTION_ATTRIBUTE, None)
         begun.end(error, status)

@@ -1,4 +1,4 @@
-"""Where a decorated function is in the handling of a request, in Django, Django REST framework and django-ninja."""
+"""Determines how a decorated function relates to the view in Django, Django REST framework and django-ninja."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from raftcoord.django import private
 from raftcoord.django.block import open_transactions
 from raftcoord.django.handover import is_offered
 
-_OPERATION: Final = "_raftcoord_operation"
+_OPERATION_ATTRIBUTE: Final = "_raftcoord_operation"
 """The attribute of the request that holds django-ninja's Operation."""
 
 
-class Placement:
-    """One call of ``function`` with ``request``. ``operation``: django-ninja's, or None."""
+class ViewCall:
+    """The role of ``function`` in handling ``request``. ``operation`` is django-ninja's Operation, or None."""
 
     def __init__(self, function: Callable[..., Any], request: Any, kwargs: Mapping[str, Any]) -> None:
         self.request = request
@@ -30,7 +30,7 @@ class Placement:
         self._view: Any = getattr(self._match, "func", function)
         owner = getattr(self._function, "__self__", None)
         self._is_around_ninja = hasattr(owner, "auth_callbacks")  # with decorate_view
-        self.operation: Any = owner if self._is_around_ninja else vars(request).get(_OPERATION)
+        self.operation: Any = owner if self._is_around_ninja else vars(request).get(_OPERATION_ATTRIBUTE)
         is_rest = hasattr(getattr(self._view, "cls", None), "perform_authentication")
         is_around_rest = is_rest and isinstance(request, HttpRequest) and not hasattr(request, "auth")
         self.precedes_authentication = self._is_around_ninja or is_around_rest
@@ -54,7 +54,9 @@ class Placement:
         return is_api_view or any(unwrap(each) is function for each in handlers)
 
     def request_blocks(self, aliases: Iterable[str]) -> dict[str, Any]:
-        """By alias: the Atomic of ATOMIC_REQUESTS. It is empty unless the function is a handler directly inside it."""
+        """Return the ATOMIC_REQUESTS blocks, keyed by alias. Empty unless the function is a handler directly inside
+        them.
+        """
         exempt = private.non_atomic_aliases(self._view)
         found = {alias: blocks for alias in aliases if (blocks := open_blocks(alias))}
         are_of_request = all(
@@ -77,7 +79,10 @@ class Placement:
         return private.result_to_response(self.operation, self.request, result, response)
 
     def authenticate(self) -> Any:
-        """If ``precedes_authentication``: run the framework's checks without the view. Returns its refusal, or None."""
+        """Run the framework's authentication without the view. Return its error response, or None on success.
+
+        Only needed if ``precedes_authentication``.
+        """
         if self._is_around_ninja:
             return user_code.call(private.run_checks, self.operation, self.request)
         from rest_framework.views import APIView
@@ -92,7 +97,7 @@ class Placement:
 
 
 def open_blocks(alias: str) -> list[Any]:
-    """Django's open Atomic objects, without those of a TestCase and those that the next block continues."""
+    """Return Django's open Atomic objects, except a TestCase's and those offered to raftcoord's next block."""
     return [
         block
         for block in connections[alias].atomic_blocks
@@ -101,25 +106,25 @@ def open_blocks(alias: str) -> list[Any]:
 
 
 def is_in_transaction(alias: str) -> bool:
-    """Whether the alias has one of the ``open_blocks``, or a transaction after ``set_autocommit(False)``."""
+    """Return whether the alias has one of the ``open_blocks``, or a transaction after ``set_autocommit(False)``."""
     wrapper = connections[alias]
     is_manual = wrapper.connection is not None and not wrapper.autocommit and not wrapper.in_atomic_block
     return is_manual or bool(open_blocks(alias))
 
 
-def join_ninja(view: Any) -> None:
+def register_with_ninja(view: Any) -> None:
     """If ``view`` becomes a handler of django-ninja, make its Operation available in each request."""
-    private.decorate_operation(view, _noting_operation)
+    private.decorate_operation(view, _expose_operation)
 
 
-def _noting_operation(run: Any) -> Any:
+def _expose_operation(run: Any) -> Any:
     operation = unwrap(run).__self__
 
-    def plain(request: Any, *args: Any, **kwargs: Any) -> Any:
-        vars(request)[_OPERATION] = operation
+    def sync_wrapper(request: Any, *args: Any, **kwargs: Any) -> Any:
+        vars(request)[_OPERATION_ATTRIBUTE] = operation
         return run(request, *args, **kwargs)
 
-    async def asynchronous(request: Any, *args: Any, **kwargs: Any) -> Any:
-        return await plain(request, *args, **kwargs)
+    async def async_wrapper(request: Any, *args: Any, **kwargs: Any) -> Any:
+        return await sync_wrapper(request, *args, **kwargs)
 
-    return functools.wraps(run)(asynchronous if iscoroutinefunction(run) else plain)
+    return functools.wraps(run)(async_wrapper if iscoroutinefunction(run) else sync_wrapper)

@@ -19,22 +19,22 @@ from django.utils import timezone
 
 
 def is_from_testcase(block: Any) -> bool:
-    """Whether a TestCase has opened this Atomic."""
+    """Return whether a TestCase has opened this Atomic."""
     return bool(block._from_testcase)
 
 
 def has_test_environment() -> bool:
-    """Whether ``setup_test_environment`` is in effect."""
+    """Return whether ``setup_test_environment`` is in effect."""
     return hasattr(getattr(sys.modules.get("django.test.utils"), "_TestState", None), "saved_data")
 
 
 def activated_time_zone() -> Any:
-    """The argument of ``timezone.activate``, or None. ``get_current_timezone`` fails with TIME_ZONE = None."""
+    """Return the argument of ``timezone.activate``, or None. ``get_current_timezone`` fails with TIME_ZONE = None."""
     return getattr(timezone._active, "value", None)
 
 
 def non_atomic_aliases(view: Any) -> set[str]:
-    """The aliases for which ``view`` is exempt from ATOMIC_REQUESTS."""
+    """Return the aliases for which ``view`` is exempt from ATOMIC_REQUESTS."""
     return set(getattr(view, "_non_atomic_requests", ()))
 
 
@@ -62,7 +62,7 @@ def intercept_template_hooks(wrap: Callable[[Any], Any], before_view: Callable[[
     BaseHandler.load_middleware, BaseHandler.resolve_request = load_middleware, resolve_request
 
 
-def after_middleware(hook: Callable[[Any, Any], None]) -> None:
+def add_response_hook(hook: Callable[[Any, Any], None]) -> None:
     """Pass each request and its final response to ``hook``."""
     get, get_async = BaseHandler.get_response, BaseHandler.get_response_async
 
@@ -80,12 +80,12 @@ def after_middleware(hook: Callable[[Any, Any], None]) -> None:
 
 
 def is_unread(request: Any) -> bool:
-    """Whether nothing has read from the stream of an HttpRequest."""
+    """Return whether nothing has read from the stream of an HttpRequest."""
     return not getattr(request, "_read_started", True)
 
 
 def has_cached_body(request: Any) -> bool:
-    """Whether ``request.body`` is in memory."""
+    """Return whether ``request.body`` is in memory."""
     return hasattr(request, "_body")
 
 
@@ -99,7 +99,7 @@ def mark_unread(request: Any) -> None:
 
 
 def parsed_files(request: Any) -> Any:
-    """The uploads, if they are parsed. ``request.FILES`` would consume a body that the view reads itself."""
+    """Return the uploads, if they are parsed. ``request.FILES`` would consume a body that the view reads itself."""
     return getattr(request, "_files", None)
 
 
@@ -107,12 +107,12 @@ def parsed_files(request: Any) -> Any:
 
 
 def http_request(request: Any) -> Any:
-    """The HttpRequest inside REST framework's Request. Any other object is returned unchanged."""
+    """Return the HttpRequest inside REST framework's Request. Any other object is returned unchanged."""
     return getattr(request, "_request", request)
 
 
 def parsed_data(request: Any) -> Any:
-    """``request.data`` if it is parsed, and otherwise a placeholder."""
+    """Return ``request.data`` if it has been parsed, otherwise a placeholder."""
     return vars(request).get("_full_data")
 
 

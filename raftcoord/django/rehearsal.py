@@ -1,7 +1,7 @@
 """Transactions inside a Django TestCase, which rolls everything back. They need no cluster and no tables.
 
 A block is a savepoint in each database. A step is called directly, and undone at the end unless the block keeps it.
-Each undo gets one try, and a failure is logged.
+Each undo is attempted once, and a failure is logged.
 A task becomes an ``on_commit`` hook, so ``captureOnCommitCallbacks`` can run it. Keys last until the end of the test.
 """
 
@@ -25,8 +25,8 @@ from raftcoord.client.txn.joined.sending import Sending
 from raftcoord.client.txn.operations import Operation, Operations, Turn
 from raftcoord.client.txn.request import KeyOptions, checked_id, fingerprint_digests, key_reused
 from raftcoord.django import handover, private
-from raftcoord.django.connections import NEEDS_ROLLBACK
-from raftcoord.django.transaction import around_step
+from raftcoord.django.connections import NEEDS_ROLLBACK_MESSAGE
+from raftcoord.django.transaction import guard_step
 from raftcoord.errors import Aborted, LocalProtocolError
 from raftcoord.outbox.messages import PendingMessage
 from raftcoord.steps import context, values
@@ -42,10 +42,10 @@ _T = TypeVar("_T")
 
 _log: Final = logging.getLogger("raftcoord.steps")
 
-_TICKET_MS: Final = 10_000
+_TICKET_TTL_MS: Final = 10_000
 
 STUBS: Final[dict[str, Callable[[Any], Any]]] = {}
-"""The functions that replace participants, by name."""
+"""The stub functions, keyed by participant name."""
 
 
 class RolledBackError(Exception):
@@ -53,7 +53,7 @@ class RolledBackError(Exception):
 
 
 @dataclass(eq=False)
-class _Work:
+class _RecordedJob:
     """A step or task. It is also an ``on_commit`` hook, which Django drops at a rollback to an earlier savepoint."""
 
     function: Step[..., Any] | Task[...]
@@ -72,7 +72,7 @@ class _Work:
         run_task(self.function, self.key, self.arguments, self.context)
 
     def undo(self, step: Step[..., Any]) -> bool:
-        """Returns whether nothing is left at the provider."""
+        """Undo the step, and return whether the undo succeeded."""
         assert step._undo is not None
         try:
             with context.restoring(self.context):
@@ -87,7 +87,7 @@ class _Work:
         return True
 
 
-class _Prepared:
+class _PreparedCallMarker:
     """The ``on_commit`` hook of a successful call. It is missing after a rollback to an earlier savepoint."""
 
     def __call__(self) -> None:
@@ -95,25 +95,25 @@ class _Prepared:
 
 
 class Rehearsal:
-    """Replaces the Transaction in a TestCase. ``txid``: a new one, which is recorded nowhere. ``outcome``: None."""
+    """Stands in for the Transaction in a TestCase. Its ``txid`` is not recorded anywhere, and ``outcome`` is None."""
 
     outcome = None
 
     def __init__(self, branches: Mapping[str, str]) -> None:
         self.txid = TxId.new()
         self._branches = {alias: checked_branch(name) for alias, name in branches.items()}
-        self._work: list[_Work] = []
-        self._services: dict[str, _Prepared] = {}
+        self._work: list[_RecordedJob] = []
+        self._services: dict[str, _PreparedCallMarker] = {}
         self._operations = Operations(Turn(False, None))
         self._savepoints = contextlib.ExitStack()
-        for block in filter(None, (handover.take(connections[alias]) for alias in branches)):
+        for block in filter(None, (handover.claim_block(connections[alias]) for alias in branches)):
             self._savepoints.push(block)
         self._savepoints.enter_context(self.savepoint())
         self._depths = {alias: len(connections[alias].atomic_blocks) for alias in branches}
 
     @staticmethod
     def is_on(branches: Mapping[str, str]) -> bool:
-        """Whether all these aliases are in transactions that only a TestCase has started."""
+        """Return whether all these aliases are in transactions that only a TestCase has started."""
         return bool(branches) and all(
             {
                 private.is_from_testcase(each)
@@ -151,8 +151,8 @@ class Rehearsal:
         sending, call_id = Sending(send, args, options), secrets.token_hex(8)
         if service in self._services:
             raise LocalProtocolError(f"{service!r} is already part of this transaction, so it was not called")
-        ticket = Ticket("0" * 16, self.txid, call_id, checked_branch(service), wall_ms(), _TICKET_MS, ()).signed("")
-        self._services[service] = hook = _Prepared()
+        ticket = Ticket("0" * 16, self.txid, call_id, checked_branch(service), wall_ms(), _TICKET_TTL_MS, ()).signed("")
+        self._services[service] = hook = _PreparedCallMarker()
         try:
             response = user_code.call(sending.with_ticket(ticket))
         except Exception as error:
@@ -169,7 +169,7 @@ class Rehearsal:
 
     def step(self, step: Step[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
         """See Transaction.step."""
-        with around_step(self, self._branches, self._depths):
+        with guard_step(self, self._branches, self._depths):
             return self._step(step, *args, **kwargs)
 
     def _step(self, step: Step[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
@@ -192,8 +192,8 @@ class Rehearsal:
         copy: _T = values.copy_of(work.result, stored)
         return copy
 
-    def _earlier_call(self, step: Step[..., Any], arguments: str) -> _Work | None:
-        """The same call, if it was taken back. Otherwise the other calls of ``step`` that were are undone first."""
+    def _earlier_call(self, step: Step[..., Any], arguments: str) -> _RecordedJob | None:
+        """Return an identical rolled-back call to reuse. If there is none, undo the step's rolled-back calls first."""
         taken_back = [work for work in self._work if isinstance(work.function, Step) and not self._is_kept(work)]
         calls = [work for work in taken_back if work.function is step]
         for work in calls[:1]:
@@ -203,7 +203,7 @@ class Rehearsal:
         self._undo(taken_back[taken_back.index(calls[0]) :] if calls else [])
         return None
 
-    def _undo(self, steps: list[_Work]) -> None:
+    def _undo(self, steps: list[_RecordedJob]) -> None:
         failed: list[Step[..., Any]] = []
         for work in reversed(steps):
             if isinstance(step := work.function, Step):
@@ -224,8 +224,10 @@ class Rehearsal:
         """See Transaction.publish. It only checks the message, which a TestCase would roll back."""
         PendingMessage(topic, key, message)
 
-    def _add(self, function: Step[..., Any] | Task[...], arguments: str, earlier: _Work | None = None) -> _Work:
-        work = _Work(function, str(TxId.new()), arguments, self._operations.current(), context.saved())
+    def _add(
+        self, function: Step[..., Any] | Task[...], arguments: str, earlier: _RecordedJob | None = None
+    ) -> _RecordedJob:
+        work = _RecordedJob(function, str(TxId.new()), arguments, self._operations.current(), context.saved())
         if earlier is None:
             self._work.append(work)
         else:
@@ -235,7 +237,7 @@ class Rehearsal:
             transaction.on_commit(work, using=alias)
         return work
 
-    def _is_kept(self, work: _Work) -> bool:
+    def _is_kept(self, work: _RecordedJob) -> bool:
         return self._is_hook(work) and not work.has_failed and not work.operation.has_failed
 
     def _is_hook(self, work: object) -> bool:
@@ -250,7 +252,7 @@ class Rehearsal:
                     raise RolledBackError
                 for alias, name in self._branches.items():
                     if connections[alias].needs_rollback:
-                        raise self.aborted(NEEDS_ROLLBACK, name)
+                        raise self.aborted(NEEDS_ROLLBACK_MESSAGE, name)
                 for service, hook in self._services.items():
                     if not self._is_hook(hook):
                         raise self.aborted("its call failed, or a savepoint around it was rolled back", service)
@@ -262,7 +264,7 @@ class Rehearsal:
         kept = [work for work in self._work if self._is_kept(work)]
         for alias in self._branches:
             hooks = connections[alias].run_on_commit
-            hooks[:] = [each for each in hooks if not isinstance(each[1], _Work | _Prepared)]
+            hooks[:] = [each for each in hooks if not isinstance(each[1], _RecordedJob | _PreparedCallMarker)]
         self._undo([work for work in self._work if work not in kept])
         alias = "default" if "default" in self._branches else next(iter(self._branches))
         for work in kept:

@@ -10,37 +10,39 @@ from asgiref.sync import iscoroutinefunction
 from raftcoord._internal import user_code
 from raftcoord.django import private
 
-_HOOKS: Final = "_raftcoord_template_hooks"
+_HOOKS_ATTRIBUTE: Final = "_raftcoord_template_hooks"
 """The attribute of a request that holds the ``process_template_response`` hooks of its middleware."""
-_RENDERED: Final = "_raftcoord_rendered"
-"""The attribute of a request whose middleware has processed the TemplateResponse."""
+_RENDERED_ATTRIBUTE: Final = "_raftcoord_rendered"
+"""The request attribute that is set once the middleware has processed the TemplateResponse."""
 
 
-def rendered(request: Any, response: Any) -> Any:
-    """The final response, after each middleware's ``process_template_response``."""
-    for hook in vars(request).get(_HOOKS, ()):
+def render_response(request: Any, response: Any) -> Any:
+    """Return the final response, after each middleware's ``process_template_response``."""
+    for hook in vars(request).get(_HOOKS_ATTRIBUTE, ()):
         response = user_code.call(hook, request, response)
     response = response.render()
-    setattr(request, _RENDERED, True)
+    setattr(request, _RENDERED_ATTRIBUTE, True)
     return response
 
 
 @functools.cache
 def skip_repeated_hooks() -> None:
-    """Give each request its handler's hooks, and keep Django from calling them again after ``rendered``."""
-    private.intercept_template_hooks(_unless_rendered, lambda request, hooks: setattr(request, _HOOKS, hooks))
+    """Give each request its handler's hooks, and keep Django from calling them again after ``render_response``."""
+    private.intercept_template_hooks(
+        _skip_if_rendered, lambda request, hooks: setattr(request, _HOOKS_ATTRIBUTE, hooks)
+    )
 
 
-def _unless_rendered(hook: Any) -> Any:
+def _skip_if_rendered(hook: Any) -> Any:
     def is_done(request: Any, response: Any) -> bool:
-        return hasattr(request, _RENDERED) and getattr(response, "is_rendered", False)
+        return hasattr(request, _RENDERED_ATTRIBUTE) and getattr(response, "is_rendered", False)
 
-    def plain(request: Any, response: Any) -> Any:
+    def sync_wrapper(request: Any, response: Any) -> Any:
         return response if is_done(request, response) else hook(request, response)
 
-    async def asynchronous(request: Any, response: Any) -> Any:
+    async def async_wrapper(request: Any, response: Any) -> Any:
         return response if is_done(request, response) else await hook(request, response)
 
-    wrapper: Any = asynchronous if iscoroutinefunction(hook) else plain
+    wrapper: Any = async_wrapper if iscoroutinefunction(hook) else sync_wrapper
     wrapper.__self__ = getattr(hook, "__self__", hook)  # Django names its class in errors
     return wrapper

@@ -22,9 +22,9 @@ from django.apps import apps
 from raftcoord._internal import greenlets
 from raftcoord.django import runtime
 
-_SERVERS: Final = ("gunicorn.workers.", "uvicorn.", "hypercorn.", "daphne.", "waitress.")
+_SERVER_MODULES: Final = ("gunicorn.workers.", "uvicorn.", "hypercorn.", "daphne.", "waitress.")
 """Modules that load the project in the process that serves it."""
-_POLL_S: Final = 0.05
+_POLL_INTERVAL_S: Final = 0.05
 
 
 def start_worker() -> None:
@@ -51,9 +51,9 @@ def stop_worker() -> None:
 
 
 def start_worker_with_server() -> None:
-    """Call it while Django is being set up."""
-    callers = _modules(sys._getframe())
-    if any(name.startswith(_SERVERS) for name in callers) or _is_runserver(callers):
+    """Start the worker if a known web server is loading the project. Call this during Django's setup."""
+    callers = _modules_on_stack(sys._getframe())
+    if any(name.startswith(_SERVER_MODULES) for name in callers) or _is_runserver(callers):
         runtime.start_worker_soon(functools.partial(_wait_until_loaded, threading.get_ident(), greenlets.current()))
     elif "gunicorn.arbiter" in callers:
         _start_in_gunicorn_workers()
@@ -63,7 +63,7 @@ def start_worker_with_server() -> None:
 
 
 def stop_worker_with_uvicorn(**_: Any) -> None:
-    """After its shutdown, uvicorn raises the signal again, which ends the process without exit hooks."""
+    """Stop the worker in uvicorn's shutdown. uvicorn then re-raises the signal, which skips the exit hooks."""
     if server := getattr(sys.modules.get("uvicorn.server"), "Server", None):
         _wrap_shutdown(server)
 
@@ -75,7 +75,7 @@ def _wrap_shutdown(server: Any) -> None:
     @functools.wraps(shutdown)
     async def shut_down_and_stop(self: Any, *arguments: Any, **keywords: Any) -> None:
         await shutdown(self, *arguments, **keywords)
-        # Without a signal, the server may be one part of a program that continues.
+        # Without a signal, the server may be one part of an application that continues.
         if getattr(self, "_captured_signals", True) and not self.force_exit:
             await asyncio.to_thread(stop_worker)
 
@@ -83,19 +83,19 @@ def _wrap_shutdown(server: Any) -> None:
 
 
 def _exit_on_sigterm() -> None:
-    """For servers that have no handler, so that the exit hooks run."""
+    """Install a SIGTERM handler if the server has none, so that the exit hooks run."""
     if threading.current_thread() is threading.main_thread() and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
         signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
 
 
 def _is_runserver(callers: list[str]) -> bool:
-    """The reloader's parent process serves nothing, and keeps the old code."""
+    """Return whether this is the serving process of ``runserver``. The reloader's parent keeps outdated code."""
     is_serving = os.environ.get("RUN_MAIN") == "true" or "--noreload" in sys.argv
     return "django.core.management" in callers and sys.argv[1:2] == ["runserver"] and is_serving
 
 
 def _start_in_gunicorn_workers() -> None:
-    """With --preload, the master loads the project. A hook in its settings would be lost at a reload."""
+    """Patch gunicorn to start the worker after each fork with --preload. A settings hook would be lost on reload."""
     worker = sys.modules["gunicorn.workers.base"].Worker
     load = worker.load_wsgi
 
@@ -108,13 +108,13 @@ def _start_in_gunicorn_workers() -> None:
 
 
 def _wait_until_loaded(thread: int, greenlet: Any) -> None:
-    """Two threads that import the project at once can see each other's unfinished modules."""
+    """Wait until the server has imported the project. Concurrent imports could see partially initialized modules."""
     apps.ready_event.wait()
     while frame := greenlet.gr_frame if greenlet else sys._current_frames().get(thread):
-        if "importlib._bootstrap" not in _modules(frame):
+        if "importlib._bootstrap" not in _modules_on_stack(frame):
             return
-        sleep(_POLL_S)
+        sleep(_POLL_INTERVAL_S)
 
 
-def _modules(frame: FrameType) -> list[str]:
+def _modules_on_stack(frame: FrameType) -> list[str]:
     return [each.f_globals.get("__name__", "") for each, _ in traceback.walk_stack(frame)]

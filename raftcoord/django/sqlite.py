@@ -21,7 +21,7 @@ class Recorded:
         self._recorder = recorder
 
     def cursor(self, factory: object = None) -> RecordedCursor:
-        """A cursor that accepts %s. The class that Django passes is ignored."""
+        """Return a cursor that accepts %s. The class that Django passes is ignored."""
         return RecordedCursor(self._recorder.cursor())
 
     def __getattr__(self, name: str) -> Any:
@@ -29,7 +29,7 @@ class Recorded:
 
 
 class RecordedCursor:
-    """A cursor of the Recorder that accepts %s and %(name)s."""
+    """Wraps a Recorder cursor to accept %s and %(name)s placeholders."""
 
     def __init__(self, cursor: Any) -> None:
         self._cursor = cursor

@@ -34,9 +34,9 @@ def cluster() -> Iterator[OneNodeCluster]:
             'Nothing was changed. Set databases="__all__" on the test'
         )
     urls = {name: conf.url_of(alias) for alias, name in options.resources.items() if _is_test_database(alias)}
-    with testing.cluster(urls) as made, runtime.awaiting_like_django():
+    with testing.cluster(urls) as made, runtime.use_async_to_sync():
         made.closes_participants = True
-        made._awaiting = runtime.awaiting_like_django
+        made._awaiting = runtime.use_async_to_sync
         made.reset()
         with made.client(**runtime.home_options(options)) as client:
             try:
@@ -47,9 +47,9 @@ def cluster() -> Iterator[OneNodeCluster]:
 
 
 def _is_test_database(alias: str) -> bool:
-    """Django creates test databases only for the aliases that tests have requested."""
+    """Return whether ``alias`` points to a test database. Django creates one only if a test has requested it."""
     entry = connections[alias].settings_dict
-    return runtime.is_testing() and bool(conf.is_replaced(alias) or entry["NAME"] == entry["TEST"]["NAME"])
+    return runtime.is_testing() and bool(conf.is_replaced_by_tests(alias) or entry["NAME"] == entry["TEST"]["NAME"])
 
 
 class TransactionTestCase(test.TransactionTestCase):  # type: ignore[misc]

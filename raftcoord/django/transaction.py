@@ -13,7 +13,7 @@ from raftcoord._frameworks.common import CallLog
 from raftcoord.client.synchronous import Client
 from raftcoord.client.txn.request import Request
 from raftcoord.client.txn.transaction import Transaction
-from raftcoord.django.connections import NEEDS_ROLLBACK, BlockConnection
+from raftcoord.django.connections import NEEDS_ROLLBACK_MESSAGE, BlockConnection
 from raftcoord.steps.functions import Step
 from raftcoord.types import Payload
 
@@ -25,7 +25,7 @@ _T = TypeVar("_T")
 
 
 class BlockTransaction(Transaction):
-    """``held``: the list to which the block adds its connections."""
+    """A Transaction that follows Django's savepoints. The block appends its connections to ``held``."""
 
     def __init__(
         self, client: Client, timeout: float, wait: str, request: Request | None, held: list[BlockConnection]
@@ -37,25 +37,25 @@ class BlockTransaction(Transaction):
         self.before_work = functools.partial(self.calls.before_call, self)
 
     def call(self, participant: str, payload: Payload, timeout: float | None = None) -> Payload:
-        """Transaction.call, which Django's savepoints can take back."""
+        """Call a participant, and log the call so that Django's savepoints can roll it back."""
         self.calls.before_call(self)
         return super().call(participant, payload, timeout)
 
     def step(self, step: Step[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
         """See Transaction.step."""
         branches = {held.wrapper.alias: held.branch for held in self._held}
-        with around_step(self, branches, dict.fromkeys(branches, 1)):
+        with guard_step(self, branches, dict.fromkeys(branches, 1)):
             return super().step(step, *args, **kwargs)
 
     @contextmanager
     def savepoint(self) -> Iterator[None]:
-        """Transaction.savepoint, which is also an inner atomic block for Django.
+        """Set a savepoint that Django also treats as an inner atomic block.
 
-        A failed statement inside does not break the block, and hooks from inside do not run.
+        After it is rolled back, the outer block stays usable, and on_commit hooks registered inside it are dropped.
         """
         before = [(held.wrapper, held.wrapper.needs_rollback, len(held.wrapper.run_on_commit)) for held in self._held]
         try:
-            with super().savepoint(), without_savepoint(held.wrapper.alias for held in self._held):
+            with super().savepoint(), atomic_without_savepoint(held.wrapper.alias for held in self._held):
                 yield
         except BaseException:
             for wrapper, is_broken, hooks in before:
@@ -65,8 +65,8 @@ class BlockTransaction(Transaction):
 
 
 @contextmanager
-def without_savepoint(aliases: Iterable[str]) -> Iterator[None]:
-    """Django's ``atomic(savepoint=False)`` on each alias."""
+def atomic_without_savepoint(aliases: Iterable[str]) -> Iterator[None]:
+    """Enter Django's ``atomic(savepoint=False)`` on each alias."""
     with ExitStack() as stack:
         for alias in aliases:
             stack.enter_context(transaction.atomic(using=alias, savepoint=False))
@@ -74,8 +74,11 @@ def without_savepoint(aliases: Iterable[str]) -> Iterator[None]:
 
 
 @contextmanager
-def around_step(tx: Transaction | Rehearsal, branches: Mapping[str, str], depths: Mapping[str, int]) -> Iterator[None]:
-    """Respect ``needs_rollback``, and detect the step's own queries. ``depths``: those of the outermost block."""
+def guard_step(tx: Transaction | Rehearsal, branches: Mapping[str, str], depths: Mapping[str, int]) -> Iterator[None]:
+    """Refuse a step if the block needs a rollback, and warn if the step runs queries.
+
+    ``depths`` is the nesting depth of the outermost block, keyed by alias.
+    """
 
     def watch(execute: Callable[..., Any], *statement: Any) -> Any:
         tx._operations.warn_in_step()
@@ -85,7 +88,7 @@ def around_step(tx: Transaction | Rehearsal, branches: Mapping[str, str], depths
         for alias, branch in branches.items():
             wrapper = connections[alias]
             if wrapper.needs_rollback and len(wrapper.atomic_blocks) == depths[alias]:
-                raise tx.aborted(f"{NEEDS_ROLLBACK}. The step was not called", branch)
+                raise tx.aborted(f"{NEEDS_ROLLBACK_MESSAGE}. The step was not called", branch)
             wrapper.execute_wrappers.append(watch)
             stack.callback(wrapper.execute_wrappers.remove, watch)
         yield

@@ -21,11 +21,11 @@ from starlette.background import BackgroundTask, BackgroundTasks
 from raftcoord._internal import user_code
 from raftcoord.client.txn.joined.hooks import Hook
 from raftcoord.fastapi import internals
-from raftcoord.fastapi.sessions import synchronous
+from raftcoord.fastapi.sessions import get_sync_session
 
 
 class DeferredTasks(BackgroundTasks):
-    """Replaces ``tasks`` in a response. ``session``: the endpoint's. ``defer``: see ClientCoordinator.defer."""
+    """Wraps a response's background tasks so that they run after the commit. See ``ClientCoordinator.defer``."""
 
     def __init__(self, tasks: BackgroundTask, request: Request, session: Any, defer: Callable[[Hook], None]) -> None:
         super().__init__([tasks])
@@ -33,36 +33,39 @@ class DeferredTasks(BackgroundTasks):
         self._dependency_commits = False
 
     async def __call__(self) -> None:
-        """FastAPI calls this after the response, and then ends the dependencies."""
-        if not _flattened(self):
+        """Schedule the tasks. FastAPI calls this after sending the response, and before closing the dependencies."""
+        if not _flatten_tasks(self):
             return
-        session = synchronous(self._session)
+        session = get_sync_session(self._session)
         context, run = contextvars.copy_context(), partial(self._run, asyncio.get_running_loop(), list(session))
         expires, session.expire_on_commit = session.expire_on_commit, False
-        event.listen(session, "after_commit", self._note_commit)
-        with suppress(InvalidRequestError):  # it has begun, or is closed permanently
+        event.listen(session, "after_commit", self._on_commit)
+        with suppress(InvalidRequestError):  # the session has already begun, or is permanently closed
             session.begin()  # a dependency's `with sessions.begin()` commits only an open transaction
 
         def wait() -> None:
             session.expire_on_commit, session._atomic.awaits_caller = expires, False
-            event.remove(session, "after_commit", self._note_commit)
+            event.remove(session, "after_commit", self._on_commit)
             self._defer(lambda is_committed: context.run(run, is_committed))
 
-        internals.after_dependencies(self._request, wait)
+        internals.call_after_dependencies(self._request, wait)
 
-    def _note_commit(self, _: object) -> None:
+    def _on_commit(self, _: object) -> None:
         self._dependency_commits = True
 
     def _run(self, loop: asyncio.AbstractEventLoop, objects: list[Any], is_committed: bool | None) -> None:
-        """Give the tasks the session as they would have had it, and end it as its dependency has."""
+        """After a commit, reattach the session's objects and run the tasks.
+
+        Commit the session if its dependency did.
+        """
         if not is_committed:
             return
         call = partial(user_code.run_to_end_with, partial(user_code.run_in, loop))
-        session = synchronous(self._session)
+        session = get_sync_session(self._session)
         try:
             with suppress(InvalidRequestError):  # close_resets_only=False
                 session.add_all(each for each in objects if inspect(each).detached)
-            for task in _flattened(self):
+            for task in _flatten_tasks(self):
                 call(partial(task.func, *task.args, **task.kwargs) if type(task) is BackgroundTask else task)
             if self._dependency_commits and session.in_transaction():
                 call(self._session.commit)
@@ -70,5 +73,7 @@ class DeferredTasks(BackgroundTasks):
             call(self._session.close)
 
 
-def _flattened(task: BackgroundTask) -> list[BackgroundTask]:
-    return [leaf for each in task.tasks for leaf in _flattened(each)] if isinstance(task, BackgroundTasks) else [task]
+def _flatten_tasks(task: BackgroundTask) -> list[BackgroundTask]:
+    return (
+        [leaf for each in task.tasks for leaf in _flatten_tasks(each)] if isinstance(task, BackgroundTasks) else [task]
+    )

@@ -14,7 +14,7 @@ from starlette.types import Receive, Scope, Send
 
 
 def route_of(request: Request) -> Any:
-    """In newer releases of FastAPI, the route itself does not have the defaults from include_router."""
+    """Return the effective route. In newer FastAPI releases, the plain route lacks the defaults from include_router."""
     return request.scope.get("fastapi", {}).get("effective_route_context") or request.scope["route"]
 
 
@@ -23,24 +23,24 @@ def response_class_of(route: Any) -> Any:
 
 
 def dependencies_of(request: Request) -> Iterator[Any]:
-    """The callable of each dependency, followed by those that it depends on. Stored scopes rely on this order."""
+    """Yield the callables of all dependencies, depth first. Stored scopes rely on this order."""
 
-    def below(dependant: Any) -> Iterator[Any]:
+    def walk(dependant: Any) -> Iterator[Any]:
         for each in dependant.dependencies:
             yield each.call
-            yield from below(each)
+            yield from walk(each)
 
-    return below(route_of(request).dependant)
+    return walk(route_of(request).dependant)
 
 
 def middleware_of(request: Request) -> Iterator[Any]:
-    """The class of each middleware of the application, or the function of ``@app.middleware``."""
+    """Yield the class of each middleware of the application, or the function of ``@app.middleware``."""
     for kind, *_, options in getattr(request.scope.get("app"), "user_middleware", ()):
         yield options.get("dispatch", kind)
 
 
-def wrap_sending(wrap: Callable[[Scope, Send], Send]) -> None:
-    """Replace ``send`` in all applications. No middleware of theirs receives the response for an unhandled error."""
+def wrap_send(wrap: Callable[[Scope, Send], Send]) -> None:
+    """Wrap ``send`` in all Starlette applications. A middleware would miss the responses for unhandled errors."""
     original = Starlette.__call__
 
     @functools.wraps(original)
@@ -50,13 +50,13 @@ def wrap_sending(wrap: Callable[[Scope, Send], Send]) -> None:
     setattr(Starlette, "__call__", call)  # noqa: B010
 
 
-def after_dependencies(request: Request, callback: Callable[[], None]) -> None:
+def call_after_dependencies(request: Request, callback: Callable[[], None]) -> None:
     """Call ``callback`` when the code after every dependency's ``yield`` has run."""
     request.scope["fastapi_middleware_astack"].callback(callback)
 
 
-def copy_of(response: Response) -> Response:
-    """A copy with its own headers."""
+def copy_response(response: Response) -> Response:
+    """Return a shallow copy of ``response`` with its own header list."""
     own = copy.copy(response)
     own.raw_headers = list(response.raw_headers)
     vars(own).pop("_headers", None)
@@ -64,5 +64,5 @@ def copy_of(response: Response) -> Response:
 
 
 def parsed_form(request: Request) -> FormData | None:
-    """The form, if it has been read."""
+    """Return the form, if it has been read."""
     return request._form

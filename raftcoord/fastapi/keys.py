@@ -13,29 +13,29 @@ from raftcoord.client.txn.request import KeyOptions
 from raftcoord.errors import LocalProtocolError
 from raftcoord.fastapi.internals import dependencies_of, parsed_form
 
-_DESCRIPTION: Final = "Required. A new random value for each request, and the same value for its retries."
+_HEADER_DESCRIPTION: Final = "Required. A new random value for each request, and the same value for its retries."
 
 
-async def _nothing() -> None:
+async def _null_dependency() -> None:
     return None
 
 
-def dependency(
+def make_key_dependency(
     header: str | None, scope: Callable[..., Any] | None, fingerprint: Callable[..., Any] | None, *, check_host: bool
 ) -> Callable[..., Any]:
-    """The dependency's result is a function that returns the KeyOptions, or raises InvalidKey."""
-    of_user, of_content = Depends(scope or _nothing), Depends(fingerprint or _nothing)
-    in_schema = Header(None, alias=header, description=_DESCRIPTION) if header else Depends(_nothing)
+    """Build a dependency that resolves to a function which returns the KeyOptions or raises InvalidKey."""
+    of_user, of_content = Depends(scope or _null_dependency), Depends(fingerprint or _null_dependency)
+    in_schema = Header(None, alias=header, description=_HEADER_DESCRIPTION) if header else Depends(_null_dependency)
 
     async def identify(
         request: Request, user: Any = of_user, content: Any = of_content, key: str | None = in_schema
     ) -> Callable[[], KeyOptions]:
         if header is None or request.method in idempotency.SAFE_METHODS:
             return KeyOptions
-        body = await _body(request)
+        body = await _read_body(request)
         if fingerprint is None:
-            content = [fingerprints.of_query(request.scope["query_string"]), _body_hash(request, body)]
-        released = await _released_fingerprint(request, body, is_anonymous=user is None)
+            content = [fingerprints.hash_query(request.scope["query_string"]), _body_hash(request, body)]
+        released = await _legacy_fingerprint(request, body, is_anonymous=user is None)
         credentials = [*idempotency.credentials(request.headers), *_api_keys(request)]
         host = request.headers.get("host", "") if check_host else ""
         caller = idempotency.Caller(host, user, credentials=credentials)
@@ -43,8 +43,8 @@ def dependency(
         was_ambiguous = user is None and any(credentials) and not request.headers.get("authorization")
 
         def options() -> KeyOptions:
-            sent = idempotency.header_key(header, key)
-            earlier = None if was_ambiguous and not idempotency.is_random(sent) else released
+            sent = idempotency.parse_key_header(header, key)
+            earlier = None if was_ambiguous and not idempotency.is_random_uuid(sent) else released
             return idempotency.key_options(sent, caller, request.method, request.scope["path"], content, earlier)
 
         return options
@@ -58,8 +58,8 @@ def _api_keys(request: Request) -> Iterator[str | None]:
         yield from (sent.get(each.model.name) for kind, sent in places if issubclass(type(each), kind))
 
 
-async def _body(request: Request) -> bytes | None:
-    """None if the stream was consumed, as it is for a form."""
+async def _read_body(request: Request) -> bytes | None:
+    """Return the request body, or None if the stream has been consumed, as it is for a form."""
     try:
         return await request.body()
     except RuntimeError:
@@ -68,26 +68,26 @@ async def _body(request: Request) -> bytes | None:
 
 def _body_hash(request: Request, body: bytes | None) -> str:
     if body is not None:
-        return fingerprints.of_body(request.headers, body)
+        return fingerprints.hash_body(request.headers, body)
     if (form := parsed_form(request)) is None:
         raise LocalProtocolError(
             "the endpoint did not run, because a dependency has consumed the request stream. raftcoord needs the body "
             "to check that a retry matches the original request. Read the body with request.body(), or pass a "
             "`fingerprint` argument"
         )
-    return fingerprints.of_form(
+    return fingerprints.hash_form(
         (name, each if isinstance(each, str) else fingerprints.Upload(each.filename or "", each.file))
         for name, each in form.multi_items()
     )
 
 
-async def _released_fingerprint(request: Request, body: bytes | None, *, is_anonymous: bool) -> object:
-    """The fingerprint of release 0.3.0."""
+async def _legacy_fingerprint(request: Request, body: bytes | None, *, is_anonymous: bool) -> object:
+    """Return the fingerprint that release 0.3.0 computes for this request."""
     if body is None:
-        content = fingerprints.released_form(form.multi_items() if (form := parsed_form(request)) else ())
+        content = fingerprints.legacy_form(form.multi_items() if (form := parsed_form(request)) else ())
     elif request.headers.get("content-type", "").lower().startswith(fingerprints.MULTIPART):
-        content = fingerprints.released_form((await request.form()).multi_items())
+        content = fingerprints.legacy_form((await request.form()).multi_items())
     else:
-        content = fingerprints.released_body(body)
+        content = fingerprints.legacy_body(body)
     credentials = request.headers.get("authorization") if is_anonymous else None
     return request.method, request.url.path, request.url.query, content, credentials

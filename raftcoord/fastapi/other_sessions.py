@@ -25,39 +25,39 @@ from sqlalchemy.exc import UnboundExecutionError
 from raftcoord._frameworks.exchange import warn_once
 from raftcoord.errors import LocalProtocolError, Unavailable
 from raftcoord.fastapi.internals import dependencies_of, middleware_of
-from raftcoord.fastapi.sessions import synchronous
+from raftcoord.fastapi.sessions import get_sync_session
 from raftcoord.integrations.sqlalchemy import internals
 
 _log: Final = logging.getLogger("raftcoord.http")
 
-_REPORTS: Final = "raftcoord reports"
-"""The key in ``Session.info`` of the errors that are logged unless the session commits."""
-_EXITS: Final = ("__exit__", "__aexit__")
-_WRITES: Final = re.compile(r"\s*(INSERT|UPDATE|DELETE|MERGE|REPLACE)\b", re.IGNORECASE)
+_REPORTS_KEY: Final = "raftcoord reports"
+"""The ``Session.info`` key for pending error reports, which are logged unless the session commits."""
+_EXIT_METHODS: Final = ("__exit__", "__aexit__")
+_WRITE_PATTERN: Final = re.compile(r"\s*(INSERT|UPDATE|DELETE|MERGE|REPLACE)\b", re.IGNORECASE)
 _ADVICE: Final = (
     "Give the endpoint and its dependencies one session dependency that yields raftcoord's Session or AsyncSession, "
     "and pass no session factory to atomic"
 )
 
 
-class OtherSessions(ExitStack):
-    """A context manager around the attempts of the endpoint ``name``, whose own session is ``own``."""
+class OtherSessionWatcher(ExitStack):
+    """A context manager that watches all sessions except ``own`` for changes while the endpoint ``name`` runs."""
 
     def __init__(self, name: str, request: Request, background: BackgroundTasks, own: Any, sessions: list[Any]) -> None:
         super().__init__()
         self._name, self._request, self._background, self._own = name, request, background, own
-        self._others = [each for each in sessions if synchronous(each) is not synchronous(own)]
+        self._others = [each for each in sessions if get_sync_session(each) is not get_sync_session(own)]
         self._written: set[orm.Session] = set()
         self._accepted: list[orm.Session] = []
         self._has_run = False
 
     def __enter__(self) -> Self:
         listeners: dict[str, Callable[..., None]] = {
-            "do_orm_execute": self._note_statement,
-            "before_flush": self._note_flush,
-            "after_transaction_end": self._note_end,
+            "do_orm_execute": self._on_execute,
+            "before_flush": self._on_flush,
+            "after_transaction_end": self._on_transaction_end,
         }
-        for other in set(map(synchronous, self._others)):
+        for other in set(map(get_sync_session, self._others)):
             if (begun := other.get_transaction()) and internals.has_flushed_changes(begun):
                 self._written.add(other)  # a dependency has flushed
             for name, listener in listeners.items():
@@ -65,15 +65,15 @@ class OtherSessions(ExitStack):
                 self.callback(event.remove, other, name, listener)
         return self
 
-    def _note_statement(self, state: orm.ORMExecuteState) -> None:
-        if state.statement.is_dml or _WRITES.match(getattr(state.statement, "text", "")):
+    def _on_execute(self, state: orm.ORMExecuteState) -> None:
+        if state.statement.is_dml or _WRITE_PATTERN.match(getattr(state.statement, "text", "")):
             self._written.add(state.session)
 
-    def _note_flush(self, session: orm.Session, *_: object) -> None:
+    def _on_flush(self, session: orm.Session, *_: object) -> None:
         if self._has_changes(session):
             self._written.add(session)
 
-    def _note_end(self, session: orm.Session, transaction: orm.SessionTransaction) -> None:
+    def _on_transaction_end(self, session: orm.Session, transaction: orm.SessionTransaction) -> None:
         if transaction.parent is None:
             self._written.discard(session)
 
@@ -83,16 +83,16 @@ class OtherSessions(ExitStack):
 
     def begin_attempt(self) -> None:
         """Raise Unavailable if this attempt would repeat changes that were not rolled back."""
-        if self._has_run and any(self._has_changes(synchronous(each)) for each in self._others):
+        if self._has_run and any(self._has_changes(get_sync_session(each)) for each in self._others):
             raise Unavailable(
                 f"{self._name} cannot be retried, because it has made changes in a second session. {_ADVICE}"
             )
         self._has_run = True
 
     def check(self, *, joins: bool) -> None:
-        """Before the commit: raise LocalProtocolError if changes would be lost, or commit without the caller."""
+        """Raise LocalProtocolError if another session's changes would be lost, or would commit without the caller."""
         for other in self._others:
-            if not self._has_changes(synchronous(other), self._is_saved):
+            if not self._has_changes(get_sync_session(other), self._is_saved):
                 continue
             if joins:
                 raise LocalProtocolError(
@@ -104,38 +104,44 @@ class OtherSessions(ExitStack):
                     f"{self._name} has left uncommitted changes in a second session, so the request was rolled back. "
                     f"{_ADVICE}. To keep two sessions, commit the second one in the endpoint or in its dependency"
                 )
-            self._accepted.append(synchronous(other))
+            self._accepted.append(get_sync_session(other))
             warn_once(
                 f"{self._name} has changed objects in a second session, which must commit separately, so a crash can "
                 f"lose these changes. {_ADVICE}"
             )
 
     def expect_commits(self) -> None:
-        """After the commit: log an error if the changes that ``check`` has accepted are discarded later."""
+        """Arrange to log an error if the changes that ``check`` accepted are later discarded.
+
+        Call it after the commit.
+        """
         message = (
             f"{self._name} has committed, but its changes in a second session were discarded without a commit. "
             f"These changes are lost. {_ADVICE}"
         )
         for other in filter(self._has_changes, self._accepted):
-            if _REPORTS not in other.info:  # a listener cannot remove itself, and a session can be reused
+            if _REPORTS_KEY not in other.info:  # a listener cannot remove itself, and a session can be reused
                 event.listen(other, "after_commit", _cancel_reports)
                 event.listen(other, "after_transaction_end", _log_reports)
             # A finalizer also covers a session that is dropped without being closed.
-            other.info.setdefault(_REPORTS, []).append(weakref.finalize(other, _log.error, "%s", message))
+            other.info.setdefault(_REPORTS_KEY, []).append(weakref.finalize(other, _log.error, "%s", message))
 
     def roll_back(self) -> None:
-        """An error that becomes a response does not reach the dependencies, which would then commit."""
+        """Roll back the other sessions.
+
+        Their dependencies do not see errors that become responses, and would commit.
+        """
         for other in self._others:
-            if not self._has_changes(synchronous(other)):
+            if not self._has_changes(get_sync_session(other)):
                 continue
             if isinstance(self._own, orm.Session) and not isinstance(other, orm.Session):
                 anyio.from_thread.run(other.rollback)
             else:
-                synchronous(other).rollback()
+                get_sync_session(other).rollback()
 
     def _is_saved(self, instance: Any) -> bool:
-        """Whether the endpoint's session has the same changes, as it does after ``merge``."""
-        own, state = synchronous(self._own), orm.attributes.instance_state(instance)
+        """Return whether the endpoint's session has the same changes, as it does after ``merge``."""
+        own, state = get_sync_session(self._own), orm.attributes.instance_state(instance)
         assert state.session is not None
         try:
             if len({each.get_bind(state.mapper).engine.url.database for each in (own, state.session)}) > 1:
@@ -149,7 +155,7 @@ class OtherSessions(ExitStack):
     def _is_committed_later(self, other: Any) -> bool:
         given = [each for task in self._background.tasks for each in (*task.args, *task.kwargs.values())]
         given += self._request.scope.get("state", {}).values()  # a middleware owns these
-        if internals.block_of(synchronous(other)) is not None or any(each is other for each in given):
+        if internals.get_block(get_sync_session(other)) is not None or any(each is other for each in given):
             return True
         return any(map(_dependency_commits, dependencies_of(self._request))) or any(
             map(_middleware_commits, middleware_of(self._request))
@@ -157,21 +163,21 @@ class OtherSessions(ExitStack):
 
 
 def _cancel_reports(session: orm.Session) -> None:
-    while not session.in_nested_transaction() and session.info.get(_REPORTS):
-        session.info[_REPORTS].pop().detach()
+    while not session.in_nested_transaction() and session.info.get(_REPORTS_KEY):
+        session.info[_REPORTS_KEY].pop().detach()
 
 
 def _log_reports(session: orm.Session, transaction: orm.SessionTransaction) -> None:
-    while transaction.parent is None and session.info.get(_REPORTS):
-        session.info[_REPORTS].pop()()
+    while transaction.parent is None and session.info.get(_REPORTS_KEY):
+        session.info[_REPORTS_KEY].pop()()
 
 
 def _dependency_commits(call: Any) -> bool:
-    """Whether it has a ``yield`` and calls ``commit``, or is a unit of work that another dependency can enter."""
+    """Guess whether a dependency commits: it is a generator that calls ``commit``, or a unit-of-work class."""
     while isinstance(call, partial):
         call = call.func
     if inspect.isclass(call):
-        return _method_commits(call, _EXITS, depth=1)
+        return _method_commits(call, _EXIT_METHODS, depth=1)
     if not inspect.isroutine(inspect.unwrap(call)):
         call = call.__call__
     inner = inspect.unwrap(call)
@@ -188,7 +194,7 @@ def _method_commits(owner: Any, names: tuple[str, ...], depth: int) -> bool:
 
 
 def _calls_commit(function: Any, depth: int, owner: Any = None) -> bool:
-    """This also follows helpers, as in ``with session_scope()``, ``with self.session()`` and ``with UnitOfWork()``."""
+    """Guess whether ``function`` calls ``commit``, following helpers such as ``with session_scope()`` to ``depth``."""
     if inspect.ismethod(function):
         owner = function.__self__
     function = getattr(function, "__func__", function)
@@ -201,5 +207,7 @@ def _calls_commit(function: Any, depth: int, owner: Any = None) -> bool:
     used = [owner, *variables.nonlocals.values(), *variables.globals.values()]
     used += [inspect.getattr_static(each, name, None) for each in used for name in names]
     return any(
-        _calls_commit(each, depth - 1) or _method_commits(each, _EXITS, depth - 1) for each in used if each is not None
+        _calls_commit(each, depth - 1) or _method_commits(each, _EXIT_METHODS, depth - 1)
+        for each in used
+        if each is not None
     )

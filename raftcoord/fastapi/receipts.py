@@ -14,42 +14,42 @@ from raftcoord.fastapi import internals
 from raftcoord.integrations.sqlalchemy.joined import JoinTicket
 
 _HEADER: Final = TICKET_HEADER.lower().encode()
-_TICKETS: Final = "raftcoord.tickets"
-"""The key of a list in the ASGI scope. A middleware may pass on a copy of the scope."""
-_JOINS: Final = "_raftcoord_joins"
+_TICKETS_KEY: Final = "raftcoord.tickets"
+"""The ASGI scope key for the request's tickets. They are kept in a list, because a middleware may copy the scope."""
+_JOINS_ATTRIBUTE: Final = "_raftcoord_joins"
 
 
-def ticket_of(request: Request, *, joins: bool) -> JoinTicket | None:
-    """None for an ordinary request to an endpoint that does not join."""
+def extract_ticket(request: Request, *, joins: bool) -> JoinTicket | None:
+    """Return the request's JoinTicket, or None if the request has no ticket and the endpoint does not join."""
     if not joins and TICKET_HEADER not in request.headers:
         return None
     ticket, headers = JoinTicket(request.headers), request.scope["headers"]
-    request.scope.get(_TICKETS, []).append(ticket)
-    if joins:  # error reports show all headers
+    request.scope.get(_TICKETS_KEY, []).append(ticket)
+    if joins:  # remove the ticket, because error reports show all headers
         headers[:] = [each for each in headers if each[0] != _HEADER]
     return ticket
 
 
-def add_to_errors(endpoint: Any) -> None:
-    """The response for a raised exception is created outside of the endpoint's decorator."""
-    setattr(endpoint, _JOINS, True)
-    _intercept()
+def add_receipts_to_errors(endpoint: Any) -> None:
+    """Add receipts to the endpoint's error responses, which are created outside its decorator."""
+    setattr(endpoint, _JOINS_ATTRIBUTE, True)
+    _patch_starlette()
 
 
 @functools.cache
-def _intercept() -> None:
-    internals.wrap_sending(_with_receipt)
+def _patch_starlette() -> None:
+    internals.wrap_send(_wrap_send_with_receipt)
 
 
-def _with_receipt(scope: Scope, send: Send) -> Send:
-    if scope["type"] != "http" or _TICKETS in scope or TICKET_HEADER not in (headers := Headers(scope=scope)):
+def _wrap_send_with_receipt(scope: Scope, send: Send) -> Send:
+    if scope["type"] != "http" or _TICKETS_KEY in scope or TICKET_HEADER not in (headers := Headers(scope=scope)):
         return send
-    tickets = scope[_TICKETS] = list[JoinTicket]()
+    tickets = scope[_TICKETS_KEY] = list[JoinTicket]()
 
-    async def sending(message: Message) -> None:
-        if message["type"] == "http.response.start" and (tickets or hasattr(scope.get("endpoint"), _JOINS)):
+    async def send_with_receipt(message: Message) -> None:
+        if message["type"] == "http.response.start" and (tickets or hasattr(scope.get("endpoint"), _JOINS_ATTRIBUTE)):
             ticket, message = tickets[0] if tickets else JoinTicket(headers), {"headers": [], **message}
             MutableHeaders(scope=message).update(ticket.receipt(message["status"]))
         await send(message)
 
-    return sending
+    return send_with_receipt

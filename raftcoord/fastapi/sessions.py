@@ -14,11 +14,14 @@ from raftcoord._internal.user_code import name_of
 from raftcoord.errors import LocalProtocolError
 from raftcoord.integrations import sqlalchemy as integration
 
-_USUAL_NAMES: Final = ("session", "db")
+_SESSION_PARAMETER_NAMES: Final = ("session", "db")
 
 
 class SessionSource:
-    """The sessions of one endpoint. ``factory``: the decorator's argument. ``others``: the decorator's dependencies."""
+    """Selects the session for an endpoint.
+
+    ``factory`` is the session factory passed to ``atomic``, and ``others`` are the decorator's own dependencies.
+    """
 
     def __init__(
         self, endpoint: Callable[..., Any], factory: Callable[[], Any] | None, others: Iterable[Callable[..., Any]]
@@ -27,7 +30,7 @@ class SessionSource:
         self._factory = factory
         self._kind: type = integration.AsyncSession if inspect.iscoroutinefunction(endpoint) else integration.Session
         self._parameters = list(inspect.signature(endpoint, eval_str=True).parameters.values())
-        untyped = [each for each in self._parameters[:1] if factory is not None and _is_bare(each)]
+        untyped = [each for each in self._parameters[:1] if factory is not None and _is_untyped_required(each)]
         self._parameter = next(iter(untyped or filter(_is_session, self._parameters)), None)
         self._is_declared = self._parameter is not None and _dependency(self._parameter) is not None
         found = {each.dependency: each for function in (endpoint, *others) for each in _session_dependencies(function)}
@@ -39,14 +42,19 @@ class SessionSource:
             )
 
     def parameters(self) -> list[inspect.Parameter]:
-        """The parameters that FastAPI fills. It caches dependencies, so the added ones create no further sessions."""
+        """Return the parameters that FastAPI fills.
+
+        It caches dependencies, so the added ones create no further sessions.
+        """
         kind = inspect.Parameter.KEYWORD_ONLY
         own = [each.replace(kind=kind) for each in self._parameters if self._is_declared or each is not self._parameter]
         return own + [inspect.Parameter(name, kind, default=each) for name, each in self._hidden.items()]
 
     def choose(self, arguments: dict[str, Any]) -> tuple[Any, bool]:
-        """The request's session, and whether it is new. Raises LocalProtocolError."""
-        usable = [each for each in self.among(arguments) if isinstance(each, self._kind) and _can_continue(each)]
+        """Return the request's session, and whether it is new. Raises LocalProtocolError."""
+        usable = [
+            each for each in self.find_sessions(arguments) if isinstance(each, self._kind) and _can_continue(each)
+        ]
         declared = arguments[self._parameter.name] if self._parameter and self._is_declared else None
         if self._factory is None and declared in usable:
             return declared, False
@@ -55,11 +63,11 @@ class SessionSource:
         new = None if self._factory is None else self._factory()
         if isinstance(new, self._kind):
             for each in [declared] if declared in usable else [each for each in usable if type(each) is type(new)]:
-                found, wanted = synchronous(each), synchronous(new)
-                if found._engines == wanted._engines and found._atomic.take_settings(wanted._atomic):
+                found, wanted = get_sync_session(each), get_sync_session(new)
+                if found._engines == wanted._engines and found._atomic.adopt_settings(wanted._atomic):
                     return each, False
             return new, True
-        if any(isinstance(each, self._kind) and not _can_continue(each) for each in self.among(arguments)):
+        if any(isinstance(each, self._kind) and not _can_continue(each) for each in self.find_sessions(arguments)):
             raise LocalProtocolError(
                 f"a dependency of {self.name} used the session for a step, task, message or savepoint; move that "
                 "operation into the endpoint. The endpoint did not run"
@@ -71,7 +79,7 @@ class SessionSource:
         )
 
     def bind(self, session: Any, arguments: dict[str, Any]) -> tuple[list[Any], dict[str, Any]]:
-        """The endpoint's arguments."""
+        """Return the endpoint's positional and keyword arguments, including ``session``."""
         named = {name: each for name, each in arguments.items() if name not in self._hidden}
         if (parameter := self._parameter) is None:
             return [], named
@@ -79,8 +87,8 @@ class SessionSource:
         is_positional = parameter is self._parameters[0] and parameter.kind is not parameter.KEYWORD_ONLY
         return [named.pop(parameter.name)] if is_positional and self._factory else [], named
 
-    def among(self, arguments: dict[str, Any]) -> list[Any]:
-        """The sessions among the arguments, and those of ORM objects."""
+    def find_sessions(self, arguments: dict[str, Any]) -> list[Any]:
+        """Return the sessions that appear in ``arguments``, either directly or through ORM objects."""
         found = []
         for value in arguments.values():
             state = sqlalchemy.inspect(value, raiseerr=False)
@@ -91,13 +99,13 @@ class SessionSource:
         return [each for each in dict.fromkeys(found) if each is not None]
 
 
-def synchronous(session: Any) -> Any:
-    """The Session, or the one inside an AsyncSession."""
+def get_sync_session(session: Any) -> Any:
+    """Return the synchronous Session behind ``session``, which may be an AsyncSession."""
     return getattr(session, "sync_session", session)
 
 
 def _can_continue(session: Any) -> bool:
-    return not (synchronous(session)._atomic.uses_home or session.in_nested_transaction())
+    return not (get_sync_session(session)._atomic.uses_home or session.in_nested_transaction())
 
 
 def _annotation(parameter: inspect.Parameter) -> Any:
@@ -109,13 +117,13 @@ def _dependency(parameter: inspect.Parameter) -> params.Depends | None:
     return next((each for each in marks if isinstance(each, params.Depends)), None)
 
 
-def _is_bare(parameter: inspect.Parameter) -> bool:
+def _is_untyped_required(parameter: inspect.Parameter) -> bool:
     return parameter.annotation in (parameter.empty, Any) and parameter.default is parameter.empty
 
 
 def _is_session(parameter: inspect.Parameter) -> bool:
     if parameter.annotation in (parameter.empty, Any):
-        return parameter.name in _USUAL_NAMES and _dependency(parameter) is not None
+        return parameter.name in _SESSION_PARAMETER_NAMES and _dependency(parameter) is not None
     return hasattr(_annotation(parameter), "expunge")
 
 

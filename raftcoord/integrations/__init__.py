@@ -1,1 +1,1 @@
-"""raftcoord in web frameworks, ORMs and transaction managers."""
+"""Integrations with web frameworks, ORMs and transaction managers."""

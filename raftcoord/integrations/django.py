@@ -68,25 +68,27 @@ class atomic(Block):
         """Run each call of the view in its own block, which is committed before the response is sent."""
         new = functools.partial(Block, self._client, self._branches, timeout=self._timeout, wait=self._wait)
 
-        def plain(*args: Any, **kwargs: Any) -> Any:
+        def sync_wrapper(*args: Any, **kwargs: Any) -> Any:
             calling = functools.wraps(view)(lambda: view(*args, **kwargs))  # the view may have a parameter "advice"
             # The dispatch() of a class with asynchronous handlers returns a coroutine, which would run after the block.
             advice = "define it with `async def`; for a class, decorate what as_view() returns"
             try:
                 with (block := new()):
-                    result = block._unless_rolled_back(call_blocking(calling, advice=advice))
+                    result = block._raise_if_rolled_back(call_blocking(calling, advice=advice))
             except ErrorResponse as error:
                 return error.response
-            block._warn_of_steps(getattr(result, "status_code", None))
+            block._warn_if_steps_committed(getattr(result, "status_code", None))
             return result
 
-        async def asynchronous(*args: Any, **kwargs: Any) -> Any:
+        async def async_wrapper(*args: Any, **kwargs: Any) -> Any:
             try:
                 async with (block := new()):
-                    result = block._unless_rolled_back(await await_result(view, *args, **kwargs))
+                    result = block._raise_if_rolled_back(await await_result(view, *args, **kwargs))
             except ErrorResponse as error:
                 return error.response
-            block._warn_of_steps(getattr(result, "status_code", None))
+            block._warn_if_steps_committed(getattr(result, "status_code", None))
             return result
 
-        return cast("Callable[_P, _T]", functools.wraps(view)(asynchronous if iscoroutinefunction(view) else plain))
+        return cast(
+            "Callable[_P, _T]", functools.wraps(view)(async_wrapper if iscoroutinefunction(view) else sync_wrapper)
+        )

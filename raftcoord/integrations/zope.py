@@ -36,7 +36,7 @@ import transaction
 from transaction.interfaces import IRetryDataManager, ISavepointDataManager
 from zope.interface import implementer
 
-from raftcoord._frameworks.common import roll_back, synchronous_client
+from raftcoord._frameworks.common import require_sync_client, roll_back
 from raftcoord.api import fields
 from raftcoord.client.synchronous import Client
 from raftcoord.client.txn.retry import is_retryable
@@ -52,8 +52,8 @@ __all__ = ["SORT_KEY", "DataManager", "join"]
 _T = TypeVar("_T")
 SORT_KEY: Final = "~~raftcoord"
 """A key that sorts after all other keys, including those that begin with one ~."""
-_ONE_PHASE: Final = "~"
-_AT_ENLISTMENT: Final = "raftcoord_0"
+_ONE_PHASE_SORT_PREFIX: Final = "~"
+_INITIAL_SAVEPOINT: Final = "raftcoord_0"
 
 
 def join(client: Client, manager: Any = None, *, timeout: float = 10.0, wait: str = fields.DECIDED) -> DataManager:
@@ -67,7 +67,7 @@ def join(client: Client, manager: Any = None, *, timeout: float = 10.0, wait: st
         timeout: The transaction timeout, in seconds from the first call.
         wait: Either "decided" or "completed", as for ``Client.transaction``. "completed" applies if any call passes it.
     """
-    synchronous_client(client, "join")
+    require_sync_client(client, "join")
     wait = fields.WAIT.give(wait)
     chosen = transaction.manager if manager is None else manager
     current = chosen.get()
@@ -94,7 +94,7 @@ class DataManager:
         self.transaction_manager = manager
         self.is_over = False
         self._transaction = tx.__enter__()
-        self._given: list[Any] = []
+        self._connections: list[Any] = []
         self._savepoints = 0
         self._is_retried = False
         self._handled = sys.exception()
@@ -108,9 +108,9 @@ class DataManager:
     def enlist(self, connection: _T, branch: str) -> _T:
         """Start ``branch`` on ``connection``, and return the connection to use. See Transaction.enlist."""
         given = self._transaction.enlist(connection, branch)
-        self._given.append(given)
+        self._connections.append(given)
         if self._savepoints:
-            _execute(given, f"SAVEPOINT {_AT_ENLISTMENT}")
+            _execute(given, f"SAVEPOINT {_INITIAL_SAVEPOINT}")
         return given
 
     def fence(self, branch: str, lock: Lock) -> None:
@@ -128,7 +128,7 @@ class DataManager:
     def tpc_begin(self, current: Any) -> None:
         """Refuse data managers that would commit before the decision."""
         for each in current._resources:
-            if each is not self and each.sortKey().startswith(_ONE_PHASE):
+            if each is not self and each.sortKey().startswith(_ONE_PHASE_SORT_PREFIX):
                 raise LocalProtocolError(
                     f"{each!r} may commit during the voting phase (sort key {each.sortKey()!r}), so an abort could "
                     "not undo its changes; enlist its connection as a branch instead. Nothing was committed"
@@ -180,27 +180,27 @@ class DataManager:
         """Set a savepoint in each branch."""
         self._savepoints += 1
         name = f"raftcoord_{self._savepoints}"
-        for given in self._given:
+        for given in self._connections:
             _execute(given, f"SAVEPOINT {name}")
-        return _Savepoint(self._given, name, self._transaction.mark_calls())
+        return _Savepoint(self._connections, name, self._transaction.mark_calls())
 
 
 class _Savepoint:
-    """Rolls branches back to the savepoint, and those that were enlisted after it to their start.
+    """A savepoint across all branches.
 
-    Later calls are undone.
+    Rolling back also undoes later calls, and resets branches that were enlisted later to their start.
     """
 
     def __init__(self, given: list[Any], name: str, undo_calls: Callable[[], None]) -> None:
-        self._given = given
+        self._connections = given
         self._name = name
         self._count = len(given)
         self._undo_calls = undo_calls
 
     def rollback(self) -> None:
         self._undo_calls()
-        for number, given in enumerate(self._given):
-            name = self._name if number < self._count else _AT_ENLISTMENT
+        for number, given in enumerate(self._connections):
+            name = self._name if number < self._count else _INITIAL_SAVEPOINT
             _execute(given, f"ROLLBACK TO SAVEPOINT {name}")
 
 

@@ -1,4 +1,4 @@
-"""Detects that the resolver is connected to an old primary, which still answers after a standby was promoted.
+"""Detects that the resolver is connected to an old primary that kept running after a standby was promoted.
 
 The resolver moves only to a primary with a later timeline. That another host has a branch is not enough: an old primary
 may have one that the failover has lost, and finishing it there would hide the damage.
@@ -16,45 +16,52 @@ from raftcoord.databases.session import DriverSession
 from raftcoord.errors import RaftcoordError
 
 
-class OtherHosts:
-    """The hosts of ``url`` other than that of ``session``.
+class FailoverDetector:
+    """Checks whether another host in ``url`` has replaced the primary that ``session`` is connected to.
 
-    ``every_s``: how often ``watch`` asks them; ``now``: a clock (s).
+    ``every_s`` is the interval between background checks, and ``now`` returns the time in seconds.
     """
 
     def __init__(self, url: str, session: DriverSession, every_s: float, now: Callable[[], float]) -> None:
         self._url = url
         self._host = session.host
-        self._timeline = _timeline_of(session) if session.host.name else None
+        self._timeline = _read_timeline(session) if session.host.name else None
         self._every_s = every_s
         self._now = now
         self._next_at = now()
-        self._asking: threading.Thread | None = None
+        self._probe_thread: threading.Thread | None = None
         self._successor = ""
 
     def check(self) -> None:
-        """Ask them now. Raises ConnectionLost if one of them has replaced the session's host."""
-        self._ask()
-        self._leave_if_replaced()
+        """Probe the other hosts now. Raises ConnectionLost if one of them has replaced the session's host."""
+        self._probe_hosts()
+        self._raise_if_replaced()
 
     def watch(self) -> None:
-        """The same without waiting, because a host that hangs must not delay a sweep. A later call raises the error."""
-        self._leave_if_replaced()
-        if self._timeline is None or self._now() < self._next_at or (self._asking and self._asking.is_alive()):
+        """Probe in the background, so that a hung host cannot delay a sweep.
+
+        A later call raises the resulting error.
+        """
+        self._raise_if_replaced()
+        if (
+            self._timeline is None
+            or self._now() < self._next_at
+            or (self._probe_thread and self._probe_thread.is_alive())
+        ):
             return
         self._next_at = self._now() + self._every_s
-        self._asking = threading.Thread(target=self._ask, name="raftcoord other hosts", daemon=True)
-        self._asking.start()
+        self._probe_thread = threading.Thread(target=self._probe_hosts, name="raftcoord other hosts", daemon=True)
+        self._probe_thread.start()
 
-    def _leave_if_replaced(self) -> None:
+    def _raise_if_replaced(self) -> None:
         if self._successor:
-            self._host.failed()
+            self._host.record_failure()
             raise ConnectionLost(
                 f"{self._host.name} still accepts writes, but {self._successor} was promoted after it; stop "
                 "the old primary"
             )
 
-    def _ask(self) -> None:
+    def _probe_hosts(self) -> None:
         if self._timeline is None:
             return
         connector = Connector(self._url)
@@ -63,14 +70,14 @@ class OtherHosts:
                 continue
             # An error means that the host is down or a standby.
             with contextlib.suppress(RaftcoordError), contextlib.closing(connector.open(host)) as session:
-                timeline = _timeline_of(session)
+                timeline = _read_timeline(session)
                 if timeline is not None and timeline.is_after(self._timeline):
                     self._successor = host.name
                     return
-                host.failed()  # it may be an old primary, so a reconnect must not prefer it
+                host.record_failure()  # it may be an old primary, so a reconnect must not prefer it
 
 
-def _timeline_of(session: DriverSession) -> PrimaryTimeline | None:
+def _read_timeline(session: DriverSession) -> PrimaryTimeline | None:
     try:
         return session.run(session.dialect.timeline())
     except SqlError:  # a standby, or a hosted service without these functions

@@ -15,7 +15,7 @@ from raftcoord._internal.env import monotonic
 from raftcoord.api.handoff import POLL_MS, HandedOutcome
 from raftcoord.api.operations import POLL_OUTCOMES
 from raftcoord.errors import RaftcoordError
-from raftcoord.resolver.owed_work import EveryNode
+from raftcoord.resolver.owed_work import BroadcastClient
 from raftcoord.resolver.resource import Resource
 from raftcoord.types import TxId
 
@@ -23,10 +23,10 @@ _T = TypeVar("_T")
 
 ANSWER_S: Final = POLL_MS / 1000 + 1
 RETRY_S: Final = 0.5
-"""The pause after a node has failed or refused, as one of an earlier release does (s)."""
+"""The delay before polling again after an error (s). Nodes from earlier releases reject every poll."""
 
 
-class ResolverClient(EveryNode, Protocol):
+class ResolverClient(BroadcastClient, Protocol):
     """The parts of ``Client`` that send a request to one node, from the calling thread."""
 
     @property
@@ -35,7 +35,7 @@ class ResolverClient(EveryNode, Protocol):
 
 
 class OutcomePollers:
-    """The threads of one resource. After ``stop`` is set, each ends with its request."""
+    """The polling threads for one resource. Once ``stop`` is set, each exits after its current request."""
 
     def __init__(self, resource: Resource, client: ResolverClient, stop: threading.Event) -> None:
         self._resource = resource
@@ -46,21 +46,21 @@ class OutcomePollers:
     def start_missing(self) -> None:
         """Start a thread for each member that needs one."""
         self._threads = {link: thread for link, thread in self._threads.items() if thread.is_alive()}
-        for link in self._wanted() - self._threads.keys():
+        for link in self._nodes_to_poll() - self._threads.keys():
             name = f"raftcoord outcomes of {self._resource.name}"
             self._threads[link] = threading.Thread(target=self._run, args=(link,), name=name, daemon=True)
             with suppress(RuntimeError):  # no thread can be started now, and the sweeps must continue
                 self._threads[link].start()
 
-    def _wanted(self) -> set[Hashable]:
+    def _nodes_to_poll(self) -> set[Hashable]:
         is_active = self._resource.takes_outcomes and not self._stop.is_set()
         return set(self._client._requests.nodes.links) if is_active else set()
 
     def _run(self, link: Hashable) -> None:
         done: list[TxId] = []
-        while done or link in self._wanted():
+        while done or link in self._nodes_to_poll():
             outcomes, done = self._poll(link, done), []
-            if outcomes and link in self._wanted():
+            if outcomes and link in self._nodes_to_poll():
                 with self._resource.sweeping:
                     done = self._resource.carry_out(outcomes)
 

@@ -1,5 +1,5 @@
-"""When the resolver may end a branch that is bound to the session that prepared it, as in MariaDB. No I/O, clock
-or randomness.
+"""Decides when it is safe to finish a branch that is bound to the session that prepared it, as in MariaDB. This module
+uses no I/O, clock or randomness.
 
 If another session ends such a branch while its own session is closing or was reset, the server reports success but
 keeps the transaction, unlisted and with its locks, until it restarts. So the resolver waits for three things,
@@ -22,8 +22,8 @@ from raftcoord.databases.programs import Holders
 from raftcoord.limits import ResolverBounds
 
 
-class Hold:
-    """The resolver's observations of the session of one branch, over one connection. All times in seconds."""
+class HolderTracker:
+    """Tracks the server session that holds one branch. Valid for one resolver connection. Times are in seconds."""
 
     __slots__ = ("_bounds", "_changed_at", "_decided_at", "_had_lock", "_suspects", "_tried_at", "is_locked", "session")
 
@@ -39,7 +39,7 @@ class Hold:
         self._tried_at = 0.0
 
     def observe(self, gid: Gid, holders: Holders, now: float) -> None:
-        """Record the server's sessions. ``now``: a time after they were read."""
+        """Record the server's current sessions. ``now`` must be taken after ``holders`` was read."""
         locking = holders.locking.get(gid)
         session = self.session if locking is None and self.session in holders.sessions else locking
         if (session, locking is not None) != (self.session, self.is_locked):
@@ -52,7 +52,7 @@ class Hold:
         self._suspects &= holders.sessions
 
     def wait_s(self, now: float) -> float:
-        """How long to wait before the branch may be ended, or before the sessions are read again. 0: end it now."""
+        """Return the delay before the branch may be finished or must be checked again. 0 means that it is free."""
         if self.session is not None:
             return (self._bounds.every_ms if self.is_locked else self._bounds.settle_ms) / 1000
         if self._suspects and now < self._tried_at + self._bounds.retry_ms_max / 1000:
@@ -60,17 +60,16 @@ class Hold:
         return max(0.0, self._changed_at + self._bounds.settle_ms / 1000 - now)
 
     def is_overdue(self, now: float) -> bool:
-        """Whether a session has held the branch for ``held_ms`` since the first call. Call it only for a
-        decided branch.
+        """Return whether a decided branch has been held for ``held_ms``, counted from the first call.
 
-        The time starts again when the lock is released: a program that has just ended its branch looks the same as a
-        session that was reset, until the branch is no longer listed.
+        The timer restarts when the lock is released. Until the branch is unlisted, a session that has just finished it
+        is indistinguishable from a session that was reset.
         """
         self._decided_at = min(self._decided_at, now)
         since = self._decided_at if self.session is None else max(self._decided_at, self._changed_at)
         return (self.session is not None or bool(self._suspects)) and now >= since + self._bounds.held_ms / 1000
 
-    def refused(self, holders: Holders, now: float) -> bool:
+    def record_failed_attempt(self, holders: Holders, now: float) -> bool:
         """Record that the branch stayed prepared after an attempt.
 
         Returns whether one of ``holders`` is assumed to hold it.

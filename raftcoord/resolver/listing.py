@@ -22,14 +22,14 @@ from raftcoord.databases.session import DriverSession
 from raftcoord.errors import ConfigError, LocalProtocolError, RaftcoordError, Unavailable
 from raftcoord.limits import ResolverBounds
 
-_OURS = "ours"
+_OWN_CLUSTER = "ours"
 
 
 class ListedBranch(NamedTuple):
-    """A prepared branch.
+    """A prepared branch, as shown by ``raftcoord resource``.
 
-    ``whose``: "ours", the id of another cluster, or "" if no node could be asked for the id of this one. ``state``: the
-    transaction's state in the ledger, or "" if the branch is not ours or no node answered.
+    ``whose`` is "ours" or names another cluster. ``state`` is the transaction's state in the ledger, and is empty for
+    other clusters' branches. Both are empty if no node responded.
     """
 
     each: PreparedHere
@@ -43,7 +43,7 @@ class ListedBranch(NamedTuple):
             "branch": gid.branch,
             "gid": str(gid),
             "cluster": gid.cluster,
-            "ours": self.whose == _OURS if self.whose else None,
+            "ours": self.whose == _OWN_CLUSTER if self.whose else None,
             "state": self.state or None,
             "age_s": None if age_s is None else round(age_s, 1),
             "database": database,
@@ -52,7 +52,7 @@ class ListedBranch(NamedTuple):
 
 
 class ListedResource(NamedTuple):
-    """A resource with its prepared branches, of any cluster, or the reason why they cannot be listed (``trouble``)."""
+    """A resource and its prepared branches from all clusters. ``trouble`` is the error if they could not be listed."""
 
     name: str
     where: str
@@ -61,14 +61,14 @@ class ListedResource(NamedTuple):
 
 
 class SetupResult(NamedTuple):
-    """``named``: whether the table of markers has the resource's name; ``findings``: problems of the database."""
+    """The result of setting up a resource. ``named`` is whether the marker table has the resource's owner row."""
 
     named: bool
     findings: list[Finding]
 
 
 def named(config: Config, name: str | None = None) -> list[ResourceConfig]:
-    """The resource ``name``, or all resources. Raises ConfigError if there is none."""
+    """Return the resource ``name``, or all resources. Raises ConfigError if there is none."""
     if name is not None:
         return [config.resource(name)]
     if config.url and not config.resources:
@@ -79,7 +79,7 @@ def named(config: Config, name: str | None = None) -> list[ResourceConfig]:
 
 
 def cluster_of(config: Config) -> str:
-    """The cluster's id, or "" if no node answers."""
+    """Return the cluster's id, or "" if no node responds."""
     try:
         with Client.from_config(config, name="resource") as client:
             return str(client.node_info()["cluster"])
@@ -88,9 +88,9 @@ def cluster_of(config: Config) -> str:
 
 
 def listing(config: Config) -> list[ListedResource]:
-    """All resources of ``config`` with their prepared branches.
+    """Return all resources of ``config`` with their prepared branches.
 
-    Raises ConfigError for a resource whose url cannot be used.
+    Raises ConfigError for a resource whose URL cannot be used.
     """
     named(config)
     with Client.from_config(config, name="resource") as client:
@@ -99,13 +99,13 @@ def listing(config: Config) -> list[ListedResource]:
         except RaftcoordError:
             cluster = ""
 
-        def branch(each: PreparedHere) -> ListedBranch:
+        def describe_branch(each: PreparedHere) -> ListedBranch:
             if each.gid.cluster != cluster:
                 return ListedBranch(each, f"cluster {each.gid.cluster}" if cluster else "", "")
             try:
-                return ListedBranch(each, _OURS, str(client.status(each.gid.txid).state))
+                return ListedBranch(each, _OWN_CLUSTER, str(client.status(each.gid.txid).state))
             except RaftcoordError:
-                return ListedBranch(each, _OURS, "")
+                return ListedBranch(each, _OWN_CLUSTER, "")
 
         found = []
         for resource in config.resources:
@@ -116,15 +116,15 @@ def listing(config: Config) -> list[ListedResource]:
             except (ConfigError, Unavailable) as error:
                 found.append(ListedResource(resource.name, where, [], str(error)))
             else:
-                found.append(ListedResource(resource.name, where, list(map(branch, prepared)), ""))
+                found.append(ListedResource(resource.name, where, list(map(describe_branch, prepared)), ""))
         return found
 
 
 def make_marks(config: Config, resource: ResourceConfig, cluster: str) -> SetupResult:
-    """Create the table of markers unless it exists, write the resource's name into it, and check the database.
+    """Create the marker table if it is missing, add the resource's owner row, and check the database.
 
-    ``cluster``: the cluster's id, or "" if it is not known; then the resolver writes the name later. Raises Unavailable
-    if the database cannot be reached, and ConfigError if it refuses or belongs to another resource.
+    If the ``cluster`` id is unknown (""), the resolver adds the owner row later. Raises Unavailable if the database is
+    unreachable, and ConfigError if it rejects a statement or belongs to another resource.
     """
     with session_of(resource, "; run this with a url whose user may create tables there, once") as session:
         schema.create_marks(session)
@@ -134,11 +134,10 @@ def make_marks(config: Config, resource: ResourceConfig, cluster: str) -> SetupR
 
 
 def of_others(resource: ResourceConfig, cluster: str) -> list[PreparedHere]:
-    """The branches of clusters other than ``cluster`` that are prepared in the resource's database, which
-    must be a copy.
+    """Return other clusters' prepared branches in the resource's database, which must be a copy.
 
-    Raises LocalProtocolError if one of those clusters still commits there, because rolling back would undo a part of
-    its transactions. That is judged by the time when the resource's name was written, so a missing name raises it too.
+    Raises LocalProtocolError if one of those clusters still uses the database, because a rollback would split its
+    transactions. That check needs the owner row's timestamp, so a missing owner row raises the same error.
     """
     owner = Owner(cluster, resource.name)
     with session_of(resource) as session:
@@ -175,7 +174,7 @@ def roll_back(resource: ResourceConfig, branches: list[PreparedHere]) -> int:
 
 
 def not_held(session: DriverSession, gids: list[Gid]) -> list[Gid]:
-    """Those of ``gids`` that this session may end, by the rules of holds.py."""
+    """Return the subset of ``gids`` that no other session holds (see holds.py)."""
     holders = session.run(session.dialect.holders(gids))
     if holders is None:
         return gids
@@ -184,7 +183,7 @@ def not_held(session: DriverSession, gids: list[Gid]) -> list[Gid]:
 
 
 def connected(resource: ResourceConfig) -> DriverSession:
-    """A new session on the resource's database.
+    """Open a session on the resource's database.
 
     Raises ConfigError or Unavailable, without the password in the message.
     """
@@ -196,12 +195,12 @@ def connected(resource: ResourceConfig) -> DriverSession:
             "and database in the resource's URL, or in the environment variable that provides the URL"
         ) from None
     except ConnectionLost as error:
-        raise _unreachable(resource, error) from None
+        raise _unreachable_error(resource, error) from None
 
 
 @contextmanager
 def session_of(resource: ResourceConfig, fix: str = "") -> Iterator[DriverSession]:
-    """The same as a context manager. ``fix``: added to the error if the database refuses a statement."""
+    """Yield a session, and close it afterwards. SQL errors become a ConfigError that ends with the advice ``fix``."""
     session = connected(resource)
     try:
         yield session
@@ -209,10 +208,10 @@ def session_of(resource: ResourceConfig, fix: str = "") -> Iterator[DriverSessio
         why = resource.scrub(session.database.explained(error))
         raise ConfigError(f"resource {resource.name} ({resource.shown()}) refuses: {why}{fix}") from None
     except ConnectionLost as error:
-        raise _unreachable(resource, error) from None
+        raise _unreachable_error(resource, error) from None
     finally:
         session.close()
 
 
-def _unreachable(resource: ResourceConfig, error: ConnectionLost) -> Unavailable:
+def _unreachable_error(resource: ResourceConfig, error: ConnectionLost) -> Unavailable:
     return Unavailable(f"resource {resource.name} ({resource.shown()}) cannot be reached: {resource.scrub(str(error))}")

@@ -33,19 +33,19 @@ from raftcoord.resolver.listing import not_held, session_of
 from raftcoord.types import TxId, Verdict
 
 QUIET_S: Final = 60.0
-"""How long a cluster must not have used the databases before an operator can choose an outcome (s)."""
+"""How long a cluster must have been inactive in the databases before an operator can choose an outcome (s)."""
 
 Choices = Mapping[TxId | Gid, Verdict]
 """The outcomes that an operator has chosen, for transactions and for joined branches."""
 
 
-class Trace(enum.StrEnum):
-    """What one database shows of a transaction."""
+class ObservedState(enum.StrEnum):
+    """A transaction's state as observed in one database."""
 
     COMMITTED = "committed"
     PREPARED = "prepared"
     ABSENT = "absent"
-    """It did not take part, or was rolled back, or its marker was deleted."""
+    """The database did not participate, or its branch was rolled back, or the marker was deleted."""
     NO_MARKERS = "no_markers"
     """The marker table is missing, or is younger than the transaction."""
     UNREADABLE = "unreadable"
@@ -53,10 +53,10 @@ class Trace(enum.StrEnum):
 
 @dataclass
 class Evidence:
-    """What the databases show of one transaction."""
+    """The evidence about one transaction, collected from all databases."""
 
-    traces: dict[str, Trace] = field(default_factory=dict)
-    """By resource."""
+    traces: dict[str, ObservedState] = field(default_factory=dict)
+    """The observed states, keyed by resource name."""
     markers: set[Gid] = field(default_factory=set)
     prepared: dict[Gid, ResourceConfig] = field(default_factory=dict)
     joined: set[Gid] = field(default_factory=set)
@@ -64,7 +64,7 @@ class Evidence:
     unlisted: set[Gid] = field(default_factory=set)
     """Branches that are prepared on the same servers, in databases that are not resources."""
     is_held: bool = False
-    """The session that prepared one of the branches is still open."""
+    """Whether a session that prepared one of the branches is still open."""
 
     @property
     def committed_in(self) -> str:
@@ -95,7 +95,7 @@ class Survey:
             if (found := self.transactions.get(gid.txid)) and gid not in found.prepared:
                 found.unlisted.add(gid)
         for found in self.transactions.values():
-            found.traces |= dict.fromkeys(self.unreadable, Trace.UNREADABLE)
+            found.traces |= dict.fromkeys(self.unreadable, ObservedState.UNREADABLE)
 
     def _read_prepared(self, resource: ResourceConfig, session: DriverSession) -> None:
         dialect = session.dialect
@@ -105,12 +105,12 @@ class Survey:
         names = {each.gid.branch for each in listed if each.here}
         joining = {name for name in names if session.run(dialect.has_join_flag(Owner(self.cluster, name)))}
         for each in listed:
-            self._note_use(each.gid, each.age_s)
+            self._record_activity(each.gid, each.age_s)
             if not each.here:
                 self._elsewhere.add(each.gid)
                 continue
             found = self.transactions[each.gid.txid]
-            found.traces[resource.name] = Trace.PREPARED
+            found.traces[resource.name] = ObservedState.PREPARED
             if each.gid.branch in joining:
                 found.joined.add(each.gid)
             found.is_held |= holders is not None and each.gid in holders.locking
@@ -119,20 +119,20 @@ class Survey:
 
     def _read_markers(self, resource: ResourceConfig, session: DriverSession) -> None:
         dialect = session.dialect
-        for gid in session.run(dialect.markers_of(self.cluster)):
-            self._note_use(gid, None)
+        for gid in session.run(dialect.list_markers(self.cluster)):
+            self._record_activity(gid, None)
         has_table = session.run(dialect.owners()) is not None
         for txid, found in self.transactions.items():
-            if markers := session.run(dialect.markers_of(self.cluster, txid)):
+            if markers := session.run(dialect.list_markers(self.cluster, txid)):
                 found.markers.update(markers)
-                trace = Trace.COMMITTED
+                trace = ObservedState.COMMITTED
             elif has_table and session.run(dialect.covers(Gid(self.cluster, txid, resource.name))):
-                trace = Trace.ABSENT
+                trace = ObservedState.ABSENT
             else:
-                trace = Trace.NO_MARKERS
+                trace = ObservedState.NO_MARKERS
             found.traces.setdefault(resource.name, trace)
 
-    def _note_use(self, gid: Gid, age_s: float | None) -> None:
+    def _record_activity(self, gid: Gid, age_s: float | None) -> None:
         self.quiet_s = min(self.quiet_s, (env.wall_ms() - gid.txid.ms) / 1000 if age_s is None else age_s)
 
 
@@ -147,11 +147,11 @@ class Plan(NamedTuple):
     verdict: Verdict | None
     why: str
     joined: Mapping[Gid, tuple[Verdict | None, str]]
-    """The same for each joined branch of a commit."""
+    """The verdict and reason for each joined branch of a committed transaction."""
 
     @property
     def verdicts(self) -> dict[Gid, Verdict]:
-        """The branches to finish."""
+        """The verdict for each branch that will be finished."""
         every = {gid: self.joined[gid][0] if gid in self.joined else self.verdict for gid in self.evidence.prepared}
         return {gid: verdict for gid, verdict in every.items() if verdict is not None}
 
@@ -181,7 +181,7 @@ def txids_of(chosen: Choices) -> set[TxId]:
 
 
 def plans(survey: Survey, chosen: Choices) -> list[Plan]:
-    """The oldest first. Raises LocalProtocolError if the operator has ``chosen`` a rollback against a marker."""
+    """Plan each transaction, oldest first. Raises LocalProtocolError if a chosen outcome contradicts the evidence."""
     for each, verdict in chosen.items():
         if isinstance(each, Gid):
             _check_branch_choice(survey.transactions[each.txid], each, verdict, chosen.get(each.txid))
@@ -189,14 +189,16 @@ def plans(survey: Survey, chosen: Choices) -> list[Plan]:
             refuse_rollback(survey, each, "Omit --roll-back to commit the other branches")
     made = []
     for txid, found in sorted(survey.transactions.items()):
-        outcome, why = _judge(survey, found, chosen.get(txid))
+        outcome, why = _choose_verdict(survey, found, chosen.get(txid))
         joined = sorted(found.joined) if outcome is Verdict.COMMIT else []
-        made.append(Plan(txid, found, outcome, why, {gid: _judge_joined(survey, gid, chosen) for gid in joined}))
+        made.append(
+            Plan(txid, found, outcome, why, {gid: _choose_joined_verdict(survey, gid, chosen) for gid in joined})
+        )
     return made
 
 
 def _check_branch_choice(found: Evidence, gid: Gid, verdict: Verdict, of_transaction: Verdict | None) -> None:
-    """A branch that already has the outcome passes, so that the command can be repeated."""
+    """Validate the operator's choice for a branch. Repeating a choice that was already applied is allowed."""
     if gid in found.markers:
         wrong = "" if verdict is Verdict.COMMIT else "is already committed"
     elif gid not in found.prepared:
@@ -213,7 +215,7 @@ def _check_branch_choice(found: Evidence, gid: Gid, verdict: Verdict, of_transac
         raise LocalProtocolError(f"branch {gid.txid}:{gid.branch} {wrong}. Nothing was changed")
 
 
-def _judge_joined(survey: Survey, gid: Gid, chosen: Choices) -> tuple[Verdict | None, str]:
+def _choose_joined_verdict(survey: Survey, gid: Gid, chosen: Choices) -> tuple[Verdict | None, str]:
     if gid not in chosen:
         options = f"--commit {gid.txid}:{gid.branch} or --roll-back {gid.txid}:{gid.branch}"
         return None, f"the caller may have committed without this service; choose with {options}"
@@ -230,7 +232,7 @@ def refuse_rollback(survey: Survey, txid: TxId, advice: str) -> None:
         )
 
 
-def _judge(survey: Survey, found: Evidence, choice: Verdict | None) -> tuple[Verdict | None, str]:
+def _choose_verdict(survey: Survey, found: Evidence, choice: Verdict | None) -> tuple[Verdict | None, str]:
     if not found.prepared:
         return None, "no prepared branch was found"
     if found.is_held:
@@ -249,8 +251,8 @@ def _judge(survey: Survey, found: Evidence, choice: Verdict | None) -> tuple[Ver
     return choice, "no marker was found; the operator has chosen this outcome"
 
 
-class Ended(NamedTuple):
-    """The attempt to finish one branch. ``error`` is "" if it has the outcome ``verdict``."""
+class FinishResult(NamedTuple):
+    """The result of an attempt to finish one branch. ``error`` is "" on success."""
 
     gid: Gid
     verdict: Verdict
@@ -259,8 +261,8 @@ class Ended(NamedTuple):
 
 def carry_out(
     resources: Sequence[ResourceConfig], cluster: str, confirmed: Iterable[Plan], chosen: Choices
-) -> Iterator[Ended]:
-    """Finish the branches. The evidence is read again, because the confirmation can take any time."""
+) -> Iterator[FinishResult]:
+    """Apply the confirmed plans. The evidence is read again, because it may have changed during the confirmation."""
     wanted = {plan.txid: plan for plan in confirmed if plan.verdicts}
     for plan in plans(Survey(resources, cluster, {*wanted, *txids_of(chosen)}), chosen) if wanted else ():
         if (shown := wanted.get(plan.txid)) is None:
@@ -270,13 +272,13 @@ def carry_out(
         for gid, verdict in shown.verdicts.items():
             current, why = plan.joined.get(gid, (verdict, ""))
             refusal = error or ("" if current is verdict else f"the evidence has changed: {why}")
-            ended = Ended(gid, verdict, refusal) if refusal else end(shown.evidence.prepared[gid], gid, verdict)
+            ended = FinishResult(gid, verdict, refusal) if refusal else end(shown.evidence.prepared[gid], gid, verdict)
             yield ended
             if ended.error and not error and not plan.evidence.markers:  # the ledger may be alive after all
                 error = f"not tried, because branch {gid.branch} failed"
 
 
-def end(resource: ResourceConfig, gid: Gid, verdict: Verdict) -> Ended:
+def end(resource: ResourceConfig, gid: Gid, verdict: Verdict) -> FinishResult:
     """Commit or roll back one prepared branch."""
     commits = verdict is Verdict.COMMIT
     try:
@@ -284,19 +286,19 @@ def end(resource: ResourceConfig, gid: Gid, verdict: Verdict) -> Ended:
             ending = session.dialect.commit_prepared if commits else session.dialect.rollback_prepared
             effect = session.run(ending(gid)) if not_held(session, [gid]) else BranchStatus.PREPARED
     except (ConfigError, Unavailable) as error:
-        return Ended(gid, verdict, str(error))
+        return FinishResult(gid, verdict, str(error))
     if effect is BranchStatus.PREPARED:
-        return Ended(gid, verdict, "the session that prepared it is still open; close that session")
+        return FinishResult(gid, verdict, "the session that prepared it is still open; close that session")
     if (effect is BranchStatus.COMMITTED) != commits:
         other = "it is neither prepared nor marked as committed" if commits else "another process has committed it"
-        return Ended(gid, verdict, f"{other}; compare it with the other branches")
-    return Ended(gid, verdict, "")
+        return FinishResult(gid, verdict, f"{other}; compare it with the other branches")
+    return FinishResult(gid, verdict, "")
 
 
 def committed_elsewhere(resources: Sequence[ResourceConfig], branches: Sequence[PreparedHere]) -> dict[Gid, str]:
-    """Those of ``branches`` that have committed siblings, with the names of the siblings.
+    """Map each branch whose transaction has committed elsewhere to the names of the committed branches.
 
-    Raises Unavailable if a resource cannot be read, and LocalProtocolError if one of those is a joined branch.
+    Raises Unavailable if a resource cannot be read, and LocalProtocolError if such a branch is a joined branch.
     """
     found: dict[Gid, str] = {}
     for cluster in sorted({each.gid.cluster for each in branches}):

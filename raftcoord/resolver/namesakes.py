@@ -18,19 +18,19 @@ from raftcoord.api.problems import DATABASE_TAG, database_prefix
 
 log: Final = logging.getLogger("raftcoord.resolver")
 
-_CONFLICT: Final = (
+_CONFLICT_MESSAGE: Final = (
     "resolvers use this resource name for different databases. Give each database its own name (in Django, in "
     'RAFTCOORD["DATABASES"]), or correct the URL'
 )
 
 
-class Namesakes:
-    """The other databases that are resolved as the resource ``name``."""
+class NameConflictDetector:
+    """Detects other databases whose resolvers also use the resource name ``name``."""
 
     def __init__(self, name: str) -> None:
         self._name = name
         self._own: tuple[str, ...] = ()
-        """The prefixes of this database, the current one last. A new marker table changes it."""
+        """The reporter id prefixes of this database, newest last. Recreating the marker table changes the prefix."""
         self._others: frozenset[str] = frozenset()
         self.served: frozenset[str] = frozenset()
         """The resources of all projects that have a running resolver."""
@@ -38,18 +38,18 @@ class Namesakes:
         """The problem to report while another database has a running resolver, or ""."""
 
     @property
-    def were_seen(self) -> bool:
-        """It stays true, because a project's branches remain after its workers have stopped."""
+    def has_seen_conflict(self) -> bool:
+        """Whether a conflict was ever seen. It is not reset, because a project's branches outlive its workers."""
         return not self._others.issubset(self._own)
 
     def identify(self, named_ms: int | None) -> None:
-        """Store the result of ``Dialect.named_ms``."""
+        """Derive this database's identity from the time at which its owner row was written."""
         if named_ms is not None:
             prefix = database_prefix(named_ms)
             self._own = (*(each for each in self._own if each != prefix), prefix)
 
     def reporter(self, random_id: str) -> str:
-        """The id for a report."""
+        """Return ``random_id`` with its first digits replaced by this database's prefix."""
         prefix = self._own[-1] if self._own else ""
         return prefix + random_id[len(prefix) :]
 
@@ -62,6 +62,6 @@ class Namesakes:
         prefixes = {each["reporter"][: len(self._own[-1])] for each in live if each["branch"] == self._name}
         others = {each for each in prefixes if each.startswith(DATABASE_TAG) and each not in self._own}
         if others - self._others:
-            log.error("%s: %s", self._name, _CONFLICT)
+            log.error("%s: %s", self._name, _CONFLICT_MESSAGE)
         self._others |= others
-        self.conflict = _CONFLICT if others else ""
+        self.conflict = _CONFLICT_MESSAGE if others else ""

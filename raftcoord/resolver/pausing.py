@@ -3,14 +3,14 @@
 A resolver needs up to two connections per database, and a site has many processes. Any number of resolvers gives the
 same outcomes, so this affects only how soon a branch is finished. With two, the death of one process causes no delay.
 
-An outage affects all resolvers, and they would fill the server if all resumed. So a resolver in trouble still counts.
+An outage affects all resolvers, and they would fill the server if all resumed. So a resolver with errors still counts.
 In case the trouble is only its own, the paused ones try at random times, and a healthy one then replaces it.
 
 Resolvers find each other in the reports that the nodes receive. A paused resolver sends none. The reporter's id has
 these hex digits:
 
     20    the database (namesakes.py)
-     4    a hash of the URL without its password, because another user may lack the right to finish a branch
+     4    a hash of the URL without its password, because another user may lack permission to finish a branch
      1    0 for a resolver that never pauses, and otherwise f
      7    random
 """
@@ -26,15 +26,15 @@ from typing import Any, Final
 
 from raftcoord import limits
 
-_ACTIVE: Final = 2
-_PEER_DIGITS: Final = 24
-_VALID_S: Final = 2.5 * limits.REPORT_EVERY_MS / 1000
-"""How long a report shows that its resolver is working (s). A node that hangs doubles the time between reports."""
-_TRY_S: Final = (2.0, 20.0)
-"""The range of the random delay before a paused resolver tries to replace one that is in trouble (s)."""
+_ACTIVE_RESOLVERS: Final = 2
+_PEER_PREFIX_LENGTH: Final = 24
+_REPORT_TTL_S: Final = 2.5 * limits.REPORT_EVERY_MS / 1000
+"""How long a report proves that its resolver is active (s). A hung node doubles the interval between reports."""
+_TAKEOVER_DELAY_RANGE_S: Final = (2.0, 20.0)
+"""The range of the random delay before a paused resolver tries to replace a failing one (s)."""
 
 
-class Pause:
+class PauseController:
     """Decides whether one resolver is needed. It performs no I/O. ``url`` must not contain a password."""
 
     def __init__(self, url: str, *, is_allowed: bool) -> None:
@@ -46,26 +46,33 @@ class Pause:
         self._try_at = math.inf
 
     def update(self, own: Mapping[str, Any], reports: Iterable[Mapping[str, Any]], now: float) -> None:
-        """Pause or resume. ``own``: this resolver's latest report; ``reports``: those that a node has received."""
-        peers = [each for each in reports if self._is_replaced_by(each, own) and each["ago_ms"] < _VALID_S * 1000]
-        if len(peers) >= _ACTIVE:
-            self._covered_until = now + _VALID_S - sorted(each["ago_ms"] for each in peers)[_ACTIVE - 1] / 1000
-        if not self.is_on or sum(not each["trouble"] for each in peers) >= _ACTIVE:
+        """Pause or resume, based on this resolver's latest report (``own``) and the ``reports`` that a node has
+        received.
+        """
+        peers = [each for each in reports if self._is_replaced_by(each, own) and each["ago_ms"] < _REPORT_TTL_S * 1000]
+        if len(peers) >= _ACTIVE_RESOLVERS:
+            self._covered_until = (
+                now + _REPORT_TTL_S - sorted(each["ago_ms"] for each in peers)[_ACTIVE_RESOLVERS - 1] / 1000
+            )
+        if not self.is_on or sum(not each["trouble"] for each in peers) >= _ACTIVE_RESOLVERS:
             self._try_at = math.inf
-        elif self._try_at == math.inf or len(peers) > _ACTIVE:  # another one is trying
-            self._try_at = now + random.uniform(*_TRY_S)
+        elif self._try_at == math.inf or len(peers) > _ACTIVE_RESOLVERS:  # another resolver is already trying
+            self._try_at = now + random.uniform(*_TAKEOVER_DELAY_RANGE_S)
         elif now >= self._try_at:
             self._covered_until = -math.inf
         self.is_on = self._is_allowed and now < self._covered_until
 
     def extend(self, now: float) -> None:
-        """No node answers. Give the other resolvers time to report once the nodes are back."""
+        """Stay paused while the nodes are unreachable, so that the other resolvers have time to report afterwards."""
         if self.is_on:
-            self._covered_until = now + _VALID_S
+            self._covered_until = now + _REPORT_TTL_S
 
     def _is_replaced_by(self, other: Mapping[str, Any], own: Mapping[str, Any]) -> bool:
-        """A working resolver yields only to healthier ones and to lower ids, so the best ones keep working."""
-        its_id, own_id = other["reporter"], own["reporter"]
-        is_peer = other["branch"] == own["branch"] and its_id[:_PEER_DIGITS] == own_id[:_PEER_DIGITS]
-        is_better = (bool(other["trouble"]), its_id) < (bool(own["trouble"]), own_id)
-        return bool(is_peer and its_id != own_id and (self.is_on or is_better))
+        """Return whether ``other`` can replace this resolver.
+
+        An active one yields only to better health or a lower id.
+        """
+        other_id, own_id = other["reporter"], own["reporter"]
+        is_peer = other["branch"] == own["branch"] and other_id[:_PEER_PREFIX_LENGTH] == own_id[:_PEER_PREFIX_LENGTH]
+        is_better = (bool(other["trouble"]), other_id) < (bool(own["trouble"]), own_id)
+        return bool(is_peer and other_id != own_id and (self.is_on or is_better))

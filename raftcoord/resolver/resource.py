@@ -1,8 +1,7 @@
-"""One resource over time: the resolver connects to it, sweeps it, and reconnects after a failure.
+"""The resolver's main loop for one resource: connect, sweep, and reconnect after a failure.
 
-A database that cannot be reached is tried again every half second at most. Each change between reachable and
-unreachable is one line in the log. No error ends the loop: a bug is logged, and the resolver reconnects. The log never
-shows a password.
+An unreachable database is retried at least twice a second, and each change in reachability is logged once. The loop
+survives all errors: even after a bug, the resolver logs it and reconnects. Passwords are removed from the log.
 """
 
 from __future__ import annotations
@@ -32,9 +31,9 @@ from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.session import DriverSession
 from raftcoord.errors import ConfigError, RaftcoordError, Unavailable
 from raftcoord.limits import ResolverBounds
-from raftcoord.resolver.failover import OtherHosts
-from raftcoord.resolver.namesakes import Namesakes
-from raftcoord.resolver.pausing import Pause
+from raftcoord.resolver.failover import FailoverDetector
+from raftcoord.resolver.namesakes import NameConflictDetector
+from raftcoord.resolver.pausing import PauseController
 from raftcoord.resolver.rules import BranchTracker
 from raftcoord.resolver.sweep import BranchLeft, ResolverLedger, Sweep, SweepReport, by_reason
 from raftcoord.telemetry.counters import BranchTally
@@ -44,19 +43,17 @@ _T = TypeVar("_T")
 
 RESOLVER_BACKOFF_MS_MIN: Final = 100
 RESOLVER_BACKOFF_MS_MAX: Final = 500
-"""The pause before the resolver tries again to reach a database or a node (ms). It doubles from the first value to the
-second. It is short because locks are held until then.
-"""
+"""The range of the exponential backoff for reaching a database or node (ms). It is short because locks stay held."""
 
 
 log: Final = logging.getLogger("raftcoord.resolver")
 
 _RANDOM: Final = random.SystemRandom().random
-_PAUSE_S_MIN: Final = 0.02
-_ONCE_PAUSE_S_MAX: Final = 0.25
+_SWEEP_DELAY_S_MIN: Final = 0.02
+_ONCE_DELAY_S_MAX: Final = 0.25
 
 
-class _Trouble(Enum):
+class _FailureKind(Enum):
     """Why a resource cannot be swept. The names are labels of a metric."""
 
     UNREACHABLE = "it cannot be reached"
@@ -68,15 +65,22 @@ class _Trouble(Enum):
 
 
 class Resource:
-    """The resource of ``config``. Use it from one thread at a time; ``report`` can be called from any thread.
+    """Resolves one resource. Use it from one thread at a time; only ``report`` can be called from any thread.
 
-    ``resources``: the names of all resources; ``elsewhere``: those whose url leads to another database; ``ledger``: may
-    be shared. ``safety_s``: how long an undecided branch is left to its program. The others replace the network, clocks
-    and randomness: ``connect`` takes a url, ``now`` returns seconds, ``wall_ms`` Unix time, and ``chance`` a number
-    from 0 to 1. ``label``: its name in logs and metrics; the default is the name in cluster.yaml. ``may_pause``: see
-    pausing.py.
+    Args:
+        resources: The names of all resources.
+        ledger: The client for the nodes, which may be shared.
+        safety_s: How long an undecided branch is left to its application.
+        elsewhere: The resources whose URL points to another database.
+        connect: Opens a session for a URL.
+        now: Returns the monotonic time in seconds.
+        chance: Returns a random number from 0 to 1.
+        wall_ms: Returns the Unix time in ms.
+        label: The name in logs and metrics. Defaults to the resource name.
+        may_pause: Whether to pause while other resolvers are active (see pausing.py).
 
-    Raises ConfigError if the url cannot be used.
+    Raises:
+        ConfigError: The URL is invalid.
     """
 
     def __init__(
@@ -99,19 +103,21 @@ class Resource:
         self.label = label or config.name
         self.where = config.shown()
         self.trouble = ""
-        """Why it cannot be swept at present, or ""."""
+        """The error that currently prevents sweeping, or ""."""
         self.tally = BranchTally(self.label, lambda: [] if self._latest is None else self._latest.prepared, wall_ms)
-        """Numbers for metrics."""
+        """The counters that are exported as metrics."""
         self.sweeping = threading.Lock()
-        """``run`` holds it during each sweep, so another thread can take it to pause the sweeps."""
+        """Held by ``run`` during each sweep. Another thread can acquire it to suspend sweeping."""
         self.report_due = threading.Event()
-        """``run`` sets it when the database has become usable or identified, because services wait for that report."""
+        """Triggers an immediate report once the database is usable or identified, because services wait for that."""
         self.config = config
-        self._namesakes = Namesakes(self.name)
+        self._namesakes = NameConflictDetector(self.name)
         self._is_running = False
         self._url = config.url()
         self._database = config.database()
-        self.pause = Pause(config.scrub(self._url), is_allowed=may_pause and self._database.server is not None)
+        self.pause = PauseController(
+            config.scrub(self._url), is_allowed=may_pause and self._database.server is not None
+        )
         self._resources = resources
         self._elsewhere = elsewhere
         self._ledger = ledger
@@ -122,7 +128,7 @@ class Resource:
         self._wall_ms = wall_ms
         self._bounds: Final = bounds
         self._latest: SweepReport | None = None
-        self._trouble_kind: _Trouble | None = None
+        self._trouble_kind: _FailureKind | None = None
         self._trouble_since = 0.0
         self._tracker = BranchTracker(bounds)
         self._session: DriverSession | None = None
@@ -140,19 +146,19 @@ class Resource:
         before = ""
         while not stop.is_set():
             with self.sweeping:
-                pause_s = self._release() if self.pause.is_on else self.step()
+                delay_s = self._release() if self.pause.is_on else self.step()
             after_sweep()
             working_as = "" if self.trouble else self.reporter
             if working_as and working_as != before:
                 self.report_due.set()
             before = working_as
-            stop.wait(pause_s)
+            stop.wait(delay_s)
         with self.sweeping:
             self.close()
 
     @property
     def takes_outcomes(self) -> bool:
-        """Whether it is connected to a database in which a service joins transactions. Any thread can read it."""
+        """Whether the resolver is connected to a joined service's database. Safe to read from any thread."""
         sweep = self._sweep
         return sweep is not None and sweep.joins and not self.pause.is_on
 
@@ -166,16 +172,18 @@ class Resource:
         return [each.txid for each in done]
 
     def _release(self) -> float:
-        """Close the connection, and drop the findings, which are outdated when the pause ends."""
+        """Close the connection and discard the sweep state, which would be stale after the pause. Return the next
+        delay.
+        """
         self._tracker, self._latest = BranchTracker(self._bounds), SweepReport()
         self.trouble, self._trouble_kind = "", None
         self.close()
         return self._bounds.every_ms / 1000
 
     def once(self, deadline: float) -> SweepReport | None:
-        """Sweep until no branch that the first sweep found is waiting, or until ``deadline``.
+        """Sweep until none of the first sweep's branches is pending, or until ``deadline``.
 
-        None if it cannot be swept.
+        Returns the combined report, or None if the first sweep fails.
         """
         total = SweepReport()
         waiting: set[Any] | None = None
@@ -187,54 +195,51 @@ class Resource:
             waiting = report.waiting if waiting is None else waiting & report.waiting
             if not waiting or self._now() >= deadline:
                 return total
-            time.sleep(min(report.next_s, _ONCE_PAUSE_S_MAX))
+            time.sleep(min(report.next_s, _ONCE_DELAY_S_MAX))
 
     def step(self) -> float:
-        """Sweep once. Returns the pause until the next sweep (s)."""
+        """Sweep once, and return the delay until the next sweep (s)."""
         report = self.look()
         if report is not None:
             self._failures = 0
-            return max(_PAUSE_S_MIN, report.next_s)
-        pause_ms = backoff(self._failures, RESOLVER_BACKOFF_MS_MIN, RESOLVER_BACKOFF_MS_MAX)
+            return max(_SWEEP_DELAY_S_MIN, report.next_s)
+        backoff_ms = backoff(self._failures, RESOLVER_BACKOFF_MS_MIN, RESOLVER_BACKOFF_MS_MAX)
         self._failures += 1
-        return pause_ms / 1000 * (0.5 + self._chance() / 2)
+        return backoff_ms / 1000 * (0.5 + self._chance() / 2)
 
     def look(self, *, thorough: bool = False) -> SweepReport | None:
         """Connect if necessary, and sweep once. Returns None if that fails; ``trouble`` then has the reason."""
 
         def sweep() -> SweepReport:
-            report = self._connected().run(thorough=thorough)
+            report = self._ensure_connected().run(thorough=thorough)
             self._clean_up()
             return report
 
         if (report := self._attempt(sweep)) is not None:
-            self._swept(report)
+            self._record_sweep(report)
         return report
 
     def _attempt(self, work: Callable[[], _T]) -> _T | None:
         try:
             return work()
         except LoginRefused as error:
-            self._disconnect(_Trouble.LOGIN, str(error))
+            self._disconnect(_FailureKind.LOGIN, str(error))
         except ConnectionLost as error:
-            self._disconnect(_Trouble.UNREACHABLE, str(error))
+            self._disconnect(_FailureKind.UNREACHABLE, str(error))
         except SqlError as error:
-            self._disconnect(_Trouble.REFUSES, self._database.explained(error))
+            self._disconnect(_FailureKind.REFUSES, self._database.explained(error))
         except ConfigError as error:
-            self._disconnect(_Trouble.SETUP, str(error))
+            self._disconnect(_FailureKind.SETUP, str(error))
         except RaftcoordError as error:
-            self._set_trouble(_Trouble.NODES, str(error))
+            self._record_failure(_FailureKind.NODES, str(error))
         except Exception:
             shown = self.config.scrub(traceback.format_exc())
             log.error("%s: a bug in raftcoord or in the driver; reconnecting\n%s", self.label, shown)
-            self._disconnect(_Trouble.BUG, "see above")
+            self._disconnect(_FailureKind.BUG, "see above")
         return None
 
     def report(self, reporter: str) -> ReportRequest | None:
-        """The state to report to the nodes, or None before the first sweep has ended.
-
-        ``reporter``: see ReportRequest.
-        """
+        """Return a status report with the id ``reporter``, or None before the first sweep has ended."""
         trouble, latest = self.trouble, self._latest
         if latest is None and not trouble:
             return None
@@ -257,7 +262,7 @@ class Resource:
         except RaftcoordError:
             self.pause.extend(self._now())
             return
-        was_on = self.pause.is_on  # without a connection, a restored database would look like a namesake
+        was_on = self.pause.is_on  # while paused, a restored database would look like a name conflict
         self._namesakes.compare(each for each in reports if not was_on or each["branch"] != self.name)
         if (own := self.report(self.reporter)) is not None:
             self.pause.update(own._asdict(), reports, self._now())
@@ -270,7 +275,7 @@ class Resource:
         if session is not None:
             session.close()
 
-    def _connected(self) -> Sweep:
+    def _ensure_connected(self) -> Sweep:
         if self._session is None:
             self._session = self._connect(self._url)
             self._sweep = None
@@ -295,17 +300,14 @@ class Resource:
                 now=self._now,
                 jitter=self._chance,
                 namesakes=self._namesakes,
-                other_hosts=OtherHosts(self._url, self._session, self._bounds.hosts_ms / 1000, self._now),
+                other_hosts=FailoverDetector(self._url, self._session, self._bounds.hosts_ms / 1000, self._now),
             )
         elif self._now() >= self._identify_at:
             self._claim_markers()
         return self._sweep
 
     def _claim_markers(self) -> None:
-        """Write the resource's name into the table of markers.
-
-        A user without the right to do so leaves the table unnamed.
-        """
+        """Add the resource's owner row to the marker table. If the user lacks the privilege, only log a warning."""
         assert self._session is not None
         assert self._owner is not None
         self._identify_at = math.inf
@@ -316,7 +318,9 @@ class Resource:
                 named_ms = self._session.run(self._session.dialect.named_ms(self._owner))
                 self._namesakes.identify(named_ms)
                 if named_ms is None:  # a service that starts with this resolver may be about to create the table
-                    is_file = self._session.database.server is None  # its first joined request creates it, and waits
+                    is_file = (
+                        self._session.database.server is None
+                    )  # the first joined request creates the table, and waits
                     self._identify_at = self._now() + (0 if is_file else (self._now() - self._connected_at) / 4)
         except SqlError as error:
             self._warn("the resource's name cannot be added to the marker table", error)
@@ -330,22 +334,20 @@ class Resource:
         self._tracker.forget(now - 2 * self._bounds.forget_ms / 1000)
         self._claim_markers()
         try:
-            finished = self._finished()
-        except RaftcoordError:  # no majority answers, or the node runs an older release: delete nothing
+            finished = self._fetch_finished_span()
+        except RaftcoordError:  # no majority responds, or the node runs an older release: delete nothing
             return
         try:
             if self._sweep.forget_markers(finished) == limits.MARKS_FORGOTTEN_MAX:
-                self._forget_at = (
-                    now  # there are more; the next sweep comes first, because prepared branches hold locks
-                )
+                self._forget_at = now  # more remain, but sweep first because prepared branches hold locks
         except SqlError as error:
             self._warn("cannot delete old markers", error)
 
-    def _finished(self) -> FinishedSpan:
-        """The transactions that no node can be asked about any more.
+    def _fetch_finished_span(self) -> FinishedSpan:
+        """Return the time span of the transactions that the ledger has finished and forgotten.
 
-        A horizon later than the shortest retention allows was moved by a wrong clock. An operator may lower it, and
-        then the transactions before it can be decided again. So their markers stay.
+        The span is capped by the minimum retention. A later horizon is caused by a wrong clock, and an operator may
+        lower it again, so the markers after the cap must be kept.
         """
         since_ms, before_ms = self._ledger.ask(operations.FINISHED)
         wall_ms = min(self._ledger.node_info()["wall_ms"], self._wall_ms())
@@ -356,11 +358,11 @@ class Resource:
 
     # -- state ----------------------------------------------------------------------------------------------------
 
-    def _disconnect(self, kind: _Trouble, why: str) -> None:
+    def _disconnect(self, kind: _FailureKind, why: str) -> None:
         self.close()
-        self._set_trouble(kind, why)
+        self._record_failure(kind, why)
 
-    def _set_trouble(self, kind: _Trouble, why: str) -> None:
+    def _record_failure(self, kind: _FailureKind, why: str) -> None:
         self.tally.reachable = False
         self.tally.failed(kind.name.lower())
         if not self.trouble:
@@ -370,7 +372,7 @@ class Resource:
             log.warning("%s (%s): %s; trying again", self.label, self.where, self.trouble)
         self._trouble_kind = kind
 
-    def _swept(self, report: SweepReport) -> None:
+    def _record_sweep(self, report: SweepReport) -> None:
         if self.trouble:
             log.info("%s (%s): reachable again", self.label, self.where)
         self.trouble, self._trouble_kind, self._latest = "", None, report

@@ -1,4 +1,4 @@
-"""The resolver's rules for one branch, as tables, and the time at which it looks at the branch again.
+"""The resolver's decision tables and retry schedule for a branch.
 
 No I/O, clock or randomness.
 
@@ -32,9 +32,7 @@ from raftcoord.limits import ResolverBounds
 from raftcoord.types import State
 
 RESOLVER_ASKS_MAX: Final = 50
-"""Branches without an outcome about which the resolver asks the nodes in one pass. If there are more, it asks about
-each less often.
-"""
+"""The target number of undecided branches to query per sweep. With more branches, each is queried less often."""
 
 
 class Act(enum.Enum):
@@ -47,13 +45,13 @@ class Act(enum.Enum):
     NOTHING = "nothing"
     """The branch is finished, and the ledger expects no acknowledgement."""
     AGAIN = "again"
-    """Look again later."""
+    """Check the branch again later."""
     LEAVE = "leave"
     """The right outcome cannot be determined here: report the branch, and do not touch it."""
     SUSPECT = "suspect"
-    """Damage, unless a later look shows otherwise."""
+    """The branch appears to be damaged, but later checks must confirm it."""
     DAMAGE = "damage"
-    """The branch ended differently from the decision: record that."""
+    """Record that the branch ended differently from the decision."""
 
 
 ON_ANSWER: Final = {
@@ -62,7 +60,7 @@ ON_ANSWER: Final = {
     State.UNDECIDED: Act.AGAIN,
     State.FORGOTTEN: Act.LEAVE,
 }
-"""For a prepared branch, by the ledger's answer about it."""
+"""The action for a prepared branch, keyed by its state in the ledger."""
 
 ON_EFFECT: Final = {
     (Act.COMMIT, BranchStatus.COMMITTED): Act.COMPLETE,
@@ -74,14 +72,14 @@ ON_EFFECT: Final = {
     (Act.ROLL_BACK, BranchStatus.PREPARED): Act.AGAIN,
     (Act.ROLL_BACK, BranchStatus.COMMITTED): Act.DAMAGE,
 }
-"""After an attempt to finish a branch, by what the database then shows.
+"""The follow-up action, keyed by the attempted action and the branch's resulting status in the database.
 
-A statement that succeeds proves nothing by itself.
+A successful statement alone does not prove the outcome.
 """
 
 ON_OPEN: Final = {
     (State.COMMITTED, BranchStatus.COMMITTED): Act.COMPLETE,
-    (State.COMMITTED, BranchStatus.PREPARED): Act.AGAIN,  # the next look lists it as prepared
+    (State.COMMITTED, BranchStatus.PREPARED): Act.AGAIN,  # the next sweep lists it as prepared
     (State.COMMITTED, BranchStatus.ABSENT): Act.SUSPECT,
     (State.COMMITTED, BranchStatus.UNKNOWN): Act.LEAVE,
     (State.ABORTED, BranchStatus.COMMITTED): Act.DAMAGE,
@@ -89,13 +87,13 @@ ON_OPEN: Final = {
     (State.ABORTED, BranchStatus.ABSENT): Act.COMPLETE,
     (State.ABORTED, BranchStatus.UNKNOWN): Act.COMPLETE,
 }
-"""For a decision that the branch has not acknowledged."""
+"""The action for an unacknowledged decision, keyed by the ledger state and the branch's status in the database."""
 
 
 class TrackedBranch:
-    """When a branch was seen and tried, and when to look at it again. All times in seconds.
+    """The retry state of one branch. Times are in seconds.
 
-    ``reason``: why it was left prepared, until the next attempt. ``recorded``: its damage is in the ledger.
+    ``reason`` is why the last attempt left the branch prepared. ``recorded`` is whether its damage is in the ledger.
     """
 
     __slots__ = (
@@ -122,28 +120,29 @@ class TrackedBranch:
         self.absent_since = 0.0
 
     def age(self, now: float, listed_s: float | None) -> float:
-        """How long it has been prepared, at least. ``listed_s``: its age as the database lists it, if it does."""
+        """Return a lower bound on the time since the prepare.
+
+        ``listed_s`` is the age reported by the database, if any.
+        """
         return max(now - self.first_seen, listed_s or 0.0)
 
     def retry_later(self, now: float, jitter: float) -> None:
-        """Schedule the next attempt with exponential backoff. ``jitter``: from 0 to 1."""
-        pause_ms = backoff(self.tries, self.bounds.every_ms, self.bounds.retry_ms_max)
+        """Schedule the next attempt with exponential backoff. ``jitter`` is a random number from 0 to 1."""
+        backoff_ms = backoff(self.tries, self.bounds.every_ms, self.bounds.retry_ms_max)
         self.tries += 1
-        self.next_at = now + pause_ms / 1000 * (0.5 + jitter / 2)
+        self.next_at = now + backoff_ms / 1000 * (0.5 + jitter / 2)
 
     def ask_again(self, now: float, waiting: int) -> None:
-        """Ask the ledger again soon, without backoff: the branch holds locks, and an operator may record its outcome
-        at any time.
+        """Schedule the next ledger query without backoff, since the branch holds locks until an operator decides it.
 
-        ``waiting``: how many other branches wait for an operator. The more there are, the less often each is
-        asked about.
+        The interval grows with ``waiting``, the number of other branches that await an operator.
         """
         self.next_at = now + self.bounds.every_ms / 1000 * (1 + waiting // RESOLVER_ASKS_MAX)
 
     def is_lost(self, now: float) -> bool:
-        """Count a look that found the branch neither prepared nor committed, and return whether that is damage.
+        """Record that the branch was neither prepared nor committed, and return whether this now counts as damage.
 
-        A commit in progress looks the same for a moment, so it takes several looks over ``damage_ms``.
+        A commit in progress briefly looks the same, so several observations spanning ``damage_ms`` are required.
         """
         if not self.absent_looks:
             self.absent_since = now
@@ -153,7 +152,7 @@ class TrackedBranch:
 
 
 class BranchTracker:
-    """The tracked branches of one resource, by key."""
+    """Keeps the retry state of a resource's branches between sweeps."""
 
     def __init__(self, bounds: ResolverBounds) -> None:
         self._bounds: Final = bounds
@@ -163,7 +162,7 @@ class BranchTracker:
         return len(self._branches)
 
     def seen(self, key: Hashable, now: float) -> TrackedBranch:
-        """The branch ``key``, seen ``now``."""
+        """Record that the branch ``key`` was seen at ``now``, and return its state."""
         branch = self._branches.get(key)
         if branch is None:
             branch = self._branches[key] = TrackedBranch(now, self._bounds)
@@ -171,7 +170,7 @@ class BranchTracker:
         return branch
 
     def forget(self, before: float) -> None:
-        """Forget branches that were last seen before that time: they have ended."""
+        """Drop the branches that have not been seen since ``before``, because they have ended."""
         self._branches = {key: branch for key, branch in self._branches.items() if branch.last_seen >= before}
 
     def retry_now(self, now: float) -> None:

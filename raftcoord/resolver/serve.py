@@ -40,13 +40,12 @@ def serve(
     safety_s: float | None = None,
     metrics: Address | None = None,
 ) -> None:
-    """Resolve all resources of ``config``, which can be several clusters, until SIGTERM or SIGINT. Logs to stderr.
+    """Resolve the resources of one or more clusters until SIGTERM or SIGINT. Logs to stderr.
 
-    ``on_ready`` gets a line for each cluster that says that its resolver runs, in the order of ``config``.
+    ``on_ready`` receives a readiness message for each cluster, in order. ``metrics`` is the address for Prometheus
+    metrics, which require the ``http`` extra.
 
-    ``metrics``: the address to serve Prometheus metrics on; this needs the extra ``http``.
-
-    Raises ConfigError if a cluster has no resources, or if one cannot be used.
+    Raises ConfigError if a cluster has no resources or an invalid one.
     """
     stop, clusters = daemon.begin(), load_clusters(config)
     with resolving(clusters, stop, safety_s=safety_s, metrics=metrics):
@@ -68,10 +67,10 @@ def resolving(
 ) -> Iterator[list[Resource]]:
     """Resolve all resources of ``config`` in background threads, until the block ends or ``stop`` is set.
 
-    ``checks_work``: also report overdue undos, tasks and messages. The other arguments are those of ``serve``.
+    With ``checks_work``, also report overdue undos, tasks and messages. See ``serve`` for the other arguments.
     """
     with ExitStack() as stack:
-        resources = _resources(load_clusters(config), stack, safety_s)
+        resources = _create_resources(load_clusters(config), stack, safety_s)
         if metrics is not None:
             from raftcoord.telemetry.metrics import served
 
@@ -81,9 +80,9 @@ def resolving(
 
 
 class OnceResult(NamedTuple):
-    """The result of ``once`` for one resource: ``seen``, or None with the reason in ``trouble``.
+    """The result of ``once`` for one resource. If the sweep failed, ``seen`` is None and ``trouble`` has the reason.
 
-    ``name``: the resource's name, after that of its cluster if there are several: ``east/orders``.
+    With several clusters, ``name`` includes the cluster, as in ``east/orders``.
     """
 
     name: str
@@ -100,8 +99,8 @@ def once(config: Config | Iterable[Config], *, safety_s: float | None = None) ->
     """
     logging.getLogger("raftcoord").addHandler(logging.NullHandler())
     with ExitStack() as clients:
-        resources = _resources(load_clusters(config), clients, safety_s)
-        deadline = time.monotonic() + ResolverBounds.damage_ms / 1000 + _safety_s(safety_s) + _ONCE_GRACE_S
+        resources = _create_resources(load_clusters(config), clients, safety_s)
+        deadline = time.monotonic() + ResolverBounds.damage_ms / 1000 + _safety_delay_s(safety_s) + _ONCE_GRACE_S
         found: dict[str, SweepReport | None] = {}
 
         def sweep(resource: Resource, client: Client) -> None:
@@ -121,12 +120,12 @@ def once(config: Config | Iterable[Config], *, safety_s: float | None = None) ->
         ]
 
 
-def _resources(
+def _create_resources(
     clusters: tuple[Config, ...], clients: ExitStack, safety_s: float | None
 ) -> list[tuple[Resource, Client]]:
-    """Each resource of ``clusters`` with the client that it uses.
+    """Create a Resource and a client for each resource in ``clusters``.
 
-    With TLS and a cluster.yaml, each has its own, whose certificate allows this resource's branches only.
+    With TLS and a cluster.yaml, each resource gets its own client, whose certificate covers only its branches.
     """
     made = []
     for config in clusters:
@@ -139,7 +138,7 @@ def _resources(
         shared = None
         if config.url or not config.tls:
             shared = clients.enter_context(Client.from_config(config, name="resolver"))
-            shared._settings.resolves = tuple(sorted(names))  # a running node has not read the later ones from its file
+            shared._settings.resolves = tuple(sorted(names))  # a running node may not know recently added resources
         for each in config.resources:
             if shared is None:
                 assert config.tls is not None
@@ -153,7 +152,7 @@ def _resources(
                         each,
                         names,
                         client,
-                        safety_s=_safety_s(safety_s),
+                        safety_s=_safety_delay_s(safety_s),
                         elsewhere=each.elsewhere(config.resources),
                         label=f"{config.cluster}/{each.name}" if len(clusters) > 1 else each.name,
                     ),
@@ -163,5 +162,5 @@ def _resources(
     return made
 
 
-def _safety_s(given: float | None) -> float:
+def _safety_delay_s(given: float | None) -> float:
     return limits.RESOLVER_SAFETY_MS / 1000 if given is None else given

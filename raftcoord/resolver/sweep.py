@@ -1,9 +1,8 @@
-"""One sweep of one resource: finish the branches that programs left prepared, and check the decisions that wait for
-the resource.
+"""A sweep of one resource: finishes abandoned prepared branches, and checks unacknowledged decisions.
 
-A branch is committed or rolled back only by the ledger's answer about this branch, and it counts as finished only when
-the database shows that. Branches of other clusters are never touched, but old ones are reported. A branch that fails
-does not stop the others.
+A branch is committed or rolled back only by the ledger's response about this branch, and it counts as finished only
+when the database shows that. Branches of other clusters are never touched, but old ones are reported. A branch that
+fails does not stop the others.
 
 All state that must survive is in the ledger and the database. A resolver that is killed, or two that run at once, only
 repeat work.
@@ -33,9 +32,9 @@ from raftcoord.databases.programs import BranchStatus, ConnectionLost, Holders, 
 from raftcoord.databases.session import DriverSession
 from raftcoord.errors import InDoubt, Overloaded, RaftcoordError, Unavailable
 from raftcoord.limits import ResolverBounds
-from raftcoord.resolver.failover import OtherHosts
-from raftcoord.resolver.holds import Hold
-from raftcoord.resolver.namesakes import Namesakes
+from raftcoord.resolver.failover import FailoverDetector
+from raftcoord.resolver.holds import HolderTracker
+from raftcoord.resolver.namesakes import NameConflictDetector
 from raftcoord.resolver.rules import ON_ANSWER, ON_EFFECT, ON_OPEN, Act, BranchTracker, TrackedBranch
 from raftcoord.types import Answer, State, TxId, Verdict
 
@@ -54,41 +53,41 @@ its resource may be wrong.
 
 log: Final = logging.getLogger("raftcoord.resolver")
 
-_ALIVE_AGAIN_S: Final = limits.HEARTBEAT_EVERY_MS / 1000
-"""When to ask again about a transaction whose program is alive (s)."""
-_LISTING_FACTOR: Final = 4
-"""A listing may take this many times as long as the one before it."""
-_MAX_MS: Final = (1 << 48) - 1
+_LIVENESS_RECHECK_S: Final = limits.HEARTBEAT_EVERY_MS / 1000
+"""The delay before rechecking a transaction whose application is still alive (s)."""
+_LISTING_TIMEOUT_FACTOR: Final = 4
+"""The timeout for listing prepared branches, as a multiple of the previous listing's duration."""
+_TXID_MS_MAX: Final = (1 << 48) - 1
 """The largest time that a txid can have (ms)."""
 _COMMITTED_AGAINST_ABORT: Final = (
     "the ledger has ABORTED, but the branch has a marker in the database, so it was committed"
 )
-_MISSING: Final = "committed in the ledger, but neither prepared nor marked as committed in {0}: {1}"
-_STUCK: Final = (
+_MISSING_MESSAGE: Final = "committed in the ledger, but neither prepared nor marked as committed in {0}: {1}"
+_STUCK_MESSAGE: Final = (
     "still prepared after an attempt to {0} it: the session that prepared it may still be open; close that session"
 )
-_HELD: Final = "decided, but connection {0} still holds it, and {1}; end it with: KILL CONNECTION {0}"
-_STRANDED: Final = (
+_HELD_MESSAGE: Final = "decided, but connection {0} still holds it, and {1}; end it with: KILL CONNECTION {0}"
+_STRANDED_MESSAGE: Final = (
     "it belongs to another cluster and keeps its locks. Start that cluster's nodes and resolver. If its ledger is "
     "lost, run: raftcoord resource finish-lost {0}"
 )
-_IN_NAMESAKE: Final = (
+_NAME_CONFLICT_MESSAGE: Final = (
     "committed in the ledger and not found here. It may be in the other database with this resource name; start that "
     "database's worker or resolver. If there is none any more, restart this resolver"
 )
-_CLOSE: Final = (
+_CLOSE_CASE_ADVICE: Final = (
     "whether it was committed or lost. Compare it with the other branches of the transaction, correct the data if "
     "necessary, and close the case with: raftcoord txn close {0} --all --as NAME --why TEXT"
 )
-_NO_MARKERS: Final = (
+_NO_MARKER_TABLE_MESSAGE: Final = (
     "committed in the ledger and not prepared here. The table of markers is missing, so the database cannot show "
-    + _CLOSE
+    + _CLOSE_CASE_ADVICE
     + ". "
     "raftcoord resource init {0} creates the table for later transactions"
 )
-_YOUNG_MARKERS: Final = (
+_NEW_MARKER_TABLE_MESSAGE: Final = (
     "committed in the ledger and not prepared here. The table of markers is younger than the transaction, or was "
-    "emptied, so it cannot show " + _CLOSE
+    "emptied, so it cannot show " + _CLOSE_CASE_ADVICE
 )
 
 
@@ -116,7 +115,7 @@ class BranchLeft(NamedTuple):
 
 
 def by_reason(left: Iterable[BranchLeft]) -> list[str]:
-    """One line for each reason: the first branch it applies to, and the number of others."""
+    """Group branches by reason, and return one line per group with its first branch and the number of others."""
     found: dict[str, list[Gid]] = {}
     for gid, why in left:
         found.setdefault(why, []).append(gid)
@@ -132,9 +131,9 @@ class SweepReport:
     foreign: int = 0
     """Prepared branches of other clusters."""
     stranded: int = 0
-    """Those of them that are old and lock rows of this database. They are also in ``left``."""
+    """The number of old foreign branches that lock rows in this database. They are also listed in ``left``."""
     waiting: set[Gid] = field(default_factory=set)
-    """Branches to look at again: too young, or the last attempt failed."""
+    """Branches to check again, because they are too recent or the last attempt failed."""
     committed: int = 0
     rolled_back: int = 0
     completed: int = 0
@@ -147,10 +146,10 @@ class SweepReport:
     oldest_s: float = 0.0
     """How long the oldest branch has been prepared (s)."""
     next_s: float = 1.0
-    """When the next sweep is due, at most (s)."""
+    """The maximum delay before the next sweep (s)."""
 
     def text(self) -> str:
-        """The actions in words, or "" if there were none."""
+        """Summarize the actions taken, or return "" if there were none."""
         actions = {
             "committed": self.committed,
             "rolled back": self.rolled_back,
@@ -183,11 +182,16 @@ class SweepReport:
 
 
 class Sweep:
-    """Sweeps the resource ``name`` over one ``session``.
+    """Sweeps the resource ``name`` on one ``session``.
 
-    ``resources``: the names of all resources in cluster.yaml; ``where``: the database, for messages; ``tracker``
-    outlives the session. ``safety_s``: how long an undecided branch is left to its program; ``now``: a clock (s);
-    ``jitter``: random numbers from 0 to 1; ``other_hosts``: those of the resource's URL.
+    Args:
+        resources: The names of all resources in cluster.yaml.
+        where: A description of the database, for messages.
+        tracker: The retry state, which outlives the session.
+        safety_s: How long an undecided branch is left to its application.
+        now: Returns the time in seconds.
+        jitter: Returns a random number from 0 to 1.
+        other_hosts: Detects a failover to another host in the resource's URL.
     """
 
     def __init__(
@@ -204,8 +208,8 @@ class Sweep:
         safety_s: float,
         now: Callable[[], float],
         jitter: Callable[[], float],
-        other_hosts: OtherHosts,
-        namesakes: Namesakes,
+        other_hosts: FailoverDetector,
+        namesakes: NameConflictDetector,
     ) -> None:
         self._name = name
         self._resources = resources
@@ -223,11 +227,11 @@ class Sweep:
         self._namesakes = namesakes
         self._has_asked_hosts = False
         self._listing_s = math.inf
-        """The time limit of the next listing. The first one has the session's limit."""
+        """The timeout for the next listing. The first listing uses the session's timeout."""
         self._report = SweepReport()
         self._holders: Holders | None = None
-        self._holds: dict[Gid, Hold] = {}
-        """Kept for one connection only, because a server that restarts gives the same ids to other sessions."""
+        self._holds: dict[Gid, HolderTracker] = {}
+        """Holds are tracked per connection, because a restarted server reuses session ids."""
         self._open_next_at = 0.0
         self._open_before: TxId | None = None
         self._aborted_next_at = 0.0
@@ -235,15 +239,15 @@ class Sweep:
         self._oldest_prepared_ms = 0
         self._finished_span: FinishedSpan | None = None
         self.joins = False
-        """A service joins transactions in this database. It is read in the first sweep, and when a branch was left."""
+        """Whether a joined service uses this database. Read in the first sweep and after finishing a branch."""
         self._must_read_flag = True
         self._detaches = False
 
     def run(self, *, thorough: bool = False) -> SweepReport:
-        """Sweep once. ``thorough``: read the open and the aborted transactions even if that is not due yet.
+        """Sweep once. With ``thorough``, check open and aborted transactions even if they are not due.
 
         Raises ConnectionLost or SqlError if the database cannot be read, and another RaftcoordError if the nodes
-        do not answer.
+        do not respond.
         """
         report = self._report = SweepReport(next_s=self._bounds.every_ms / 1000)
         self._finished_span, self._has_asked_hosts = None, False
@@ -255,9 +259,9 @@ class Sweep:
                 open_rows.extend(self._read_open())
         except RaftcoordError as error:  # finish the prepared branches first: they hold locks
             unavailable = error
-        listed = self._list()
+        listed = self._list_prepared()
         self._oldest_prepared_ms = min(
-            (each.gid.txid.ms for each in listed if each.gid.cluster == self._cluster), default=_MAX_MS
+            (each.gid.txid.ms for each in listed if each.gid.cluster == self._cluster), default=_TXID_MS_MAX
         )
         # The oldest first. XA RECOVER has no order, so under a backlog a branch could outlast many restarts.
         mine = sorted(filter(self._is_mine, listed), key=lambda each: each.gid.txid)
@@ -268,11 +272,11 @@ class Sweep:
         prepared = {each.gid for each in listed}
         for row in open_rows:
             if self._gid(row["txid"]) not in prepared:
-                self._handle_open(row)
+                self._handle_open_decision(row)
         if thorough or self._now() >= self._aborted_next_at:
             self._check_aborted()
         if self._must_read_flag:
-            with contextlib.suppress(SqlError):  # the user may lack the right to read markers
+            with contextlib.suppress(SqlError):  # the user may lack permission to read markers
                 self._read_join_flag()
         if unavailable is not None:
             raise unavailable
@@ -308,17 +312,14 @@ class Sweep:
         return self.joins
 
     def forget_markers(self, finished: FinishedSpan) -> int:
-        """Delete the markers of ``finished`` transactions that no node can be asked about any more.
+        """Delete the markers of ``finished`` transactions, and return the count.
 
-        Returns how many were deleted.
+        These markers are kept regardless of age:
 
-        These markers stay, however old they are:
-
-        - those from before a recovery of the cluster, because decisions of that time may be lost
-        (core/tables/lost_range.py), and an
-          operator can then find the outcome only here
-        - those since the oldest damage that no operator has acknowledged, for the same reason
-        - those since the oldest prepared branch. Its own marker is a locked row, and the deletion would wait for it.
+        - Markers from before a cluster recovery. The decisions may be lost (core/tables/lost_range.py), which leaves
+          the marker as the only record of the outcome.
+        - Markers since the oldest unacknowledged damage, for the same reason.
+        - Markers since the oldest prepared branch, whose locked marker would block the deletion.
         """
         since_ms, before_ms = finished.since_ms, min(finished.before_ms, self._oldest_prepared_ms)
         if before_ms <= since_ms:
@@ -329,7 +330,7 @@ class Sweep:
 
     @contextlib.contextmanager
     def _short_timeout(self) -> Iterator[None]:
-        """For the first statements after a pause, so that the resolver soon leaves a primary that hangs."""
+        """Shorten the timeout for the first statements after an idle period, to detect a hung primary quickly."""
         session = self._session
         usual_s = session.answer_s
         session.answer_s = usual_s and min(usual_s, self._listing_s)
@@ -338,15 +339,15 @@ class Sweep:
         finally:
             session.answer_s = usual_s
 
-    def _list(self) -> list[PreparedHere]:
+    def _list_prepared(self) -> list[PreparedHere]:
         started = self._now()
         with self._short_timeout():
             listed = self._session.run(self._dialect.list_prepared(None))
-        self._listing_s = max(self._bounds.listing_ms / 1000, _LISTING_FACTOR * (self._now() - started))
+        self._listing_s = max(self._bounds.listing_ms / 1000, _LISTING_TIMEOUT_FACTOR * (self._now() - started))
         return listed
 
     def _is_mine(self, each: PreparedHere) -> bool:
-        """Whether this resource must finish the branch.
+        """Return whether this resource must finish the branch.
 
         Others are counted, and reported if no resource would finish them.
         """
@@ -358,7 +359,7 @@ class Sweep:
             self._report.prepared.append(gid.txid)
             return True
         if gid.branch == self._name:
-            self._leave(
+            self._report_unresolved(
                 gid,
                 f"it is prepared in database {each.database!r}, but the resource's url names another one; "
                 "correct the url",
@@ -367,9 +368,11 @@ class Sweep:
             # The resolver of another service on this server may have started since the last reports were read.
             age_ms = self._tracker.seen(gid, self._now()).age(self._now(), None) * 1000
             if not self._namesakes.served or age_ms > 2 * limits.REPORT_EVERY_MS:
-                self._leave(gid, "cluster.yaml has no resource with that name; add it, and restart the resolver")
+                self._report_unresolved(
+                    gid, "cluster.yaml has no resource with that name; add it, and restart the resolver"
+                )
         elif each.here and self._tracker.seen(gid, self._now()).age(self._now(), None) > RESOLVER_ELSEWHERE_MS / 1000:
-            self._leave(
+            self._report_unresolved(
                 gid,
                 f"it has been prepared here for a long time, but belongs to resource {gid.branch!r}: check that the "
                 "url of that resource names this database",
@@ -384,7 +387,7 @@ class Sweep:
             if each.here:
                 report.stranded += 1
                 report.oldest_s = max(report.oldest_s, ages_s[each.gid])
-                self._leave(each.gid, _STRANDED.format(each.gid.cluster))
+                self._report_unresolved(each.gid, _STRANDED_MESSAGE.format(each.gid.cluster))
 
     def _handle_prepared(self, each: PreparedHere) -> None:
         gid, now = each.gid, self._now()
@@ -396,37 +399,38 @@ class Sweep:
             self._postpone(gid, branch, max(settle_s - age_s, branch.next_at - now))
             return
         branch.reason = ""
-        with self._errors_reported(gid, branch):
+        with self._report_branch_errors(gid, branch):
             answer = self._ask(gid, final=age_s >= self._safety_s)
             act = ON_ANSWER[answer.state]
             if act is Act.COMMIT and answer.reason and self._read_join_flag():
-                act = self._follow_operator(gid)
+                act = self._action_for_manual_commit(gid)
             if act is Act.AGAIN:
-                self._wait(gid, self._safety_s - age_s if age_s < self._safety_s else _ALIVE_AGAIN_S)
+                self._schedule_recheck(gid, self._safety_s - age_s if age_s < self._safety_s else _LIVENESS_RECHECK_S)
             elif act is Act.LEAVE:
                 branch.reason = answer.reason
                 branch.ask_again(now, len(self._report.left))
-                self._leave(gid, answer.reason)
+                self._report_unresolved(gid, answer.reason)
             else:
                 self._finish(gid, act, branch)
 
     def _ask(self, gid: Gid, *, final: bool) -> Answer:
-        """The ledger's outcome for the branch.
+        """Return the ledger's outcome for the branch.
 
-        If ``final``, an undecided transaction is aborted, unless its program is alive.
+        If ``final``, an undecided transaction is aborted, unless its application is alive.
         """
         answer = self._ledger.status(gid.txid)
         if answer.state is State.UNDECIDED and (answer.reason or not final):  # see with_running_reason
             return answer
         return self._ledger.resolve(gid.txid, branch=gid.branch)
 
-    def _follow_operator(self, gid: Gid) -> Act:
-        """The action for a joined branch after a COMMIT that an operator recorded. Only such a COMMIT has a reason.
+    def _action_for_manual_commit(self, gid: Gid) -> Act:
+        """Return the action for a joined branch after a COMMIT that an operator recorded. Only such a COMMIT has a
+        reason.
 
         The nodes apply it to every branch. But a service may have prepared a request that its caller never accepted.
         """
         row = self._ledger.ask(operations.SHOW, gid.txid)
-        if row is None or row["state"] is not State.COMMITTED:  # that node lags behind
+        if row is None or row["state"] is not State.COMMITTED:  # the responding node lags behind
             return Act.AGAIN
         return Act.COMMIT if gid.branch in row["branches"] else Act.ROLL_BACK
 
@@ -443,23 +447,23 @@ class Sweep:
             case Act.NOTHING:
                 self._report.rolled_back += 1
             case Act.DAMAGE if self._ledger.status(gid.txid).state is not State.ABORTED:
-                # This process was suspended between the answer and the rollback. The branch was committed, and
-                # then forgotten.
+                # This process stalled between the query and the rollback, while the branch was committed and then
+                # forgotten.
                 self._report.rolled_back += 1
             case Act.DAMAGE:
                 self._record_damage(gid, branch, _COMMITTED_AGAINST_ABORT)
             case _ if (
                 effect is BranchStatus.PREPARED
                 and self._holders
-                and self._holds[gid].refused(self._holders, self._now())
+                and self._holds[gid].record_failed_attempt(self._holders, self._now())
             ):
                 self._report.failures += 1
-                self._wait(gid, self._holds[gid].wait_s(self._now()))
+                self._schedule_recheck(gid, self._holds[gid].wait_s(self._now()))
             case _:
                 self._report.failures += 1
                 branch.retry_later(self._now(), self._jitter())
                 if branch.tries > RESOLVER_TRIES_QUIET:
-                    branch.reason = _STUCK.format(act.value)
+                    branch.reason = _STUCK_MESSAGE.format(act.value)
                 self._postpone(gid, branch, branch.next_at - self._now())
 
     # -- sessions that hold prepared branches ---------------------------------------------------------------------
@@ -469,13 +473,16 @@ class Sweep:
         if self._holders is None:
             self._holds = {}
             return
-        self._holds = {gid: self._holds.get(gid) or Hold(self._bounds) for gid in prepared}
+        self._holds = {gid: self._holds.get(gid) or HolderTracker(self._bounds) for gid in prepared}
         now = self._now()
         for gid, hold in self._holds.items():
             hold.observe(gid, self._holders, now)
 
     def _is_held(self, gid: Gid, act: Act, branch: TrackedBranch) -> bool:
-        """Whether a decided branch must wait for the end of its session. If that takes too long, end the session."""
+        """Return whether a decided branch must wait for the end of its session.
+
+        If that takes too long, end the session.
+        """
         hold = self._holds.get(gid)
         if hold is None or not (wait_s := hold.wait_s(self._now())):
             return False
@@ -485,24 +492,29 @@ class Sweep:
         self._postpone(gid, branch, wait_s)
         return True
 
-    def _end_session(self, gid: Gid, act: Act, hold: Hold) -> str:
-        """End the session that holds the branch. Returns why that is not possible, or ""."""
+    def _end_session(self, gid: Gid, act: Act, hold: HolderTracker) -> str:
+        """Terminate the session that holds the branch. Return "" on success, otherwise the reason."""
         assert self._holders is not None
         if hold.session is None:
-            return _STUCK.format(act.value)
+            return _STUCK_MESSAGE.format(act.value)
         if hold.session in self._holders.busy:  # it may be committing the branch
-            return _HELD.format(hold.session, "is executing a statement")
+            return _HELD_MESSAGE.format(hold.session, "is executing a statement")
         try:
-            self._session.run(self._dialect.end_holder(gid, hold.session, is_locked=hold.is_locked))
+            self._session.run(self._dialect.kill_holder(gid, hold.session, is_locked=hold.is_locked))
         except SqlError as error:
-            return _HELD.format(hold.session, f"the resolver may not end it: {self._session.database.explained(error)}")
+            return _HELD_MESSAGE.format(
+                hold.session, f"the resolver may not end it: {self._session.database.explained(error)}"
+            )
         log.warning("%s: ended connection %d, which still held the decided branch %s", self._name, hold.session, gid)
         return ""
 
     # -- decisions that wait for this resource --------------------------------------------------------------------
 
     def _read_open(self) -> Iterator[Row]:
-        """Open decisions that wait for this resource, newest first. A long backlog is read over several sweeps."""
+        """Yield the decisions that this resource has not acknowledged, newest first.
+
+        A backlog may span several sweeps.
+        """
         for _ in range(RESOLVER_OPEN_PAGES):
             page = self._ledger.transactions("open", limit=limits.ROWS_MAX, before=self._open_before)
             yield from (row for row in page if self._name in row["outstanding"])
@@ -512,7 +524,7 @@ class Sweep:
                 return
             self._open_before = page[-1]["txid"]
 
-    def _handle_open(self, row: Row) -> None:
+    def _handle_open_decision(self, row: Row) -> None:
         gid, now = self._gid(row["txid"]), self._now()
         branch = self._tracker.seen(("open", gid.txid), now)
         due_at = max(branch.next_at, branch.first_seen + self._safety_s)
@@ -522,41 +534,41 @@ class Sweep:
             self._postpone(gid, branch, again_s)
             return
         branch.reason = ""
-        with self._errors_reported(gid, branch):
-            effect = self._session.run(self._dialect.mark_of(gid))  # the list of prepared branches does not have it
+        with self._report_branch_errors(gid, branch):
+            effect = self._session.run(self._dialect.status_from_marker(gid))  # the branch is known not to be prepared
             if effect is not BranchStatus.ABSENT:
                 branch.absent_looks = 0
             match ON_OPEN[row["state"], effect]:
                 case Act.COMPLETE:
                     self._acknowledge(gid)
                     self._report.completed += 1
-                case Act.SUSPECT if gid.txid.ms < self._finished().before_ms:
+                case Act.SUSPECT if gid.txid.ms < self._fetch_finished_span().before_ms:
                     pass  # a node that lags behind listed it as open; its marker is already deleted
-                case Act.SUSPECT if self._namesakes.were_seen:
-                    self._fail(gid, branch, _IN_NAMESAKE)
+                case Act.SUSPECT if self._namesakes.has_seen_conflict:
+                    self._fail(gid, branch, _NAME_CONFLICT_MESSAGE)
                 case Act.SUSPECT if not self._would_have_marker(gid):
-                    self._fail(gid, branch, _YOUNG_MARKERS.format(self._name))
+                    self._fail(gid, branch, _NEW_MARKER_TABLE_MESSAGE.format(self._name))
                 case Act.SUSPECT if branch.is_lost(now):
-                    self._record_damage(gid, branch, _MISSING.format(self._where, self._session.database.gone))
+                    self._record_damage(gid, branch, _MISSING_MESSAGE.format(self._where, self._session.database.gone))
                 case Act.DAMAGE:
                     self._record_damage(gid, branch, _COMMITTED_AGAINST_ABORT)
                 case Act.LEAVE:
-                    self._fail(gid, branch, _NO_MARKERS.format(self._name))
+                    self._fail(gid, branch, _NO_MARKER_TABLE_MESSAGE.format(self._name))
                 case _:
                     self._report.waiting.add(gid)
 
     def _would_have_marker(self, gid: Gid) -> bool:
-        """Whether a missing marker proves that the branch was not committed.
+        """Return whether a missing marker proves that the branch was not committed.
 
         It does not for transactions from before ``since_ms``: a restored backup of the cluster brings back decisions
         that had been completed and forgotten, and their markers were deleted then.
         """
         if not self._session.run(self._dialect.covers(gid)):
             return False
-        return gid.txid.ms >= self._finished().since_ms - self._bounds.retention_ms_min
+        return gid.txid.ms >= self._fetch_finished_span().since_ms - self._bounds.retention_ms_min
 
-    def _finished(self) -> FinishedSpan:
-        """Confirmed by a majority of the nodes, and read once in a sweep."""
+    def _fetch_finished_span(self) -> FinishedSpan:
+        """Return the span of finished transactions, as confirmed by a majority of the nodes. Cached for one sweep."""
         if self._finished_span is None:
             self._finished_span = self._ledger.ask(operations.FINISHED)
         return self._finished_span
@@ -564,8 +576,7 @@ class Sweep:
     # -- branches committed against an abort ----------------------------------------------------------------------
 
     def _check_aborted(self) -> None:
-        """Find markers of aborted transactions. Their branches were committed by hand, and no open decision
-        would show that.
+        """Detect branches that were committed manually despite an abort, by looking for their markers.
 
         Each time this checks the newest aborted transactions and one page of the older ones: a branch that stayed
         prepared while no resolver was running may be committed long after its transaction was aborted.
@@ -586,7 +597,7 @@ class Sweep:
         marked = self._session.run(self._dialect.marked(gids))
         for gid in [gid for gid in gids if str(gid) in marked]:
             branch = self._tracker.seen(("aborted", gid.txid), self._now())
-            with self._errors_reported(gid, branch):
+            with self._report_branch_errors(gid, branch):
                 if not branch.recorded:
                     damages = self._ledger.damages(gid.txid).shown
                     branch.recorded = any(each.branch == gid.branch and each.acknowledged_by for each in damages)
@@ -595,7 +606,7 @@ class Sweep:
     # -- results --------------------------------------------------------------------------------------------------
 
     @contextlib.contextmanager
-    def _errors_reported(self, gid: Gid, branch: TrackedBranch) -> Iterator[None]:
+    def _report_branch_errors(self, gid: Gid, branch: TrackedBranch) -> Iterator[None]:
         """Report an error that concerns this branch only, and continue with the next one."""
         try:
             yield
@@ -606,7 +617,7 @@ class Sweep:
             Unavailable,
             Overloaded,
             InDoubt,
-        ):  # the database or the nodes: it concerns every branch
+        ):  # database and node failures affect every branch
             raise
         except RaftcoordError as error:  # for example, a txid that lies in the future
             self._fail(gid, branch, str(error))
@@ -616,24 +627,27 @@ class Sweep:
         self._report.failures += 1
         branch.reason = why
         branch.retry_later(self._now(), self._jitter())
-        self._leave(gid, why)
+        self._report_unresolved(gid, why)
 
-    def _leave(self, gid: Gid, why: str) -> None:
+    def _report_unresolved(self, gid: Gid, why: str) -> None:
         self._report.left.append(BranchLeft(gid, why))
 
     def _postpone(self, gid: Gid, branch: TrackedBranch, seconds: float) -> None:
-        """It is not due yet. A branch that was reported stays reported."""
+        """Defer a branch that is not due yet, and keep reporting its last failure, if any."""
         if branch.reason:
-            self._leave(gid, branch.reason)
+            self._report_unresolved(gid, branch.reason)
         else:
-            self._wait(gid, seconds)
+            self._schedule_recheck(gid, seconds)
 
-    def _wait(self, gid: Gid, seconds: float) -> None:
+    def _schedule_recheck(self, gid: Gid, seconds: float) -> None:
         self._report.waiting.add(gid)
         self._report.next_s = min(self._report.next_s, max(seconds, 0.0))
 
     def _acknowledge(self, gid: Gid) -> None:
-        """The ledger may forget an acknowledged decision, so a failover must not bring the prepared branch back."""
+        """Wait for the standbys, and then acknowledge the branch to the ledger.
+
+        The ledger may forget an acknowledged decision, so a failover must not bring the prepared branch back.
+        """
         self._session.run(self._dialect.wait_for_standby())
         self._ledger.complete(gid.txid, [gid.branch])
 

@@ -1,1 +1,1 @@
-"""Certificates, tokens and TLS 1.3: they prove the identity of processes, and encrypt connections."""
+"""Authentication and encryption with certificates, tokens and TLS 1.3."""

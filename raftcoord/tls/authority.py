@@ -1,4 +1,4 @@
-"""The authority of a cluster. It issues certificates and tokens, and can be replaced by a new authority.
+"""A cluster's certificate authority, which issues certificates and tokens and supports rotation.
 
 Its files are in the directory that cluster.yaml names after ``tls:``, on the machine where certificates are issued:
 
@@ -42,19 +42,19 @@ from raftcoord.errors import ConfigError
 from raftcoord.tls import issued
 from raftcoord.tls.issued import DAYS, LONGEST_DAYS, IssuedCredential
 from raftcoord.tls.keyring import NEW_AUTHORITY, is_late
-from raftcoord.tls.principals import Principal, Role, named_in
+from raftcoord.tls.principals import Principal, Role, extract_principal
 
 INVITER: Final = "urn:raftcoord:inviter"
 """The name in the certificate of ``raftcoord node invite``. It is not a principal, so nodes refuse it."""
 
-_EARLY: Final = datetime.timedelta(days=1)
-"""Certificates start this long before their issue, because the clocks of other machines can be hours behind."""
+_CLOCK_SKEW_ALLOWANCE: Final = datetime.timedelta(days=1)
+"""Certificates are backdated by this much, because other machines' clocks can be hours behind."""
 
-_SIGNER, _NEXT, _TRUSTED = issued.AUTHORITY, "authority.next.pem", "authorities.crt"
+_SIGNER_FILE, _NEXT_SIGNER_FILE, _TRUSTED_FILE = issued.AUTHORITY, "authority.next.pem", "authorities.crt"
 
 
 class RotationStep(NamedTuple):
-    """A completed step. ``number``: 1 to 3. ``written``: the files that must be copied to where they are used."""
+    """A completed rotation step (1 to 3). ``written`` lists the files that must be distributed."""
 
     number: int
     written: list[Path]
@@ -76,23 +76,23 @@ class Authority:
 
     @classmethod
     def init(cls, directory: Path, cluster: str) -> Self:
-        """Create the authority. Raises ConfigError if there is one."""
-        if (directory / _SIGNER).exists():
+        """Create a new authority. Raises ConfigError if ``directory`` already has one."""
+        if (directory / _SIGNER_FILE).exists():
             raise ConfigError(f"{directory} has an authority already; to replace it: raftcoord certs rotate")
         permissions.make_directory(directory)
         signer = _create_issuer(cluster)
         made = cls(directory, cluster, signer, [signer.certificate])
-        made._write(_TRUSTED, _pem(signer.certificate))
+        made._write(_TRUSTED_FILE, _to_pem(signer.certificate))
         made.create_lists()
-        made._write(_SIGNER, _issuer_pem(signer))
+        made._write(_SIGNER_FILE, _issuer_pem(signer))
         return made
 
     @classmethod
     def load(cls, directory: Path, cluster: str) -> Self:
         """Read the authority in ``directory``. Raises ConfigError."""
         try:
-            signer = _read_issuer(directory / _SIGNER)
-            trusted = x509.load_pem_x509_certificates(_read_pem(directory / _TRUSTED))
+            signer = _read_issuer(directory / _SIGNER_FILE)
+            trusted = x509.load_pem_x509_certificates(_read_pem(directory / _TRUSTED_FILE))
         except FileNotFoundError:
             raise ConfigError(
                 f"{directory} has no authority, which issues certificates; create one: raftcoord certs init. Or run "
@@ -107,41 +107,45 @@ class Authority:
 
         Returns the new files.
         """
-        with self._locked():
+        with self._lock_directory():
             missing = [name for name in (issued.REVOKED, issued.TOKENS) if not (self._directory / name).exists()]
             return [self._write(name, "") for name in missing]
 
     # -- issuing --------------------------------------------------------------------------------------------------
 
     def issue(self, principal: Principal, *, days: int = DAYS, hosts: Iterable[str] = ()) -> Path:
-        """Issue a certificate with a new key. Returns the file, which replaces the earlier one of ``principal``.
+        """Issue a certificate with a new key, replace the principal's credentials file, and return its path.
 
-        ``hosts``: the addresses of a node for browsers and Prometheus.
+        ``hosts`` lists the addresses under which browsers and Prometheus reach a node.
         """
         return self._issue(self._signer, principal, days, hosts)
 
     def sign(self, principal: Principal, request: str, hosts: Iterable[str], days: int = LONGEST_DAYS) -> str:
         """Issue a certificate for the key of a ``certificate_request``. Returns it with the trusted authorities."""
-        return _pem(self._certify(self._signer, principal, _requested_key(request), days, hosts)) + self._trusted_pem()
+        return (
+            _to_pem(self._certify(self._signer, principal, _requested_key(request), days, hosts)) + self._trusted_pem()
+        )
 
     @property
     def certificate(self) -> str:
         """The authority's own certificate, as PEM."""
-        return _pem(self._signer.certificate)
+        return _to_pem(self._signer.certificate)
 
     @property
     def fingerprint(self) -> bytes:
-        """The SHA-256 of that certificate."""
+        """The SHA-256 fingerprint of the authority's certificate."""
         return self._signer.certificate.fingerprint(hashes.SHA256())
 
     def inviter_context(self) -> ssl.SSLContext:
-        """A server context with a temporary certificate for the name INVITER."""
+        """Return a server context with a temporary certificate for the name ``INVITER``."""
         key = ec.generate_private_key(ec.SECP256R1())
         names = [x509.UniformResourceIdentifier(INVITER)]
-        made = self._leaf(self._signer, "inviter", key.public_key(), 2, names, [ExtendedKeyUsageOID.SERVER_AUTH])
+        made = self._build_leaf_certificate(
+            self._signer, "inviter", key.public_key(), 2, names, [ExtendedKeyUsageOID.SERVER_AUTH]
+        )
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
-        path = self._write(".inviter", _key_pem(key) + _pem(made))  # ssl reads keys only from files
+        path = self._write(".inviter", _key_pem(key) + _to_pem(made))  # ssl reads keys only from files
         try:
             context.load_cert_chain(path)
         finally:
@@ -149,11 +153,8 @@ class Authority:
         return context
 
     @contextmanager
-    def _locked(self) -> Iterator[None]:
-        """Lock the lists in the directory.
-
-        A certificate that another process removed from them could not be revoked.
-        """
+    def _lock_directory(self) -> Iterator[None]:
+        """Lock the credential lists. A concurrent update could drop an entry, making that certificate irrevocable."""
         directory = os.open(self._directory, os.O_RDONLY)
         try:
             fcntl.flock(directory, fcntl.LOCK_EX)
@@ -168,18 +169,18 @@ class Authority:
         """
         expires = _now() + datetime.timedelta(days=days)
         token, made = issued.new_token(principal, self._cluster, int(expires.timestamp()))
-        with self._locked():
+        with self._lock_directory():
             self._replace_token(principal, made)
-        return self._write(_stem(principal) + ".token", f"{token}\n{self._trusted_pem()}")
+        return self._write(_file_stem(principal) + ".token", f"{token}\n{self._trusted_pem()}")
 
     def revoke(self, principal: Principal, *, older: bool = False) -> int:
-        """Revoke all certificates and the token of ``principal``. Returns their number.
+        """Revoke the certificates and token of ``principal``, and return the count. Raises ConfigError.
 
-        ``older``: keep the newest certificate and the token. Nodes refuse the others after they have read ``revoked``
-        and ``tokens`` again. Raises ConfigError.
+        With ``older``, keep the newest certificate and the token. Revocations take effect when the nodes reload
+        ``revoked`` and ``tokens``.
         """
-        with self._locked():
-            theirs = [each for each in self._issued() if each.principal == principal]  # the newest last
+        with self._lock_directory():
+            theirs = [each for each in self._list_issued() if each.principal == principal]  # the newest last
             gone = theirs[:-1] if older else theirs
             revoked = issued.read(self._directory, issued.REVOKED)
             new = [each for each in gone if each not in revoked]
@@ -196,63 +197,61 @@ class Authority:
         return len(theirs)
 
     def add_revoked(self, credentials: Sequence[IssuedCredential]) -> None:
-        """Add revocations that the nodes have, which are missing here after a restore of this directory."""
-        with self._locked():
+        """Merge revocations from the nodes, which may be missing here after a restore from backup."""
+        with self._lock_directory():
             issued.add_revoked(self._directory, credentials)
 
     def renew(self, days: int, *, only_due: bool) -> list[Path]:
         """Issue the certificates in this directory again, except revoked ones. Returns their files."""
         return [
-            self.issue(_principal_of(each), days=days, hosts=_hosts_in(each))
-            for each in list(self._unrevoked())
+            self.issue(_principal_of(each), days=days, hosts=_certificate_hosts(each))
+            for each in list(self._unrevoked_certificates())
             if not only_due or is_late(each.not_valid_after_utc.timestamp())
         ]
 
-    def _unrevoked(self) -> Iterator[x509.Certificate]:
+    def _unrevoked_certificates(self) -> Iterator[x509.Certificate]:
         revoked = {each.id for each in issued.read(self._directory, issued.REVOKED)}
-        for certificate in map(_own_certificate, self._all(".pem")):
+        for certificate in map(_own_certificate, self._credential_files(".pem")):
             if issued.serial_id(certificate.serial_number) not in revoked:
                 yield certificate
 
     def is_due(self, principal: Principal) -> bool:
-        """Whether ``principal`` needs a new certificate: it has none here, or it was revoked, has expired or
-        expires soon.
-        """
+        """Return whether the principal's certificate is missing, revoked, expired or about to expire."""
         try:
-            held = _own_certificate(self._directory / (_stem(principal) + ".pem"))
+            held = _own_certificate(self._directory / (_file_stem(principal) + ".pem"))
         except FileNotFoundError:
             return True
         revoked = {each.id for each in issued.read(self._directory, issued.REVOKED)}
         return issued.serial_id(held.serial_number) in revoked or is_late(held.not_valid_after_utc.timestamp())
 
-    def _issued(self) -> list[IssuedCredential]:
-        """All issued certificates. A directory of an earlier release has no list; then those that are in it."""
+    def _list_issued(self) -> list[IssuedCredential]:
+        """Return all issued certificates. Earlier releases kept no list, so fall back to scanning the directory."""
         if (self._directory / issued.ISSUED).exists():
             return issued.read(self._directory, issued.ISSUED)
-        found = map(_own_certificate, self._all(".pem"))
-        return [_entry(_principal_of(each), each) for each in found]
+        found = map(_own_certificate, self._credential_files(".pem"))
+        return [_make_issued_entry(_principal_of(each), each) for each in found]
 
     def _issue(self, signer: _Issuer, principal: Principal, days: int, hosts: Iterable[str]) -> Path:
         key = ec.generate_private_key(ec.SECP256R1())
         made = self._certify(signer, principal, key.public_key(), days, hosts)
-        return self._write(_stem(principal) + ".pem", _key_pem(key) + _pem(made) + self._trusted_pem())
+        return self._write(_file_stem(principal) + ".pem", _key_pem(key) + _to_pem(made) + self._trusted_pem())
 
     def _certify(
         self, signer: _Issuer, principal: Principal, key: ec.EllipticCurvePublicKey, days: int, hosts: Iterable[str]
     ) -> x509.Certificate:
         names: list[x509.GeneralName] = [
             x509.UniformResourceIdentifier(principal.uri(self._cluster)),
-            *map(_host, hosts),
+            *map(_host_to_san, hosts),
         ]
         purposes = [ExtendedKeyUsageOID.CLIENT_AUTH]
         if principal.role is Role.NODE:
             purposes.append(ExtendedKeyUsageOID.SERVER_AUTH)
-        made = self._leaf(signer, str(principal), key, days, names, purposes)
-        with self._locked():  # before the certificate is written, so that it can be revoked in any case
-            issued.write(self._directory, issued.ISSUED, [*self._issued(), _entry(principal, made)])
+        made = self._build_leaf_certificate(signer, str(principal), key, days, names, purposes)
+        with self._lock_directory():  # record the certificate before writing it, so that it can always be revoked
+            issued.write(self._directory, issued.ISSUED, [*self._list_issued(), _make_issued_entry(principal, made)])
         return made
 
-    def _leaf(
+    def _build_leaf_certificate(
         self,
         signer: _Issuer,
         subject: str,
@@ -265,7 +264,7 @@ class Authority:
             raise ConfigError(f"the authority in {self._directory} has expired; {NEW_AUTHORITY}")
         until = min(_now() + datetime.timedelta(days=days), signer.certificate.not_valid_after_utc)
         made: x509.Certificate = (
-            _builder(_common_name(subject), signer.certificate.subject, key, until)
+            _certificate_builder(_common_name(subject), signer.certificate.subject, key, until)
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
             .add_extension(x509.SubjectAlternativeName(names), critical=False)
             .add_extension(x509.ExtendedKeyUsage(purposes), critical=False)
@@ -279,72 +278,73 @@ class Authority:
     @property
     def next_step(self) -> int:
         """The next step of a rotation: 1, 2 or 3."""
-        if (self._directory / _NEXT).exists():
-            coming = _read_issuer(self._directory / _NEXT).certificate
-            return 2 if coming in self._trusted else 1
+        if (self._directory / _NEXT_SIGNER_FILE).exists():
+            next_issuer = _read_issuer(self._directory / _NEXT_SIGNER_FILE).certificate
+            return 2 if next_issuer in self._trusted else 1
         return 1 if len(self._trusted) == 1 else 3
 
     def is_ready(self, issuer: str, trusted: Collection[str]) -> bool:
-        """Whether a node has read the files of the previous step.
-
-        ``issuer``: the authority that issued its certificate. ``trusted``: the authorities that it trusts.
-        """
+        """Return whether a node has loaded the previous rotation step, given its issuer and its trusted authorities."""
         if self.next_step == 2:
-            return _name(_read_issuer(self._directory / _NEXT).certificate) in trusted
-        return self.next_step == 1 or issuer == _name(self._signer.certificate)
+            return _subject_name(_read_issuer(self._directory / _NEXT_SIGNER_FILE).certificate) in trusted
+        return self.next_step == 1 or issuer == _subject_name(self._signer.certificate)
 
     def rotate(self) -> RotationStep:
-        """Carry out the next step. If it raises ConfigError, it can be repeated."""
+        """Perform the next rotation step. It is safe to retry after a ConfigError."""
         number = self.next_step
-        return RotationStep(number, [self._trust_both, self._issue_all, self._trust_one][number - 1]())
+        return RotationStep(
+            number, [self._add_next_authority, self._reissue_all, self._drop_old_authority][number - 1]()
+        )
 
-    def _trust_both(self) -> list[Path]:
-        if not (self._directory / _NEXT).exists():
-            self._write(_NEXT, _issuer_pem(_create_issuer(self._cluster)))
-        self._trusted = [self._signer.certificate, _read_issuer(self._directory / _NEXT).certificate]
+    def _add_next_authority(self) -> list[Path]:
+        if not (self._directory / _NEXT_SIGNER_FILE).exists():
+            self._write(_NEXT_SIGNER_FILE, _issuer_pem(_create_issuer(self._cluster)))
+        self._trusted = [self._signer.certificate, _read_issuer(self._directory / _NEXT_SIGNER_FILE).certificate]
         return self._write_trusted()
 
-    def _issue_all(self) -> list[Path]:
+    def _reissue_all(self) -> list[Path]:
         """Issue every certificate again, for the same number of days as before."""
-        coming = _read_issuer(self._directory / _NEXT)
+        next_issuer = _read_issuer(self._directory / _NEXT_SIGNER_FILE)
         written = []
-        for before in self._unrevoked():
-            hosts = _hosts_in(before)
-            valid = before.not_valid_after_utc - before.not_valid_before_utc - _EARLY
+        for before in self._unrevoked_certificates():
+            hosts = _certificate_hosts(before)
+            valid = before.not_valid_after_utc - before.not_valid_before_utc - _CLOCK_SKEW_ALLOWANCE
             written.append(
-                self._issue(coming, _principal_of(before), max(1, math.ceil(valid / datetime.timedelta(days=1))), hosts)
+                self._issue(
+                    next_issuer, _principal_of(before), max(1, math.ceil(valid / datetime.timedelta(days=1))), hosts
+                )
             )
-        (self._directory / _NEXT).replace(self._directory / _SIGNER)
-        permissions.sync_name(self._directory / _SIGNER)
-        self._signer = coming
+        (self._directory / _NEXT_SIGNER_FILE).replace(self._directory / _SIGNER_FILE)
+        permissions.sync_name(self._directory / _SIGNER_FILE)
+        self._signer = next_issuer
         return written
 
-    def _trust_one(self) -> list[Path]:
+    def _drop_old_authority(self) -> list[Path]:
         self._trusted = [self._signer.certificate]
         return self._write_trusted()
 
     def _write_trusted(self) -> list[Path]:
         """Write the trusted authorities into the credentials of every principal."""
         written = []
-        for path in self._all(".pem", ".token"):
+        for path in self._credential_files(".pem", ".token"):
             text = _read_pem(path).decode()
             own, end, _ = (
                 text.partition("-----END CERTIFICATE-----\n") if path.suffix == ".pem" else text.partition("\n")
             )
             written.append(self._write(path.name, own + end + self._trusted_pem()))
-        self._write(_TRUSTED, self._trusted_pem())  # last, because this completes the step
+        self._write(_TRUSTED_FILE, self._trusted_pem())  # last, because this completes the step
         return written
 
     # -- files ----------------------------------------------------------------------------------------------------
 
-    def _all(self, *kinds: str) -> Iterator[Path]:
-        """The credentials of all principals."""
+    def _credential_files(self, *kinds: str) -> Iterator[Path]:
+        """Yield the credentials files whose suffix is one of ``kinds``."""
         for path in permissions.plain_files(self._directory):
             if path.suffix in kinds and path.name.partition(".")[0] in {role.value for role in Role}:
                 yield path
 
     def _trusted_pem(self) -> str:
-        return "".join(map(_pem, self._trusted))
+        return "".join(map(_to_pem, self._trusted))
 
     def _write(self, name: str, text: str) -> Path:
         path = self._directory / name
@@ -356,12 +356,12 @@ class Authority:
 
 
 def new_key() -> str:
-    """A private key, as PEM."""
+    """Generate a private key, and return it as PEM."""
     return _key_pem(ec.generate_private_key(ec.SECP256R1()))
 
 
 def certificate_request(key: str) -> str:
-    """A PKCS #10 request for a ``new_key``. The authority chooses all names."""
+    """Return a PKCS #10 request for a ``new_key``. The authority chooses all names."""
     private = serialization.load_pem_private_key(key.encode(), password=None)
     assert isinstance(private, ec.EllipticCurvePrivateKey)
     request = x509.CertificateSigningRequestBuilder().subject_name(_common_name("node")).sign(private, hashes.SHA256())
@@ -369,17 +369,17 @@ def certificate_request(key: str) -> str:
 
 
 def has_same_key(certificate: str, request: str) -> bool:
-    """Whether the first certificate in this PEM text was issued for the key of ``request``."""
+    """Return whether the first certificate in this PEM text was issued for the key of ``request``."""
     return x509.load_pem_x509_certificates(certificate.encode())[0].public_key() == _requested_key(request)
 
 
 def serial_of(certificate: str) -> str:
-    """The id of the first certificate in this PEM text."""
+    """Return the id of the first certificate in this PEM text."""
     return issued.serial_id(x509.load_pem_x509_certificates(certificate.encode())[0].serial_number)
 
 
 def fingerprints_in(path: Path) -> list[bytes]:
-    """The SHA-256 of each authority that follows the certificate in a file of credentials."""
+    """Return the SHA-256 fingerprints of the trusted authorities in a credentials file."""
     return [each.fingerprint(hashes.SHA256()) for each in x509.load_pem_x509_certificates(_read_pem(path))[1:]]
 
 
@@ -392,7 +392,7 @@ def _requested_key(request: str) -> ec.EllipticCurvePublicKey:
     raise ConfigError("the certificate request is invalid; use the same raftcoord release on both machines")
 
 
-def _stem(principal: Principal) -> str:
+def _file_stem(principal: Principal) -> str:
     return f"{principal.role.value}.{principal.name}"
 
 
@@ -401,22 +401,22 @@ def _read_pem(path: Path) -> bytes:
 
 
 def _own_certificate(path: Path) -> x509.Certificate:
-    """The first certificate in a file of credentials. Those of the authorities follow it."""
+    """Return the principal's certificate, which is the first one in a credentials file."""
     return x509.load_pem_x509_certificates(_read_pem(path))[0]
 
 
 def _principal_of(certificate: x509.Certificate) -> Principal:
     names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     uris = tuple(("URI", uri) for uri in names.get_values_for_type(x509.UniformResourceIdentifier))
-    return named_in({"subjectAltName": uris})[0]
+    return extract_principal({"subjectAltName": uris})[0]
 
 
-def _hosts_in(certificate: x509.Certificate) -> list[str]:
+def _certificate_hosts(certificate: x509.Certificate) -> list[str]:
     names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     return [*names.get_values_for_type(x509.DNSName), *map(str, names.get_values_for_type(x509.IPAddress))]
 
 
-def _entry(principal: Principal, certificate: x509.Certificate) -> IssuedCredential:
+def _make_issued_entry(principal: Principal, certificate: x509.Certificate) -> IssuedCredential:
     expires_s = int(certificate.not_valid_after_utc.timestamp())
     return IssuedCredential(principal, expires_s, issued.serial_id(certificate.serial_number))
 
@@ -428,7 +428,7 @@ def _create_issuer(cluster: str) -> _Issuer:
         ("digital_signature", "content_commitment", "key_encipherment", "data_encipherment", "key_agreement"), False
     )
     made = (
-        _builder(name, name, key.public_key(), _now() + datetime.timedelta(days=LONGEST_DAYS))
+        _certificate_builder(name, name, key.public_key(), _now() + datetime.timedelta(days=LONGEST_DAYS))
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(
             x509.KeyUsage(key_cert_sign=True, crl_sign=True, encipher_only=False, decipher_only=False, **usage),
@@ -440,14 +440,16 @@ def _create_issuer(cluster: str) -> _Issuer:
     return _Issuer(key, made)
 
 
-def _builder(subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePublicKey, until: datetime.datetime) -> Any:
+def _certificate_builder(
+    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePublicKey, until: datetime.datetime
+) -> Any:
     return (
         x509.CertificateBuilder()
         .subject_name(subject)
         .issuer_name(issuer)
         .public_key(key)
         .serial_number(x509.random_serial_number())
-        .not_valid_before(_now() - _EARLY)
+        .not_valid_before(_now() - _CLOCK_SKEW_ALLOWANCE)
         .not_valid_after(until)
     )
 
@@ -456,7 +458,7 @@ def _common_name(text: str) -> x509.Name:
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, text)])
 
 
-def _host(host: str) -> x509.GeneralName:
+def _host_to_san(host: str) -> x509.GeneralName:
     try:
         return x509.IPAddress(ipaddress.ip_address(host))
     except ValueError:
@@ -467,12 +469,12 @@ def _now() -> datetime.datetime:
     return datetime.datetime.now(datetime.UTC)
 
 
-def _name(certificate: x509.Certificate) -> str:
+def _subject_name(certificate: x509.Certificate) -> str:
     [name] = certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
     return str(name.value)
 
 
-def _pem(certificate: x509.Certificate) -> str:
+def _to_pem(certificate: x509.Certificate) -> str:
     return certificate.public_bytes(serialization.Encoding.PEM).decode()
 
 
@@ -482,7 +484,7 @@ def _key_pem(key: ec.EllipticCurvePrivateKey) -> str:
 
 
 def _issuer_pem(issuer: _Issuer) -> str:
-    return _key_pem(issuer.key) + _pem(issuer.certificate)
+    return _key_pem(issuer.key) + _to_pem(issuer.certificate)
 
 
 def _read_issuer(path: Path) -> _Issuer:

@@ -9,13 +9,13 @@ from typing import NamedTuple
 
 from raftcoord.errors import ConfigError
 from raftcoord.tls import issued
-from raftcoord.tls.keyring import ROTATE, VARIABLE, Keyring, expiry_text, is_late, renewal
+from raftcoord.tls.keyring import ROTATE_ADVICE, VARIABLE, Keyring, expiry_text, is_late, renewal_advice
 from raftcoord.tls.listing import certificate_files
-from raftcoord.tls.session import is_expiry
+from raftcoord.tls.session import is_expiry_error
 
 
 class Expiring(NamedTuple):
-    """``who``: a principal, or "authority"."""
+    """A warning about an expiring credential. ``who`` is a principal, or "authority"."""
 
     who: str
     what: str
@@ -39,31 +39,36 @@ def expiring(directory: Path | None) -> list[Expiring]:
                 fix = f"run `raftcoord certs issue --token {who}` in the directory of the authority"
                 found[token.id] = Expiring(who, f"the token of {who} {expiry_text(token.expires_s)}", fix)
     for path in paths:
-        if each := _check(path):
+        if each := _check_file(path):
             found.setdefault(each.who, each)
     return list(found.values())
 
 
-def _check(path: Path) -> Expiring | None:
+def _check_file(path: Path) -> Expiring | None:
     try:
         held = Keyring(path, warns=False).held
     except ConfigError as error:
         who = path.stem.replace(".", ":", 1)
-        if not is_expiry(error) or _is_revoked(path.parent, who):
+        if not is_expiry_error(error) or _is_revoked(path.parent, who):
             return None
         return Expiring(
-            who, f"the certificate of {who} has expired", f"{renewal(path)}; if it is unused, delete {path}"
+            who, f"the certificate of {who} has expired", f"{renewal_advice(path)}; if it is unused, delete {path}"
         )
     if is_late(held.authority_expires_s):  # a renewal would not help
-        return Expiring("authority", f"the certificate authority {expiry_text(held.authority_expires_s)}", ROTATE)
+        return Expiring(
+            "authority", f"the certificate authority {expiry_text(held.authority_expires_s)}", ROTATE_ADVICE
+        )
     if held.expires_s and is_late(held.expires_s):
         who = str(held.principal)
-        return Expiring(who, f"the certificate of {who} {expiry_text(held.expires_s)}", renewal(path))
+        return Expiring(who, f"the certificate of {who} {expiry_text(held.expires_s)}", renewal_advice(path))
     return None
 
 
 def _is_revoked(directory: Path, who: str) -> bool:
-    """Whether the newest certificate of ``who`` is revoked. ``ssl`` cannot read the serial number of an expired one."""
+    """Return whether the newest certificate of ``who`` is revoked.
+
+    ``ssl`` cannot read the serial number of an expired one.
+    """
     with suppress(ConfigError):
         newest = {str(each.principal): each for each in issued.read(directory, issued.ISSUED)}
         return newest.get(who) in issued.read(directory, issued.REVOKED)

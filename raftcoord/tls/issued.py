@@ -29,7 +29,7 @@ from raftcoord.errors import ConfigError, LocalProtocolError, NotTrusted
 from raftcoord.tls.principals import Principal
 
 DAYS: Final = 365
-"""How long a certificate or a token is valid by default, if an operator asks for it."""
+"""The default lifetime of a certificate or token that an operator issues, in days."""
 
 LONGEST_DAYS: Final = 3650
 """How long an authority is valid. A certificate for this many days expires with its authority."""
@@ -40,14 +40,14 @@ ISSUED: Final = "issued"
 REVOKED: Final = "revoked"
 
 _ID_DIGITS: Final = {TOKENS: 64, ISSUED: 40, REVOKED: 40}
-"""The length of an id, to detect a line that was cut off."""
-_LISTED_S: Final = 30 * 86_400
-"""How long an expired certificate or token stays in the lists, so that its owner gets the reason why it is refused."""
-_NEW_TOKEN: Final = "issue a new one: raftcoord certs issue --token"
+"""The id length in each list, used to detect truncated lines."""
+_EXPIRED_RETENTION_S: Final = 30 * 86_400
+"""How long expired credentials stay listed, so that their owners get a precise error message (s)."""
+_NEW_TOKEN_ADVICE: Final = "issue a new one: raftcoord certs issue --token"
 
 
 class IssuedCredential(NamedTuple):
-    """A line of one of the files."""
+    """An entry in the ``tokens``, ``issued`` or ``revoked`` list."""
 
     principal: Principal
     expires_s: int
@@ -58,12 +58,15 @@ class IssuedCredential(NamedTuple):
 
 
 def serial_id(number: int | str) -> str:
-    """The id of a certificate. ``number``: its serial number, as an integer or in hex."""
+    """Convert a serial number, given as an integer or in hex, to a certificate id."""
     return format(int(number, 16) if isinstance(number, str) else number, "040X")
 
 
 def read(directory: Path, name: str) -> list[IssuedCredential]:
-    """The lines of the file ``name``, or an empty list if it does not exist. Raises ConfigError for an invalid line."""
+    """Return the lines of the file ``name``, or an empty list if it does not exist.
+
+    Raises ConfigError for an invalid line.
+    """
     path = directory / name
     try:
         mode = permissions.secret_mode_for_others(path)
@@ -88,8 +91,8 @@ def parse(lines: Iterable[str], name: str, source: str) -> list[IssuedCredential
 
 
 def write(directory: Path, name: str, credentials: Iterable[IssuedCredential]) -> None:
-    """Replace a list, without duplicates and the credentials that expired long ago. Raises ConfigError."""
-    since_s = wall_ms() / 1000 - _LISTED_S
+    """Rewrite a list, dropping duplicates and long-expired credentials. Raises ConfigError."""
+    since_s = wall_ms() / 1000 - _EXPIRED_RETENTION_S
 
     def is_needed(each: IssuedCredential) -> bool:
         file = directory / f"{each.principal.role.value}.{each.principal.name}.pem"
@@ -103,7 +106,7 @@ def write(directory: Path, name: str, credentials: Iterable[IssuedCredential]) -
 
 
 def add_revoked(directory: Path, credentials: Sequence[IssuedCredential]) -> None:
-    """Add to the revoked certificates. None is removed, because the sender's list may come from an old backup."""
+    """Merge entries into the revocation list. Existing entries are kept, because the new list may be outdated."""
     known = read(directory, REVOKED)
     if len({*known, *credentials}) > limits.ISSUED_MAX:
         raise ConfigError(f"{directory / REVOKED} is at its limit of {limits.ISSUED_MAX} lines; replace the authority")
@@ -128,36 +131,36 @@ def _parse(line: str, digits: int, place: str) -> IssuedCredential:
 
 
 def new_token(principal: Principal, cluster: str, expires_s: int) -> tuple[str, IssuedCredential]:
-    """A new token, and its line for the nodes."""
+    """Generate a token, and return it with its entry for the ``tokens`` list."""
     token = f"{cluster}.{principal.role.value}.{principal.name}.{secrets.token_urlsafe(32)}"
     return token, IssuedCredential(principal, expires_s, token_id(token))
 
 
 def token_id(token: str) -> str:
-    """The SHA-256 of a token in hex."""
+    """Return the SHA-256 of a token in hex."""
     return hashlib.sha256(token.encode("utf-8", "replace")).hexdigest()
 
 
 def as_revoked(token: IssuedCredential) -> IssuedCredential:
-    """The line of a token in ``revoked``, where an id has the length of a serial number."""
+    """Return a token's entry for the ``revoked`` list, with its id shortened to the length of a serial number."""
     return token._replace(id=token.id[: _ID_DIGITS[REVOKED]].upper())
 
 
 def valid_tokens(directory: Path) -> list[IssuedCredential]:
-    """The tokens that are not revoked. An old copy of ``tokens`` can contain others."""
+    """Return the unrevoked tokens. An outdated ``tokens`` file can still list revoked ones."""
     revoked = set(read(directory, REVOKED))
     return [each for each in read(directory, TOKENS) if as_revoked(each) not in revoked]
 
 
 def owner_of(token: str) -> tuple[Principal, str]:
-    """The principal and the cluster that a token claims. Raises NotTrusted if the text is not a token."""
+    """Return the principal and the cluster that a token claims. Raises NotTrusted if the text is not a token."""
     parts = token.split(".")
     if len(token) <= limits.TOKEN_LENGTH_MAX and len(parts) == 4:
         try:
             return Principal.parse(f"{parts[1]}:{parts[2]}"), parts[0]
         except LocalProtocolError:
             pass
-    raise NotTrusted(f"this is not a token of raftcoord; {_NEW_TOKEN}")
+    raise NotTrusted(f"this is not a token of raftcoord; {_NEW_TOKEN_ADVICE}")
 
 
 class Tokens:
@@ -171,23 +174,25 @@ class Tokens:
     def check(self, credential_id: str, now_s: float) -> None:
         """Raise NotTrusted if a token that was accepted earlier has expired or was revoked."""
         if self._expiries.get(credential_id, 0) <= now_s:
-            raise NotTrusted(f"its token has expired or was revoked; {_NEW_TOKEN}")
+            raise NotTrusted(f"its token has expired or was revoked; {_NEW_TOKEN_ADVICE}")
 
     def prove(self, token: object, now_s: float) -> Principal:
-        """The owner of a token. Raises NotTrusted if it is not accepted."""
+        """Authenticate a token and return its principal. Raises NotTrusted if it is not accepted."""
         if not isinstance(token, str):
-            raise NotTrusted(f"this is not a token of raftcoord; {_NEW_TOKEN}")
+            raise NotTrusted(f"this is not a token of raftcoord; {_NEW_TOKEN_ADVICE}")
         principal, cluster = owner_of(token)
         if cluster != self._cluster:
             raise NotTrusted(
-                f"the token is for cluster {cluster!r}, and this node is in {self._cluster!r}; {_NEW_TOKEN}"
+                f"the token is for cluster {cluster!r}, and this node is in {self._cluster!r}; {_NEW_TOKEN_ADVICE}"
             )
         given, found = token_id(token), None
-        for each in self._tokens:  # no early end: the time must not depend on the contents of the file
+        for each in self._tokens:  # no early exit, so that timing reveals nothing about the stored tokens
             if hmac.compare_digest(each.id, given):
                 found = each
         if found is None or found.principal != principal:
-            raise NotTrusted(f"this node does not accept this token of {principal}, or no longer does; {_NEW_TOKEN}")
+            raise NotTrusted(
+                f"this node does not accept this token of {principal}, or no longer does; {_NEW_TOKEN_ADVICE}"
+            )
         if found.expires_s <= now_s:
-            raise NotTrusted(f"the token of {principal} has expired; {_NEW_TOKEN}")
+            raise NotTrusted(f"the token of {principal} has expired; {_NEW_TOKEN_ADVICE}")
         return principal

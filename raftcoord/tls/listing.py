@@ -16,7 +16,7 @@ from raftcoord.tls.principals import Principal, Role
 
 
 class CredentialsRow(NamedTuple):
-    """``expires_s``: Unix time, or 0 if it is not known. ``fault``: why the credentials cannot be used, or ""."""
+    """A row in the credentials listing. ``expires_s`` is a Unix time, or 0 if unknown. ``fault`` is "" if usable."""
 
     who: str
     expires_s: float
@@ -25,12 +25,12 @@ class CredentialsRow(NamedTuple):
 
     @property
     def until(self) -> str:
-        """The expiry in UTC, for people."""
+        """The expiry time in UTC, formatted for display."""
         return f"{datetime.fromtimestamp(self.expires_s, UTC):%Y-%m-%d %H:%M}Z" if self.expires_s else "-"
 
     @property
     def is_late(self) -> bool:
-        """Whether they should be renewed now."""
+        """Whether the credentials are due for renewal."""
         return bool(self.expires_s) and is_late(self.expires_s)
 
     def to_json(self) -> dict[str, Any]:
@@ -38,30 +38,30 @@ class CredentialsRow(NamedTuple):
 
 
 def listed(directory: Path) -> list[CredentialsRow]:
-    """All credentials in ``directory``. Raises ConfigError if it cannot be read."""
+    """Return all credentials in ``directory``. Raises ConfigError if it cannot be read."""
     try:
         paths = certificate_files(directory)
         known = issued.valid_tokens(directory)
     except OSError as error:
         raise ConfigError(f"{directory} cannot be read: {error.strerror}; create it: raftcoord certs init") from None
-    return [*map(_row, paths), *map(_row_of, known)]
+    return [*map(_row_from_file, paths), *map(_row_from_entry, known)]
 
 
 def certificate_files(directory: Path) -> list[Path]:
-    """The files in ``directory`` that have a principal's certificate. Raises OSError."""
+    """Return the files in ``directory`` that have a principal's certificate. Raises OSError."""
     roles = {role.value for role in Role}
     paths = sorted(path for path in directory.iterdir() if path.is_file())  # Kubernetes mounts files as links
     return [path for path in paths if path.suffix == ".pem" and path.name.partition(".")[0] in roles]
 
 
 def held_elsewhere(directory: Path, nodes: Iterable[str]) -> list[CredentialsRow]:
-    """The newest certificate of each of these nodes, if its key is only on the node's machine."""
+    """Return the newest certificate of each of these nodes, if its key is only on the node's machine."""
     newest = {each.principal: each for each in issued.read(directory, issued.ISSUED)}
     absent = [Principal(Role.NODE, name) for name in nodes if not (directory / f"node.{name}.pem").exists()]
-    return [_row_of(newest[each])._replace(file="(on its machine)") for each in absent if each in newest]
+    return [_row_from_entry(newest[each])._replace(file="(on its machine)") for each in absent if each in newest]
 
 
-def _row(path: Path) -> CredentialsRow:
+def _row_from_file(path: Path) -> CredentialsRow:
     who = path.stem.replace(".", ":", 1)
     try:
         held = Keyring(path, warns=False).held
@@ -70,6 +70,6 @@ def _row(path: Path) -> CredentialsRow:
     return CredentialsRow(str(held.principal), held.expires_s, path.name, "")
 
 
-def _row_of(token: IssuedCredential) -> CredentialsRow:
+def _row_from_entry(token: IssuedCredential) -> CredentialsRow:
     fault = "it has expired" if token.expires_s <= wall_ms() / 1000 else ""
     return CredentialsRow(str(token.principal), float(token.expires_s), issued.TOKENS, fault)

@@ -18,7 +18,7 @@ _SCHEME: Final = "raftcoord://"
 
 
 class Role(enum.Enum):
-    """The role of a principal. The table of operations (api/operations.py) has the rights of each role."""
+    """The role of a principal. The table of operations (api/operations.py) has the privileges of each role."""
 
     CLIENT = "client"
     PARTICIPANT = "participant"
@@ -29,14 +29,14 @@ class Role(enum.Enum):
 
 
 class Principal(NamedTuple):
-    """``name``: a person or a program; for participants, resolvers and nodes the name in the cluster."""
+    """An authenticated identity. For participants, resolvers and nodes, ``name`` is their name in the cluster."""
 
     role: Role
     name: str
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """The principal in a text of the form ROLE:NAME. Raises LocalProtocolError."""
+        """Parse a principal in the form ROLE:NAME. Raises LocalProtocolError."""
         role, colon, name = text.partition(":")
         roles = {each.value: each for each in Role}
         if not colon or role not in roles:
@@ -47,14 +47,14 @@ class Principal(NamedTuple):
         return f"{self.role.value}:{self.name}"
 
     def uri(self, cluster: str) -> str:
-        """The URI for a certificate."""
+        """Return the URI that identifies this principal in a certificate."""
         return f"{_SCHEME}{cluster}/{self.role.value}/{self.name}"
 
 
 class Proof(NamedTuple):
-    """The contents of a verified certificate. ``issuer``: the name of the authority. ``expires_s``: Unix time.
+    """The identity from a verified certificate.
 
-    ``serial``: its id, see issued.py.
+    ``issuer`` is the authority's name, ``expires_s`` a Unix time, and ``serial`` the certificate's id (see issued.py).
     """
 
     principal: Principal
@@ -64,15 +64,15 @@ class Proof(NamedTuple):
 
 
 def this_user() -> str:
-    """The user of this process, or "admin" if that is not a valid name."""
+    """Return the user of this process, or "admin" if that is not a valid name."""
     try:
         return checked_name(getpass.getuser().lower(), "user")
     except (LocalProtocolError, OSError, KeyError):  # getpass raises the last two if the user has no name
         return "admin"
 
 
-def named_in(certificate: Mapping[str, Any]) -> tuple[Principal, str]:
-    """The principal and the cluster in a certificate, as ``ssl`` returns it. Raises NotTrusted if there is none."""
+def extract_principal(certificate: Mapping[str, Any]) -> tuple[Principal, str]:
+    """Extract the principal and cluster from a certificate parsed by ``ssl``. Raises NotTrusted if it names none."""
     found: Iterable[tuple[str, str]] = certificate.get("subjectAltName", ())
     uris = [value for kind, value in found if kind == "URI" and value.startswith(_SCHEME)]
     if len(uris) == 1:

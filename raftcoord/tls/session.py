@@ -1,9 +1,9 @@
-"""One end of a TLS connection without a socket: bytes from and to the network, plain text from and to the program.
+"""A sans-I/O TLS endpoint that converts between network bytes and plaintext.
 
-No plain text is accepted or sent before the handshake has proven who the other end is. Only TLS 1.3 is accepted: it has
-no renegotiation, and early data and resumed sessions are not used.
+No plaintext is accepted or sent until the handshake has authenticated the peer. Only TLS 1.3 is accepted, which has no
+renegotiation. Early data and session resumption are not used.
 
-OpenSSL gets received data in small portions, because its buffers never shrink.
+Received data is fed to OpenSSL in small chunks, because its buffers never shrink.
 """
 
 from __future__ import annotations
@@ -18,37 +18,36 @@ from raftcoord.errors import NotTrusted
 from raftcoord.tls.principals import Principal, Proof
 
 _RECORD_BYTES: Final = 16 << 10
-"""The plain text of one record (RFC 8446 section 5.1). OpenSSL writes one record at a time."""
+"""The maximum plaintext size of a record (RFC 8446 section 5.1). OpenSSL writes one record at a time."""
 
-_PORTION_BYTES: Final = _RECORD_BYTES
+_CHUNK_BYTES: Final = _RECORD_BYTES
 _RECORD_EXTRA_BYTES: Final = 22
 """The header, type and tag of a record (sections 5.1 and 5.2)."""
 
 _EMPTY_BYTES_MAX: Final = _RECORD_BYTES * 5 // 4
-"""The most bytes without plain text: an incomplete record, and a new key now and then. Without this limit, an attacker
-could keep this process busy with new keys: 256 KiB of them take 300 ms.
+"""The limit on received bytes that yield no plaintext. It allows for a partial record and occasional key updates.
+Without it, a peer could exhaust the CPU with key updates: 256 KiB of them take 300 ms.
 """
 
-_HANDSHAKE: Final = 0x16
+_HANDSHAKE_RECORD_TYPE: Final = 0x16
 """The first byte that a client sends (RFC 8446 section 5.1)."""
 
-Proving = Callable[[Mapping[str, Any] | None], Proof | None]
-"""Checks the certificate of the other end, which is None if it sent none. Raises NotTrusted."""
+PeerVerifier = Callable[[Mapping[str, Any] | None], Proof | None]
+"""Verifies the peer's certificate, which is None if the peer sent none. Raises NotTrusted."""
 
 MakeSession = Callable[[], "TlsSession"]
 """Creates one end of a TLS connection, with the current certificates."""
 
 
 class PlainText(NotTrusted):
-    """The other end does not use TLS."""
+    """The peer does not use TLS."""
 
 
 class TlsSession:
-    """One end of a connection. ``is_open``: the handshake is complete. ``is_over``: the other end has closed
-    the connection.
+    """One side of a TLS connection. ``is_open`` is true after the handshake, and ``is_over`` once the peer has closed.
 
-    The dialing end sends no plain text to a node with a wrong certificate. The accepting end first accepts the hello of
-    a client whose certificate names no valid principal, so that it can return the reason as plain text.
+    A client sends no plaintext to a node with the wrong certificate. A server completes the handshake even if the
+    client's certificate names no valid principal, so that it can respond with the reason.
     """
 
     __slots__ = (
@@ -64,7 +63,7 @@ class TlsSession:
         "is_over",
     )
 
-    def __init__(self, context: ssl.SSLContext, prove: Proving, *, accepts: bool) -> None:
+    def __init__(self, context: ssl.SSLContext, prove: PeerVerifier, *, accepts: bool) -> None:
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=accepts)
@@ -78,7 +77,7 @@ class TlsSession:
 
     @property
     def principal(self) -> Principal | None:
-        """The principal of the other end, or None if it sent no certificate.
+        """The peer's principal, or None if it sent no certificate.
 
         Raises NotTrusted if the certificate is not accepted.
         """
@@ -88,37 +87,37 @@ class TlsSession:
 
     @property
     def proof(self) -> Proof | None:
-        """The certificate of the other end, or None if it sent none that is accepted."""
+        """The peer's verified certificate, or None if it sent no acceptable one."""
         return self._proven if isinstance(self._proven, Proof) else None
 
     @property
     def is_silent(self) -> bool:
-        """Whether nothing was received."""
+        """Whether the peer has not sent any bytes yet."""
         return not self.is_open and not self._handshake_bytes
 
     @property
     def has_more(self) -> bool:
-        """Whether ``take`` returns anything."""
+        """Whether there are TLS protocol bytes waiting to be sent."""
         return self._outgoing.pending > 0
 
     def take(self) -> bytes:
-        """The bytes that TLS itself sends.
+        """Remove and return the pending TLS protocol bytes, such as handshake messages and alerts.
 
         Send them after each call of another method, even if that raised an error.
         """
         return self._outgoing.read()
 
     def begin(self) -> None:
-        """Start the handshake. Only the dialing end calls this."""
-        self._shake_hands()
+        """Start the handshake. Only the client side calls this."""
+        self._do_handshake()
 
     def receive(self, data: bytes) -> bytes:
-        """The plain text of all complete records. After NotTrusted the connection cannot be used any more."""
+        """Decrypt ``data`` and return the plaintext of all complete records. NotTrusted is fatal to the connection."""
         if not self.is_open:
             return self._receive_handshake(data)
-        if len(data) <= _PORTION_BYTES:
+        if len(data) <= _CHUNK_BYTES:
             return self._receive(data)
-        portions = (data[at : at + _PORTION_BYTES] for at in range(0, len(data), _PORTION_BYTES))
+        portions = (data[at : at + _CHUNK_BYTES] for at in range(0, len(data), _CHUNK_BYTES))
         return b"".join(map(self._receive, portions))
 
     def seal(self, data: bytes) -> bytes:
@@ -134,22 +133,22 @@ class TlsSession:
         return b"".join(sealed)
 
     def end(self) -> bytes:
-        """The last bytes to send. They tell the other end that the data is complete."""
-        with suppress(ssl.SSLError, ValueError):  # the other end has not sent its last bytes, or there was no handshake
+        """Return the close_notify alert, which signals to the peer that the data is complete."""
+        with suppress(ssl.SSLError, ValueError):  # the peer has not closed yet, or there was no handshake
             self._tls.unwrap()
         return self._outgoing.read()
 
     def forget(self) -> None:
-        """Free the memory of OpenSSL after the connection has ended. ``principal`` and ``proof`` can still be read."""
+        """Free OpenSSL's buffers after the connection has ended. ``principal`` and ``proof`` remain readable."""
         del self._tls, self._incoming, self._outgoing
 
     def _receive_handshake(self, data: bytes) -> bytes:
         """Continue the handshake. The first request can follow in ``data``, and does not count towards the limit."""
-        if self._accepts and not self._handshake_bytes and data[0] != _HANDSHAKE:
+        if self._accepts and not self._handshake_bytes and data[0] != _HANDSHAKE_RECORD_TYPE:
             raise PlainText(
                 "it speaks plain text, and this port requires TLS; use the same cluster.yaml, with 'tls:', on both ends"
             )
-        size = min(len(data), _PORTION_BYTES, limits.TLS_HANDSHAKE_BYTES_MAX - self._handshake_bytes)
+        size = min(len(data), _CHUNK_BYTES, limits.TLS_HANDSHAKE_BYTES_MAX - self._handshake_bytes)
         self._handshake_bytes += size
         plain = self._receive(data[:size])
         if not self.is_open and self._handshake_bytes == limits.TLS_HANDSHAKE_BYTES_MAX:
@@ -158,13 +157,13 @@ class TlsSession:
             )
         return plain if size == len(data) else plain + self.receive(data[size:])
 
-    def _shake_hands(self) -> bool:
+    def _do_handshake(self) -> bool:
         try:
             self._tls.do_handshake()
         except ssl.SSLWantReadError:
             return False
         except ssl.SSLError as error:
-            raise NotTrusted(_explain(error)) from None
+            raise NotTrusted(_describe_error(error)) from None
         try:
             self._proven = self._prove(self._tls.getpeercert())
         except NotTrusted as error:
@@ -178,7 +177,7 @@ class TlsSession:
         self._incoming.write(data)
         if self.is_open:
             self._empty_bytes += len(data)
-        elif not self._shake_hands():
+        elif not self._do_handshake():
             return b""
         found = []
         try:
@@ -192,7 +191,7 @@ class TlsSession:
         except ssl.SSLZeroReturnError:
             self.is_over = True
         except ssl.SSLError as error:
-            raise NotTrusted(_explain(error)) from None
+            raise NotTrusted(_describe_error(error)) from None
         plain = found[0] if len(found) == 1 else b"".join(found)
         self._empty_bytes -= len(plain) + _RECORD_EXTRA_BYTES * len(found)
         if self._empty_bytes > _EMPTY_BYTES_MAX:
@@ -207,58 +206,58 @@ CLOSED_IN_HANDSHAKE: Final = (
     "'tls:', on both ends"
 )
 
-_ISSUE: Final = "issue a new one: raftcoord certs issue"
+_RENEW_HINT: Final = "issue a new one: raftcoord certs issue"
 _UNKNOWN_AUTHORITY: Final = (
     "was issued by another authority than those that {0} trusts; {1}, or, while authorities are rotated, give {0} the "
     "new ones first"
 )
-_NO_TLS: Final = "it does not use TLS; use the same cluster.yaml, with 'tls:', on both ends"
+_NO_TLS_MESSAGE: Final = "it does not use TLS; use the same cluster.yaml, with 'tls:', on both ends"
 
-_EXPIRED: Final = 10
+_CERT_EXPIRED_CODE: Final = 10
 _VERIFY_ERRORS: Final = {
     9: "its certificate is not valid yet; compare the clocks of the two machines",
-    _EXPIRED: f"its certificate has expired; {_ISSUE}",
-    18: f"its certificate is self-signed; {_ISSUE}",
-    26: f"its certificate is for another purpose; {_ISSUE}",
-    **dict.fromkeys((2, 19, 20, 21), f"its certificate {_UNKNOWN_AUTHORITY.format('this end', _ISSUE)}"),
+    _CERT_EXPIRED_CODE: f"its certificate has expired; {_RENEW_HINT}",
+    18: f"its certificate is self-signed; {_RENEW_HINT}",
+    26: f"its certificate is for another purpose; {_RENEW_HINT}",
+    **dict.fromkeys((2, 19, 20, 21), f"its certificate {_UNKNOWN_AUTHORITY.format('this end', _RENEW_HINT)}"),
 }
-"""The reasons why this end refuses a certificate, by OpenSSL's error number (X509_verify_cert)."""
+"""Messages for rejected peer certificates, keyed by OpenSSL's error number (X509_verify_cert)."""
 
-_ERRORS: Final = (
-    # the other end has refused the certificate of this end
-    ("ALERT_CERTIFICATE_EXPIRED", f"it reports that the certificate of this end has expired; {_ISSUE}"),
-    ("ALERT_UNKNOWN_CA", f"the certificate of this end {_UNKNOWN_AUTHORITY.format('the other end', _ISSUE)}"),
+_ERROR_MESSAGES: Final = (
+    # the peer rejected our certificate
+    ("ALERT_CERTIFICATE_EXPIRED", f"it reports that the certificate of this end has expired; {_RENEW_HINT}"),
+    ("ALERT_UNKNOWN_CA", f"the certificate of this end {_UNKNOWN_AUTHORITY.format('the other end', _RENEW_HINT)}"),
     (
         "ALERT_BAD_CERTIFICATE",
         "it does not accept the certificate of this end, which may not be valid yet by its clock",
     ),
     ("ALERT_CERTIFICATE_UNKNOWN", "it does not accept the certificate of this end; its log has the reason"),
-    ("ALERT_UNSUPPORTED_CERTIFICATE", f"the certificate of this end is for another purpose; {_ISSUE}"),
-    ("CERTIFICATE_REQUIRED", f"it requires a certificate, and this end has none; {_ISSUE}"),
+    ("ALERT_UNSUPPORTED_CERTIFICATE", f"the certificate of this end is for another purpose; {_RENEW_HINT}"),
+    ("CERTIFICATE_REQUIRED", f"it requires a certificate, and this end has none; {_RENEW_HINT}"),
     ("ALERT_PROTOCOL_VERSION", "it does not support the same version of TLS; both ends need TLS 1.3"),
-    # this end has refused the connection
+    # we rejected the connection
     (
         "DID_NOT_RETURN_A_CERTIFICATE",
         "it sent no certificate, and this port is only for nodes; clients use the client port",
     ),
     ("UNSUPPORTED_PROTOCOL", "it does not support TLS 1.3, which is required"),
-    ("WRONG_VERSION_NUMBER", _NO_TLS),
-    ("PACKET_LENGTH_TOO_LONG", _NO_TLS),
+    ("WRONG_VERSION_NUMBER", _NO_TLS_MESSAGE),
+    ("PACKET_LENGTH_TOO_LONG", _NO_TLS_MESSAGE),
     ("BAD_RECORD_MAC", "the data was changed on its way"),
 )
-"""The reasons by a part of OpenSSL's constant, whose full name depends on the release."""
+"""Messages for other TLS errors, matched by substring because OpenSSL's reason names vary between releases."""
 
 
-def _explain(error: ssl.SSLError) -> str:
-    """The cause and the next step."""
+def _describe_error(error: ssl.SSLError) -> str:
+    """Describe a TLS error and how to fix it."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return _VERIFY_ERRORS.get(error.verify_code, f"its certificate is wrong: {error.verify_message}")
     reason = error.reason or ""
-    return next((text for part, text in _ERRORS if part in reason), f"TLS failed ({reason or error})")
+    return next((text for part, text in _ERROR_MESSAGES if part in reason), f"TLS failed ({reason or error})")
 
 
-def is_expiry(error: BaseException | None) -> bool:
-    """Whether ``error`` was raised because this end found a certificate expired."""
+def is_expiry_error(error: BaseException | None) -> bool:
+    """Return whether ``error`` was caused by local verification rejecting an expired certificate."""
     if isinstance(error, ssl.SSLCertVerificationError):
-        return error.verify_code == _EXPIRED
-    return error is not None and is_expiry(error.__context__)
+        return error.verify_code == _CERT_EXPIRED_CODE
+    return error is not None and is_expiry_error(error.__context__)

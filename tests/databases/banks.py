@@ -25,7 +25,7 @@ from raftcoord.types import TxId
 from tests.support.until import until
 
 CLUSTER, OTHER_CLUSTER = secrets.token_hex(8), secrets.token_hex(8)
-"""Each worker has its own, because a server lists the branches of all clusters."""
+"""Each test worker has its own cluster id, because a server lists the branches of all clusters."""
 
 OTHER_SESSIONS = {
     "postgresql": "SELECT pid FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()",
@@ -36,7 +36,7 @@ CREATE = "CREATE TABLE accounts (name VARCHAR(20) PRIMARY KEY, amount BIGINT NOT
 
 
 class Bank:
-    """A new database with a table ``accounts``, in which alice has 100. ``url``: for further sessions."""
+    """A new database with an ``accounts`` table in which alice has 100. Use ``url`` to open more sessions."""
 
     kind = ""
 
@@ -57,23 +57,20 @@ class Bank:
         return self.other.execute(Statement(text, reads=True, outside=True)).rows
 
     def balance(self) -> int:
-        """alice's committed amount."""
+        """Return alice's committed balance."""
         ((amount,),) = self.sql("SELECT amount FROM accounts WHERE name = 'alice'")
         return int(amount)
 
     def prepared(self, branch: str = "") -> list[TxId]:
-        """The transactions with a branch that is prepared in this database.
-
-        ``branch``: only branches with that name.
-        """
+        """Return the txids that have a prepared branch in this database, optionally filtered by branch name."""
         return [gid.txid for gid in self.prepared_gids() if branch in ("", gid.branch)]
 
     def prepared_gids(self) -> list[Gid]:
-        """Branches that are prepared in this database."""
+        """Return the branches that are prepared in this database."""
         return [each.gid for each in self.other.run(self.dialect.list_prepared(None)) if each.here]
 
     def connect(self) -> Any:
-        """A connection as programs open it."""
+        """Open a connection as an application would."""
         raise NotImplementedError
 
     def add(self, connection: Any, amount: int) -> None:
@@ -91,11 +88,11 @@ class Bank:
         assert self.other.run(self.dialect.rollback_prepared(gid)) is BranchStatus.ABSENT
 
     def other_sessions(self) -> list[int]:
-        """The server's numbers of the other sessions in this database."""
+        """Return the server's ids for the other sessions in this database."""
         return [number for (number,) in self.sql(OTHER_SESSIONS[self.kind])]
 
     def end_other_sessions(self) -> None:
-        """End them as an administrator does, and wait until they have ended."""
+        """Terminate the other sessions, and wait until they are gone."""
         for number in self.other_sessions():
             with suppress(SqlError):  # it has already ended
                 self.sql(f"SELECT pg_terminate_backend({number})" if self.kind == "postgresql" else f"KILL {number}")
@@ -119,7 +116,7 @@ numbers = itertools.count(1)
 
 
 def new_database() -> str:
-    """A name that no other worker uses on this server."""
+    """Return a name that no other worker uses on this server."""
     return f"bank{os.getpid()}_{next(numbers)}"
 
 
@@ -164,7 +161,7 @@ class PostgreSqlBank(Bank):
         ((schema,),) = self.sql(SCHEMA)
         self._schema = (
             str(schema) if marks else ""
-        )  # no later bank may take over this database, because new banks have a table of markers
+        )  # no later bank may take over this database, because new banks have a marker table
 
     def _empty(self) -> None:
         """Restore the rows, after ending sessions that an earlier test left open: they may hold locks."""
@@ -185,7 +182,6 @@ class PostgreSqlBank(Bank):
         self.closed[self.server.directory].append((self.database, self._schema))
 
     def connect(self) -> psycopg.Connection[Any]:
-        """A connection as programs open it."""
         return psycopg.connect(self.url)
 
 
@@ -200,13 +196,11 @@ class MariaDbBank(Bank):
         super().__init__(server.url(self.database), marks=marks)
 
     def prepared_gids(self) -> list[Gid]:
-        """Branches that are prepared in this database."""
         self.sql("SET TRANSACTION ISOLATION LEVEL READ UNCOMMITTED")
         marked = {gid for (gid,) in self.sql("SELECT gid FROM raftcoord_marks")}
         return [gid for gid in super().prepared_gids() if str(gid) in marked]
 
     def connect(self) -> Any:
-        """A connection as programs open it."""
         return pymysql.connect(host="127.0.0.1", port=self.server.port, user="root", database=self.database)
 
     def disconnect(self, session: DriverSession) -> None:
@@ -236,5 +230,4 @@ class SqliteBank(Bank):
         super().__init__(f"sqlite:///{path}", marks=marks)
 
     def connect(self) -> sqlite3.Connection:
-        """A connection as programs open it."""
         return sqlite3.connect(self.path, timeout=2)

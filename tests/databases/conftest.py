@@ -1,4 +1,4 @@
-"""One node of raftcoord for the whole run, and support for coroutine tests."""
+"""A single node shared by the whole test run, and support for coroutine tests."""
 
 from __future__ import annotations
 
@@ -56,13 +56,13 @@ def client(config: Config) -> Iterator[Client]:
 
 @pytest.fixture
 def driver(request: pytest.FixtureRequest) -> Made:
-    """The driver of the parameter. Coroutine tests get an asynchronous one."""
+    """The driver selected by the test parameter. Coroutine tests get an asynchronous one."""
     return (ASYNC if inspect.iscoroutinefunction(request.function) else SYNC)[request.param.removesuffix(ON_MYSQL)]
 
 
 @pytest.fixture
 def bank(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Bank]:
-    """A bank for that driver."""
+    """A bank in the selected driver's database."""
     kind = request.getfixturevalue("driver")[0]
     made: Bank
     if kind == "postgresql":
@@ -92,7 +92,7 @@ def my(mariadb: DatabaseServer) -> Iterator[MariaDbBank]:
 
 @pytest.fixture
 def other(tmp_path: Path) -> Iterator[SqliteBank]:
-    """The second branch."""
+    """A second bank, for the transaction's other branch."""
     made = SqliteBank(tmp_path / "other.db")
     yield made
     made.close()

@@ -1,4 +1,4 @@
-"""How programs connect with each driver, and statements that work with all of them."""
+"""Connection factories for each driver, and driver-independent helpers for running statements."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from raftcoord.databases import registry
 from tests.databases.banks import Bank, MariaDbBank, PostgreSqlBank
 
 Made = tuple[str, Callable[[Bank], Any]]
-"""The kind of database, and how a program connects to a bank of that kind."""
+"""A database kind, and a function that connects to a bank of that kind."""
 
 
 def pg(bank: Bank) -> dict[str, Any]:
@@ -63,7 +63,7 @@ ASYNC: dict[str, Made] = {
     "aiosqlite": ("sqlite", lambda bank: import_or_skip("aiosqlite").connect(bank.path, timeout=2)),
 }
 ON_MYSQL = "-on-mysql"
-"""After the name of a driver in a test parameter: the fixture ``bank`` uses MySQL instead of MariaDB."""
+"""A suffix for a driver parameter that makes the ``bank`` fixture use MySQL instead of MariaDB."""
 
 SERVERS = ("postgresql", "mariadb")
 
@@ -74,7 +74,7 @@ def nightly(*values: Any) -> list[Any]:
 
 
 def sync_drivers(*kinds: str) -> list[Any]:
-    """Test parameters: the names in SYNC. ``kinds``: only drivers for these kinds of database.
+    """Return test parameters for the synchronous drivers, optionally limited to the database ``kinds``.
 
     One driver for each kind runs by default. The others run nightly.
     """
@@ -82,7 +82,7 @@ def sync_drivers(*kinds: str) -> list[Any]:
 
 
 def async_drivers(*kinds: str, always: tuple[str, ...] = ("asyncpg", "sqlite3")) -> list[Any]:
-    """The same for ASYNC. ``always``: the drivers that run by default."""
+    """Return test parameters for the asynchronous drivers. Only those in ``always`` run by default."""
     return _parameters(ASYNC, always, kinds)
 
 
@@ -103,7 +103,7 @@ async def connected(driver: Made, bank: Bank) -> AsyncIterator[Any]:
 
 
 async def finished(result: Any) -> Any:
-    """``result``, awaited if the driver is asynchronous here."""
+    """Return ``result``, awaiting it first if it is awaitable."""
     return await result if inspect.isawaitable(result) else result
 
 

@@ -35,14 +35,12 @@ def pay(rc, connection, notes, order_id):
         ledger = tx.enlist(connection, "ledger")
         ledger.cursor().execute("UPDATE accounts SET amount = amount - 10 WHERE name = 'alice'")
 """
-"""From the manual of 0.2.0. Programs that follow it must keep working."""
+"""The recipe from the 0.2.0 manual. Programs that follow it must keep working."""
 WORK = re.compile(r"^( +)ledger\.cursor\(\)\.execute\(.*\n", re.MULTILINE)
 
 
 def recipe(notes_url: str, other: Any) -> Any:
-    """The function of RECIPE; for notes in SQLite with its placeholder; with work on a second resource if
-    there is one.
-    """
+    """Return the function that RECIPE defines, adapted to SQLite's placeholders and a second resource as needed."""
     program = RECIPE
     if notes_url.startswith("sqlite"):
         program = program.replace("%s", "?")
@@ -67,8 +65,8 @@ def stop_before(stop: int) -> None:
     before_each_step(look)
 
 
-def connected(url: str) -> Any:
-    """A connection as a program has one."""
+def open_connection(url: str) -> Any:
+    """Open a connection as an application would."""
     connection = drivers.connect(url).connection
     if url.startswith("sqlite"):
         connection.isolation_level = ""
@@ -80,12 +78,12 @@ def connected(url: str) -> Any:
 
 
 def main(config: str, stop: str, url: str, other_url: str, notes_url: str) -> None:
-    other = connected(other_url) if other_url else None
+    other = open_connection(other_url) if other_url else None
     notes = drivers.connect(notes_url).connection
     pay = recipe(notes_url, other)
     with Client.from_config(config) as client:
         stop_before(int(stop))
-        pay(client, connected(url), notes, 17)
+        pay(client, open_connection(url), notes, 17)
 
 
 if __name__ == "__main__":

@@ -24,7 +24,7 @@ from tests.support.memory_store import fields
 
 
 class Nodes:
-    """The node, and a ``client`` of it."""
+    """A running node and a ``client`` connected to it."""
 
     def __init__(self, served: Served, log: Log, loop: asyncio.AbstractEventLoop) -> None:
         self._served = served
@@ -69,7 +69,7 @@ class Nodes:
 
 @contextmanager
 def running(gap: LostRange | None = None) -> Iterator[Nodes]:
-    """A cluster of one node. ``gap``: it was recovered, and the decisions of that time may be lost."""
+    """Run a single-node cluster. With ``gap``, simulate a recovery that may have lost that period's decisions."""
     made: list[Nodes] = []
     ready, done = threading.Event(), asyncio.Event()
     clock, log = Clock(), Log("n1")

@@ -12,7 +12,7 @@ from raftcoord.processes.ports import free_ports
 from raftcoord.tools.database_servers import DatabaseServer
 
 SESSIONS = 5
-"""Of the server, for each user and database.
+"""The number of server connections per user and database.
 
 While all programs but one wait for a row, that one must be able to commit.
 """
@@ -42,13 +42,13 @@ class Pooler:
             )
 
     def answers(self) -> bool:
-        """Raises AssertionError with what PgBouncer wrote if it has ended."""
+        """Return whether PgBouncer accepts connections. If it has exited, raise AssertionError with its output."""
         assert self._process.poll() is None, f"PgBouncer has ended: {self.log.read_text()}"
         psycopg.connect(self.url("postgres")).close()
         return True
 
     def url(self, database: str, user: str = "postgres") -> str:
-        """Of the bank through the pooler, for a user whose sessions start with another role."""
+        """Return the bank's URL through the pooler, for a user whose sessions start with another role."""
         return f"postgresql://{user}@127.0.0.1:{self.port}/{database}"
 
     def close(self) -> None:

@@ -45,13 +45,13 @@ def leave(bank: Bank, gid: Gid, amount: int = -10) -> Gid:
 
 
 def set_join_flag(bank: Bank, name: str, cluster: str = CLUSTER) -> None:
-    """As a service does before it first joins a transaction."""
+    """Write the join flag, as a service does before it first joins a transaction."""
     bank.other.run(bank.dialect.add_owner(Owner(cluster, name).join_flag))
 
 
 @contextmanager
 def stranded(bank: Bank) -> Iterator[None]:
-    """A prepared branch of another cluster locks alice's account."""
+    """Lock alice's account with a prepared branch from another cluster."""
     gid = leave(bank, make(OTHER_CLUSTER, TxId.new(), "bank"))
     try:
         yield
@@ -63,12 +63,14 @@ _numbers = itertools.count(1)
 
 
 def new_name() -> str:
-    """A new name for a resource, because MariaDB lists the branches of all databases, also those of earlier tests."""
+    """Return a new name for a resource, because MariaDB lists the branches of all databases, also those of earlier
+    tests.
+    """
     return f"ledger-{next(_numbers)}"
 
 
 def prepared_now(bank: Bank, name: str) -> list[TxId]:
-    """Over a connection that was opened after the crash."""
+    """Read the balance over a connection opened after the crash."""
     bank.other.close()
     bank.other = drivers.connect(bank.url)
     return bank.prepared(name)

@@ -27,7 +27,7 @@ class Proxy:
         threading.Thread(target=self._accept, daemon=True).start()
 
     def get_port(self) -> int:
-        """For another process, which can only call methods."""
+        """Return the port. Other processes can call methods, but cannot read attributes."""
         return self.port
 
     def silence(self) -> None:
@@ -86,7 +86,7 @@ def proxied(bank: Bank, *, holds_gil: bool = False) -> Iterator[tuple[Bank, Prox
 
 
 @contextlib.contextmanager
-def mute() -> Iterator[int]:
+def silent_server() -> Iterator[int]:
     """The port of a server that accepts connections and sends nothing."""
     with socket.create_server(("127.0.0.1", 0)) as listening:
         yield listening.getsockname()[1]

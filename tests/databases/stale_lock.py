@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import NamedTuple
 
 
-class HeldThen(NamedTuple):
-    """A lock as a program knows it that was stopped just after it had checked the lock."""
+class StaleLock(NamedTuple):
+    """A lock whose holder was suspended right after checking it, and so still considers it valid."""
 
     names: tuple[str, ...]
     token: int

@@ -15,7 +15,7 @@ from mysql.connector.pooling import MySQLConnectionPool
 
 from raftcoord import Aborted, AsyncClient, Client, LocalProtocolError, outbox
 from raftcoord.config import Config
-from raftcoord.databases.timeouts import borrowed
+from raftcoord.databases.timeouts import borrow_socket
 from raftcoord.outbox.messages import all_messages, ensure_tables
 from tests.databases import connections
 from tests.databases.banks import Bank, MariaDbBank, PostgreSqlBank, SqliteBank
@@ -34,7 +34,7 @@ def set_autocommit(connection: Any) -> Any:
 
 
 @pytest.mark.parametrize("driver", [*SYNC, "pymysql-on-mysql"], indirect=True)
-def test_autocommit_is_suspended_during_the_block(client: Client, driver: Made, bank: Bank, other: SqliteBank) -> None:
+def test_autocommit_is_suspended_during_block(client: Client, driver: Made, bank: Bank, other: SqliteBank) -> None:
     ensure_tables(bank.other)
     with closing(driver[1](bank)) as connection, closing(other.connect()) as second:
         set_autocommit(connection)
@@ -56,7 +56,7 @@ def test_autocommit_is_suspended_during_the_block(client: Client, driver: Made, 
 
 
 @pytest.mark.parametrize("driver", ["psycopg", *async_drivers("mariadb", always=("aiomysql",))], indirect=True)
-async def test_asynchronous_autocommit_is_suspended_too(config: Config, driver: Made, bank: Bank) -> None:
+async def test_async_autocommit_is_suspended_during_block(config: Config, driver: Made, bank: Bank) -> None:
     async with AsyncClient.from_config(config) as client, connected(driver, bank) as connection:
         await finished(set_autocommit(connection))
         with suppress(KeyError):
@@ -85,18 +85,18 @@ def test_pooled_connector_with_unread_rows_commits(client: Client, my: MariaDbBa
     assert (my.balance(), pool._remove_connections()) == (102, 1)
 
 
-def test_borrowed_socket_stays_blocking_under_a_default_timeout() -> None:
+def test_borrowed_socket_stays_blocking_under_default_timeout() -> None:
     with socket.socket() as sock:
         socket.setdefaulttimeout(5)
         try:
-            with borrowed(sock.fileno()):
+            with borrow_socket(sock.fileno()):
                 pass
         finally:
             socket.setdefaulttimeout(None)
         assert os.get_blocking(sock.fileno())
 
 
-async def test_aiosqlite_leaves_the_file_free_wherever_it_is_cancelled(config: Config, other: SqliteBank) -> None:
+async def test_cancelled_aiosqlite_releases_file(config: Config, other: SqliteBank) -> None:
     async def pay() -> None:
         async with aiosqlite.connect(other.path) as connection, client.transaction() as tx:
             await add(await tx.enlist(connection, "other"), 1)
@@ -118,7 +118,7 @@ async def test_aiosqlite_leaves_the_file_free_wherever_it_is_cancelled(config: C
     assert other.balance() == 104
 
 
-def test_file_with_fts5_takes_part_and_refuses_writes_to_the_index(client: Client, other: SqliteBank) -> None:
+def test_fts5_file_commits_but_rejects_index_writes(client: Client, other: SqliteBank) -> None:
     other.sql("CREATE VIRTUAL TABLE search USING fts5(name)")
     other.sql("CREATE TABLE search_history (word)")
     other.sql("INSERT INTO search VALUES ('alice')")
@@ -135,7 +135,7 @@ def test_file_with_fts5_takes_part_and_refuses_writes_to_the_index(client: Clien
     assert other.balance() == 101
 
 
-def test_external_content_table_with_the_name_of_a_shadow_table_takes_part(client: Client, other: SqliteBank) -> None:
+def test_table_named_like_shadow_table_commits(client: Client, other: SqliteBank) -> None:
     other.sql("CREATE TABLE pages_content (body)")
     other.sql("CREATE VIRTUAL TABLE pages USING fts5(body, content='pages_content')")
     other.other.run(other.dialect.create_marks())
@@ -157,7 +157,7 @@ async def test_second_task_on_one_aiosqlite_connection_is_refused(config: Config
 
 
 @pytest.mark.parametrize("driver", ["pymysql", "mysql-connector-pure"], indirect=True)
-def test_reconnect_inside_the_block_commits_nothing_in_autocommit(client: Client, driver: Made, bank: Bank) -> None:
+def test_reconnect_inside_block_does_not_autocommit(client: Client, driver: Made, bank: Bank) -> None:
     def work(tx: Any) -> None:
         tx.enlist(connection, "bank")
         bank.end_other_sessions()
@@ -181,7 +181,7 @@ def test_psycopg2_keeps_its_isolation_level_in_autocommit(client: Client, pg: Po
         assert cursor.fetchall() == [("serializable",)]
 
 
-def test_outbox_refuses_a_connector_that_sql_has_put_in_autocommit(my: MariaDbBank) -> None:
+def test_outbox_detects_autocommit_set_by_sql(my: MariaDbBank) -> None:
     ensure_tables(my.other)
     with closing(SYNC["mysql-connector-pure"][1](my)) as connection:
         connection.cursor().execute("SET autocommit = 1")
@@ -190,7 +190,7 @@ def test_outbox_refuses_a_connector_that_sql_has_put_in_autocommit(my: MariaDbBa
 
 
 @pytest.mark.parametrize("mistake", ["close", "reset_session"])
-def test_pooled_connector_is_in_autocommit_again_after_a_mistake(client: Client, my: MariaDbBank, mistake: str) -> None:
+def test_pooled_connector_restores_autocommit_after_error(client: Client, my: MariaDbBank, mistake: str) -> None:
     options = {"pool_size": 1, "pool_name": "test", "pool_reset_session": False, "autocommit": True}
     pool = MySQLConnectionPool(database=my.database, **options, **connections.my(my))
     connection = pool.get_connection()

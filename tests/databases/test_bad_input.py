@@ -1,4 +1,4 @@
-"""Mistakes of programs, with every driver: the error is one sentence with the next step, and nothing is changed."""
+"""API misuse with each driver changes nothing, and raises a one-line error that says how to fix it."""
 
 from __future__ import annotations
 
@@ -34,8 +34,8 @@ from tests.support.until import until
 CHANGE = "UPDATE accounts SET amount = amount + 1 WHERE name = '{}'"
 
 
-def sentence(error: BaseException) -> str:
-    """The message, which must be one line without a traceback. Only an error of the driver may be its cause."""
+def one_line_message(error: BaseException) -> str:
+    """Return the message, which must be one line without a traceback. Only an error of the driver may be its cause."""
     text = str(error)
     assert "\n" not in text
     assert "Traceback" not in text
@@ -45,7 +45,7 @@ def sentence(error: BaseException) -> str:
 
 
 CLOSED_INSIDE = "Nothing was committed; try the transaction again|closed inside the block, and may have committed first"
-"""Where the program can commit by itself, nobody knows whether it has."""
+"""If the driver lets the application commit directly, raftcoord cannot tell whether it did."""
 
 
 class TestSynchronous:
@@ -57,39 +57,37 @@ class TestSynchronous:
             made.close()
 
     @pytest.mark.parametrize("driver", sync_drivers(), indirect=True)
-    def test_repeated_connection_and_wrong_name_are_refused_and_the_block_continues(
-        self, client: Client, bank: Bank, connection: Any
-    ) -> None:
+    def test_block_continues_after_invalid_enlist(self, client: Client, bank: Bank, connection: Any) -> None:
         with client.transaction() as tx:
             for name in ("Bank", "b" * 33, "a.b", ""):
                 with pytest.raises(LocalProtocolError, match="is not a name") as wrong:
                     tx.enlist(connection, name)
-                sentence(wrong.value)
+                one_line_message(wrong.value)
             given = tx.enlist(connection, "bank")
             for each in (connection, given):
                 with pytest.raises(
                     LocalProtocolError, match=r"already enlisted as branch 'bank'.*enlist each"
                 ) as twice:
                     tx.enlist(each, "other")
-                sentence(twice.value)
+                one_line_message(twice.value)
             bank.add(given, 1)
         assert bank.balance() == 101
 
     @pytest.mark.parametrize("driver", sync_drivers("postgresql"), indirect=True)
-    def test_a_failed_transaction_is_refused(self, client: Client, bank: Bank, connection: Any) -> None:
+    def test_enlist_rejects_failed_transaction(self, client: Client, bank: Bank, connection: Any) -> None:
         with pytest.raises(Exception, match="division by zero"):
             connection.cursor().execute("SELECT 1/0")
         with client.transaction() as tx:
             with pytest.raises(LocalProtocolError, match=r"failed transaction; call rollback\(\) before") as raised:
                 tx.enlist(connection, "bank")
-            sentence(raised.value)
+            one_line_message(raised.value)
             connection.rollback()
             bank.add(tx.enlist(connection, "bank"), 1)
         assert bank.balance() == 101
 
     @pytest.mark.parametrize("statement", ["LISTEN news", "CREATE TEMPORARY TABLE t (x int)"])
     @pytest.mark.parametrize("driver", sync_drivers("postgresql"), indirect=True)
-    def test_work_that_cannot_be_prepared_is_rolled_back_with_a_hint_what_to_leave_out(
+    def test_unpreparable_work_aborts_with_advice(
         self, client: Client, bank: Bank, other: SqliteBank, connection: Any, statement: str
     ) -> None:
         def block() -> None:
@@ -101,11 +99,11 @@ class TestSynchronous:
         with pytest.raises(Aborted, match="temporary objects and held cursors cannot be prepared; use them") as raised:
             block()
         assert raised.value.branch == "bank"
-        sentence(raised.value)
+        one_line_message(raised.value)
         nothing_is_left(bank, other)
 
     @pytest.mark.parametrize("driver", sync_drivers(*SERVERS), indirect=True)
-    def test_deadlock_victim_that_continues_is_rolled_back_with_advice_to_retry(
+    def test_swallowed_deadlock_aborts_with_retry_advice(
         self, client: Client, bank: Bank, other: SqliteBank, connection: Any
     ) -> None:
         rival = rival_of(bank)
@@ -130,15 +128,15 @@ class TestSynchronous:
         rival.close()
         assert "eadlock" in codes[0]
         assert raised.value.branch == "bank"
-        said = sentence(raised.value)
-        assert "let the error propagate out of the block" in said or "try the transaction again" in said
+        message = one_line_message(raised.value)
+        assert "let the error propagate out of the block" in message or "try the transaction again" in message
         nothing_is_left(bank, other)
         bank.add(connection, 7)
         connection.commit()
         assert bank.balance() == 107
 
     @pytest.mark.parametrize("driver", sync_drivers(*SERVERS), indirect=True)
-    def test_a_connection_that_is_closed_inside_the_block_rolls_everything_back(
+    def test_close_inside_block_rolls_back(
         self, client: Client, bank: Bank, other: SqliteBank, connection: Any
     ) -> None:
         def block() -> None:
@@ -150,11 +148,11 @@ class TestSynchronous:
         with pytest.raises((Aborted, LocalProtocolError), match=CLOSED_INSIDE) as raised:
             block()
         assert "'bank'" in str(raised.value)
-        sentence(raised.value)
+        one_line_message(raised.value)
         nothing_is_left(bank, other)
 
     @pytest.mark.parametrize("driver", sync_drivers(), indirect=True)
-    def test_a_commit_inside_the_block_is_refused_or_found(
+    def test_commit_inside_block_is_rejected_or_detected(
         self, client: Client, bank: Bank, other: SqliteBank, connection: Any
     ) -> None:
         def block() -> None:
@@ -168,7 +166,7 @@ class TestSynchronous:
         nothing_is_left(bank, other)
 
 
-def test_pools_are_refused_with_the_object_to_enlist_instead(client: Client) -> None:
+def test_enlist_rejects_pool_with_advice(client: Client) -> None:
     asyncpg_pool, aiomysql_pool = import_or_skip("asyncpg.pool"), import_or_skip("aiomysql.pool")
     pg8000 = import_or_skip("pg8000.native")
     for wrong, instead in (
@@ -180,12 +178,12 @@ def test_pools_are_refused_with_the_object_to_enlist_instead(client: Client) -> 
     ):
         with client.transaction() as tx, pytest.raises(LocalProtocolError, match=instead) as raised:
             tx.enlist(object.__new__(wrong), "bank")
-        assert "Nothing was changed" in sentence(raised.value)
+        assert "Nothing was changed" in one_line_message(raised.value)
 
 
 class TestAsynchronous:
     @pytest.mark.parametrize("driver", async_drivers(), indirect=True)
-    async def test_mistakes_are_refused_and_the_block_continues(
+    async def test_async_block_continues_after_invalid_enlist(
         self, config: Config, client: Client, driver: Made, bank: Bank
     ) -> None:
         async with (
@@ -225,7 +223,7 @@ class TestAsynchronous:
         assert bank.balance() == 100
 
     @pytest.mark.parametrize("driver", async_drivers("postgresql"), indirect=True)
-    async def test_a_failed_transaction_is_refused(
+    async def test_enlist_rejects_failed_transaction(
         self, config: Config, client: Client, driver: Made, bank: Bank
     ) -> None:
         async with AsyncClient.from_config(config) as asynchronous, connected(driver, bank) as connection:
@@ -239,7 +237,7 @@ class TestAsynchronous:
                     await tx.enlist(connection, "bank")
 
     @pytest.mark.parametrize("driver", async_drivers("postgresql"), indirect=True)
-    async def test_work_that_cannot_be_prepared_is_rolled_back(
+    async def test_unpreparable_work_rolls_back(
         self, config: Config, client: Client, driver: Made, bank: Bank, other: SqliteBank
     ) -> None:
         async with AsyncClient.from_config(config) as asynchronous, connected(driver, bank) as connection:
@@ -252,14 +250,14 @@ class TestAsynchronous:
 
             with pytest.raises(Aborted, match="cannot be prepared; use them outside the transaction") as raised:
                 await block()
-            sentence(raised.value)
+            one_line_message(raised.value)
             nothing_is_left(bank, other)
             await add(connection, 7)
             await commit(connection)
         assert bank.balance() == 107
 
     @pytest.mark.parametrize("driver", async_drivers(*SERVERS), indirect=True)
-    async def test_a_connection_that_is_closed_inside_the_block_rolls_everything_back(
+    async def test_close_inside_block_rolls_back(
         self, config: Config, client: Client, driver: Made, bank: Bank, other: SqliteBank
     ) -> None:
         async with AsyncClient.from_config(config) as asynchronous, connected(driver, bank) as connection:
@@ -272,12 +270,12 @@ class TestAsynchronous:
 
             with pytest.raises((Aborted, LocalProtocolError), match=CLOSED_INSIDE) as raised:
                 await block()
-            sentence(raised.value)
+            one_line_message(raised.value)
         nothing_is_left(bank, other)
 
 
 @pytest.mark.parametrize("driver", ["asyncpg"], indirect=True)
-async def test_returning_a_connection_to_asyncpgs_pool_too_early_is_reported(
+async def test_early_release_to_asyncpg_pool_is_reported(
     config: Config, client: Client, driver: Made, bank: Bank, other: SqliteBank
 ) -> None:
     async with (
@@ -302,7 +300,7 @@ async def test_returning_a_connection_to_asyncpgs_pool_too_early_is_reported(
 
 @pytest.mark.parametrize("name", ["asyncmy", *nightly("aiomysql")])
 @pytest.mark.parametrize("driver", ["asyncmy"], indirect=True)
-async def test_returning_a_connection_to_a_mariadb_pool_too_early_leaves_no_changes(
+async def test_early_release_to_mariadb_pool_rolls_back(
     config: Config, client: Client, driver: Made, bank: Bank, other: SqliteBank, name: str
 ) -> None:
     module = import_or_skip(name)
@@ -318,7 +316,7 @@ async def test_returning_a_connection_to_a_mariadb_pool_too_early_leaves_no_chan
 
         with contextlib.suppress(ResourceWarning), pytest.raises((Aborted, LocalProtocolError)) as raised:
             await block()
-        sentence(raised.value)
+        one_line_message(raised.value)
         nothing_is_left(bank, other)
     pool.terminate()
     await pool.wait_closed()
@@ -332,7 +330,7 @@ def nothing_is_left(bank: Bank, other: SqliteBank) -> None:
 
 
 def rival_of(bank: Bank) -> Any:
-    """A connection that holds bob's row, and is not chosen as the victim of a deadlock."""
+    """Return a connection that holds bob's row, and is not chosen as the victim of a deadlock."""
     bank.sql("INSERT INTO accounts VALUES ('bob', 100)")
     if isinstance(bank, PostgreSqlBank):
         made = psycopg.connect(bank.url)

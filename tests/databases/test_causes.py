@@ -39,13 +39,13 @@ def refusal(bank: Bank, connection: Any, *statements: str, alone: bool = False) 
 
 @pytest.mark.parametrize("alone", [False, True])
 @pytest.mark.parametrize("name", ["psycopg", "psycopg2", "pg8000"])
-def test_a_deferred_constraint_of_postgresql(pg: PostgreSqlBank, name: str, alone: bool) -> None:
+def test_postgresql_deferred_violation_has_cause_refused(pg: PostgreSqlBank, name: str, alone: bool) -> None:
     table = "CREATE TABLE seats (n int UNIQUE DEFERRABLE INITIALLY DEFERRED)"
     error = refusal(pg, SYNC[name][1](pg), table, "INSERT INTO seats VALUES (1), (1)", alone=alone)
     assert (error.cause, type(error.__cause__).__module__.partition(".")[0]) == (AbortCause.REFUSED, name)
 
 
-def test_a_deferred_constraint_of_sqlite(other: SqliteBank) -> None:
+def test_sqlite_deferred_violation_has_cause_refused(other: SqliteBank) -> None:
     other.sql("CREATE TABLE cards (owner REFERENCES accounts DEFERRABLE INITIALLY DEFERRED)")
     other.other.run(other.dialect.create_marks())
     connection = other.connect()
@@ -54,13 +54,13 @@ def test_a_deferred_constraint_of_sqlite(other: SqliteBank) -> None:
     assert (error.cause, type(error.__cause__)) == (AbortCause.REFUSED, sqlite3.IntegrityError)
 
 
-def test_a_missing_table_of_mariadb(my: MariaDbBank) -> None:
+def test_mariadb_missing_table_has_cause_refused(my: MariaDbBank) -> None:
     my.sql("DROP TABLE raftcoord_marks")
     error = refusal(my, my.connect())
     assert (error.cause, type(error.__cause__)) == (AbortCause.REFUSED, pymysql.ProgrammingError)
 
 
-def test_a_statement_timeout_at_the_prepare_can_pass(pg: PostgreSqlBank) -> None:
+def test_statement_timeout_at_prepare_is_transient(pg: PostgreSqlBank) -> None:
     error = refusal(
         pg,
         pg.connect(),
@@ -85,13 +85,13 @@ def test_a_statement_timeout_at_the_prepare_can_pass(pg: PostgreSqlBank) -> None
         ),
     ],
 )
-def test_only_a_final_error_is_refused(kind: str, passing: str, final: str) -> None:
+def test_only_permanent_errors_are_not_retryable(kind: str, passing: str, final: str) -> None:
     causes = {code: named(kind).dialect.cause_of(SqlError(code, "")) for code in f"{passing} {final}".split()}
     assert [code for code, cause in causes.items() if not cause.retryable] == final.split()
     assert Occupied("another writer").cause.retryable
 
 
-def test_a_lost_connection_has_the_error_of_the_driver(my: MariaDbBank) -> None:
+def test_connection_lost_chains_driver_error(my: MariaDbBank) -> None:
     with closing(drivers.connect(my.url)) as session:
         my.end_other_sessions()
         with pytest.raises(ConnectionLost) as raised:
@@ -99,9 +99,7 @@ def test_a_lost_connection_has_the_error_of_the_driver(my: MariaDbBank) -> None:
     assert isinstance(raised.value.__cause__, pymysql.OperationalError)
 
 
-def test_an_error_of_connecting_has_no_cause_because_it_may_quote_the_password(
-    pg: PostgreSqlBank, my: MariaDbBank
-) -> None:
+def test_connect_error_hides_cause_and_password(pg: PostgreSqlBank, my: MariaDbBank) -> None:
     for url in (pg.url.replace("postgres@", "nobody:se%zzcret@"), my.url.replace("root@", "root:secret@")):
         with pytest.raises(RaftcoordError) as raised:
             drivers.connect(url)
@@ -109,9 +107,7 @@ def test_an_error_of_connecting_has_no_cause_because_it_may_quote_the_password(
 
 
 @pytest.mark.parametrize("name", ["psycopg", "asyncpg", "asyncmy", "aiomysql"])
-async def test_a_connection_of_the_other_kind_is_refused_with_the_right_function(
-    pg: PostgreSqlBank, my: MariaDbBank, name: str
-) -> None:
+async def test_sync_async_mismatch_suggests_right_client(pg: PostgreSqlBank, my: MariaDbBank, name: str) -> None:
     bank = pg if ASYNC[name][0] == pg.kind else my
     async with connected(ASYNC[name], bank) as connection:
         with pytest.raises(LocalProtocolError, match=r"use `async with AsyncClient\.transaction"):
@@ -123,7 +119,7 @@ async def test_a_connection_of_the_other_kind_is_refused_with_the_right_function
         drivers.async_session(connection, BRANCH)
 
 
-def test_an_asynchronous_class_of_a_synchronous_driver_is_refused() -> None:
+def test_async_class_from_sync_driver_is_rejected() -> None:
     class Awaited(pymysql.Connection):
         async def rollback(self) -> None: ...
 
@@ -131,7 +127,7 @@ def test_an_asynchronous_class_of_a_synchronous_driver_is_refused() -> None:
         drivers.session(Awaited(defer_connect=True), BRANCH)
 
 
-def test_a_connect_that_was_not_awaited_is_named(pg: PostgreSqlBank) -> None:
+def test_unawaited_connect_is_reported(pg: PostgreSqlBank) -> None:
     with (
         closing(psycopg.AsyncConnection.connect(pg.url)) as pending,
         pytest.raises(LocalProtocolError, match="await the"),

@@ -35,7 +35,7 @@ from tests.databases.banks import MariaDbBank, PostgreSqlBank
 from tests.support.until import until
 
 
-class Meddled(Client):
+class HookedClient(Client):
     """A client that calls ``before(txid)`` before each ``decide``, and ``after`` afterwards."""
 
     before: Callable[[TxId], None] = staticmethod(lambda txid: None)
@@ -51,7 +51,7 @@ class Meddled(Client):
 class World:
     """Two banks, with a connection to each."""
 
-    def __init__(self, postgresql: DatabaseServer, mariadb: DatabaseServer, client: Meddled) -> None:
+    def __init__(self, postgresql: DatabaseServer, mariadb: DatabaseServer, client: HookedClient) -> None:
         self.client, self.cluster = client, client.cluster_id()
         self.ledger, self.orders = PostgreSqlBank(postgresql), MariaDbBank(mariadb)
         self.pg, self.my = self.ledger.connect(), self.orders.connect()
@@ -68,12 +68,12 @@ class World:
         return self.ledger.balance(), self.orders.balance()
 
     def kill_pg(self) -> None:
-        """End its session, and wait until the server has ended it."""
+        """Terminate the ledger database's session, and wait until it is gone."""
         pid = self.pg.info.backend_pid
         self.ledger.sql(f"SELECT pg_terminate_backend({pid}, 5000)")
 
     def kill_my(self) -> None:
-        """End its session, and wait until the server has ended it."""
+        """Terminate the orders database's session, and wait until it is gone."""
         thread = self.my.thread_id()
         self.orders.sql(f"KILL {thread}")
         self.orders.until_released(thread)
@@ -96,13 +96,13 @@ class World:
 
 @pytest.fixture
 def world(postgresql: DatabaseServer, mariadb: DatabaseServer, config: Config, client: Client) -> Iterator[World]:
-    with Meddled(AsyncClient.from_config(config)) as meddled:
+    with HookedClient(AsyncClient.from_config(config)) as meddled:
         made = World(postgresql, mariadb, meddled)
         yield made
         made.close()
 
 
-def test_a_commit_is_complete_in_the_ledger(world: World) -> None:
+def test_commit_is_acknowledged_in_ledger(world: World) -> None:
     txid = world.transfer()
     assert world.balances() == (101, 99)
     row = until(lambda: (row := world.client.show(txid)) and not row["outstanding"] and row, "it is complete")
@@ -110,9 +110,7 @@ def test_a_commit_is_complete_in_the_ledger(world: World) -> None:
 
 
 @pytest.mark.parametrize("lost", ["ledger", "orders"])
-def test_a_connection_lost_after_the_decision_is_a_success_and_the_resolver_finishes(
-    world: World, client: Client, lost: str
-) -> None:
+def test_disconnect_after_decision_still_commits(world: World, client: Client, lost: str) -> None:
     world.client.after = world.kill_pg if lost == "ledger" else world.kill_my
     world.transfer()
     assert world.balances() == ((100, 99) if lost == "ledger" else (101, 100))
@@ -127,7 +125,7 @@ def test_a_connection_lost_after_the_decision_is_a_success_and_the_resolver_fini
 
 
 @pytest.mark.parametrize("lost", ["ledger", "orders"])
-def test_a_connection_lost_before_the_prepare_aborts_everywhere(world: World, lost: str) -> None:
+def test_disconnect_before_prepare_aborts_all_branches(world: World, lost: str) -> None:
     def block() -> None:
         with world.client.transaction(timeout=20) as tx:
             world.txid = tx.txid
@@ -146,7 +144,7 @@ def test_a_connection_lost_before_the_prepare_aborts_everywhere(world: World, lo
     assert world.client.status(world.txid).state is State.ABORTED
 
 
-def test_a_transaction_that_another_client_resolved_to_abort_is_rolled_back(world: World) -> None:
+def test_abort_by_another_client_rolls_back(world: World) -> None:
     world.client.before = lambda txid: world.client.resolve(txid) and None
     with pytest.raises(Aborted):
         world.transfer()
@@ -160,7 +158,7 @@ def test_a_transaction_that_another_client_resolved_to_abort_is_rolled_back(worl
     assert world.balances() == (101, 101)
 
 
-def test_in_doubt_leaves_both_prepared_and_closes_the_connections_for_the_resolver(world: World) -> None:
+def test_in_doubt_leaves_branches_prepared_for_resolver(world: World) -> None:
     def lost(txid: TxId) -> None:
         raise InDoubt(txid, "the answer was lost")
 
@@ -179,7 +177,7 @@ def test_in_doubt_leaves_both_prepared_and_closes_the_connections_for_the_resolv
     assert world.balances() == (100, 100)
 
 
-def test_ctrl_c_during_the_decision_leaves_both_prepared(world: World) -> None:
+def test_ctrl_c_during_decision_leaves_branches_prepared(world: World) -> None:
     def interrupted(txid: TxId) -> None:
         raise KeyboardInterrupt
 
@@ -194,7 +192,7 @@ def test_ctrl_c_during_the_decision_leaves_both_prepared(world: World) -> None:
     world.finish(world.orders, "orders", Verdict.ABORT)
 
 
-def test_a_decision_that_no_node_accepted_is_rolled_back(world: World) -> None:
+def test_branches_roll_back_if_no_node_accepts_decision(world: World) -> None:
     def refused(txid: TxId) -> None:
         raise Unavailable("nothing was attempted")
 
@@ -208,7 +206,7 @@ def test_a_decision_that_no_node_accepted_is_rolled_back(world: World) -> None:
     assert world.my.open
 
 
-def test_a_branch_that_was_ended_by_hand_is_not_acknowledged(world: World) -> None:
+def test_manually_finished_branch_is_not_acknowledged(world: World) -> None:
     """COMMIT PREPARED fails with 42704 after the decision.
 
     The program gets its COMMIT, and the ledger keeps the branch open.
@@ -229,7 +227,7 @@ def test_a_branch_that_was_ended_by_hand_is_not_acknowledged(world: World) -> No
     assert row["outstanding"] == ["ledger"]
 
 
-def test_a_timeout_before_the_decision_aborts(world: World) -> None:
+def test_timeout_before_decision_aborts(world: World) -> None:
     def block() -> None:
         with world.client.transaction(timeout=0.3) as tx:
             world.ledger.add(tx.enlist(world.pg, "ledger"), 1)
@@ -241,7 +239,7 @@ def test_a_timeout_before_the_decision_aborts(world: World) -> None:
     assert world.balances() == (100, 100)
 
 
-def test_a_block_without_branches_does_nothing(world: World) -> None:
+def test_block_without_branches_does_nothing(world: World) -> None:
     with world.client.transaction() as tx:
         pass
     assert tx.outcome is None
@@ -251,7 +249,7 @@ def test_a_block_without_branches_does_nothing(world: World) -> None:
 # -- bad input
 
 
-def test_the_same_connection_or_name_cannot_be_enlisted_twice(world: World) -> None:
+def test_enlist_rejects_duplicate_connection_or_name(world: World) -> None:
     with world.client.transaction() as tx:
         tx.enlist(world.pg, "ledger")
         with pytest.raises(LocalProtocolError, match="already enlisted as branch 'ledger'"):
@@ -261,14 +259,14 @@ def test_the_same_connection_or_name_cannot_be_enlisted_twice(world: World) -> N
 
 
 @pytest.mark.parametrize("name", ["", "Ledger", "a_b", "a.b", "x" * 33, None, 7])
-def test_a_wrong_name_is_refused(world: World, name: Any) -> None:
+def test_enlist_rejects_invalid_name(world: World, name: Any) -> None:
     with world.client.transaction() as tx, pytest.raises(LocalProtocolError, match="is not a name"):
         tx.enlist(world.pg, name)
     assert world.pg.info.transaction_status == psycopg.pq.TransactionStatus.IDLE
 
 
 @pytest.mark.parametrize("connection", [None, "postgresql://x", object(), 7])
-def test_an_object_that_is_not_a_connection_is_refused_with_a_list_of_drivers(world: World, connection: Any) -> None:
+def test_unsupported_connection_error_lists_drivers(world: World, connection: Any) -> None:
     with (
         world.client.transaction() as tx,
         pytest.raises(LocalProtocolError, match="psycopg, psycopg2, pg8000, PyMySQL"),
@@ -276,14 +274,14 @@ def test_an_object_that_is_not_a_connection_is_refused_with_a_list_of_drivers(wo
         tx.enlist(connection, "ledger")
 
 
-def test_a_failed_transaction_is_refused(world: World) -> None:
+def test_enlist_rejects_failed_transaction(world: World) -> None:
     with pytest.raises(psycopg.Error):
         world.pg.execute("SELECT 1/0")
     with world.client.transaction() as tx, pytest.raises(LocalProtocolError, match="failed transaction; call rollback"):
         tx.enlist(world.pg, "ledger")
 
 
-async def test_an_asynchronous_connection_is_refused_by_the_synchronous_client(world: World, config: Config) -> None:
+async def test_sync_client_rejects_async_connection(world: World, config: Config) -> None:
     asynchronous = await psycopg.AsyncConnection.connect(world.ledger.url)
     with world.client.transaction() as tx, pytest.raises(LocalProtocolError, match="wrong kind of connection"):
         tx.enlist(asynchronous, "ledger")
@@ -293,7 +291,7 @@ async def test_an_asynchronous_connection_is_refused_by_the_synchronous_client(w
     await asynchronous.close()
 
 
-def test_a_block_can_be_entered_once_and_enlist_works_only_inside(world: World) -> None:
+def test_transaction_is_usable_only_in_its_block(world: World) -> None:
     tx = world.client.transaction()
     with pytest.raises(LocalProtocolError, match="inside the block"):
         tx.enlist(world.pg, "ledger")
@@ -305,7 +303,7 @@ def test_a_block_can_be_entered_once_and_enlist_works_only_inside(world: World) 
         pass
 
 
-def test_the_error_for_a_wrong_url_does_not_show_its_password(tmp_path: Path) -> None:
+def test_bad_url_error_hides_password(tmp_path: Path) -> None:
     for url in ("", "oracle://x", "postgresql", "mysql://h:port/x", "sqlite:///"):
         with pytest.raises(ConfigError) as raised:
             drivers.connect(url)
@@ -316,7 +314,7 @@ def test_the_error_for_a_wrong_url_does_not_show_its_password(tmp_path: Path) ->
         assert "secret" not in str(lost.value)
 
 
-def test_with_block_of_pymysql_does_not_hide_in_doubt(my: MariaDbBank) -> None:
+def test_pymysql_context_manager_does_not_mask_in_doubt(my: MariaDbBank) -> None:
     with testing.cluster({"shop": my.url}) as cluster:
         cluster.fail_next("after-decision")
         with pytest.raises(InDoubt), my.connect() as connection, cluster.client().transaction() as tx:

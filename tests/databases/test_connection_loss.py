@@ -34,7 +34,7 @@ from tests.databases.connections import (
 
 
 @asynccontextmanager
-async def pooled(bank: Bank) -> AsyncIterator[Any]:
+async def pooled_connection(bank: Bank) -> AsyncIterator[Any]:
     """A connection from asyncpg's pool. If the pool cannot be closed normally, it is terminated."""
     pool = await import_or_skip("asyncpg").create_pool(min_size=1, max_size=1, **pg(bank))
     try:
@@ -49,10 +49,10 @@ class TestSynchronous:
         return SYNC[request.param.removesuffix(ON_MYSQL)]
 
     @pytest.mark.parametrize("noticed", [False, True])
-    def test_a_connection_lost_before_enlist_is_unavailable(
+    def test_disconnect_before_enlist_raises_unavailable(
         self, client: Client, driver: Made, bank: Bank, other: SqliteBank, noticed: bool
     ) -> None:
-        """``noticed``: the program has already had an error from the driver."""
+        """With ``noticed``, the driver has already raised an error on this connection."""
         connection = driver[1](bank)
 
         def block() -> None:
@@ -68,7 +68,7 @@ class TestSynchronous:
             block()
         assert (bank.balance(), other.balance()) == (100, 100)
 
-    def test_a_connection_lost_before_prepare_aborts_and_can_be_retried(
+    def test_disconnect_before_prepare_is_retryable(
         self, client: Client, driver: Made, bank: Bank, other: SqliteBank
     ) -> None:
         for again in (False, True):
@@ -101,11 +101,11 @@ class TestAsynchronous:
         return ASYNC[opened.partition("'")[0].removesuffix(ON_MYSQL)]
 
     @pytest.mark.parametrize("noticed", [False, True])
-    async def test_a_connection_lost_before_enlist_is_unavailable(
+    async def test_disconnect_before_enlist_raises_unavailable(
         self, config: Config, client: Client, driver: Made, bank: Bank, opened: str, noticed: bool
     ) -> None:
-        """``noticed``: the program has already had an error from the driver."""
-        connect = pooled(bank) if "pool" in opened else connected(driver, bank)
+        """With ``noticed``, the driver has already raised an error on this connection."""
+        connect = pooled_connection(bank) if "pool" in opened else connected(driver, bank)
         async with AsyncClient.from_config(config) as asynchronous, connect as connection:
 
             async def block() -> None:
@@ -119,10 +119,10 @@ class TestAsynchronous:
                 await block()
 
     @pytest.mark.parametrize("noticed", [False, True])
-    async def test_a_connection_lost_before_prepare_aborts_and_can_be_retried(
+    async def test_disconnect_before_prepare_is_retryable(
         self, config: Config, client: Client, driver: Made, bank: Bank, other: SqliteBank, opened: str, noticed: bool
     ) -> None:
-        connect = pooled(bank) if "pool" in opened else connected(driver, bank)
+        connect = pooled_connection(bank) if "pool" in opened else connected(driver, bank)
         async with AsyncClient.from_config(config) as asynchronous, connect as connection:
 
             async def block() -> None:
@@ -145,10 +145,10 @@ class TestThePoolOfAsyncpg:
     def driver(self) -> Made:
         return ASYNC["asyncpg"]
 
-    async def test_a_stopped_server_aborts_within_the_timeout(
+    async def test_stopped_server_aborts_within_timeout(
         self, config: Config, client: Client, bank: Bank, other: SqliteBank
     ) -> None:
-        async with AsyncClient.from_config(config, grace=0.5) as asynchronous, pooled(bank) as connection:
+        async with AsyncClient.from_config(config, grace=0.5) as asynchronous, pooled_connection(bank) as connection:
             stopped = bank.other_sessions()
 
             async def block() -> None:
@@ -167,10 +167,10 @@ class TestThePoolOfAsyncpg:
         assert other.balance() == 100
 
     @pytest.mark.parametrize("read", [False, True], ids=["alone", "decided"])
-    async def test_a_single_lost_connection_aborts_because_no_commit_was_sent(
+    async def test_single_branch_disconnect_aborts(
         self, config: Config, client: Client, bank: Bank, read: bool
     ) -> None:
-        async with AsyncClient.from_config(config) as asynchronous, pooled(bank) as connection:
+        async with AsyncClient.from_config(config) as asynchronous, pooled_connection(bank) as connection:
 
             async def block() -> None:
                 async with asynchronous.transaction() as tx:
@@ -183,11 +183,11 @@ class TestThePoolOfAsyncpg:
                 await block()
         assert bank.balance() == 100
 
-    async def test_after_the_decision_the_resolver_finishes_a_lost_branch(
+    async def test_resolver_commits_branch_after_disconnect(
         self, config: Config, client: Client, bank: Bank, other: SqliteBank, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         assert isinstance(bank, PostgreSqlBank)
-        async with AsyncClient.from_config(config) as asynchronous, pooled(bank) as connection:
+        async with AsyncClient.from_config(config) as asynchronous, pooled_connection(bank) as connection:
             decide = asynchronous.decide
             monkeypatch.setattr(asynchronous, "decide", then(decide, bank.end_other_sessions))
             async with asynchronous.transaction() as tx:

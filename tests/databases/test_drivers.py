@@ -46,7 +46,7 @@ class TestSynchronous:
         with contextlib.suppress(Exception):
             made.close()
 
-    def test_two_branches_commit_and_the_connection_stays_usable(
+    def test_two_branches_commit_and_connection_stays_usable(
         self, client: Client, bank: Bank, other: SqliteBank, connection: Any
     ) -> None:
         for _ in range(2):
@@ -60,9 +60,7 @@ class TestSynchronous:
         assert (bank.balance(), other.balance()) == (210, 90)
         assert not bank.prepared()
 
-    def test_a_single_branch_commits_without_the_nodes_if_its_database_supports_it(
-        self, client: Client, bank: Bank, connection: Any
-    ) -> None:
+    def test_single_branch_commits_in_one_phase_if_supported(self, client: Client, bank: Bank, connection: Any) -> None:
         with client.transaction() as tx:
             bank.add(tx.enlist(connection, "bank"), 5)
         assert (tx.outcome is None) is bank.dialect.commits_alone
@@ -71,7 +69,7 @@ class TestSynchronous:
         connection.rollback()
         assert bank.balance() == 105
 
-    def test_an_exception_in_the_block_leaves_no_changes_and_a_clean_connection(
+    def test_exception_rolls_back_and_resets_connection(
         self, client: Client, bank: Bank, other: SqliteBank, connection: Any
     ) -> None:
         def block() -> None:
@@ -87,7 +85,7 @@ class TestSynchronous:
         connection.commit()
         assert bank.balance() == 107
 
-    def test_a_branch_is_rolled_back_if_the_prepare_of_another_fails(
+    def test_failed_prepare_rolls_back_other_branch(
         self, client: Client, bank: Bank, other: SqliteBank, connection: Any
     ) -> None:
         beside = other.connect()
@@ -107,9 +105,7 @@ class TestSynchronous:
         connection.commit()
         assert bank.balance() == 107
 
-    def test_a_commit_that_was_started_is_executed_even_if_nothing_reads_the_answer(
-        self, client: Client, bank: Bank, connection: Any
-    ) -> None:
+    def test_started_commit_runs_before_response_is_read(self, client: Client, bank: Bank, connection: Any) -> None:
         session = drivers.session(connection, Branch("bank"))
         if not isinstance(session, OverlappingSession):
             assert not session.overlaps
@@ -122,7 +118,7 @@ class TestSynchronous:
         until(lambda: bank.balance() == 105, "it is committed")
         assert session.finish() is BranchStatus.COMMITTED
 
-    def test_a_closed_connection_is_refused(self, client: Client, connection: Any) -> None:
+    def test_closed_connection_is_refused(self, client: Client, connection: Any) -> None:
         connection.close()
         with (
             client.transaction() as tx,
@@ -130,7 +126,7 @@ class TestSynchronous:
         ):
             tx.enlist(connection, "bank")
 
-    def test_an_open_transaction_is_refused(self, client: Client, bank: Bank, connection: Any) -> None:
+    def test_open_transaction_is_refused(self, client: Client, bank: Bank, connection: Any) -> None:
         bank.add(connection, 1)
         with client.transaction() as tx, pytest.raises(LocalProtocolError, match="has an open transaction"):
             tx.enlist(connection, "bank")
@@ -142,7 +138,7 @@ class TestAsynchronous:
     def driver(self, request: pytest.FixtureRequest) -> Made:
         return ASYNC[request.param.removesuffix(ON_MYSQL)]
 
-    async def test_two_branches_commit_and_the_connection_stays_usable(
+    async def test_two_branches_commit_and_connection_stays_usable(
         self, config: Config, client: Client, driver: Made, bank: Bank, other: SqliteBank
     ) -> None:
         async with AsyncClient.from_config(config) as asynchronous, connected(driver, bank) as connection:
@@ -157,7 +153,7 @@ class TestAsynchronous:
         assert (bank.balance(), other.balance()) == (210, 90)
         assert not bank.prepared()
 
-    async def test_a_single_branch_commits_without_the_nodes_if_its_database_supports_it(
+    async def test_single_branch_commits_in_one_phase_if_supported(
         self, config: Config, client: Client, driver: Made, bank: Bank
     ) -> None:
         async with AsyncClient.from_config(config) as asynchronous, connected(driver, bank) as connection:
@@ -166,7 +162,7 @@ class TestAsynchronous:
             assert (tx.outcome is None) is (tx.txid is None) is bank.dialect.commits_alone
         assert bank.balance() == 105
 
-    async def test_an_exception_in_the_block_leaves_no_changes_and_a_clean_connection(
+    async def test_exception_rolls_back_and_resets_connection(
         self, config: Config, client: Client, driver: Made, bank: Bank, other: SqliteBank
     ) -> None:
         async with AsyncClient.from_config(config) as asynchronous, connected(driver, bank) as connection:
@@ -184,7 +180,7 @@ class TestAsynchronous:
             await commit(connection)
         assert bank.balance() == 107
 
-    async def test_a_branch_is_rolled_back_if_the_prepare_of_another_fails(
+    async def test_failed_prepare_rolls_back_other_branch(
         self, config: Config, client: Client, driver: Made, bank: Bank, other: SqliteBank
     ) -> None:
         beside = other.connect()
@@ -204,9 +200,7 @@ class TestAsynchronous:
             await commit(connection)
         assert bank.balance() == 107
 
-    async def test_a_closed_connection_is_refused(
-        self, config: Config, client: Client, driver: Made, bank: Bank
-    ) -> None:
+    async def test_closed_connection_is_refused(self, config: Config, client: Client, driver: Made, bank: Bank) -> None:
         async with AsyncClient.from_config(config) as asynchronous, connected(driver, bank) as connection:
             await finished(connection.close())
             async with asynchronous.transaction() as tx:
@@ -214,7 +208,7 @@ class TestAsynchronous:
                     await tx.enlist(connection, "bank")
 
 
-def test_unreliable_two_phase_methods_of_drivers_are_never_called() -> None:
+def test_unreliable_driver_tpc_methods_are_unused() -> None:
     """tpc_prepare() can return without preparing, and mariadb's tpc_commit() fails on a new connection."""
     for source in Path(databases.__file__).parent.rglob("*.py"):
         for node in ast.walk(ast.parse(source.read_text())):
@@ -222,7 +216,7 @@ def test_unreliable_two_phase_methods_of_drivers_are_never_called() -> None:
                 assert (source.parent.name, node.attr) in {("postgresql", "tpc_commit"), ("postgresql", "tpc_rollback")}
 
 
-def test_importing_raftcoord_loads_no_database() -> None:
+def test_import_does_not_load_database_modules() -> None:
     """Loading them takes a tenth of the time in which a node or a command starts."""
     loaded = "print([name for name in sys.modules if name.startswith('raftcoord.databases.registry')])"
     code = f"import sys, raftcoord.node.main, raftcoord.client.synchronous; {loaded}"

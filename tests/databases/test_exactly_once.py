@@ -27,7 +27,7 @@ from tests.support.paths import program_environment
 KINDS = ("postgresql", "mariadb", "sqlite")
 
 
-def raised(kind: str, request: pytest.FixtureRequest, path: Path) -> Bank:
+def new_sqlite_bank(kind: str, request: pytest.FixtureRequest, path: Path) -> Bank:
     if kind == "postgresql":
         return PostgreSqlBank(request.getfixturevalue("postgresql"))
     if kind == "mariadb":
@@ -37,13 +37,13 @@ def raised(kind: str, request: pytest.FixtureRequest, path: Path) -> Bank:
 
 @pytest.fixture(params=KINDS)
 def bank(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Bank]:
-    """One of each kind."""
-    made = raised(request.param, request, tmp_path)
+    """A bank in each supported database."""
+    made = new_sqlite_bank(request.param, request, tmp_path)
     yield made
     made.close()
 
 
-def test_a_txid_that_was_read_is_recorded_with_one_resource(client: Client, bank: Bank) -> None:
+def test_reading_txid_records_single_branch_outcome(client: Client, bank: Bank) -> None:
     with client.transaction() as tx:
         txid = tx.txid
         bank.add(tx.enlist(bank.connect(), "bank"), 5)
@@ -55,7 +55,7 @@ def test_a_txid_that_was_read_is_recorded_with_one_resource(client: Client, bank
     assert not bank.prepared()
 
 
-def test_a_txid_that_was_not_read_is_not_recorded_and_never_shown(client: Client, bank: Bank) -> None:
+def test_txid_is_none_after_unrecorded_commit(client: Client, bank: Bank) -> None:
     with client.transaction() as tx:
         bank.add(tx.enlist(bank.connect(), "bank"), 5)
     assert bank.balance() == 105
@@ -68,7 +68,7 @@ def test_a_txid_that_was_not_read_is_not_recorded_and_never_shown(client: Client
         client.resolve(tx.txid)  # type: ignore[arg-type]
 
 
-async def test_the_asynchronous_client_does_the_same(config: Config, client: Client, tmp_path: Path) -> None:
+async def test_reading_txid_records_outcome_in_async_client(config: Config, client: Client, tmp_path: Path) -> None:
     bank = SqliteBank(tmp_path / "bank.db")
     async with AsyncClient.from_config(config) as asynchronous:
         for is_read in (False, True):
@@ -82,14 +82,14 @@ async def test_the_asynchronous_client_does_the_same(config: Config, client: Cli
     bank.close()
 
 
-def test_a_txid_that_was_read_is_recorded_with_no_resource(client: Client) -> None:
+def test_reading_txid_records_empty_transaction(client: Client) -> None:
     with client.transaction() as tx:
         txid = tx.txid
     assert txid is not None
     assert client.resolve(txid).state is State.COMMITTED
 
 
-def test_an_earlier_resolve_wins_with_one_resource_too(client: Client, bank: Bank) -> None:
+def test_earlier_resolve_aborts_single_branch(client: Client, bank: Bank) -> None:
     def block() -> None:
         with client.transaction() as tx:
             assert tx.txid is not None
@@ -102,9 +102,7 @@ def test_an_earlier_resolve_wins_with_one_resource_too(client: Client, bank: Ban
     assert not bank.prepared()
 
 
-def test_a_txid_read_by_another_thread_during_the_commit_is_recorded_or_not_shown(
-    client: Client, tmp_path: Path
-) -> None:
+def test_txid_read_during_commit_is_recorded_or_none(client: Client, tmp_path: Path) -> None:
     bank = SqliteBank(tmp_path / "bank.db")
     for _ in range(20):
         tx = client.transaction()
@@ -130,7 +128,7 @@ def test_a_txid_read_by_another_thread_during_the_commit_is_recorded_or_not_show
 # -- the recipe of the page
 
 
-def test_the_recipe_pays_once_whatever_happened_to_earlier_attempts(client: Client, tmp_path: Path) -> None:
+def test_recipe_pays_once_after_failed_attempts(client: Client, tmp_path: Path) -> None:
     """The first attempt died before its decision, and asking for its outcome aborts it."""
     bank = SqliteBank(tmp_path / "bank.db")
     bank.sql("CREATE TABLE attempts (order_id INTEGER, txid CHAR(32))")
@@ -157,7 +155,7 @@ class Recipe:
         self.notes.sql("CREATE TABLE attempts (order_id INTEGER, txid CHAR(32))")
 
     def run(self, stop: int) -> int:
-        """The exit code of the program."""
+        """Return the exit code of the program."""
         where = (str(self.config.path), str(stop), self.bank.url)
         done = subprocess.run(
             [
@@ -198,7 +196,7 @@ class Recipe:
 @pytest.fixture(params=[*KINDS, "postgresql and sqlite"])
 def dying(request: pytest.FixtureRequest, config: Config, tmp_path: Path) -> Iterator[Recipe]:
     kind, _, second = request.param.partition(" and ")
-    bank = raised(kind, request, tmp_path)
+    bank = new_sqlite_bank(kind, request, tmp_path)
     other = SqliteBank(tmp_path / "other.db") if second else None
     notes = SqliteBank(tmp_path / "notes.db", marks=False) if bank.kind != "postgresql" else None
     yield Recipe(config, bank, other, notes)
@@ -208,7 +206,7 @@ def dying(request: pytest.FixtureRequest, config: Config, tmp_path: Path) -> Ite
 
 
 @pytest.mark.nightly
-def test_the_recipe_pays_once_wherever_it_is_killed(client: Client, dying: Recipe) -> None:
+def test_recipe_pays_once_at_every_kill_point(client: Client, dying: Recipe) -> None:
     kills = 0
     for stop in range(1, 40):
         code = dying.run(stop)

@@ -19,19 +19,19 @@ from raftcoord.databases.programs import CannotPrepare, Result, SqlError, SqlPro
 from raftcoord.types import Branch
 from tests.databases.banks import Bank, MariaDbBank
 from tests.databases.connections import ASYNC, ON_MYSQL, SERVERS, SYNC, Made, add, connected, nightly, sync_drivers
-from tests.databases.stale_lock import HeldThen
+from tests.databases.stale_lock import StaleLock
 
 
 @pytest.fixture(params=["psycopg", "pymysql", "sqlite3"])
 def driver(request: pytest.FixtureRequest) -> Made:
-    """For the fixture ``bank``."""
+    """The driver that the ``bank`` fixture uses."""
     made: Made = {**ASYNC, **SYNC}[request.param.removesuffix(ON_MYSQL)]
     return made
 
 
 @pytest.fixture
 def fenced(bank: Bank) -> Iterator[Bank]:
-    """With the table of fences."""
+    """A bank that has the fence table."""
     with contextlib.closing(drivers.connect(bank.url)) as session:
         make_table(session)
         make_table(session)
@@ -40,11 +40,11 @@ def fenced(bank: Bank) -> Iterator[Bank]:
 
 
 def tokens(client: Client) -> list[Any]:
-    """Of two programs that hold the lock, one after the other."""
+    """Return the fencing tokens of two successive lock holders."""
     found = []
     for _ in range(2):
         with client.lock("alice") as lock:
-            found.append(HeldThen(lock.names, lock.token))
+            found.append(StaleLock(lock.names, lock.token))
     return found
 
 
@@ -62,7 +62,7 @@ def goes_on_all_the_same(client: Client, connection: Any, lock: Any) -> None:
             tx.fence("bank", lock)
 
 
-def test_an_earlier_holder_of_the_lock_changes_nothing(client: Client, fenced: Bank, driver: Made) -> None:
+def test_stale_lock_holder_commits_nothing(client: Client, fenced: Bank, driver: Made) -> None:
     before, (first, second) = fenced.balance(), tokens(client)
     with contextlib.closing(driver[1](fenced)) as connection:
         work(client, connection, first, 1)
@@ -76,9 +76,7 @@ def test_an_earlier_holder_of_the_lock_changes_nothing(client: Client, fenced: B
     assert fenced.balance() - before == 10111
 
 
-def test_earlier_holder_is_fenced_by_a_transaction_that_held_the_lock(
-    client: Client, fenced: Bank, driver: Made
-) -> None:
+def test_transaction_lock_fences_stale_holder(client: Client, fenced: Bank, driver: Made) -> None:
     first, _ = tokens(client)
     with contextlib.closing(driver[1](fenced)) as connection:
         with client.transaction(locks=["alice"]) as tx:
@@ -90,7 +88,7 @@ def test_earlier_holder_is_fenced_by_a_transaction_that_held_the_lock(
     assert fenced.balance() == 111
 
 
-def test_a_program_that_continues_after_an_interrupted_fence_commits_nothing(
+def test_interrupted_fence_aborts_transaction(
     client: Client, fenced: Bank, driver: Made, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Ctrl-C, an alarm or asyncio.timeout() came after the row was changed and before its result was read."""
@@ -108,15 +106,13 @@ def test_a_program_that_continues_after_an_interrupted_fence_commits_nothing(
     first, second = tokens(client)
     with contextlib.closing(driver[1](fenced)) as connection:
         work(client, connection, second, 1)
-        monkeypatch.setattr(block_fences, "moved", interrupted)
+        monkeypatch.setattr(block_fences, moved.__name__, interrupted)
         with pytest.raises(Aborted, match="interrupted"):
             goes_on()
     assert fenced.balance() == 101
 
 
-def test_after_the_fence_no_earlier_holder_writes_rows_that_the_new_one_has_read(
-    client: Client, fenced: Bank, driver: Made
-) -> None:
+def test_fence_protects_reads_from_stale_holder(client: Client, fenced: Bank, driver: Made) -> None:
     """Otherwise the new holder would work without the changes of the earlier one."""
     first, second = tokens(client)
     with contextlib.closing(driver[1](fenced)) as connection, contextlib.closing(driver[1](fenced)) as late:
@@ -133,10 +129,8 @@ def test_after_the_fence_no_earlier_holder_writes_rows_that_the_new_one_has_read
 @pytest.mark.filterwarnings("ignore:transaction.. inside")  # it plays two programs in one thread
 @pytest.mark.parametrize("is_named", [True, False], ids=["named", "unnamed"])
 @pytest.mark.parametrize("driver", ["psycopg", "pymysql"], indirect=True)
-def test_after_the_fence_a_transaction_sees_everything_committed_before(
-    client: Client, fenced: Bank, driver: Made, is_named: bool
-) -> None:
-    """The check of a new connection's table of markers must not take the transaction's snapshot."""
+def test_reads_after_fence_see_earlier_commits(client: Client, fenced: Bank, driver: Made, is_named: bool) -> None:
+    """The check of a new connection's marker table must not take the transaction's snapshot."""
     if is_named:
         fenced.other.run(fenced.dialect.add_owner(Owner(client.cluster_id(timeout=20), "bank")))
     first, second = tokens(client)
@@ -153,9 +147,7 @@ def test_after_the_fence_a_transaction_sees_everything_committed_before(
 
 
 @pytest.mark.parametrize("is_ours", [True, False], ids=["of the transaction", "of a framework"])
-def test_a_fence_that_a_rollback_to_a_savepoint_undoes_commits_nothing(
-    client: Client, fenced: Bank, driver: Made, is_ours: bool
-) -> None:
+def test_rolled_back_fence_aborts_transaction(client: Client, fenced: Bank, driver: Made, is_ours: bool) -> None:
     """PostgreSQL releases its row at once. So an earlier holder can pass, and the rows read inside may be old."""
     first, second = tokens(client)
 
@@ -178,7 +170,7 @@ def test_a_fence_that_a_rollback_to_a_savepoint_undoes_commits_nothing(
 
 @contextlib.contextmanager
 def a_savepoint_on(connection: Any) -> Iterator[None]:
-    """As frameworks set them."""
+    """Set a savepoint with plain SQL, as frameworks do."""
     connection.cursor().execute("SAVEPOINT theirs")
     try:
         yield
@@ -188,9 +180,7 @@ def a_savepoint_on(connection: Any) -> Iterator[None]:
 
 
 @pytest.mark.parametrize("driver", ["psycopg"], indirect=True)
-def test_after_a_failed_statement_the_fence_does_not_hide_the_reason(
-    client: Client, fenced: Bank, driver: Made
-) -> None:
+def test_fence_check_does_not_mask_failed_statement(client: Client, fenced: Bank, driver: Made) -> None:
     def swallows() -> None:
         with client.transaction() as tx:
             ours = tx.enlist(connection, "bank")
@@ -205,7 +195,7 @@ def test_after_a_failed_statement_the_fence_does_not_hide_the_reason(
         swallows()
 
 
-def test_a_fence_before_a_savepoint_survives_a_rollback_to_it(client: Client, fenced: Bank, driver: Made) -> None:
+def test_fence_survives_rollback_to_later_savepoint(client: Client, fenced: Bank, driver: Made) -> None:
     _, second = tokens(client)
     with contextlib.closing(driver[1](fenced)) as connection, client.transaction() as tx:
         ours = tx.enlist(connection, "bank")
@@ -217,10 +207,8 @@ def test_a_fence_before_a_savepoint_survives_a_rollback_to_it(client: Client, fe
     assert fenced.balance() == 110
 
 
-def test_a_program_that_continues_after_losing_its_lock_commits_nothing(
-    client: Client, fenced: Bank, driver: Made
-) -> None:
-    """It notices by its own clock, before the database can show it."""
+def test_lost_lock_prevents_commit(client: Client, fenced: Bank, driver: Made) -> None:
+    """The client detects the expiry by its own clock, before the fence shows it."""
 
     class Lost:
         names = ("alice",)
@@ -234,9 +222,7 @@ def test_a_program_that_continues_after_losing_its_lock_commits_nothing(
     assert fenced.balance() == 100
 
 
-def test_a_program_that_lost_the_lock_and_took_it_again_must_start_a_new_transaction(
-    client: Client, fenced: Bank, driver: Made
-) -> None:
+def test_reacquired_lock_requires_new_transaction(client: Client, fenced: Bank, driver: Made) -> None:
     """Rows that it read before may be old, and the fence cannot show that: the other holder has not passed it yet."""
     first, second = tokens(client)
 
@@ -251,8 +237,8 @@ def test_a_program_that_lost_the_lock_and_took_it_again_must_start_a_new_transac
     assert fenced.balance() == 100
 
 
-def test_an_earlier_holder_cannot_use_the_fence_of_another_database(client: Client, my: MariaDbBank) -> None:
-    """Its connection uses that one, by USE or from a pool."""
+def test_stale_holder_cannot_use_other_database_fence(client: Client, my: MariaDbBank) -> None:
+    """The connection has switched to the other database, through USE or a pool."""
     elsewhere = MariaDbBank(my.server)
     for bank in (my, elsewhere):
         make_table(bank.other)
@@ -273,7 +259,7 @@ def test_an_earlier_holder_cannot_use_the_fence_of_another_database(client: Clie
 
 
 @pytest.mark.parametrize("driver", sync_drivers(*SERVERS), indirect=True)
-def test_a_fence_that_another_program_creates_at_the_same_time_is_not_passed(
+def test_concurrently_created_fence_is_not_bypassed(
     fenced: Bank, driver: Made, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its row would not be updated, and a holder between the two could still commit."""
@@ -303,7 +289,7 @@ def test_a_fence_that_another_program_creates_at_the_same_time_is_not_passed(
     ("kind", "code", "cause"),
     [("postgresql", "40001", AbortCause.SERIALIZATION), ("mariadb", "1213", AbortCause.DEADLOCK)],
 )
-def test_a_conflict_over_a_new_fence_is_temporary(kind: str, code: str, cause: AbortCause) -> None:
+def test_conflict_on_new_fence_is_transient(kind: str, code: str, cause: AbortCause) -> None:
     """In MariaDB two transactions that find no row lock the same gap, and both want to insert there."""
     steps = moved(registry.named(kind), "alice", 2, 2)
     next(steps)
@@ -314,7 +300,7 @@ def test_a_conflict_over_a_new_fence_is_temporary(kind: str, code: str, cause: A
 
 
 @pytest.mark.parametrize(("kind", "code"), [("postgresql", "23505"), ("mariadb", "1062")])
-def test_creating_a_fence_twice_at_the_same_moment_is_a_temporary_error(kind: str, code: str) -> None:
+def test_duplicate_fence_creation_is_transient(kind: str, code: str) -> None:
     """The newest holder may be the one that is refused."""
     steps, nothing = moved(registry.named(kind), "alice", 2, 2), Result([], None, 0)
     assert "UPDATE" in next(steps).sql
@@ -324,9 +310,7 @@ def test_creating_a_fence_twice_at_the_same_moment_is_a_temporary_error(kind: st
     assert refused.value.cause is AbortCause.SERIALIZATION
 
 
-def test_a_fence_without_its_table_or_its_branch_is_an_error_with_the_fix(
-    client: Client, bank: Bank, driver: Made
-) -> None:
+def test_fence_setup_errors_include_advice(client: Client, bank: Bank, driver: Made) -> None:
     with contextlib.closing(driver[1](bank)) as connection:
         with pytest.raises(LocalProtocolError, match="no branch 'bank' is enlisted"), client.transaction() as tx:
             tx.fence("bank", tokens(client)[0])
@@ -337,7 +321,7 @@ def test_a_fence_without_its_table_or_its_branch_is_an_error_with_the_fix(
 
 
 @pytest.mark.parametrize("driver", ["asyncpg", *nightly("asyncmy")], indirect=True)
-async def test_fences_work_on_asynchronous_connections(config: Config, fenced: Bank, driver: Made) -> None:
+async def test_fences_work_on_async_connections(config: Config, fenced: Bank, driver: Made) -> None:
     async with AsyncClient.from_config(config) as client, connected(driver, fenced) as connection:
 
         async def work(lock: Any, amount: int) -> None:
@@ -346,10 +330,10 @@ async def test_fences_work_on_asynchronous_connections(config: Config, fenced: B
                 await tx.fence("bank", lock)
 
         async with client.lock("alice") as lock:
-            earlier = HeldThen(lock.names, lock.token)
+            earlier = StaleLock(lock.names, lock.token)
             await work(lock, 1)
             with pytest.raises(LockLost):
-                await work(HeldThen(lock.names, lock.token - 1), 10)
+                await work(StaleLock(lock.names, lock.token - 1), 10)
             await work(lock, 100)
         async with client.transaction(locks=["alice"]) as tx:
             await add(await tx.enlist(connection, "bank"), 1000)

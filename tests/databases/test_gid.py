@@ -14,7 +14,7 @@ CLUSTER = "0123456789abcdef"
 TXID = TxId.parse("01a1ffb8d82170638f1d83752131d4de")
 
 
-def test_a_gid_is_read_back_as_it_was_written() -> None:
+def test_gid_round_trips() -> None:
     made = gid.make(CLUSTER, TXID, "ledger")
     assert str(made) == f"rc1.{CLUSTER}.{TXID}.ledger"
     assert made.xid == f"'rc1.{CLUSTER}.{TXID}','ledger'"
@@ -24,7 +24,7 @@ def test_a_gid_is_read_back_as_it_was_written() -> None:
     assert gid.parse_xa(*row[:3], row[3].encode()) == made
 
 
-def test_the_longest_gid_fits_into_every_database_and_a_longer_one_is_refused() -> None:
+def test_gid_length_limit_fits_every_database() -> None:
     made = gid.make(CLUSTER, TXID, "b" * limits.NAME_LENGTH_MAX)
     assert len(str(made)) <= POSTGRESQL_BYTES_MAX
     assert len(made.gtrid) <= XA_PART_BYTES_MAX
@@ -36,7 +36,7 @@ def test_the_longest_gid_fits_into_every_database_and_a_longer_one_is_refused() 
 @pytest.mark.parametrize(
     "branch", ["", "Ledger", "led_ger", "led.ger", "led'ger", "-ledger", "ledger-", "ü", None, 1, b"a"]
 )
-def test_a_wrong_branch_name_is_refused(branch: object) -> None:
+def test_invalid_branch_name_is_rejected(branch: object) -> None:
     with pytest.raises(LocalProtocolError, match="is not a name"):
         gid.make(CLUSTER, TXID, branch)
 
@@ -59,16 +59,16 @@ def test_a_wrong_branch_name_is_refused(branch: object) -> None:
         b"rc1",
     ],
 )
-def test_a_name_that_differs_in_any_way_is_not_ours(text: object) -> None:
+def test_parse_ignores_foreign_names(text: object) -> None:
     assert gid.parse(text) is None
 
 
 ODD = "rc1.0123456789abcdef-AZ' \"\\\0\n\u0661\u00df\u2028\U0001f600"
-"""Characters that someone may take for others. To prepare all of Unicode takes hypothesis 2 s in each process."""
+"""Easily confused characters. Using all of Unicode would cost hypothesis 2 s of setup per process."""
 
 
 @given(st.one_of(st.text(ODD), st.binary(), st.integers(), st.text("rc1.0123456789abcdef-", max_size=100)))
-def test_nothing_makes_parse_raise(text: object) -> None:
+def test_parse_never_raises(text: object) -> None:
     read = gid.parse(text)
     assert read is None or str(read) == text
 
@@ -79,11 +79,11 @@ def test_nothing_makes_parse_raise(text: object) -> None:
     st.one_of(st.none(), st.integers(-5, 70)),
     st.one_of(st.none(), st.text(ODD, max_size=140), st.binary(max_size=140)),
 )
-def test_nothing_makes_parse_xa_raise(format_id: object, gtrid: object, bqual: object, joined: object) -> None:
+def test_parse_xa_never_raises(format_id: object, gtrid: object, bqual: object, joined: object) -> None:
     assert gid.parse_xa(format_id, gtrid, bqual, joined) is None
 
 
-def test_an_xid_with_another_format_or_other_lengths_is_not_ours() -> None:
+def test_parse_xa_ignores_foreign_xids() -> None:
     made = gid.make(CLUSTER, TXID, "ledger")
     joined = made.gtrid + made.bqual
     assert gid.parse_xa(2, len(made.gtrid), len(made.bqual), joined) is None

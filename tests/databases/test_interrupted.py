@@ -74,8 +74,8 @@ class Interrupt:
         return interrupted
 
 
-def prepared(bank: SqliteBank, made: Gid) -> DriverSession:
-    """A session that has prepared a branch."""
+def prepare_branch(bank: SqliteBank, made: Gid) -> DriverSession:
+    """Return a session that has prepared a branch."""
     session = drivers.session(bank.connect(), made.branch)
     session.enter()
     session.run(LITE.begin(made, checked=False))
@@ -97,7 +97,7 @@ PROTOCOLS: dict[str, Callable[[Gid], SqlProgram[Any]]] = {
     "behind", [pytest.param(False, id="before", marks=pytest.mark.nightly), pytest.param(True, id="behind")]
 )
 @pytest.mark.parametrize("name", PROTOCOLS)
-def test_an_interrupted_protocol_sends_nothing_more_and_raises_the_interruption(
+def test_interrupted_protocol_stops_and_reraises(
     tmp_path: Path, name: str, behind: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     at = 0
@@ -106,7 +106,7 @@ def test_an_interrupted_protocol_sends_nothing_more_and_raises_the_interruption(
         at += 1
         bank = SqliteBank(tmp_path / f"{at}.db")
         made = gid.make("00000000000000aa", TxId.new(), "bank")
-        session = drivers.session(bank.connect(), made.branch) if name == "begin" else prepared(bank, made)
+        session = drivers.session(bank.connect(), made.branch) if name == "begin" else prepare_branch(bank, made)
         interrupt = Interrupt(at, behind=behind)
         with monkeypatch.context() as patched:
             patched.setattr(SqliteSession, "execute", interrupt.around(SqliteSession.execute))
@@ -126,14 +126,14 @@ def test_an_interrupted_protocol_sends_nothing_more_and_raises_the_interruption(
 
 @pytest.mark.parametrize("behind", [False, True], ids=["before", "behind"])
 @pytest.mark.parametrize("at", range(1, 14))
-def test_ctrl_c_at_any_statement_of_the_commit_is_raised_and_the_resolver_finishes(
+def test_commit_is_recoverable_after_ctrl_c(
     config: Config, tmp_path: Path, at: int, behind: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     interrupt = Interrupt(at, behind=behind)
     monkeypatch.setattr(SqliteSession, "execute", interrupt.around(SqliteSession.execute))
     banks = [SqliteBank(tmp_path / f"{name}.db") for name in "ab"]
     connections = [bank.connect() for bank in banks]
-    with Arming.from_config(config) as client:
+    with InterruptArmingClient.from_config(config) as client:
         client.interrupt = interrupt
         tx = client.transaction(timeout=20)
 
@@ -156,7 +156,7 @@ def test_ctrl_c_at_any_statement_of_the_commit_is_raised_and_the_resolver_finish
         bank.close()
 
 
-class Arming(Client):
+class InterruptArmingClient(Client):
     """Starts to count at the decision."""
 
     interrupt: Interrupt
@@ -180,7 +180,7 @@ class TestCtrlC:
             made.close()
 
     @pytest.mark.parametrize("at", range(1, 5))
-    def test_while_branches_are_rolled_back_ends_every_connection(
+    def test_interrupted_rollback_releases_every_connection(
         self,
         client: Client,
         bank: Bank,
@@ -211,7 +211,7 @@ class TestCtrlC:
         assert (bank.balance(), other.balance()) == (100, 100)
         assert not bank.prepared()
 
-    def test_in_the_middle_of_a_statement_of_the_block_leaves_no_unread_answer(
+    def test_interrupted_statement_leaves_no_unread_response(
         self, client: Client, driver: Made, bank: Bank, connection: Any
     ) -> None:
         def ring(*_: object) -> None:
@@ -244,7 +244,7 @@ class TestCancellation:
     def driver(self, request: pytest.FixtureRequest) -> Made:
         return ASYNC[request.param.removesuffix(ON_MYSQL)]
 
-    async def test_in_the_middle_of_a_statement_leaves_no_changes_and_no_unusable_connection(
+    async def test_cancelled_statement_rolls_back_cleanly(
         self, config: Config, client: Client, driver: Made, bank: Bank, other: SqliteBank
     ) -> None:
         sleep = "SELECT pg_sleep(20)" if bank.kind == "postgresql" else "SELECT SLEEP(20)"
@@ -275,7 +275,7 @@ class TestCancellation:
         assert not bank.prepared()
 
 
-def test_ctrl_c_at_every_close_as_well_leaves_no_connection_open_and_keeps_the_txid(
+def test_repeated_ctrl_c_closes_connections_and_notes_txid(
     config: Config, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     banks = [SqliteBank(tmp_path / f"{name}.db") for name in "abc"]
@@ -291,7 +291,7 @@ def test_ctrl_c_at_every_close_as_well_leaves_no_connection_open_and_keeps_the_t
         close(session)
 
     monkeypatch.setattr(SqliteSession, "close", interrupted)
-    with Arming.from_config(config) as client:
+    with InterruptArmingClient.from_config(config) as client:
         client.interrupt = interrupt
         tx = client.transaction(timeout=20)
 
@@ -310,7 +310,7 @@ def test_ctrl_c_at_every_close_as_well_leaves_no_connection_open_and_keeps_the_t
         bank.close()
 
 
-async def test_cancelled_twice_leaves_no_connection_open_and_keeps_the_txid(
+async def test_double_cancel_closes_connections_and_notes_txid(
     config: Config, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     banks = [SqliteBank(tmp_path / f"{name}.db") for name in "abc"]

@@ -31,7 +31,7 @@ def register(bank: Bank, client: Client) -> None:
 
 
 @pytest.mark.parametrize("driver", sync_drivers(), indirect=True)
-def test_wait_for_a_stranded_row_ends(driver: Made, bank: Bank, client: Client) -> None:
+def test_lock_wait_on_prepared_row_times_out(driver: Made, bank: Bank, client: Client) -> None:
     with stranded(bank), closing(driver[1](bank)) as connection:
         register(bank, client)
         watch = Stopwatch()
@@ -42,7 +42,7 @@ def test_wait_for_a_stranded_row_ends(driver: Made, bank: Bank, client: Client) 
 
 
 @pytest.mark.parametrize("driver", async_drivers(*SERVERS), indirect=True)
-async def test_asynchronous_wait_ends(driver: Made, bank: Bank, client: Client, config: Config) -> None:
+async def test_async_lock_wait_times_out(driver: Made, bank: Bank, client: Client, config: Config) -> None:
     async with AsyncClient.from_config(config) as own, connected(driver, bank) as connection:
         await own.cluster_id()
         with stranded(bank), pytest.raises(Exception, match=r"(?i)lock (wait )?timeout"):
@@ -51,7 +51,7 @@ async def test_asynchronous_wait_ends(driver: Made, bank: Bank, client: Client, 
 
 
 @pytest.mark.parametrize("driver", sync_drivers(*SERVERS), indirect=True)
-def test_shorter_limit_of_the_connection_stays_and_nothing_is_left(driver: Made, bank: Bank, client: Client) -> None:
+def test_shorter_lock_timeout_is_kept_and_restored(driver: Made, bank: Bank, client: Client) -> None:
     def limit_s(connection: Any) -> float:
         cursor = connection.cursor()
         cursor.execute(SHOW[bank.kind])
@@ -74,7 +74,7 @@ def test_shorter_limit_of_the_connection_stays_and_nothing_is_left(driver: Made,
     assert bank.balance() == 106
 
 
-def test_limit_keeps_the_isolation_level_and_takes_no_snapshot(pg: Bank, client: Client) -> None:
+def test_lock_timeout_keeps_isolation_and_takes_no_snapshot(pg: Bank, client: Client) -> None:
     register(pg, client)
     with closing(pg.connect()) as connection:
         connection.isolation_level = psycopg.IsolationLevel.REPEATABLE_READ
@@ -86,9 +86,7 @@ def test_limit_keeps_the_isolation_level_and_takes_no_snapshot(pg: Bank, client:
                 assert found.fetchone() == (amount, "repeatable read")
 
 
-def test_branch_begins_if_the_session_has_another_limit_after_its_check(
-    pg: Bank, client: Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_branch_begins_after_session_timeout_changes(pg: Bank, client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     """Behind a pooler, each transaction can get another session."""
     clean, limits_s = PsycopgSession.clean, itertools.count(100)
 

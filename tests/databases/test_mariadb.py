@@ -32,14 +32,14 @@ MY = named("mariadb").dialect
 
 @pytest.fixture
 def bank(own_mariadb: DatabaseServer) -> Iterator[MariaDbBank]:
-    """On its own server, because the tests change settings and list the branches of all databases."""
+    """A bank on a dedicated server, because the tests change settings and list the branches of all databases."""
     made = MariaDbBank(own_mariadb)
     yield made
     made.close()
 
 
 def prepare(bank: MariaDbBank, *, cluster: str = CLUSTER, amount: int = 1) -> tuple[Gid, DriverSession]:
-    """A branch that adds ``amount``, and the session that has prepared it."""
+    """Return a branch that adds ``amount``, and the session that has prepared it."""
     made = gid.make(cluster, TxId.new(), "bank")
     session = drivers.session(bank.connect(), made.branch)
     session.run(MY.begin(made, checked=False))
@@ -49,7 +49,7 @@ def prepare(bank: MariaDbBank, *, cluster: str = CLUSTER, amount: int = 1) -> tu
     return made, session
 
 
-def test_read_uncommitted_as_the_servers_default_does_not_show_us_uncommitted_rows(bank: MariaDbBank) -> None:
+def test_read_uncommitted_server_default_is_overridden(bank: MariaDbBank) -> None:
     """Otherwise the marker of a prepared branch would prove its commit, and the outbox would send
     messages too early.
     """
@@ -65,7 +65,7 @@ def test_read_uncommitted_as_the_servers_default_does_not_show_us_uncommitted_ro
     resolver.close()
 
 
-def test_while_the_preparing_session_is_open_a_commit_by_others_fails_with_1397(bank: MariaDbBank) -> None:
+def test_other_session_cannot_commit_held_branch(bank: MariaDbBank) -> None:
     made, session = prepare(bank)
     with pytest.raises(pymysql.err.OperationalError) as raised:
         bank.other.connection.cursor().execute(f"XA COMMIT {made.xid}")
@@ -78,7 +78,7 @@ def test_while_the_preparing_session_is_open_a_commit_by_others_fails_with_1397(
     session.close()
 
 
-def test_after_the_session_has_closed_any_other_can_commit_and_the_marker_proves_it(bank: MariaDbBank) -> None:
+def test_other_session_commits_after_disconnect(bank: MariaDbBank) -> None:
     made, session = prepare(bank)
     bank.disconnect(session)
     assert [each.gid for each in bank.other.run(MY.list_prepared(CLUSTER))] == [made]
@@ -88,7 +88,7 @@ def test_after_the_session_has_closed_any_other_can_commit_and_the_marker_proves
     assert bank.balance() == 101
 
 
-def test_a_branch_can_be_committed_after_disconnect_even_if_the_server_is_slow(bank: MariaDbBank) -> None:
+def test_branch_commits_after_slow_disconnect(bank: MariaDbBank) -> None:
     """Many tests rely on this. A last statement, whose answer nobody reads, delays the end of the session."""
     made, session = prepare(bank)
     session.connection._execute_command(COMMAND.COM_QUERY, "DO SLEEP(0.3)")
@@ -96,7 +96,7 @@ def test_a_branch_can_be_committed_after_disconnect_even_if_the_server_is_slow(b
     assert bank.other.run(MY.commit_prepared(made)) is BranchStatus.COMMITTED
 
 
-def test_1397_without_a_marker_is_not_a_commit(bank: MariaDbBank) -> None:
+def test_unknown_xid_without_marker_is_not_committed(bank: MariaDbBank) -> None:
     made, session = prepare(bank)
     bank.disconnect(session)
     bank.sql(f"XA ROLLBACK {made.xid}")  # by hand
@@ -104,7 +104,7 @@ def test_1397_without_a_marker_is_not_a_commit(bank: MariaDbBank) -> None:
     assert bank.balance() == 100
 
 
-def test_ok_without_a_marker_is_not_a_commit(bank: MariaDbBank) -> None:
+def test_xa_commit_success_requires_marker(bank: MariaDbBank) -> None:
     """Right after the preparing session closes, XA COMMIT can return OK without committing. The test forces that."""
     made, session = prepare(bank)
     bank.disconnect(session)
@@ -121,19 +121,19 @@ def test_ok_without_a_marker_is_not_a_commit(bank: MariaDbBank) -> None:
     assert found is BranchStatus.ABSENT
 
 
-def test_ending_a_branch_does_not_list_all_of_them() -> None:
+def test_finishing_branch_skips_xa_recover() -> None:
     """After an outage 20,000 branches may be prepared, and each list would take longer the more there are."""
     made = gid.make(CLUSTER, TxId.new(), "bank")
     for steps in (MY.commit_prepared(made), MY.rollback_prepared(made)):
-        said = [next(steps).sql]
+        statements = [next(steps).sql]
         with contextlib.suppress(StopIteration):
             while True:
-                said.append(steps.send(Result([], None, 0)).sql)
-        assert len(said) == 2
-        assert "XA RECOVER" not in said
+                statements.append(steps.send(Result([], None, 0)).sql)
+        assert len(statements) == 2
+        assert "XA RECOVER" not in statements
 
 
-def test_the_marker_is_visible_only_after_the_commit(bank: MariaDbBank) -> None:
+def test_marker_is_visible_only_after_commit(bank: MariaDbBank) -> None:
     made, session = prepare(bank)
     # the table also has a row with its creation time, and names
     mark = f"SELECT 1 FROM raftcoord_marks WHERE gid = '{made}'"
@@ -143,7 +143,7 @@ def test_the_marker_is_visible_only_after_the_commit(bank: MariaDbBank) -> None:
     session.close()
 
 
-def test_1402_for_a_branch_without_changes_is_handled(bank: MariaDbBank) -> None:
+def test_empty_branch_is_reported_absent(bank: MariaDbBank) -> None:
     """Our branches always change something, their marker. But another program may use our form of names."""
     made = gid.make(CLUSTER, TxId.new(), "bank")
     connection = bank.connect()
@@ -155,7 +155,7 @@ def test_1402_for_a_branch_without_changes_is_handled(bank: MariaDbBank) -> None
     assert not bank.prepared()
 
 
-def test_deadlock_victim_that_continues_is_rolled_back_and_stays_usable(
+def test_swallowed_deadlock_rolls_back_and_keeps_connection(
     client: Client, bank: MariaDbBank, other: SqliteBank
 ) -> None:
     bank.sql("INSERT INTO accounts VALUES ('bob', 100)")
@@ -198,7 +198,7 @@ def test_deadlock_victim_that_continues_is_rolled_back_and_stays_usable(
     victim.close()
 
 
-def test_a_missing_table_of_markers_is_an_error_of_enlist(client: Client, own_mariadb: DatabaseServer) -> None:
+def test_enlist_requires_marker_table(client: Client, own_mariadb: DatabaseServer) -> None:
     bank = MariaDbBank(own_mariadb, marks=False)
     connection = bank.connect()
     with (
@@ -215,7 +215,7 @@ def test_a_missing_table_of_markers_is_an_error_of_enlist(client: Client, own_ma
     bank.close()
 
 
-def test_commit_inside_the_block_is_refused_by_the_server(client: Client, bank: MariaDbBank, other: SqliteBank) -> None:
+def test_commit_inside_block_is_refused_by_server(client: Client, bank: MariaDbBank, other: SqliteBank) -> None:
     connection = bank.connect()
     with client.transaction() as tx:
         bank.add(tx.enlist(connection, "bank"), 1)
@@ -226,7 +226,7 @@ def test_commit_inside_the_block_is_refused_by_the_server(client: Client, bank: 
     connection.close()
 
 
-def test_two_clusters_on_one_server_list_only_their_own_branches(bank: MariaDbBank) -> None:
+def test_list_prepared_filters_by_cluster(bank: MariaDbBank) -> None:
     second = "00000000000000bb"
     (mine, session), (theirs, their_session) = prepare(bank), prepare(bank, cluster=second, amount=0)
     assert [each.gid for each in bank.other.run(MY.list_prepared(CLUSTER))] == [mine]
@@ -239,9 +239,7 @@ def test_two_clusters_on_one_server_list_only_their_own_branches(bank: MariaDbBa
     assert not bank.prepared()
 
 
-def test_a_reconnected_session_is_not_mistaken_for_the_branch(
-    client: Client, bank: MariaDbBank, other: SqliteBank
-) -> None:
+def test_reconnected_session_is_not_mistaken_for_branch(client: Client, bank: MariaDbBank, other: SqliteBank) -> None:
     connection = bank.connect()
 
     def block() -> None:
@@ -259,7 +257,7 @@ def test_a_reconnected_session_is_not_mistaken_for_the_branch(
     assert not connection.open
 
 
-def test_our_tables_support_rollback_whatever_the_servers_default_engine_is(bank: MariaDbBank) -> None:
+def test_tables_use_innodb_regardless_of_default_engine(bank: MariaDbBank) -> None:
     """With the engine Aria, reservations of a participant would stay after a rollback, and be cancelled later."""
     ((before,),) = bank.sql("SELECT @@GLOBAL.default_storage_engine")
     bank.sql("SET GLOBAL default_storage_engine = Aria")
@@ -287,7 +285,7 @@ def test_markers_are_deleted_by_age(bank: MariaDbBank) -> None:
 
 
 @pytest.mark.slow("starts a server, kills it and starts it again")
-def test_a_reported_commit_survives_kill_9_of_a_server_with_its_binary_log_on(client: Client) -> None:
+def test_commit_survives_server_kill_with_binlog(client: Client) -> None:
     """With XA COMMIT ... ONE PHASE it would not: InnoDB lists the branch as prepared after the restart."""
     server = DatabaseServer("mariadb", durable=True, settings=BINARY_LOG)
     try:
@@ -306,7 +304,7 @@ def test_a_reported_commit_survives_kill_9_of_a_server_with_its_binary_log_on(cl
 
 
 @pytest.mark.parametrize("code", ["1180", "1401"])
-def test_an_error_during_the_only_commit_is_not_reported_as_an_abort(
+def test_single_branch_commit_error_is_not_an_abort(
     client: Client, bank: MariaDbBank, monkeypatch: pytest.MonkeyPatch, code: str
 ) -> None:
     """Otherwise ``run`` would repeat the work."""
@@ -327,36 +325,36 @@ def test_an_error_during_the_only_commit_is_not_reported_as_an_abort(
 # -- the behaviour of the server itself ---------------------------------------------------------------
 
 
-def refused(connection: Any, sql: str) -> int:
-    """The error number with which the server refuses ``sql``."""
+def error_code(connection: Any, sql: str) -> int:
+    """Return the error number with which the server refuses ``sql``."""
     with pytest.raises(pymysql.err.MySQLError) as raised:
         connection.cursor().execute(sql)
     number: int = raised.value.args[0]
     return number
 
 
-def test_only_the_preparing_session_can_commit_while_it_is_open(bank: MariaDbBank) -> None:
+def test_only_preparing_session_can_commit_held_branch(bank: MariaDbBank) -> None:
     """Every other session gets 1397, each time."""
     for _ in range(50):
         made, session = prepare(bank)
-        assert refused(bank.other.connection, f"XA COMMIT {made.xid}") == 1397
+        assert error_code(bank.other.connection, f"XA COMMIT {made.xid}") == 1397
         assert session.run(MY.commit_prepared_here(made)) is BranchStatus.COMMITTED
         session.close()
     assert bank.balance() == 150
 
 
-def test_xa_commit_from_another_session_fails_with_1400_without_autocommit(bank: MariaDbBank) -> None:
+def test_xa_commit_from_other_session_needs_autocommit(bank: MariaDbBank) -> None:
     made, session = prepare(bank)
     bank.disconnect(session)
     connection = bank.connect()  # autocommit is off, as PEP 249 requires
-    assert refused(connection, f"XA COMMIT {made.xid}") == 1400
+    assert error_code(connection, f"XA COMMIT {made.xid}") == 1400
     connection.autocommit(True)
     connection.cursor().execute(f"XA COMMIT {made.xid}")
     connection.close()
     assert bank.balance() == 101
 
 
-def test_a_deadlock_victim_accepts_only_xa_rollback(bank: MariaDbBank) -> None:
+def test_deadlock_victim_accepts_only_xa_rollback(bank: MariaDbBank) -> None:
     bank.sql("INSERT INTO accounts VALUES ('bob', 100)")
     bank.sql("CREATE TABLE big (x INT PRIMARY KEY)")
     bank.sql("INSERT INTO big SELECT seq FROM seq_1_to_200")
@@ -371,11 +369,11 @@ def test_a_deadlock_victim_accepts_only_xa_rollback(bank: MariaDbBank) -> None:
     waiting = "SELECT 1 FROM information_schema.innodb_trx WHERE trx_state = 'LOCK WAIT'"
     while not bank.sql(waiting):
         time.sleep(0.15)  # the server updates this table every 100 ms
-    assert refused(victim, "UPDATE accounts SET amount = 0 WHERE name = 'bob'") == 1213
+    assert error_code(victim, "UPDATE accounts SET amount = 0 WHERE name = 'bob'") == 1213
     crossing.join(20)
     rolled_back = {1399, 1402, 1614}
-    assert refused(victim, f"XA END {made.xid}") in rolled_back
-    assert refused(victim, f"XA PREPARE {made.xid}") in rolled_back
+    assert error_code(victim, f"XA END {made.xid}") in rolled_back
+    assert error_code(victim, f"XA PREPARE {made.xid}") in rolled_back
     victim.cursor().execute(f"XA ROLLBACK {made.xid}")
     rival.rollback()
     bank.add(victim, 1)
@@ -385,7 +383,7 @@ def test_a_deadlock_victim_accepts_only_xa_rollback(bank: MariaDbBank) -> None:
     victim.close()
 
 
-def test_a_compound_statement_stops_at_the_first_error(bank: MariaDbBank) -> None:
+def test_compound_statement_stops_at_first_error(bank: MariaDbBank) -> None:
     made, connection = gid.make(CLUSTER, TxId.new(), "bank"), bank.connect()
     session = drivers.session(connection, made.branch)
     session.run(MY.begin(made, checked=True))
@@ -400,8 +398,8 @@ def test_a_compound_statement_stops_at_the_first_error(bank: MariaDbBank) -> Non
 
 
 @pytest.mark.parametrize("sql_mode", ["", "STRICT_ALL_TABLES"])
-def test_a_branch_is_not_prepared_while_the_connection_uses_another_database(bank: MariaDbBank, sql_mode: str) -> None:
-    """Even if that database has no table of markers, the error names the cause."""
+def test_prepare_rejects_switched_database(bank: MariaDbBank, sql_mode: str) -> None:
+    """Even if that database has no marker table, the error names the cause."""
     made = gid.make(CLUSTER, TxId.new(), "bank")
     session = drivers.session(bank.connect(), made.branch)
     session.connection.query(f"SET sql_mode = '{sql_mode}'")
@@ -417,41 +415,41 @@ def test_a_branch_is_not_prepared_while_the_connection_uses_another_database(ban
     assert bank.balance() == 100
 
 
-def test_a_session_with_a_prepared_branch_refuses_all_other_work(bank: MariaDbBank) -> None:
+def test_prepared_session_rejects_other_statements(bank: MariaDbBank) -> None:
     """So such a connection is closed, and never returned to its pool."""
     made, session = prepare(bank)
     for sql in ("SELECT * FROM accounts", "UPDATE accounts SET amount = 0", "BEGIN", "COMMIT", "ROLLBACK"):
-        assert refused(session.connection, sql) == 1399
+        assert error_code(session.connection, sql) == 1399
     session.run(MY.rollback(made, touched=True))
     session.close()
 
 
-def test_a_branch_without_changes_answers_1402_to_other_sessions(bank: MariaDbBank) -> None:
+def test_xa_commit_of_empty_branch_returns_rollback_error(bank: MariaDbBank) -> None:
     made, connection = gid.make(CLUSTER, TxId.new(), "bank"), bank.connect()
     for sql in (f"XA START {made.xid}", "SELECT * FROM accounts", f"XA END {made.xid}", f"XA PREPARE {made.xid}"):
         connection.cursor().execute(sql)
     bank.disconnect(drivers.session(connection, made.branch))
-    assert refused(bank.other.connection, f"XA COMMIT {made.xid}") == 1402
+    assert error_code(bank.other.connection, f"XA COMMIT {made.xid}") == 1402
 
 
-def test_each_part_of_an_xid_has_at_most_64_bytes(bank: MariaDbBank) -> None:
+def test_xid_parts_are_limited_to_64_bytes(bank: MariaDbBank) -> None:
     connection, longest = bank.connect(), XA_PART_BYTES_MAX
     for xid in (f"'{'g' * longest}','{'b' * longest}'", gid.make("f" * 16, TxId.new(), "b" * 32).xid):
         for sql in (f"XA START {xid}", f"XA END {xid}", f"XA ROLLBACK {xid}"):
             connection.cursor().execute(sql)
-    assert refused(connection, f"XA START '{'g' * (longest + 1)}','b'")
-    assert refused(connection, f"XA START 'g','{'b' * (longest + 1)}'")
+    assert error_code(connection, f"XA START '{'g' * (longest + 1)}','b'")
+    assert error_code(connection, f"XA START 'g','{'b' * (longest + 1)}'")
     connection.close()
 
 
-def test_an_sql_error_has_the_servers_error_number(bank: MariaDbBank) -> None:
+def test_sql_error_carries_server_error_number(bank: MariaDbBank) -> None:
     with pytest.raises(SqlError) as raised:
         bank.other.execute(Statement("SELECT nothing"))
     assert raised.value.code == "1054"
 
 
 @pytest.mark.parametrize("driver", ["asyncmy", *nightly("aiomysql")])
-async def test_a_database_may_have_any_name(own_mariadb: DatabaseServer, driver: str) -> None:
+async def test_database_name_may_contain_special_characters(own_mariadb: DatabaseServer, driver: str) -> None:
     """Prepare compares the name, and some drivers insert values into the text of statements."""
     name, made = f"100% of `{driver}`; %s's ?", gid.make(CLUSTER, TxId.new(), "bank")
     quoted = name.replace("`", "``")
@@ -470,5 +468,5 @@ async def test_a_database_may_have_any_name(own_mariadb: DatabaseServer, driver:
         await session.run(MY.prepare(made, marks=True, place=place))
         assert await session.run(MY.commit_prepared_here(made)) is BranchStatus.COMMITTED
         await session.close()
-        assert admin.run(MY.mark_of(made)) is BranchStatus.COMMITTED
+        assert admin.run(MY.status_from_marker(made)) is BranchStatus.COMMITTED
         cursor.execute(f"DROP DATABASE `{quoted}`")

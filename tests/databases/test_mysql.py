@@ -1,4 +1,4 @@
-"""What differs in MySQL. The tests that run for each driver also run on MySQL, nightly."""
+"""MySQL-specific behaviour. The per-driver tests also run on MySQL, nightly."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def bank(mysql: DatabaseServer) -> Iterator[MariaDbBank]:
         yield made
 
 
-def test_resolver_commits_a_branch_in_doubt_and_keys_restore_the_lock_wait(bank: MariaDbBank) -> None:
+def test_in_doubt_commit_recovers_and_lock_timeout_is_kept(bank: MariaDbBank) -> None:
     with testing.cluster({"bank": bank.url}) as cluster, cluster.client() as client:
         cluster.fail_next("after-decision")
         with pytest.raises(InDoubt), client.transaction() as tx:
@@ -36,7 +36,7 @@ def test_resolver_commits_a_branch_in_doubt_and_keys_restore_the_lock_wait(bank:
             assert (cursor.fetchone(), bank.balance()) == ((77,), 121)
 
 
-def test_user_who_cannot_recover_gets_the_grant_and_logs_in_without_tls(client: Client, bank: MariaDbBank) -> None:
+def test_missing_xa_recover_privilege_suggests_grant(client: Client, bank: MariaDbBank) -> None:
     user = bank.database
     bank.sql(f"CREATE USER {user} IDENTIFIED WITH caching_sha2_password BY 'secret'")
     bank.sql(f"GRANT ALL ON {bank.database}.* TO {user}")
@@ -53,7 +53,7 @@ def test_user_who_cannot_recover_gets_the_grant_and_logs_in_without_tls(client: 
     assert bank.balance() == 101
 
 
-def test_messages_name_mysql_and_the_doctor_accepts_it(client: Client, bank: MariaDbBank) -> None:
+def test_messages_name_mysql_and_doctor_accepts_it(client: Client, bank: MariaDbBank) -> None:
     resource = ResourceConfig.of_program("bank", bank.url)
     assert resource.shown().startswith("mysql ")
     assert not resource.elsewhere([ResourceConfig.of_program("same", bank.url.replace("mysql", "mariadb"))])
@@ -75,5 +75,5 @@ def test_messages_name_mysql_and_the_doctor_accepts_it(client: Client, bank: Mar
         ),
     ],
 )
-def test_drill_holds_while_mysql_is_killed(mysql: DatabaseServer, drill: str, options: DrillOptions) -> None:
+def test_drill_passes_with_mysql_kills(mysql: DatabaseServer, drill: str, options: DrillOptions) -> None:
     assert catalog.run(drill, options).held

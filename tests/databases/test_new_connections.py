@@ -30,7 +30,7 @@ SWAPS = {
 """Ways in which the same address can lead to another database."""
 
 
-def ask(connection: Any, sql: str) -> Any:
+def query_value(connection: Any, sql: str) -> Any:
     with closing(connection.cursor()) as cursor:
         cursor.execute(sql)
         return cursor.fetchall()[0][0] if cursor.description else None
@@ -38,7 +38,7 @@ def ask(connection: Any, sql: str) -> Any:
 
 def in_branch(client: Client, connection: Any, sql: str = "SELECT 1", name: str = "bank") -> Any:
     with client.transaction(timeout=60) as tx:
-        return ask(tx.enlist(connection, name), sql)
+        return query_value(tx.enlist(connection, name), sql)
 
 
 def add_name(client: Client, bank: Bank, name: str) -> None:
@@ -63,19 +63,17 @@ def new(request: pytest.FixtureRequest, pg: PostgreSqlBank) -> Iterator[Any]:
 
 
 @pytest.mark.parametrize("swap", SWAPS)
-def test_other_database_at_the_same_address_is_refused(warm: Client, pg: PostgreSqlBank, new: Any, swap: str) -> None:
+def test_other_database_at_same_address_is_refused(warm: Client, pg: PostgreSqlBank, new: Any, swap: str) -> None:
     sql, error, text = SWAPS[swap]
     pg.sql(sql)
     for _ in range(2):
         with pytest.raises(error, match=text):
             in_branch(warm, new)
-    assert ask(new, SECONDS.format("lock_timeout")) == 0
+    assert query_value(new, SECONDS.format("lock_timeout")) == 0
 
 
 @pytest.mark.parametrize("name", ["psycopg", "asyncpg"])
-async def test_asynchronous_connections_are_verified(
-    client: Client, config: Config, pg: PostgreSqlBank, name: str
-) -> None:
+async def test_async_connections_are_verified(client: Client, config: Config, pg: PostgreSqlBank, name: str) -> None:
     async def request() -> None:
         async with connected(ASYNC[name], pg) as connection, own.transaction(timeout=60) as tx:
             await say(await tx.enlist(connection, "bank"), "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE")
@@ -96,12 +94,12 @@ def test_other_kind_of_database_is_verified(warm: Client, my: MariaDbBank) -> No
         in_branch(warm, connection)
 
 
-def test_database_without_names_is_accepted(warm: Client, pg: PostgreSqlBank, new: Any) -> None:
+def test_database_without_owner_rows_is_accepted(warm: Client, pg: PostgreSqlBank, new: Any) -> None:
     pg.sql("DELETE FROM raftcoord.marks")
     assert in_branch(warm, new) == 1
 
 
-def test_each_name_of_a_shared_database_is_verified(warm: Client, pg: PostgreSqlBank, new: Any) -> None:
+def test_each_resource_in_shared_database_is_verified(warm: Client, pg: PostgreSqlBank, new: Any) -> None:
     add_name(warm, pg, "twin")
     for number in range(2):
         with pg.connect() as first, pg.connect() as second, warm.transaction(timeout=60) as tx:
@@ -116,34 +114,32 @@ def test_each_name_of_a_shared_database_is_verified(warm: Client, pg: PostgreSql
 
 @pytest.mark.parametrize("setting", ["lock_timeout", IDLE])
 @pytest.mark.parametrize("is_kept", [False, True])
-def test_shorter_limit_stays_and_longer_limit_is_lowered(
-    warm: Client, pg: PostgreSqlBank, setting: str, is_kept: bool
-) -> None:
+def test_branch_only_lowers_timeouts(warm: Client, pg: PostgreSqlBank, setting: str, is_kept: bool) -> None:
     with pg.connect() as kept:
         for own_s in (0, 20, 20, 900, 900, 0):
             with pg.connect() as new:
                 connection = kept if is_kept else new
-                ask(connection, f"SET {setting} = '{own_s}s'")
+                query_value(connection, f"SET {setting} = '{own_s}s'")
                 connection.commit()
                 inside_s = in_branch(warm, connection, SECONDS.format(setting))
                 assert inside_s == 20 if own_s == 20 else 20 < inside_s <= 62
-                assert ask(connection, SECONDS.format(setting)) == own_s
+                assert query_value(connection, SECONDS.format(setting)) == own_s
 
 
 def test_check_takes_no_snapshot(warm: Client, pg: PostgreSqlBank, new: Any) -> None:
     with warm.transaction(timeout=60) as tx:
-        ask(tx.enlist(new, "bank"), "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+        query_value(tx.enlist(new, "bank"), "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
         for _ in range(2):
             pg.sql("UPDATE accounts SET amount = amount + 1")
-            assert ask(new, "SELECT amount FROM accounts") == 101
+            assert query_value(new, "SELECT amount FROM accounts") == 101
 
 
-def test_check_keeps_the_isolation_level_and_leaves_no_lock(warm: Client, pg: PostgreSqlBank) -> None:
+def test_check_keeps_isolation_level_and_leaves_no_lock(warm: Client, pg: PostgreSqlBank) -> None:
     locks = """SELECT mode FROM pg_locks JOIN pg_database d ON d.oid = database
         WHERE datname = current_database() AND mode = 'SIReadLock'"""
     with pg.connect() as older, pg.connect() as new:
         older.isolation_level = new.isolation_level = psycopg.IsolationLevel.SERIALIZABLE
-        ask(older, "SELECT 1")  # predicate locks of committed transactions last as long as this one
+        query_value(older, "SELECT 1")  # predicate locks of committed transactions last as long as this one
         assert in_branch(warm, new, "SHOW transaction_isolation") == "serializable"
         assert pg.sql(locks) == []
 
@@ -152,17 +148,19 @@ def test_check_keeps_the_isolation_level_and_leaves_no_lock(warm: Client, pg: Po
 def test_former_reader_is_prepared_when_it_writes(warm: Client, pg: PostgreSqlBank, new: Any, sql: str) -> None:
     for statement, markers in (("SELECT 1", 0), ("SELECT 1", 0), (sql, 1)):
         with warm.transaction(timeout=60) as tx:
-            _ = tx.txid, ask(tx.enlist(new, "bank"), statement)
+            _ = tx.txid, query_value(tx.enlist(new, "bank"), statement)
         assert pg.sql("SELECT count(*) FROM raftcoord.marks WHERE gid LIKE 'rc1.%'") == [(markers,)]
 
 
-def test_sessions_of_a_pooler_keep_their_limits_and_are_verified(warm: Client, pg: PostgreSqlBank) -> None:
+def test_pooled_sessions_keep_their_timeouts(warm: Client, pg: PostgreSqlBank) -> None:
     with closing(Pooler(pg.server)) as pooler:
         until(pooler.answers, "a connection through PgBouncer")
         url = pooler.url(pg.database)
         with ExitStack() as stack:
             for own_s in (20, 21, 22):
-                ask(stack.enter_context(psycopg.connect(url)), f"SET {IDLE} = '{own_s}s'; SET test.own = '{own_s}s'")
+                query_value(
+                    stack.enter_context(psycopg.connect(url)), f"SET {IDLE} = '{own_s}s'; SET test.own = '{own_s}s'"
+                )
         for _ in range(6):
             with psycopg.connect(url) as new:
                 assert in_branch(warm, new, f"SELECT current_setting('{IDLE}') = current_setting('test.own')")

@@ -26,7 +26,7 @@ from raftcoord.databases.dialect import Dialect
 from raftcoord.databases.owners import Owner
 from raftcoord.databases.programs import INIT, BranchStatus, Finding, PreparedHere, Result, SqlError, Statement
 from raftcoord.databases.session import DriverSession
-from raftcoord.databases.urls import FilePlace
+from raftcoord.databases.urls import FileUrlFormat
 from raftcoord.integrations.sqlalchemy import attach
 from raftcoord.resolver import listing
 from raftcoord.resolver.resource import Resource
@@ -53,7 +53,7 @@ class BoxDialect(Dialect):
     marked_ms = "at"
     begin = prepare = rollback = commit_prepared = commit_one_phase = unused
 
-    def is_without_marks(self, error: object) -> Any:
+    def is_missing_table_error(self, error: object) -> Any:
         yield from ()
         return True
 
@@ -120,7 +120,7 @@ class BoxSession(DriverSession):
 SHOEBOX = Database(
     name="shoebox",
     title="Shoebox",
-    place=FilePlace(("shoebox",)),
+    place=FileUrlFormat(("shoebox",)),
     dialect=BoxDialect(),
     checks=BoxChecks(),
     statements=Statements(frozenset(), lambda ms: ""),
@@ -158,7 +158,7 @@ def command(*arguments: str) -> dict[str, Any]:
     return done
 
 
-def test_resource_init_creates_its_markers_and_reports_its_problems(boxed: Config, client: Client) -> None:
+def test_resource_init_supports_custom_database(boxed: Config, client: Client) -> None:
     (resource,) = boxed.resources
     assert [row.what for row in databases.look(resource, lambda: 0).rows if row.verdict is Severity.ERROR] == [
         "there are no cards"
@@ -169,7 +169,7 @@ def test_resource_init_creates_its_markers_and_reports_its_problems(boxed: Confi
     assert Box.cards == [str(Owner(client.cluster_id(), "letters")), "since"]
 
 
-def test_the_doctor_the_listing_and_the_resolver_support_it(boxed: Config, client: Client) -> None:
+def test_doctor_and_resolver_support_custom_database(boxed: Config, client: Client) -> None:
     (resource,) = boxed.resources
     listing.make_marks(boxed, resource, client.cluster_id())
     gid = gids.make(client.cluster_id(), TxId.new(), "letters")
@@ -186,7 +186,7 @@ def test_the_doctor_the_listing_and_the_resolver_support_it(boxed: Config, clien
     assert not Box.prepared
 
 
-def test_the_client_and_sqlalchemy_accept_its_connections() -> None:
+def test_client_and_sqlalchemy_accept_custom_driver() -> None:
     assert isinstance(drivers.session(Box(), Branch("letters")), BoxSession)
     with pytest.raises(LocalProtocolError, match=r"enlist a connection of psycopg, .* sqlite3 and lid \(sync"):
         drivers.session(object(), Branch("letters"))

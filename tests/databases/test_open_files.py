@@ -60,7 +60,9 @@ if done is not None:
 
 
 @pytest.mark.parametrize("program", ["synchronous", "asynchronous", "not_connected"])
-def test_the_first_transaction_is_committed(program: str, config: Config, client: Client, pg: PostgreSqlBank) -> None:
+def test_first_transaction_commits_at_open_file_limit(
+    program: str, config: Config, client: Client, pg: PostgreSqlBank
+) -> None:
     """``not_connected``: the client has no connection to a node yet, and gets one when the program can open
     files again.
     """

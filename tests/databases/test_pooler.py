@@ -49,7 +49,7 @@ def pooler(postgresql: DatabaseServer) -> Iterator[Pooler]:
 
 @pytest.fixture
 def url(pg: PostgreSqlBank, pooler: Pooler) -> str:
-    """Of the bank through the pooler, for a user whose sessions start with another role."""
+    """The bank's URL through the pooler, for a user whose sessions start with another role."""
     pg.sql("GRANT SELECT, UPDATE ON accounts TO pooled_owner")
     return pooler.url(pg.database, "pooled_app")
 
@@ -67,7 +67,7 @@ CONNECT: dict[str, Callable[[str], Any]] = {
 
 
 @pytest.mark.parametrize("driver", CONNECT)
-def test_programs_commit_through_a_pooler_and_leave_its_connections_as_they_were(
+def test_commit_through_pooler_keeps_session_role(
     driver: str, url: str, client: Client, pg: PostgreSqlBank, tmp_path: Path
 ) -> None:
     """All programs share the server's sessions, so none may have another role afterwards."""
@@ -95,9 +95,7 @@ def test_programs_commit_through_a_pooler_and_leave_its_connections_as_they_were
         assert {one.execute("SELECT current_user").fetchone() for one in each} == {("pooled_owner",)}
 
 
-def test_asyncpg_commits_through_a_pooler_without_its_statement_cache(
-    url: str, config: Config, pg: PostgreSqlBank, tmp_path: Path
-) -> None:
+def test_asyncpg_commits_through_pooler(url: str, config: Config, pg: PostgreSqlBank, tmp_path: Path) -> None:
     async def work(client: AsyncClient, number: int) -> None:
         other = SqliteBank(tmp_path / f"{number}.db")
         connection = await asyncpg.connect(url, statement_cache_size=0)
@@ -117,7 +115,7 @@ def test_asyncpg_commits_through_a_pooler_without_its_statement_cache(
     assert pg.balance() == 100 + 4 * PROGRAMS
 
 
-def test_a_resolver_finishes_branches_through_a_pooler(url: str, pg: PostgreSqlBank) -> None:
+def test_resolver_finishes_branches_through_pooler(url: str, pg: PostgreSqlBank) -> None:
     made = gid.make(CLUSTER, TxId.new(), "bank")
     with contextlib.closing(drivers.session(CONNECT["psycopg"](url), made.branch)) as session:
         session.run(pg.dialect.begin(made, checked=True))
@@ -129,7 +127,7 @@ def test_a_resolver_finishes_branches_through_a_pooler(url: str, pg: PostgreSqlB
     assert pg.balance() == 101
 
 
-class Taking:
+class AcceptingTarget:
     """A target that accepts everything."""
 
     def __init__(self) -> None:
@@ -143,8 +141,8 @@ class Taking:
 
 
 @contextlib.contextmanager
-def relaying(url: str, bounds: OutboxBounds = OutboxBounds()) -> Iterator[Taking]:
-    target, stop = Taking(), threading.Event()
+def run_relay(url: str, bounds: OutboxBounds = OutboxBounds()) -> Iterator[AcceptingTarget]:
+    target, stop = AcceptingTarget(), threading.Event()
     thread = threading.Thread(target=OutboxRelay(url, "orders", target, bounds).run, args=(stop,))
     thread.start()
     try:
@@ -154,28 +152,26 @@ def relaying(url: str, bounds: OutboxBounds = OutboxBounds()) -> Iterator[Taking
         thread.join()
 
 
-def test_an_outbox_relay_that_has_ended_leaves_no_lock_in_a_session_of_the_pooler(
-    pooler: Pooler, pg: PostgreSqlBank
-) -> None:
+def test_stopped_relay_releases_lock_behind_pooler(pooler: Pooler, pg: PostgreSqlBank) -> None:
     url = pooler.url(pg.database)
     ensure_tables(pg.other)
     with contextlib.ExitStack() as opened, contextlib.closing(pg.connect()) as writer:
         for _ in range(2):
             put(writer, "orders", "alice", 1)
             writer.commit()
-            with relaying(url) as target:
+            with run_relay(url) as target:
                 until(lambda target=target: target.taken)  # type: ignore[misc]
             busy = opened.enter_context(psycopg.connect(url))
             busy.execute("SELECT 1")  # another program has a transaction open in the session that the relay used
 
 
 @pytest.mark.nightly
-def test_a_standby_takes_over_from_a_silent_outbox_relay_behind_a_pooler(pooler: Pooler, pg: PostgreSqlBank) -> None:
+def test_standby_replaces_hung_relay_behind_pooler(pooler: Pooler, pg: PostgreSqlBank) -> None:
     url, proxy = pooler.url(pg.database), Proxy(pooler.port)
     ensure_tables(pg.other)
     with (
         contextlib.closing(pg.connect()) as writer,
-        relaying(url.replace(f":{pooler.port}/", f":{proxy.port}/"), OutboxBounds(lock_idle_s=2)) as first,
+        run_relay(url.replace(f":{pooler.port}/", f":{proxy.port}/"), OutboxBounds(lock_idle_s=2)) as first,
         contextlib.closing(proxy),
     ):
         put(writer, "orders", "alice", 1)
@@ -184,22 +180,22 @@ def test_a_standby_takes_over_from_a_silent_outbox_relay_behind_a_pooler(pooler:
         proxy.silence()
         put(writer, "orders", "alice", 2)
         writer.commit()
-        with relaying(url) as second:
+        with run_relay(url) as second:
             until(lambda: second.taken)
 
 
-def test_of_two_outbox_relays_behind_a_pooler_one_works_at_a_time(
+def test_only_one_relay_is_active_behind_pooler(
     pooler: Pooler, pg: PostgreSqlBank, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("INFO", "raftcoord.outbox")
     url = pooler.url(pg.database)
     ensure_tables(pg.other)
     with contextlib.closing(pg.connect()) as writer, contextlib.ExitStack() as second:
-        with relaying(url) as first:
+        with run_relay(url) as first:
             put(writer, "orders", "alice", 1)
             writer.commit()
             until(lambda: first.taken == 1)
-            other = second.enter_context(relaying(url))
+            other = second.enter_context(run_relay(url))
             until(lambda: "another relay serves it" in caplog.text)
             put(writer, "orders", "alice", 2)
             writer.commit()

@@ -16,7 +16,7 @@ from raftcoord.config import Config
 from raftcoord.databases import drivers, gid
 from raftcoord.databases.gid import POSTGRESQL_BYTES_MAX, Gid
 from raftcoord.databases.owners import Owner
-from raftcoord.databases.postgresql.drivers import _classified
+from raftcoord.databases.postgresql.drivers import _translate_error
 from raftcoord.databases.postgresql.server import find
 from raftcoord.databases.programs import (
     BranchStatus,
@@ -47,15 +47,15 @@ def new_gid(cluster: str = CLUSTER) -> Gid:
 
 
 def login(bank: PostgreSqlBank, name: str) -> str:
-    """The URL of a new user, who is not a superuser and may change the bank's accounts."""
+    """Return the URL of a new user, who is not a superuser and may change the bank's accounts."""
     user = f"{name}_{bank.database}"
     bank.sql(f"CREATE ROLE {user} LOGIN")
     bank.sql(f"GRANT SELECT, UPDATE ON accounts TO {user}")
     return bank.url.replace("postgres@", f"{user}@")
 
 
-def prepared(bank: PostgreSqlBank, *, marks: bool = True, cluster: str = CLUSTER, amount: int = 1) -> Gid:
-    """A branch that adds ``amount``, prepared by a program that has died."""
+def prepare_branch(bank: PostgreSqlBank, *, marks: bool = True, cluster: str = CLUSTER, amount: int = 1) -> Gid:
+    """Return a branch that adds ``amount``, prepared by a program that has died."""
     made = new_gid(cluster)
     connection = bank.connect()
     session = drivers.session(connection, made.branch)
@@ -67,7 +67,7 @@ def prepared(bank: PostgreSqlBank, *, marks: bool = True, cluster: str = CLUSTER
     return made
 
 
-def test_prepare_in_a_failed_transaction_prepares_nothing_and_returns_no_error(bank: PostgreSqlBank) -> None:
+def test_prepare_in_failed_transaction_silently_rolls_back(bank: PostgreSqlBank) -> None:
     """tpc_prepare raises no error either. Only the command tag shows it."""
     for connect in (psycopg.connect, psycopg2.connect):
         connection: Any = connect(bank.url)
@@ -79,12 +79,12 @@ def test_prepare_in_a_failed_transaction_prepares_nothing_and_returns_no_error(b
         connection.close()
 
 
-def _saying(statement: Statement) -> SqlProgram[Result]:
+def _single_statement(statement: Statement) -> SqlProgram[Result]:
     return (yield statement)
 
 
 @pytest.mark.parametrize("driver", ["psycopg", *nightly("psycopg2", "pg8000")])
-def test_a_failed_statement_that_the_program_ignores_aborts_the_transaction(
+def test_swallowed_statement_error_aborts(
     postgresql: DatabaseServer, client: Client, driver: str, other: SqliteBank
 ) -> None:
     bank = PostgreSqlBank(postgresql)
@@ -116,9 +116,7 @@ def test_a_failed_statement_that_the_program_ignores_aborts_the_transaction(
 
 
 @pytest.mark.parametrize(("steps", "word"), [(PG.commit_one_phase, "COMMIT"), (PG.prepare, "PREPARE TRANSACTION")])
-def test_command_tag_shows_a_failed_transaction_without_the_first_statement(
-    bank: PostgreSqlBank, steps: Any, word: str
-) -> None:
+def test_command_tag_detects_failed_transaction(bank: PostgreSqlBank, steps: Any, word: str) -> None:
     """The second guard alone: the test answers the first statement itself, and sends only the second one."""
     made = new_gid()
     session = drivers.session(bank.connect(), made.branch)
@@ -136,7 +134,7 @@ def test_command_tag_shows_a_failed_transaction_without_the_first_statement(
 
 
 @pytest.mark.parametrize("connect", [psycopg.connect, psycopg2.connect], ids=["at once", "one by one"])
-def test_if_the_first_statement_fails_no_later_one_is_executed(bank: PostgreSqlBank, connect: Any) -> None:
+def test_failed_guard_statement_prevents_prepare(bank: PostgreSqlBank, connect: Any) -> None:
     """The first guard alone, even if all statements are sent at once: the transaction of another program is
     not prepared.
     """
@@ -147,27 +145,27 @@ def test_if_the_first_statement_fails_no_later_one_is_executed(bank: PostgreSqlB
     bank.add(session.connection, 1)
     statement = next(PG.prepare(made, marks=True))
     with pytest.raises(SqlError, match="22011"):
-        session.run(_saying(statement))
+        session.run(_single_statement(statement))
     assert not bank.prepared()
     session.close()
     assert bank.balance() == 100
 
 
 @pytest.mark.parametrize("connect", [psycopg.connect, psycopg2.connect], ids=["psycopg", "psycopg2"])
-def test_statements_ahead_are_executed_in_order(bank: PostgreSqlBank, connect: Any) -> None:
+def test_batched_statements_run_in_order(bank: PostgreSqlBank, connect: Any) -> None:
     session = drivers.session(connect(bank.url), new_gid().branch)
     many = Statement(
         "SELECT 1 FROM accounts WHERE amount = 8",
         ahead=("UPDATE accounts SET amount = 7", "UPDATE accounts SET amount = amount + 1"),
     )
-    result = session.run(_saying(many))
+    result = session.run(_single_statement(many))
     assert (result.tag, result.touched) == ("SELECT", 1)
     assert bank.balance() == 100
     session.clean()
     session.close()
 
 
-def test_without_both_the_list_of_prepared_transactions_still_shows_it(bank: PostgreSqlBank) -> None:
+def test_prepare_is_verified_without_command_tag(bank: PostgreSqlBank) -> None:
     """The last guard alone: the driver shows no command tag, and the server reported success for everything."""
     made = new_gid()
     steps = PG.prepare(made, marks=False)
@@ -181,7 +179,7 @@ def test_without_both_the_list_of_prepared_transactions_still_shows_it(bank: Pos
     "statement",
     ["LISTEN news", "NOTIFY news", "CREATE TEMPORARY TABLE t (x int)", "DECLARE c CURSOR WITH HOLD FOR SELECT 1"],
 )
-def test_work_that_cannot_be_prepared_aborts_with_the_reason(
+def test_unpreparable_work_aborts_with_reason(
     client: Client, bank: PostgreSqlBank, other: SqliteBank, statement: str
 ) -> None:
     connection = bank.connect()
@@ -202,7 +200,7 @@ def test_work_that_cannot_be_prepared_aborts_with_the_reason(
 
 
 @pytest.mark.slow("starts a server with a setting of its own")
-def test_max_prepared_transactions_0_is_an_error_of_the_prepare_with_its_fix(client: Client) -> None:
+def test_disabled_prepare_is_reported_with_fix(client: Client) -> None:
     server = DatabaseServer("postgresql", settings={"max_prepared_transactions": "0"})
     try:
         server.start()
@@ -229,7 +227,7 @@ def test_max_prepared_transactions_0_is_an_error_of_the_prepare_with_its_fix(cli
 
 
 @pytest.mark.parametrize("ending", ["commit", "rollback"])
-def test_a_later_transaction_on_the_connection_is_not_mistaken_for_the_branch(
+def test_later_transaction_is_not_mistaken_for_branch(
     client: Client, bank: PostgreSqlBank, other: SqliteBank, ending: str
 ) -> None:
     """A pool that gets the connection back too early gives it to another task, which then works on it."""
@@ -250,29 +248,27 @@ def test_a_later_transaction_on_the_connection_is_not_mistaken_for_the_branch(
     connection.close()
 
 
-def test_the_marker_shows_whether_a_missing_branch_was_committed(bank: PostgreSqlBank) -> None:
-    committed = prepared(bank)
+def test_marker_shows_whether_missing_branch_was_committed(bank: PostgreSqlBank) -> None:
+    committed = prepare_branch(bank)
     assert bank.other.run(PG.commit_prepared(committed)) is BranchStatus.COMMITTED
     assert bank.other.run(PG.commit_prepared(committed)) is BranchStatus.COMMITTED
-    rolled_back = prepared(bank)
+    rolled_back = prepare_branch(bank)
     bank.sql(f"ROLLBACK PREPARED '{rolled_back}'")  # by hand
     assert bank.other.run(PG.commit_prepared(rolled_back)) is BranchStatus.ABSENT
     assert bank.other.run(PG.rollback_prepared(committed)) is BranchStatus.COMMITTED
     assert bank.balance() == 101
 
 
-def test_without_a_table_of_markers_the_effect_is_unknown(postgresql: DatabaseServer) -> None:
+def test_status_is_unknown_without_marker_table(postgresql: DatabaseServer) -> None:
     bank = PostgreSqlBank(postgresql, marks=False)
-    made = prepared(bank, marks=False)
+    made = prepare_branch(bank, marks=False)
     assert bank.other.run(PG.commit_prepared(made)) is BranchStatus.COMMITTED
     assert bank.other.run(PG.commit_prepared(made)) is BranchStatus.UNKNOWN
     bank.close()
 
 
-def test_other_databases_of_the_server_list_a_branch_but_cannot_end_it(
-    bank: PostgreSqlBank, postgresql: DatabaseServer
-) -> None:
-    made = prepared(bank)
+def test_other_database_lists_but_cannot_finish_branch(bank: PostgreSqlBank, postgresql: DatabaseServer) -> None:
+    made = prepare_branch(bank)
     stranger = drivers.connect(postgresql.url())
     (listed,) = [each for each in stranger.run(PG.list_prepared(CLUSTER)) if each.gid == made]
     assert (listed.here, listed.database) == (False, bank.database)
@@ -285,8 +281,8 @@ def test_other_databases_of_the_server_list_a_branch_but_cannot_end_it(
     stranger.close()
 
 
-def test_two_clusters_on_one_server_list_only_their_own_branches(bank: PostgreSqlBank) -> None:
-    mine, second = prepared(bank), prepared(bank, cluster=OTHER_CLUSTER, amount=0)
+def test_list_prepared_filters_by_cluster(bank: PostgreSqlBank) -> None:
+    mine, second = prepare_branch(bank), prepare_branch(bank, cluster=OTHER_CLUSTER, amount=0)
     assert [each.gid for each in bank.other.run(PG.list_prepared(CLUSTER))] == [mine]
     assert [each.gid for each in bank.other.run(PG.list_prepared(OTHER_CLUSTER))] == [second]
     assert {each.gid for each in bank.other.run(PG.list_prepared(None))} >= {mine, second}
@@ -295,7 +291,7 @@ def test_two_clusters_on_one_server_list_only_their_own_branches(bank: PostgreSq
 
 
 def test_markers_are_deleted_by_age_and_cluster(bank: PostgreSqlBank) -> None:
-    made = prepared(bank)
+    made = prepare_branch(bank)
     bank.other.run(PG.commit_prepared(made))
     later = TxId.new(made.txid.ms + 1000)
     assert bank.other.run(PG.forget_marks(OTHER_CLUSTER, later)) == 0
@@ -304,9 +300,7 @@ def test_markers_are_deleted_by_age_and_cluster(bank: PostgreSqlBank) -> None:
     assert bank.other.run(PG.proof(made)) is BranchStatus.ABSENT
 
 
-def test_search_path_does_not_hide_the_table_of_markers(
-    client: Client, bank: PostgreSqlBank, other: SqliteBank
-) -> None:
+def test_search_path_does_not_hide_marker_table(client: Client, bank: PostgreSqlBank, other: SqliteBank) -> None:
     bank.sql("CREATE SCHEMA tenant")
     connection = bank.connect()
     with client.transaction() as tx:
@@ -317,12 +311,10 @@ def test_search_path_does_not_hide_the_table_of_markers(
     connection.close()
 
 
-def test_a_server_that_was_built_without_libxml_can_take_part(
-    client: Client, bank: PostgreSqlBank, other: SqliteBank
-) -> None:
+def test_server_without_libxml_is_supported(client: Client, bank: PostgreSqlBank, other: SqliteBank) -> None:
     """That is the default of configure.
 
-    The test makes all functions for XML fail by taking away the right to use them.
+    The test makes all functions for XML fail by taking away permission to use them.
     """
     bank.sql("REVOKE EXECUTE ON FUNCTION query_to_xml FROM PUBLIC")
     owner, url = Owner(client.cluster_id(), "bank"), login(bank, "clerk")
@@ -336,7 +328,7 @@ def test_a_server_that_was_built_without_libxml_can_take_part(
     assert (bank.balance(), other.balance()) == (101, 99)
 
 
-def test_row_factories_of_the_program_do_not_matter(client: Client, bank: PostgreSqlBank, other: SqliteBank) -> None:
+def test_custom_row_factory_is_supported(client: Client, bank: PostgreSqlBank, other: SqliteBank) -> None:
     connection = psycopg.connect(bank.url, row_factory=psycopg.rows.dict_row)
     with client.transaction() as tx:
         bank.add(tx.enlist(connection, "bank"), 1)
@@ -378,7 +370,7 @@ PARTITIONED = (
     ],
     ids=["replaced", "partition dropped", "partition detached", "partition attached", "child dropped", "rows only"],
 )
-def test_a_snapshot_reports_tables_that_were_replaced_or_emptied_meanwhile(
+def test_snapshot_detects_replaced_or_truncated_table(
     bank: PostgreSqlBank, before: str, during: str, table: str, count: int
 ) -> None:
     """PostgreSQL, section 13.6, Caveats. Nightly jobs that load or delete data do this."""
@@ -398,9 +390,7 @@ ISOLATION = "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE"
 
 
 @pytest.mark.parametrize("driver", [name for name, (kind, _) in SYNC.items() if kind == "postgresql"])
-def test_a_program_can_choose_the_isolation_level_in_the_block(
-    client: Client, bank: PostgreSqlBank, driver: str
-) -> None:
+def test_isolation_level_can_be_set_in_block(client: Client, bank: PostgreSqlBank, driver: str) -> None:
     """PostgreSQL refuses that after a query. enlist runs a query only the first time on a connection."""
     bank.sql(f"INSERT INTO raftcoord.marks VALUES ('{Owner(client.cluster_id(), 'bank')}') ON CONFLICT DO NOTHING")
     connection = SYNC[driver][1](bank)
@@ -416,9 +406,7 @@ def test_a_program_can_choose_the_isolation_level_in_the_block(
 
 
 @pytest.mark.parametrize("driver", [name for name, (kind, _) in ASYNC.items() if kind == "postgresql"])
-async def test_an_asynchronous_program_can_choose_the_isolation_level_in_the_block(
-    config: Config, bank: PostgreSqlBank, driver: str
-) -> None:
+async def test_isolation_level_can_be_set_in_async_block(config: Config, bank: PostgreSqlBank, driver: str) -> None:
     async with AsyncClient.from_config(config) as client, connected(ASYNC[driver], bank) as connection:
         for _ in range(2):
             async with client.transaction() as tx:
@@ -441,7 +429,7 @@ def counting() -> Iterator[DatabaseServer]:
         server.stop()
 
 
-def test_pg_stat_statements_gets_new_entries_only_for_statements_with_a_gid(
+def test_only_gid_statements_grow_pg_stat_statements(
     client: Client, counting: DatabaseServer, other: SqliteBank
 ) -> None:
     """Before PostgreSQL 17 it stores the gids in CALL, PREPARE TRANSACTION and COMMIT PREPARED, and before 18
@@ -463,10 +451,10 @@ def test_pg_stat_statements_gets_new_entries_only_for_statements_with_a_gid(
     bank.close()
 
 
-def test_55000_for_a_branch_that_another_session_is_ending_is_explained(counting: DatabaseServer) -> None:
+def test_busy_branch_error_is_explained(counting: DatabaseServer) -> None:
     """The other session waits for a synchronous standby that does not exist."""
     bank = PostgreSqlBank(counting)
-    made, other = prepared(bank), drivers.connect(bank.url)
+    made, other = prepare_branch(bank), drivers.connect(bank.url)
     bank.sql("ALTER SYSTEM SET synchronous_standby_names = 'nobody'")
     bank.sql("SELECT pg_reload_conf()")
     ending = threading.Thread(target=other.run, args=(PG.commit_prepared(made),))
@@ -489,14 +477,14 @@ def test_55000_for_a_branch_that_another_session_is_ending_is_explained(counting
     bank.close()
 
 
-def test_a_session_whose_database_was_dropped_is_lost() -> None:
+def test_dropped_database_counts_as_connection_lost() -> None:
     """57P04, which a standby sends."""
     for code in ("57P01", "57P02", "57P03", "57P04", "57P05"):
-        assert isinstance(_classified(Exception("terminating connection"), code), ConnectionLost)
+        assert isinstance(_translate_error(Exception("terminating connection"), code), ConnectionLost)
 
 
-def test_resource_init_works_without_the_right_to_create_if_the_table_exists(bank: PostgreSqlBank) -> None:
-    """CREATE SCHEMA IF NOT EXISTS needs the right to create schemas even if the schema exists."""
+def test_repeated_init_needs_no_create_privilege(bank: PostgreSqlBank) -> None:
+    """CREATE SCHEMA IF NOT EXISTS needs permission to create schemas even if the schema exists."""
     session = drivers.connect(login(bank, "clerk"))
     session.run(PG.create_marks())
     assert "lacks privileges on raftcoord.marks: DELETE" in " ".join(
@@ -512,24 +500,24 @@ def test_resource_init_works_without_the_right_to_create_if_the_table_exists(ban
 # -- the behaviour of the server itself ---------------------------------------------------------------
 
 
-def refused(bank: PostgreSqlBank, sql: str) -> str:
-    """The SQLSTATE with which the server refuses ``sql``."""
+def error_code(bank: PostgreSqlBank, sql: str) -> str:
+    """Return the SQLSTATE with which the server refuses ``sql``."""
     with pytest.raises(SqlError) as raised:
         bank.other.execute(Statement(sql, outside=True))
     return raised.value.code
 
 
-def test_ending_a_branch_again_fails_with_42704(bank: PostgreSqlBank) -> None:
-    made = prepared(bank)
+def test_finishing_branch_twice_raises_undefined_object(bank: PostgreSqlBank) -> None:
+    made = prepare_branch(bank)
     bank.sql(f"COMMIT PREPARED '{made}'")
-    assert refused(bank, f"COMMIT PREPARED '{made}'") == "42704"
-    assert refused(bank, f"ROLLBACK PREPARED '{made}'") == "42704"
+    assert error_code(bank, f"COMMIT PREPARED '{made}'") == "42704"
+    assert error_code(bank, f"ROLLBACK PREPARED '{made}'") == "42704"
     assert bank.balance() == 101
 
 
-def test_only_the_user_who_prepared_a_branch_and_superusers_can_end_it(bank: PostgreSqlBank) -> None:
+def test_only_owner_or_superuser_can_finish_branch(bank: PostgreSqlBank) -> None:
     bank.sql(f"CREATE ROLE clerk_{bank.database} LOGIN")
-    mine = prepared(bank)
+    mine = prepare_branch(bank)
     clerk = drivers.connect(bank.url.replace("postgres@", f"clerk_{bank.database}@"))
     with pytest.raises(SqlError) as raised:
         clerk.run(PG.commit_prepared(mine))
@@ -543,30 +531,30 @@ def test_only_the_user_who_prepared_a_branch_and_superusers_can_end_it(bank: Pos
     clerk.close()
 
 
-def test_a_gid_has_fewer_than_200_bytes(bank: PostgreSqlBank) -> None:
+def test_gid_has_fewer_than_200_bytes(bank: PostgreSqlBank) -> None:
     longest = "g" * POSTGRESQL_BYTES_MAX
     for sql in ("BEGIN", f"PREPARE TRANSACTION '{longest}'", f"ROLLBACK PREPARED '{longest}'", "BEGIN"):
         bank.other.execute(Statement(sql))
-    assert refused(bank, f"PREPARE TRANSACTION '{longest}g'") == "22023"
+    assert error_code(bank, f"PREPARE TRANSACTION '{longest}g'") == "22023"
     bank.other.execute(Statement("ROLLBACK"))
 
 
 @pytest.mark.parametrize("what", ["LISTEN news", "CREATE TEMPORARY TABLE t (x int)"])
-def test_listen_and_temporary_tables_fail_with_0a000_at_prepare(bank: PostgreSqlBank, what: str) -> None:
+def test_listen_and_temp_tables_cannot_be_prepared(bank: PostgreSqlBank, what: str) -> None:
     for sql in ("BEGIN", what):
         bank.other.execute(Statement(sql))
-    assert refused(bank, f"PREPARE TRANSACTION '{new_gid()}'") == "0A000"
+    assert error_code(bank, f"PREPARE TRANSACTION '{new_gid()}'") == "0A000"
     assert not bank.prepared()
 
 
-def test_a_commit_in_another_database_fails_with_0a000(bank: PostgreSqlBank, postgresql: DatabaseServer) -> None:
-    made, elsewhere = prepared(bank), PostgreSqlBank(postgresql)
-    assert refused(elsewhere, f"COMMIT PREPARED '{made}'") == "0A000"
+def test_commit_prepared_fails_in_other_database(bank: PostgreSqlBank, postgresql: DatabaseServer) -> None:
+    made, elsewhere = prepare_branch(bank), PostgreSqlBank(postgresql)
+    assert error_code(elsewhere, f"COMMIT PREPARED '{made}'") == "0A000"
     elsewhere.close()
     assert bank.other.run(PG.rollback_prepared(made)) is BranchStatus.ABSENT
 
 
-def test_a_serialization_failure_at_prepare_advises_to_try_again(
+def test_serialization_failure_at_prepare_suggests_retry(
     client: Client, bank: PostgreSqlBank, other: SqliteBank
 ) -> None:
     bank.sql("INSERT INTO accounts VALUES ('bob', 100)")
@@ -601,7 +589,7 @@ def test_a_serialization_failure_at_prepare_advises_to_try_again(
         "CREATE OR REPLACE PROCEDURE raftcoord.mark(text) LANGUAGE plpgsql AS 'BEGIN END'",
     ],
 )
-def test_marker_procedure_is_used_only_as_it_was_created(bank: PostgreSqlBank, change: str) -> None:
+def test_modified_marker_procedure_is_not_used(bank: PostgreSqlBank, change: str) -> None:
     with bank.connect() as connection, connection.transaction(force_rollback=True):
         session = drivers.session(connection, new_gid().branch)
         assert session.run(PG.fastest()) is not PG
@@ -609,7 +597,7 @@ def test_marker_procedure_is_used_only_as_it_was_created(bank: PostgreSqlBank, c
         assert session.run(PG.fastest()) is PG
 
 
-def test_connection_continues_after_the_marker_procedure_is_dropped(postgresql: DatabaseServer, client: Client) -> None:
+def test_connection_recovers_from_dropped_marker_procedure(postgresql: DatabaseServer, client: Client) -> None:
     bank = PostgreSqlBank(postgresql)
     bank.sql(f"INSERT INTO raftcoord.marks VALUES ('{Owner(client.cluster_id(), 'bank')}') ON CONFLICT DO NOTHING")
 

@@ -43,7 +43,7 @@ LOOKS_MAX = 500
 
 
 @dataclass
-class Deaf:
+class CommitIgnoringSession:
     """A MariaDB that answers XA COMMIT with OK and does nothing. ``hides``: it also stops listing the branch."""
 
     on: bool = True
@@ -52,8 +52,8 @@ class Deaf:
 
 
 @pytest.fixture
-def deaf(monkeypatch: pytest.MonkeyPatch) -> Deaf:
-    made, real = Deaf(), PyMySqlSession.execute
+def deaf(monkeypatch: pytest.MonkeyPatch) -> CommitIgnoringSession:
+    made, real = CommitIgnoringSession(), PyMySqlSession.execute
 
     def execute(self: PyMySqlSession, statement: Statement) -> Result:
         if made.on and statement.sql.startswith("XA COMMIT"):
@@ -95,17 +95,17 @@ def look(nodes: Nodes, my: MariaDbBank) -> Iterator[Callable[[Callable[[], objec
     resource.close()
 
 
-def decided(my: MariaDbBank, nodes: Nodes) -> gids.Gid:
-    """A branch whose program has died after the decision."""
+def decided_branch(my: MariaDbBank, nodes: Nodes) -> gids.Gid:
+    """Return a branch whose program has died after the decision."""
     gid = leave(my, nodes.gid("races"))
     nodes.client.decide(gid.txid, COMMIT, ["races"])
     return gid
 
 
-def test_an_ok_without_a_commit_is_retried_until_the_database_shows_the_commit(
-    my: MariaDbBank, nodes: Nodes, deaf: Deaf, look: Any
+def test_ineffective_xa_commit_is_retried(
+    my: MariaDbBank, nodes: Nodes, deaf: CommitIgnoringSession, look: Any
 ) -> None:
-    gid = decided(my, nodes)
+    gid = decided_branch(my, nodes)
     seen = look(lambda: deaf.asked >= 3)
     assert (seen.committed, nodes.outstanding(gid.txid), my.balance()) == (0, ("races",), 100)
     deaf.on = False
@@ -113,11 +113,11 @@ def test_an_ok_without_a_commit_is_retried_until_the_database_shows_the_commit(
     assert (my.balance(), nodes.damages()) == (90, [])
 
 
-def test_branch_hidden_by_mariadb_after_ok_is_damage_and_commits_after_restart(
-    my: MariaDbBank, nodes: Nodes, deaf: Deaf, look: Any
+def test_unlisted_branch_is_damage_until_server_restart(
+    my: MariaDbBank, nodes: Nodes, deaf: CommitIgnoringSession, look: Any
 ) -> None:
     deaf.hides = True
-    gid = decided(my, nodes)
+    gid = decided_branch(my, nodes)
     seen = look(lambda: nodes.damages())
     assert (seen.committed, nodes.outstanding(gid.txid), my.balance()) == (0, ("races",), 100)
     (damage,) = nodes.damages()
@@ -128,7 +128,7 @@ def test_branch_hidden_by_mariadb_after_ok_is_damage_and_commits_after_restart(
 
 
 @pytest.mark.parametrize("name", ["asyncpg", *nightly("psycopg-async")])
-async def test_a_swallowed_error_aborts_the_transaction_with_an_asynchronous_driver(
+async def test_swallowed_error_aborts_with_async_driver(
     postgresql: DatabaseServer, config: Config, client: Client, tmp_path: Path, name: str
 ) -> None:
     bank, other = PostgreSqlBank(postgresql), SqliteBank(tmp_path / "other.db")
@@ -158,7 +158,7 @@ async def test_a_swallowed_error_aborts_the_transaction_with_an_asynchronous_dri
 
 
 @pytest.mark.nightly
-def test_commit_reported_right_after_the_session_closed_is_in_the_database(
+def test_commit_racing_disconnect_is_reported_accurately(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     """Right after that session closes, XA COMMIT often fails with 1397, and rarely returns OK without committing.
@@ -184,7 +184,7 @@ def test_commit_reported_right_after_the_session_closed_is_in_the_database(
                 session.connection.cursor().execute(f"INSERT INTO paid VALUES ({number})")
                 session.run(MY.prepare(gid, marks=True))
                 session.close()
-                answer, effect = committed(other, gid)
+                answer, effect = commit_and_verify(other, gid)
                 answers[answer, effect.value] += 1  # type: ignore[index]
                 effects[number] = gid, effect
             other.close()
@@ -210,8 +210,8 @@ def test_commit_reported_right_after_the_session_closed_is_in_the_database(
         server.stop()
 
 
-def committed(session: DriverSession, gid: gids.Gid) -> tuple[str, BranchStatus]:
-    """The last answer to XA COMMIT, and the effect that the protocol then found."""
+def commit_and_verify(session: DriverSession, gid: gids.Gid) -> tuple[str, BranchStatus]:
+    """Return the last answer to XA COMMIT, and the effect that the protocol then found."""
     while True:
         steps, answer = MY.commit_prepared(gid), "OK"
         try:

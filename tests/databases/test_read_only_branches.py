@@ -22,7 +22,7 @@ ADD = "UPDATE accounts SET amount = amount + 1 WHERE name = 'alice'"
 
 @pytest.fixture(params=["postgresql", "sqlite"])
 def bank(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Bank]:
-    """Of each kind that can tell whether a branch has only read."""
+    """A bank in each database that can detect read-only branches."""
     made: Bank = (
         SqliteBank(tmp_path / "bank.db")
         if request.param == "sqlite"
@@ -32,8 +32,8 @@ def bank(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Bank]:
     made.close()
 
 
-def begun(bank: Bank, connection: Any) -> tuple[Gid, DriverSession, Any]:
-    """A branch, its session, and the object that the program works on."""
+def begin_branch(bank: Bank, connection: Any) -> tuple[Gid, DriverSession, Any]:
+    """Return a branch, its session, and the object that the program works on."""
     made = gid.make(CLUSTER, TxId.new(), "bank")
     session = drivers.session(connection, made.branch)
     session.enter()
@@ -41,16 +41,16 @@ def begun(bank: Bank, connection: Any) -> tuple[Gid, DriverSession, Any]:
     return made, session, session.given
 
 
-def say(connection: Any, sql: str) -> None:
+def execute_sql(connection: Any, sql: str) -> None:
     cursor = connection.cursor()
     cursor.execute(sql)
     cursor.close()
 
 
 def has_only_read(bank: Bank, *said: str, connection: Any = None) -> bool:
-    made, session, given = begun(bank, connection or bank.connect())
+    made, session, given = begin_branch(bank, connection or bank.connect())
     for sql in said:
-        say(given, sql)
+        execute_sql(given, sql)
     session.check_work()
     found = session.run(bank.dialect.has_only_read(made))
     session.run(bank.dialect.rollback(made, touched=False))
@@ -58,23 +58,23 @@ def has_only_read(bank: Bank, *said: str, connection: Any = None) -> bool:
     return found
 
 
-def test_a_branch_that_has_only_read_is_recognized(bank: Bank) -> None:
+def test_read_only_branch_is_detected(bank: Bank) -> None:
     assert has_only_read(bank)
     assert has_only_read(bank, LOOK)
     assert not has_only_read(bank, LOOK, ADD)
     assert not has_only_read(bank, "INSERT INTO accounts VALUES ('bob', 1)", "DELETE FROM accounts WHERE name = 'bob'")
 
 
-def test_a_branch_that_was_ended_does_not_count_as_a_reader(bank: Bank) -> None:
-    made, session, given = begun(bank, bank.connect())
-    say(given, LOOK)
+def test_ended_branch_is_not_read_only(bank: Bank) -> None:
+    made, session, given = begin_branch(bank, bank.connect())
+    execute_sql(given, LOOK)
     session.connection.commit()
     with pytest.raises(BranchEnded):
         session.run(bank.dialect.has_only_read(made))
     session.close()
 
 
-def test_a_postgresql_branch_with_locks_or_with_serializable_isolation_is_prepared(pg: PostgreSqlBank) -> None:
+def test_locking_or_serializable_branch_is_not_read_only(pg: PostgreSqlBank) -> None:
     assert not has_only_read(pg, f"{LOOK} FOR UPDATE")
     assert not has_only_read(pg, "LOCK TABLE accounts IN SHARE MODE")
     serializable = pg.connect()
@@ -84,7 +84,7 @@ def test_a_postgresql_branch_with_locks_or_with_serializable_isolation_is_prepar
     assert not has_only_read(pg, "DECLARE later CURSOR WITH HOLD FOR SELECT 1")  # it runs at COMMIT
 
 
-def test_writing_through_a_foreign_table_counts_as_writing(
+def test_writing_through_foreign_table_counts_as_writing(
     pg: PostgreSqlBank,
 ) -> None:
     """PREPARE TRANSACTION refuses it, and a COMMIT would not.
@@ -103,30 +103,30 @@ def test_writing_through_a_foreign_table_counts_as_writing(
     assert not has_only_read(pg, "SELECT * FROM far_accounts")
     assert not has_only_read(pg, "SELECT * FROM far_accounts FOR UPDATE")
     assert not has_only_read(pg, "UPDATE far_accounts SET amount = 0")
-    made, session, given = begun(pg, pg.connect())
-    say(given, "UPDATE far_accounts SET amount = 0")
+    made, session, given = begin_branch(pg, pg.connect())
+    execute_sql(given, "UPDATE far_accounts SET amount = 0")
     assert given.execute("SELECT txid_current_if_assigned()").fetchone() == (None,)
     session.run(pg.dialect.rollback(made, touched=False))
     session.close()
 
 
-def test_a_failed_branch_does_not_count_as_a_reader(pg: PostgreSqlBank) -> None:
-    made, session, given = begun(pg, pg.connect())
+def test_failed_branch_is_not_read_only(pg: PostgreSqlBank) -> None:
+    made, session, given = begin_branch(pg, pg.connect())
     with pytest.raises(psycopg.Error):
-        say(given, "SELECT 1/0")
+        execute_sql(given, "SELECT 1/0")
     with pytest.raises(CannotPrepare, match="one of its statements failed"):
         session.run(pg.dialect.has_only_read(made))
     session.close()
 
 
 @pytest.mark.parametrize("is_read", [False, True])
-def test_single_writer_among_readers_commits_locally_unless_the_txid_was_read(
+def test_sole_writer_commits_locally_unless_txid_is_read(
     client: Client, bank: Bank, pg: PostgreSqlBank, *, is_read: bool
 ) -> None:
     looking, writing = bank.connect(), pg.connect()
     for _ in range(2):
         with client.transaction() as tx:
-            say(tx.enlist(looking, "bank"), LOOK)
+            execute_sql(tx.enlist(looking, "bank"), LOOK)
             pg.add(tx.enlist(writing, "ledger"), 5)
             txid = tx.txid if is_read else None
         assert tx.txid == txid
@@ -138,14 +138,12 @@ def test_single_writer_among_readers_commits_locally_unless_the_txid_was_read(
     writing.close()
 
 
-def test_if_the_only_writer_cannot_commit_all_branches_are_rolled_back(
-    client: Client, bank: Bank, pg: PostgreSqlBank
-) -> None:
+def test_sole_writer_failure_rolls_back_all_branches(client: Client, bank: Bank, pg: PostgreSqlBank) -> None:
     looking, writing = bank.connect(), pg.connect()
 
     def block() -> None:
         with client.transaction() as tx:
-            say(tx.enlist(looking, "bank"), LOOK)
+            execute_sql(tx.enlist(looking, "bank"), LOOK)
             pg.add(tx.enlist(writing, "ledger"), 5)
             writing.commit()
 
@@ -158,14 +156,14 @@ def test_if_the_only_writer_cannot_commit_all_branches_are_rolled_back(
     writing.close()
 
 
-def test_a_prepare_waits_for_a_lock_for_two_seconds_at_most(pg: PostgreSqlBank) -> None:
+def test_prepare_has_lock_timeout(pg: PostgreSqlBank) -> None:
     """A deferred constraint needs the lock. Its holder may wait for another branch of this transaction."""
     pg.sql("CREATE TABLE events (name text REFERENCES accounts DEFERRABLE INITIALLY DEFERRED)")
-    made, session, given = begun(pg, pg.connect())
-    say(given, "SET lock_timeout = '1h'")
-    say(given, "INSERT INTO events VALUES ('alice')")
+    made, session, given = begin_branch(pg, pg.connect())
+    execute_sql(given, "SET lock_timeout = '1h'")
+    execute_sql(given, "INSERT INTO events VALUES ('alice')")
     holder = pg.connect()
-    say(holder, f"{LOOK} FOR UPDATE")
+    execute_sql(holder, f"{LOOK} FOR UPDATE")
     with pytest.raises(CannotPrepare, match="lock timeout"):
         session.run(pg.dialect.prepare(made, marks=True))
     holder.close()

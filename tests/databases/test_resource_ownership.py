@@ -58,7 +58,7 @@ def pair(request: pytest.FixtureRequest, tmp_path: Path, client: Client) -> Iter
     made.orders.close()
 
 
-def test_swapped_connections_are_refused_before_any_work_and_stay_usable(client: Client, pair: Pair) -> None:
+def test_swapped_connections_are_rejected_but_usable(client: Client, pair: Pair) -> None:
     pair.name()
     connection = pair.orders.connect()
 
@@ -76,7 +76,7 @@ def test_swapped_connections_are_refused_before_any_work_and_stay_usable(client:
     assert pair.balances() == (95, 105)
 
 
-def test_connection_accepted_for_one_resource_is_checked_again_for_another(client: Client, pair: Pair) -> None:
+def test_connection_is_rechecked_for_each_resource(client: Client, pair: Pair) -> None:
     pair.name()
     connection = pair.ledger.connect()
     for _ in range(2):
@@ -92,7 +92,7 @@ def test_connection_accepted_for_one_resource_is_checked_again_for_another(clien
     assert pair.balances() == (102, 100)
 
 
-def test_a_database_of_another_cluster_is_refused(client: Client, pair: Pair) -> None:
+def test_database_of_another_cluster_is_refused(client: Client, pair: Pair) -> None:
     bank = pair.ledger
     bank.other.run(bank.dialect.add_owner(Owner(OTHER_CLUSTER, "ledger")))
 
@@ -107,9 +107,7 @@ def test_a_database_of_another_cluster_is_refused(client: Client, pair: Pair) ->
     assert bank.balance() == 101
 
 
-def test_another_database_of_the_server_without_a_table_of_markers_is_refused(
-    client: Client, postgresql: DatabaseServer
-) -> None:
+def test_database_without_marker_table_is_rejected(client: Client, postgresql: DatabaseServer) -> None:
     bank = PostgreSqlBank(postgresql, marks=False)
 
     def block() -> None:
@@ -121,7 +119,7 @@ def test_another_database_of_the_server_without_a_table_of_markers_is_refused(
     bank.close()
 
 
-def test_a_table_of_markers_without_a_name_is_accepted(client: Client, pair: Pair) -> None:
+def test_marker_table_without_owner_is_accepted(client: Client, pair: Pair) -> None:
     connection = pair.orders.connect()
     with client.transaction() as tx:
         pair.orders.add(tx.enlist(connection, "ledger"), 1)
@@ -162,7 +160,7 @@ def test_swapped_connections_are_refused_with_every_driver(
 
 
 @pytest.mark.parametrize("driver", async_drivers(*SERVERS))
-async def test_swapped_connections_are_refused_with_every_asynchronous_driver(
+async def test_async_drivers_reject_swapped_connections(
     driver: str, config: Config, client: Client, postgresql: DatabaseServer, request: pytest.FixtureRequest
 ) -> None:
     bank = (
@@ -187,7 +185,7 @@ async def test_swapped_connections_are_refused_with_every_asynchronous_driver(
     bank.close()
 
 
-def test_the_check_needs_one_query_in_mariadb() -> None:
+def test_mariadb_owner_check_takes_one_query() -> None:
     gid = gids.make(OTHER_CLUSTER, TxId.new(), "ledger")
     steps = named("mariadb").dialect.begin(gid, checked=False)
     next(steps)
@@ -200,7 +198,7 @@ def test_the_check_needs_one_query_in_mariadb() -> None:
 # -- the resolver and resource init write the names
 
 
-def looked_at(bank: Bank, client: Client, name: str, elsewhere: frozenset[str] = frozenset()) -> Resource:
+def sweep_once(bank: Bank, client: Client, name: str, elsewhere: frozenset[str] = frozenset()) -> Resource:
     named = frozenset({"ledger", "orders"})
     made = Resource(ResourceConfig(Branch(name), bank.url), named, client, safety_s=0.0, elsewhere=elsewhere)
     made.look(thorough=True)
@@ -208,11 +206,11 @@ def looked_at(bank: Bank, client: Client, name: str, elsewhere: frozenset[str] =
     return made
 
 
-def test_the_resolver_writes_the_name_into_an_older_table_of_markers(client: Client, pair: Pair) -> None:
-    assert not looked_at(pair.ledger, client, "ledger").trouble
+def test_resolver_claims_unowned_marker_table(client: Client, pair: Pair) -> None:
+    assert not sweep_once(pair.ledger, client, "ledger").trouble
     bank = pair.ledger
     assert bank.other.run(bank.dialect.owners()) == {Owner(pair.cluster, "ledger")}
-    assert not looked_at(pair.ledger, client, "ledger").trouble
+    assert not sweep_once(pair.ledger, client, "ledger").trouble
 
     def block() -> None:
         with client.transaction() as tx:
@@ -222,11 +220,11 @@ def test_the_resolver_writes_the_name_into_an_older_table_of_markers(client: Cli
         block()
 
 
-def test_the_resolver_refuses_the_database_of_another_resource(client: Client, pair: Pair) -> None:
+def test_resolver_refuses_database_of_another_resource(client: Client, pair: Pair) -> None:
     pair.name()
-    found = looked_at(pair.orders, client, "ledger", frozenset({"orders"}))
+    found = sweep_once(pair.orders, client, "ledger", frozenset({"orders"}))
     assert "points to the database of resource 'orders'" in found.trouble
-    shared = looked_at(pair.orders, client, "ledger")  # the urls of both resources lead there
+    shared = sweep_once(pair.orders, client, "ledger")  # the urls of both resources lead there
     assert not shared.trouble
     assert pair.orders.other.run(pair.orders.dialect.owners()) == {
         Owner(pair.cluster, "ledger"),
@@ -234,7 +232,7 @@ def test_the_resolver_refuses_the_database_of_another_resource(client: Client, p
     }
 
 
-def test_resource_init_writes_the_name_and_refuses_the_database_of_another_resource(config: Config, pair: Pair) -> None:
+def test_resource_init_claims_only_its_own_database(config: Config, pair: Pair) -> None:
     ledger, orders = (
         ResourceConfig(Branch(name), bank.url) for name, bank in (("ledger", pair.ledger), ("orders", pair.orders))
     )
@@ -253,7 +251,7 @@ def test_resource_init_writes_the_name_and_refuses_the_database_of_another_resou
     ).named  # both resources use it
 
 
-def test_names_are_not_deleted_with_old_markers(pair: Pair) -> None:
+def test_marker_cleanup_keeps_owner_rows(pair: Pair) -> None:
     pair.name()
     bank = pair.ledger
     bank.other.run(bank.dialect.forget_marks(pair.cluster, TxId.new((1 << 48) - 1, bytes(10))))
@@ -261,7 +259,7 @@ def test_names_are_not_deleted_with_old_markers(pair: Pair) -> None:
     assert not claim(bank.other, Owner(pair.cluster, "ledger"), {"ledger"})  # it has that name already
 
 
-def test_names_that_cannot_be_read_are_ignored() -> None:
+def test_malformed_owner_rows_are_ignored() -> None:
     gid = gids.make(OTHER_CLUSTER, TxId.new(), "ledger")
     good = Owner(OTHER_CLUSTER, "ledger")
     rows: list[tuple[Any, ...]] = [("is.x.ledger",), ("is.",), ("rc1.",), (f"is.{OTHER_CLUSTER}.",), (str(good),)]

@@ -33,7 +33,7 @@ def run(request: pytest.FixtureRequest) -> Run:
 
 
 def steps(seen: list[object]) -> SqlProgram[int]:
-    """A protocol of two statements. Returns the rows that they touched, and 100 for a statement that failed."""
+    """Run two statements. Return the rows that they touched, and 100 for a statement that failed."""
     total = 0
     try:
         for sql in ("first", "second"):
@@ -48,7 +48,7 @@ def steps(seen: list[object]) -> SqlProgram[int]:
     return total
 
 
-def failing(error: BaseException) -> Execute:
+def failing_executor(error: BaseException) -> Execute:
     def execute(statement: Statement) -> Result:
         if statement.sql == "first":
             raise error
@@ -57,11 +57,11 @@ def failing(error: BaseException) -> Execute:
     return execute
 
 
-def test_a_protocol_receives_results_and_returns_its_own(run: Run) -> None:
+def test_run_returns_protocol_result(run: Run) -> None:
     assert run(steps([]), lambda _: FOUND) == 2
 
 
-def test_a_protocol_can_continue_after_its_first_statement_was_sent() -> None:
+def test_run_resumes_started_protocol() -> None:
     begun = steps([])
     first, executed = next(begun), list[str]()
 
@@ -74,27 +74,27 @@ def test_a_protocol_can_continue_after_its_first_statement_was_sent() -> None:
 
 
 @pytest.mark.parametrize("error", [SqlError("1", "no"), ConnectionLost("gone")], ids=repr)
-def test_an_error_of_the_database_is_raised_in_the_protocol_which_can_continue(run: Run, error: Exception) -> None:
+def test_protocol_can_catch_database_error(run: Run, error: Exception) -> None:
     seen: list[object] = []
-    assert run(steps(seen), failing(error)) == 101
+    assert run(steps(seen), failing_executor(error)) == 101
     assert seen == [error]
 
 
 @pytest.mark.parametrize("error", [KeyboardInterrupt(), ValueError(), CannotPrepare("no")], ids=repr)
-def test_any_other_error_closes_the_protocol_and_is_raised(run: Run, error: BaseException) -> None:
+def test_other_errors_close_protocol_and_propagate(run: Run, error: BaseException) -> None:
     seen: list[object] = []
     with pytest.raises(type(error)):
-        run(steps(seen), failing(error))
+        run(steps(seen), failing_executor(error))
     assert seen == ["closed"]
 
 
-class Answer:
+class WeakReferenceableResult:
     """A result that can be referred to weakly."""
 
     touched = 1
 
 
-def test_ctrl_c_at_the_end_of_the_loop_closes_the_protocol() -> None:
+def test_ctrl_c_between_statements_closes_protocol() -> None:
     """Python checks for signals there, and not when a function returns."""
     press = ctypes.pythonapi.PyErr_SetInterrupt  # in C, so that Python does not check for signals at once
     press.argtypes = [ctypes.py_object]
@@ -102,7 +102,7 @@ def test_ctrl_c_at_the_end_of_the_loop_closes_the_protocol() -> None:
     seen: list[object] = []
 
     def execute(_: Statement) -> Any:
-        answer = Answer()
+        answer = WeakReferenceableResult()
         if not pressed:
             pressed.append(weakref.ref(answer, press))  # called when the next answer replaces this one
         return answer
@@ -112,25 +112,25 @@ def test_ctrl_c_at_the_end_of_the_loop_closes_the_protocol() -> None:
     assert seen in ([], ["closed"])
 
 
-def test_stop_iteration_from_a_driver_does_not_count_as_success(run: Run) -> None:
+def test_stop_iteration_from_driver_does_not_count_as_success(run: Run) -> None:
     """A coroutine turns it into a RuntimeError."""
     seen: list[object] = []
     with pytest.raises((StopIteration, RuntimeError)):
-        run(steps(seen), failing(StopIteration(7)))
+        run(steps(seen), failing_executor(StopIteration(7)))
     assert seen == ["closed"]
 
 
-def test_an_error_that_a_protocol_does_not_handle_is_raised(run: Run) -> None:
+def test_unhandled_sql_error_propagates(run: Run) -> None:
     def one() -> SqlProgram[None]:
         yield Statement("first")
 
     error = SqlError("1", "no")
     with pytest.raises(SqlError) as raised:
-        run(one(), failing(error))
+        run(one(), failing_executor(error))
     assert raised.value is error
 
 
-def test_a_protocol_may_have_no_statement(run: Run) -> None:
+def test_empty_protocol_returns_result(run: Run) -> None:
     def none() -> SqlProgram[int]:
         return 5
         yield

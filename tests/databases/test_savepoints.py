@@ -21,9 +21,7 @@ def cache(tmp_path: Path) -> SqliteBank:
 
 
 @pytest.mark.parametrize("driver", sync_drivers(), indirect=True)
-def test_failed_work_inside_is_undone_and_the_rest_is_committed(
-    client: Client, bank: Bank, cache: SqliteBank, driver: Made
-) -> None:
+def test_savepoint_rolls_back_only_inner_work(client: Client, bank: Bank, cache: SqliteBank, driver: Made) -> None:
     """Even in PostgreSQL, where a failed statement fails the whole transaction.
 
     ``cache`` is enlisted inside a savepoint.
@@ -47,7 +45,7 @@ def test_failed_work_inside_is_undone_and_the_rest_is_committed(
 
 
 @pytest.mark.parametrize("driver", async_drivers(), indirect=True)
-async def test_failed_work_inside_is_undone_on_asynchronous_connections(
+async def test_async_savepoint_rolls_back_only_inner_work(
     config: Config, client: Client, bank: Bank, cache: SqliteBank, driver: Made
 ) -> None:
     async with (
@@ -68,9 +66,7 @@ async def test_failed_work_inside_is_undone_on_asynchronous_connections(
     assert (bank.balance(), cache.balance()) == (101, 200)
 
 
-def test_a_branch_that_cannot_roll_back_to_the_savepoint_aborts_all(
-    client: Client, pg: PostgreSqlBank, my: MariaDbBank
-) -> None:
+def test_failed_savepoint_rollback_aborts_transaction(client: Client, pg: PostgreSqlBank, my: MariaDbBank) -> None:
     def block(tx: Any) -> None:
         with tx:
             ledger, orders = tx.enlist(pg.connect(), "ledger"), tx.enlist(my.connect(), "orders")
@@ -88,7 +84,7 @@ def test_a_branch_that_cannot_roll_back_to_the_savepoint_aborts_all(
 
 
 @pytest.mark.parametrize("goes_on", [False, True])
-def test_an_interrupted_savepoint_aborts_all(
+def test_interrupted_savepoint_aborts_transaction(
     client: Client, pg: PostgreSqlBank, my: MariaDbBank, monkeypatch: pytest.MonkeyPatch, goes_on: bool
 ) -> None:
     """The program may catch Ctrl-C during the rollback, and continue."""
@@ -117,7 +113,7 @@ def test_an_interrupted_savepoint_aborts_all(
     assert (pg.balance(), my.balance()) == (100, 100)
 
 
-def test_a_savepoint_needs_an_open_block(client: Client) -> None:
+def test_savepoint_needs_open_block(client: Client) -> None:
     tx = client.transaction()
     with pytest.raises(LocalProtocolError, match="inside the block"), tx.savepoint():
         raise AssertionError

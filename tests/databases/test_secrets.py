@@ -43,7 +43,7 @@ def resource(url: str) -> ResourceConfig:
         ("postgresql://app:${PLAIN}@db1:5432/shop?sslmode=prefer", "plain"),
     ],
 )
-def test_every_driver_reads_the_same_url_in_the_same_way(written: str, password: str) -> None:
+def test_normalized_url_is_unambiguous(written: str, password: str) -> None:
     """'@' occurs only at the end of user and password, and no part contains the character that ends it."""
     url = resource(written).url({"PASSWORD": HARD, "ENCODED": "p%40ss%20w%25rd", "PLAIN": "plain"})
     read = urlsplit(url)
@@ -51,7 +51,7 @@ def test_every_driver_reads_the_same_url_in_the_same_way(written: str, password:
     assert (read.username, unquote(read.password or ""), read.hostname, read.path) == ("app", password, "db1", "/shop")
 
 
-def test_a_url_of_postgresql_may_name_several_hosts() -> None:
+def test_only_postgresql_url_allows_multiple_hosts() -> None:
     written = "postgresql://app:secret@db1:5432,db2:5433/shop?target_session_attrs=read-write"
     assert resource(written).url() == written
     assert resource(written).shown() == "postgresql shop at db1:5432 or db2:5433"
@@ -73,13 +73,13 @@ def test_a_url_of_postgresql_may_name_several_hosts() -> None:
         "mysql://app:s3c?ret@db1/shop",
     ],
 )
-def test_a_url_whose_password_could_be_read_as_a_host_is_refused_without_showing_it(written: str) -> None:
+def test_ambiguous_url_is_rejected_without_leaking_password(written: str) -> None:
     with pytest.raises(ConfigError) as raised:
         resource(written).url({})
     assert not [part for part in ("s3c", "ret") if part in str(raised.value)]
 
 
-def test_passwords_are_removed_from_errors_of_drivers_whole_and_in_parts() -> None:
+def test_scrub_removes_password_fragments() -> None:
     made = resource("postgresql://app:${PASSWORD}@db1/shop?sslpassword=k3y-secret")
     environ = {"PASSWORD": HARD}
     for text in (HARD, "failed to resolve host 'ret/hid#den?se:cr%t@db1'", "of s3c, k3y-secret", made.url(environ)):
@@ -96,7 +96,7 @@ def away(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Res
     return resource(request.param)
 
 
-def test_no_part_of_a_password_is_shown_when_a_database_is_down(
+def test_outage_messages_hide_password(
     away: ResourceConfig, config: Config, client: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     shown = []
@@ -112,7 +112,7 @@ def test_no_part_of_a_password_is_shown_when_a_database_is_down(
 
 
 @pytest.mark.parametrize("driver", ["psycopg", "pymysql", *nightly("psycopg2", "pg8000", "MySQLdb", "mariadb")])
-def test_no_driver_shows_a_part_of_a_password(driver: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_driver_errors_hide_password(driver: str, monkeypatch: pytest.MonkeyPatch) -> None:
     pytest.importorskip(driver)
     monkeypatch.setenv("HARD_PASSWORD", HARD)
     kind = the_only(driver, monkeypatch)
@@ -150,7 +150,7 @@ def locked(request: pytest.FixtureRequest) -> Iterator[str]:
     bank.close()
 
 
-def test_a_wrong_password_is_reported_and_a_right_one_may_have_any_characters(
+def test_special_password_works_and_wrong_one_is_reported(
     locked: str, config: Config, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     made = resource(locked.replace("PASSWORD", "${HARD_PASSWORD}"))

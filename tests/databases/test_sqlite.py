@@ -41,7 +41,7 @@ def begin(bank: SqliteBank) -> tuple[Gid, DriverSession]:
 
 
 def prepare(bank: SqliteBank, *statements: str) -> Gid:
-    """A branch prepared by a program that has died."""
+    """Return a branch prepared by a program that has died."""
     made, session = begin(bank)
     for sql in statements or ("UPDATE accounts SET amount = amount + 1 WHERE name = 'alice'",):
         session.given.execute(sql)
@@ -63,7 +63,7 @@ WRITES = [
 
 
 @pytest.mark.parametrize("sql", WRITES)
-def test_while_a_branch_is_prepared_other_writers_are_refused_and_readers_continue(bank: SqliteBank, sql: str) -> None:
+def test_prepared_branch_blocks_writers_but_not_readers(bank: SqliteBank, sql: str) -> None:
     made = prepare(bank)
     writer = bank.connect()
     with pytest.raises(sqlite3.IntegrityError, match="frozen: a transaction of raftcoord is prepared"):
@@ -76,7 +76,7 @@ def test_while_a_branch_is_prepared_other_writers_are_refused_and_readers_contin
     assert bank.balance() == 5
 
 
-def test_without_the_freeze_another_writer_would_invalidate_a_prepared_branch(bank: SqliteBank) -> None:
+def test_commit_fails_if_prepared_rows_changed(bank: SqliteBank) -> None:
     """The prepared changes no longer fit the rows, and the commit is refused."""
     made = prepare(bank, "UPDATE accounts SET amount = amount - 100 WHERE name = 'alice' AND amount >= 100")
     bank.sql("DROP TRIGGER raftcoord_freeze_update_accounts")
@@ -88,7 +88,7 @@ def test_without_the_freeze_another_writer_would_invalidate_a_prepared_branch(ba
     assert bank.other.run(LITE.proof(made)) is BranchStatus.PREPARED
 
 
-def test_another_program_can_commit_the_branch_once(bank: SqliteBank) -> None:
+def test_another_program_can_commit_branch_once(bank: SqliteBank) -> None:
     made = prepare(bank)
     assert [each.gid for each in bank.other.run(LITE.list_prepared(CLUSTER))] == [made]
     assert bank.other.run(LITE.list_prepared("00000000000000bb")) == []
@@ -98,14 +98,14 @@ def test_another_program_can_commit_the_branch_once(bank: SqliteBank) -> None:
     assert bank.balance() == 101
 
 
-def test_another_program_can_roll_the_branch_back(bank: SqliteBank) -> None:
+def test_another_program_can_roll_branch_back(bank: SqliteBank) -> None:
     made = prepare(bank)
     assert bank.other.run(LITE.rollback_prepared(made)) is BranchStatus.ABSENT
     assert bank.other.run(LITE.commit_prepared(made)) is BranchStatus.ABSENT
     assert bank.balance() == 100
 
 
-def test_a_program_that_dies_before_prepare_leaves_no_changes(bank: SqliteBank) -> None:
+def test_crash_before_prepare_leaves_no_changes(bank: SqliteBank) -> None:
     made, session = begin(bank)
     session.given.execute("UPDATE accounts SET amount = 0")
     session.close()
@@ -113,7 +113,7 @@ def test_a_program_that_dies_before_prepare_leaves_no_changes(bank: SqliteBank) 
     assert bank.other.run(LITE.proof(made)) in (BranchStatus.ABSENT, BranchStatus.UNKNOWN)
 
 
-def test_exactly_the_changes_of_the_program_are_committed(client: Client, bank: SqliteBank, other: SqliteBank) -> None:
+def test_commit_applies_exact_changes(client: Client, bank: SqliteBank, other: SqliteBank) -> None:
     bank.sql("CREATE TABLE log (id INTEGER PRIMARY KEY AUTOINCREMENT, at TEXT, who TEXT, amount REAL, raw BLOB)")
     bank.sql("CREATE TRIGGER t AFTER UPDATE ON accounts BEGIN INSERT INTO log (who) VALUES ('trigger'); END")
     connection = bank.connect()
@@ -161,7 +161,7 @@ REFUSED = [
 ]
 
 
-def test_the_limits_of_the_connection_can_be_read_in_a_block(client: Client, bank: SqliteBank) -> None:
+def test_getlimit_works_in_block(client: Client, bank: SqliteBank) -> None:
     """Django 6 reads them before it writes several rows."""
     connection = bank.connect()
     with client.transaction() as tx:
@@ -171,9 +171,7 @@ def test_the_limits_of_the_connection_can_be_read_in_a_block(client: Client, ban
 
 
 @pytest.mark.parametrize("refused", REFUSED)
-def test_statements_that_a_branch_cannot_hold_are_refused_before_they_run(
-    client: Client, bank: SqliteBank, other: SqliteBank, refused: Any
-) -> None:
+def test_unsupported_statements_are_rejected(client: Client, bank: SqliteBank, other: SqliteBank, refused: Any) -> None:
     with client.transaction() as tx:
         lite: Any = tx.enlist(bank.connect(), "bank")
         other.add(tx.enlist(other.connect(), "other"), -1)
@@ -183,9 +181,7 @@ def test_statements_that_a_branch_cannot_hold_are_refused_before_they_run(
     assert (bank.balance(), other.balance()) == (101, 99)
 
 
-def test_a_statement_that_failed_has_no_effect_at_the_commit(
-    client: Client, bank: SqliteBank, other: SqliteBank
-) -> None:
+def test_failed_statement_is_not_committed(client: Client, bank: SqliteBank, other: SqliteBank) -> None:
     with client.transaction() as tx:
         lite: Any = tx.enlist(bank.connect(), "bank")
         other.add(tx.enlist(other.connect(), "other"), -1)
@@ -195,20 +191,20 @@ def test_a_statement_that_failed_has_no_effect_at_the_commit(
     assert (bank.balance(), other.balance()) == (101, 99)
 
 
-def test_the_recorder_ends_with_its_branch(client: Client, bank: SqliteBank) -> None:
+def test_recorder_is_unusable_after_branch_ends(client: Client, bank: SqliteBank) -> None:
     with client.transaction() as tx:
         lite: Any = tx.enlist(bank.connect(), "bank")
     with pytest.raises(LocalProtocolError, match="has ended"):
         lite.execute("DELETE FROM accounts")
 
 
-def test_a_second_transaction_gets_an_error_with_the_txid_of_the_first(client: Client, bank: SqliteBank) -> None:
+def test_busy_file_error_names_prepared_transaction(client: Client, bank: SqliteBank) -> None:
     made = prepare(bank)
     with client.transaction() as tx, pytest.raises(Unavailable, match=f"{made} is prepared in this file"):
         tx.enlist(bank.connect(), "bank")
 
 
-def test_a_branch_waits_for_another_writer_and_then_gets_an_error(client: Client, bank: SqliteBank) -> None:
+def test_wait_for_other_writer_times_out(client: Client, bank: SqliteBank) -> None:
     writer = bank.connect()
     writer.execute("UPDATE accounts SET amount = 1")
     with client.transaction() as tx, pytest.raises(Unavailable, match="in use by another writer"):
@@ -224,9 +220,7 @@ def test_a_branch_waits_for_another_writer_and_then_gets_an_error(client: Client
         ("CREATE TEMP TABLE t (x)", "temporary"),
     ],
 )
-def test_a_file_that_cannot_be_frozen_is_refused_at_enlist(
-    client: Client, bank: SqliteBank, sql: str, why: str
-) -> None:
+def test_enlist_rejects_unsupported_file(client: Client, bank: SqliteBank, sql: str, why: str) -> None:
     connection = bank.connect()
     connection.execute(sql)
     connection.commit()
@@ -235,14 +229,14 @@ def test_a_file_that_cannot_be_frozen_is_refused_at_enlist(
     connection.close()
 
 
-def test_a_database_in_memory_is_refused(client: Client) -> None:
+def test_in_memory_database_is_rejected(client: Client) -> None:
     connection = sqlite3.connect(":memory:")
     with client.transaction() as tx, pytest.raises(LocalProtocolError, match="in-memory"):
         tx.enlist(connection, "bank")
     connection.close()
 
 
-def test_a_table_created_later_is_frozen_too(bank: SqliteBank) -> None:
+def test_prepare_also_freezes_new_tables(bank: SqliteBank) -> None:
     bank.other.run(LITE.create_marks())
     bank.sql('CREATE TABLE "odd ""name" (x)')
     made = prepare(bank)
@@ -251,11 +245,11 @@ def test_a_table_created_later_is_frozen_too(bank: SqliteBank) -> None:
     bank.other.run(LITE.rollback_prepared(made))
 
 
-def test_commits_of_the_resolver_are_synced(bank: SqliteBank) -> None:
+def test_resolver_commits_are_synced(bank: SqliteBank) -> None:
     assert bank.other.connection.execute("PRAGMA synchronous").fetchone() == (3,)
 
 
-def test_prepare_is_synced_and_restores_the_setting_of_the_program(bank: SqliteBank) -> None:
+def test_prepare_syncs_and_restores_pragmas(bank: SqliteBank) -> None:
     connection = bank.connect()
     connection.execute("PRAGMA synchronous = OFF")
     session = drivers.session(connection, gid.make(CLUSTER, TxId.new(), "bank").branch)
@@ -268,7 +262,7 @@ def test_prepare_is_synced_and_restores_the_setting_of_the_program(bank: SqliteB
     connection.close()
 
 
-def test_the_commit_keeps_foreign_keys_as_the_branch_left_them(bank: SqliteBank) -> None:
+def test_commit_preserves_foreign_key_actions(bank: SqliteBank) -> None:
     bank.sql("CREATE TABLE p (id INTEGER PRIMARY KEY)")
     bank.sql("CREATE TABLE c (p REFERENCES p ON DELETE CASCADE)")
     bank.sql("INSERT INTO p VALUES (1)")
@@ -287,7 +281,7 @@ def test_the_commit_keeps_foreign_keys_as_the_branch_left_them(bank: SqliteBank)
     assert bank.sql("PRAGMA foreign_keys") == [(0,)]
 
 
-def test_a_missing_file_is_an_error_and_is_not_created(tmp_path: Path) -> None:
+def test_connect_does_not_create_missing_file(tmp_path: Path) -> None:
     with pytest.raises(ConnectionLost, match=r"absent\.db cannot be opened: it does not exist; create it first"):
         drivers.connect(f"sqlite:///{tmp_path}/absent.db")
     assert not (tmp_path / "absent.db").exists()

@@ -33,7 +33,7 @@ from tests.support.effort import examples
 LITE = named("sqlite").dialect
 CLUSTER = "00000000000000aa"
 FAST = "/dev/shm" if Path("/dev/shm").is_dir() else None
-"""A kill, unlike a power cut, does not need a disk."""
+"""The files can be in memory, because a killed process, unlike a power failure, loses no written data."""
 Dump = dict[str, list[tuple[Any, ...]]]
 
 SCHEMA = """
@@ -69,7 +69,7 @@ def create(path: Path, script: str = SCHEMA) -> None:
 
 
 def dump(connection: sqlite3.Connection) -> Dump:
-    """All tables with their exact values, and the schema, without those of raftcoord."""
+    """Return all tables with their exact values, and the schema, without those of raftcoord."""
     text_factory, connection.text_factory = connection.text_factory, bytes
     cursor = connection.cursor()
     cursor.row_factory = None
@@ -229,7 +229,7 @@ def outcome(execute: Callable[..., Any], sql: str, values: tuple[Any, ...]) -> s
 
 @examples(40)
 @given(programs(), SETTINGS, SETTINGS, st.booleans(), st.booleans())
-def test_the_commit_writes_exactly_the_rows_that_the_block_saw(
+def test_commit_reproduces_rows_exactly(
     program: list[tuple[str, tuple[Any, ...]]],
     ours: dict[str, bool],
     theirs: dict[str, bool],
@@ -305,7 +305,7 @@ WORK = (
 
 
 def kill_at(at: int, *, behind: bool) -> Callable[[Any, Statement], Result]:
-    """The session's ``execute``, which kills this process (kill -9) at the ``at``-th statement."""
+    """Return the session's ``execute``, which kills this process (kill -9) at the ``at``-th statement."""
     execute, left = SqliteSession.execute, iter(range(at, -1, -1))
 
     def killing(session: SqliteSession, statement: Statement) -> Result:
@@ -322,7 +322,7 @@ def kill_at(at: int, *, behind: bool) -> Callable[[Any, Statement], Result]:
 
 
 def in_a_process(program: Callable[[], None]) -> bool:
-    """Whether it ended by itself, and was not killed."""
+    """Return whether the process exited normally instead of being killed."""
     pid = forking.fork()
     if pid == 0:
         try:
@@ -343,9 +343,7 @@ def in_a_process(program: Callable[[], None]) -> bool:
         pytest.param("delete", False, 1, marks=pytest.mark.nightly),
     ],
 )
-def test_after_a_kill_at_any_statement_another_process_commits_those_rows_or_nothing(
-    journal: str, behind: bool, every: int
-) -> None:
+def test_commit_is_atomic_at_every_kill_point(journal: str, behind: bool, every: int) -> None:
     with TemporaryDirectory(dir=FAST) as directory:
         kill_everywhere(Path(directory), journal, behind, every)
 
@@ -391,8 +389,8 @@ def kill_everywhere(tmp_path: Path, journal: str, behind: bool, every: int) -> N
     assert at > 40
 
 
-def prepared(path: Path, *statements: str, **pragmas: bool) -> tuple[Gid, Dump]:
-    """A branch prepared by a program that has died, and the rows that it saw last."""
+def prepare_and_abandon(path: Path, *statements: str, **pragmas: bool) -> tuple[Gid, Dump]:
+    """Return a branch prepared by a program that has died, and the rows that it saw last."""
     connection = connect(path, pragmas)
     made, session = begin(connection)
     for sql in statements:
@@ -415,28 +413,28 @@ def roll_back(path: Path, made: Gid) -> None:
     session.close()
 
 
-def test_settings_of_the_committing_connection_do_not_matter(path: Path) -> None:
-    made, seen = prepared(path, "DELETE FROM a WHERE t LIKE 'ONE'", case_sensitive_like=True)
+def test_commit_ignores_connection_settings(path: Path) -> None:
+    made, seen = prepare_and_abandon(path, "DELETE FROM a WHERE t LIKE 'ONE'", case_sensitive_like=True)
     assert commit(path, made, case_sensitive_like=False) == seen
 
 
-def test_triggers_of_the_program_do_not_run_again_and_are_kept(path: Path) -> None:
+def test_commit_keeps_triggers_without_refiring_them(path: Path) -> None:
     with closing(sqlite3.connect(path)) as made:
         made.executescript(TRIGGERS)
-    branch, seen = prepared(
+    branch, seen = prepare_and_abandon(
         path, "UPDATE a SET r = 2", "INSERT INTO both VALUES (50, 'by a view')", "DELETE FROM a WHERE id = 2"
     )
     assert commit(path, branch) == seen
     assert len(seen["log"]) == 5
 
 
-def test_rows_deleted_by_replace_are_deleted(path: Path) -> None:
-    made, seen = prepared(path, "INSERT OR REPLACE INTO a (id, t) VALUES (1, 'TWO')")
+def test_commit_includes_deletions_by_replace(path: Path) -> None:
+    made, seen = prepare_and_abandon(path, "INSERT OR REPLACE INTO a (id, t) VALUES (1, 'TWO')")
     assert [row[0] for row in seen["a"]] == ["1", "3"]
     assert commit(path, made) == seen
 
 
-def test_changes_that_a_failed_statement_keeps_are_committed(path: Path) -> None:
+def test_partial_changes_of_failed_statement_commit(path: Path) -> None:
     connection = sqlite3.connect(path)
     made, session = begin(connection)
     for sql in (
@@ -453,7 +451,7 @@ def test_changes_that_a_failed_statement_keeps_are_committed(path: Path) -> None
     assert "8" not in str(seen["p"])
 
 
-def test_factories_and_converters_of_the_program_do_not_matter(path: Path) -> None:
+def test_custom_factories_and_converters_are_supported(path: Path) -> None:
     connection = sqlite3.connect(path, detect_types=sqlite3.PARSE_DECLTYPES | sqlite3.PARSE_COLNAMES)
     connection.text_factory = lambda raw: raw.decode(errors="replace").upper()
     connection.row_factory = sqlite3.Row
@@ -480,9 +478,7 @@ REFUSED: list[tuple[str, str, str]] = [
 
 
 @pytest.mark.parametrize(("schema", "sql", "why"), REFUSED)
-def test_rows_that_another_program_could_not_commit_are_refused_with_the_reason(
-    path: Path, schema: str, sql: str, why: str
-) -> None:
+def test_prepare_rejects_rows_that_cannot_be_replayed(path: Path, schema: str, sql: str, why: str) -> None:
     connection = connect(path, {"foreign_keys": True})
     connection.create_collation("ours", lambda one, two: (one > two) - (one < two))
     connection.create_function("mine", 1, lambda value: value, deterministic=True)
@@ -500,7 +496,7 @@ def test_rows_that_another_program_could_not_commit_are_refused_with_the_reason(
     connection.close()
 
 
-def test_checks_and_triggers_may_use_functions_of_the_program(path: Path) -> None:
+def test_checks_and_triggers_may_call_user_functions(path: Path) -> None:
     connection = sqlite3.connect(path)
     connection.create_function("mine", 1, lambda value: value, deterministic=True)
     connection.executescript(
@@ -536,9 +532,7 @@ KEEPS_OUT = [
 
 
 @pytest.mark.parametrize(("script", "why"), KEEPS_OUT)
-def test_a_file_whose_changes_triggers_cannot_see_is_refused_when_the_branch_begins(
-    path: Path, script: str, why: str
-) -> None:
+def test_begin_rejects_file_with_untrackable_changes(path: Path, script: str, why: str) -> None:
     connection = sqlite3.connect(path)
     connection.executescript(script)
     session = drivers.session(connection, gid.make(CLUSTER, TxId.new(), "bank").branch)
@@ -550,16 +544,18 @@ def test_a_file_whose_changes_triggers_cannot_see_is_refused_when_the_branch_beg
     connection.close()
 
 
-def test_a_primary_key_may_have_eight_columns(path: Path) -> None:
+def test_primary_key_may_have_eight_columns(path: Path) -> None:
     with closing(sqlite3.connect(path)) as connection:
         connection.execute(
             "CREATE TABLE t (a, b, c, d, e, f, g, h, v, PRIMARY KEY (h, g, f, e, d, c, b, a)) WITHOUT ROWID"
         )
-    made, seen = prepared(path, "INSERT INTO t VALUES (1, 2, 'x', 4, 5, 6, 7, x'08', 9)", "UPDATE t SET v = 10, a = 0")
+    made, seen = prepare_and_abandon(
+        path, "INSERT INTO t VALUES (1, 2, 'x', 4, 5, 6, 7, x'08', 9)", "UPDATE t SET v = 10, a = 0"
+    )
     assert commit(path, made) == seen
 
 
-def test_a_file_in_utf_16_is_refused(tmp_path: Path) -> None:
+def test_file_in_utf_16_is_refused(tmp_path: Path) -> None:
     path = tmp_path / "wide.db"
     create(path, "PRAGMA encoding = 'UTF-16le';" + SCHEMA)
     session = drivers.session(sqlite3.connect(path), gid.make(CLUSTER, TxId.new(), "bank").branch)
@@ -569,7 +565,7 @@ def test_a_file_in_utf_16_is_refused(tmp_path: Path) -> None:
     session.close()
 
 
-def test_replace_next_to_triggers_of_the_program_is_refused_and_the_branch_continues(path: Path) -> None:
+def test_replace_is_rejected_with_user_triggers(path: Path) -> None:
     with closing(sqlite3.connect(path)) as made:
         made.executescript(TRIGGERS)
     connection = sqlite3.connect(path)
@@ -583,7 +579,7 @@ def test_replace_next_to_triggers_of_the_program_is_refused_and_the_branch_conti
     assert commit(path, branch) == seen
 
 
-def test_or_rollback_ends_the_branch(path: Path) -> None:
+def test_on_conflict_rollback_ends_branch(path: Path) -> None:
     connection = sqlite3.connect(path)
     before = dump(connection)
     made, session = begin(connection)
@@ -596,7 +592,7 @@ def test_or_rollback_ends_the_branch(path: Path) -> None:
     connection.close()
 
 
-def test_a_program_that_commits_in_the_block_leaves_no_rows_of_raftcoord(path: Path) -> None:
+def test_direct_commit_leaves_no_bookkeeping_rows(path: Path) -> None:
     connection = sqlite3.connect(path)
     made, session = begin(connection)
     session.given.execute("UPDATE p SET name = NULL")
@@ -610,7 +606,7 @@ def test_a_program_that_commits_in_the_block_leaves_no_rows_of_raftcoord(path: P
     connection.close()
 
 
-def test_a_schema_change_that_bypasses_the_recorder_is_refused(path: Path) -> None:
+def test_schema_change_that_bypasses_recorder_is_refused(path: Path) -> None:
     connection = sqlite3.connect(path)
     made, session = begin(connection)
     session.given.execute("UPDATE p SET name = NULL")
@@ -621,8 +617,8 @@ def test_a_schema_change_that_bypasses_the_recorder_is_refused(path: Path) -> No
 
 
 @pytest.mark.parametrize("room", [0, -1])
-def test_the_size_of_a_branch_is_limited(path: Path, room: int) -> None:
-    made, _ = prepared(path, "UPDATE p SET name = 'x' || id || hex(zeroblob(500))")
+def test_branch_size_is_limited(path: Path, room: int) -> None:
+    made, _ = prepare_and_abandon(path, "UPDATE p SET name = 'x' || id || hex(zeroblob(500))")
     with closing(sqlite3.connect(path)) as connection:
         ((size,),) = connection.execute("SELECT length(work) FROM raftcoord_prepared").fetchall()
     roll_back(path, made)
@@ -638,20 +634,20 @@ def test_the_size_of_a_branch_is_limited(path: Path, room: int) -> None:
     connection.close()
 
 
-def test_the_triggers_of_a_renamed_table_are_replaced(path: Path) -> None:
-    prepared_before, _ = prepared(path, "UPDATE p SET name = NULL")
+def test_triggers_of_renamed_table_are_replaced(path: Path) -> None:
+    prepared_before, _ = prepare_and_abandon(path, "UPDATE p SET name = NULL")
     roll_back(path, prepared_before)
     with closing(sqlite3.connect(path)) as connection:
         connection.execute("ALTER TABLE w RENAME TO v")
         connection.execute("ALTER TABLE v RENAME COLUMN k TO kk")
-    made, seen = prepared(
+    made, seen = prepare_and_abandon(
         path.rename(path.with_name("moved.db")), "UPDATE v SET n = 7 WHERE n = 1", "DELETE FROM v WHERE n = 2"
     )
     assert commit(path.with_name("moved.db"), made) == seen
 
 
-def test_a_branch_prepared_by_another_version_is_left_to_that_version(path: Path) -> None:
-    made, _ = prepared(path, "UPDATE p SET name = NULL")
+def test_branch_in_unknown_format_is_not_replayed(path: Path) -> None:
+    made, _ = prepare_and_abandon(path, "UPDATE p SET name = NULL")
     with closing(sqlite3.connect(path)) as connection:
         connection.execute("UPDATE raftcoord_prepared SET work = x'9300c290'")
         connection.commit()
@@ -660,21 +656,23 @@ def test_a_branch_prepared_by_another_version_is_left_to_that_version(path: Path
     assert raised.value.code == REPLAY_FAILED
 
 
-def test_a_branch_is_committed_even_if_a_column_was_added_meanwhile(path: Path) -> None:
-    made, _ = prepared(path, "UPDATE p SET name = 'new' WHERE id = 1", "INSERT INTO p VALUES (30, 'more')")
+def test_branch_commits_after_column_is_added(path: Path) -> None:
+    made, _ = prepare_and_abandon(path, "UPDATE p SET name = 'new' WHERE id = 1", "INSERT INTO p VALUES (30, 'more')")
     with closing(sqlite3.connect(path)) as connection:
         connection.execute("ALTER TABLE p ADD COLUMN more DEFAULT 5")
     assert {row[1:] for row in commit(path, made)["p"]} >= {("b'new'", "5"), ("b'more'", "5")}
 
 
-def test_vacuum_does_not_hide_rows_from_a_prepared_branch(path: Path) -> None:
+def test_vacuum_does_not_hide_rows_from_prepared_branch(path: Path) -> None:
     """It changes the rowids of a table that has neither a primary key nor an index."""
     with closing(sqlite3.connect(path)) as connection:
         connection.executescript(
             "CREATE TABLE stock (item, amount, CHECK (amount >= 0)); DELETE FROM stock; "
             "INSERT INTO stock VALUES ('tea', 1), ('milk', 2), ('salt', 3); DELETE FROM stock WHERE item = 'tea'"
         )
-    made, seen = prepared(path, "UPDATE stock SET amount = 5 WHERE item = 'milk'", "DELETE FROM stock WHERE amount = 3")
+    made, seen = prepare_and_abandon(
+        path, "UPDATE stock SET amount = 5 WHERE item = 'milk'", "DELETE FROM stock WHERE amount = 3"
+    )
     with closing(sqlite3.connect(path)) as connection:
         connection.execute("VACUUM")
     assert commit(path, made)["stock"] == seen["stock"] == [("b'milk'", "5")]
@@ -682,8 +680,8 @@ def test_vacuum_does_not_hide_rows_from_a_prepared_branch(path: Path) -> None:
         connection.execute("ALTER TABLE stock DROP COLUMN item")
 
 
-def test_a_dropped_table_is_reported_at_the_commit_and_nothing_is_committed(path: Path) -> None:
-    made, _ = prepared(path, "UPDATE p SET name = 'new' WHERE id = 1", "INSERT INTO w VALUES ('z', 1, 1)")
+def test_commit_fails_atomically_if_table_was_dropped(path: Path) -> None:
+    made, _ = prepare_and_abandon(path, "UPDATE p SET name = 'new' WHERE id = 1", "INSERT INTO w VALUES ('z', 1, 1)")
     with closing(sqlite3.connect(path)) as connection:
         connection.execute("DROP TABLE w")
         with pytest.raises(SqlError, match="rows of table 'w'") as raised:
@@ -693,7 +691,7 @@ def test_a_dropped_table_is_reported_at_the_commit_and_nothing_is_committed(path
         assert drivers.session(connection, made.branch).run(LITE.proof(made)) is BranchStatus.PREPARED
 
 
-def test_a_file_with_two_names_is_refused(path: Path) -> None:
+def test_hard_linked_file_is_rejected(path: Path) -> None:
     path.with_name("second.db").hardlink_to(path)
     session = drivers.session(sqlite3.connect(path), gid.make(CLUSTER, TxId.new(), "bank").branch)
     with pytest.raises(CannotPrepare, match="2 hard links"):
@@ -701,10 +699,10 @@ def test_a_file_with_two_names_is_refused(path: Path) -> None:
     session.close()
 
 
-def test_a_branch_can_be_committed_through_a_symbolic_link(path: Path) -> None:
+def test_branch_can_be_committed_through_symbolic_link(path: Path) -> None:
     link = path.with_name("link.db")
     link.symlink_to(path)
-    made, seen = prepared(link, "UPDATE p SET name = random()")
+    made, seen = prepare_and_abandon(link, "UPDATE p SET name = random()")
     with pytest.raises(sqlite3.IntegrityError, match="frozen"), closing(sqlite3.connect(path)) as writer:
         writer.execute("DELETE FROM p")
     assert commit(path, made) == seen

@@ -14,7 +14,7 @@ from raftcoord.config import Config
 from tests.databases.banks import SqliteBank
 
 
-async def test_tasks_of_one_loop_take_turns(config: Config, other: SqliteBank) -> None:
+async def test_waiting_task_does_not_block_event_loop(config: Config, other: SqliteBank) -> None:
     """The second task waits without blocking the event loop, which the first one needs to continue."""
     async with AsyncClient.from_config(config) as client:
 
@@ -28,7 +28,7 @@ async def test_tasks_of_one_loop_take_turns(config: Config, other: SqliteBank) -
     assert other.balance() == 105
 
 
-def test_a_branch_waits_while_another_is_prepared(client: Client, other: SqliteBank) -> None:
+def test_branch_waits_while_another_is_prepared(client: Client, other: SqliteBank) -> None:
     def second() -> None:
         with closing(sqlite3.connect(other.path, timeout=30)) as connection, client.transaction(timeout=30) as tx:
             other.add(tx.enlist(connection, "other"), 1)
@@ -44,9 +44,7 @@ def test_a_branch_waits_while_another_is_prepared(client: Client, other: SqliteB
 
 
 @pytest.mark.parametrize("lock", ["BEGIN IMMEDIATE", "BEGIN EXCLUSIVE"])
-def test_a_file_that_stays_locked_is_unavailable_and_not_a_mistake_of_the_program(
-    client: Client, other: SqliteBank, lock: str
-) -> None:
+def test_locked_file_raises_unavailable(client: Client, other: SqliteBank, lock: str) -> None:
     with closing(sqlite3.connect(other.path, isolation_level=None)) as holder:
         holder.execute(lock)
         calls = []

@@ -35,8 +35,8 @@ OUTBOX_OF_2EAD508 = (
 )
 
 
-class Held(NamedTuple):
-    """A lock as a program knows it that has been suspended since."""
+class StaleLock(NamedTuple):
+    """A lock whose holder was suspended, and so still considers it valid."""
 
     names: tuple[str, ...]
     token: int
@@ -50,7 +50,7 @@ def bank(pg: PostgreSqlBank) -> PostgreSqlBank:
 
 
 @contextlib.contextmanager
-def connected(bank: PostgreSqlBank, search_path: str) -> Iterator[psycopg.Connection[Any]]:
+def connect_with_search_path(bank: PostgreSqlBank, search_path: str) -> Iterator[psycopg.Connection[Any]]:
     with contextlib.closing(psycopg.connect(bank.url, options=f"-csearch_path={search_path}")) as connection:
         yield connection
 
@@ -58,7 +58,7 @@ def connected(bank: PostgreSqlBank, search_path: str) -> Iterator[psycopg.Connec
 def work(client: Client, connection: psycopg.Connection[Any], token: int) -> None:
     with client.transaction() as tx:
         tx.enlist(connection, "bank").execute("UPDATE public.accounts SET amount = amount + 1")
-        tx.fence("bank", Held(("alice",), token))
+        tx.fence("bank", StaleLock(("alice",), token))
 
 
 def tables(bank: PostgreSqlBank, name: str) -> list[Any]:
@@ -66,16 +66,16 @@ def tables(bank: PostgreSqlBank, name: str) -> list[Any]:
 
 
 @pytest.mark.parametrize("made", [(), ("public",), ("south",), ("north", "south")], ids=str)
-def test_an_earlier_holder_cannot_use_a_fence_in_another_schema(
+def test_stale_holder_cannot_use_fence_in_other_schema(
     client: Client, bank: PostgreSqlBank, made: tuple[str, ...]
 ) -> None:
-    """``made``: where an earlier release has created the table."""
+    """``made`` is the schema in which an earlier release created the table."""
     for schema in made:
         for sql in FENCES_OF_2EAD508:
             bank.sql(sql.format(f"{schema}."))
     make_table(bank.other)
     assert tables(bank, "rc_fences") == [*(made or ["raftcoord"])]
-    with connected(bank, "north") as holder, connected(bank, "south") as late:
+    with connect_with_search_path(bank, "north") as holder, connect_with_search_path(bank, "south") as late:
         work(client, holder, 9)
         with pytest.raises(LockLost, match=r"token 9; this transaction has token 8"):
             work(client, late, 8)
@@ -83,7 +83,7 @@ def test_an_earlier_holder_cannot_use_a_fence_in_another_schema(
     assert bank.balance() == 102
 
 
-class Collecting:
+class CollectingAdapter:
     """An adapter that accepts everything."""
 
     def __init__(self, enough: int) -> None:
@@ -100,53 +100,53 @@ class Collecting:
         pass
 
 
-def sent(bank: PostgreSqlBank, enough: int) -> list[Any]:
-    """The first ``enough`` messages that a relay sends."""
-    adapter = Collecting(enough)
+def relay_messages(bank: PostgreSqlBank, enough: int) -> list[Any]:
+    """Return the first ``enough`` messages that a relay sends."""
+    adapter = CollectingAdapter(enough)
     OutboxRelay(bank.url, "orders", adapter).run(adapter.stop)
     return adapter.bodies
 
 
-def test_a_message_is_sent_whatever_the_search_path_of_its_program_is(bank: PostgreSqlBank) -> None:
+def test_outbox_ignores_search_path(bank: PostgreSqlBank) -> None:
     ensure_tables(bank.other)
     for schema in ("north", "south"):
-        with connected(bank, schema) as connection:
+        with connect_with_search_path(bank, schema) as connection:
             put(connection, "orders", "alice", schema)
             connection.commit()
     assert tables(bank, "rc_outbox") == ["raftcoord"]
-    assert sent(bank, 2) == ["north", "south"]
+    assert relay_messages(bank, 2) == ["north", "south"]
 
 
-def test_an_outbox_of_an_earlier_release_stays_in_use(bank: PostgreSqlBank) -> None:
+def test_legacy_outbox_table_stays_in_use(bank: PostgreSqlBank) -> None:
     for sql in OUTBOX_OF_2EAD508:
         bank.sql(sql)
     ensure_tables(bank.other)
-    with connected(bank, "north") as connection:
+    with connect_with_search_path(bank, "north") as connection:
         put(connection, "orders", "alice", "second")
         connection.commit()
     assert tables(bank, "rc_outbox") == ["public"]
-    assert sent(bank, 2) == ["first", "second"]
+    assert relay_messages(bank, 2) == ["first", "second"]
 
 
 def test_messages_in_another_outbox_are_reported(bank: PostgreSqlBank, caplog: pytest.LogCaptureFixture) -> None:
     """An earlier release has created two, and its relay read only one of them."""
     for schema in ("public", "south"):
-        with connected(bank, schema) as connection:
+        with connect_with_search_path(bank, schema) as connection:
             for sql in OUTBOX_OF_2EAD508:
                 connection.execute(sql)
             connection.commit()
-    with connected(bank, "south") as connection:
+    with connect_with_search_path(bank, "south") as connection:
         connection.execute("UPDATE south.rc_outbox SET body = '\"second\"'")
         connection.commit()
-    assert sent(bank, 1) == ["first"]
+    assert relay_messages(bank, 1) == ["first"]
     assert "sends the messages in public.rc_outbox, but not those in south.rc_outbox" in caplog.text
     (sql,) = {record.getMessage().partition("run this SQL: ")[2] for record in caplog.records} - {""}
     bank.sql(sql)
-    assert sent(bank, 1) == ["second"]
+    assert relay_messages(bank, 1) == ["second"]
     assert tables(bank, "rc_outbox") == ["public"]
 
 
-def test_tables_of_a_user_without_rights_on_the_schema_are_found_by_all_programs(bank: PostgreSqlBank) -> None:
+def test_tables_in_fallback_schema_are_found(bank: PostgreSqlBank) -> None:
     user = f"clerk_{bank.database}"
     for sql in (f"CREATE ROLE {user} LOGIN", f"CREATE SCHEMA {user} AUTHORIZATION {user}"):
         bank.sql(sql)
@@ -154,13 +154,13 @@ def test_tables_of_a_user_without_rights_on_the_schema_are_found_by_all_programs
         make_table(session)
         ensure_tables(session)
     assert (tables(bank, "rc_fences"), tables(bank, "rc_outbox")) == ([user], [user])
-    with connected(bank, "north") as connection:
+    with connect_with_search_path(bank, "north") as connection:
         put(connection, "orders", "alice", 1)
         connection.commit()
-    assert sent(bank, 1) == [1]
+    assert relay_messages(bank, 1) == [1]
 
 
-def test_rights_on_the_tables_are_enough_to_write_a_message(bank: PostgreSqlBank) -> None:
+def test_publishing_needs_only_table_privileges(bank: PostgreSqlBank) -> None:
     """A BIGSERIAL column would also need a right on its sequence."""
     ensure_tables(bank.other)
     user = f"clerk_{bank.database}"
@@ -169,4 +169,4 @@ def test_rights_on_the_tables_are_enough_to_write_a_message(bank: PostgreSqlBank
     with contextlib.closing(psycopg.connect(bank.url.replace("postgres@", f"{user}@"))) as connection:
         put(connection, "orders", "alice", 1)
         connection.commit()
-    assert sent(bank, 1) == [1]
+    assert relay_messages(bank, 1) == [1]

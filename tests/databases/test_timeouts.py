@@ -1,4 +1,4 @@
-"""A database that does not answer blocks no program indefinitely: with every driver, an error is raised in time."""
+"""A database that does not respond blocks no program indefinitely: with every driver, an error is raised in time."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from tests.databases.connections import (
     sync_drivers,
     the_only,
 )
-from tests.databases.proxy import Proxy, mute, proxied
+from tests.databases.proxy import Proxy, proxied, silent_server
 from tests.support import forking
 from tests.support.ports import CLOSED_PORT
 from tests.support.until import until
@@ -46,7 +46,7 @@ GRACE_S = 0.3
 
 
 def in_time(do: Callable[[], _T]) -> _T:
-    """The result of ``do``. Fails if that takes half a minute."""
+    """Return the result of ``do``. Fails if that takes half a minute."""
     ended: list[Any] = []
 
     def run() -> None:
@@ -91,7 +91,7 @@ class TestOurOwnConnections:
         pytest.importorskip(module)
         assert the_only(module, monkeypatch) == driver[0]
 
-    def test_a_protocol_ends_without_an_answer(self, impatient: None, only: None, bank: Bank) -> None:
+    def test_protocol_times_out_on_silent_server(self, impatient: None, only: None, bank: Bank) -> None:
         with proxied(bank) as (behind, proxy):
             session = drivers.connect(behind.url)
             assert session.run(bank.dialect.list_prepared(CLUSTER)) == []
@@ -100,17 +100,15 @@ class TestOurOwnConnections:
                 in_time(lambda: session.run(bank.dialect.list_prepared(CLUSTER)))
             session.close()
 
-    def test_connecting_ends_without_a_greeting_of_the_server(
-        self, only: None, bank: Bank, monkeypatch: pytest.MonkeyPatch
-    ) -> None:
+    def test_connect_times_out_without_greeting(self, only: None, bank: Bank, monkeypatch: pytest.MonkeyPatch) -> None:
         for module in (postgresql_drivers, mariadb_drivers):
-            monkeypatch.setattr(module, "CONNECT_S", 1)
-        with mute() as port:
+            monkeypatch.setattr(module, "CONNECT_TIMEOUT_S", 1)
+        with silent_server() as port:
             url = bank.url.replace(f":{bank.server.port}/", f":{port}/")  # type: ignore[attr-defined]
             with pytest.raises(ConnectionLost):
                 in_time(lambda: drivers.connect(url))
 
-    def test_the_kernel_checks_whether_the_host_is_up(self, only: None, bank: Bank) -> None:
+    def test_tcp_keepalive_is_enabled(self, only: None, bank: Bank) -> None:
         session = drivers.connect(bank.url)
         with socket.socket(fileno=os.dup(session.fileno())) as twin:
             assert twin.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
@@ -132,7 +130,7 @@ class TestTheCallersConnections:
     def driver(self, request: pytest.FixtureRequest) -> Made:
         return SYNC[request.param.removesuffix(ON_MYSQL)]
 
-    def test_a_prepare_without_an_answer_aborts(
+    def test_prepare_timeout_aborts(
         self, impatient: None, client: Client, driver: Made, bank: Bank, other: SqliteBank
     ) -> None:
         with proxied(bank, holds_gil=holds_gil(driver)) as (behind, proxy):
@@ -151,9 +149,7 @@ class TestTheCallersConnections:
         assert not other.prepared()
         until_rolled_back(bank)
 
-    def test_an_enlist_without_an_answer_is_refused(
-        self, impatient: None, client: Client, driver: Made, bank: Bank
-    ) -> None:
+    def test_enlist_times_out_on_silent_server(self, impatient: None, client: Client, driver: Made, bank: Bank) -> None:
         with proxied(bank, holds_gil=holds_gil(driver)) as (behind, proxy):
             connection = driver[1](behind)
             proxy.silence()
@@ -165,7 +161,7 @@ class TestTheCallersConnections:
             with pytest.raises((Unavailable, LocalProtocolError), match=r"did not answer within|is closed"):
                 in_time(block)
 
-    def test_a_connection_that_no_node_admitted_is_closed_by_the_program(self, driver: Made, bank: Bank) -> None:
+    def test_failed_enlist_leaks_no_socket(self, driver: Made, bank: Bank) -> None:
         with Client.from_addresses([f"127.0.0.1:{CLOSED_PORT}"]) as nobody, nobody.transaction(timeout=0.3) as tx:
             before = sockets()
             connection = driver[1](bank)
@@ -174,12 +170,12 @@ class TestTheCallersConnections:
             connection.close()
             assert sockets() <= before
 
-    def test_a_commit_without_an_answer_is_a_success_and_the_resolver_finishes(
+    def test_resolver_finishes_timed_out_commit(
         self, impatient: None, config: Config, driver: Made, bank: Bank, other: SqliteBank
     ) -> None:
         with (
             proxied(bank, holds_gil=holds_gil(driver)) as (behind, proxy),
-            Silencing.from_config(config, grace=GRACE_S) as client,
+            ProxySilencingClient.from_config(config, grace=GRACE_S) as client,
         ):
             client.proxy = proxy
             connection = driver[1](behind)
@@ -200,7 +196,7 @@ class TestTheCallersConnections:
 
 
 def sockets() -> set[str]:
-    """The open sockets of this process."""
+    """Return the open sockets of this process."""
     found = set()
     for number in Path("/proc/self/fd").iterdir():
         with contextlib.suppress(OSError):
@@ -208,7 +204,7 @@ def sockets() -> set[str]:
     return {each for each in found if each.startswith("socket:")}
 
 
-class Silencing(Client):
+class ProxySilencingClient(Client):
     """The databases stop answering after the decision."""
 
     proxy: Proxy
@@ -224,7 +220,7 @@ class TestTheCallersAsynchronousConnections:
     def driver(self, request: pytest.FixtureRequest) -> Made:
         return ASYNC[request.param.removesuffix(ON_MYSQL)]
 
-    async def test_a_prepare_without_an_answer_aborts(
+    async def test_prepare_timeout_aborts(
         self, impatient: None, config: Config, client: Client, driver: Made, bank: Bank, other: SqliteBank
     ) -> None:
         with proxied(bank) as (behind, proxy):
@@ -245,7 +241,7 @@ class TestTheCallersAsynchronousConnections:
         assert other.balance() == 100
         until_rolled_back(bank)
 
-    async def test_an_enlist_without_an_answer_is_refused(
+    async def test_enlist_times_out_on_silent_server(
         self, impatient: None, config: Config, client: Client, driver: Made, bank: Bank
     ) -> None:
         with proxied(bank) as (behind, proxy):
@@ -266,8 +262,8 @@ def until_rolled_back(bank: Bank) -> None:
     assert not bank.prepared()
 
 
-class Line:
-    """Stands for a session: both ends of a socket."""
+class FakeSession:
+    """A fake session backed by a socket pair."""
 
     def __init__(self) -> None:
         self._near, self.far = socket.socketpair()
@@ -276,17 +272,17 @@ class Line:
         return self._near.fileno()
 
     def hung_up(self) -> bool:
-        """Whether the socket is shut down within 20 s."""
+        """Return whether the socket is shut down within 20 s."""
         self.far.settimeout(20)
         return self.far.recv(1) == b""
 
     def is_left_alone_for(self, seconds: float) -> bool:
-        """Whether the socket stays open for that time."""
+        """Return whether the socket stays open for that time."""
         return not select.select([self.far], [], [], seconds)[0]
 
 
-def test_timely_statement_keeps_its_connection_and_the_next_is_limited_too() -> None:
-    quick, slow = Line(), Line()
+def test_watchdog_closes_only_overdue_connection() -> None:
+    quick, slow = FakeSession(), FakeSession()
     with timeouts.within(quick, 0.05):
         pass
     with timeouts.within(slow, 0.05):
@@ -296,8 +292,8 @@ def test_timely_statement_keeps_its_connection_and_the_next_is_limited_too() -> 
         quick.far.recv(1)
 
 
-def test_each_statement_is_limited_and_a_closed_connection_is_not_kept_open() -> None:
-    line, other = Line(), Line()
+def test_watchdog_does_not_keep_closed_socket_open() -> None:
+    line, other = FakeSession(), FakeSession()
     one = timeouts.StatementWatchdog()
     for _ in range(3):
         with one.within(line, 60):
@@ -310,9 +306,9 @@ def test_each_statement_is_limited_and_a_closed_connection_is_not_kept_open() ->
     assert other.hung_up(), "a connection that was closed stays open"
 
 
-def test_a_connection_that_was_closed_although_the_answer_came_is_not_used_again() -> None:
-    """The program was suspended after the answer, for longer than the limit."""
-    line, one = Line(), timeouts.StatementWatchdog()
+def test_timed_out_connection_is_not_reused() -> None:
+    """The program was suspended after the response, for longer than the limit."""
+    line, one = FakeSession(), timeouts.StatementWatchdog()
     with one.within(line, 0.05):
         assert line.hung_up()
     with pytest.raises(ConnectionLost, match="the connection was closed"), one.within(line, 60):
@@ -320,31 +316,29 @@ def test_a_connection_that_was_closed_although_the_answer_came_is_not_used_again
 
 
 @pytest.mark.parametrize("end", ["let_go", "forget"])
-def test_an_interrupted_statement_does_not_close_the_connection_of_another_session(
-    end: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_interrupted_statement_spares_other_connections(end: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Ctrl-C, or the time limit of a task queue, may come just before the end of a statement is recorded."""
-    one, leave = timeouts.StatementWatchdog(), timeouts._StatementWait.__exit__
+    one, leave = timeouts.StatementWatchdog(), timeouts._StatementTimeout.__exit__
 
     def interrupted(*_: object) -> None:
-        monkeypatch.setattr(timeouts._StatementWait, "__exit__", leave)
+        monkeypatch.setattr(timeouts._StatementTimeout, "__exit__", leave)
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(timeouts._StatementWait, "__exit__", interrupted)
-    line = Line()
+    monkeypatch.setattr(timeouts._StatementTimeout, "__exit__", interrupted)
+    line = FakeSession()
     with pytest.raises(KeyboardInterrupt), one.within(line, 0.1):
         pass
     one.let_go() if end == "let_go" else one.forget(line)
     line._near.close()
-    others = [Line() for _ in range(3)]  # one of them gets the number of the socket that was closed
-    assert Line().is_left_alone_for(0.5)
+    others = [FakeSession() for _ in range(3)]  # one of them gets the number of the socket that was closed
+    assert FakeSession().is_left_alone_for(0.5)
     assert all(other.is_left_alone_for(0) for other in others)
 
 
-def test_an_answer_that_arrives_at_the_time_limit_keeps_the_connection() -> None:
+def test_response_at_deadline_keeps_connection() -> None:
     """The watching thread has already seen that the time is over."""
-    line, watch = Line(), timeouts._WatchdogThread()
-    wait = timeouts._StatementWait(line, 60)
+    line, watch = FakeSession(), timeouts._WatchdogThread()
+    wait = timeouts._StatementTimeout(line, 60)
     with wait:
         pass
     watch._hang_up(wait, time.monotonic() + 120)
@@ -352,7 +346,7 @@ def test_an_answer_that_arrives_at_the_time_limit_keeps_the_connection() -> None
     assert line.is_left_alone_for(0)
 
 
-class Collecting(set[Any]):
+class FinalizingSet(set[Any]):
     """A set that runs ``finalizer`` during the first ``add``, as the garbage collector may at any moment."""
 
     def __init__(self, finalizer: Callable[[], object]) -> None:
@@ -366,16 +360,16 @@ class Collecting(set[Any]):
 
 
 @pytest.mark.parametrize("where", ["in the thread that speaks", "in the thread that looks at the clock"])
-def test_a_finalizer_may_use_a_database_at_any_moment(where: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    watch, slow = timeouts._WatchdogThread(), Line()
+def test_watchdog_is_reentrant_from_finalizer(where: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    watch, slow = timeouts._WatchdogThread(), FakeSession()
     monkeypatch.setattr(timeouts, "_watch", watch)
 
     def speak() -> None:
-        timeouts._StatementWait(slow, 0.05).__enter__()
+        timeouts._StatementTimeout(slow, 0.05).__enter__()
 
-    first = timeouts._StatementWait(Line(), 60 if where == "in the thread that speaks" else 0.05)
+    first = timeouts._StatementTimeout(FakeSession(), 60 if where == "in the thread that speaks" else 0.05)
     if where == "in the thread that speaks":
-        watch._waits = Collecting(speak)
+        watch._waits = FinalizingSet(speak)
     else:
         shut_down = timeouts.shut_down
 
@@ -388,10 +382,10 @@ def test_a_finalizer_may_use_a_database_at_any_moment(where: str, monkeypatch: p
     assert slow.hung_up()
 
 
-def test_a_session_is_not_kept_after_a_slow_statement(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_watchdog_does_not_keep_session_alive(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise a session that a program drops keeps its connection, its transaction and its locks."""
     monkeypatch.setattr(timeouts, "_watch", timeouts._WatchdogThread())
-    slow = Line()
+    slow = FakeSession()
     with timeouts.within(slow, 0.05):
         assert slow.hung_up()  # so the thread has seen it
     dropped = weakref.ref(slow)
@@ -399,25 +393,25 @@ def test_a_session_is_not_kept_after_a_slow_statement(monkeypatch: pytest.Monkey
     until(lambda: dropped() is None, "the session is freed", seconds=5)
 
 
-def test_other_errors_are_not_replaced() -> None:
-    with pytest.raises(ConnectionLost, match="by itself"), timeouts.within(Line(), 60):
+def test_timeout_does_not_mask_other_errors() -> None:
+    with pytest.raises(ConnectionLost, match="by itself"), timeouts.within(FakeSession(), 60):
         raise ConnectionLost("by itself")
-    with pytest.raises(ZeroDivisionError), timeouts.within(Line(), 60):
+    with pytest.raises(ZeroDivisionError), timeouts.within(FakeSession(), 60):
         raise ZeroDivisionError
 
 
-def test_statements_of_a_forked_child_are_limited_too() -> None:
-    with timeouts.within(Line(), 60):
+def test_timeouts_work_after_fork() -> None:
+    with timeouts.within(FakeSession(), 60):
         pass  # to start the thread, which the child does not inherit
     child = forking.fork()
     if not child:
-        slow = Line()
+        slow = FakeSession()
         with timeouts.within(slow, 0.05):
             os._exit(0 if slow.hung_up() else 1)
     assert os.waitstatus_to_exitcode(forking.wait(child)) == 0
 
 
-def test_a_cancellation_is_not_reported_as_a_timeout() -> None:
+def test_cancellation_is_not_reported_as_a_timeout() -> None:
     async def main() -> None:
         async def waits() -> None:
             with timeouts.LoopWait(asyncio.get_running_loop().call_later, lambda: None, 60):

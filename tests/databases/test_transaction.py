@@ -14,7 +14,7 @@ from tests.databases.banks import Bank, MariaDbBank, PostgreSqlBank, SqliteBank
 
 @pytest.fixture
 def banks(postgresql: DatabaseServer, mariadb: DatabaseServer, tmp_path: Path) -> Iterator[dict[str, Bank]]:
-    """One of each kind."""
+    """A bank in each supported database."""
     made: dict[str, Bank] = {
         "ledger": PostgreSqlBank(postgresql),
         "orders": MariaDbBank(mariadb),
@@ -29,9 +29,7 @@ PAIRS = [("ledger", "orders"), ("ledger", "cache"), ("orders", "cache"), ("ledge
 
 
 @pytest.mark.parametrize("names", PAIRS, ids="-".join)
-def test_a_block_without_an_exception_is_committed_everywhere(
-    client: Client, banks: dict[str, Bank], names: tuple[str, ...]
-) -> None:
+def test_block_commits_all_branches(client: Client, banks: dict[str, Bank], names: tuple[str, ...]) -> None:
     with client.transaction() as tx:
         for number, name in enumerate(names, 1):
             banks[name].add(tx.enlist(banks[name].connect(), name), number)
@@ -42,9 +40,7 @@ def test_a_block_without_an_exception_is_committed_everywhere(
 
 
 @pytest.mark.parametrize("names", PAIRS, ids="-".join)
-def test_an_exception_in_the_block_rolls_everything_back_and_is_raised(
-    client: Client, banks: dict[str, Bank], names: tuple[str, ...]
-) -> None:
+def test_exception_rolls_back_all_branches(client: Client, banks: dict[str, Bank], names: tuple[str, ...]) -> None:
     tx = client.transaction()
 
     def block() -> None:

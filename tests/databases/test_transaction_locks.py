@@ -32,13 +32,13 @@ with Client.from_config(sys.argv[1], name="dies") as client, client.transaction(
 
 @pytest.fixture(params=["psycopg", "sqlite3"])
 def driver(request: pytest.FixtureRequest) -> Made:
-    """For the fixture ``bank``."""
+    """The driver that the ``bank`` fixture uses."""
     made: Made = {**ASYNC, **SYNC}[request.param]
     return made
 
 
 def is_free(client: Client, timeout: float = 0.1) -> bool:
-    """Whether another thread can take the lock."""
+    """Return whether another thread can take the lock."""
 
     def take() -> bool:
         try:
@@ -51,9 +51,7 @@ def is_free(client: Client, timeout: float = 0.1) -> bool:
         return pool.submit(take).result()
 
 
-def test_the_lock_is_held_in_the_block_and_free_after_it(
-    client: Client, bank: Bank, other: SqliteBank, driver: Made
-) -> None:
+def test_lock_is_held_only_during_block(client: Client, bank: Bank, other: SqliteBank, driver: Made) -> None:
     before = bank.balance(), other.balance()
     with contextlib.closing(driver[1](bank)) as first, contextlib.closing(other.connect()) as second:
         for _ in range(2):
@@ -69,9 +67,7 @@ def test_the_lock_is_held_in_the_block_and_free_after_it(
     assert (bank.balance(), other.balance()) == (before[0] + 2, before[1] + 2)
 
 
-def test_a_program_that_is_suspended_for_too_long_loses_the_lock_and_commits_nothing(
-    client: Client, bank: Bank, driver: Made
-) -> None:
+def test_suspended_client_loses_lock_and_aborts(client: Client, bank: Bank, driver: Made) -> None:
     """It needs no fence: the transaction is aborted before another one gets the lock."""
     before = bank.balance()
     with contextlib.closing(driver[1](bank)) as connection:
@@ -84,19 +80,19 @@ def test_a_program_that_is_suspended_for_too_long_loses_the_lock_and_commits_not
 
 
 @pytest.mark.slow("waits until the time of a transaction is up")
-def test_the_transaction_of_a_program_that_dies_is_aborted_after_its_timeout(client: Client, config: Config) -> None:
+def test_dead_client_lock_is_released_after_timeout(client: Client, config: Config) -> None:
     subprocess.run([sys.executable, "-c", DIES, str(config.path)], check=False)
     assert not is_free(client)
     assert is_free(client, timeout=20)
 
 
-async def test_a_recovered_cluster_that_starts_no_transactions_says_so() -> None:
+async def test_recovering_cluster_is_not_reported_as_lock_conflict() -> None:
     """The error must not claim that another client has the lock."""
     with running(LostRange(1, 0, int(time.time() * 1000) + 60_000)) as nodes:
         refused = "just recovered and will accept new transactions in"
 
         def is_said() -> bool:
-            """A busy node may not answer in time. That is Unavailable too."""
+            """A busy node may not respond in time. That is Unavailable too."""
             with pytest.raises(Unavailable) as raised, nodes.client.transaction(locks=["order"]):
                 pass
             return refused in str(raised.value)
@@ -112,7 +108,7 @@ async def test_a_recovered_cluster_that_starts_no_transactions_says_so() -> None
             await async_until(is_said_to_tasks)
 
 
-async def test_locks_of_asynchronous_transactions(config: Config) -> None:
+async def test_async_transaction_locks_are_exclusive(config: Config) -> None:
     async with AsyncClient.from_config(config) as client:
         inside: list[Any] = []
 

@@ -17,7 +17,7 @@ from tests.databases.banks import Bank, MariaDbBank, PostgreSqlBank
 
 @pytest.fixture(params=["pg", "my"])
 def bank_of_a_server(request: pytest.FixtureRequest) -> Bank:
-    """With the account of bob next to that of alice."""
+    """A bank on a server, with accounts for alice and bob."""
     bank: Bank = request.getfixturevalue(request.param)
     bank.sql("INSERT INTO accounts VALUES ('bob', 100)")
     return bank
@@ -28,7 +28,7 @@ def add(connection: Any, name: str, amount: int) -> None:
         cursor.execute(f"UPDATE accounts SET amount = amount + {amount} WHERE name = '{name}'")
 
 
-def test_run_repeats_the_victim_of_a_deadlock(client: Client, bank_of_a_server: Bank) -> None:
+def test_run_retries_after_deadlock(client: Client, bank_of_a_server: Bank) -> None:
     both_hold_one = threading.Barrier(2)
     attempts = []
 
@@ -50,7 +50,7 @@ def test_run_repeats_the_victim_of_a_deadlock(client: Client, bank_of_a_server: 
     assert bank_of_a_server.sql("SELECT amount FROM accounts") == [(100,), (100,)]
 
 
-def test_a_function_that_commits_by_itself_is_not_repeated(client: Client, pg: PostgreSqlBank) -> None:
+def test_run_does_not_retry_after_direct_commit(client: Client, pg: PostgreSqlBank) -> None:
     calls = []
 
     def work(tx: Any) -> None:
@@ -65,7 +65,7 @@ def test_a_function_that_commits_by_itself_is_not_repeated(client: Client, pg: P
 
 
 def cause_of_the_end(client: Client, connection: Any, *statements: str) -> AbortCause:
-    """The cause of the abort of a block that ran ``statements``, ignoring their errors."""
+    """Return the cause of the abort of a block that ran ``statements``, ignoring their errors."""
 
     def block() -> None:
         with client.transaction() as tx:
@@ -80,7 +80,7 @@ def cause_of_the_end(client: Client, connection: Any, *statements: str) -> Abort
     return raised.value.cause
 
 
-def test_a_constraint_that_fails_at_prepare_has_the_cause_refused(client: Client, pg: PostgreSqlBank) -> None:
+def test_constraint_violation_has_cause_refused(client: Client, pg: PostgreSqlBank) -> None:
     pg.sql("CREATE TABLE once (n int UNIQUE DEFERRABLE INITIALLY DEFERRED)")
     twice = ("INSERT INTO once VALUES (1)",) * 2
     with closing(pg.connect()) as connection:
@@ -88,7 +88,7 @@ def test_a_constraint_that_fails_at_prepare_has_the_cause_refused(client: Client
 
 
 @pytest.mark.slow("starts a server with a setting of its own")
-def test_too_many_prepared_transactions_have_the_cause_exhausted(client: Client) -> None:
+def test_prepared_transaction_limit_has_cause_exhausted(client: Client) -> None:
     server = DatabaseServer("postgresql", settings={"max_prepared_transactions": "1"})
     try:
         server.start()
@@ -101,7 +101,7 @@ def test_too_many_prepared_transactions_have_the_cause_exhausted(client: Client)
 
 
 @pytest.mark.filterwarnings("ignore:transaction.. inside")  # it plays two programs in one thread
-def test_a_serialization_failure_has_its_own_cause(client: Client, pg: PostgreSqlBank) -> None:
+def test_serialization_failure_has_its_own_cause(client: Client, pg: PostgreSqlBank) -> None:
     """Each transaction has read rows that the other one writes."""
     look, insert = "SELECT sum(amount) FROM accounts", "INSERT INTO accounts VALUES ('{}', 1)"
 
@@ -124,6 +124,6 @@ def test_a_serialization_failure_has_its_own_cause(client: Client, pg: PostgreSq
         assert raised.value.cause is AbortCause.SERIALIZATION
 
 
-def test_a_connection_lost_before_the_decision_has_its_own_cause(client: Client, my: MariaDbBank) -> None:
+def test_disconnect_has_cause_not_connected(client: Client, my: MariaDbBank) -> None:
     connection = my.connect()
     assert cause_of_the_end(client, connection, f"KILL {connection.thread_id()}") is AbortCause.NOT_CONNECTED

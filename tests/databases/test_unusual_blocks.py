@@ -35,7 +35,7 @@ AT_WORK = (
 
 
 @pytest.mark.parametrize("raises", [False, True])
-def test_after_sqlite_rolled_the_branch_back_no_statement_is_executed(
+def test_statements_are_rejected_after_sqlite_rollback(
     client: Client, pg: PostgreSqlBank, other: SqliteBank, raises: bool
 ) -> None:
     other.sql(
@@ -60,7 +60,7 @@ def test_after_sqlite_rolled_the_branch_back_no_statement_is_executed(
 
 
 @pytest.mark.parametrize("connect", [psycopg.connect, psycopg2.connect], ids=["psycopg", "psycopg2"])
-def test_a_connection_that_was_closed_inside_the_block_may_have_committed(
+def test_close_inside_block_reports_possible_commit(
     client: Client, pg: PostgreSqlBank, other: SqliteBank, connect: Any
 ) -> None:
     """psycopg's ``with connection:`` commits and closes."""
@@ -77,7 +77,7 @@ def test_a_connection_that_was_closed_inside_the_block_may_have_committed(
     assert (pg.balance(), other.balance()) == (90, 100)
 
 
-def test_an_error_that_the_program_has_not_read_aborts(client: Client, my: MariaDbBank, other: SqliteBank) -> None:
+def test_unread_error_aborts(client: Client, my: MariaDbBank, other: SqliteBank) -> None:
     """A procedure returns rows, and then fails with a syntax error."""
     my.sql(
         "CREATE PROCEDURE credit(t TEXT) BEGIN SELECT 'crediting'; "
@@ -94,9 +94,7 @@ def test_an_error_that_the_program_has_not_read_aborts(client: Client, my: Maria
 # -- roles and databases -----------------------------------------------------------------------------------------------
 
 
-def test_a_branch_can_be_ended_whatever_role_the_program_had_set(
-    client: Client, pg: PostgreSqlBank, other: SqliteBank
-) -> None:
+def test_branch_can_be_finished_after_set_role(client: Client, pg: PostgreSqlBank, other: SqliteBank) -> None:
     """Row-level security uses roles in this way.
 
     Only the role that prepared a transaction, and a superuser, may end it.
@@ -134,9 +132,7 @@ def test_a_branch_can_be_ended_whatever_role_the_program_had_set(
     assert (pg.balance(), other.balance()) == (104, 102)
 
 
-def test_a_deferred_trigger_runs_as_the_role_that_the_program_has_set(
-    client: Client, pg: PostgreSqlBank, other: SqliteBank
-) -> None:
+def test_deferred_trigger_runs_as_application_role(client: Client, pg: PostgreSqlBank, other: SqliteBank) -> None:
     """The login itself has no rights.
 
     Before PostgreSQL 18, such a trigger runs as the role at the end of the transaction.
@@ -163,7 +159,7 @@ def test_a_deferred_trigger_runs_as_the_role_that_the_program_has_set(
     assert pg.sql("SELECT who FROM audit") == [(tenant,)]
 
 
-def test_a_login_with_a_default_role_prepares_and_commits_as_that_role(pg: PostgreSqlBank) -> None:
+def test_branch_is_prepared_as_default_role(pg: PostgreSqlBank) -> None:
     """ALTER ROLE app SET role makes one role the owner of all tables. The resolver's session starts with it too."""
     app, owner = f"app_{pg.database}", f"owner_{pg.database}"
     for sql in (
@@ -192,10 +188,8 @@ def test_a_login_with_a_default_role_prepares_and_commits_as_that_role(pg: Postg
     assert pg.balance() == 101
 
 
-def test_work_in_another_database_than_the_resources_is_refused(
-    client: Client, my: MariaDbBank, other: SqliteBank
-) -> None:
-    """By USE in the block, or by a pool that hands out a known connection which uses another database."""
+def test_work_in_wrong_database_is_rejected(client: Client, my: MariaDbBank, other: SqliteBank) -> None:
+    """The database is switched by USE in the block, or while a known connection is in its pool."""
     elsewhere = MariaDbBank(my.server)
     cluster = client.cluster_id()
     for bank, name in ((my, "shop"), (elsewhere, "elsewhere")):
@@ -220,9 +214,7 @@ def test_work_in_another_database_than_the_resources_is_refused(
     elsewhere.close()
 
 
-def test_a_database_without_an_encoding_can_take_part(
-    client: Client, postgresql: DatabaseServer, other: SqliteBank
-) -> None:
+def test_sql_ascii_database_is_supported(client: Client, postgresql: DatabaseServer, other: SqliteBank) -> None:
     """psycopg returns its texts as bytes."""
     with psycopg.connect(postgresql.url(), autocommit=True) as admin:
         admin.execute("CREATE DATABASE old ENCODING 'SQL_ASCII' TEMPLATE template0 LC_COLLATE 'C' LC_CTYPE 'C'")
@@ -252,7 +244,7 @@ def test_a_database_without_an_encoding_can_take_part(
 # -- reading ----------------------------------------------------------------------------------------------------------
 
 
-def test_a_read_only_branch_is_aborted_at_most_once(client: Client, pg: PostgreSqlBank, my: MariaDbBank) -> None:
+def test_read_only_branch_is_aborted_at_most_once(client: Client, pg: PostgreSqlBank, my: MariaDbBank) -> None:
     here, there = pg.connect(), my.connect()
     reasons = []
     for number in range(6):
@@ -272,7 +264,7 @@ def test_a_read_only_branch_is_aborted_at_most_once(client: Client, pg: PostgreS
     assert (pg.balance(), my.balance()) == (103, 105)
 
 
-def test_a_single_read_only_branch_is_recorded_if_its_txid_was_read(client: Client, pg: PostgreSqlBank) -> None:
+def test_reading_txid_records_read_only_branch(client: Client, pg: PostgreSqlBank) -> None:
     here = pg.connect()
     with client.transaction() as tx:
         tx.enlist(here, "ledger").execute("SET TRANSACTION READ ONLY")
@@ -283,7 +275,7 @@ def test_a_single_read_only_branch_is_recorded_if_its_txid_was_read(client: Clie
 # -- time -------------------------------------------------------------------------------------------------------------
 
 
-def test_a_commit_that_timed_out_is_not_executed_later(config: Config, pg: PostgreSqlBank) -> None:
+def test_commit_that_timed_out_is_not_executed_later(config: Config, pg: PostgreSqlBank) -> None:
     """The only writer is committed by its database, here with a slow trigger."""
     for sql in (
         "CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN PERFORM pg_sleep(3); RETURN NULL; END $$",
@@ -303,7 +295,7 @@ def test_a_commit_that_timed_out_is_not_executed_later(config: Config, pg: Postg
     assert pg.balance() == 100
 
 
-def test_the_grace_limits_the_wait_for_all_databases_together() -> None:
+def test_grace_period_is_shared_by_all_databases() -> None:
     io = ScriptedIO()
     io.services.settings.grace = 1.0
     ClientCoordinator(io, io.services, 2.0)
@@ -318,7 +310,7 @@ def test_the_grace_limits_the_wait_for_all_databases_together() -> None:
 
 
 @pytest.mark.parametrize("savepoints", [0, 2])
-async def test_a_connection_that_two_tasks_use_is_closed(
+async def test_connection_shared_by_two_tasks_is_closed(
     config: Config, pg: PostgreSqlBank, my: MariaDbBank, savepoints: int
 ) -> None:
     """gather() leaves a statement running if another one fails, and asyncmy lets the block read its answer."""
@@ -361,7 +353,7 @@ def in_a_child(work: Callable[[], object]) -> None:
 
 
 @pytest.mark.parametrize("error", [None, SystemExit])
-def test_a_forked_child_that_leaves_the_block_of_its_parent_changes_nothing(
+def test_forked_child_cannot_end_parent_transaction(
     client: Client, pg: PostgreSqlBank, error: type[BaseException] | None
 ) -> None:
     """With one database, a child that reaches the end of the block would commit half of its parent's work."""

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from raftcoord._internal.urls import Url
-from raftcoord.databases.hosts import in_order
+from raftcoord.databases.hosts import order_hosts
 from raftcoord.databases.options import Options
 from raftcoord.databases.resource_config import ResourceConfig
-from raftcoord.databases.urls import ServerPlace
+from raftcoord.databases.urls import ServerUrlFormat
 from raftcoord.errors import ConfigError
 from raftcoord.types import Branch
 
@@ -27,9 +27,9 @@ def test_parse_hosts(authority: str, hosts: list[tuple[str, int | None]]) -> Non
 
 
 @pytest.mark.parametrize("hosts", ["a:secret,b", "a,b:65536", "a,[::1"])
-def test_invalid_host_raises_config_error_without_the_url(hosts: str) -> None:
+def test_invalid_host_raises_config_error_without_url(hosts: str) -> None:
     with pytest.raises(ConfigError, match="check its host and port") as raised:
-        in_order(f"postgresql://{hosts}/shop", Options({}))
+        order_hosts(f"postgresql://{hosts}/shop", Options({}))
     assert "secret" not in str(raised.value)
 
 
@@ -43,10 +43,10 @@ def test_invalid_host_raises_config_error_without_the_url(hosts: str) -> None:
     ],
 )
 def test_locations_ignore_spelling(one: str, other: str, is_same: bool) -> None:
-    place = ServerPlace(("postgresql",), 5432, several=True)
+    place = ServerUrlFormat(("postgresql",), 5432, several=True)
     assert (place.locations(f"postgresql://{one}/shop") == place.locations(f"postgresql://{other}/shop")) is is_same
 
 
-def test_encoded_control_character_in_a_host_is_refused() -> None:
+def test_encoded_control_character_in_host_is_refused() -> None:
     with pytest.raises(ConfigError, match="control character"):
         ResourceConfig(Branch("shop"), "postgresql://a%0Ab/shop").shown()

@@ -28,7 +28,7 @@ from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.types import Branch
 from tests.databases.connections import SERVERS, import_or_skip, nightly, the_only
-from tests.databases.proxy import mute
+from tests.databases.proxy import silent_server
 
 MARIADB = ["pymysql", *nightly("MySQLdb", "mariadb")]
 POSTGRESQL = ["psycopg", "pg8000", *nightly("psycopg2")]
@@ -42,7 +42,7 @@ def kind(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str
     return the_only(request.param, monkeypatch)
 
 
-def ask(url: str, sql: str = "SELECT 1") -> tuple[Any, ...]:
+def query_row(url: str, sql: str = "SELECT 1") -> tuple[Any, ...]:
     with closing(drivers.connect(url)) as session:
         rows = session.execute(Statement(sql, reads=True)).rows
         return rows[0] if rows else ()
@@ -107,68 +107,66 @@ def tls_postgresql(postgresql: DatabaseServer, files: Path) -> Iterator[Database
 
 @pytest.mark.parametrize("kind", MARIADB, indirect=True)
 class TestMariaDb:
-    def test_a_server_without_tls_is_refused(self, kind: str, mariadb: DatabaseServer, files: Path) -> None:
+    def test_server_without_tls_is_refused(self, kind: str, mariadb: DatabaseServer, files: Path) -> None:
         for options in ("ssl=true", "ssl-mode=REQUIRED", "ssl_verify_cert=True", f"ssl_ca={files}/ca.pem"):
             with pytest.raises(ConnectionLost, match=r"TLS|SSL"):
-                ask(f"{mariadb.url()}?{options}")
-        assert ask(f"{mariadb.url()}?ssl_mode=preferred") == (1,)
+                query_row(f"{mariadb.url()}?{options}")
+        assert query_row(f"{mariadb.url()}?ssl_mode=preferred") == (1,)
 
-    def test_the_authority_and_the_name_are_verified(self, kind: str, tls_mariadb: DatabaseServer, files: Path) -> None:
+    def test_ca_and_hostname_are_verified(self, kind: str, tls_mariadb: DatabaseServer, files: Path) -> None:
         by_number = tls_mariadb.url()
         by_name = by_number.replace("127.0.0.1", "localhost")
         cipher, ca = "SHOW SESSION STATUS LIKE 'Ssl_cipher'", f"ssl_ca={files}/ca.pem"
         if registry.named(kind).drivers[0].name == "pymysql":  # the C library takes localhost for its Unix socket
-            assert ask(f"{by_name}?{ca}&ssl_verify_identity=true", cipher)[1]
-            assert ask(f"{by_number}?{ca}", cipher)[1]
-        assert ask(f"{by_number}?ssl_ca={files}/other.pem&ssl_verify_cert=false", cipher)[1]
-        assert not ask(f"{by_number}?ssl_disabled=true", cipher)[1]
+            assert query_row(f"{by_name}?{ca}&ssl_verify_identity=true", cipher)[1]
+            assert query_row(f"{by_number}?{ca}", cipher)[1]
+        assert query_row(f"{by_number}?ssl_ca={files}/other.pem&ssl_verify_cert=false", cipher)[1]
+        assert not query_row(f"{by_number}?ssl_disabled=true", cipher)[1]
         for options in (f"ssl_ca={files}/other.pem", f"{ca}&ssl_verify_identity=1", "ssl_mode=VERIFY_CA"):
             with pytest.raises(ConnectionLost, match=r"TLS|SSL"):
-                ask(f"{by_number}?{options}")
+                query_row(f"{by_number}?{options}")
 
-    def test_a_client_certificate_is_sent(self, kind: str, tls_mariadb: DatabaseServer, files: Path) -> None:
-        ask(tls_mariadb.url(), "CREATE USER IF NOT EXISTS app@'127.0.0.1' REQUIRE X509")
+    def test_client_certificate_is_sent(self, kind: str, tls_mariadb: DatabaseServer, files: Path) -> None:
+        query_row(tls_mariadb.url(), "CREATE USER IF NOT EXISTS app@'127.0.0.1' REQUIRE X509")
         url = tls_mariadb.url().replace("root@", "app@")
         with pytest.raises(ConnectionLost):
-            ask(f"{url}?ssl=true")
-        assert ask(f"{url}?ssl_cert={files}/app.pem&ssl_key={files}/app.key") == (1,)
+            query_row(f"{url}?ssl=true")
+        assert query_row(f"{url}?ssl_cert={files}/app.pem&ssl_key={files}/app.key") == (1,)
 
-    def test_an_init_command_runs_but_cannot_make_prepared_rows_visible(
-        self, kind: str, mariadb: DatabaseServer
-    ) -> None:
+    def test_init_command_cannot_enable_dirty_reads(self, kind: str, mariadb: DatabaseServer) -> None:
         url = f"{mariadb.url()}?charset=utf8mb4&init_command=SET+@n=7,tx_isolation='READ-UNCOMMITTED'"
-        assert ask(url.replace("@n", "%40n"), "SELECT @n, @@tx_isolation") == (7, "REPEATABLE-READ")
+        assert query_row(url.replace("@n", "%40n"), "SELECT @n, @@tx_isolation") == (7, "REPEATABLE-READ")
 
     @pytest.mark.nightly
-    def test_the_read_timeout_applies_to_statements(self, kind: str, mariadb: DatabaseServer) -> None:
+    def test_read_timeout_applies_to_statements(self, kind: str, mariadb: DatabaseServer) -> None:
         with pytest.raises(ConnectionLost):
-            ask(f"{mariadb.url()}?read_timeout=1", "SELECT SLEEP(4)")
+            query_row(f"{mariadb.url()}?read_timeout=1", "SELECT SLEEP(4)")
 
 
 @pytest.mark.parametrize("kind", POSTGRESQL, indirect=True)
 class TestPostgreSql:
-    def test_a_server_without_tls_is_refused(self, kind: str, postgresql: DatabaseServer) -> None:
+    def test_server_without_tls_is_refused(self, kind: str, postgresql: DatabaseServer) -> None:
         with pytest.raises(ConnectionLost, match="SSL"):
-            ask(f"{postgresql.url()}?sslmode=require")
+            query_row(f"{postgresql.url()}?sslmode=require")
 
     def test_certificates_are_verified_and_sent(self, kind: str, tls_postgresql: DatabaseServer, files: Path) -> None:
         url, ca = tls_postgresql.url(), f"sslrootcert={files}/ca.pem"
         shown = "SELECT ssl, client_dn FROM pg_stat_ssl WHERE pid = pg_backend_pid()"
-        assert ask(f"{url.replace('127.0.0.1', 'localhost')}?sslmode=verify-full&{ca}", shown) == (True, None)
+        assert query_row(f"{url.replace('127.0.0.1', 'localhost')}?sslmode=verify-full&{ca}", shown) == (True, None)
         own = f"sslcert={files}/app.pem&sslkey={files}/app.key"
-        assert ask(f"{url}?sslmode=verify-ca&{ca}&{own}", shown) == (True, "/CN=app")
-        assert ask(f"{url}?sslmode=disable", shown) == (False, None)
+        assert query_row(f"{url}?sslmode=verify-ca&{ca}&{own}", shown) == (True, "/CN=app")
+        assert query_row(f"{url}?sslmode=disable", shown) == (False, None)
         for options in (f"sslmode=verify-full&{ca}", f"sslmode=require&sslrootcert={files}/other.pem"):
             with pytest.raises(ConnectionLost, match="certificate"):
-                ask(f"{url}?{options}")
+                query_row(f"{url}?{options}")
 
-    def test_settings_reach_the_server(self, kind: str, postgresql: DatabaseServer) -> None:
+    def test_settings_reach_server(self, kind: str, postgresql: DatabaseServer) -> None:
         place = f"host={postgresql.directory}&port={postgresql.port}&user=postgres"
         url = f"postgresql:///postgres?{place}&application_name=a+b%26c&options=-c%20work_mem%3D7MB"
         sql = "SELECT current_setting('application_name'), current_setting('work_mem'), inet_server_port()"
-        assert ask(url, sql) == ("a+b&c", "7MB", None)
+        assert query_row(url, sql) == ("a+b&c", "7MB", None)
 
-    def test_keepalive_options_replace_the_defaults(self, kind: str, postgresql: DatabaseServer) -> None:
+    def test_keepalive_options_replace_defaults(self, kind: str, postgresql: DatabaseServer) -> None:
         with (
             closing(drivers.connect(f"{postgresql.url()}?keepalives_idle=77&tcp_user_timeout=0")) as session,
             socket.socket(fileno=os.dup(session.fileno())) as twin,
@@ -179,27 +177,27 @@ class TestPostgreSql:
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("kind", [*MARIADB, *POSTGRESQL], indirect=True)
-def test_the_connect_timeout_replaces_the_default(kind: str) -> None:
-    with mute() as port:
+def test_connect_timeout_replaces_default(kind: str) -> None:
+    with silent_server() as port:
         started = time.monotonic()
         with pytest.raises(ConnectionLost):
-            ask(f"{kind}://app@127.0.0.1:{port}/shop?connect_timeout=6")
+            query_row(f"{kind}://app@127.0.0.1:{port}/shop?connect_timeout=6")
         assert time.monotonic() - started > 5.5
 
 
 @pytest.mark.parametrize("kind", [*MARIADB, *POSTGRESQL, "sqlite3"], indirect=True)
-def test_an_unknown_option_is_a_warning_or_an_error_if_it_concerns_security(
+def test_unknown_option_is_fatal_only_if_security_related(
     kind: str, request: pytest.FixtureRequest, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     (tmp_path / "a.db").touch()
     url = request.getfixturevalue(kind).url() if kind in SERVERS else f"sqlite:///{tmp_path}/a.db"
     for _ in range(2):
-        assert ask(f"{url}?pool_size=s3cret&charset=latin1") == (1,)
+        assert query_row(f"{url}?pool_size=s3cret&charset=latin1") == (1,)
     assert [record.getMessage().split()[2] for record in caplog.records] == ["pool_size", "charset"]
     assert "s3cret" not in caplog.text
     for name in ("useSSL", "slmode", "tls_version", "auth_plugin", "key", "passwd"):
         with pytest.raises(ConfigError, match=f"option {name} .* affects security") as raised:
-            ask(f"{url}?{name}=s3cret")
+            query_row(f"{url}?{name}=s3cret")
         assert "s3cret" not in str(raised.value)
 
 
@@ -218,28 +216,28 @@ def test_an_unknown_option_is_a_warning_or_an_error_if_it_concerns_security(
     ],
     ids=lambda text: text[:8],
 )
-def test_a_wrong_value_is_named(mariadb: DatabaseServer, options: str, said: str) -> None:
+def test_invalid_option_value_is_reported(mariadb: DatabaseServer, options: str, said: str) -> None:
     with pytest.raises(ConfigError, match=said):
-        ask(f"{mariadb.url()}?{options}")
+        query_row(f"{mariadb.url()}?{options}")
 
 
-def test_options_of_sqlite_are_not_part_of_the_file_name(tmp_path: Path) -> None:
+def test_sqlite_options_are_not_part_of_file_name(tmp_path: Path) -> None:
     url = ResourceConfig(Branch("audit"), "sqlite:///a%3Fb=1.db?timeout=0.25&mode=rwc", directory=tmp_path).url()
-    assert ask(url, "PRAGMA busy_timeout") == (250,)
+    assert query_row(url, "PRAGMA busy_timeout") == (250,)
     assert [each.name for each in tmp_path.iterdir()] == ["a?b=1.db"]
     with pytest.raises(SqlError, match="readonly"):
-        ask(url.replace("rwc", "ro"), "CREATE TABLE t (n)")
+        query_row(url.replace("rwc", "ro"), "CREATE TABLE t (n)")
 
 
-def test_a_file_that_an_older_release_named_with_its_options_still_opens(tmp_path: Path) -> None:
+def test_legacy_file_name_with_options_still_opens(tmp_path: Path) -> None:
     with closing(sqlite3.connect(tmp_path / "a.db?timeout=9")) as old:
         old.execute("PRAGMA user_version = 4")
     relative = ResourceConfig(Branch("audit"), "sqlite:///a.db?timeout=9", directory=tmp_path).url()
     for url in (relative, f"sqlite:///{tmp_path}/a.db?timeout=9"):
-        assert ask(url, "PRAGMA user_version") == (4,)
+        assert query_row(url, "PRAGMA user_version") == (4,)
 
 
-def test_the_doctor_names_an_unknown_option(tmp_path: Path) -> None:
+def test_doctor_reports_unknown_option(tmp_path: Path) -> None:
     (tmp_path / "a.db").touch()
     for name, severity in (("colour", Severity.WARNING), ("cipher", Severity.ERROR)):
         rows = doctor.look(ResourceConfig(Branch("audit"), f"sqlite:///{tmp_path}/a.db?{name}=1"), lambda: 0).rows

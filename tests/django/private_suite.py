@@ -22,8 +22,8 @@ from raftcoord._internal import versions
 from raftcoord.django import private
 
 
-def needed() -> dict[str, tuple[Any, str]]:
-    """By description: an object that only its framework has set up, and the names that it must have."""
+def required_attributes() -> dict[str, tuple[Any, str]]:
+    """Return unmodified framework objects and the attributes that each must have, keyed by description."""
     request = RequestFactory().post("/", {"a": "1"})
     _ = request.body, request.FILES
     operation = Operation("/", ["POST"], lambda request: None)
@@ -58,10 +58,10 @@ def private_names_in(path: Path) -> set[str]:
     return set(re.findall(r'(?:(?<!self)\.|"|import )(_[A-Za-z]\w*)', path.read_text()))
 
 
-def test_frameworks_have_the_names_that_raftcoord_uses() -> None:
+def test_required_framework_attributes_exist() -> None:
     missing = [
         f"{what} has no attribute {name}"
-        for what, (owner, names) in needed().items()
+        for what, (owner, names) in required_attributes().items()
         for name in names.split()
         if name not in dir(owner)
     ]
@@ -69,7 +69,7 @@ def test_frameworks_have_the_names_that_raftcoord_uses() -> None:
 
 
 def test_private_names_are_listed_and_used_in_one_file() -> None:
-    listed = {name for _, names in needed().values() for name in names.split() if name.startswith("_")}
+    listed = {name for _, names in required_attributes().values() for name in names.split() if name.startswith("_")}
     home = Path(private.__file__)
     assert private_names_in(home) == listed
     listed.remove("_request")  # raftcoord's Transaction has an attribute with the same name
@@ -77,7 +77,7 @@ def test_private_names_are_listed_and_used_in_one_file() -> None:
     assert {name for name, used in others.items() if used} == set(), others
 
 
-def test_check_warns_about_an_untested_version(monkeypatch: Any) -> None:
+def test_check_warns_about_untested_version(monkeypatch: Any) -> None:
     monkeypatch.setattr(versions, "TESTED", {"Django": ("1.0", "2.0")})
     (found,) = checks.run_checks(tags=["raftcoord"])
     assert (found.id, found.level, "Django>=1.0,<2.0" in found.msg) == ("raftcoord.W006", checks.WARNING, True)

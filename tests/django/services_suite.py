@@ -69,7 +69,7 @@ def checkout(send: Callable[..., Any] = post) -> str:
 
 
 @COMMITS
-def test_receipt_follows_the_end_of_the_view(raftcoord_django: Any, atomic_requests: None) -> None:  # noqa: F811
+def test_receipt_reflects_view_outcome(raftcoord_django: Any, atomic_requests: None) -> None:  # noqa: F811
     def rolls_back(request: Any) -> Any:
         take()
         transaction.set_rollback(True, "stock")
@@ -101,7 +101,7 @@ def test_receipt_follows_the_end_of_the_view(raftcoord_django: Any, atomic_reque
 
 
 @COMMITS
-def test_view_runs_only_once_and_only_with_a_valid_ticket(raftcoord_django: Any, caplog: Any) -> None:
+def test_view_runs_only_once_and_only_with_valid_ticket(raftcoord_django: Any, caplog: Any) -> None:
     def send(headers: dict[str, str]) -> Any:
         tickets.append(ticket := headers[TICKET_HEADER])
         for wrong in ("", ticket[:-1], ticket.replace(".stock.", ".other."), ticket[:-64] + "0" * 64):
@@ -116,7 +116,7 @@ def test_view_runs_only_once_and_only_with_a_valid_ticket(raftcoord_django: Any,
 
 
 @COMMITS
-def test_hooks_run_only_after_the_commit(raftcoord_django: Any) -> None:
+def test_hooks_run_only_after_commit(raftcoord_django: Any) -> None:
     def hook() -> None:
         seen.append((Order.objects.count(), Item.objects.using("stock").count()))
 
@@ -134,7 +134,7 @@ def test_hooks_run_only_after_the_commit(raftcoord_django: Any) -> None:
 
 
 @COMMITS
-def test_asynchronous_view_has_a_receipt_for_a_raised_error(raftcoord_django: Any) -> None:
+def test_async_view_error_includes_receipt(raftcoord_django: Any) -> None:
     @joined
     async def view(request: Any) -> Any:
         await Item.objects.using("stock").acreate(name="tea", amount=1)
@@ -158,7 +158,7 @@ def mock(state: str = "prepared", *, headers: dict[str, str]) -> Any:
 
 
 @pytest.mark.usefixtures("either")
-def test_caller_works_with_a_mock() -> None:
+def test_caller_works_with_mock() -> None:
     async def send(**options: Any) -> Any:
         return mock(**options)
 
@@ -181,7 +181,7 @@ def test_caller_works_with_a_mock() -> None:
 
 
 @ROLLS_BACK
-def test_view_needs_no_ticket_in_a_testcase() -> None:
+def test_view_needs_no_ticket_in_testcase() -> None:
     for status, count in ((402, 0), (200, 1)):
         assert (serve(joined(lambda request, status=status: take(status)))().status_code, rows()) == (
             status,
@@ -190,7 +190,7 @@ def test_view_needs_no_ticket_in_a_testcase() -> None:
 
 
 @COMMITS
-def test_crash_test_has_points_around_the_call(raftcoord_django: Any) -> None:
+def test_crash_test_has_points_around_call(raftcoord_django: Any) -> None:
     @caller(key=str)
     def action(key: str) -> None:
         tx.after_commit(confirm, Order.objects.create().id)
@@ -205,7 +205,7 @@ def test_crash_test_has_points_around_the_call(raftcoord_django: Any) -> None:
         raftcoord_django.crash_test(action, check, only=f"death {point}; retry")
 
 
-def test_options_that_cannot_apply_are_refused() -> None:
+def test_join_rejects_incompatible_options() -> None:
     for options in ({"join": "optional"}, {"attempts": 2}, {"rollback_statuses": [500]}, {"wait": "completed"}):
         with pytest.raises(LocalProtocolError, match="join"):
             atomic(**{"join": True, **options})

@@ -97,7 +97,7 @@ def either(request: pytest.FixtureRequest) -> None:
         request.getfixturevalue("raftcoord_django")
 
 
-def test_each_kind_of_view_follows_the_draft(either: None, provider: Provider) -> None:
+def test_all_view_types_follow_idempotency_key_draft(either: None, provider: Provider) -> None:
     for count, view in enumerate(VIEWS, 1):
         assert [post(view, key).status_code for key in (None, "k" * 256)] == [400, 400]
         declined = post(view, view, card="declined")
@@ -109,13 +109,13 @@ def test_each_kind_of_view_follows_the_draft(either: None, provider: Provider) -
         assert (Order.objects.count(), provider.paid) == (count, [500] * count)
 
 
-def test_error_status_rolls_back_and_frees_the_key(either: None, provider: Provider) -> None:
+def test_error_status_rolls_back_and_frees_key(either: None, provider: Provider) -> None:
     assert post(card="visa", status=400).status_code == 400
     assert (Order.objects.count(), Item.objects.using("stock").count(), provider.refunded) == (0, 0, ["charge-1"])
     assert post().status_code == 201
 
 
-def test_key_is_refused_if_any_part_of_the_request_differs(either: None, provider: Provider) -> None:
+def test_key_reuse_with_different_request_is_rejected(either: None, provider: Provider) -> None:
     def send(user: int | None, method: str = "POST", url: str = "/1?tip=1", card: str = "visa", **headers: str) -> int:
         body = json.dumps({"card": card})
         request = RequestFactory().generic(method, url, body, "application/json", headers={KEY: "k", **headers})
@@ -134,7 +134,7 @@ def test_key_is_refused_if_any_part_of_the_request_differs(either: None, provide
     assert provider.paid == [500, 500]
 
 
-def test_no_caller_gets_the_response_of_another(either: None) -> None:
+def test_stored_response_is_private_to_caller(either: None) -> None:
     def send(user: int | None, token: str = "", file: bytes = b"a") -> Any:
         headers = {KEY: "k", "Authorization": token}
         request = RequestFactory().post("/", {"card": "visa", "file": BytesIO(file)}, headers=headers)
@@ -147,7 +147,7 @@ def test_no_caller_gets_the_response_of_another(either: None) -> None:
     assert [send(None, token).status_code for token in ("alice", "alice", "bob")] == [201, 201, 422]
 
 
-def test_savepoint_in_any_database_takes_a_step_back(either: None, provider: Provider) -> None:
+def test_savepoint_rollback_in_any_database_undoes_step(either: None, provider: Provider) -> None:
     with atomic():
         tx.step(charge, "visa", 1)
         for inner in (atomic(), transaction.atomic(), transaction.atomic(using="stock")):
@@ -157,7 +157,7 @@ def test_savepoint_in_any_database_takes_a_step_back(either: None, provider: Pro
     assert (provider.paid, len(provider.refunded)) == ([1], 3)
 
 
-def test_function_with_a_key_returns_its_stored_result(either: None) -> None:
+def test_function_with_key_returns_its_stored_result(either: None) -> None:
     @atomic(key=lambda number: number)
     def pay(number: int) -> tuple[int, Decimal]:
         return order("visa"), Decimal("1.10")
@@ -171,7 +171,7 @@ def test_function_with_a_key_returns_its_stored_result(either: None) -> None:
 
 
 @COMMITS
-def test_retry_after_503_takes_over_the_charge(raftcoord_django: Any, provider: Provider) -> None:
+def test_retry_after_503_reuses_charge(raftcoord_django: Any, provider: Provider) -> None:
     raftcoord_django.fail_next("before-decision")
     assert [post().status_code, post().status_code] == [503, 201]
     raftcoord_django.settle()
@@ -198,7 +198,7 @@ def test_concurrent_duplicate_gets_409(raftcoord_django: Any, provider: Provider
 
 @COMMITS
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
-def test_asynchronous_mistakes_commit_nothing(raftcoord_django: Any) -> None:
+def test_async_misuse_commits_nothing(raftcoord_django: Any) -> None:
     async def main() -> None:
         for method, message in ((tx.after_commit, "await tx.aafter_commit"), (tx.aafter_commit, "`await` is missing")):
             with pytest.raises(LocalProtocolError, match=message):
@@ -220,7 +220,7 @@ async def note(key: str, text: str) -> None:
 
 
 @COMMITS
-def test_worker_runs_asynchronous_queries_and_closes_their_connection(raftcoord_django: Any) -> None:
+def test_worker_closes_connections_of_async_queries(raftcoord_django: Any) -> None:
     runtime.start(1)
     with atomic():
         tx.after_commit(note, "done")
@@ -228,7 +228,7 @@ def test_worker_runs_asynchronous_queries_and_closes_their_connection(raftcoord_
 
 
 @COMMITS
-def test_settle_waits_for_a_participant_which_is_then_closed(raftcoord_django: Any, tmp_path: Any) -> None:
+def test_settle_waits_for_participant(raftcoord_django: Any, tmp_path: Any) -> None:
     undone = []
 
     class Parcels(RemoteStep):
@@ -247,20 +247,20 @@ def test_settle_waits_for_a_participant_which_is_then_closed(raftcoord_django: A
 
 
 @COMMITS
-def test_committing_test_without_a_cluster_names_the_fix() -> None:
+def test_missing_test_cluster_error_has_advice() -> None:
     with pytest.raises(ConfigError, match="raftcoord_django"):
         post()
 
 
 @ROLLS_BACK
-def test_test_case_has_stubs_and_tasks(provider: Provider, django_capture_on_commit_callbacks: Any) -> None:
+def test_testcase_supports_stubs_and_tasks(provider: Provider, django_capture_on_commit_callbacks: Any) -> None:
     with django_capture_on_commit_callbacks(execute=True) as hooks, stub("parcels", len), atomic():
         tx.after_commit(confirm, tx.call("parcels", [1, 2]))
     assert (len(hooks), list(provider.mails.values())) == (1, [2])
 
 
 @ROLLS_BACK
-def test_migrate_has_created_the_tables() -> None:
+def test_migrate_creates_tables() -> None:
     prefix = "raftcoord." * (connections["default"].vendor == "postgresql")
     with connections["default"].cursor() as cursor:
         cursor.execute(f"SELECT count(*) FROM {prefix}rc_keys")
@@ -277,7 +277,7 @@ def test_migrate_adds_missing_columns() -> None:
 
 
 @ROLLS_BACK
-def test_misuse_is_refused_before_the_provider_is_called(provider: Provider) -> None:
+def test_misuse_is_refused_before_provider_is_called(provider: Provider) -> None:
     with pytest.raises(LocalProtocolError, match="only inside"):
         tx.step(charge, "visa", 1)
     with pytest.raises(LocalProtocolError, match="use @atomic"), atomic(key=KEY):
@@ -303,7 +303,7 @@ def test_misuse_is_refused_before_the_provider_is_called(provider: Provider) -> 
         ({"DATABASES": ["default"]}, "called with the alias 'stock'"),
     ],
 )
-def test_check_reports_a_wrong_setting(settings: Any, setting: Any, message: str) -> None:
+def test_check_reports_invalid_setting(settings: Any, setting: Any, message: str) -> None:
     settings.RAFTCOORD = setting
     atomic()(order)
     (found,) = checks.run_checks(tags=["raftcoord"])
@@ -321,7 +321,7 @@ def test_check_reports_a_wrong_setting(settings: Any, setting: Any, message: str
         ("mysql", {"OPTIONS": {"ssl": {"ca": "/ca"}}}, "mysql://u@h/a%20b?ssl_ca=/ca"),
     ],
 )
-def test_url_has_the_connection_settings(monkeypatch: Any, vendor: str, given: Any, url: str) -> None:
+def test_url_has_connection_settings(monkeypatch: Any, vendor: str, given: Any, url: str) -> None:
     entry = {"NAME": "a b", "USER": "u", "PASSWORD": "", "HOST": "h", "PORT": "", "OPTIONS": {}, **given}
     monkeypatch.setattr(conf, "connections", {"x": SimpleNamespace(vendor=vendor, settings_dict=entry)})
     assert conf.url_of("x") == url
@@ -343,7 +343,7 @@ def test_failing_hook_is_not_reported_as_a_refusal(raftcoord_django: Any) -> Non
 
 
 @COMMITS
-def test_next_attempt_rereads_uploads_and_waits_for_a_lost_decision(raftcoord_django: Any) -> None:
+def test_retry_rereads_uploads_after_lost_decision(raftcoord_django: Any) -> None:
     @atomic(attempts=2, wait="completed", timeout=60)
     def view(request: Any) -> None:
         Order.objects.filter(id=order("visa")).update(item=request.FILES["file"].read().decode())
@@ -355,7 +355,7 @@ def test_next_attempt_rereads_uploads_and_waits_for_a_lost_decision(raftcoord_dj
 
 
 @COMMITS
-def test_cancelled_or_stuck_asynchronous_function_commits_nothing(raftcoord_django: Any, monkeypatch: Any) -> None:
+def test_cancelled_or_stuck_async_function_commits_nothing(raftcoord_django: Any, monkeypatch: Any) -> None:
     begun, cancelled, client = threading.Event(), threading.Event(), runtime.client()
     monkeypatch.setattr(runtime, "client", lambda: (begun.set(), cancelled.wait(), client)[-1])
 
@@ -377,7 +377,7 @@ def test_cancelled_or_stuck_asynchronous_function_commits_nothing(raftcoord_djan
 
 
 @ROLLS_BACK
-def test_middleware_stays_on_for_a_view_that_covers_some_aliases() -> None:
+def test_middleware_applies_to_partly_decorated_view() -> None:
     requests = AtomicRequests(runtime.client, conf.load().resources)
     assert requests.begin(plain) is None
     begun = requests.begin(atomic("stock")(order))
@@ -402,9 +402,7 @@ def test_cluster_leaves_real_databases_alone(monkeypatch: Any) -> None:
 
 
 @COMMITS
-def test_one_database_charges_once_through_a_slow_provider_and_faults(
-    raftcoord_django: Any, provider: Provider
-) -> None:
+def test_single_database_charges_once_despite_faults(raftcoord_django: Any, provider: Provider) -> None:
     def send(timeout: float) -> int:
         view = atomic("default", key=KEY, timeout=timeout)(lambda _: HttpResponse(tx.step(charge, "visa", 1)))
         return view(RequestFactory().post("/", headers={KEY: "k"})).status_code
@@ -442,7 +440,7 @@ def test_step_whose_caller_was_cancelled_is_undone(either: None, provider: Provi
     assert (provider.paid, len(provider.calls)) == ([3], 2)
 
 
-def test_undo_runs_after_django_has_left_the_block(either: None, provider: Provider) -> None:
+def test_undo_runs_after_django_has_left_block(either: None, provider: Provider) -> None:
     provider.after["refund"] = lambda: Order.objects.create(item="store credit")
     with suppress(KeyError), atomic():
         order("visa")
@@ -450,20 +448,20 @@ def test_undo_runs_after_django_has_left_the_block(either: None, provider: Provi
     assert [each.item for each in Order.objects.all()] == ["store credit"]
 
 
-def test_step_that_queries_its_connection_gets_a_warning(either: None, provider: Provider) -> None:
+def test_step_that_queries_its_connection_gets_warning(either: None, provider: Provider) -> None:
     provider.hooks["charge"] = Order.objects.count
     with pytest.warns(RuntimeWarning, match="cannot be undone"), atomic():
         tx.step(charge, "visa", 500)
 
 
-def test_step_is_not_called_in_a_block_that_must_roll_back(either: None, provider: Provider) -> None:
+def test_step_is_not_called_in_block_that_must_roll_back(either: None, provider: Provider) -> None:
     with pytest.raises(Aborted, match="The step was not called"):
         atomic()(lambda: (transaction.set_rollback(True), tx.step(charge, "visa", 500)))()
     assert not provider.calls
 
 
 @COMMITS
-def test_hooks_run_and_see_all_rows_after_a_lost_decision(raftcoord_django: Any) -> None:
+def test_hooks_run_and_see_all_rows_after_lost_decision(raftcoord_django: Any) -> None:
     seen = []
 
     @atomic(timeout=60)
@@ -477,7 +475,7 @@ def test_hooks_run_and_see_all_rows_after_a_lost_decision(raftcoord_django: Any)
 
 
 @COMMITS
-def test_check_reports_a_pending_refund_of_a_renamed_step(raftcoord_django: Any, provider: Provider) -> None:
+def test_check_reports_pending_undo_of_renamed_step(raftcoord_django: Any, provider: Provider) -> None:
     def found() -> list[str]:
         return [each.msg for each in checks.run_checks(databases=["default"]) if each.id == "raftcoord.W003"]
 

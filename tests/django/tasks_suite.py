@@ -75,7 +75,7 @@ def receivers() -> Iterator[list[Callable[[str], None]]]:
     post_save.disconnect(saved, Order)
 
 
-def test_task_of_a_receiver_shares_the_outcome_of_its_row(sent: Sent, receivers: Any) -> None:
+def test_signal_receiver_task_commits_with_its_row(sent: Sent, receivers: Any) -> None:
     receivers += [alone, in_block, atomic(alone), atomic("default")(alone), async_to_sync(awaited)]
     Order.objects.create(item="create")
     Order.objects.get_or_create(item="get_or_create 100%s '")
@@ -91,7 +91,7 @@ def test_task_of_a_receiver_shares_the_outcome_of_its_row(sent: Sent, receivers:
     assert (len(items()), sent()) == (3, sorted(items() * 5))
 
 
-def test_task_works_in_the_admin(sent: Sent, receivers: Any) -> None:
+def test_task_works_in_admin(sent: Sent, receivers: Any) -> None:
     class Orders(admin.ModelAdmin):
         fields = ("item",)
 
@@ -122,7 +122,7 @@ def test_task_follows_atomic_requests(sent: Sent, monkeypatch: Any) -> None:
     assert sent() == ["alone", "block"]
 
 
-def test_other_database_is_refused_in_a_django_transaction(sent: Sent) -> None:
+def test_other_database_is_refused_in_django_transaction(sent: Sent) -> None:
     stock = connections["stock"]
     with stock.cursor() as cursor, transaction.atomic():
         for use in (
@@ -140,13 +140,13 @@ def test_other_database_is_refused_in_a_django_transaction(sent: Sent) -> None:
 
 
 @ROLLS_BACK
-def test_task_from_another_thread_of_a_block_is_refused() -> None:
+def test_task_from_another_thread_of_block_is_refused() -> None:
     with atomic(), ThreadPoolExecutor(1) as pool, pytest.raises(LocalProtocolError, match="thread"):
         pool.submit(contextvars.copy_context().run, alone, "thread").result()
 
 
 @COMMITS
-def test_task_follows_a_manual_transaction(raftcoord_django: Any) -> None:
+def test_task_follows_manual_transaction(raftcoord_django: Any) -> None:
     announced.clear()
     transaction.set_autocommit(False)
     for end in (transaction.rollback, transaction.commit):
@@ -158,7 +158,7 @@ def test_task_follows_a_manual_transaction(raftcoord_django: Any) -> None:
 
 
 @COMMITS
-def test_task_is_not_stored_where_no_worker_looks(raftcoord_django: Any, monkeypatch: Any) -> None:
+def test_task_is_rejected_if_worker_uses_other_database(raftcoord_django: Any, monkeypatch: Any) -> None:
     if connection.vendor != "sqlite":
         with monkeypatch.context() as patch:
             connection.close()
@@ -169,7 +169,7 @@ def test_task_is_not_stored_where_no_worker_looks(raftcoord_django: Any, monkeyp
 
 
 @COMMITS
-def test_background_work_of_a_committed_block_can_store_a_task(raftcoord_django: Any) -> None:
+def test_background_work_can_schedule_task_after_commit(raftcoord_django: Any) -> None:
     async def view() -> None:
         async def background() -> None:
             await has_ended.wait()
@@ -188,6 +188,6 @@ def test_background_work_of_a_committed_block_can_store_a_task(raftcoord_django:
 
 
 @COMMITS
-def test_crash_test_covers_a_task_without_a_block(raftcoord_django: Any) -> None:
+def test_crash_test_covers_task_without_block(raftcoord_django: Any) -> None:
     with pytest.raises(AssertionError, match="worker death"):
         raftcoord_django.crash_test(transaction.atomic(alone), lambda: len(announced) < 3, setup=announced.clear)

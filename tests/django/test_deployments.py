@@ -54,7 +54,7 @@ def running(source: Path, site: dict[str, Any]) -> Iterator[Callable[[object], A
             process.kill()
 
 
-def test_each_release_replays_the_keys_of_the_other(site: dict[str, Any], tmp_path: Path) -> None:
+def test_keys_replay_across_releases(site: dict[str, Any], tmp_path: Path) -> None:
     with running(unpack(BEFORE, tmp_path), site) as old, running(ROOT, site) as new:
         for key, first, second in (("before", old, new), ("new", new, old), ("during", old, new)):
             assert (first(key), second(key)) == ([[201, False]], [[201, True]])
@@ -69,7 +69,7 @@ def test_tenants_do_not_share_responses_across_releases(site: dict[str, Any], tm
         assert (old("ann/partner"), new("bob/partner")) == ([[201, False]], [[422, False]])
 
 
-def test_steps_do_not_wait_for_a_full_pool(site: dict[str, Any], postgresql: DatabaseServer) -> None:
+def test_steps_do_not_wait_for_full_pool(site: dict[str, Any], postgresql: DatabaseServer) -> None:
     with closing(Pooler(postgresql)) as pooler:
         until(pooler.answers, "a connection through PgBouncer")
         database = site["DATABASES"]["default"]

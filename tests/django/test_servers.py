@@ -159,7 +159,7 @@ def post(port: int, path: str) -> str:
     "name",
     [name if name in ("gevent", "uvicorn") else pytest.param(name, marks=pytest.mark.nightly) for name in SERVERS],
 )
-def test_worker_starts_and_stops_with_the_server(shop: Example, name: str, capfd: pytest.CaptureFixture[str]) -> None:
+def test_worker_starts_and_stops_with_server(shop: Example, name: str, capfd: pytest.CaptureFixture[str]) -> None:
     noted, begun, signalled, ended = files = [shop.path / each for each in ("noted", "begun", "signalled", "ended")]
     for file in files:
         file.unlink(missing_ok=True)
@@ -181,7 +181,7 @@ def test_worker_starts_and_stops_with_the_server(shop: Example, name: str, capfd
 
 
 @pytest.mark.nightly
-def test_gevent_serves_concurrent_orders_with_a_url_and_tls(
+def test_gevent_serves_concurrent_orders_with_url_and_tls(
     postgresql: DatabaseServer, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     databases = {alias: entry(postgresql, f"green_{os.urandom(4).hex()}") for alias in ("default", "stock")}
@@ -212,7 +212,7 @@ def test_gevent_serves_concurrent_orders_with_a_url_and_tls(
     assert "Traceback" not in (errors := capfd.readouterr().err), errors
 
 
-def test_asynchronous_tasks_run_while_the_process_exits(shop: Example) -> None:
+def test_async_tasks_run_while_process_exits(shop: Example) -> None:
     program = """
 import time, shop.wsgi
 from shop.views import atomic, task, tx
@@ -228,7 +228,7 @@ with atomic("default", timeout=60):
     assert shop.run("-c", program).count("<sent>") == 20
 
 
-def test_transaction_in_a_shell_starts_no_worker(shop: Example) -> None:
+def test_transaction_in_shell_starts_no_worker(shop: Example) -> None:
     program = SCHEDULE + "print([each.name for each in threading.enumerate()])"
     assert "raftcoord worker" not in shop.run("manage.py", "shell", "-c", program)
 
@@ -242,7 +242,7 @@ for call, expected in ((stop_worker, 0), (start_worker, 1), (start_worker, 1), (
     shop.run("-c", PRELUDE + program)
 
 
-def test_worker_starts_only_after_a_migration_that_a_program_calls(shop: Example) -> None:
+def test_worker_waits_for_programmatic_migration(shop: Example) -> None:
     shop.run("-c", PRELUDE + "pre_migrate.connect(expect_no_worker); call_command('migrate'); assert workers() == 1")
 
 
@@ -251,7 +251,7 @@ def test_migrate_command_starts_no_worker_outside_its_signals(shop: Example) -> 
     shop.run("-c", PRELUDE + program, "migrate")
 
 
-def test_flush_extends_the_command_of_the_project_and_needs_confirmation(shop: Example) -> None:
+def test_flush_extends_project_command(shop: Example) -> None:
     (commands := shop.path / "shop" / "management" / "commands").mkdir(parents=True, exist_ok=True)
     (commands / "flush.py").write_text("""
 from django.core.management.commands import flush

@@ -48,7 +48,7 @@ locks, urlpatterns = client(), []
         ({"WORKER_THREADS": 5}, "raftcoord_worker --threads 3", 3),
     ],
 )
-def test_threads_of_a_project_that_creates_its_client_on_import(
+def test_worker_threads_apply_to_client_created_on_import(
     config: Config, tmp_path: Path, options: dict[str, Any], command: str, threads: int
 ) -> None:
     options = {"URL": f"raftcoord://{config.nodes[0].client}", "RESOLVER": False, **options}

@@ -76,7 +76,7 @@ class Runner(DiscoverRunner):
 
 
 def run(tests: Path, whose: str) -> tuple[set[str], str]:
-    """The tests that have passed, and the output."""
+    """Return the tests that have passed, and the output."""
     done = subprocess.run(
         [sys.executable, "-m", "django", "test", "--noinput", "transactions", "transaction_hooks"],
         cwd=tests,

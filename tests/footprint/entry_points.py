@@ -25,7 +25,7 @@ Request = Callable[[], Any]
 
 
 class Case(NamedTuple):
-    """``entry``: a method of Program.
+    """A measured request. ``entry`` names a method of Program.
 
     ``work`` has a letter for each database: r reads, w writes, and - sends nothing. ``options`` can have these words:
 
@@ -142,7 +142,7 @@ class Program:
         return request
 
     async def _sessions(self) -> tuple[Any, Callable[[Any], None]]:
-        """A session factory, and the work for a session."""
+        """Return a session factory, and the work for a session."""
         from sqlalchemy import create_engine, orm, text
         from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 

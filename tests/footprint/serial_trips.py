@@ -23,7 +23,7 @@ class SerialTrips(ExitStack):
         self._lock = threading.Lock()
 
     def proxy(self, url: str) -> str:
-        """A URL for the same database whose round trips are counted."""
+        """Return a URL for the same database whose round trips are counted."""
         port, listener = urlsplit(url).port, self.enter_context(socket.create_server(("127.0.0.1", 0)))
         self.callback(listener.shutdown, socket.SHUT_RDWR)
         threading.Thread(target=self._accept, args=(listener, port), daemon=True).start()

@@ -107,7 +107,7 @@ def child(trips: SerialTrips) -> Iterator[Executor]:
 
 
 @pytest.mark.parametrize("case", ROUND_TRIPS, ids=lambda case: "_".join(" ".join(case).split()))
-def test_request_takes_the_listed_round_trips_and_the_server_logs_nothing(
+def test_request_takes_expected_round_trips(
     case: Case, child: Executor, trips: SerialTrips, banks: Banks, config: Config, request: pytest.FixtureRequest
 ) -> None:
     driver = next(each for each in registry.named(case.kind).drivers if each.name == case.driver)

@@ -15,7 +15,7 @@ from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.conftest import client, config, pytest_pyfunc_call
 from tests.integrations.shop import Shop
 from tests.integrations.site import Site
-from tests.integrations.world import Astray
+from tests.integrations.world import HookedClient
 
 __all__ = ["client", "config", "pytest_pyfunc_call"]
 
@@ -26,7 +26,7 @@ def the_shop(
     mariadb: DatabaseServer,
     config: Config,
 ) -> Iterator[Shop]:
-    """Created once."""
+    """The shop's databases, created once and shared by all tests."""
     made = Shop(postgresql, mariadb, config)
     yield made
     made.close()
@@ -34,15 +34,15 @@ def the_shop(
 
 @pytest.fixture
 def shop(the_shop: Shop, client: Client) -> Iterator[Shop]:
-    """Empty, without prepared branches."""
+    """The shop, with no rows and no prepared branches."""
     yield the_shop
     the_shop.clear(client)
 
 
 @pytest.fixture
-def astray(config: Config) -> Iterator[Astray]:
+def astray(config: Config) -> Iterator[HookedClient]:
     """A client whose decisions a test can disturb."""
-    with Astray.from_config(config) as made:
+    with HookedClient.from_config(config) as made:
         yield made
 
 

@@ -57,7 +57,7 @@ def configure(pg_url: str, my_port: str | int, my_database: str, sqlite: str = "
 
 
 def model() -> type[Any]:
-    """The model of a table that the banks have created."""
+    """Return the model of a table that the banks have created."""
     from django.db import models
 
     class Account(models.Model):

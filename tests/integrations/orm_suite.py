@@ -40,7 +40,7 @@ TESTS: Final = (
     *("test_versioning.py", "test_naturalpks.py", "test_defaults.py", "test_cycles.py", "test_manytomany.py"),
     *("test_onetoone.py", "test_dynamic.py", "test_load_on_fks.py", "test_lockmode.py", "test_hasparent.py", "dml"),
 )
-"""Those that use a Session's transactions. The others map, compile and load."""
+"""The test files that use a Session's transactions. The others cover mapping, compiling and loading."""
 
 EXPLAINED: Final = {
     "test.orm.test_scoping.ScopedSessionTest::test_attributes": (
@@ -54,7 +54,7 @@ Results = dict[str, str]
 
 
 def fetch(directory: Path) -> Path | None:
-    """The unpacked source distribution, or None after a message on stderr."""
+    """Return the unpacked source distribution, or None after a message on stderr."""
     wanted = f"SQLAlchemy=={sqlalchemy.__version__}"
     command = [sys.executable, "-m", "pip", "download", "--quiet", "--disable-pip-version-check", "--no-deps"]
     try:
@@ -71,7 +71,7 @@ def fetch(directory: Path) -> Path | None:
 
 
 def run(source: Path, server: DatabaseServer, name: str, tests: Iterable[str], *options: str) -> Results:
-    """The results of the tests, which get their own database."""
+    """Return the results of the tests, which get their own database."""
     url = server.make(name)
     session = drivers.connect(url)
     for sql in ("CREATE SCHEMA test_schema", "CREATE SCHEMA test_schema_2"):
@@ -108,7 +108,7 @@ def run(source: Path, server: DatabaseServer, name: str, tests: Iterable[str], *
 
 
 def read(report: Path) -> Results:
-    """A test can occur twice, if its teardown failed as well."""
+    """Parse the test results. A test can occur twice if its teardown also failed."""
     found: Results = {}
     for case in ElementTree.parse(report).iter("testcase"):
         name = f"{case.get('classname')}::{case.get('name')}"
@@ -119,7 +119,7 @@ def read(report: Path) -> Results:
 
 
 def main(tests: list[str]) -> int:
-    """Run both and print the differences."""
+    """Run the suite with both Session classes, and print the differences."""
     with tempfile.TemporaryDirectory(prefix="raftcoord-orm-") as directory:
         given = os.environ.get("SQLALCHEMY_SOURCE")
         source = Path(given) if given else fetch(Path(directory))

@@ -17,14 +17,14 @@ from sqlalchemy.orm import sessionmaker
 from raftcoord import testing
 from raftcoord.integrations.sqlalchemy import Session, attach
 from raftcoord.integrations.sqlalchemy import session as ours
-from raftcoord.integrations.sqlalchemy.atomic import Attached
+from raftcoord.integrations.sqlalchemy.atomic import AttachedResource
 
 _nodes = testing.cluster()
 _client = _nodes.__enter__().client()
 _names = (f"engine-{number}" for number in itertools.count())
 
 
-class InPlace(Session):
+class DropInSession(Session):
     """Created like SQLAlchemy's Session, without a client."""
 
     def __init__(self, *args: Any, **options: Any) -> None:
@@ -33,7 +33,7 @@ class InPlace(Session):
     def get_bind(self, *args: Any, **options: Any) -> Any:
         bind = super().get_bind(*args, **options)
         engine = getattr(bind, "engine", None)
-        if engine is not None and engine.dialect.name == "postgresql" and Attached.of(engine.dialect) is None:
+        if engine is not None and engine.dialect.name == "postgresql" and AttachedResource.of(engine.dialect) is None:
             attach(engine, next(_names))
         return bind
 
@@ -52,11 +52,11 @@ def clear_theirs() -> None:
 
 
 orm_events.SessionEvents._clear = clear_theirs  # type: ignore[method-assign]
-InPlace.__name__ = InPlace.__qualname__ = "Session"
-orm.Session = InPlace  # type: ignore[misc]
+DropInSession.__name__ = DropInSession.__qualname__ = "Session"
+orm.Session = DropInSession  # type: ignore[misc]
 defaults = sessionmaker.__init__.__kwdefaults__ or {}
 assert defaults["class_"] is Session.__mro__[1]
-defaults["class_"] = InPlace
+defaults["class_"] = DropInSession
 
 
 def pytest_unconfigure(config: pytest.Config) -> None:

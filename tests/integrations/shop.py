@@ -15,7 +15,7 @@ from raftcoord import ABORT, AsyncClient, Client, InDoubt, Outcome, TxId, Verdic
 from raftcoord.integrations.sqlalchemy import Session, attach
 from tests.databases.banks import Bank, MariaDbBank, PostgreSqlBank
 from tests.integrations.recipes.model import Address, Base, User
-from tests.integrations.world import Astray, Banks
+from tests.integrations.world import Banks, HookedClient
 
 
 def create(engine: Any, model: type[Base]) -> None:
@@ -25,7 +25,7 @@ def create(engine: Any, model: type[Base]) -> None:
 
 
 def url(bank: Bank, driver: str) -> str:
-    """The URL in SQLAlchemy's form."""
+    """Return the URL in SQLAlchemy's form."""
     if isinstance(bank, PostgreSqlBank):
         return f"postgresql+{driver}://postgres@127.0.0.1:{bank.server.port}/{bank.database}"
     assert isinstance(bank, MariaDbBank)
@@ -46,7 +46,7 @@ class Shop(Banks):
         self._engines: list[Any] = []
 
     def rows(self) -> tuple[int, int]:
-        """The number of committed users and addresses."""
+        """Return the number of committed users and addresses."""
         ((users,),) = self.ledger.sql("SELECT count(*) FROM user_account")
         ((addresses,),) = self.orders.sql("SELECT count(*) FROM address")
         return int(users), int(addresses)
@@ -63,7 +63,7 @@ class Shop(Banks):
         return made[0], made[1]
 
     def sessions(self, client: Client, engines: tuple[Any, Any] | None = None, **options: Any) -> Any:
-        """A sessionmaker over them."""
+        """Return a sessionmaker bound to both engines."""
         ledger, orders = engines or self.engines()
         options = {"timeout": 60, "client": client, **options}
         return sessionmaker(class_=Session, binds={User: ledger, Address: orders}, **options)
@@ -85,16 +85,16 @@ class Shop(Banks):
 
 
 def spongebob() -> User:
-    """A user with an address: one row on each side."""
+    """Return a user with an address: one row on each side."""
     return User(name="spongebob", fullname="Spongebob Squarepants", addresses=[Address(email_address="s@example.org")])
 
 
 def in_doubt(txid: TxId) -> None:
-    """For ``after`` of a disturbed client."""
+    """Simulate a lost response to the decision. Pass this as a client's ``after`` hook."""
     raise InDoubt(txid, "no node has answered")
 
 
-def abort_once(astray: Astray) -> None:
+def abort_once(astray: HookedClient) -> None:
     """Another program aborts the next transaction just before it is committed."""
 
     def abort(txid: TxId) -> None:
@@ -104,7 +104,7 @@ def abort_once(astray: Astray) -> None:
     astray.before = abort  # type: ignore[method-assign]
 
 
-class AsyncAstray(AsyncClient):
+class AsyncHookedClient(AsyncClient):
     """An AsyncClient whose ``decide`` calls ``before(txid)`` first, or ``after(txid)`` afterwards."""
 
     before: Callable[[TxId], Awaitable[None]]

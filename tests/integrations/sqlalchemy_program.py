@@ -25,7 +25,7 @@ PLAIN_STOPS = ("flush", "first prepare", "second prepare", "first commit", "seco
 """The program stops just before the step. "end" is after the last one."""
 
 
-def there(txid: TxId) -> None:
+def wait_for_kill(txid: TxId) -> None:
     print("there", txid.hex(), flush=True)
     time.sleep(600)
 
@@ -35,7 +35,7 @@ def plain(engines: tuple[Any, Any], stop: str) -> None:
 
     def reach(*_: object) -> None:
         if next(steps) == stop:
-            there(TxId.new())
+            wait_for_kill(TxId.new())
 
     for engine in engines:
         event.listen(engine, "prepare_twophase", reach)
@@ -44,7 +44,7 @@ def plain(engines: tuple[Any, Any], stop: str) -> None:
         session.add(spongebob())
         session.flush()
         if stop == "flush":
-            there(TxId.new())
+            wait_for_kill(TxId.new())
         session.commit()
     reach()
 
@@ -58,9 +58,9 @@ def ours(engines: tuple[Any, Any], client: Client, stop: str) -> None:
         session.add(spongebob())
         session.flush()
         if stop == "flush":
-            there(session.txid)
+            wait_for_kill(session.txid)
         session.commit()
-        there(session.txid)
+        wait_for_kill(session.txid)
 
 
 def main(config: str, pg_url: str, my_port: str, my_database: str, kind: str, stop: str) -> None:

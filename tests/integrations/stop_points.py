@@ -24,7 +24,7 @@ PROTOCOLS = {"prepare": "prepare", "commit_prepared_here": "commit"}
 
 
 def stop_before(stop: str) -> None:
-    """Stop the next transaction there."""
+    """Make the next transaction stop at the given point."""
     seen = {kind: iter(("first", "second")) for kind in ("prepare", "commit", "cleaning")}
 
     def name(step: str, *given: Any) -> str:

@@ -24,7 +24,7 @@ def of_django(work: Callable[[], None]) -> Coroutine[Any, Any, None]:
 
 
 @pytest.mark.parametrize("in_thread", [of_a_drill, of_django])
-def test_the_caller_gets_the_cancellation_and_nothing_is_logged(in_thread: Any) -> None:
+def test_thread_error_after_cancellation_is_not_logged(in_thread: Any) -> None:
     logged: list[str] = []
     started, cancelled = threading.Event(), threading.Event()
 

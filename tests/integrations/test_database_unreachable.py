@@ -29,12 +29,12 @@ SERVERS = [driver for database in registry.DATABASES if database.server for driv
 SQLALCHEMY = [(driver, name) for driver in SERVERS for name in driver.sqlalchemy]
 
 
-def each(asynchronous: bool) -> list[Any]:
+def driver_params(asynchronous: bool) -> list[Any]:
     found = [(driver, name) for driver, name in SQLALCHEMY if driver.asynchronous is asynchronous]
     return [pytest.param(driver, name, id=name) for driver, name in found]
 
 
-def installed(driver: Driver) -> None:
+def skip_unless_installed(driver: Driver) -> None:
     if not driver.installed:
         pytest.skip(f"NOT TESTED: the driver {driver.name}, which is not installed")
 
@@ -51,8 +51,8 @@ def check(error: Exception) -> None:
     assert "nothing was changed" in body["error"]
 
 
-async def refused(driver: Driver, url: str) -> Exception:
-    """The driver's own error."""
+async def connect_error(driver: Driver, url: str) -> Exception:
+    """Return the driver's own error."""
     try:
         made = driver.connect(url)
         if driver.asynchronous:
@@ -63,14 +63,14 @@ async def refused(driver: Driver, url: str) -> Exception:
 
 
 @pytest.mark.parametrize("driver", SERVERS, ids=lambda driver: driver.name)
-async def test_the_error_of_a_driver_that_cannot_connect_is_answered(driver: Driver, port: int) -> None:
-    installed(driver)
-    error = await refused(driver, f"{driver.kind}://root@127.0.0.1:{port}/shop")
+async def test_driver_connect_error_maps_to_503(driver: Driver, port: int) -> None:
+    skip_unless_installed(driver)
+    error = await connect_error(driver, f"{driver.kind}://root@127.0.0.1:{port}/shop")
     assert not isinstance(error, Unavailable)
     check(error)
 
 
-def test_a_connection_that_is_lost_later_is_not_answered(postgresql: DatabaseServer) -> None:
+def test_later_disconnect_does_not_map_to_503(postgresql: DatabaseServer) -> None:
     """It may have been lost in a COMMIT. psycopg2 raises the same error for both, without a code."""
     import psycopg2
 
@@ -84,11 +84,9 @@ def test_a_connection_that_is_lost_later_is_not_answered(postgresql: DatabaseSer
     other.close()
 
 
-@pytest.mark.parametrize(("driver", "name"), each(asynchronous=False))
-def test_a_session_raises_unavailable_and_the_error_of_sqlalchemy(
-    driver: Driver, name: str, port: int, client: Client
-) -> None:
-    installed(driver)
+@pytest.mark.parametrize(("driver", "name"), driver_params(asynchronous=False))
+def test_sqlalchemy_connect_error_is_also_unavailable(driver: Driver, name: str, port: int, client: Client) -> None:
+    skip_unless_installed(driver)
     kind = "postgresql" if driver.kind == "postgresql" else "mysql"
     engine = attach(create_engine(f"{kind}+{name}://root@127.0.0.1:{port}/shop"), "bank")
     make: Any = sessionmaker(engine, class_=Session, client=client)
@@ -101,11 +99,11 @@ def test_a_session_raises_unavailable_and_the_error_of_sqlalchemy(
     check(raised.value)
 
 
-@pytest.mark.parametrize(("driver", "name"), each(asynchronous=True))
-async def test_an_asynchronous_session_raises_unavailable_too(
+@pytest.mark.parametrize(("driver", "name"), driver_params(asynchronous=True))
+async def test_async_session_connect_error_is_also_unavailable(
     driver: Driver, name: str, port: int, config: Config
 ) -> None:
-    installed(driver)
+    skip_unless_installed(driver)
     kind = "postgresql" if driver.kind == "postgresql" else "mysql"
     engine = attach(create_async_engine(f"{kind}+{name}://root@127.0.0.1:{port}/shop"), "bank")
     with pytest.raises(Exception) as plain:  # noqa: PT011 - each driver has its own
@@ -127,7 +125,7 @@ def bank(request: pytest.FixtureRequest) -> Iterator[Bank]:
     made.close()
 
 
-def test_a_session_whose_pool_has_a_lost_connection_raises_unavailable(bank: Bank, client: Client) -> None:
+def test_stale_pooled_connection_raises_unavailable(bank: Bank, client: Client) -> None:
     for driver in named(bank.kind).drivers:
         if driver.asynchronous or not driver.installed:
             continue
@@ -149,7 +147,7 @@ def test_a_session_whose_pool_has_a_lost_connection_raises_unavailable(bank: Ban
         engine.dispose()
 
 
-def test_a_commit_that_loses_its_connection_is_not_answered(client: Client, postgresql: DatabaseServer) -> None:
+def test_disconnect_during_commit_does_not_map_to_503(client: Client, postgresql: DatabaseServer) -> None:
     """SQLAlchemy commits a single engine, so the outcome is not known."""
     bank = PostgreSqlBank(postgresql)
     engine = attach(create_engine(url(bank, "psycopg")), "bank")
@@ -165,9 +163,7 @@ def test_a_commit_that_loses_its_connection_is_not_answered(client: Client, post
     bank.close()
 
 
-def test_a_statement_in_autocommit_that_loses_its_connection_is_not_answered(
-    client: Client, postgresql: DatabaseServer
-) -> None:
+def test_disconnect_in_autocommit_does_not_map_to_503(client: Client, postgresql: DatabaseServer) -> None:
     """It may have taken effect."""
     bank = PostgreSqlBank(postgresql)
     engine = attach(create_engine(url(bank, "psycopg"), isolation_level="AUTOCOMMIT"), "bank")
@@ -183,7 +179,7 @@ def test_a_statement_in_autocommit_that_loses_its_connection_is_not_answered(
 
 
 @pytest.mark.parametrize("alias", ["default", "orders_db"])
-def test_a_block_of_django_raises_unavailable_and_the_error_of_django(
+def test_django_connect_error_is_also_unavailable(
     alias: str, port: int, client: Client, site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     from django.db import OperationalError, connections
@@ -204,7 +200,7 @@ def test_a_block_of_django_raises_unavailable_and_the_error_of_django(
 
 
 @pytest.mark.parametrize("side", ["ledger", "orders"])
-def test_a_block_of_django_that_loses_a_database_raises_both_errors(client: Client, site: Site, side: str) -> None:
+def test_django_disconnect_error_is_also_unavailable(client: Client, site: Site, side: str) -> None:
     from django.db import OperationalError
 
     from raftcoord.integrations.django import atomic
@@ -247,14 +243,14 @@ def crowded(request: pytest.FixtureRequest) -> Iterator[Any]:
     bank.close()
 
 
-async def test_too_many_connections_are_not_a_wrong_password(crowded: str) -> None:
+async def test_connection_limit_is_not_a_login_failure(crowded: str) -> None:
     database = registry.of_url(crowded)
     assert database is not None
     tried = 0
     for driver in database.drivers:
         if not driver.installed:
             continue
-        check(await refused(driver, crowded))
+        check(await connect_error(driver, crowded))
         if not driver.asynchronous:
             with pytest.raises(ConnectionLost, match=r"too many|exceeded") as raised:
                 driver.session_class().connect(crowded)

@@ -19,7 +19,7 @@ from raftcoord.databases.fences import make_table
 from tests.databases.prepared_branches import stranded
 from tests.integrations.site import BRANCHES, Site, atomic
 from tests.integrations.stop_points import STOPS
-from tests.integrations.world import Astray
+from tests.integrations.world import HookedClient
 
 pytest.importorskip("django")
 
@@ -30,23 +30,23 @@ def on_commit(told: list[str], word: str, alias: str = "default") -> None:
     transaction.on_commit(lambda: told.append(word), using=alias)
 
 
-def test_a_block_commits_both_databases_and_then_runs_the_hooks(client: Client, site: Site) -> None:
-    told: list[Any] = []
+def test_block_commits_both_databases_and_then_runs_hooks(client: Client, site: Site) -> None:
+    events: list[Any] = []
     with atomic(client) as tx:
         site.pay()
-        on_commit(told, "orders", "orders_db")
-        on_commit(told, "ledger")
+        on_commit(events, "orders", "orders_db")
+        on_commit(events, "ledger")
         from django.db import transaction
 
-        transaction.on_commit(lambda: told.append(site.balances()))
-        assert told == []
+        transaction.on_commit(lambda: events.append(site.balances()))
+        assert events == []
         assert site.balances() == (100, 100)
-    assert told == ["ledger", (90, 110), "orders"]
+    assert events == ["ledger", (90, 110), "orders"]
     assert client.status(tx.txid).state is State.COMMITTED
     assert not site.prepared(client)
 
 
-def test_wait_for_a_stranded_row_ends(client: Client, site: Site) -> None:
+def test_lock_wait_on_prepared_row_times_out(client: Client, site: Site) -> None:
     from django.db import OperationalError
 
     with stranded(site.ledger), pytest.raises(OperationalError, match="timeout"), atomic(client, timeout=1):
@@ -54,25 +54,25 @@ def test_wait_for_a_stranded_row_ends(client: Client, site: Site) -> None:
     assert site.balances() == (100, 100)
 
 
-def test_an_exception_rolls_both_back_and_runs_no_hook(client: Client, site: Site) -> None:
-    told: list[str] = []
+def test_exception_rolls_back_and_skips_hooks(client: Client, site: Site) -> None:
+    events: list[str] = []
 
     def block() -> None:
         with atomic(client):
             site.pay()
-            on_commit(told, "never")
+            on_commit(events, "never")
             raise ZeroDivisionError
 
     with pytest.raises(ZeroDivisionError):
         block()
-    assert (site.balances(), told) == ((100, 100), [])
+    assert (site.balances(), events) == ((100, 100), [])
     with atomic(client):
         site.pay()
-    assert (site.balances(), told) == ((90, 110), [])
+    assert (site.balances(), events) == ((90, 110), [])
 
 
 @pytest.mark.parametrize("alias", BRANCHES)
-def test_failed_savepoint_is_undone_in_all_databases_with_its_hooks(client: Client, site: Site, alias: str) -> None:
+def test_failed_savepoint_rolls_back_databases_and_hooks(client: Client, site: Site, alias: str) -> None:
     """Django marks the whole block as broken when a row cannot be saved."""
     from django.db import IntegrityError, transaction
 
@@ -88,7 +88,7 @@ def test_failed_savepoint_is_undone_in_all_databases_with_its_hooks(client: Clie
     assert site.balances() == (90, 110)
 
 
-def test_a_query_of_another_task_in_an_asynchronous_block_warns(client: Client, site: Site) -> None:
+def test_query_from_other_task_warns(client: Client, site: Site) -> None:
     """Django has one connection for both tasks, so the block would roll the query back after it has succeeded."""
 
     async def go() -> None:
@@ -114,27 +114,27 @@ def test_a_query_of_another_task_in_an_asynchronous_block_warns(client: Client, 
 
 
 @pytest.mark.parametrize("alias", [*BRANCHES, "cache_db"])
-def test_an_inner_atomic_is_a_savepoint_with_its_hooks(client: Client, site: Site, alias: str) -> None:
+def test_inner_atomic_is_savepoint_for_rows_and_hooks(client: Client, site: Site, alias: str) -> None:
     from django.db import IntegrityError, transaction
 
-    told: list[str] = []
+    events: list[str] = []
     with atomic(client, {**BRANCHES, "cache_db": "cache"}):
         site.pay()
         site.add("kept", alias)
         with transaction.atomic(using=alias):
-            on_commit(told, "kept", alias)
+            on_commit(events, "kept", alias)
             site.add("inner", alias)
         with contextlib.suppress(IntegrityError), transaction.atomic(using=alias):
-            on_commit(told, "lost", alias)
+            on_commit(events, "lost", alias)
             site.add("lost", alias)
             site.add("kept", alias)
             raise AssertionError
         assert transaction.get_connection(alias).in_atomic_block
     assert site.names(alias) == {"alice", "kept", "inner"}
-    assert (site.balances(), told) == ((90, 110), ["kept"])
+    assert (site.balances(), events) == ((90, 110), ["kept"])
 
 
-def test_fence_commits_with_the_block_and_undoing_it_ends_the_block(client: Client, site: Site) -> None:
+def test_rolled_back_fence_aborts_block(client: Client, site: Site) -> None:
     from django.db import transaction
 
     for bank in (site.ledger, site.orders):
@@ -159,34 +159,34 @@ def test_fence_commits_with_the_block_and_undoing_it_ends_the_block(client: Clie
     assert site.balances() == (90, 110)
 
 
-def test_a_failure_swallowed_in_an_inner_block_aborts(client: Client, site: Site) -> None:
+def test_failure_swallowed_in_inner_block_aborts(client: Client, site: Site) -> None:
     from django.db import IntegrityError, transaction
 
-    told: list[str] = []
+    events: list[str] = []
 
     def swallow() -> None:
         with atomic(client):
             site.pay()
-            on_commit(told, "never")
+            on_commit(events, "never")
             with pytest.raises(IntegrityError), transaction.atomic(using="orders_db", savepoint=False):
                 site.add("alice", "orders_db")
 
     with pytest.raises(Aborted, match="'orders': a statement failed and its error was swallowed") as raised:
         swallow()
-    assert (site.balances(), told) == ((100, 100), [])
+    assert (site.balances(), events) == ((100, 100), [])
     assert raised.value.branch == "orders"
 
 
 @pytest.mark.parametrize("inner", [BRANCHES, {"orders_db": "orders"}])
-def test_an_inner_block_is_a_savepoint_of_the_same_transaction(client: Client, site: Site, inner: Any) -> None:
+def test_inner_block_is_a_savepoint_of_same_transaction(client: Client, site: Site, inner: Any) -> None:
     from django.db import IntegrityError, transaction
 
-    told: list[str] = []
+    events: list[str] = []
 
     @atomic(lambda: client, inner)
     def pay(amount: int, advice: Any = lambda: None) -> None:
         site.pay(amount)
-        on_commit(told, f"paid {amount}")
+        on_commit(events, f"paid {amount}")
         advice()
 
     def swallow() -> None:
@@ -202,12 +202,12 @@ def test_an_inner_block_is_a_savepoint_of_the_same_transaction(client: Client, s
         with atomic(client, inner) as same:
             pay(16, transaction.atomic()(lambda: None))
         assert same is tx
-        assert (site.balances(), told) == ((100, 100), [])
-    assert (site.balances(), told) == ((83, 117), ["paid 1", "paid 16"])
+        assert (site.balances(), events) == ((100, 100), [])
+    assert (site.balances(), events) == ((83, 117), ["paid 1", "paid 16"])
 
 
 @pytest.mark.parametrize("inner", [{**BRANCHES, "cache_db": "cache"}, {"default": "orders"}])
-def test_an_inner_block_over_other_databases_is_refused(client: Client, site: Site, inner: Any) -> None:
+def test_inner_block_over_other_databases_is_refused(client: Client, site: Site, inner: Any) -> None:
     with atomic(client):
         site.pay()
         with pytest.raises(LocalProtocolError, match="aliases to the outer block"):
@@ -215,7 +215,7 @@ def test_an_inner_block_over_other_databases_is_refused(client: Client, site: Si
     assert site.balances() == (90, 110)
 
 
-def test_asynchronous_blocks_nest_in_one_task_only(client: Client, site: Site) -> None:
+def test_async_blocks_nest_in_one_task_only(client: Client, site: Site) -> None:
     """The savepoints of two tasks would overlap, and one would undo the other's work."""
 
     @atomic(client)
@@ -248,7 +248,7 @@ def test_asynchronous_blocks_nest_in_one_task_only(client: Client, site: Site) -
     assert site.names() == {"alice", "first"}
 
 
-def test_an_inner_block_is_refused_inside_a_savepoint_of_one_database(client: Client, site: Site) -> None:
+def test_inner_block_is_rejected_in_single_alias_savepoint(client: Client, site: Site) -> None:
     from django.db import transaction
 
     with atomic(client):
@@ -265,7 +265,7 @@ def test_an_inner_block_is_refused_inside_a_savepoint_of_one_database(client: Cl
 
 @pytest.mark.parametrize("outer_fails", [False, True])
 @pytest.mark.parametrize("writes_again", [False, True])
-def test_an_inner_block_of_another_task_is_never_split(
+def test_unfinished_inner_block_rolls_back_entirely(
     client: Client, site: Site, outer_fails: bool, writes_again: bool
 ) -> None:
     async def go() -> None:
@@ -297,7 +297,7 @@ def test_an_inner_block_of_another_task_is_never_split(
     assert site.names() == {"alice", "later"} | (set() if outer_fails else {"outer"})
 
 
-def test_an_orm_cache_follows_commits_rollbacks_and_savepoints(tmp_path: Path) -> None:
+def test_orm_cache_follows_commits_rollbacks_and_savepoints(tmp_path: Path) -> None:
     """It runs in its own process, because django-cachalot changes Django's classes."""
     pytest.importorskip("cachalot")
     program = Path(__file__).with_name("django_cached.py")
@@ -305,7 +305,7 @@ def test_an_orm_cache_follows_commits_rollbacks_and_savepoints(tmp_path: Path) -
     assert done.returncode == 0, done.stderr
 
 
-def test_an_asynchronous_hook_is_awaited(client: Client, site: Site) -> None:
+def test_async_hook_is_awaited(client: Client, site: Site) -> None:
     from asgiref.sync import sync_to_async
     from django.db import transaction
 
@@ -326,7 +326,7 @@ def test_an_asynchronous_hook_is_awaited(client: Client, site: Site) -> None:
     assert len(loops) == 2
 
 
-def test_functions_whose_code_would_not_run_are_refused(client: Client, site: Site) -> None:
+def test_generator_hook_and_async_factory_are_rejected(client: Client, site: Site) -> None:
     from django.db import transaction
 
     def lazily() -> Iterator[None]:
@@ -356,7 +356,7 @@ def test_set_rollback_aborts(client: Client, site: Site) -> None:
     assert site.balances() == (100, 100)
 
 
-def test_a_statement_that_failed_in_the_block_itself_aborts_in_postgresql(client: Client, site: Site) -> None:
+def test_swallowed_postgresql_error_aborts(client: Client, site: Site) -> None:
     from django.db import DatabaseError, connections
 
     def swallow() -> None:
@@ -370,28 +370,26 @@ def test_a_statement_that_failed_in_the_block_itself_aborts_in_postgresql(client
     assert site.balances() == (100, 100)
 
 
-def test_a_transaction_that_was_resolved_before_aborts_without_hooks(astray: Astray, site: Site) -> None:
-    told: list[str] = []
+def test_already_resolved_transaction_aborts_without_hooks(astray: HookedClient, site: Site) -> None:
+    events: list[str] = []
     astray.before = lambda txid: print(astray.resolve(txid))
 
     def block() -> None:
         with atomic(astray):
             site.pay()
-            on_commit(told, "never")
+            on_commit(events, "never")
 
     with pytest.raises(Aborted):
         block()
-    assert (site.balances(), told) == ((100, 100), [])
+    assert (site.balances(), events) == ((100, 100), [])
     assert not site.prepared(astray)
 
 
 @pytest.mark.parametrize("decided", [True, False])
-def test_in_doubt_closes_the_connections_runs_no_hook_and_the_resolver_finishes(
-    astray: Astray, site: Site, decided: bool
-) -> None:
+def test_in_doubt_closes_connections_and_skips_hooks(astray: HookedClient, site: Site, decided: bool) -> None:
     from django.db import connections
 
-    told: list[str] = []
+    events: list[str] = []
 
     def lose(txid: TxId) -> None:
         raise InDoubt(txid, "the answer was lost")
@@ -401,7 +399,7 @@ def test_in_doubt_closes_the_connections_runs_no_hook_and_the_resolver_finishes(
     def block() -> None:
         with atomic(astray):
             site.pay()
-            on_commit(told, "never")
+            on_commit(events, "never")
 
     with pytest.raises(InDoubt) as raised:
         block()
@@ -409,16 +407,16 @@ def test_in_doubt_closes_the_connections_runs_no_hook_and_the_resolver_finishes(
     assert raised.value.txid in site.prepared(astray)
     site.resolve(astray)
     assert site.balances() == ((90, 110) if decided else (100, 100))
-    assert told == []
+    assert events == []
     astray.after = astray.before = lambda txid: None
     with atomic(astray):
         site.pay(0)
 
 
-def test_a_connection_lost_after_the_decision_is_no_failure(astray: Astray, site: Site) -> None:
+def test_disconnect_after_decision_still_commits(astray: HookedClient, site: Site) -> None:
     from django.db import connections
 
-    told: list[str] = []
+    events: list[str] = []
 
     def kill(txid: TxId) -> None:
         pid = connections["default"].connection.info.backend_pid
@@ -428,50 +426,50 @@ def test_a_connection_lost_after_the_decision_is_no_failure(astray: Astray, site
     astray.after = kill
     with atomic(astray):
         site.pay()
-        on_commit(told, "once")
-    assert told == ["once"]
+        on_commit(events, "once")
+    assert events == ["once"]
     site.resolve(astray)
     assert site.balances() == (90, 110)
 
 
-def test_a_hook_that_fails_ends_those_of_its_connection_only_and_the_commit_stands(
+def test_failing_hook_does_not_affect_other_aliases(
     client: Client,
     site: Site,
 ) -> None:
     from django.db import transaction
 
-    told: list[str] = []
+    events: list[str] = []
 
     def block() -> None:
         with atomic(client):
             site.pay()
             transaction.on_commit(lambda: 1 // 0)
-            on_commit(told, "not reached")
-            on_commit(told, "orders", "orders_db")
+            on_commit(events, "not reached")
+            on_commit(events, "orders", "orders_db")
 
     with pytest.raises(ZeroDivisionError):
         block()
-    assert (site.balances(), told) == ((90, 110), ["orders"])
+    assert (site.balances(), events) == ((90, 110), ["orders"])
 
 
-def test_a_hook_may_begin_the_next_transaction_and_loses_none_of_the_others(client: Client, site: Site) -> None:
+def test_hook_can_begin_new_transaction(client: Client, site: Site) -> None:
     from django.db import transaction
 
-    told: list[str] = []
+    events: list[str] = []
 
     def again() -> None:
         with atomic(client):
             site.pay()
-            on_commit(told, "inner", "orders_db")
+            on_commit(events, "inner", "orders_db")
 
     with atomic(client):
         site.pay()
         transaction.on_commit(again)
-        on_commit(told, "outer", "orders_db")
-    assert (site.balances(), told) == ((80, 120), ["inner", "outer"])
+        on_commit(events, "outer", "orders_db")
+    assert (site.balances(), events) == ((80, 120), ["inner", "outer"])
 
 
-def test_a_block_inside_an_atomic_block_is_refused(client: Client, site: Site) -> None:
+def test_block_inside_django_atomic_is_rejected(client: Client, site: Site) -> None:
     from django.db import transaction
 
     with transaction.atomic(using="orders_db"):
@@ -486,7 +484,7 @@ def test_a_block_inside_an_atomic_block_is_refused(client: Client, site: Site) -
     assert site.balances() == (90, 110)
 
 
-def test_a_connection_without_autocommit_is_refused(client: Client, site: Site) -> None:
+def test_connection_without_autocommit_is_refused(client: Client, site: Site) -> None:
     from django.db import transaction
 
     transaction.set_autocommit(False)
@@ -496,9 +494,7 @@ def test_a_connection_without_autocommit_is_refused(client: Client, site: Site) 
     transaction.set_autocommit(True)
 
 
-def test_a_pool_that_takes_back_what_is_closed_is_refused(
-    client: Client, site: Site, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_pool_with_close_returns_is_rejected(client: Client, site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     from django.db import connections
 
     with monkeypatch.context() as patch:
@@ -508,14 +504,14 @@ def test_a_pool_that_takes_back_what_is_closed_is_refused(
             atomic(client).__enter__()
 
 
-def test_a_refused_second_alias_leaves_the_first_unchanged(client: Client, site: Site) -> None:
+def test_refused_second_alias_leaves_the_first_unchanged(client: Client, site: Site) -> None:
     with pytest.raises(LocalProtocolError, match="a branch named 'ledger' is already enlisted"):
         atomic(client, {"default": "ledger", "orders_db": "ledger"}).__enter__()
     site.pay()
     assert site.balances() == (90, 110)
 
 
-def test_commit_rollback_and_close_inside_are_refused_and_nothing_is_lost(client: Client, site: Site) -> None:
+def test_commit_rollback_and_close_are_rejected_in_block(client: Client, site: Site) -> None:
     from django.db import transaction
 
     with atomic(client):
@@ -536,16 +532,16 @@ def test_commit_rollback_and_close_inside_are_refused_and_nothing_is_lost(client
     assert site.balances() == (90, 110)
 
 
-def test_the_hooks_of_a_single_alias_run_after_its_commit(client: Client, site: Site) -> None:
-    told: list[str] = []
+def test_hooks_of_single_alias_run_after_its_commit(client: Client, site: Site) -> None:
+    events: list[str] = []
     with atomic(client, {"orders_db": "orders"}) as tx:
         site.add("bob", "orders_db")
-        on_commit(told, "orders", "orders_db")
+        on_commit(events, "orders", "orders_db")
     assert tx.outcome is not None, "the nodes decide for a single MariaDB"
-    assert (tx.outcome.committed, told, site.names("orders_db")) == (True, ["orders"], {"alice", "bob"})
+    assert (tx.outcome.committed, events, site.names("orders_db")) == (True, ["orders"], {"alice", "bob"})
 
 
-def test_one_alias_alone_is_recorded_once_its_txid_was_read(client: Client, site: Site) -> None:
+def test_reading_txid_records_single_alias_outcome(client: Client, site: Site) -> None:
     with atomic(client, {"orders_db": "orders"}) as tx:
         txid = tx.txid
         site.add("bob", "orders_db")
@@ -553,7 +549,7 @@ def test_one_alias_alone_is_recorded_once_its_txid_was_read(client: Client, site
     assert site.names("orders_db") == {"alice", "bob"}
 
 
-def test_a_view_commits_before_its_response_and_again_at_each_call(client: Client, site: Site) -> None:
+def test_decorated_view_commits_on_each_call(client: Client, site: Site) -> None:
     from django.http import HttpRequest, HttpResponse
 
     def view(request: HttpRequest) -> HttpResponse:
@@ -568,7 +564,7 @@ def test_a_view_commits_before_its_response_and_again_at_each_call(client: Clien
     assert (decorated.__name__, decorated.__doc__) == ("view", "Pay.")
 
 
-def test_a_view_that_does_not_say_that_it_is_asynchronous_is_refused(client: Client, site: Site) -> None:
+def test_sync_view_returning_coroutine_is_rejected(client: Client, site: Site) -> None:
     """For example the dispatch() of a class. Its work would run after the block."""
 
     async def view() -> None: ...
@@ -583,9 +579,7 @@ KILLS += [("first commit", "psycopg2,pymysql", "orders")]
 
 @pytest.mark.nightly
 @pytest.mark.parametrize(("stop", "drivers", "second"), KILLS)
-def test_a_program_killed_at_any_point_leaves_both_databases_equal(
-    client: Client, site: Site, stop: str, drivers: str, second: str
-) -> None:
+def test_commit_is_atomic_at_every_kill_point(client: Client, site: Site, stop: str, drivers: str, second: str) -> None:
     txid = site.kill_at(
         "tests.integrations.django_site", stop, drivers, str(site.cache.path) if second == "cache" else ""
     )
@@ -602,12 +596,12 @@ def test_a_program_killed_at_any_point_leaves_both_databases_equal(
 WITH_CACHE = {"default": "ledger", "cache_db": "cache"}
 
 
-def test_a_sqlite_file_takes_part(client: Client, site: Site) -> None:
+def test_sqlite_alias_is_supported(client: Client, site: Site) -> None:
     from django.db import connections
     from django.db.models import F
     from django.db.models.functions import MD5
 
-    told: list[str] = []
+    events: list[str] = []
     with atomic(client, WITH_CACHE):
         site.add("ledger")
         cache = site.account.objects.using("cache_db")
@@ -620,12 +614,12 @@ def test_a_sqlite_file_takes_part(client: Client, site: Site) -> None:
             cursor.executemany("INSERT INTO accounts VALUES (%s, %s)", iter([("dave", 1), ("erin", 2)]))
             cursor.executemany("INSERT INTO accounts VALUES (%s, %s)", [])
             assert cursor.execute("SELECT 5 %% %s", [3]).fetchone() == (2,)
-        on_commit(told, "cache", "cache_db")
+        on_commit(events, "cache", "cache_db")
     assert site.names("cache_db") == {"alice", "bob", "100%", "dave", "erin"}
-    assert (site.names(), told) == ({"alice", "ledger"}, ["cache"])
+    assert (site.names(), events) == ({"alice", "ledger"}, ["cache"])
 
 
-def test_functions_of_django_work_in_a_sqlite_branch(client: Client, site: Site) -> None:
+def test_django_sql_functions_work_in_sqlite_branch(client: Client, site: Site) -> None:
     from django.db.models.functions import MD5, Substr
 
     with atomic(client, WITH_CACHE):
@@ -635,7 +629,7 @@ def test_functions_of_django_work_in_a_sqlite_branch(client: Client, site: Site)
     assert site.names("cache_db") == {"alice", "9f9d51bc"}
 
 
-def test_a_sqlite_file_in_use_is_refused_and_django_keeps_working(client: Client, site: Site) -> None:
+def test_busy_sqlite_file_raises_unavailable(client: Client, site: Site) -> None:
     from django.db import connections
 
     connections["cache_db"].ensure_connection()

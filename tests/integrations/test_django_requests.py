@@ -17,7 +17,7 @@ import pytest
 from raftcoord import Aborted, Client, InDoubt, TxId
 from tests.databases.banks import Bank
 from tests.integrations.site import BRANCHES, Site, atomic
-from tests.integrations.world import Astray
+from tests.integrations.world import HookedClient
 from tests.support.ports import CLOSED_PORT
 
 pytest.importorskip("django")
@@ -63,7 +63,7 @@ class Views(types.ModuleType):
 
 
 @pytest.fixture
-def views(site: Site, astray: Astray, monkeypatch: pytest.MonkeyPatch) -> Iterator[Views]:
+def views(site: Site, astray: HookedClient, monkeypatch: pytest.MonkeyPatch) -> Iterator[Views]:
     from django.test import override_settings
 
     made = Views(site, astray)
@@ -73,7 +73,7 @@ def views(site: Site, astray: Astray, monkeypatch: pytest.MonkeyPatch) -> Iterat
 
 
 def visit(path: str, asynchronous: bool) -> Any:
-    """The response of Django's own handler for WSGI or ASGI."""
+    """Return the response of Django's own handler for WSGI or ASGI."""
     from django.test import AsyncClient as AsyncBrowser
     from django.test import Client as Browser
 
@@ -91,7 +91,7 @@ KINDS = [(path, asynchronous) for path in ("/pay", "/pay-later") for asynchronou
 
 
 @pytest.mark.parametrize(("path", "asynchronous"), KINDS)
-def test_a_request_is_one_transaction(site: Site, views: Views, path: str, asynchronous: bool) -> None:
+def test_request_is_one_transaction(site: Site, views: Views, path: str, asynchronous: bool) -> None:
     """Views of either kind, served in either way."""
     seen = []
     views.after = lambda: seen.append(site.balances())
@@ -109,9 +109,7 @@ def test_a_request_is_one_transaction(site: Site, views: Views, path: str, async
 
 @pytest.mark.parametrize("asynchronous", [False, True])
 @pytest.mark.parametrize("side", ["ledger", "orders"])
-def test_a_request_that_loses_a_database_can_be_sent_again(
-    site: Site, views: Views, asynchronous: bool, side: str
-) -> None:
+def test_request_can_be_retried_after_disconnect(site: Site, views: Views, asynchronous: bool, side: str) -> None:
     def lose() -> None:
         getattr(site, side).end_other_sessions()
         site.pay()
@@ -126,8 +124,8 @@ def test_a_request_that_loses_a_database_can_be_sent_again(
 
 
 @pytest.mark.parametrize(("path", "asynchronous"), KINDS)
-def test_an_aborted_request_is_not_answered_as_a_success(
-    site: Site, views: Views, astray: Astray, path: str, asynchronous: bool
+def test_failed_commit_replaces_success_response(
+    site: Site, views: Views, astray: HookedClient, path: str, asynchronous: bool
 ) -> None:
     astray.before = lambda txid: print(astray.resolve(txid))  # type: ignore[method-assign]
     answer = visit(path, asynchronous)
@@ -146,7 +144,7 @@ def test_an_aborted_request_is_not_answered_as_a_success(
 
 
 @pytest.mark.parametrize("asynchronous", [False, True])
-def test_an_abort_in_a_hook_is_not_the_response_of_the_request(site: Site, views: Views, asynchronous: bool) -> None:
+def test_abort_in_commit_hook_returns_500(site: Site, views: Views, asynchronous: bool) -> None:
     """503 says that nothing was changed, so the client would repeat the request and pay twice."""
     from django.db import transaction
 
@@ -158,7 +156,7 @@ def test_an_abort_in_a_hook_is_not_the_response_of_the_request(site: Site, views
     assert site.balances() == (90, 110)
 
 
-def test_no_node_is_answered_before_the_view_is_called(site: Site, views: Views) -> None:
+def test_unreachable_cluster_returns_503_before_view(site: Site, views: Views) -> None:
     from raftcoord.integrations.django_requests import AtomicRequests
 
     with Client.from_addresses([f"127.0.0.1:{CLOSED_PORT}"]) as nobody:
@@ -167,21 +165,21 @@ def test_no_node_is_answered_before_the_view_is_called(site: Site, views: Views)
     assert site.balances() == (100, 100)
 
 
-def test_a_view_that_is_exempt_commits_by_itself(site: Site, views: Views) -> None:
+def test_exempt_view_runs_in_autocommit(site: Site, views: Views) -> None:
     seen = []
     views.after = lambda: seen.append(site.balances())
     visit("/by-itself", False)
     assert seen == [(90, 110)]
 
 
-def test_asynchronous_views_can_be_decorated(client: Client, site: Site, views: Views) -> None:
+def test_async_views_can_be_decorated(client: Client, site: Site, views: Views) -> None:
     decorated = atomic(lambda: client)(views.pay_later)
     for paid in (10, 20):
         assert asyncio.run(decorated(None)).content == b"paid"
         assert site.balances() == (100 - paid, 100 + paid)
 
 
-def test_a_view_that_is_cancelled_is_rolled_back(client: Client, site: Site, views: Views) -> None:
+def test_cancelled_view_rolls_back(client: Client, site: Site, views: Views) -> None:
     """Django cancels it if the browser disconnects."""
 
     async def go() -> None:
@@ -203,7 +201,7 @@ def test_a_view_that_is_cancelled_is_rolled_back(client: Client, site: Site, vie
     assert site.balances() == (90, 110)
 
 
-def test_a_later_middleware_that_handles_exceptions_is_refused(site: Site, views: Views) -> None:
+def test_later_middleware_that_handles_exceptions_is_refused(site: Site, views: Views) -> None:
     """The exception would not be seen, and the work of the view would be committed."""
     from django.core.exceptions import ImproperlyConfigured
     from django.http import HttpResponse
@@ -236,7 +234,7 @@ def test_a_later_middleware_that_handles_exceptions_is_refused(site: Site, views
 
 @pytest.mark.parametrize("decorated", [False, True])
 @pytest.mark.parametrize("wrong", [False, True])
-def test_exception_handled_by_the_framework_rolls_back_like_atomic_requests(
+def test_exception_handled_by_framework_rolls_back(
     site: Site, views: Views, client: Client, wrong: bool, decorated: bool
 ) -> None:
     """In Django REST framework no exception leaves the views.
@@ -271,16 +269,14 @@ def test_exception_handled_by_the_framework_rolls_back_like_atomic_requests(
 # -- Django's test cases
 
 
-def ran(case: type[unittest.TestCase]) -> None:
+def run_test_case(case: type[unittest.TestCase]) -> None:
     result = unittest.TestResult()
     unittest.defaultTestLoader.loadTestsFromTestCase(case).run(result)
     assert not result.errors + result.failures, "\n".join(text for _, text in result.errors + result.failures)
     assert result.testsRun > 1
 
 
-def test_in_a_test_case_everything_is_rolled_back_and_no_node_is_asked(
-    client: Client, site: Site, views: Views
-) -> None:
+def test_testcase_rolls_back_without_cluster(client: Client, site: Site, views: Views) -> None:
     from django.db import transaction
     from django.test import TestCase
 
@@ -298,7 +294,7 @@ def test_in_a_test_case_everything_is_rolled_back_and_no_node_is_asked(
         def balance(self) -> int:
             return int(site.account.objects.get(name="alice").amount)
 
-        def test_a_block(self) -> None:
+        def test_block_applies_changes(self) -> None:
             with (
                 client.lock("alice") as lock,
                 self.captureOnCommitCallbacks(execute=True) as hooks,
@@ -313,7 +309,7 @@ def test_in_a_test_case_everything_is_rolled_back_and_no_node_is_asked(
             assert (self.balance(), len(hooks), tx.outcome) == (90, 1, None)
             assert [bank.balance() for bank in banks] == [100, 100]
 
-        def test_a_block_that_fails(self) -> None:
+        def test_failed_block_rolls_back(self) -> None:
             with contextlib.suppress(ZeroDivisionError), atomic(self.nobody):
                 site.pay()
                 raise ZeroDivisionError
@@ -327,7 +323,7 @@ def test_in_a_test_case_everything_is_rolled_back_and_no_node_is_asked(
                 roll_back()
             assert self.balance() == 100
 
-        def test_an_inner_block(self) -> None:
+        def test_inner_block_shares_transaction(self) -> None:
             with atomic(self.nobody) as tx:
                 with atomic(self.nobody) as same:
                     site.pay()
@@ -336,27 +332,27 @@ def test_in_a_test_case_everything_is_rolled_back_and_no_node_is_asked(
                     transaction.set_rollback(True, using="orders_db")
             assert (same, self.balance()) == (tx, 90)
 
-        def test_a_request(self) -> None:
+        def test_request_applies_changes(self) -> None:
             assert self.client.get("/pay").content == b"paid"
             assert self.balance() == 90
 
-    ran(Paying)
+    run_test_case(Paying)
     assert site.balances() == (100, 100)
 
 
-def test_in_a_transaction_test_case_it_is_committed(client: Client, site: Site, views: Views) -> None:
+def test_transaction_testcase_commits(client: Client, site: Site, views: Views) -> None:
     from django.test import TransactionTestCase
 
     class Paying(TransactionTestCase):
         databases = set(BRANCHES)  # noqa: RUF012 - as Django has it
 
-        def test_a_block(self) -> None:
+        def test_block_applies_changes(self) -> None:
             with atomic(client) as tx:
                 site.pay()
             assert tx.outcome.committed
 
-        def test_a_request(self) -> None:
+        def test_request_applies_changes(self) -> None:
             assert self.client.get("/pay").content == b"paid"
 
-    ran(Paying)
+    run_test_case(Paying)
     assert site.balances() == (80, 120)

@@ -49,7 +49,7 @@ def the_site(shop: Shop, config: Config, client: Client, monkeypatch: pytest.Mon
     return Site(cookbook.run("fastapi_shop", monkeypatch, config, shop, ("asyncpg", "asyncmy")).app, shop)
 
 
-async def test_it_is_committed_before_the_response_is_sent(the_site: Site, shop: Shop) -> None:
+async def test_commit_precedes_response(the_site: Site, shop: Shop) -> None:
     async with the_site as site:
         for number in (1, 2):
             response = await site.http.post("/users", params=ALICE)
@@ -58,7 +58,7 @@ async def test_it_is_committed_before_the_response_is_sent(the_site: Site, shop:
         assert response.json() == {"id": shop.ledger.sql("SELECT max(id) FROM user_account")[0][0]}
 
 
-async def test_aborted_is_503_and_may_be_repeated(the_site: Site, client: Client) -> None:
+async def test_abort_returns_retryable_503(the_site: Site, client: Client) -> None:
     async with the_site as site:
         state = site.app.state
         decide = state.client.decide
@@ -77,7 +77,7 @@ async def test_aborted_is_503_and_may_be_repeated(the_site: Site, client: Client
         assert site.rows[-1] == (1, 1)
 
 
-async def test_no_node_is_503(the_site: Site) -> None:
+async def test_unreachable_cluster_returns_503(the_site: Site) -> None:
     async with the_site as site:
 
         async def nobody(*_: Any) -> None:
@@ -88,7 +88,7 @@ async def test_no_node_is_503(the_site: Site) -> None:
         assert site.rows == [(0, 0)]
 
 
-async def test_in_doubt_is_202_and_says_where_to_ask(the_site: Site, shop: Shop, client: Client) -> None:
+async def test_in_doubt_returns_202_with_location(the_site: Site, shop: Shop, client: Client) -> None:
     async with the_site as site:
         decide = site.app.state.client.decide
 
@@ -108,7 +108,7 @@ async def test_in_doubt_is_202_and_says_where_to_ask(the_site: Site, shop: Shop,
         assert (await site.http.get("/transactions/nonsense")).status_code == 404
 
 
-async def test_an_error_in_the_function_rolls_back(the_site: Site, shop: Shop) -> None:
+async def test_endpoint_error_rolls_back(the_site: Site, shop: Shop) -> None:
     async with the_site as site:
         shop.orders.sql("ALTER TABLE address RENAME TO hidden")
         try:

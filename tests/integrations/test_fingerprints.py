@@ -9,12 +9,12 @@ import httpx
 import pytest
 
 from raftcoord import LocalProtocolError
-from raftcoord._frameworks.fingerprints import URLENCODED, Upload, of_body, of_form, of_query
+from raftcoord._frameworks.fingerprints import URLENCODED, Upload, hash_body, hash_form, hash_query
 from raftcoord._frameworks.idempotency import Caller, key_options
 
 
 def hashed(body: str, kind: str = "application/json") -> str:
-    return of_body({"content-type": kind}, body.encode())
+    return hash_body({"content-type": kind}, body.encode())
 
 
 def test_json_is_compared_by_its_exact_values() -> None:
@@ -34,26 +34,26 @@ def test_json_is_compared_by_its_exact_values() -> None:
     assert hashed('{"a":"x+y"}', URLENCODED) != hashed('{"a":"x y"}', URLENCODED)
 
 
-def test_query_keeps_the_order_of_repeated_names() -> None:
-    assert of_query(b"a=x+y&b=2") == of_query(b"b=2&a=x%20y") == hashed("b=%32&a=x+y", URLENCODED)
+def test_query_keeps_order_of_repeated_names() -> None:
+    assert hash_query(b"a=x+y&b=2") == hash_query(b"b=2&a=x%20y") == hashed("b=%32&a=x+y", URLENCODED)
     different = b"a=1&a=2 a=2&a=1 a=2 a=2&a=2 a=1%26a=2 a=%2B a=+ a=%ff a=%fe a= a".split()
-    assert len(set(map(of_query, different))) == len(different)
+    assert len(set(map(hash_query, different))) == len(different)
 
 
-def test_multipart_is_compared_by_fields_and_leaves_the_body_readable() -> None:
+def test_multipart_is_compared_by_fields() -> None:
     def sent(name: str, content: bytes) -> str:
         request = httpx.Request("PUT", "http://shop", data={"a": "é"}, files={"f": (name, content)})
-        found = of_body(request.headers, body := io.BytesIO(request.read()))
+        found = hash_body(request.headers, body := io.BytesIO(request.read()))
         assert body.tell() == 0
         return found
 
-    assert sent("x", b"1") == sent("x", b"1") == of_form([("f", Upload("x", io.BytesIO(b"1"))), ("a", "é")])
+    assert sent("x", b"1") == sent("x", b"1") == hash_form([("f", Upload("x", io.BytesIO(b"1"))), ("a", "é")])
     assert len({sent("x", b"1"), sent("y", b"1"), sent("x", b"1\r\n")}) == 3
 
 
-def test_caller_is_compared_without_changing_the_scope() -> None:
+def test_caller_is_compared_without_changing_scope() -> None:
     def options(host: str = "a.test", **caller: Any) -> Any:
-        return key_options("k", Caller(host, **caller), "POST", "/", [of_query(b"a=1"), hashed('{"a":1.5}')], None)
+        return key_options("k", Caller(host, **caller), "POST", "/", [hash_query(b"a=1"), hashed('{"a":1.5}')], None)
 
     first = options(user_id=1)
     assert first == options("A.test:8000", user_id=1)

@@ -26,7 +26,7 @@ def site(shop: Shop, config: Config, monkeypatch: pytest.MonkeyPatch) -> Iterato
     made.orders.dispose()
 
 
-def test_it_is_committed_when_the_response_is_there(site: Any, shop: Shop) -> None:
+def test_commit_precedes_response(site: Any, shop: Shop) -> None:
     rows: list[tuple[int, int]] = []
 
     @site.app.after_request
@@ -41,7 +41,7 @@ def test_it_is_committed_when_the_response_is_there(site: Any, shop: Shop) -> No
     assert response.json == {"id": shop.ledger.sql("SELECT max(id) FROM user_account")[0][0]}
 
 
-def test_aborted_is_503_and_may_be_repeated(site: Any, shop: Shop, client: Client) -> None:
+def test_abort_returns_retryable_503(site: Any, shop: Shop, client: Client) -> None:
     decide = site.client.decide
 
     def lost(txid: TxId, *args: Any, **options: Any) -> Outcome:
@@ -59,7 +59,7 @@ def test_aborted_is_503_and_may_be_repeated(site: Any, shop: Shop, client: Clien
     assert shop.rows() == (1, 1)
 
 
-def test_no_node_is_503(site: Any, shop: Shop) -> None:
+def test_unreachable_cluster_returns_503(site: Any, shop: Shop) -> None:
     def nobody(*_: Any) -> None:
         raise Unavailable("no node answers")
 
@@ -68,7 +68,7 @@ def test_no_node_is_503(site: Any, shop: Shop) -> None:
     assert shop.rows() == (0, 0)
 
 
-def test_in_doubt_is_202_and_says_where_to_ask(site: Any, shop: Shop, client: Client) -> None:
+def test_in_doubt_returns_202_with_location(site: Any, shop: Shop, client: Client) -> None:
     decide = site.client.decide
 
     def unheard(txid: TxId, *args: Any, **options: Any) -> None:
@@ -84,7 +84,7 @@ def test_in_doubt_is_202_and_says_where_to_ask(site: Any, shop: Shop, client: Cl
     assert site.http.get("/transactions/nonsense").status_code == 404
 
 
-def test_an_error_in_the_view_rolls_back(site: Any, shop: Shop) -> None:
+def test_error_in_view_rolls_back(site: Any, shop: Shop) -> None:
     assert site.http.post("/users", data={"name": "alice"}).status_code == 400
     shop.orders.sql("ALTER TABLE address RENAME TO hidden")
     try:

@@ -1,4 +1,4 @@
-"""Calls of participants in each framework: savepoints take them back, and an abort is recorded with its reason."""
+"""Participant calls in each framework: savepoints roll them back, and an abort is recorded with its reason."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ TIMEOUT_S = 120
 
 
 class Seats(DatabaseParticipant):
-    """``states``: the state of each seat, for all participants of this class."""
+    """A seat reservation participant. All instances share the seat ``states``."""
 
     states: ClassVar[dict[str, str]] = {}
 
@@ -99,7 +99,7 @@ def expect(**states: str) -> None:
 
 
 @contextlib.contextmanager
-def undone(savepoint: Any) -> Iterator[None]:
+def roll_back_on_exit(savepoint: Any) -> Iterator[None]:
     with contextlib.suppress(ZeroDivisionError), savepoint:
         yield
         raise ZeroDivisionError
@@ -109,7 +109,7 @@ def undone(savepoint: Any) -> Iterator[None]:
 
 
 @pytest.mark.parametrize("kind", ["by hand", "of Django", "without its own savepoint", "of raftcoord", "tx.savepoint"])
-def test_every_savepoint_in_django_takes_its_calls_back(client: Client, site: Site, kind: str) -> None:
+def test_django_savepoint_rolls_back_calls(client: Client, site: Site, kind: str) -> None:
     from django.db import transaction
 
     with atomic(client) as tx, contextlib.ExitStack() as stack:
@@ -119,10 +119,10 @@ def test_every_savepoint_in_django_takes_its_calls_back(client: Client, site: Si
             stack.callback(transaction.savepoint_rollback, transaction.savepoint())
         elif kind == "without its own savepoint":
             stack.enter_context(transaction.atomic())
-            stack.enter_context(undone(transaction.atomic(savepoint=False)))
+            stack.enter_context(roll_back_on_exit(transaction.atomic(savepoint=False)))
         else:
             blocks = {"of Django": transaction.atomic(), "of raftcoord": atomic(client), "tx.savepoint": tx.savepoint()}
-            stack.enter_context(undone(blocks[kind]))
+            stack.enter_context(roll_back_on_exit(blocks[kind]))
         site.add("undone")
         tx.call("train", "inside")
         stack.close()
@@ -146,28 +146,28 @@ def test_savepoints_of_two_aliases_may_end_in_any_order(client: Client, site: Si
 
 
 @pytest.mark.parametrize("kind", ["exception", "rollback", "close", "outer savepoint", "connection"])
-def test_every_savepoint_in_sqlalchemy_takes_its_calls_back(client: Client, site: Site, engine: Any, kind: str) -> None:
+def test_sqlalchemy_savepoint_rolls_back_calls(client: Client, site: Site, engine: Any, kind: str) -> None:
     with Session(engine, client=client, timeout=TIMEOUT_S) as session:
         savepoint = (session.connection() if kind == "connection" else session).begin_nested()
         with session.begin_nested() if kind == "outer savepoint" else contextlib.nullcontext():
             session.call("train", "inside")  # before SQLAlchemy sends SAVEPOINT
             session.execute(text("INSERT INTO accounts VALUES ('undone', 0)"))
         if kind == "exception":
-            with undone(savepoint):
+            with roll_back_on_exit(savepoint):
                 pass
         else:
             (savepoint.close if kind == "close" else savepoint.rollback)()
         expect(inside="free")
         with session.begin_nested():
             session.call("bus", "released")
-        with undone(session.begin_nested()):
+        with roll_back_on_exit(session.begin_nested()):
             session.execute(text("SELECT 1"))
         session.commit()
     expect(inside="free", released="sold")
     assert site.names() == {"alice"}
 
 
-async def test_an_async_session_takes_calls_back_and_waits(cluster: OneNodeCluster, client: Client, site: Site) -> None:
+async def test_async_session_savepoint_rolls_back_calls(cluster: OneNodeCluster, client: Client, site: Site) -> None:
     engine = attach(create_async_engine(site.ledger.url.replace(":", "+asyncpg:", 1)), "ledger")
     async with AsyncClient.from_config(cluster.config) as own:
         sessions = async_sessionmaker(engine, class_=AsyncSession, client=own, timeout=TIMEOUT_S, wait="completed")
@@ -186,7 +186,7 @@ async def test_an_async_session_takes_calls_back_and_waits(cluster: OneNodeClust
 
 
 @pytest.mark.parametrize("has_joined", [False, True])
-def test_a_savepoint_in_zope_takes_its_calls_back(client: Client, has_joined: bool) -> None:
+def test_zope_savepoint_rolls_back_calls(client: Client, has_joined: bool) -> None:
     with (manager := zope_transaction.TransactionManager()):
         if has_joined:
             zope.join(client, manager, timeout=TIMEOUT_S)
@@ -222,7 +222,7 @@ def block(request: pytest.FixtureRequest, client: Client, site: Site, engine: An
     return enter
 
 
-def test_a_block_can_wait_until_the_participants_have_confirmed(block: Callable[..., Any]) -> None:
+def test_block_can_wait_for_completion(block: Callable[..., Any]) -> None:
     with block(wait="completed") as tx:
         tx.call("train", "slow")
     assert Seats.states == {"slow": "sold"}
@@ -230,7 +230,7 @@ def test_a_block_can_wait_until_the_participants_have_confirmed(block: Callable[
         block(wait="complete").__enter__()
 
 
-def test_an_abort_is_recorded_with_its_reason(client: Client, block: Callable[..., Any]) -> None:
+def test_abort_is_recorded_with_its_reason(client: Client, block: Callable[..., Any]) -> None:
     def recorded(fail: Callable[[Any], object]) -> Any:
         with contextlib.suppress(Declined, KeyError), block(wait="completed") as tx:
             tx.call("bus", "A1")
@@ -243,7 +243,7 @@ def test_an_abort_is_recorded_with_its_reason(client: Client, block: Callable[..
     assert recorded(lambda tx: {}["card 4111"]).reason == "rolled back by the application: KeyError"
 
 
-def test_a_conflict_that_django_wraps_keeps_its_cause(client: Client, site: Site) -> None:
+def test_conflict_that_django_wraps_keeps_its_cause(client: Client, site: Site) -> None:
     from django.db import DatabaseError, connection
 
     with contextlib.suppress(DatabaseError), atomic(client) as tx:
@@ -252,7 +252,7 @@ def test_a_conflict_that_django_wraps_keeps_its_cause(client: Client, site: Site
     assert client.status(txid).cause is AbortCause.DEADLOCK
 
 
-def test_an_earlier_exception_is_not_the_reason_for_a_rollback(client: Client) -> None:
+def test_earlier_exception_is_not_the_reason_for_rollback(client: Client) -> None:
     try:
         raise KeyError
     except KeyError:
@@ -266,7 +266,7 @@ def test_an_earlier_exception_is_not_the_reason_for_a_rollback(client: Client) -
 
 
 @pytest.mark.parametrize("end", ["begin", "close", "rollback"])
-async def test_an_async_session_records_the_reason(cluster: OneNodeCluster, client: Client, end: str) -> None:
+async def test_async_session_records_abort_reason(cluster: OneNodeCluster, client: Client, end: str) -> None:
     async with AsyncClient.from_config(cluster.config) as own:
         session = AsyncSession(client=own)
         try:
@@ -281,7 +281,7 @@ async def test_an_async_session_records_the_reason(cluster: OneNodeCluster, clie
     ("seat", "status", "cause"),
     [("slow", 200, None), ("taken", 409, "voted-no"), ("broken", 503, "participant-failed")],
 )
-def test_a_view_under_the_middleware_can_call(
+def test_view_under_middleware_can_call_participant(
     client: Client, site: Site, monkeypatch: pytest.MonkeyPatch, seat: str, status: int, cause: str | None
 ) -> None:
     from django.http import JsonResponse
@@ -312,7 +312,7 @@ def test_a_view_under_the_middleware_can_call(
 
 
 @pytest.mark.parametrize(("seat", "count"), [("taken", 1), ("broken", 3)])
-def test_zope_retries_by_the_cause_and_never_meets_its_earlier_attempt(client: Client, seat: str, count: int) -> None:
+def test_zope_retry_waits_for_earlier_attempt_release(client: Client, seat: str, count: int) -> None:
     manager, attempts = zope_transaction.TransactionManager(), []
 
     def buy() -> None:
@@ -327,13 +327,13 @@ def test_zope_retries_by_the_cause_and_never_meets_its_earlier_attempt(client: C
     expect(slow="free")
 
 
-def test_session_accepts_the_mock_engine_of_an_application_test(client: Client) -> None:
+def test_session_accepts_mock_engine(client: Client) -> None:
     engine = Mock()
     with Session(engine, client=client) as session:
         assert session.get_bind() is engine
 
 
-async def test_a_client_or_engine_of_the_wrong_kind_is_refused(cluster: OneNodeCluster, client: Client) -> None:
+async def test_sync_async_mismatch_is_rejected(cluster: OneNodeCluster, client: Client) -> None:
     async with AsyncClient.from_config(cluster.config) as own:
         for use in (atomic, zope.join):
             with pytest.raises(LocalProtocolError, match=r"needs a raftcoord\.Client.* got an AsyncClient"):
@@ -348,7 +348,7 @@ async def test_a_client_or_engine_of_the_wrong_kind_is_refused(cluster: OneNodeC
 
 
 @pytest.mark.parametrize("framework", ["django", "sqlalchemy"])
-def test_a_savepoint_does_not_drop_the_call_of_another_thread(client: Client, engine: Any, framework: str) -> None:
+def test_savepoint_does_not_drop_call_of_another_thread(client: Client, engine: Any, framework: str) -> None:
     from django.db import transaction
 
     def order() -> None:
@@ -360,7 +360,7 @@ def test_a_savepoint_does_not_drop_the_call_of_another_thread(client: Client, en
                 stack.enter_context(tx.begin())
                 savepoint = tx.begin_nested
             tx.call("bus", "before")
-            with undone(savepoint()):
+            with roll_back_on_exit(savepoint()):
                 pool.submit(tx.call, "train", "parallel").result()
 
     with pytest.raises(LocalProtocolError, match="another task or thread"):
@@ -368,10 +368,10 @@ def test_a_savepoint_does_not_drop_the_call_of_another_thread(client: Client, en
     expect(before="free", parallel="free")
 
 
-def test_a_blocking_session_may_change_its_thread_inside_a_savepoint(client: Client, engine: Any) -> None:
+def test_sync_session_can_switch_threads_in_savepoint(client: Client, engine: Any) -> None:
     """A web framework may run a dependency and its handler in different threads."""
     with Session(engine, client=client, timeout=TIMEOUT_S) as session, session.begin(), ThreadPoolExecutor() as pool:
         session.call("bus", "before")
-        with undone(session.begin_nested()):
+        with roll_back_on_exit(session.begin_nested()):
             pool.submit(lambda: session.connection().exec_driver_sql("SELECT 1")).result()
     expect(before="sold")

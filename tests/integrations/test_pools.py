@@ -21,7 +21,7 @@ from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.banks import MariaDbBank, PostgreSqlBank
 from tests.databases.connections import nightly
 from tests.integrations.shop import abort_once, in_doubt, url
-from tests.integrations.world import Astray
+from tests.integrations.world import HookedClient
 
 BANKS: dict[str, Any] = {"postgresql": PostgreSqlBank, "mariadb": MariaDbBank}
 DRIVERS = {"postgresql": "psycopg", "mariadb": "pymysql"}
@@ -53,9 +53,7 @@ def kill(bank: Any) -> None:
 
 
 @pytest.mark.slow("starts a server, kills it and starts it again")
-def test_a_server_killed_during_use_of_sqlalchemys_pool_is_unavailable_once(
-    mortal: Any, orders: MariaDbBank, client: Client
-) -> None:
+def test_sqlalchemy_pool_recovers_after_server_kill(mortal: Any, orders: MariaDbBank, client: Client) -> None:
     """It is killed while its connection waits in the pool, and while the session has it and uses its second engine."""
     first = attach(create_engine(url(mortal, DRIVERS[mortal.kind]), pool_size=1, max_overflow=0), "mortal")
     second = attach(create_engine(url(orders, "pymysql"), pool_size=1, max_overflow=0), "orders")
@@ -85,9 +83,7 @@ def test_a_server_killed_during_use_of_sqlalchemys_pool_is_unavailable_once(
 
 @pytest.mark.slow("starts a server, kills it and starts it again")
 @pytest.mark.parametrize("mortal", ["postgresql"], indirect=True)
-def test_a_server_killed_under_psycopgs_pool_is_unavailable_and_run_tries_again(
-    mortal: Any, orders: MariaDbBank, client: Client
-) -> None:
+def test_run_retries_on_psycopg_pool_after_server_kill(mortal: Any, orders: MariaDbBank, client: Client) -> None:
     with ConnectionPool(mortal.url, min_size=1, max_size=1) as pool, contextlib.closing(orders.connect()) as other:
         pool.wait()
         kill(mortal)
@@ -111,8 +107,8 @@ def test_a_server_killed_under_psycopgs_pool_is_unavailable_and_run_tries_again(
 
 
 @pytest.mark.parametrize("end", ["commit", "exception", "abort", "doubt"])
-def test_psycopgs_pool_gets_a_connection_back_clean_or_not_at_all(
-    postgresql: DatabaseServer, orders: MariaDbBank, astray: Astray, end: str, caplog: pytest.LogCaptureFixture
+def test_psycopg_pool_receives_only_clean_connections(
+    postgresql: DatabaseServer, orders: MariaDbBank, astray: HookedClient, end: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The pool rolls back connections that return with an open transaction, and logs that. The log must be empty."""
     ledger = PostgreSqlBank(postgresql)

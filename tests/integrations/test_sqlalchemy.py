@@ -21,11 +21,11 @@ from raftcoord.config import Config
 from raftcoord.databases import drivers
 from raftcoord.databases.fences import make_table
 from raftcoord.integrations.sqlalchemy import Session, attach
-from tests.databases.stale_lock import HeldThen
+from tests.databases.stale_lock import StaleLock
 from tests.integrations import cookbook
 from tests.integrations.recipes.model import Address, User
 from tests.integrations.shop import Shop, abort_once, in_doubt, spongebob
-from tests.integrations.world import Astray
+from tests.integrations.world import HookedClient
 from tests.support.ports import CLOSED_PORT
 from tests.support.until import until
 
@@ -47,18 +47,18 @@ def made(shop: Shop, client: Client, engines: Any) -> Any:
     assert shop.rows() == (before[0] + 1, before[1] + 1)
 
 
-def heard(target: Any, *names: str) -> list[str]:
+def record_events(target: Any, *names: str) -> list[str]:
     """Records the events with these names."""
-    told: list[str] = []
+    events: list[str] = []
     for name in names:
-        event.listen(target, name, lambda *_, name=name: told.append(name))
-    return told
+        event.listen(target, name, lambda *_, name=name: events.append(name))
+    return events
 
 
 # -- as its users know it
 
 
-def test_a_block_is_committed_in_both(shop: Shop, client: Client, made: Any) -> None:
+def test_block_commits_both_databases(shop: Shop, client: Client, made: Any) -> None:
     with made.begin() as session:
         session.add(spongebob())
     assert shop.rows() == (1, 1)
@@ -66,7 +66,7 @@ def test_a_block_is_committed_in_both(shop: Shop, client: Client, made: Any) -> 
     assert client.status(session.txid).state is State.COMMITTED
 
 
-def test_every_way_to_commit(shop: Shop, made: Any) -> None:
+def test_all_commit_styles_commit_both_databases(shop: Shop, made: Any) -> None:
     with made() as session:
         assert session.txid is None
         session.add(spongebob())
@@ -97,7 +97,7 @@ def test_every_way_to_commit(shop: Shop, made: Any) -> None:
     assert shop.rows() == (6, 7)
 
 
-def test_every_way_to_roll_back(shop: Shop, client: Client, made: Any) -> None:
+def test_all_rollback_styles_leave_no_rows(shop: Shop, client: Client, made: Any) -> None:
     with made() as session:
         for end in (session.rollback, session.close, session.reset, session.invalidate):
             session.add(spongebob())
@@ -111,9 +111,7 @@ def test_every_way_to_roll_back(shop: Shop, client: Client, made: Any) -> None:
     assert shop.rows() == (0, 0)
 
 
-def test_one_engine_commits_locally_in_postgresql_and_by_decision_in_mariadb(
-    shop: Shop, client: Client, made: Any
-) -> None:
+def test_single_engine_needs_decision_only_in_mariadb(shop: Shop, client: Client, made: Any) -> None:
     with made.begin() as session:
         session.add(User(name="alone"))
     assert (session.outcome, session.txid) == (None, None)
@@ -124,9 +122,7 @@ def test_one_engine_commits_locally_in_postgresql_and_by_decision_in_mariadb(
     assert shop.rows() == (1, 1)
 
 
-def test_one_engine_alone_is_recorded_once_its_txid_was_read(
-    shop: Shop, client: Client, made: Any, engines: Any
-) -> None:
+def test_reading_txid_records_single_engine_outcome(shop: Shop, client: Client, made: Any, engines: Any) -> None:
     with made.begin() as session:
         session.add(User(name="alone"))
         session.flush()
@@ -134,34 +130,34 @@ def test_one_engine_alone_is_recorded_once_its_txid_was_read(
     assert session.outcome.committed
     assert client.resolve(txid).state is State.COMMITTED
     seen: list[TxId] = []
-    told = sessionmaker(class_=made.class_, **made.kw)
-    event.listen(told, "after_flush", lambda session, _: seen.append(session.txid))
-    with told.begin() as session:
+    events = sessionmaker(class_=made.class_, **made.kw)
+    event.listen(events, "after_flush", lambda session, _: seen.append(session.txid))
+    with events.begin() as session:
         session.add(User(name="seen in an event"))
     assert seen == [session.txid]
     assert client.resolve(session.txid).state is State.COMMITTED
     assert shop.rows() == (2, 0)
 
 
-def test_events_are_sent_as_usual_and_an_xid_names_its_branch(shop: Shop, made: Any, engines: Any) -> None:
+def test_session_events_fire_with_readable_xid(shop: Shop, made: Any, engines: Any) -> None:
     seen: list[str] = []
     event.listen(engines[0], "prepare_twophase", lambda connection, xid: seen.append(str(xid)))
     made = sessionmaker(class_=made.class_, **made.kw)
     names = ("after_begin", "before_commit", "after_flush", "after_commit", "after_rollback")
-    told = heard(made, *names)
+    events = record_events(made, *names)
     with made.begin() as session:
         session.add(spongebob())
-    assert told == ["before_commit", "after_begin", "after_begin", "after_flush", "after_commit"]
+    assert events == ["before_commit", "after_begin", "after_begin", "after_flush", "after_commit"]
     assert seen == [f"{session.txid} ledger"]
-    told.clear()
+    events.clear()
     with made() as session:
         session.add(spongebob())
         session.flush()
         session.rollback()
-    assert told == ["after_begin", "after_begin", "after_flush", "after_rollback"]
+    assert events == ["after_begin", "after_begin", "after_flush", "after_rollback"]
 
 
-def test_an_error_in_the_flush_at_commit_is_raised_unchanged(shop: Shop, made: Any) -> None:
+def test_flush_error_at_commit_propagates(shop: Shop, made: Any) -> None:
     with made() as session:
         session.add_all([spongebob(), Address(email_address="nobody's")])
         with pytest.raises(IntegrityError):
@@ -174,7 +170,7 @@ def test_an_error_in_the_flush_at_commit_is_raised_unchanged(shop: Shop, made: A
     assert shop.rows() == (1, 1)
 
 
-def test_the_programs_own_two_phase_transactions_still_work(shop: Shop, engines: Any) -> None:
+def test_native_two_phase_transactions_still_work(shop: Shop, engines: Any) -> None:
     with engines[1].connect() as connection:
         begun = connection.begin_twophase("the-programs-own")
         connection.execute(text("INSERT INTO address (email_address, user_id) VALUES ('x', 1)"))
@@ -185,7 +181,7 @@ def test_the_programs_own_two_phase_transactions_still_work(shop: Shop, engines:
     assert shop.rows() == (1, 1)
 
 
-def test_the_first_example_of_the_docs_runs_as_it_stands(
+def test_first_docs_example_runs(
     request: pytest.FixtureRequest, config: Config, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     cookbook.shown("first")
@@ -204,25 +200,25 @@ def test_the_first_example_of_the_docs_runs_as_it_stands(
 # -- what goes wrong
 
 
-def test_an_abort_is_rolled_back_and_raised(shop: Shop, astray: Astray) -> None:
+def test_abort_rolls_back_session_and_raises(shop: Shop, astray: HookedClient) -> None:
     made = sessionmaker(class_=Session, **shop.sessions(astray).kw)
-    told = heard(made, "after_commit", "after_rollback")
+    events = record_events(made, "after_commit", "after_rollback")
     with made() as session:
         user = spongebob()
         session.add(user)
         abort_once(astray)
         with pytest.raises(Aborted) as caught:
             session.commit()
-        assert (caught.value.txid, told) == (session.txid, ["after_rollback"])
+        assert (caught.value.txid, events) == (session.txid, ["after_rollback"])
         assert user not in session
     assert shop.rows() == (0, 0)
 
 
 @pytest.mark.parametrize("block", [False, True])
-def test_in_doubt_is_not_called_a_rollback(shop: Shop, astray: Astray, block: bool) -> None:
+def test_in_doubt_fires_no_rollback_event(shop: Shop, astray: HookedClient, block: bool) -> None:
     """A listener that undoes something after a rollback would undo committed work."""
     made: Any = sessionmaker(class_=Session, **shop.sessions(astray).kw)
-    told = heard(made, "after_commit", "after_rollback", "after_soft_rollback")
+    events = record_events(made, "after_commit", "after_rollback", "after_soft_rollback")
     user = spongebob()
     astray.after = in_doubt  # type: ignore[method-assign]
 
@@ -238,14 +234,14 @@ def test_in_doubt_is_not_called_a_rollback(shop: Shop, astray: Astray, block: bo
     with pytest.raises(InDoubt) as caught:
         commit()
     del astray.after
-    assert told == []
+    assert events == []
     assert sa_orm.object_session(user) is None
     shop.resolve(astray)
     assert astray.resolve(caught.value.txid).state is State.COMMITTED
     assert shop.rows() == (1, 1)
 
 
-def test_a_failed_statement_that_was_swallowed_aborts(shop: Shop, made: Any) -> None:
+def test_swallowed_statement_error_aborts(shop: Shop, made: Any) -> None:
     with made() as session:
         session.add(spongebob())
         session.flush()
@@ -256,7 +252,7 @@ def test_a_failed_statement_that_was_swallowed_aborts(shop: Shop, made: Any) -> 
     assert shop.rows() == (0, 0)
 
 
-def test_a_deadlock_victim_aborts_even_if_it_ignores_the_error(shop: Shop, made: Any) -> None:
+def test_swallowed_deadlock_aborts(shop: Shop, made: Any) -> None:
     shop.orders.sql("INSERT INTO address (id, email_address, user_id) VALUES (1, 'a', 1), (2, 'b', 1)")
     with closing(shop.orders.connect()) as rival, made() as session:
         rival.cursor().execute("SET innodb_lock_wait_timeout = 600")
@@ -276,7 +272,7 @@ def test_a_deadlock_victim_aborts_even_if_it_ignores_the_error(shop: Shop, made:
 
 
 @pytest.mark.parametrize("side", [0, 1])
-def test_a_connection_lost_before_prepare_aborts(shop: Shop, made: Any, side: int) -> None:
+def test_connection_lost_before_prepare_aborts(shop: Shop, made: Any, side: int) -> None:
     with made() as session:
         session.add(spongebob())
         session.flush()
@@ -287,9 +283,7 @@ def test_a_connection_lost_before_prepare_aborts(shop: Shop, made: Any, side: in
 
 
 @pytest.mark.parametrize("sides", [(0,), (1,), (0, 1)])
-def test_the_resolver_finishes_connections_lost_after_the_decision(
-    shop: Shop, astray: Astray, sides: tuple[int, ...]
-) -> None:
+def test_resolver_commits_after_disconnect(shop: Shop, astray: HookedClient, sides: tuple[int, ...]) -> None:
     def lose(txid: object) -> None:
         for side in sides:
             shop.cut(side)
@@ -307,7 +301,7 @@ def test_the_resolver_finishes_connections_lost_after_the_decision(
     assert shop.rows() == (2, 2)
 
 
-def test_two_engines_need_a_node(shop: Shop, engines: Any) -> None:
+def test_two_engines_need_node(shop: Shop, engines: Any) -> None:
     with (
         Client.from_addresses([f"127.0.0.1:{CLOSED_PORT}"]) as nobody,
         shop.sessions(nobody, engines, timeout=0.2)() as session,
@@ -331,9 +325,7 @@ def test_two_engines_need_a_node(shop: Shop, engines: Any) -> None:
 
 
 @pytest.mark.parametrize("side", [0, 1])
-def test_a_listener_that_fails_while_a_branch_begins_keeps_no_connection(
-    shop: Shop, made: Any, engines: Any, side: int
-) -> None:
+def test_failing_begin_listener_leaks_no_connection(shop: Shop, made: Any, engines: Any, side: int) -> None:
     def fail(*_: object) -> None:
         raise ZeroDivisionError
 
@@ -349,9 +341,7 @@ def test_a_listener_that_fails_while_a_branch_begins_keeps_no_connection(
 @pytest.mark.filterwarnings("ignore:nested transaction already deassociated")  # SQLAlchemy's, of any session
 @pytest.mark.parametrize("side", [0, 1])
 @pytest.mark.parametrize("ends", ["rollback", "failed flush", "release"])
-def test_a_savepoint_that_ends_on_one_side_only_is_not_committed(
-    shop: Shop, made: Any, engines: Any, side: int, ends: str
-) -> None:
+def test_partly_ended_savepoint_prevents_commit(shop: Shop, made: Any, engines: Any, side: int, ends: str) -> None:
     """For example, a time limit of a task queue interrupts it, and the program catches the exception and continues."""
 
     def interrupt(*_: object) -> None:
@@ -385,9 +375,7 @@ def test_a_savepoint_that_ends_on_one_side_only_is_not_committed(
 # -- bad input
 
 
-def test_an_engine_that_is_not_attached_is_refused_before_anything_is_done(
-    shop: Shop, client: Client, engines: Any
-) -> None:
+def test_unattached_engine_is_rejected(shop: Shop, client: Client, engines: Any) -> None:
     stranger = create_engine(shop.urls[1])
 
     class Routing(Session):
@@ -408,7 +396,7 @@ def test_an_engine_that_is_not_attached_is_refused_before_anything_is_done(
     assert not shop.prepared(client)
 
 
-def test_a_name_that_cluster_yaml_does_not_know_is_refused(shop: Shop, config: Config, engines: Any) -> None:
+def test_unknown_resource_name_is_rejected(shop: Shop, config: Config, engines: Any) -> None:
     assert config.path is not None
     path = config.path.with_name("named.yaml")
     path.write_text(config.to_yaml() + f"resources:\n  - {{name: ledger, url: '{shop.ledger.url}'}}\n")
@@ -419,7 +407,7 @@ def test_a_name_that_cluster_yaml_does_not_know_is_refused(shop: Shop, config: C
     assert shop.rows() == (0, 0)
 
 
-def test_an_engine_that_cannot_be_attached_is_refused(engines: Any) -> None:
+def test_attach_rejects_invalid_engine_or_name(engines: Any) -> None:
     assert attach(engines[0], "ledger") is engines[0]
     with pytest.raises(LocalProtocolError, match="already attached as 'ledger'"):
         attach(engines[0], "orders")
@@ -431,13 +419,13 @@ def test_an_engine_that_cannot_be_attached_is_refused(engines: Any) -> None:
         attach(other, "cache")
 
 
-def test_a_wrong_timeout_is_refused(shop: Shop, client: Client, engines: Any) -> None:
+def test_invalid_timeout_is_refused(shop: Shop, client: Client, engines: Any) -> None:
     with pytest.raises(LocalProtocolError, match="timeout"):
         shop.sessions(client, engines, timeout=0)()
 
 
 @pytest.mark.skipif(Version(version("SQLAlchemy")) < Version("2.0.51"), reason="SQLAlchemy replaces the error")
-def test_a_plain_session_of_two_phases_cannot_prepare_on_attached_engines(shop: Shop, engines: Any) -> None:
+def test_plain_twophase_session_rejects_attached_engines(shop: Shop, engines: Any) -> None:
     with sa_orm.Session(twophase=True, binds={User: engines[0], Address: engines[1]}) as session:
         session.add(spongebob())
         with pytest.raises(LocalProtocolError, match="only through raftcoord's Session"):
@@ -456,7 +444,7 @@ def test_autocommit_is_refused(shop: Shop, client: Client, engines: Any) -> None
     assert shop.rows() == (0, 0)
 
 
-def test_one_engine_twice_is_refused(shop: Shop, client: Client) -> None:
+def test_duplicate_branch_name_is_rejected(shop: Shop, client: Client) -> None:
     engine = attach(create_engine(shop.urls[0]), "ledger")
     again = engine.execution_options(stream_results=False)
     made: Any = sessionmaker(class_=Session, client=client, binds={User: engine, Address: again})
@@ -467,7 +455,7 @@ def test_one_engine_twice_is_refused(shop: Shop, client: Client) -> None:
     engine.dispose()
 
 
-def test_a_connection_of_two_sessions_is_refused(shop: Shop, client: Client, engines: Any) -> None:
+def test_connection_shared_by_sessions_is_rejected(shop: Shop, client: Client, engines: Any) -> None:
     """The work of the first session would be committed with the second, and not with its own other half."""
     shared = attach(create_engine(shop.urls[0], poolclass=StaticPool), "ledger")
     made = shop.sessions(client, (shared, engines[1]))
@@ -486,7 +474,7 @@ def test_a_connection_of_two_sessions_is_refused(shop: Shop, client: Client, eng
 )  # SQLAlchemy's, of any session that is treated so
 @pytest.mark.parametrize("model", [User, Address])
 @pytest.mark.parametrize("end", ["commit", "rollback", "COMMIT", "close", "invalidate"])
-def test_a_branch_that_is_ended_separately_aborts_the_others(shop: Shop, made: Any, model: Any, end: str) -> None:
+def test_ending_one_branch_directly_aborts_others(shop: Shop, made: Any, model: Any, end: str) -> None:
     """Whatever a program does to one connection of the session, the other one is not committed without it."""
     with made() as session:
         session.add(spongebob())
@@ -513,9 +501,7 @@ def test_a_branch_that_is_ended_separately_aborts_the_others(shop: Shop, made: A
 
 
 @pytest.mark.parametrize("reset", ["rollback", None])
-def test_a_session_that_is_dropped_leaves_no_branch_on_a_connection(
-    shop: Shop, client: Client, reset: str | None
-) -> None:
+def test_dropped_session_leaves_no_open_branch(shop: Shop, client: Client, reset: str | None) -> None:
     engines = shop.engines(pool_reset_on_return=reset)
     session = shop.sessions(client, engines)()
     session.add(spongebob())
@@ -532,7 +518,7 @@ def test_a_session_that_is_dropped_leaves_no_branch_on_a_connection(
 
 
 @pytest.fixture
-def tokens(shop: Shop, client: Client) -> list[HeldThen]:
+def tokens(shop: Shop, client: Client) -> list[StaleLock]:
     """The tokens of two programs that have held the lock in turn. Both databases have fences."""
     found = []
     for bank in shop.all():
@@ -540,16 +526,14 @@ def tokens(shop: Shop, client: Client) -> list[HeldThen]:
             make_table(session)
     for _ in range(2):
         with client.lock("sponge") as lock:
-            found.append(HeldThen(lock.names, lock.token))
+            found.append(StaleLock(lock.names, lock.token))
     return found
 
 
 @pytest.mark.parametrize("name", ["ledger", "orders"])
-def test_a_late_holder_of_a_lock_commits_nothing_by_any_of_its_engines(
-    shop: Shop, made: Any, tokens: Any, name: str
-) -> None:
+def test_stale_lock_holder_commits_nothing(shop: Shop, made: Any, tokens: Any, name: str) -> None:
 
-    def work(lock: HeldThen) -> Any:
+    def work(lock: StaleLock) -> Any:
         with made.begin() as session:
             session.add(spongebob())
             session.flush()
@@ -576,7 +560,7 @@ def test_a_late_holder_of_a_lock_commits_nothing_by_any_of_its_engines(
     assert shop.rows() == (before[0] + 1, before[1] + 1)
 
 
-def test_a_fence_inside_a_rolled_back_savepoint_does_not_count(shop: Shop, made: Any, tokens: Any) -> None:
+def test_rolled_back_fence_aborts(shop: Shop, made: Any, tokens: Any) -> None:
     with made() as session:
         session.add(spongebob())
         session.flush()
@@ -588,7 +572,7 @@ def test_a_fence_inside_a_rolled_back_savepoint_does_not_count(shop: Shop, made:
     assert shop.rows() == (0, 0)
 
 
-def test_a_fence_is_refused_if_the_session_cannot_enforce_it(
+def test_fence_is_refused_if_session_cannot_enforce_it(
     shop: Shop, client: Client, made: Any, engines: Any, tokens: Any
 ) -> None:
     with made() as session, pytest.raises(LocalProtocolError, match="attached names are: ledger, orders"):

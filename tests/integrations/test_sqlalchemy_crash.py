@@ -13,11 +13,11 @@ from tests.support.until import until
 pytestmark = pytest.mark.nightly
 
 COMMITS = {*STOPS[STOPS.index("first commit") :], "end"}
-"""The points behind the decision."""
+"""The stop points after the decision."""
 
 
 @pytest.mark.parametrize("stop", ["flush", *STOPS, "end"])
-def test_a_program_killed_at_any_point_leaves_users_and_addresses_equal(shop: Shop, client: Client, stop: str) -> None:
+def test_commit_is_atomic_at_every_kill_point(shop: Shop, client: Client, stop: str) -> None:
     txid = shop.kill_at("tests.integrations.sqlalchemy_program", "ours", stop)
     shop.resolve(client)
     rows = 1 if stop in COMMITS else 0
@@ -30,7 +30,7 @@ def test_a_program_killed_at_any_point_leaves_users_and_addresses_equal(shop: Sh
 
 
 def prepared_by_sqlalchemy(shop: Shop) -> list[tuple[str, str]]:
-    """The prepared branches with SQLAlchemy's own ids on each side."""
+    """Return the prepared branches with SQLAlchemy's own ids on each side."""
     ledger = shop.ledger.sql(
         "SELECT gid FROM pg_prepared_xacts WHERE database = current_database() AND gid LIKE '%\\_sa\\_%'"
     )
@@ -52,7 +52,7 @@ def roll_back_blindly(shop: Shop) -> None:
     until(finish)
 
 
-def test_with_only_twophase_true_the_two_databases_diverge(shop: Shop, client: Client) -> None:
+def test_native_twophase_diverges_after_kill(shop: Shop, client: Client) -> None:
     """The program is killed between the two commits. One side has the row, and the other side's is rolled back."""
     diverged = []
     for stop in PLAIN_STOPS:

@@ -22,10 +22,10 @@ from raftcoord.databases.fences import make_table
 from raftcoord.integrations.sqlalchemy import AsyncSession, attach
 from tests.databases.connections import nightly
 from tests.databases.proxy import proxied
-from tests.databases.stale_lock import HeldThen
+from tests.databases.stale_lock import StaleLock
 from tests.integrations.recipes.model import Address, User
-from tests.integrations.shop import AsyncAstray, Shop, abort_once, in_doubt, spongebob, url
-from tests.integrations.world import Astray
+from tests.integrations.shop import AsyncHookedClient, Shop, abort_once, in_doubt, spongebob, url
+from tests.integrations.world import HookedClient
 
 MODULES = {"mysqldb": "MySQLdb", "mariadbconnector": "mariadb", "mysqlconnector": "mysql.connector"}
 SYNC = [
@@ -37,7 +37,7 @@ FIRST = ("asyncpg", "asyncmy")
 ASYNC = [FIRST, *nightly(("psycopg", "aiomysql"))]
 
 
-def installed(*drivers: str) -> None:
+def skip_unless_installed(*drivers: str) -> None:
     for driver in drivers:
         if importlib.util.find_spec(MODULES.get(driver, driver)) is None:
             pytest.skip(f"{driver} is not installed")
@@ -52,11 +52,11 @@ def count() -> Any:
 
 @pytest.fixture(params=SYNC, ids="-".join)
 def engines(request: pytest.FixtureRequest, shop: Shop) -> Any:
-    installed(*request.param)
+    skip_unless_installed(*request.param)
     return shop.engines(url(shop.ledger, request.param[0]), url(shop.orders, request.param[1]), pool_pre_ping=True)
 
 
-def test_all_ends_of_a_transaction_on_the_same_connections(shop: Shop, client: Client, engines: Any) -> None:
+def test_connections_are_reusable_after_any_outcome(shop: Shop, client: Client, engines: Any) -> None:
     """The pools hold one connection each, so anything that is left on it affects the next transaction."""
     make = shop.sessions(client, engines)
     for number in (1, 2):
@@ -93,7 +93,7 @@ def test_all_ends_of_a_transaction_on_the_same_connections(shop: Shop, client: C
             assert connection.scalar(text("SELECT 1")) == 1
 
 
-def test_after_a_recorded_abort_the_session_can_be_used_again(shop: Shop, astray: Astray, engines: Any) -> None:
+def test_session_is_reusable_after_abort(shop: Shop, astray: HookedClient, engines: Any) -> None:
     with shop.sessions(astray, engines)() as session:
         session.add(spongebob())
         abort_once(astray)
@@ -106,7 +106,7 @@ def test_after_a_recorded_abort_the_session_can_be_used_again(shop: Shop, astray
     assert shop.rows() == (1, 1)
 
 
-def test_in_doubt_nothing_is_rolled_back_and_the_resolver_finishes(shop: Shop, astray: Astray, engines: Any) -> None:
+def test_resolver_finishes_in_doubt_transaction(shop: Shop, astray: HookedClient, engines: Any) -> None:
     with shop.sessions(astray, engines)() as session:
         session.add(spongebob())
         astray.after = in_doubt
@@ -128,13 +128,13 @@ def test_in_doubt_nothing_is_rolled_back_and_the_resolver_finishes(shop: Shop, a
 @asynccontextmanager
 async def asynchronous(
     shop: Shop, config: Config, drivers: tuple[str, str], **options: Any
-) -> AsyncIterator[tuple[AsyncAstray, Any]]:
-    installed(*drivers)
+) -> AsyncIterator[tuple[AsyncHookedClient, Any]]:
+    skip_unless_installed(*drivers)
     engines = [
         attach(create_async_engine(url(bank, driver), pool_size=1, max_overflow=0, pool_timeout=5, **options), name)
         for bank, driver, name in zip(shop.all(), drivers, ("ledger", "orders"), strict=True)
     ]
-    async with AsyncAstray.from_config(config) as client:
+    async with AsyncHookedClient.from_config(config) as client:
         binds = {User: engines[0], Address: engines[1]}
         yield client, async_sessionmaker(class_=AsyncSession, client=client, timeout=60, binds=binds)
     for engine in engines:
@@ -142,7 +142,7 @@ async def asynchronous(
 
 
 @pytest.mark.parametrize("drivers", ASYNC, ids="-".join)
-async def test_all_ends_of_an_asynchronous_transaction_on_the_same_connections(
+async def test_async_connections_are_reusable_after_any_outcome(
     shop: Shop, config: Config, client: Client, drivers: tuple[str, str]
 ) -> None:
     async with asynchronous(shop, config, drivers, pool_pre_ping=True) as (_, make):
@@ -185,7 +185,7 @@ async def test_all_ends_of_an_asynchronous_transaction_on_the_same_connections(
 
 
 @pytest.mark.parametrize("drivers", ASYNC, ids="-".join)
-async def test_a_task_that_is_cancelled_while_it_is_decided_leaves_it_to_the_resolver(
+async def test_cancel_during_decision_leaves_branches_to_resolver(
     shop: Shop, config: Config, client: Client, drivers: tuple[str, str]
 ) -> None:
     """COMMIT was proposed, so nothing may be rolled back, and no connection may keep the branch from the resolver."""
@@ -216,7 +216,7 @@ async def test_a_task_that_is_cancelled_while_it_is_decided_leaves_it_to_the_res
     assert shop.rows() == (2, 2)
 
 
-async def test_running_statement_of_another_task_aborts_and_leaves_the_pool_clean(shop: Shop, config: Config) -> None:
+async def test_concurrent_statement_aborts_and_keeps_pool_clean(shop: Shop, config: Config) -> None:
     """asyncmy lets both tasks read from the connection."""
     async with asynchronous(shop, config, ("asyncpg", "asyncmy")) as (_, make):
         async with make() as session:
@@ -236,9 +236,7 @@ async def test_running_statement_of_another_task_aborts_and_leaves_the_pool_clea
 
 @pytest.mark.parametrize("silent", ["ledger", "orders"])
 @pytest.mark.parametrize("drivers", ASYNC, ids="-".join)
-async def test_a_database_that_does_not_answer_its_prepare_aborts(
-    shop: Shop, config: Config, drivers: tuple[str, str], silent: str
-) -> None:
+async def test_prepare_timeout_aborts(shop: Shop, config: Config, drivers: tuple[str, str], silent: str) -> None:
     """Without a limit, commit() would wait for as long as the server's host is gone."""
     with proxied(getattr(shop, silent)) as (behind, proxy):
         there = copy.copy(shop)
@@ -255,7 +253,7 @@ async def test_a_database_that_does_not_answer_its_prepare_aborts(
 
 
 @pytest.mark.parametrize("drivers", ASYNC, ids="-".join)
-async def test_the_resolver_finishes_connections_lost_after_the_decision(
+async def test_resolver_commits_after_disconnect(
     shop: Shop, config: Config, client: Client, drivers: tuple[str, str]
 ) -> None:
     async def lose(txid: TxId) -> None:
@@ -277,9 +275,7 @@ async def test_the_resolver_finishes_connections_lost_after_the_decision(
 
 @pytest.mark.parametrize("drivers", ASYNC, ids="-".join)
 @pytest.mark.parametrize("side", [0, 1])
-async def test_asynchronous_autocommit_is_refused(
-    shop: Shop, config: Config, drivers: tuple[str, str], side: int
-) -> None:
+async def test_async_autocommit_is_refused(shop: Shop, config: Config, drivers: tuple[str, str], side: int) -> None:
     async with asynchronous(shop, config, drivers) as (_, make):
         switched = dict(make.kw["binds"])
         model = (User, Address)[side]
@@ -292,7 +288,7 @@ async def test_asynchronous_autocommit_is_refused(
     assert shop.rows() == (0, 0)
 
 
-async def test_a_client_of_the_other_kind_is_refused(shop: Shop, config: Config, client: Client) -> None:
+async def test_sync_async_client_mismatch_is_rejected(shop: Shop, config: Config, client: Client) -> None:
     async with asynchronous(shop, config, FIRST) as (astray, make):
         make.configure(client=client)
         async with make() as session:
@@ -303,7 +299,7 @@ async def test_a_client_of_the_other_kind_is_refused(shop: Shop, config: Config,
 
 
 @pytest.mark.parametrize("drivers", ASYNC, ids="-".join)
-async def test_asynchronous_aborts_and_doubts(
+async def test_async_session_handles_abort_and_in_doubt(
     shop: Shop, config: Config, client: Client, drivers: tuple[str, str]
 ) -> None:
     async def abort(txid: TxId) -> None:
@@ -332,7 +328,7 @@ async def test_asynchronous_aborts_and_doubts(
     assert shop.rows() == (2, 2)
 
 
-async def test_an_asynchronous_session_passes_a_fence(shop: Shop, config: Config, client: Client) -> None:
+async def test_async_session_supports_fences(shop: Shop, config: Config, client: Client) -> None:
     for bank in shop.all():
         with closing(databases.connect(bank.url)) as session:
             make_table(session)
@@ -341,7 +337,7 @@ async def test_an_asynchronous_session_passes_a_fence(shop: Shop, config: Config
             await session.fence("orders", lock)
             session.add(spongebob())
         assert session.outcome.committed
-        late = HeldThen(lock.names, 1)
+        late = StaleLock(lock.names, 1)
         with pytest.raises(LockLost):
             async with make.begin() as session:
                 await session.fence("orders", late)

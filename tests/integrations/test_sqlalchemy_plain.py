@@ -22,7 +22,7 @@ from raftcoord.integrations.sqlalchemy import Session
 from tests.integrations import cookbook
 from tests.integrations.recipes.model import Address, User
 from tests.integrations.shop import Shop, in_doubt, spongebob
-from tests.integrations.world import Astray
+from tests.integrations.world import HookedClient
 from tests.support.ports import CLOSED_PORT
 
 ENGINE_EVENTS = (
@@ -48,12 +48,12 @@ def nobody() -> Iterator[Client]:
         yield made
 
 
-def sent(engine: Any, session: Any) -> list[str]:
-    """The calls of the driver for a program with one engine."""
-    told: list[str] = []
+def record_driver_calls(engine: Any, session: Any) -> list[str]:
+    """Return the calls of the driver for a program with one engine."""
+    events: list[str] = []
     for name in ENGINE_EVENTS:
-        event.listen(engine, name, lambda *_, name=name: told.append(name))
-    event.listen(engine, "before_cursor_execute", lambda *given: told.append(given[2].split()[0]))
+        event.listen(engine, name, lambda *_, name=name: events.append(name))
+    event.listen(engine, "before_cursor_execute", lambda *given: events.append(given[2].split()[0]))
     with session:
         session.add(User(name="one"))
         session.commit()
@@ -68,13 +68,13 @@ def sent(engine: Any, session: Any) -> list[str]:
         session.commit()
         session.add(User(name="four"))
         session.flush()
-    return told
+    return events
 
 
-def test_one_engine_gets_the_statements_of_sqlalchemy_and_needs_no_node(shop: Shop, nobody: Client) -> None:
+def test_single_engine_matches_plain_sqlalchemy(shop: Shop, nobody: Client) -> None:
     first, second = shop.engines()[0], shop.engines()[0]
-    theirs = sent(first, sa_orm.Session(first))
-    ours = sent(second, Session(second, client=nobody, timeout=0.001))
+    theirs = record_driver_calls(first, sa_orm.Session(first))
+    ours = record_driver_calls(second, Session(second, client=nobody, timeout=0.001))
     assert ours == theirs
     assert ours.count("commit") == 2
     assert sorted(name for (name,) in shop.ledger.sql("SELECT name FROM user_account")) == [
@@ -85,9 +85,7 @@ def test_one_engine_gets_the_statements_of_sqlalchemy_and_needs_no_node(shop: Sh
     ]
 
 
-def test_the_second_engine_may_come_inside_a_savepoint_that_is_rolled_back(
-    shop: Shop, client: Client, engines: Any
-) -> None:
+def test_second_engine_can_join_in_rolled_back_savepoint(shop: Shop, client: Client, engines: Any) -> None:
     """The branch of the first one has started inside that savepoint, too."""
     with shop.sessions(client, engines).begin() as session:
         session.add(User(name="kept"))
@@ -111,7 +109,7 @@ def test_both_engines_are_committed_in_any_order(shop: Shop, client: Client, eng
 
 @pytest.mark.parametrize("end", ["commit", "rollback"])
 @pytest.mark.parametrize("reads", [False, True])
-def test_a_connection_that_was_ended_separately_does_not_become_a_branch(
+def test_directly_ended_connection_is_not_enlisted(
     shop: Shop, client: Client, engines: Any, end: str, reads: bool
 ) -> None:
     """Its work is committed or lost, so it cannot be part of a transaction with later work."""
@@ -126,12 +124,12 @@ def test_a_connection_that_was_ended_separately_does_not_become_a_branch(
 
 
 @pytest.mark.parametrize("target", ["engine", "session"])
-def test_a_txid_read_while_one_engine_commits_is_none(shop: Shop, nobody: Client, engines: Any, target: str) -> None:
+def test_txid_is_none_during_single_engine_commit(shop: Shop, nobody: Client, engines: Any, target: str) -> None:
     """It would never be recorded, and resolve() would report committed work as aborted."""
     seen: list[Any] = []
     session = Session(engines[0], client=nobody)
-    told, name = (engines[0], "commit") if target == "engine" else (session, "after_commit")
-    event.listen(told, name, lambda *_: seen.append(session.txid))
+    events, name = (engines[0], "commit") if target == "engine" else (session, "after_commit")
+    event.listen(events, name, lambda *_: seen.append(session.txid))
     with session:
         session.add(User(name="alone"))
         session.commit()
@@ -139,7 +137,7 @@ def test_a_txid_read_while_one_engine_commits_is_none(shop: Shop, nobody: Client
     assert shop.rows() == (1, 0)
 
 
-def test_one_engine_whose_txid_was_read_may_be_in_doubt(shop: Shop, astray: Astray, engines: Any) -> None:
+def test_single_engine_can_be_in_doubt_after_txid_read(shop: Shop, astray: HookedClient, engines: Any) -> None:
     session = Session(engines[0], client=astray)
     session.add(User(name="alone"))
     session.flush()
@@ -158,7 +156,7 @@ def test_one_engine_whose_txid_was_read_may_be_in_doubt(shop: Shop, astray: Astr
 
 
 @pytest.mark.parametrize("mode", ["create_savepoint", "conditional_savepoint", "rollback_only"])
-def test_a_rolled_back_test_never_commits(shop: Shop, nobody: Client, engines: Any, mode: Any) -> None:
+def test_session_in_external_transaction_never_commits(shop: Shop, nobody: Client, engines: Any, mode: Any) -> None:
     """SQLAlchemy's recipe for test suites, with two databases.
 
     The tested program commits as usual, and no node is needed.
@@ -184,7 +182,7 @@ def test_a_rolled_back_test_never_commits(shop: Shop, nobody: Client, engines: A
     assert shop.rows() == (0, 0)
 
 
-def test_the_recipe_for_tests_runs_as_it_stands(
+def test_documented_rollback_fixture_works(
     shop: Shop, config: Config, nobody: Client, engines: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cookbook.shown("rolling_back")
@@ -199,7 +197,7 @@ def test_the_recipe_for_tests_runs_as_it_stands(
     assert shop.rows() == (0, 0)
 
 
-def test_several_sessions_in_one_transaction(shop: Shop, client: Client, engines: Any) -> None:
+def test_sessions_can_share_one_transaction(shop: Shop, client: Client, engines: Any) -> None:
     """For example those of two libraries.
 
     They are bound to the connections of the outermost session, whose commit counts.
@@ -218,7 +216,7 @@ def test_several_sessions_in_one_transaction(shop: Shop, client: Client, engines
     assert shop.rows() == (2, 2)
 
 
-def test_a_connection_committed_elsewhere_cannot_be_combined(shop: Shop, client: Client, engines: Any) -> None:
+def test_external_transaction_cannot_mix_with_engine(shop: Shop, client: Client, engines: Any) -> None:
     with engines[0].connect() as ledger:
         outer = ledger.begin()
         with Session(binds={User: ledger, Address: engines[1]}, client=client) as session:
@@ -230,9 +228,7 @@ def test_a_connection_committed_elsewhere_cannot_be_combined(shop: Shop, client:
     assert shop.rows() == (0, 0)
 
 
-def test_a_connection_that_the_session_controls_takes_part_if_its_database_can(
-    shop: Shop, client: Client, engines: Any
-) -> None:
+def test_bound_connection_is_enlisted_if_supported(shop: Shop, client: Client, engines: Any) -> None:
     options: Any = {"client": client, "join_transaction_mode": "control_fully"}
     with engines[0].connect() as ledger:
         ledger.begin()
@@ -261,12 +257,12 @@ print(ours.Session.__name__)
 """
 
 
-def test_a_synchronous_program_needs_no_greenlet() -> None:
+def test_sync_program_needs_no_greenlet() -> None:
     done = subprocess.run([sys.executable, "-c", WITHOUT_GREENLET], capture_output=True, text=True, check=False)
     assert done.stdout == "Session\n", done.stderr
 
 
-def test_the_asynchronous_session_keeps_its_import_path() -> None:
+def test_async_session_keeps_its_import_path() -> None:
     from raftcoord.integrations.sqlalchemy import AsyncSession
 
     assert AsyncSession.sync_session_class is Session
@@ -274,7 +270,7 @@ def test_the_asynchronous_session_keeps_its_import_path() -> None:
         integration.Sessions  # noqa: B018
 
 
-def test_sqlalchemys_own_session_over_two_attached_engines_warns(shop: Shop, engines: Any) -> None:
+def test_plain_sqlalchemy_session_warns_on_two_engines(shop: Shop, engines: Any) -> None:
     """It commits one engine after the other, and a crash in between leaves half of the transaction."""
     binds = {User: engines[0], Address: engines[1]}
     with sa_orm.Session(binds=binds) as session:

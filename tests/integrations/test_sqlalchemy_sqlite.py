@@ -17,7 +17,7 @@ from raftcoord.integrations.sqlalchemy import Session, attach
 from tests.databases.banks import SqliteBank
 from tests.integrations.recipes.model import User
 from tests.integrations.shop import Shop, abort_once, create, in_doubt, spongebob
-from tests.integrations.world import Astray
+from tests.integrations.world import HookedClient
 
 
 @pytest.fixture
@@ -41,9 +41,7 @@ def users(bank: SqliteBank) -> int:
     return int(number)
 
 
-def test_all_ends_of_a_transaction_on_the_same_connection(
-    shop: Shop, client: Client, bank: SqliteBank, engines: Any
-) -> None:
+def test_connection_is_reusable_after_any_outcome(shop: Shop, client: Client, bank: SqliteBank, engines: Any) -> None:
     make = shop.sessions(client, engines)
     for number in (1, 2):
         with make.begin() as session:
@@ -75,7 +73,7 @@ def test_all_ends_of_a_transaction_on_the_same_connection(
 
 
 @pytest.mark.parametrize("name", ["after_commit", "after_transaction_end", "commit_twophase"])
-def test_an_abort_after_the_commit_is_not_an_abort_of_the_session(
+def test_after_commit_error_is_not_reported_as_abort(
     shop: Shop, client: Client, bank: SqliteBank, engines: Any, name: str
 ) -> None:
     make = shop.sessions(client, engines)
@@ -94,7 +92,9 @@ def test_an_abort_after_the_commit_is_not_an_abort_of_the_session(
     assert (users(bank), shop.rows()[1]) == (1, 1)
 
 
-def test_aborted_and_in_doubt(shop: Shop, astray: Astray, bank: SqliteBank, engines: Any) -> None:
+def test_sqlite_session_handles_abort_and_in_doubt(
+    shop: Shop, astray: HookedClient, bank: SqliteBank, engines: Any
+) -> None:
     make = shop.sessions(astray, engines)
     with make() as session:
         session.add(spongebob())
@@ -116,7 +116,7 @@ def test_aborted_and_in_doubt(shop: Shop, astray: Astray, bank: SqliteBank, engi
     assert (users(bank), shop.rows()[1]) == (1, 1)
 
 
-def test_a_database_in_memory_is_refused_at_its_first_use(client: Client) -> None:
+def test_in_memory_database_is_rejected(client: Client) -> None:
     engine = attach(create_engine("sqlite://"), "cache")
     create(engine, User)
     make: Any = sessionmaker(engine, class_=Session, client=client)
@@ -124,9 +124,7 @@ def test_a_database_in_memory_is_refused_at_its_first_use(client: Client) -> Non
         session.scalars(select(User))
 
 
-def test_settings_of_a_listener_on_the_connection_stay(
-    shop: Shop, client: Client, bank: SqliteBank, engines: Any
-) -> None:
+def test_pragmas_set_by_listener_are_kept(shop: Shop, client: Client, bank: SqliteBank, engines: Any) -> None:
     engines[0].dispose()
     event.listen(engines[0], "connect", lambda connection, _: connection.execute("PRAGMA foreign_keys = ON"))
     with shop.sessions(client, engines).begin() as session:

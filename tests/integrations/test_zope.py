@@ -15,9 +15,9 @@ from raftcoord.databases import drivers
 from raftcoord.databases.fences import make_table
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.banks import SqliteBank
-from tests.databases.stale_lock import HeldThen
+from tests.databases.stale_lock import StaleLock
 from tests.integrations.stop_points import STOPS
-from tests.integrations.world import Astray, Banks
+from tests.integrations.world import Banks, HookedClient
 
 transaction = pytest.importorskip("transaction")
 
@@ -89,7 +89,7 @@ def world(the_world: World) -> Iterator[World]:
     the_world.reopen()
 
 
-def test_it_is_a_data_manager_with_savepoints_and_retries(client: Client) -> None:
+def test_data_manager_implements_zope_interfaces(client: Client) -> None:
     from transaction.interfaces import IRetryDataManager, ISavepointDataManager
     from zope.interface.verify import verifyObject
 
@@ -104,20 +104,20 @@ def test_it_is_a_data_manager_with_savepoints_and_retries(client: Client) -> Non
     transaction.abort()
 
 
-def test_it_commits_everywhere_after_all_others_have_voted(client: Client, world: World) -> None:
-    first, told = Voter("zzz"), []
+def test_branches_commit_after_all_other_votes(client: Client, world: World) -> None:
+    first, events = Voter("zzz"), []
     with transaction.manager as current:
         branches = world.pay(client)
         current.join(first)
-        current.addAfterCommitHook(lambda status: told.append((status, world.balances())))
+        current.addAfterCommitHook(lambda status: events.append((status, world.balances())))
     assert first.told[:4] == ["tpc_begin", "commit", "tpc_vote", "tpc_finish"]
-    assert told == [(True, (90, 110))]
+    assert events == [(True, (90, 110))]
     assert client.status(branches.txid).state is State.COMMITTED
     assert not world.prepared(client)
 
 
 @pytest.mark.parametrize("is_read", [True, False])
-def test_one_branch_alone_is_recorded_if_its_txid_was_read(client: Client, world: World, is_read: bool) -> None:
+def test_reading_txid_records_single_branch_outcome(client: Client, world: World, is_read: bool) -> None:
     from raftcoord.integrations.zope import join
 
     with transaction.manager:
@@ -129,7 +129,7 @@ def test_one_branch_alone_is_recorded_if_its_txid_was_read(client: Client, world
     assert world.balances() == (101, 100)
 
 
-def test_a_custom_manager_in_explicit_mode(client: Client, world: World) -> None:
+def test_explicit_transaction_manager_is_supported(client: Client, world: World) -> None:
     from raftcoord.integrations.zope import join
 
     manager = transaction.TransactionManager(explicit=True)
@@ -146,7 +146,7 @@ def test_a_custom_manager_in_explicit_mode(client: Client, world: World) -> None
         branches.enlist(world.pg, "ledger")
 
 
-def test_abort_an_exception_and_doom_roll_everything_back(client: Client, world: World) -> None:
+def test_abort_exception_and_doom_roll_back(client: Client, world: World) -> None:
     world.pay(client)
     transaction.abort()
 
@@ -172,7 +172,7 @@ def test_abort_an_exception_and_doom_roll_everything_back(client: Client, world:
     assert world.balances() == (90, 110)
 
 
-def test_a_no_of_another_data_manager_prevents_the_prepare(client: Client, world: World) -> None:
+def test_other_data_manager_veto_prevents_prepare(client: Client, world: World) -> None:
     other = Voter(fails="tpc_vote")
     branches = world.pay(client)
     transaction.get().join(other)
@@ -183,7 +183,7 @@ def test_a_no_of_another_data_manager_prevents_the_prepare(client: Client, world
     assert not world.prepared(client)
 
 
-def test_data_manager_that_would_vote_after_the_decision_is_refused(client: Client, world: World) -> None:
+def test_later_sorting_data_manager_is_rejected(client: Client, world: World) -> None:
     late = Voter("\x7f")
     branches = world.pay(client)
     transaction.get().join(late)
@@ -194,7 +194,7 @@ def test_data_manager_that_would_vote_after_the_decision_is_refused(client: Clie
     assert client.status(branches.txid).state is State.UNDECIDED
 
 
-def test_data_manager_that_commits_in_its_vote_is_refused_before_voting(client: Client, world: World) -> None:
+def test_one_phase_data_manager_is_rejected(client: Client, world: World) -> None:
     hasty = Voter("~sqlalchemy:1")
     world.pay(client)
     transaction.get().join(hasty)
@@ -204,7 +204,7 @@ def test_data_manager_that_commits_in_its_vote_is_refused_before_voting(client: 
     assert world.balances() == (100, 100)
 
 
-def test_failures_of_others_after_the_decision_change_nothing(client: Client, world: World) -> None:
+def test_commit_survives_later_data_manager_failure(client: Client, world: World) -> None:
     broken = Voter(fails="tpc_finish")
     branches = world.pay(client)
     transaction.get().join(broken)
@@ -219,7 +219,7 @@ def test_failures_of_others_after_the_decision_change_nothing(client: Client, wo
     assert client.status(branches.txid).state is State.COMMITTED
 
 
-def test_attempts_try_again_after_aborted(astray: Astray, world: World) -> None:
+def test_attempts_retry_after_abort(astray: HookedClient, world: World) -> None:
     tried: list[TxId] = []
 
     def meddle(txid: TxId) -> None:
@@ -234,7 +234,7 @@ def test_attempts_try_again_after_aborted(astray: Astray, world: World) -> None:
     assert world.balances() == (90, 110)
 
 
-def test_attempts_end_with_aborted_as_it_is(astray: Astray, world: World) -> None:
+def test_last_attempt_raises_aborted(astray: HookedClient, world: World) -> None:
     astray.before = lambda txid: print(astray.resolve(txid))
 
     def pay() -> None:
@@ -246,7 +246,7 @@ def test_attempts_end_with_aborted_as_it_is(astray: Astray, world: World) -> Non
 
 
 @pytest.mark.parametrize("decided", [True, False])
-def test_in_doubt_is_not_tried_again_and_the_resolver_finishes(astray: Astray, world: World, decided: bool) -> None:
+def test_in_doubt_is_resolved_without_retry(astray: HookedClient, world: World, decided: bool) -> None:
     tried: list[TxId] = []
 
     def lose(txid: TxId) -> Outcome:
@@ -266,23 +266,23 @@ def test_in_doubt_is_not_tried_again_and_the_resolver_finishes(astray: Astray, w
     assert world.balances() == ((90, 110) if decided else (100, 100))
 
 
-def test_a_late_holder_of_a_lock_commits_nothing(client: Client, world: World) -> None:
-    def pay(lock: HeldThen) -> None:
+def test_stale_lock_holder_commits_nothing(client: Client, world: World) -> None:
+    def pay(lock: StaleLock) -> None:
         with transaction.manager:
             world.pay(client).fence("ledger", lock)
 
     with closing(drivers.connect(world.ledger.url)) as session:
         make_table(session)
     with client.lock("zope") as lock:
-        late = HeldThen(lock.names, lock.token)
+        late = StaleLock(lock.names, lock.token)
     with client.lock("zope") as lock:
-        pay(HeldThen(lock.names, lock.token))
+        pay(StaleLock(lock.names, lock.token))
     with pytest.raises(LockLost):
         pay(late)
     assert world.balances() == (90, 110)
 
 
-def test_a_savepoint_rolls_back_every_branch_including_later_ones(client: Client, world: World) -> None:
+def test_savepoint_rolls_back_every_branch_including_later_ones(client: Client, world: World) -> None:
     from raftcoord.integrations.zope import join
 
     with transaction.manager:
@@ -303,7 +303,7 @@ def test_a_savepoint_rolls_back_every_branch_including_later_ones(client: Client
     assert world.balances() == (99, 101)
 
 
-def test_an_earlier_savepoint_removes_the_branches_and_they_can_join_again(client: Client, world: World) -> None:
+def test_branches_can_rejoin_after_savepoint_rollback(client: Client, world: World) -> None:
     with transaction.manager:
         before = transaction.savepoint()
         world.pay(client, 50)
@@ -312,7 +312,7 @@ def test_an_earlier_savepoint_removes_the_branches_and_they_can_join_again(clien
     assert world.balances() == (90, 110)
 
 
-def test_a_savepoint_in_sqlite(client: Client, world: World, tmp_path: Path) -> None:
+def test_savepoint_works_in_sqlite(client: Client, world: World, tmp_path: Path) -> None:
     from raftcoord.integrations.zope import join
 
     bank = SqliteBank(tmp_path / "cache.db")
@@ -332,7 +332,7 @@ def test_a_savepoint_in_sqlite(client: Client, world: World, tmp_path: Path) -> 
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("stop", STOPS)
-def test_a_program_killed_at_any_point_leaves_both_databases_equal(client: Client, world: World, stop: str) -> None:
+def test_commit_is_atomic_at_every_kill_point(client: Client, world: World, stop: str) -> None:
     txid = world.kill_at("tests.integrations.zope_program", stop)
     world.resolve(client)
     committed = STOPS.index(stop) > STOPS.index("decision")

@@ -22,7 +22,7 @@ from tests.support.until import until
 NAMES = ("ledger", "orders", "cache")
 
 
-class Astray(Client):
+class HookedClient(Client):
     """A client whose ``decide`` calls ``before(txid)`` first, or ``after(txid)`` afterwards."""
 
     before: Callable[[TxId], None] = staticmethod(lambda txid: None)
@@ -58,7 +58,7 @@ class Banks:
             bank.close()
 
     def prepared(self, client: Client) -> list[TxId]:
-        """The branches of this cluster that are prepared in these databases."""
+        """Return the branches of this cluster that are prepared in these databases."""
         cluster = client.cluster_id()
         return [gid.txid for bank in self.all() for gid in bank.prepared_gids() if gid.cluster == cluster]
 

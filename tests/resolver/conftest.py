@@ -10,7 +10,7 @@ import pytest
 from tests.databases.banks import Bank
 from tests.databases.conftest import bank, client, config, driver, my, other, pg, pytest_pyfunc_call
 from tests.databases.nodes import Nodes, running
-from tests.resolver.sweeps import Looking
+from tests.resolver.sweeps import ManualResolver
 
 __all__ = ["bank", "client", "config", "driver", "my", "other", "pg", "pytest_pyfunc_call"]
 
@@ -22,11 +22,11 @@ def nodes() -> Iterator[Nodes]:
 
 
 @pytest.fixture
-def looking(nodes: Nodes) -> Iterator[Callable[..., Looking]]:
-    made: list[Looking] = []
+def looking(nodes: Nodes) -> Iterator[Callable[..., ManualResolver]]:
+    made: list[ManualResolver] = []
 
-    def make(bank: Bank, name: str, **options: Any) -> Looking:
-        made.append(Looking(bank, options.pop("nodes", nodes.client), name, **options))
+    def make(bank: Bank, name: str, **options: Any) -> ManualResolver:
+        made.append(ManualResolver(bank, options.pop("nodes", nodes.client), name, **options))
         return made[-1]
 
     yield make

@@ -17,7 +17,7 @@ from tests.support.until import Stopwatch
 QUICK = ResolverBounds(settle_ms=20, every_ms=20, open_ms=20, retry_ms_max=40, damage_ms=100)
 
 
-class Looking:
+class ManualResolver:
     """A resolver for one bank that sweeps when the test says so."""
 
     def __init__(
@@ -52,4 +52,4 @@ class Looking:
             time.sleep(0.02)
 
 
-Look = Callable[..., Looking]
+Look = Callable[..., ManualResolver]

@@ -62,9 +62,7 @@ def options(sites: list[Site]) -> list[str]:
     return [word for site in sites for word in ("-c", site.file)]
 
 
-def test_it_finishes_the_branches_of_each_cluster_while_another_is_down(
-    sites: list[Site], pg: PostgreSqlBank, tmp_path: Path
-) -> None:
+def test_cluster_outage_does_not_block_other_clusters(sites: list[Site], pg: PostgreSqlBank, tmp_path: Path) -> None:
     with (tmp_path / "log").open("w") as log:
         command = [*PROGRAM, "resolver", "run", "-o", "json", *options(sites)]
         running = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log, text=True)
@@ -94,7 +92,7 @@ def test_it_finishes_the_branches_of_each_cluster_while_another_is_down(
 
 
 @pytest.mark.nightly
-def test_a_single_pass_names_the_cluster_of_each_resource(sites: list[Site], pg: PostgreSqlBank) -> None:
+def test_once_labels_resources_by_cluster(sites: list[Site], pg: PostgreSqlBank) -> None:
     sites[0].leave(pg)
     ended = process("resolver", "run", "--once", *options(sites))
     assert ended.code == 5, ended
@@ -106,7 +104,7 @@ def test_a_single_pass_names_the_cluster_of_each_resource(sites: list[Site], pg:
     assert not pg.prepared("ledger")
 
 
-def test_wrong_files_are_refused_before_anything_starts(sites: list[Site], tmp_path: Path) -> None:
+def test_invalid_config_files_prevent_start(sites: list[Site], tmp_path: Path) -> None:
     east, west, _ = sites
     refused = raftcoord("resolver", "run", "--once", "-c", east.file, "-c", east.file)
     assert (refused.code, "describe the same cluster" in refused.stderr) == (2, True)

@@ -16,7 +16,7 @@ from raftcoord.databases import drivers, hosts
 from raftcoord.databases.gid import Gid
 from raftcoord.databases.owners import Owner
 from raftcoord.databases.programs import ConnectionLost, SqlProgram, Statement
-from raftcoord.resolver.failover import OtherHosts
+from raftcoord.resolver.failover import FailoverDetector
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.banks import PostgreSqlBank
 from tests.databases.connections import sync_drivers, the_only
@@ -31,7 +31,7 @@ NAME = "split"
 
 
 @dataclass
-class Split:
+class SplitBrain:
     """Two primaries after a failover without fencing. ``url``: the old one first; ``new``: the bank on the new one."""
 
     pair: Pair
@@ -39,14 +39,14 @@ class Split:
     new: PostgreSqlBank
 
     def decided(self, nodes: Nodes) -> Gid:
-        """A branch that is prepared on the new primary only, with a COMMIT."""
+        """Return a branch that is prepared on the new primary only, with a COMMIT."""
         gid = leave(self.new, nodes.gid(NAME), 0)
         nodes.client.decide(gid.txid, COMMIT, [NAME])
         return gid
 
 
 @pytest.fixture(scope="module")
-def split(postgresql: DatabaseServer, nodes: Nodes) -> Iterator[Split]:
+def split(postgresql: DatabaseServer, nodes: Nodes) -> Iterator[SplitBrain]:
     with primary_and_standby() as pair:
         old = PostgreSqlBank(pair.primary)
         with closing(old.other):
@@ -57,7 +57,7 @@ def split(postgresql: DatabaseServer, nodes: Nodes) -> Iterator[Split]:
         new.server = pair.standby
         new._open(pair.standby.url(old.database))
         with closing(new.other):
-            yield Split(pair, pair.url(old.database), new)
+            yield SplitBrain(pair, pair.url(old.database), new)
 
 
 @pytest.fixture(autouse=True)
@@ -67,12 +67,12 @@ def no_failures_yet(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def unwatched(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Switch off the regular look at the other hosts, which would find the new primary first."""
-    monkeypatch.setattr(OtherHosts, "watch", lambda self: None)
+    """Disable the periodic probe of the other hosts, which would find the new primary first."""
+    monkeypatch.setattr(FailoverDetector, "watch", lambda self: None)
 
 
-def test_the_resolver_leaves_a_hung_primary_and_tries_it_last(
-    split: Split, nodes: Nodes, looking: Look, unwatched: None
+def test_resolver_leaves_hung_primary_and_tries_it_last(
+    split: SplitBrain, nodes: Nodes, looking: Look, unwatched: None
 ) -> None:
     resolver = looking(split.new, NAME, url=f"{split.url}&connect_timeout=25", bounds=replace(QUICK, listing_ms=200))
     resolver.look()
@@ -83,8 +83,8 @@ def test_the_resolver_leaves_a_hung_primary_and_tries_it_last(
         assert time.monotonic() - started < 20
 
 
-def test_the_resolver_asks_the_other_hosts_before_it_records_damage(
-    split: Split, nodes: Nodes, looking: Look, unwatched: None, caplog: pytest.LogCaptureFixture
+def test_resolver_checks_for_failover_before_damage(
+    split: SplitBrain, nodes: Nodes, looking: Look, unwatched: None, caplog: pytest.LogCaptureFixture
 ) -> None:
     gid = split.decided(nodes)
     resolver = looking(split.new, NAME, url=split.url)
@@ -93,7 +93,7 @@ def test_the_resolver_asks_the_other_hosts_before_it_records_damage(
     assert f"127.0.0.1:{split.pair.standby.port} was promoted after it" in caplog.text
 
 
-def test_handed_outcomes_follow_the_sweep_to_the_new_primary(split: Split, nodes: Nodes, looking: Look) -> None:
+def test_polled_outcomes_apply_on_new_primary(split: SplitBrain, nodes: Nodes, looking: Look) -> None:
     gid = split.decided(nodes)
     bounds = replace(QUICK, settle_ms=3_600_000)
     resource = looking(split.new, NAME, url=split.url, safety_s=3600, bounds=bounds).resource
@@ -101,15 +101,13 @@ def test_handed_outcomes_follow_the_sweep_to_the_new_primary(split: Split, nodes
     assert gid.txid not in split.new.prepared()
 
 
-def test_an_undecided_branch_on_the_new_primary_is_found(split: Split, nodes: Nodes, looking: Look) -> None:
+def test_undecided_branch_on_new_primary_is_found(split: SplitBrain, nodes: Nodes, looking: Look) -> None:
     leave(split.new, nodes.gid(NAME), 0)
     resolver = looking(split.new, NAME, url=split.url)
     until(lambda: resolver.resource.look() and not split.new.prepared(), seconds=10)
 
 
-def test_a_branch_that_the_new_primary_lacks_is_damage_although_the_old_one_answers(
-    split: Split, nodes: Nodes, looking: Look
-) -> None:
+def test_branch_missing_on_new_primary_is_damage(split: SplitBrain, nodes: Nodes, looking: Look) -> None:
     gid = split.decided(nodes)
     split.new.roll_back_by_hand(gid)
     resolver = looking(split.new, NAME, url=split.url)
@@ -121,7 +119,7 @@ def test_a_branch_that_the_new_primary_lacks_is_damage_although_the_old_one_answ
     assert session.host.name == f"127.0.0.1:{split.pair.standby.port}"
 
 
-def test_a_database_that_always_lists_slowly_is_still_swept(
+def test_slow_database_is_still_swept(
     pg: PostgreSqlBank, nodes: Nodes, looking: Look, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     name, list_prepared = new_name(), pg.dialect.list_prepared
@@ -141,9 +139,7 @@ def test_a_database_that_always_lists_slowly_is_still_swept(
 
 
 @pytest.mark.parametrize("name", sync_drivers("postgresql"))
-def test_each_driver_tries_all_hosts_and_names_each_failure(
-    name: str, postgresql: DatabaseServer, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_connect_error_lists_every_host(name: str, postgresql: DatabaseServer, monkeypatch: pytest.MonkeyPatch) -> None:
     the_only(name, monkeypatch)
     ports = f"{CLOSED_PORT},{postgresql.port}"
     url = f"postgresql://postgres@127.0.0.1:{CLOSED_PORT},127.0.0.1:{postgresql.port}/postgres"
@@ -155,7 +151,7 @@ def test_each_driver_tries_all_hosts_and_names_each_failure(
     assert all(f"127.0.0.1:{port}: " in str(raised.value) for port in ports.split(","))
 
 
-def test_hosts_keep_their_login_and_options_and_must_accept_writes() -> None:
+def test_host_urls_keep_options_and_require_primary() -> None:
     first, second = drivers.Connector("postgresql://a:p%40,x@[::1]:7,%2FRun%2Fpg/shop?application_name=a+b%20c").hosts
     assert (first.name, second.name) == ("::1:7", "/Run/pg:5432")
     assert first.url == (

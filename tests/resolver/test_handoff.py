@@ -26,7 +26,7 @@ from raftcoord.resolver.resource import Resource
 from tests.databases.banks import CLUSTER, Bank, MariaDbBank, PostgreSqlBank, SqliteBank
 from tests.databases.nodes import Nodes, running
 from tests.databases.prepared_branches import bank_of, leave, new_name, set_join_flag
-from tests.resolver.sweeps import QUICK, Look, Looking
+from tests.resolver.sweeps import QUICK, Look, ManualResolver
 from tests.support.until import until
 
 NO_SWEEP = replace(QUICK, settle_ms=3_600_000)
@@ -46,7 +46,7 @@ def name(nodes: Nodes) -> str:
 @contextmanager
 def resolving(nodes: Nodes, bank: Bank, name: str, bounds: ResolverBounds = NO_SWEEP) -> Iterator[Resource]:
     with Client.from_addresses(nodes.addresses) as client:
-        resource = Looking(bank, client, name, safety_s=3600, bounds=bounds).resource
+        resource = ManualResolver(bank, client, name, safety_s=3600, bounds=bounds).resource
         with threads.running([(resource, client)], threading.Event(), checks_work=False):
             yield resource
 
@@ -69,7 +69,7 @@ def pollers(name: str) -> int:
 
 
 @pytest.mark.parametrize("kind", ["postgresql", "sqlite", "mariadb", "mysql"])
-def test_only_a_branch_that_the_commit_names_is_committed(
+def test_only_branches_listed_in_decision_commit(
     kind: str, request: pytest.FixtureRequest, tmp_path: Path, nodes: Nodes, name: str
 ) -> None:
     bank = bank_of(kind, request, tmp_path)
@@ -91,7 +91,7 @@ def test_only_a_branch_that_the_commit_names_is_committed(
     assert not nodes.damages()
 
 
-def test_only_the_sweep_ends_a_branch_in_mariadb(my: MariaDbBank, nodes: Nodes, name: str, looking: Look) -> None:
+def test_mariadb_branch_is_finished_only_by_sweep(my: MariaDbBank, nodes: Nodes, name: str, looking: Look) -> None:
     set_join_flag(my, name)
     (resolver := looking(my, name)).look()
     gid = committed(nodes, leave(my, nodes.gid(name)))
@@ -106,9 +106,7 @@ def test_missing_branch_is_not_acknowledged(pg: PostgreSqlBank, nodes: Nodes, na
     assert not resolver.resource.carry_out([HandedOutcome(TxId.new(), COMMIT)])
 
 
-def test_ledger_answers_for_a_resolver_that_does_not_poll(
-    pg: PostgreSqlBank, nodes: Nodes, name: str, looking: Look
-) -> None:
+def test_finish_works_without_polling_resolver(pg: PostgreSqlBank, nodes: Nodes, name: str, looking: Look) -> None:
     gid = committed(nodes, leave(pg, nodes.gid(name)))
     for unfinished in (gid, nodes.gid(name)):
         with pytest.raises(Unavailable, match=f"{name} has not carried out"):
@@ -142,7 +140,7 @@ def test_outcome_is_offered_again_and_queues_are_bounded(
         waiting.result()
 
 
-def test_resolver_polls_only_after_a_join_and_not_while_paused(
+def test_resolver_polls_only_after_join_and_not_while_paused(
     pg: PostgreSqlBank, nodes: Nodes, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(handoff, "POLL_MS", 20)
@@ -161,7 +159,7 @@ def test_resolver_polls_only_after_a_join_and_not_while_paused(
     until(lambda: not pollers(name))
 
 
-def test_first_sweep_and_new_marker_table_are_reported_at_once(
+def test_first_sweep_and_new_table_trigger_report(
     tmp_path: Path, nodes: Nodes, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def reporters() -> list[str]:
@@ -176,7 +174,7 @@ def test_first_sweep_and_new_marker_table_are_reported_at_once(
         until(lambda: any(each.startswith(database_prefix(named_ms)) for each in reporters()))
 
 
-def test_recorded_commit_applies_only_to_named_branches_of_a_service(pg: PostgreSqlBank, looking: Look) -> None:
+def test_manual_commit_skips_unlisted_joined_branches(pg: PostgreSqlBank, looking: Look) -> None:
     with running(LostRange(1, 0, TxId.new().ms + 600_000)) as nodes:
         (resolver := looking(pg, "stock", nodes=nodes.client)).look()
         set_join_flag(pg, "stock")

@@ -23,13 +23,13 @@ from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.session import DriverSession
 from raftcoord.limits import ResolverBounds
 from raftcoord.resolver import listing
-from raftcoord.resolver.holds import Hold
+from raftcoord.resolver.holds import HolderTracker
 from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.types import Branch, Verdict
 from tests.databases.banks import OTHER_CLUSTER, MariaDbBank
 from tests.databases.nodes import Nodes
 from tests.databases.prepared_branches import new_name, prepare
-from tests.resolver.sweeps import Look, Looking
+from tests.resolver.sweeps import Look, ManualResolver
 from tests.support.until import until
 
 PATIENT = ResolverBounds(settle_ms=50, every_ms=20, open_ms=20, held_ms=3_600_000, retry_ms_max=3_600_000)
@@ -38,14 +38,14 @@ RESET_CONNECTION = 0x1F
 GID = gids.make(OTHER_CLUSTER, TxId.new(), "orders")
 
 
-def decided(nodes: Nodes, verdict: Verdict = COMMIT) -> Gid:
+def decided_branch(nodes: Nodes, verdict: Verdict = COMMIT) -> Gid:
     gid = nodes.gid(f"held-{new_name()}")
     nodes.client.decide(gid.txid, verdict, [gid.branch])
     return gid
 
 
-def sent_by(resolver: Looking) -> list[str]:
-    """The statements that the resolver sends from now on."""
+def sent_by(resolver: ManualResolver) -> list[str]:
+    """Return the statements that the resolver sends from now on."""
     sent: list[str] = []
 
     def connect(url: str) -> DriverSession:
@@ -67,7 +67,7 @@ def attempts(sent: list[str]) -> int:
     return sum(sql.startswith(("XA COMMIT", "XA ROLLBACK")) for sql in sent)
 
 
-def sweep_several_times(resolver: Looking) -> None:
+def sweep_several_times(resolver: ManualResolver) -> None:
     for _ in range(6):
         resolver.look()
         time.sleep(0.02)
@@ -80,10 +80,10 @@ def reset(session: DriverSession) -> None:
 
 
 @pytest.mark.parametrize("verdict", [COMMIT, ABORT])
-def test_no_attempt_is_made_while_the_session_exists_and_none_is_delayed_afterwards(
+def test_resolver_waits_until_holding_session_ends(
     my: MariaDbBank, nodes: Nodes, looking: Look, verdict: Verdict
 ) -> None:
-    session = prepare(my, gid := decided(nodes, verdict))
+    session = prepare(my, gid := decided_branch(nodes, verdict))
     resolver = looking(my, gid.branch, bounds=PATIENT)
     sent = sent_by(resolver)
     sweep_several_times(resolver)
@@ -95,10 +95,10 @@ def test_no_attempt_is_made_while_the_session_exists_and_none_is_delayed_afterwa
 
 
 @pytest.mark.parametrize("was_reset", [False, True])
-def test_a_session_that_holds_a_decided_branch_is_ended_and_no_other(
+def test_only_session_holding_decided_branch_is_killed(
     my: MariaDbBank, nodes: Nodes, looking: Look, was_reset: bool
 ) -> None:
-    session = prepare(my, gid := decided(nodes))
+    session = prepare(my, gid := decided_branch(nodes))
     undecided = prepare(my, later := nodes.gid(gid.branch), 0)
     resolver = looking(my, gid.branch, bounds=IMPATIENT, safety_s=3600)
     resolver.look()
@@ -112,18 +112,16 @@ def test_a_session_that_holds_a_decided_branch_is_ended_and_no_other(
     session.close()
 
 
-def test_a_session_that_has_just_ended_its_branch_is_not_ended(my: MariaDbBank, nodes: Nodes) -> None:
-    session = prepare(my, gid := decided(nodes))
+def test_session_is_not_killed_after_finishing_branch(my: MariaDbBank, nodes: Nodes) -> None:
+    session = prepare(my, gid := decided_branch(nodes))
     assert session.run(session.dialect.commit_prepared_here(gid)) is BranchStatus.COMMITTED
-    my.other.run(my.dialect.end_holder(gid, session.connection.thread_id(), is_locked=True))
+    my.other.run(my.dialect.kill_holder(gid, session.connection.thread_id(), is_locked=True))
     assert session.execute(Statement("SELECT 1", reads=True)).rows == [(1,)]
     session.close()
 
 
-def test_a_session_that_is_executing_a_statement_is_reported_and_not_ended(
-    my: MariaDbBank, nodes: Nodes, looking: Look
-) -> None:
-    session = prepare(my, gid := decided(nodes))
+def test_busy_session_is_reported_but_not_killed(my: MariaDbBank, nodes: Nodes, looking: Look) -> None:
+    session = prepare(my, gid := decided_branch(nodes))
     my.sql(f"DO GET_LOCK('{my.database}', 0)")
     busy = threading.Thread(target=session.execute, args=[Statement(f"DO GET_LOCK('{my.database}', 60)")])
     busy.start()
@@ -137,10 +135,10 @@ def test_a_session_that_is_executing_a_statement_is_reported_and_not_ended(
     session.close()
 
 
-def test_a_session_of_another_user_is_reported_with_its_id(my: MariaDbBank, nodes: Nodes, looking: Look) -> None:
+def test_session_of_another_user_is_reported_with_its_id(my: MariaDbBank, nodes: Nodes, looking: Look) -> None:
     my.sql(f"CREATE USER {my.database}@'%'")
     my.sql(f"GRANT ALL ON {my.database}.* TO {my.database}@'%'")
-    session = prepare(my, gid := decided(nodes))
+    session = prepare(my, gid := decided_branch(nodes))
     resolver = looking(my, gid.branch, bounds=IMPATIENT, url=my.url.replace("root@", f"{my.database}@"))
     resolver.until(lambda: resolver.total.left)
     report = resolver.resource.report("here")
@@ -152,16 +150,14 @@ def test_a_session_of_another_user_is_reported_with_its_id(my: MariaDbBank, node
     assert my.balance() == 90
 
 
-def test_a_branch_without_a_lock_is_tried_again_only_after_a_session_has_ended(
-    my: MariaDbBank, nodes: Nodes, looking: Look
-) -> None:
+def test_lockless_branch_is_retried_after_session_ends(my: MariaDbBank, nodes: Nodes, looking: Look) -> None:
     """Release 0.2.0 takes no lock.
 
     The resolver has its own user here, because root also sees the sessions of other tests.
     """
     my.sql(f"CREATE USER {my.database}@'%'")
     my.sql(f"GRANT ALL ON {my.database}.* TO {my.database}@'%'")
-    url, gid = my.url.replace("root@", f"{my.database}@"), decided(nodes)
+    url, gid = my.url.replace("root@", f"{my.database}@"), decided_branch(nodes)
     session = drivers.connect(url)
     for sql in (
         f"XA START {gid.xid}",
@@ -184,7 +180,7 @@ def test_a_branch_without_a_lock_is_tried_again_only_after_a_session_has_ended(
 
 
 @pytest.mark.parametrize("ending", ["commit", "abort", "failed prepare"])
-def test_the_lock_ends_with_the_branch(my: MariaDbBank, client: Client, ending: str) -> None:
+def test_named_lock_is_released_with_branch(my: MariaDbBank, client: Client, ending: str) -> None:
     connection = my.connect()
     with contextlib.suppress(Exception), client.transaction(timeout=120) as tx:
         my.add(tx.enlist(connection, "orders"), -10)
@@ -198,7 +194,7 @@ def test_the_lock_ends_with_the_branch(my: MariaDbBank, client: Client, ending: 
     connection.close()
 
 
-def test_unlocking_a_copy_leaves_a_held_branch_alone(my: MariaDbBank) -> None:
+def test_unlock_copy_skips_held_branch(my: MariaDbBank) -> None:
     session = prepare(my, gid := gids.make(OTHER_CLUSTER, TxId.new(), new_name()))
     resource, branches = ResourceConfig(Branch("copy"), my.url), [PreparedHere(gid, None, "", True)]
     assert listing.roll_back(resource, branches) == 0
@@ -207,8 +203,8 @@ def test_unlocking_a_copy_leaves_a_held_branch_alone(my: MariaDbBank) -> None:
     my.sql("SELECT * FROM accounts FOR UPDATE NOWAIT")
 
 
-def test_the_wait_is_counted_from_the_end_of_the_session() -> None:
-    hold = Hold(ResolverBounds())
+def test_settle_delay_starts_when_session_ends() -> None:
+    hold = HolderTracker(ResolverBounds())
     hold.observe(GID, Holders({GID: 7}, frozenset({7}), frozenset()), 0.0)
     hold.observe(GID, Holders({}, frozenset({7}), frozenset()), 10.0)
     assert hold.wait_s(20.0)
@@ -216,8 +212,8 @@ def test_the_wait_is_counted_from_the_end_of_the_session() -> None:
     assert (hold.wait_s(30.0), hold.wait_s(30.25)) == (0.25, 0)
 
 
-def test_a_session_that_has_just_released_the_lock_is_not_overdue() -> None:
-    hold = Hold(ResolverBounds())
+def test_lock_release_restarts_overdue_timer() -> None:
+    hold = HolderTracker(ResolverBounds())
     hold.observe(GID, Holders({GID: 7}, frozenset({7}), frozenset()), 0.0)
     assert (hold.is_overdue(0.0), hold.is_overdue(3.0)) == (False, True)
     hold.observe(GID, Holders({}, frozenset({7}), frozenset()), 3.0)
@@ -235,7 +231,7 @@ def own_server(mariadb: DatabaseServer) -> Iterator[DatabaseServer]:
 
 
 @pytest.mark.nightly
-def test_the_doctor_finds_a_transaction_that_the_server_hides(own_server: DatabaseServer) -> None:
+def test_doctor_finds_unlisted_transaction(own_server: DatabaseServer) -> None:
     bank = MariaDbBank(own_server)
 
     def hidden() -> list[str]:
@@ -254,7 +250,7 @@ def test_the_doctor_finds_a_transaction_that_the_server_hides(own_server: Databa
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("verdict", [COMMIT, ABORT])
-def test_no_branch_is_lost_if_its_session_closes_slowly_while_the_resolver_runs(
+def test_slow_disconnect_loses_no_branch(
     own_server: DatabaseServer, nodes: Nodes, looking: Look, verdict: Verdict
 ) -> None:
     """With many user variables the server needs milliseconds to close a session."""

@@ -27,11 +27,11 @@ from tests.resolver.sweeps import Look
 from tests.support.shell import Ended, raftcoord
 
 
-def on(*drivers: str) -> Any:
+def with_drivers(*drivers: str) -> Any:
     return pytest.mark.parametrize("driver", drivers, indirect=True)
 
 
-EACH_KIND = on("psycopg", "pymysql", f"pymysql{ON_MYSQL}", "sqlite3")
+EACH_KIND = with_drivers("psycopg", "pymysql", f"pymysql{ON_MYSQL}", "sqlite3")
 
 
 class Order:
@@ -81,7 +81,7 @@ def order(
 
 
 @EACH_KIND
-def test_old_branch_of_another_cluster_is_a_problem(order: Order, looking: Look, monkeypatch: Any, caplog: Any) -> None:
+def test_old_foreign_branch_is_reported(order: Order, looking: Look, monkeypatch: Any, caplog: Any) -> None:
     order.prepare()
     resolver, command = looking(order.stock, "stock"), f"raftcoord resource finish-lost {order.cluster}"
     for late_ms, count in ((600_000, 0), (0, 1)):
@@ -104,7 +104,7 @@ def test_old_branch_of_another_cluster_is_a_problem(order: Order, looking: Look,
 
 
 @EACH_KIND
-def test_marker_of_a_sibling_commits_the_branch_after_a_confirmation(order: Order) -> None:
+def test_sibling_marker_commits_branch_after_confirmation(order: Order) -> None:
     order.commit_half()
     unconfirmed = order.finish()
     assert "orders: committed\n  stock: prepared\n  -> commit" in unconfirmed.stdout
@@ -115,11 +115,9 @@ def test_marker_of_a_sibling_commits_the_branch_after_a_confirmation(order: Orde
         assert (ended.code, json.loads(ended.stdout)["committed"], order.state) == (0, committed, (90, 90, 0))
 
 
-@on("psycopg", "pymysql")
+@with_drivers("psycopg", "pymysql")
 @pytest.mark.parametrize(("option", "balance"), [("--commit", 90), ("--roll-back", 100)])
-def test_without_a_marker_the_operator_chooses_and_can_interrupt(
-    order: Order, option: str, balance: int, monkeypatch: Any
-) -> None:
+def test_operator_chooses_outcome_without_marker(order: Order, option: str, balance: int, monkeypatch: Any) -> None:
     def end_one(*args: Any) -> None:
         end(*args)
         raise KeyboardInterrupt
@@ -136,8 +134,8 @@ def test_without_a_marker_the_operator_chooses_and_can_interrupt(
         assert (order.choose(option).code, order.state) == (0, (balance, balance, 0))
 
 
-@on("sqlite3")
-def test_choice_is_refused_while_the_ledger_may_be_alive(order: Order, monkeypatch: Any) -> None:
+@with_drivers("sqlite3")
+def test_choice_is_refused_while_ledger_may_be_alive(order: Order, monkeypatch: Any) -> None:
     order.prepare()
     for name, value, text in (
         ("lost.QUIET_S", 600, "may still be running"),
@@ -153,8 +151,8 @@ def test_choice_is_refused_while_the_ledger_may_be_alive(order: Order, monkeypat
     assert (order.choose("--roll-back").code, order.state) == (2, (90, 100, 1))
 
 
-@on("sqlite3")
-def test_deleted_marker_or_unreadable_database_causes_no_rollback(order: Order, client: Client) -> None:
+@with_drivers("sqlite3")
+def test_missing_evidence_causes_no_rollback(order: Order, client: Client) -> None:
     order.commit_half()
     order.orders.sql("DELETE FROM raftcoord_marks")
     assert "orders: unknown" in order.finish("-y").stdout
@@ -164,8 +162,8 @@ def test_deleted_marker_or_unreadable_database_causes_no_rollback(order: Order, 
     assert order.state == (90, 100, 1)
 
 
-@on("psycopg", "pymysql")
-def test_branch_in_an_unlisted_database_of_the_server_is_left(order: Order, bank: Any) -> None:
+@with_drivers("psycopg", "pymysql")
+def test_branch_in_unlisted_database_stays_prepared(order: Order, bank: Any) -> None:
     order.prepare()
     with closing(type(bank)(bank.server)) as neighbour:
         order.urls["stock"] = neighbour.url
@@ -174,8 +172,8 @@ def test_branch_in_an_unlisted_database_of_the_server_is_left(order: Order, bank
     assert order.state == (100, 100, 2)
 
 
-@on("pymysql")
-def test_branch_of_a_connected_program_is_left(order: Order, bank: MariaDbBank) -> None:
+@with_drivers("pymysql")
+def test_branch_of_connected_client_stays_prepared(order: Order, bank: MariaDbBank) -> None:
     leave(order.orders, order.gid("orders"))
     session = prepare(bank, order.gid("stock"))
     ended = order.choose("--roll-back")
@@ -184,7 +182,7 @@ def test_branch_of_a_connected_program_is_left(order: Order, bank: MariaDbBank) 
 
 
 @EACH_KIND
-def test_unlock_copy_commits_a_branch_whose_sibling_committed(order: Order, client: Client) -> None:
+def test_unlock_copy_commits_branch_whose_sibling_committed(order: Order, client: Client) -> None:
     order.commit_half()
     order.stock.other.run(order.stock.dialect.add_owner(Owner(client.cluster_id(), "stock")))
     ended = order.run("resource", "unlock-copy", "stock", "-y")
@@ -192,16 +190,16 @@ def test_unlock_copy_commits_a_branch_whose_sibling_committed(order: Order, clie
     assert (ended.code, order.state) == (0, (90, 90, 0))
 
 
-@on("sqlite3")
-def test_abort_is_not_recorded_against_a_marker(order: Order, client: Client) -> None:
+@with_drivers("sqlite3")
+def test_marker_prevents_manual_abort(order: Order, client: Client) -> None:
     order.cluster = client.cluster_id()
     order.commit_half()
     ended = order.run("txn", "record", str(order.txid), "aborted", "--as", "ann", "--why", "a guess")
     assert (ended.code, "is committed in orders" in ended.stderr) == (2, True)
 
 
-@on("psycopg")
-def test_a_fresh_marker_alone_shows_a_live_cluster(order: Order, monkeypatch: Any) -> None:
+@with_drivers("psycopg")
+def test_recent_marker_indicates_live_cluster(order: Order, monkeypatch: Any) -> None:
     # QUIET_S is negative here, so the prepared branches are old, and only a txid from the future is fresh.
     fresh = gids.make(order.cluster, TxId.new(order.txid.ms + 600_000), "orders")
     order.orders.commit_by_hand(leave(order.orders, fresh))
@@ -213,7 +211,7 @@ def test_a_fresh_marker_alone_shows_a_live_cluster(order: Order, monkeypatch: An
     assert order.state == (90, 100, 0)
 
 
-@on("psycopg")
+@with_drivers("psycopg")
 @pytest.mark.parametrize(("option", "balance"), [("--commit", 90), ("--roll-back", 100)])
 def test_joined_branch_needs_its_own_choice(order: Order, option: str, balance: int, monkeypatch: Any) -> None:
     set_join_flag(order.stock, "stock", order.cluster)
@@ -235,8 +233,8 @@ def test_joined_branch_needs_its_own_choice(order: Order, option: str, balance: 
         assert (order.finish(option, branch, "-y").code, order.state) == (0, (90, balance, 0))
 
 
-@on("psycopg")
-def test_unlock_copy_does_not_guess_for_a_joined_branch(order: Order, client: Client) -> None:
+@with_drivers("psycopg")
+def test_unlock_copy_does_not_guess_for_joined_branch(order: Order, client: Client) -> None:
     set_join_flag(order.stock, "stock", order.cluster)
     order.commit_half()
     order.stock.other.run(order.stock.dialect.add_owner(Owner(client.cluster_id(), "stock")))
@@ -244,7 +242,7 @@ def test_unlock_copy_does_not_guess_for_a_joined_branch(order: Order, client: Cl
     assert order.state == (90, 100, 1)
 
 
-@on("sqlite3")
+@with_drivers("sqlite3")
 def test_recorded_commit_must_mention_each_joined_branch(order: Order, client: Client) -> None:
     def record(*options: str) -> str:
         return order.run("txn", "record", str(order.txid), "committed", "--as", "ann", "--why", "log", *options).stderr

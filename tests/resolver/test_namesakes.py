@@ -18,16 +18,16 @@ from raftcoord.types import Verdict
 from tests.databases.banks import Bank, PostgreSqlBank
 from tests.databases.connections import sync_drivers
 from tests.databases.prepared_branches import leave, new_name
-from tests.resolver.sweeps import Looking
+from tests.resolver.sweeps import ManualResolver
 from tests.support.until import until
 
 
 @pytest.mark.parametrize("driver", sync_drivers(), indirect=True)
-def test_shared_name_is_reported_and_is_not_mistaken_for_damage(
+def test_name_conflict_is_reported_but_not_as_damage(
     driver: Any, bank: Bank, other: Bank, config: Config, monkeypatch: pytest.MonkeyPatch, caplog: Any
 ) -> None:
     def workers(*banks: Bank) -> list[tuple[Resource, Client]]:
-        return [(Looking(each, client, name).resource, client) for each in banks]
+        return [(ManualResolver(each, client, name).resource, client) for each in banks]
 
     def problems() -> str:
         return " ".join(each.text for each in problems_of(client.nodes()) if name in each.branches)
@@ -54,18 +54,18 @@ def test_shared_name_is_reported_and_is_not_mistaken_for_damage(
     assert (bank.balance(), other.balance()) == (100, 90)
 
 
-def test_branch_of_another_project_on_the_same_server_is_no_problem(pg: PostgreSqlBank, config: Config) -> None:
+def test_other_project_branch_is_not_reported(pg: PostgreSqlBank, config: Config) -> None:
     with closing(Client.from_config(config)) as client, closing(PostgreSqlBank(pg.server)) as second:
         ours, theirs = client._settings.resolves = (new_name(), new_name())
         gid = leave(second, gids.make(client.cluster_id(timeout=20), TxId.new(), theirs))
-        looking = Looking(pg, client, ours)
+        looking = ManualResolver(pg, client, ours)
         with closing(looking.resource):
             assert looking.look().left
             with pytest.MonkeyPatch.context() as patch:  # a running resolver first waits for newer reports
                 patch.setattr(limits, "REPORT_EVERY_MS", 60_000)
                 patch.setattr(looking.resource._namesakes, "served", {ours})
                 assert not looking.look().left
-            patient = Looking(second, client, theirs, safety_s=600).resource
+            patient = ManualResolver(second, client, theirs, safety_s=600).resource
             with running([(patient, client)], threading.Event(), checks_work=False):
                 until(lambda: looking.resource.compare_with_others() or theirs in looking.resource._namesakes.served)
             with pytest.MonkeyPatch.context() as patch:

@@ -16,14 +16,14 @@ from raftcoord.databases import gid as gids
 from raftcoord.databases.session import execute
 from raftcoord.node.reports import REPORTERS_MAX
 from raftcoord.resolver import pausing
-from raftcoord.resolver.pausing import Pause
+from raftcoord.resolver.pausing import PauseController
 from raftcoord.types import Verdict
 from tests.databases.banks import PostgreSqlBank
 from tests.databases.prepared_branches import leave, new_name
 from tests.support.until import until
 
 
-def report(pause: Pause, **changes: Any) -> dict[str, Any]:
+def report(pause: PauseController, **changes: Any) -> dict[str, Any]:
     return {**ReportRequest("orders", "d" * 20 + pause.random_id[20:])._asdict(), "ago_ms": 0, **changes}
 
 
@@ -34,13 +34,13 @@ class Site:
         self.chance = chance = random.Random(seed)
         monkeypatch.setattr(pausing, "random", chance)
         monkeypatch.setattr(pausing, "secrets", SimpleNamespace(token_hex=lambda size: chance.randbytes(size).hex()))
-        self.phases = {Pause("url", is_allowed=True): chance.randrange(20) for _ in range(16)}
-        self.trouble: dict[Pause, dict[str, Any]] = {}
-        self._received: dict[Pause, tuple[int, dict[str, Any]]] = {}
+        self.phases = {PauseController("url", is_allowed=True): chance.randrange(20) for _ in range(16)}
+        self.trouble: dict[PauseController, dict[str, Any]] = {}
+        self._received: dict[PauseController, tuple[int, dict[str, Any]]] = {}
         self._tick = 0
 
     @property
-    def working(self) -> list[Pause]:
+    def working(self) -> list[PauseController]:
         return [each for each in self.phases if not each.is_on]
 
     def run(self, seconds: int) -> list[int]:
@@ -57,14 +57,14 @@ class Site:
             counts.append(len(self.working))
         return counts
 
-    def _send(self, pause: Pause, own: dict[str, Any]) -> None:
+    def _send(self, pause: PauseController, own: dict[str, Any]) -> None:
         if not pause.is_on:
             self._received.pop(pause, None)
             self._received[pause] = self._tick, own
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_two_of_many_keep_working_through_deaths(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_two_resolvers_stay_active_despite_crashes(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     site = Site(seed, monkeypatch)
     for _ in range(6):
         assert min(site.run(40)[70:]) > 0
@@ -74,7 +74,7 @@ def test_two_of_many_keep_working_through_deaths(seed: int, monkeypatch: pytest.
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_few_resume_in_an_outage_and_healthy_ones_take_over(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_healthy_resolvers_take_over_after_outage(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     site, trouble = Site(seed, monkeypatch), {"trouble": "it cannot be reached"}
     site.run(40)
     site.trouble = dict.fromkeys(site.phases, trouble)
@@ -97,10 +97,13 @@ def test_few_resume_in_an_outage_and_healthy_ones_take_over(seed: int, monkeypat
         ("url", {"ago_ms": 5_000}, False),
     ],
 )
-def test_only_a_healthy_peer_counts(url: str, changes: dict[str, Any], pauses: bool) -> None:
-    reports = [report(Pause("url", is_allowed=False)), report(Pause(url, is_allowed=False), **changes)]
+def test_resolver_pauses_only_for_healthy_peers(url: str, changes: dict[str, Any], pauses: bool) -> None:
+    reports = [
+        report(PauseController("url", is_allowed=False)),
+        report(PauseController(url, is_allowed=False), **changes),
+    ]
     for is_allowed in (True, False):
-        (pause := Pause("url", is_allowed=is_allowed)).update(report(pause), reports, 0)
+        (pause := PauseController("url", is_allowed=is_allowed)).update(report(pause), reports, 0)
         assert pause.is_on == (pauses and is_allowed)
 
 
@@ -116,7 +119,7 @@ def test_paused_resolver_has_no_connection_and_takes_over(
 
     monkeypatch.setattr(limits, "REPORT_EVERY_MS", 100)
     monkeypatch.setattr(limits, "SPARE_CONNECTION_MS", 100)
-    monkeypatch.setattr(pausing, "_VALID_S", 1.5)
+    monkeypatch.setattr(pausing, "_REPORT_TTL_S", 1.5)
     monkeypatch.setenv("RAFTCOORD_URL", f"raftcoord://{config.nodes[0].client}")
     name = new_name()
     with ExitStack() as stack:

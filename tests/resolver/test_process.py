@@ -38,7 +38,7 @@ from tests.support.until import until
 
 WAIT_S = 30.0
 KEPT = ("between prepares", "between commits")
-"""The points at which a program is killed in every run; the others are for the night."""
+"""The kill points of the default test run. The others run nightly."""
 COMMITS = {"after decision", "between commits", "before complete"}
 
 
@@ -74,12 +74,12 @@ class Shop:
         return self.pg.balance() + self.my.balance()
 
     def left(self) -> list[TxId]:
-        """The prepared branches of this cluster."""
+        """Return the prepared branches of this cluster."""
         listed = [each for bank in (self.pg, self.my) for each in bank.other.run(bank.dialect.list_prepared(self.id))]
         return [each.gid.txid for each in listed if each.here]
 
     def pay(self, stop: str) -> tuple[subprocess.Popen[str], TxId]:
-        """A program that has reached ``stop``, and its transaction."""
+        """Return a program that has reached ``stop``, and its transaction."""
         env = program_environment()
         while True:
             txid = TxId.new()
@@ -91,9 +91,9 @@ class Shop:
                 env=env,
             )
             assert program.stdout is not None
-            if (said := program.stdout.readline()) == "there\n":
+            if (message := program.stdout.readline()) == "there\n":
                 return program, txid
-            assert said == "late\n"
+            assert message == "late\n"
             program.communicate()
 
 
@@ -118,7 +118,7 @@ def shop(
 # -- the command line ---------------------------------------------------------------------------------------------
 
 
-def test_up_starts_the_resolver_and_status_shows_it(shop: Shop) -> None:
+def test_up_starts_resolver_and_status_shows_it(shop: Shop) -> None:
     pid = shop.json("status")["resolver"]
     assert pid == shop.cluster.resolver.pid
     assert f"resolver: running (pid {pid})" in shop.run("status")[1]
@@ -130,7 +130,7 @@ def test_up_starts_the_resolver_and_status_shows_it(shop: Shop) -> None:
     assert shop.json("up", "-d")["resolver"] == shop.json("status")["resolver"]
 
 
-def test_the_resolver_shows_no_credentials_in_its_arguments_or_its_log(shop: Shop) -> None:
+def test_resolver_hides_credentials_in_argv_and_log(shop: Shop) -> None:
     pid = shop.cluster.resolver.pid
     arguments = Path(f"/proc/{pid}/cmdline").read_bytes().decode().split("\0")
     assert arguments[1:4] == ["-m", "raftcoord.resolver", str(shop.path)]
@@ -152,7 +152,7 @@ def test_resource_init_and_ls(shop: Shop) -> None:
     shop.pg.other.run(shop.pg.dialect.rollback_prepared(foreign))
 
 
-def test_an_unset_variable_is_an_error_before_anything_is_started(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unset_url_variable_prevents_start(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("MY_USER")
     message = shop.json("up", "-d", code=2)["error"]["message"]
     (line,) = [number for number, text in enumerate(shop.path.read_text().splitlines(), 1) if "orders" in text]
@@ -165,7 +165,7 @@ def test_an_unset_variable_is_an_error_before_anything_is_started(shop: Shop, mo
 
 
 @pytest.mark.nightly
-def test_resolver_run_prints_a_line_when_it_is_ready_and_ends_at_sigterm(shop: Shop, tmp_path: Path) -> None:
+def test_resolver_run_reports_ready_and_stops_on_sigterm(shop: Shop, tmp_path: Path) -> None:
     program = "from raftcoord_cli.main import main; main()"
     (port,) = free_ports(1)
     for arguments in (
@@ -177,31 +177,31 @@ def test_resolver_run_prints_a_line_when_it_is_ready_and_ends_at_sigterm(shop: S
         process.start()
         process.wait_ready()
         if "--metrics" in arguments:
-            until(lambda: 'raftcoord_resource_reachable{branch="orders"} 1.0' in scraped(port))
+            until(lambda: 'raftcoord_resource_reachable{branch="orders"} 1.0' in scrape_metrics(port))
         assert process.terminate()
         process.wait_stopped(30)
         assert process.ended() == (True, 0)
     assert "resolver demo ready: ledger, orders" in (tmp_path / "log").read_text()
 
 
-def test_the_former_name_of_the_package_leads_to_the_same_modules() -> None:
+def test_legacy_package_aliases_resolver_modules() -> None:
     former = importlib.import_module("raftcoord.databases.resolver.serve")
     assert former is serve
     assert importlib.import_module("raftcoord.databases.resolver").listing is listing
 
 
-def scraped(port: int) -> str:
+def scrape_metrics(port: int) -> str:
     with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=10) as answer:
         text: str = answer.read().decode()
     return text
 
 
 def test_metrics_and_once_exclude_each_other(shop: Shop) -> None:
-    said = shop.json("resolver", "run", "--once", "--metrics", "127.0.0.1:9464", code=2)
-    assert "omit --once" in said["error"]["message"]
+    message = shop.json("resolver", "run", "--once", "--metrics", "127.0.0.1:9464", code=2)
+    assert "omit --once" in message["error"]["message"]
 
 
-def test_without_resources_there_is_nothing_to_resolve(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_resolver_requires_resources(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """No node is asked."""
     path = write_local_config(tmp_path, nodes=1).path
     asked: list[Config] = []
@@ -223,7 +223,7 @@ def test_without_resources_there_is_nothing_to_resolve(tmp_path: Path, monkeypat
 @pytest.mark.parametrize(
     "stop", [stop if stop in KEPT else pytest.param(stop, marks=pytest.mark.nightly) for stop in STOPS]
 )
-def test_a_program_killed_anywhere_leaves_both_sides_equal_and_nothing_prepared(shop: Shop, stop: str) -> None:
+def test_commit_is_atomic_at_every_kill_point(shop: Shop, stop: str) -> None:
     before = (shop.pg.balance(), shop.my.balance())
     program, txid = shop.pay(stop)
     program.kill()
@@ -239,7 +239,7 @@ def test_a_program_killed_anywhere_leaves_both_sides_equal_and_nothing_prepared(
 
 
 @pytest.mark.nightly
-def test_a_running_program_can_finish_its_own_branches(shop: Shop) -> None:
+def test_running_program_can_finish_its_own_branches(shop: Shop) -> None:
     """Of the programs that wait before their decision, only one that exceeds the safety interval is aborted."""
     before = shop.sum()
     safety_s = limits.RESOLVER_SAFETY_MS / 1000
@@ -263,7 +263,7 @@ def test_a_running_program_can_finish_its_own_branches(shop: Shop) -> None:
 
 
 @pytest.mark.nightly
-def test_a_resolver_killed_again_and_again_loses_nothing(shop: Shop) -> None:
+def test_repeated_resolver_kills_lose_nothing(shop: Shop) -> None:
     """It has no state. Wherever it is killed, the next one continues from the databases and the ledger."""
     shop.pg.sql("CREATE TABLE payments (number INT PRIMARY KEY)")
     shop.my.sql("CREATE TABLE payments (number INT PRIMARY KEY)")
@@ -277,7 +277,7 @@ def test_a_resolver_killed_again_and_again_loses_nothing(shop: Shop) -> None:
             if number % 2:
                 client.decide(txid, COMMIT, BRANCHES)
         kills = 0
-        while _open(shop, client, txids):
+        while _has_open_work(shop, client, txids):
             shop.cluster.start_resolver()
             # the first pause covers the safety interval, so that the later ones interrupt its work
             until_work = limits.RESOLVER_SAFETY_MS / 1000 - 0.1 if kills == 0 else 0.05 * (kills % 12)
@@ -286,7 +286,7 @@ def test_a_resolver_killed_again_and_again_loses_nothing(shop: Shop) -> None:
             kills += 1
             if kills == 12:
                 shop.cluster.start_resolver()
-                until(lambda: not _open(shop, client, txids), "all finished")
+                until(lambda: not _has_open_work(shop, client, txids), "all finished")
         assert kills >= 1
         for bank in (shop.pg, shop.my):
             assert sorted(n for (n,) in bank.sql("SELECT number FROM payments")) == list(range(1, 40, 2))
@@ -304,14 +304,12 @@ def _pay(bank: Bank, gid: gids.Gid, number: int) -> None:
     session.close()
 
 
-def _open(shop: Shop, client: Client, txids: list[TxId]) -> bool:
+def _has_open_work(shop: Shop, client: Client, txids: list[TxId]) -> bool:
     rows = client.transactions("open", limit=1000)
     return bool(shop.left()) or bool({row["txid"] for row in rows} & set(txids))
 
 
-def test_once_finishes_all_branches_that_it_can_and_reports_the_others(
-    shop: Shop, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_once_finishes_or_reports_every_branch(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(serve, "Resource", functools.partial(Resource, bounds=QUICK))
     shop.cluster.resolver.kill()
     try:
@@ -335,10 +333,10 @@ def test_once_finishes_all_branches_that_it_can_and_reports_the_others(
             gone = leave(shop.pg, gids.make(cluster, TxId.new(), "ledger"))
             client.decide(gone.txid, COMMIT, ["ledger"])
             shop.pg.other.run(shop.pg.dialect.rollback_prepared(gone))
-            told = until(
+            output = until(
                 lambda: shop.json("resolver", "run", "--once", code=6), "the node that is asked has the decision"
             )
-            assert told["resources"][0]["damaged"][0]["txid"] == str(gone.txid)
+            assert output["resources"][0]["damaged"][0]["txid"] == str(gone.txid)
             (damage,) = client.damages(gone.txid).shown
             assert damage.branch == "ledger"
             client.acknowledge(gone.txid, "ledger", "ann")
@@ -347,7 +345,7 @@ def test_once_finishes_all_branches_that_it_can_and_reports_the_others(
         shop.cluster.start_resolver()
 
 
-def test_up_restarts_the_resolver_after_a_change_of_cluster_yaml(shop: Shop) -> None:
+def test_up_restarts_resolver_after_config_change(shop: Shop) -> None:
     """Otherwise it would not know new resources or nodes."""
     before = shop.cluster.resolver.pid
     shop.json("up", "-d")
@@ -358,9 +356,7 @@ def test_up_restarts_the_resolver_after_a_change_of_cluster_yaml(shop: Shop) -> 
 
 
 @pytest.mark.nightly
-def test_two_clusters_on_one_server_do_not_touch_each_other(
-    shop: Shop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_clusters_sharing_server_are_isolated(shop: Shop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     other = Shop(tmp_path, shop.pg, shop.my)
     try:
         other.json("up", "-d")
@@ -384,7 +380,7 @@ def test_two_clusters_on_one_server_do_not_touch_each_other(
 
 
 @pytest.mark.slow("starts a node and a resolver")
-def test_down_stops_the_resolver_first(tmp_path: Path, shop: Shop) -> None:
+def test_down_stops_resolver_first(tmp_path: Path, shop: Shop) -> None:
     other = Shop(tmp_path, shop.pg, shop.my)
     try:
         other.json("up", "-d")
@@ -398,9 +394,7 @@ def test_down_stops_the_resolver_first(tmp_path: Path, shop: Shop) -> None:
 
 
 @pytest.mark.nightly
-def test_prepared_branches_are_finished_after_their_databases_restart(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_branches_are_finished_after_database_restart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MY_USER", "root")
     postgresql, mariadb = DatabaseServer("postgresql", durable=True), DatabaseServer("mariadb", durable=True)
     made: list[Shop] = []
@@ -430,7 +424,7 @@ def test_prepared_branches_are_finished_after_their_databases_restart(
 
 
 @pytest.mark.slow("starts a node and a resolver")
-def test_a_server_that_is_down_does_not_delay_the_other(
+def test_server_outage_does_not_delay_other_resource(
     tmp_path: Path, pg: PostgreSqlBank, my: MariaDbBank, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("MY_USER", "root")

@@ -22,9 +22,7 @@ from tests.support.until import until
 
 
 @pytest.mark.nightly
-def test_operators_see_a_database_that_is_down_and_a_resolver_that_is_gone(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_database_and_resolver_outages_are_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "REPORT_SILENT_MS", 3_000)  # read by the commands that this test runs
     config = write_local_config(tmp_path, nodes=1)
     assert config.path is not None
@@ -45,16 +43,16 @@ def test_operators_see_a_database_that_is_down_and_a_resolver_that_is_gone(
         until(lambda: problems() == [], "the file is there")
         cluster.resolver.kill()
         until(lambda: problems() == [ProblemKind.NO_RESOLVER], "the resolver is gone")
-        said = "No resolver has reported on audit for"
-        assert said in shell.run("status").stdout.replace("\n", " ")
-        assert any(said in row["what"] for row in shell.json("doctor")["rows"])
+        message = "No resolver has reported on audit for"
+        assert message in shell.run("status").stdout.replace("\n", " ")
+        assert any(message in row["what"] for row in shell.json("doctor")["rows"])
         with Client.from_config(config) as client:
-            assert any(sentence.startswith(said) for sentence in client.why(TxId.new()).sentences)
+            assert any(sentence.startswith(message) for sentence in client.why(TxId.new()).sentences)
     finally:
         cluster.stop_all()
 
 
-def test_a_node_that_refuses_overdue_work_gets_the_rest_of_the_report(tmp_path: Path) -> None:
+def test_old_node_receives_report_without_overdue_work(tmp_path: Path) -> None:
     """Nodes of release 0.2 take seven parameters."""
 
     def report(method: str, params: list[object]) -> bool:

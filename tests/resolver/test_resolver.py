@@ -52,7 +52,7 @@ def bank(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Bank]:
 # -- prepared branches ---------------------------------------------------------------------------------------------
 
 
-def test_a_committed_branch_is_committed_and_acknowledged(bank: Bank, nodes: Nodes, looking: Look) -> None:
+def test_commit_decision_is_applied_and_acknowledged(bank: Bank, nodes: Nodes, looking: Look) -> None:
     gid = leave(bank, nodes.gid(new_name()))
     nodes.client.decide(gid.txid, COMMIT, [gid.branch])
     resolver = looking(bank, gid.branch)
@@ -78,9 +78,7 @@ def test_oldest_branch_is_handled_first(
     assert handled[:8] == sorted(gids)
 
 
-def test_an_undecided_transaction_is_aborted_and_a_later_commit_is_refused(
-    bank: Bank, nodes: Nodes, looking: Look
-) -> None:
+def test_undecided_transaction_is_aborted_permanently(bank: Bank, nodes: Nodes, looking: Look) -> None:
     gid = leave(bank, nodes.gid(new_name()))
     resolver = looking(bank, gid.branch)
     resolver.until(lambda: resolver.total.rolled_back)
@@ -88,7 +86,7 @@ def test_an_undecided_transaction_is_aborted_and_a_later_commit_is_refused(
     assert not nodes.client.decide(gid.txid, COMMIT, [gid.branch]).committed
 
 
-def test_a_branch_that_the_commit_does_not_name_is_rolled_back(bank: Bank, nodes: Nodes, looking: Look) -> None:
+def test_branch_missing_from_decision_is_rolled_back(bank: Bank, nodes: Nodes, looking: Look) -> None:
     gid = leave(bank, nodes.gid(new_name()))
     nodes.client.decide(gid.txid, COMMIT, ["somebody-else"])
     resolver = looking(bank, gid.branch)
@@ -97,7 +95,7 @@ def test_a_branch_that_the_commit_does_not_name_is_rolled_back(bank: Bank, nodes
     assert nodes.outstanding(gid.txid) == ("somebody-else",)
 
 
-def test_an_aborted_branch_is_rolled_back_and_acknowledged(bank: Bank, nodes: Nodes, looking: Look) -> None:
+def test_aborted_branch_is_rolled_back_and_acknowledged(bank: Bank, nodes: Nodes, looking: Look) -> None:
     gid = leave(bank, nodes.gid(new_name()))
     nodes.append(Decide(gid.txid, Verdict.ABORT, (gid.branch,), "no money", "", 0))
     resolver = looking(bank, gid.branch)
@@ -106,7 +104,7 @@ def test_an_aborted_branch_is_rolled_back_and_acknowledged(bank: Bank, nodes: No
     assert resolver.total.rolled_back == resolver.total.completed == 1
 
 
-def test_a_branch_of_another_cluster_is_counted_and_never_touched(bank: Bank, nodes: Nodes, looking: Look) -> None:
+def test_foreign_branch_is_counted_but_untouched(bank: Bank, nodes: Nodes, looking: Look) -> None:
     """To presume an abort for a branch of another cluster on the same server would undo its commits."""
     gid = leave(bank, gids.make(OTHER_CLUSTER, TxId.new(), new_name()))
     resolver = looking(bank, gid.branch)
@@ -118,7 +116,7 @@ def test_a_branch_of_another_cluster_is_counted_and_never_touched(bank: Bank, no
     assert bank.balance() == 90
 
 
-def test_a_young_branch_is_left_to_its_program_until_it_is_decided(bank: Bank, nodes: Nodes, looking: Look) -> None:
+def test_recent_undecided_branch_stays_prepared(bank: Bank, nodes: Nodes, looking: Look) -> None:
     gid = leave(bank, nodes.gid(new_name()))
     resolver = looking(bank, gid.branch, safety_s=60.0)
     for _ in range(5):
@@ -130,15 +128,13 @@ def test_a_young_branch_is_left_to_its_program_until_it_is_decided(bank: Bank, n
     assert bank.balance() == 90
 
 
-def test_the_age_of_a_branch_comes_from_the_database(pg: Bank, nodes: Nodes, looking: Look) -> None:
+def test_branch_age_comes_from_database(pg: Bank, nodes: Nodes, looking: Look) -> None:
     gid = leave(pg, nodes.gid(new_name()))
     time.sleep(0.3)
     assert looking(pg, gid.branch, safety_s=0.3).look().rolled_back == 1
 
 
-def test_a_branch_of_a_forgotten_transaction_is_rolled_back_unless_it_was_damaged(
-    bank: Bank, nodes: Nodes, looking: Look
-) -> None:
+def test_forgotten_branch_rolls_back_unless_damaged(bank: Bank, nodes: Nodes, looking: Look) -> None:
     """The ledger forgets a COMMIT only after each of its branches has acknowledged it, and a damaged branch did not do
     that itself.
     """
@@ -160,9 +156,7 @@ def test_a_branch_of_a_forgotten_transaction_is_rolled_back_unless_it_was_damage
 # -- open decisions ------------------------------------------------------------------------------------
 
 
-def test_a_marker_is_enough_to_acknowledge_the_commit_of_a_program_that_died(
-    bank: Bank, nodes: Nodes, looking: Look
-) -> None:
+def test_marker_suffices_to_acknowledge_commit(bank: Bank, nodes: Nodes, looking: Look) -> None:
     session = prepare(bank, gid := nodes.gid(new_name()))
     nodes.client.decide(gid.txid, COMMIT, [gid.branch])
     assert session.run(session.dialect.commit_prepared_here(gid)) is BranchStatus.COMMITTED
@@ -172,7 +166,7 @@ def test_a_marker_is_enough_to_acknowledge_the_commit_of_a_program_that_died(
     assert (resolver.total.completed, resolver.total.committed, bank.balance()) == (1, 0, 90)
 
 
-def test_a_branch_rolled_back_by_hand_is_recorded_as_damage_once_and_blocks_nothing(
+def test_manual_rollback_is_recorded_as_damage_once(
     bank: Bank, nodes: Nodes, looking: Look, caplog: pytest.LogCaptureFixture
 ) -> None:
     name = new_name()
@@ -196,7 +190,7 @@ def test_a_branch_rolled_back_by_hand_is_recorded_as_damage_once_and_blocks_noth
     assert nodes.state(gid.txid) == "COMMITTED"
 
 
-def test_one_look_is_not_enough_for_damage(pg: Bank, nodes: Nodes, looking: Look) -> None:
+def test_damage_requires_repeated_observations(pg: Bank, nodes: Nodes, looking: Look) -> None:
     """During a commit, a branch is neither listed nor marked for a moment."""
     gid = nodes.gid(new_name())
     nodes.client.decide(gid.txid, COMMIT, [gid.branch])
@@ -206,7 +200,7 @@ def test_one_look_is_not_enough_for_damage(pg: Bank, nodes: Nodes, looking: Look
     assert not [each for each in nodes.damages() if each.txid == gid.txid]
 
 
-def test_a_marker_of_an_aborted_transaction_is_damage(bank: Bank, nodes: Nodes, looking: Look) -> None:
+def test_marker_of_aborted_transaction_is_damage(bank: Bank, nodes: Nodes, looking: Look) -> None:
     gid = leave(bank, nodes.gid(new_name()))
     nodes.append(Decide(gid.txid, Verdict.ABORT, (gid.branch,), "no money", "", 0))
     bank.commit_by_hand(gid)
@@ -216,7 +210,7 @@ def test_a_marker_of_an_aborted_transaction_is_damage(bank: Bank, nodes: Nodes, 
     assert "it was committed" in damage.what
 
 
-def test_a_branch_committed_by_hand_before_the_abort_is_damage(bank: Bank, nodes: Nodes, looking: Look) -> None:
+def test_manual_commit_before_abort_is_damage(bank: Bank, nodes: Nodes, looking: Look) -> None:
     """No open decision and no prepared branch shows it, only the marker."""
     gid = leave(bank, nodes.gid(new_name()))
     bank.commit_by_hand(gid)
@@ -250,7 +244,7 @@ def test_old_aborted_transactions_are_checked_page_by_page(
     assert [each.gid for each in resolver.total.damaged] == [gid]
 
 
-def test_without_markers_a_missing_branch_is_reported_and_not_judged(
+def test_missing_branch_without_markers_is_only_reported(
     postgresql: DatabaseServer, nodes: Nodes, looking: Look
 ) -> None:
     bank = PostgreSqlBank(postgresql, marks=False)
@@ -273,7 +267,7 @@ def test_without_markers_a_missing_branch_is_reported_and_not_judged(
 
 
 @pytest.mark.parametrize("how", ["emptied", "dropped and made again"])
-def test_older_commits_are_not_damage_if_the_table_of_markers_is_new(
+def test_commit_older_than_marker_table_is_not_damage(
     bank: Bank, nodes: Nodes, looking: Look, how: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     name, count = new_name(), 7
@@ -305,7 +299,7 @@ def test_older_commits_are_not_damage_if_the_table_of_markers_is_new(
     assert [each.gid for each in resolver.total.damaged] == [later]
 
 
-def test_a_commit_restored_from_a_backup_of_the_cluster_is_not_damage(bank: Bank, looking: Look) -> None:
+def test_commit_restored_from_backup_is_not_damage(bank: Bank, looking: Look) -> None:
     """It was completed and forgotten before the recovery, and its marker was deleted.
 
     An operator who repairs it would apply it twice.
@@ -341,9 +335,7 @@ def test_acknowledged_damage_is_not_reported_again(
 # -- branches that cannot be finished ---------------------------------------------------------------------------------
 
 
-def test_a_missing_right_is_reported_with_its_fix_and_other_branches_are_finished(
-    pg: PostgreSqlBank, nodes: Nodes, looking: Look
-) -> None:
+def test_missing_privilege_is_reported_with_fix(pg: PostgreSqlBank, nodes: Nodes, looking: Look) -> None:
     name = new_name()
     with psycopg.connect(pg.server.url(), autocommit=True) as admin:
         admin.execute(f'CREATE ROLE "{name}" LOGIN')
@@ -368,9 +360,7 @@ def test_a_missing_right_is_reported_with_its_fix_and_other_branches_are_finishe
     pg.other.run(pg.dialect.rollback_prepared(others))
 
 
-def test_a_branch_in_another_database_of_the_server_is_reported_but_is_not_damage(
-    pg: PostgreSqlBank, nodes: Nodes, looking: Look
-) -> None:
+def test_branch_in_wrong_database_is_not_damage(pg: PostgreSqlBank, nodes: Nodes, looking: Look) -> None:
     gid = leave(pg, nodes.gid(new_name()))
     nodes.client.decide(gid.txid, COMMIT, [gid.branch])
     resolver = looking(pg, gid.branch, url=pg.server.url("postgres"))
@@ -383,7 +373,7 @@ def test_a_branch_in_another_database_of_the_server_is_reported_but_is_not_damag
     pg.other.run(pg.dialect.rollback_prepared(gid))
 
 
-def test_a_branch_without_a_resource_is_reported_and_not_touched(bank: Bank, nodes: Nodes, looking: Look) -> None:
+def test_branch_without_resource_is_reported_and_not_touched(bank: Bank, nodes: Nodes, looking: Look) -> None:
     gid = leave(bank, nodes.gid(new_name()))
     resolver = looking(bank, "something-else")
     assert gid in [left.gid for left in resolver.look().left]
@@ -395,9 +385,7 @@ def test_a_branch_without_a_resource_is_reported_and_not_touched(bank: Bank, nod
 
 
 @pytest.mark.parametrize("behind_ms", [30 * 60_000, 366 * 86_400_000 // 2])
-def test_branches_are_finished_even_if_the_clock_of_the_node_is_behind(
-    pg: Bank, nodes: Nodes, looking: Look, behind_ms: int
-) -> None:
+def test_branches_finish_despite_slow_node_clock(pg: Bank, nodes: Nodes, looking: Look, behind_ms: int) -> None:
     name = new_name()
     committed = leave(pg, nodes.gid(name))
     nodes.client.decide(committed.txid, COMMIT, [name])
@@ -414,9 +402,7 @@ def test_branches_are_finished_even_if_the_clock_of_the_node_is_behind(
     assert (nodes.state(committed.txid), nodes.state(undecided.txid)) == ("COMMITTED", "ABORTED")
 
 
-def test_a_txid_from_the_future_is_reported_and_other_branches_are_finished(
-    pg: Bank, nodes: Nodes, looking: Look
-) -> None:
+def test_future_txid_does_not_block_other_branches(pg: Bank, nodes: Nodes, looking: Look) -> None:
     name = new_name()
     future = leave(pg, nodes.gid(name, TxId.new(int(time.time() * 1000) + limits.DECIDE_FUTURE_MS_MAX + 60_000)), 0)
     good = leave(pg, nodes.gid(name))
@@ -431,9 +417,7 @@ def test_a_txid_from_the_future_is_reported_and_other_branches_are_finished(
 
 
 @pytest.mark.slow("starts a server, kills it and starts it again")
-def test_database_outage_is_logged_once_and_branches_finish_right_after_it(
-    nodes: Nodes, looking: Look, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_outage_is_logged_once_and_sweeps_resume(nodes: Nodes, looking: Look, caplog: pytest.LogCaptureFixture) -> None:
     server = DatabaseServer("postgresql", durable=True)
     try:
         server.start()
@@ -456,7 +440,7 @@ def test_database_outage_is_logged_once_and_branches_finish_right_after_it(
         server.stop()
 
 
-def test_the_resolver_reconnects_after_a_lost_connection(pg: PostgreSqlBank, nodes: Nodes, looking: Look) -> None:
+def test_resolver_reconnects_after_lost_connection(pg: PostgreSqlBank, nodes: Nodes, looking: Look) -> None:
     gid = leave(pg, nodes.gid(new_name()))
     resolver = looking(pg, gid.branch, safety_s=60.0)
     resolver.look()
@@ -470,7 +454,7 @@ def test_the_resolver_reconnects_after_a_lost_connection(pg: PostgreSqlBank, nod
     assert pg.balance() == 90
 
 
-def test_the_resolver_opens_a_file_that_was_replaced(tmp_path: Path, nodes: Nodes, looking: Look) -> None:
+def test_resolver_reopens_replaced_file(tmp_path: Path, nodes: Nodes, looking: Look) -> None:
     """SQLite would continue with the deleted file."""
     path = tmp_path / "bank.db"
     bank = SqliteBank(path)
@@ -492,9 +476,7 @@ def test_the_resolver_opens_a_file_that_was_replaced(tmp_path: Path, nodes: Node
     bank.close()
 
 
-def test_a_file_with_a_relative_path_is_not_replaced_by_a_change_of_directory(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_relative_sqlite_path_survives_chdir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "bank.db").touch()
     monkeypatch.chdir(tmp_path)
     with contextlib.closing(drivers.connect("sqlite:///bank.db")) as session:
@@ -503,7 +485,7 @@ def test_a_file_with_a_relative_path_is_not_replaced_by_a_change_of_directory(
         assert session.run(session.dialect.owners()) == frozenset()
 
 
-def test_no_branch_is_touched_while_no_node_answers(bank: Bank, nodes: Nodes, looking: Look) -> None:
+def test_branches_stay_prepared_while_nodes_are_down(bank: Bank, nodes: Nodes, looking: Look) -> None:
     gid = leave(bank, nodes.gid(new_name()))
     with running() as gone:
         client = gone.client
@@ -516,7 +498,7 @@ def test_no_branch_is_touched_while_no_node_answers(bank: Bank, nodes: Nodes, lo
     bank.other.run(bank.dialect.rollback_prepared(gid))
 
 
-def test_a_branch_that_is_missing_on_a_replica_is_not_damage(
+def test_branch_that_is_missing_on_replica_is_not_damage(
     own_mariadb: DatabaseServer, nodes: Nodes, looking: Look
 ) -> None:
     """An operator who repairs the reported damage would apply the branch twice."""
@@ -532,10 +514,10 @@ def test_a_branch_that_is_missing_on_a_replica_is_not_damage(
     assert resolver.resource.look(thorough=True) is not None
 
 
-def test_each_change_of_the_trouble_is_logged(
+def test_each_new_failure_kind_is_logged(
     pg: PostgreSqlBank, nodes: Nodes, looking: Look, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """If the database is lost while the nodes do not answer, the operator must see both."""
+    """If the database is lost while the nodes do not respond, the operator must see both."""
     with running() as gone:
         client = gone.client
     with proxied(pg) as (behind, proxy), caplog.at_level(logging.INFO, "raftcoord.resolver"):
@@ -546,8 +528,8 @@ def test_each_change_of_the_trouble_is_logged(
         resolver._ledger = nodes.client
         for _ in range(2):
             assert resolver.look(thorough=True) is None
-    told = [record.getMessage() for record in caplog.records]
-    assert ["the nodes do not answer" in told[0], "cannot be reached" in told[1], len(told)] == [True, True, 2]
+    output = [record.getMessage() for record in caplog.records]
+    assert ["the nodes do not answer" in output[0], "cannot be reached" in output[1], len(output)] == [True, True, 2]
 
 
 def test_no_password_is_logged(my: MariaDbBank, looking: Look, caplog: pytest.LogCaptureFixture) -> None:
@@ -562,7 +544,7 @@ def test_no_password_is_logged(my: MariaDbBank, looking: Look, caplog: pytest.Lo
 
 
 @pytest.mark.parametrize("kind", ["postgresql", "mariadb"])
-def test_two_resolvers_at_once_finish_each_branch_once(
+def test_concurrent_resolvers_finish_each_branch_once(
     kind: str, nodes: Nodes, request: pytest.FixtureRequest, tmp_path: Path, looking: Look
 ) -> None:
     bank, name = bank_of(kind, request, tmp_path), new_name()
@@ -600,12 +582,10 @@ def test_two_resolvers_at_once_finish_each_branch_once(
 
 
 class Killed(BaseException):
-    """Stands for kill -9."""
+    """Simulates kill -9."""
 
 
-def test_prepared_branches_are_finished_even_if_the_open_decisions_cannot_be_read(
-    bank: Bank, nodes: Nodes, looking: Look
-) -> None:
+def test_branches_finish_if_listing_decisions_fails(bank: Bank, nodes: Nodes, looking: Look) -> None:
     class Unlisted:
         def __getattr__(self, name: str) -> Any:
             return getattr(nodes.client, name)
@@ -621,7 +601,7 @@ def test_prepared_branches_are_finished_even_if_the_open_decisions_cannot_be_rea
     assert bank.balance() == 99
 
 
-def test_an_error_for_one_branch_does_not_stop_the_others(pg: PostgreSqlBank, nodes: Nodes, looking: Look) -> None:
+def test_error_for_one_branch_does_not_stop_the_others(pg: PostgreSqlBank, nodes: Nodes, looking: Look) -> None:
     name = new_name()
     bad, good = (leave(pg, nodes.gid(name), 0) for _ in range(2))
 
@@ -643,7 +623,7 @@ def test_an_error_for_one_branch_does_not_stop_the_others(pg: PostgreSqlBank, no
     looking(pg, name).until(lambda: not pg.prepared(name))
 
 
-class Mortal:
+class CrashInjector:
     """Counts the statements and requests of a resolver, and kills it before or after one of them."""
 
     def __init__(self, at: int, *, after: bool) -> None:
@@ -663,8 +643,8 @@ class Mortal:
         return step
 
 
-class MortalNodes:
-    def __init__(self, nodes: Nodes, mortal: Mortal) -> None:
+class CrashingLedgerProxy:
+    def __init__(self, nodes: Nodes, mortal: CrashInjector) -> None:
         self._nodes, self._mortal = nodes, mortal
 
     def __getattr__(self, name: str) -> Any:
@@ -682,7 +662,7 @@ BY_DEFAULT = ("mariadb", "after", Verdict.COMMIT)
     ],
     indirect=["bank"],
 )
-def test_a_resolver_killed_at_any_step_loses_nothing(
+def test_resolver_killed_at_any_step_loses_nothing(
     bank: Bank, nodes: Nodes, looking: Look, when: str, verdict: Verdict, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     amount, at, killed = bank.balance(), 0, True
@@ -694,8 +674,8 @@ def test_a_resolver_killed_at_any_step_loses_nothing(
         if verdict is Verdict.COMMIT:
             nodes.client.decide(gid.txid, COMMIT, [gid.branch])
             amount -= 1
-        mortal = Mortal(at, after=when == "after")
-        first = looking(bank, gid.branch, nodes=MortalNodes(nodes, mortal))
+        mortal = CrashInjector(at, after=when == "after")
+        first = looking(bank, gid.branch, nodes=CrashingLedgerProxy(nodes, mortal))
         with monkeypatch.context() as patch:
             patch.setattr(first.resource, "_connect", lambda url: mortal_session(url, mortal))  # noqa: B023
             with contextlib.suppress(Killed):
@@ -717,7 +697,7 @@ def test_a_resolver_killed_at_any_step_loses_nothing(
     assert at > 5, "it was killed nowhere"
 
 
-def mortal_session(url: str, mortal: Mortal) -> DriverSession:
+def mortal_session(url: str, mortal: CrashInjector) -> DriverSession:
     session = drivers.connect(url)
     session.execute = mortal.lives(session.execute)  # type: ignore[method-assign]
     return session
@@ -726,7 +706,7 @@ def mortal_session(url: str, mortal: Mortal) -> DriverSession:
 # -- markers --------------------------------------------------------------------------------------------------------
 
 
-def test_old_markers_are_deleted_except_those_of_open_decisions(bank: Bank, looking: Look) -> None:
+def test_cleanup_keeps_markers_of_open_decisions(bank: Bank, looking: Look) -> None:
     name, now_ms = new_name(), int(time.time() * 1000) - 3_600_000
     with running() as nodes:
         old, needed, new = (nodes.gid(name, TxId.new(now_ms - ago)) for ago in (9000, 6000, 3000))
@@ -749,7 +729,7 @@ def test_old_markers_are_deleted_except_those_of_open_decisions(bank: Bank, look
         resolver.resource.close()
 
 
-def test_many_old_markers_are_deleted_in_parts(bank: Bank, looking: Look, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_old_markers_are_deleted_in_batches(bank: Bank, looking: Look, monkeypatch: pytest.MonkeyPatch) -> None:
     """Deleting all at once would exceed the timeout of the statement, each time."""
     monkeypatch.setattr(limits, "MARKS_FORGOTTEN_MAX", 2)
     name, now_ms = new_name(), int(time.time() * 1000) - 3_600_000
@@ -772,7 +752,7 @@ def test_many_old_markers_are_deleted_in_parts(bank: Bank, looking: Look, monkey
 
 
 @pytest.mark.parametrize("bank", ["postgresql", "mariadb"], indirect=True)
-def test_a_prepared_branch_does_not_block_the_deletion_of_older_markers(bank: Bank, looking: Look) -> None:
+def test_prepared_branch_does_not_block_marker_cleanup(bank: Bank, looking: Look) -> None:
     """Its own marker is the next row, and is locked while it is prepared."""
     name, now_ms = new_name(), int(time.time() * 1000) - 3_600_000
     with running() as nodes:
@@ -787,12 +767,12 @@ def test_a_prepared_branch_does_not_block_the_deletion_of_older_markers(bank: Ba
         resolver = looking(bank, name, nodes=nodes.client, bounds=replace(QUICK, forget_ms=0))
         for _ in range(2):  # the first sweep reads the open decisions
             assert resolver.look().left
-        assert bank.other.run(bank.dialect.mark_of(old)) is BranchStatus.ABSENT
+        assert bank.other.run(bank.dialect.status_from_marker(old)) is BranchStatus.ABSENT
         bank.roll_back_by_hand(stays)
         resolver.resource.close()
 
 
-def test_the_marker_of_a_decision_made_during_the_sweep_is_not_deleted(bank: Bank, looking: Look) -> None:
+def test_cleanup_keeps_marker_of_concurrent_decision(bank: Bank, looking: Look) -> None:
     name, now_ms = new_name(), int(time.time() * 1000) - 3_600_000
     with running() as nodes:
         late = nodes.gid(name, TxId.new(now_ms - 9000))  # from a program whose clock is behind
@@ -810,7 +790,7 @@ def test_the_marker_of_a_decision_made_during_the_sweep_is_not_deleted(bank: Ban
         resolver.resource.close()
 
 
-def test_a_node_that_lags_behind_does_not_cause_the_deletion_of_markers(bank: Bank, looking: Look) -> None:
+def test_lagging_node_does_not_cause_marker_deletion(bank: Bank, looking: Look) -> None:
     """It was down for longer than the retention, and catches up. Another node already has the present horizon."""
     name, now_ms = new_name(), int(time.time() * 1000) - 3_600_000
     with running() as nodes:
@@ -829,7 +809,7 @@ def test_a_node_that_lags_behind_does_not_cause_the_deletion_of_markers(bank: Ba
         resolver.resource.close()
 
 
-def test_a_forgotten_commit_that_a_node_still_lists_as_open_is_not_damage(bank: Bank, looking: Look) -> None:
+def test_stale_open_decision_is_not_damage(bank: Bank, looking: Look) -> None:
     """It was complete before its marker was deleted."""
     name = new_name()
     with running() as nodes:
@@ -852,7 +832,7 @@ def test_a_forgotten_commit_that_a_node_still_lists_as_open_is_not_damage(bank: 
         resolver.resource.close()
 
 
-def test_markers_that_an_operator_may_still_need_are_not_deleted(bank: Bank, looking: Look) -> None:
+def test_cleanup_keeps_markers_needed_by_operators(bank: Bank, looking: Look) -> None:
     """One is from a time whose decisions may be lost. The other belongs to damage that nobody has acknowledged."""
     name, now_ms = new_name(), int(time.time() * 1000) - 3_600_000
     with running(LostRange(1, 0, now_ms - 8000)) as nodes:
@@ -873,9 +853,7 @@ def test_markers_that_an_operator_may_still_need_are_not_deleted(bank: Bank, loo
         resolver.resource.close()
 
 
-def test_a_branch_is_finished_right_after_an_operator_has_recorded_its_outcome(
-    request: pytest.FixtureRequest, tmp_path: Path
-) -> None:
+def test_branch_finishes_promptly_after_manual_decision(request: pytest.FixtureRequest, tmp_path: Path) -> None:
     """Its decision was lost. The resolver asks about it in each sweep, however long it has waited."""
     bank = bank_of("postgresql", request, tmp_path)
     now = 1_000.0
@@ -896,7 +874,7 @@ def test_a_branch_is_finished_right_after_an_operator_has_recorded_its_outcome(
     bank.close()
 
 
-def test_the_more_branches_wait_for_an_operator_the_less_often_each_is_asked_about() -> None:
+def test_poll_interval_grows_with_waiting_branches() -> None:
     tracker = BranchTracker(ResolverBounds(every_ms=500))
     waits = []
     for waiting in (0, 49, 50, 1_000):
@@ -909,13 +887,13 @@ def test_the_more_branches_wait_for_an_operator_the_less_often_each_is_asked_abo
 # -- the rules ----------------------------------------------------------------------------------------------------
 
 
-def test_there_is_a_rule_for_every_answer_and_every_effect() -> None:
+def test_rule_tables_are_complete() -> None:
     assert set(ON_ANSWER) == set(State)
     assert set(ON_EFFECT) == set(itertools.product((Act.COMMIT, Act.ROLL_BACK), BranchStatus))
     assert set(ON_OPEN) == set(itertools.product((State.COMMITTED, State.ABORTED), BranchStatus))
 
 
-def test_a_branch_counts_as_finished_only_if_the_database_shows_it() -> None:
+def test_finishing_branch_requires_database_confirmation() -> None:
     done = {Act.COMPLETE, Act.NOTHING}
     assert {pair for pair, act in ON_EFFECT.items() if act in done and pair[0] is Act.COMMIT} == {
         (Act.COMMIT, BranchStatus.COMMITTED)
@@ -927,7 +905,7 @@ def test_a_branch_counts_as_finished_only_if_the_database_shows_it() -> None:
     assert ON_ANSWER[State.FORGOTTEN] is Act.LEAVE
 
 
-def test_failed_attempts_are_repeated_with_backoff_and_ended_branches_are_forgotten() -> None:
+def test_tracker_backs_off_and_drops_ended_branches() -> None:
     tracker = BranchTracker(ResolverBounds(every_ms=1000, retry_ms_max=30_000))
     pace = tracker.seen("a", 0.0)
     waits = []
@@ -946,7 +924,7 @@ def test_failed_attempts_are_repeated_with_backoff_and_ended_branches_are_forgot
 # -- metrics ---------------------------------------------------------------------------------------------
 
 
-def test_the_metrics_of_a_resource_show_prepared_branches_and_outcomes(bank: Bank, nodes: Nodes, looking: Look) -> None:
+def test_metrics_show_prepared_branches_and_outcomes(bank: Bank, nodes: Nodes, looking: Look) -> None:
     gid = leave(bank, nodes.gid(new_name()))
     resolver = looking(bank, gid.branch, safety_s=60.0)
     resolver.look()
@@ -959,7 +937,7 @@ def test_the_metrics_of_a_resource_show_prepared_branches_and_outcomes(bank: Ban
     assert (list(tally.prepared()), tally.outcomes) == ([], {Verdict.COMMIT: 1, Verdict.ABORT: 0})
 
 
-def test_the_metrics_of_a_resource_show_that_it_cannot_be_reached(nodes: Nodes) -> None:
+def test_metrics_show_unreachable_resource(nodes: Nodes) -> None:
     resource = Resource(
         ResourceConfig(Branch("ledger"), "postgresql://127.0.0.1:1/nowhere"),
         frozenset({"ledger"}),

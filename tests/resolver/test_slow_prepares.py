@@ -1,4 +1,4 @@
-"""The resolver leaves a slow transaction to its living program, and finishes it when the program dies."""
+"""The resolver leaves a slow transaction alone while its application is alive, and finishes it after a crash."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def cluster(pg: PostgreSqlBank, other: SqliteBank) -> Iterator[OneNodeCluster]:
 
 
 @pytest.mark.slow("the prepare takes longer than the resolver waits")
-def test_a_slow_deferred_check_commits(cluster: OneNodeCluster, pg: PostgreSqlBank, other: SqliteBank) -> None:
+def test_slow_deferred_check_commits(cluster: OneNodeCluster, pg: PostgreSqlBank, other: SqliteBank) -> None:
     with psycopg.connect(pg.url, autocommit=True) as connection:
         connection.execute(SLOW_CHECK)
     with cluster.client().transaction(timeout=120) as tx:
@@ -52,9 +52,7 @@ def test_a_slow_deferred_check_commits(cluster: OneNodeCluster, pg: PostgreSqlBa
     assert (pg.balance(), other.balance()) == (101, 99)
 
 
-def test_a_refused_prepare_has_the_error_of_the_driver(
-    cluster: OneNodeCluster, pg: PostgreSqlBank, other: SqliteBank
-) -> None:
+def test_failed_prepare_chains_driver_error(cluster: OneNodeCluster, pg: PostgreSqlBank, other: SqliteBank) -> None:
     pg.sql("CREATE TABLE seats (number INTEGER UNIQUE DEFERRABLE INITIALLY DEFERRED)")
 
     def book(tx: raftcoord.Transaction) -> None:
@@ -70,7 +68,7 @@ def test_a_refused_prepare_has_the_error_of_the_driver(
 
 
 @pytest.mark.slow("the resolver waits until the last heartbeat has expired")
-def test_the_resolver_aborts_when_the_heartbeats_stop(cluster: OneNodeCluster, pg: PostgreSqlBank) -> None:
+def test_resolver_aborts_when_heartbeats_stop(cluster: OneNodeCluster, pg: PostgreSqlBank) -> None:
     client, command = cluster.client(), [sys.executable, "-c", STALLING_PROGRAM, str(cluster.config.path), pg.url]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as program:
         try:
@@ -83,7 +81,7 @@ def test_the_resolver_aborts_when_the_heartbeats_stop(cluster: OneNodeCluster, p
 
 
 @pytest.mark.nightly
-def test_a_stalled_standby_aborts_nothing(other: SqliteBank) -> None:
+def test_stalled_standby_aborts_nothing(other: SqliteBank) -> None:
     with primary_and_standby() as pair:
         url = pair.primary.url()
         with raftcoord.testing.cluster({"ledger": url, "other": other.url}) as cluster, psycopg.connect(url) as own:

@@ -1,4 +1,4 @@
-"""With a synchronous standby, a yes and an acknowledged commit survive a failover."""
+"""With a synchronous standby, prepared branches and acknowledged commits survive a failover."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def cancelling_the_wait(pair: Pair) -> Iterator[None]:
 
 
 @pytest.mark.parametrize(("name", "setting"), [("psycopg", "off"), ("psycopg2", "local"), ("pg8000", "on")])
-def test_a_prepare_waits_for_the_standby_and_a_cancelled_wait_is_no_yes(
+def test_cancelled_standby_wait_fails_prepare(
     pair: Pair, pg: PostgreSqlBank, client: Client, name: str, setting: str
 ) -> None:
     with closing(SYNC[name][1](pg)) as connection:
@@ -79,7 +79,9 @@ def test_a_prepare_waits_for_the_standby_and_a_cancelled_wait_is_no_yes(
 
 
 @pytest.mark.parametrize("name", ["psycopg", "asyncpg"])
-async def test_the_same_with_await(pair: Pair, pg: PostgreSqlBank, config: Config, client: Client, name: str) -> None:
+async def test_cancelled_standby_wait_fails_async_prepare(
+    pair: Pair, pg: PostgreSqlBank, config: Config, client: Client, name: str
+) -> None:
     async with AsyncClient.from_config(config) as rc, connected(ASYNC[name], pg) as connection:
 
         async def pay() -> None:
@@ -94,7 +96,7 @@ async def test_the_same_with_await(pair: Pair, pg: PostgreSqlBank, config: Confi
 
 
 @pytest.mark.parametrize("setting", ["remote_apply", "remote_write"])
-def test_a_setting_that_waits_for_the_standby_is_kept(pg: PostgreSqlBank, client: Client, setting: str) -> None:
+def test_safe_synchronous_commit_setting_is_kept(pg: PostgreSqlBank, client: Client, setting: str) -> None:
     pg.sql("ALTER TABLE raftcoord.marks ADD setting text")
     pg.sql(
         "CREATE FUNCTION shown() RETURNS trigger LANGUAGE plpgsql AS "
@@ -108,7 +110,7 @@ def test_a_setting_that_waits_for_the_standby_is_kept(pg: PostgreSqlBank, client
     assert pg.sql("SELECT setting FROM raftcoord.marks WHERE gid LIKE 'rc1.%'") == [(setting,)]
 
 
-def test_commit_with_a_cancelled_wait_is_acknowledged_after_the_standby_has_it(
+def test_commit_is_acknowledged_only_after_replication(
     pair: Pair, pg: PostgreSqlBank, nodes: Nodes, looking: Look
 ) -> None:
     resolver = looking(pg, name := new_name())
@@ -124,7 +126,7 @@ def test_commit_with_a_cancelled_wait_is_acknowledged_after_the_standby_has_it(
     assert pg.sql("SELECT gid FROM raftcoord.marks WHERE gid ~ '^[0-9]'") == []
 
 
-def test_the_resolver_waits_for_the_standby_even_if_its_user_does_not(
+def test_resolver_waits_for_standby_despite_role_setting(
     pair: Pair, pg: PostgreSqlBank, nodes: Nodes, looking: Look
 ) -> None:
     resolver = looking(pg, name := new_name(), url=f"{pg.url}?options=-csynchronous_commit%3Doff")
@@ -137,7 +139,7 @@ def test_the_resolver_waits_for_the_standby_even_if_its_user_does_not(
     resolver.until(lambda: not nodes.outstanding(gid.txid))
 
 
-def test_the_doctor_names_a_setting_that_does_not_wait_for_the_standby(pg: PostgreSqlBank) -> None:
+def test_doctor_reports_local_synchronous_commit(pg: PostgreSqlBank) -> None:
     with closing(drivers.connect(f"{pg.url}?options=-csynchronous_commit%3Dlocal")) as session:
         found = session.run(session.database.checks.check())
     assert any("synchronous_commit is local: a failover" in each.what for each in found)

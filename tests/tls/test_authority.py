@@ -22,10 +22,10 @@ WHO = ("node.n1", "node.n2", "client.a")
 
 
 class Interrupted(BaseException):
-    """Stands for the end of the process."""
+    """Simulates a process crash."""
 
 
-def greet(dialing: Keyring, accepting: Keyring) -> None:
+def handshake(dialing: Keyring, accepting: Keyring) -> None:
     """Complete a handshake. Raises NotTrusted if one end refuses the other."""
     ends = dialing.dial(), accepting.accept()
     ends[0].begin()
@@ -39,13 +39,11 @@ def all_accept_each_other(directory: Path) -> None:
     keyrings = [Keyring(directory / f"{who}.pem") for who in WHO]
     for dialing in keyrings:
         for accepting in keyrings[:2]:
-            greet(dialing, accepting)
+            handshake(dialing, accepting)
 
 
 @pytest.mark.nightly
-def test_a_rotation_can_be_interrupted_before_any_file_is_written(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_rotation_resumes_after_interruption_at_any_write(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     made = Authority.init(tmp_path / "certs", "demo")
     directory, write = tmp_path / "certs", permissions.replace_file
     for who in WHO:
@@ -73,7 +71,7 @@ def test_a_rotation_can_be_interrupted_before_any_file_is_written(
     assert not (directory / "authority.next.pem").exists()
 
 
-def test_an_authority_is_created_once(tmp_path: Path) -> None:
+def test_authority_is_created_once(tmp_path: Path) -> None:
     Authority.init(tmp_path / "certs", "demo")
     with pytest.raises(ConfigError, match="has an authority already"):
         Authority.init(tmp_path / "certs", "demo")
@@ -81,7 +79,7 @@ def test_an_authority_is_created_once(tmp_path: Path) -> None:
         Authority.load(tmp_path, "demo")
 
 
-def test_a_certificate_that_expires_soon_is_logged(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_expiring_certificate_is_logged(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     made = Authority.init(tmp_path / "certs", "demo")
     Keyring(made.issue(Principal.parse("client:a"), days=32))
     assert not caplog.records
@@ -91,7 +89,7 @@ def test_a_certificate_that_expires_soon_is_logged(tmp_path: Path, caplog: pytes
 
 
 @pytest.mark.parametrize("port", ["accept", "accept_node"])
-def test_a_handshake_that_began_before_the_end_of_a_rotation_is_refused(tmp_path: Path, port: str) -> None:
+def test_handshake_spanning_rotation_is_rejected(tmp_path: Path, port: str) -> None:
     """Otherwise an attacker could start handshakes in advance, and complete one after each rotation."""
     issuing = Authority.init(tmp_path, "demo")
     node, thief = (Keyring(issuing.issue(Principal.parse(who))) for who in ("node:n1", "node:n2"))
@@ -112,9 +110,7 @@ def test_a_handshake_that_began_before_the_end_of_a_rotation_is_refused(tmp_path
         _ = accepting.principal
 
 
-def test_new_certificates_are_accepted_if_a_clock_is_half_a_day_behind(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_new_certificates_tolerate_clock_skew(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A renewal must not cut off a node with a wrong clock.
 
     The certificates are not valid for longer because of this.
@@ -132,9 +128,7 @@ def test_new_certificates_are_accepted_if_a_clock_is_half_a_day_behind(
     assert {Keyring(tmp_path / f"{who}.pem").held.expires_s for who in WHO} == {int(until.timestamp())}
 
 
-def test_the_error_for_an_expired_certificate_has_the_whole_command(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_expired_certificate_error_shows_renew_command(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """After a restart, all nodes may need it at once."""
     issuing = Authority.init(tmp_path, "demo")
     before = datetime.datetime.now(datetime.UTC) - datetime.timedelta(days=5)

@@ -23,7 +23,7 @@ from raftcoord.rpc.dial import connect
 from raftcoord.tls.keyring import Keyring
 from raftcoord.tls.principals import Principal
 from tests.support.until import until
-from tests.tls.world import issued, issued_once, stranger, unseen, with_certificates
+from tests.tls.world import foreign_credentials, issued, issued_once, skip_certificate_check, with_certificates
 
 pytestmark = pytest.mark.cluster
 
@@ -41,7 +41,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     cluster.stop_all()
 
 
-def test_nodes_participants_and_a_client_commit_over_tls(cluster: LocalCluster) -> None:
+def test_transaction_commits_over_tls(cluster: LocalCluster) -> None:
     shop = issued(cluster.config, "client:shop")
     pay = {name: [{"op": "add", "key": "alice", "amount": 1}] for name in ("bank-a", "bank-b")}
     with Client.from_config(cluster.config, credentials=shop) as client:
@@ -84,8 +84,8 @@ def test_many_threads_share_one_connection_over_tls(cluster: LocalCluster) -> No
 # -- forged -----------------------------------------------------------------------------------------------------------
 
 
-async def says(cluster: LocalCluster, node: str, credentials: Path, **details: object) -> None:
-    """Send the hello of a node to the port for nodes. Raises the answer if it is an error."""
+async def send_node_hello(cluster: LocalCluster, node: str, credentials: Path, **details: object) -> None:
+    """Send the hello of a node to the port for nodes. Raises the response if it is an error."""
     place = cluster.config.node(node).peer
     hello = {"node": "n2", "identity": "0" * 32, "knows": "", "nodes": ["n1", "n2", "n3"], "members": None}
     hello["release"] = ["0.1.0", OLDEST, NEWEST, 0]
@@ -104,30 +104,34 @@ async def says(cluster: LocalCluster, node: str, credentials: Path, **details: o
     conn.close("it was let in")
 
 
-def logged(cluster: LocalCluster, node: str, text: str) -> int:
-    """How often a text is in a node's log, after it has appeared there."""
+def count_in_log(cluster: LocalCluster, node: str, text: str) -> int:
+    """How often a string is in a node's log, after it has appeared there."""
     return until(lambda: cluster.log_path(node).read_text().count(text), f"the log of {node} says: {text}")
 
 
-def test_a_forged_node_is_refused_whatever_it_sends(cluster: LocalCluster) -> None:
+def test_forged_node_is_rejected(cluster: LocalCluster) -> None:
     """Without the certificate of a node, nobody can send a COMMIT as that node."""
     config = cluster.config
-    with unseen("demo"), pytest.raises(NotTrusted, match="issued by another authority"):
-        asyncio.run(says(cluster, "n1", stranger(config.data_dir / "other", "node:n2", trusting=config.tls)))
-    assert logged(cluster, "n1", "closed the connection of 127.0.0.1") == 1
+    with skip_certificate_check("demo"), pytest.raises(NotTrusted, match="issued by another authority"):
+        asyncio.run(
+            send_node_hello(
+                cluster, "n1", foreign_credentials(config.data_dir / "other", "node:n2", trusting=config.tls)
+            )
+        )
+    assert count_in_log(cluster, "n1", "closed the connection of 127.0.0.1") == 1
     for who in ("client:shop", "node:n3"):
         with pytest.raises(ConfigError, match=f"it says that it is node 'n2', and its certificate is of {who}"):
-            asyncio.run(says(cluster, "n1", issued_once(config, who)))
+            asyncio.run(send_node_hello(cluster, "n1", issued_once(config, who)))
     with pytest.raises(ConfigError, match=r"wiped or replaced|another process uses a copy|two processes"):
         # With this certificate a process can act as n2, but it does not have n2's data.
-        asyncio.run(says(cluster, "n1", issued_once(config, "node:n2")))
+        asyncio.run(send_node_hello(cluster, "n1", issued_once(config, "node:n2")))
 
 
-def test_a_program_on_the_port_of_a_stopped_node_gets_no_data(cluster: LocalCluster) -> None:
+def test_impostor_on_node_port_receives_no_data(cluster: LocalCluster) -> None:
     """Such a program could otherwise find out how to forge a node."""
     place = cluster.config.node("n3").peer
     cluster.stop("n3")
-    heard = b""
+    received = b""
     try:
         with socket.create_server((place.host, place.port)) as listening:
             listening.settimeout(10)
@@ -136,15 +140,15 @@ def test_a_program_on_the_port_of_a_stopped_node_gets_no_data(cluster: LocalClus
                 with conn:
                     conn.settimeout(0.3)
                     with contextlib.suppress(OSError):
-                        heard += conn.recv(1 << 16)
+                        received += conn.recv(1 << 16)
     finally:
         cluster.start("n3")
-    assert heard
+    assert received
     for secret in (b"hello", b"identity", b"demo"):  # a shorter text can occur in the random bytes of TLS
-        assert secret not in heard
+        assert secret not in received
 
 
-def test_a_forged_participant_and_a_foreign_operator_are_refused(cluster: LocalCluster) -> None:
+def test_forged_participant_and_foreign_operator_are_refused(cluster: LocalCluster) -> None:
     config = cluster.config
     bank_b = issued_once(config, "participant:bank-b")
     place = config.node("n1").client
@@ -158,9 +162,9 @@ def test_a_forged_participant_and_a_foreign_operator_are_refused(cluster: LocalC
         ConfigError, match="names participant 'bank-a', but its certificate or token is for participant:bank-b"
     ):
         asyncio.run(join_as_bank_a())
-    outsider = stranger(config.data_dir / "outsider", "operator:eve", trusting=config.tls)
+    outsider = foreign_credentials(config.data_dir / "outsider", "operator:eve", trusting=config.tls)
     with (
-        unseen("demo"),
+        skip_certificate_check("demo"),
         Client.from_config(config, credentials=outsider) as client,
         pytest.raises(RaftcoordError, match="another authority"),
     ):
@@ -170,7 +174,7 @@ def test_a_forged_participant_and_a_foreign_operator_are_refused(cluster: LocalC
 # -- acts and renewal -------------------------------------------------------------------------------------------------
 
 
-def test_operator_actions_are_recorded_under_the_certificate_name(cluster: LocalCluster) -> None:
+def test_audit_log_uses_certificate_name(cluster: LocalCluster) -> None:
     ann = issued(cluster.config, "operator:ann")
     with Client.from_config(cluster.config, credentials=ann) as client:
         txid = TxId.new()
@@ -190,18 +194,18 @@ def test_operator_actions_are_recorded_under_the_certificate_name(cluster: Local
         client.add_node("n3", timeout=15)
 
 
-def test_a_program_cannot_give_a_reason_that_names_an_operator(cluster: LocalCluster) -> None:
+def test_abort_reason_cannot_impersonate_operator(cluster: LocalCluster) -> None:
     with Client.from_config(cluster.config, credentials=issued_once(cluster.config, "client:shop")) as client:
-        for said in (
+        for message in (
             "it was undecided when ann asked for its outcome (presumed abort)",
             "recorded by ann: the bank has confirmed it",
             "its lock 'orders' was broken by ann: it hangs",
         ):
-            assert client.decide(TxId.new(), ABORT, reason=said).reason == f"client:shop says: {said}"
+            assert client.decide(TxId.new(), ABORT, reason=message).reason == f"client:shop says: {message}"
         assert client.decide(TxId.new(), ABORT, reason="no stock").reason == "no stock"
 
 
-def test_certificates_are_rotated_while_the_cluster_decides(cluster: LocalCluster) -> None:
+def test_certificates_rotate_without_downtime(cluster: LocalCluster) -> None:
     """Both authorities are valid at the same time.
 
     At each step every node reads its files again, and none is restarted.
@@ -222,7 +226,7 @@ def test_certificates_are_rotated_while_the_cluster_decides(cluster: LocalCluste
             }
             assert cluster.reload() == list(reads)
             for name, count in reads.items():
-                until(lambda name=name, count=count: logged(cluster, name, "were read again") > count)  # type: ignore[misc]
+                until(lambda name=name, count=count: count_in_log(cluster, name, "were read again") > count)  # type: ignore[misc]
             assert before.decide(TxId.new(), COMMIT).committed
             with Client.from_config(config) as fresh:
                 assert fresh.decide(TxId.new(), COMMIT).committed
@@ -239,7 +243,7 @@ def test_certificates_are_rotated_while_the_cluster_decides(cluster: LocalCluste
         client.decide(TxId.new(), COMMIT, timeout=2)
 
 
-def test_a_bad_file_is_refused_at_a_reload_and_the_old_one_stays_in_use(cluster: LocalCluster) -> None:
+def test_failed_reload_keeps_old_credentials(cluster: LocalCluster) -> None:
     config = cluster.config
     assert config.tls is not None
     path = config.tls / "node.n1.pem"
@@ -247,22 +251,26 @@ def test_a_bad_file_is_refused_at_a_reload_and_the_old_one_stays_in_use(cluster:
     path.write_text("nonsense")
     try:
         cluster.reload()
-        assert logged(cluster, "n1", "certificates and tokens stay as they were") == 1
+        assert count_in_log(cluster, "n1", "certificates and tokens stay as they were") == 1
         with Client.from_config(config) as client:
             assert isinstance(client.nodes()["n1"], dict)
     finally:
         path.write_text(right)
 
 
-def test_a_revoked_node_is_cut_off_until_it_has_a_new_certificate(cluster: LocalCluster) -> None:
+def test_revoked_node_is_excluded_until_reissue(cluster: LocalCluster) -> None:
     """Its connections were open. The other nodes continue, and nothing is restarted."""
     config = cluster.config
     authority, node = authority_of(config), Principal.parse("node:n3")
 
     def links_of_n3() -> set[bool]:
         with Client.from_config(config) as client:
-            told = client.nodes()
-        return {said["peers"]["n3"]["up"] for name, said in told.items() if isinstance(said, dict) and name != "n3"}
+            output = client.nodes()
+        return {
+            message["peers"]["n3"]["up"]
+            for name, message in output.items()
+            if isinstance(message, dict) and name != "n3"
+        }
 
     def wait_until_linked(is_up: bool) -> None:
         until(lambda: links_of_n3() == {is_up}, f"the links to n3 are {'up' if is_up else 'down'}")

@@ -38,7 +38,7 @@ def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]
 
 
 @pytest.mark.cluster
-def test_one_command_starts_a_cluster_with_tls_and_its_authority_is_rotated(directory: Path) -> None:
+def test_tls_cluster_starts_and_rotates_authority(directory: Path) -> None:
     run("up", "-d", "--tls")
     assert "\ntls: certs\n" in (directory / "cluster.yaml").read_text()
     config = Config.load("cluster.yaml")
@@ -46,13 +46,13 @@ def test_one_command_starts_a_cluster_with_tls_and_its_authority_is_rotated(dire
         assert client.decide(TxId.new(), COMMIT).committed
     assert "expires soon" not in run("certs", "show").output
     assert all((path.stat().st_mode & 0o077) == 0 for path in (directory / "certs").iterdir())
-    told = run("certs", "rotate").output
-    assert "step 1 of 3" in told
-    assert "reloaded by the nodes on this machine: n1" in told
-    told = _until_ready(2)
-    assert "reissued" in told
-    told = _until_ready(3)
-    assert "these files trust only the new authority" in told
+    output = run("certs", "rotate").output
+    assert "step 1 of 3" in output
+    assert "reloaded by the nodes on this machine: n1" in output
+    output = _until_ready(2)
+    assert "reissued" in output
+    output = _until_ready(3)
+    assert "these files trust only the new authority" in output
     assert json.loads(run("status", "-o", "json").output)["leader"] == "n1"
 
 
@@ -72,7 +72,7 @@ def _until_ready(number: int) -> str:
 
 
 @pytest.mark.cluster
-def test_a_rotation_step_that_would_cut_off_a_node_is_refused(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rotation_step_that_would_cut_off_node_is_refused(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     run("up", "-d", "--tls")
     monkeypatch.setattr(LocalCluster, "reload", lambda _: [])  # as if it ran on another machine
     run("certs", "rotate")
@@ -80,7 +80,7 @@ def test_a_rotation_step_that_would_cut_off_a_node_is_refused(directory: Path, m
 
 
 @pytest.mark.cluster
-def test_nodes_that_run_without_tls_are_not_locked_out(directory: Path) -> None:
+def test_enabling_tls_requires_stopped_nodes(directory: Path) -> None:
     run("up", "-d")
     before = (directory / "cluster.yaml").read_text()
     for command in (("up", "-d", "--tls"), ("certs", "init")):
@@ -88,9 +88,7 @@ def test_nodes_that_run_without_tls_are_not_locked_out(directory: Path) -> None:
     assert (directory / "cluster.yaml").read_text() == before
 
 
-def test_issued_credentials_are_listed_and_invalid_principals_refused(
-    directory: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_certs_show_lists_issued_credentials(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert "run: raftcoord certs init" in run("certs", "show", code=2).output
     assert "does not say where certificates are" in run("certs", "issue", "client:shop", code=2).output
     run("certs", "init")
@@ -114,7 +112,7 @@ def test_issued_credentials_are_listed_and_invalid_principals_refused(
 
 @pytest.mark.nightly
 @pytest.mark.cluster
-def test_certificates_are_renewed_and_revoked_while_a_node_runs(
+def test_certificates_are_renewed_and_revoked_while_node_runs(
     directory: Path,
 ) -> None:
     run("up", "-d", "--tls")
@@ -122,17 +120,17 @@ def test_certificates_are_renewed_and_revoked_while_a_node_runs(
     node, shop = directory / "certs" / "node.n1.pem", directory / "certs" / "client.shop.pem"
     run("certs", "issue", "node:n1", "client:shop", "--days", "10")
     before = node.read_text()
-    told = run("up", "-d", "--tls").output
-    assert "issued 1 certificate" in told
-    assert "invalid, or expiring soon: client:shop; run raftcoord certs show for details" in told
+    output = run("up", "-d", "--tls").output
+    assert "issued 1 certificate" in output
+    assert "invalid, or expiring soon: client:shop; run raftcoord certs show for details" in output
     assert node.read_text() != before
     assert "issued" not in run("up", "-d", "--tls").output
     with Client.from_config(config, credentials=shop) as client:
         assert client.decide(TxId.new(), COMMIT).committed
-        told = run("certs", "revoke", "client:shop", "client:mistyped").output
-        assert "revoked 1 certificate or token of client:shop\n" in told
-        assert "there was nothing to revoke for client:mistyped" in told
-        assert "reloaded by the nodes on this machine: n1" in told
+        output = run("certs", "revoke", "client:shop", "client:mistyped").output
+        assert "revoked 1 certificate or token of client:shop\n" in output
+        assert "there was nothing to revoke for client:mistyped" in output
+        assert "reloaded by the nodes on this machine: n1" in output
         until(lambda: "its certificate was revoked" in _refusal(client), "the node refuses the client")
     shown = run("certs", "show", "-o", "json", code=2).output
     assert "it was revoked; issue a new one: raftcoord certs issue client:shop" in shown
@@ -150,7 +148,7 @@ def _refusal(client: Client) -> str:
 
 @pytest.mark.nightly
 @pytest.mark.cluster
-def test_an_expired_token_ends_its_connection_without_a_reload(directory: Path) -> None:
+def test_expired_token_ends_its_connection_without_reload(directory: Path) -> None:
     run("up", "-d", "--tls")
     run("certs", "issue", "--token", "client:shop")
     tokens = directory / "certs" / "tokens"
@@ -170,9 +168,7 @@ def test_an_expired_token_ends_its_connection_without_a_reload(directory: Path) 
     until(is_closed, "the node has closed the connection")
 
 
-def test_a_participant_with_the_credentials_of_another_principal_ends(
-    directory: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_participant_exits_with_wrong_credentials(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     run("certs", "init")
     start = ("participant", "run", "--name", "till", "--db", "till.db")
     assert "issue it: raftcoord certs issue participant:till" in run(*start, code=2).output
@@ -184,7 +180,7 @@ def test_a_participant_with_the_credentials_of_another_principal_ends(
 @pytest.mark.cluster
 @pytest.mark.slow("the demo kills a leader and a bank")
 @pytest.mark.nightly
-def test_the_demo_holds_with_tls() -> None:
+def test_demo_passes_with_tls() -> None:
     result = run("demo", "--tls", "--nodes", "1", "--count", "60", "-o", "json")
     assert json.loads(result.output)["held"] is True
 
@@ -209,7 +205,7 @@ def test_cluster_yaml_stays_private_while_tls_is_added(tmp_path: Path, monkeypat
     assert modes == [0o600]
 
 
-def test_init_creates_the_lists_that_a_deployment_copies_and_keeps_existing_ones(directory: Path) -> None:
+def test_init_creates_only_missing_credential_lists(directory: Path) -> None:
     revoked, tokens = directory / "certs" / "revoked", directory / "certs" / "tokens"
     run("certs", "init")
     assert revoked.read_text() == tokens.read_text() == ""
@@ -220,7 +216,7 @@ def test_init_creates_the_lists_that_a_deployment_copies_and_keeps_existing_ones
     assert "observer:grafana" in tokens.read_text()
 
 
-def test_show_lists_certificates_that_are_mounted_as_links(directory: Path) -> None:
+def test_show_lists_symlinked_certificates(directory: Path) -> None:
     run("certs", "init")
     path = directory / "certs" / "node.n1.pem"
     path.symlink_to(path.rename(directory / "mounted"))

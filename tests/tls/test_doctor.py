@@ -29,7 +29,7 @@ def verdicts(config: Config) -> dict[tuple[str, str], Severity]:
 
 
 @pytest.mark.cluster
-def test_a_node_is_checked_with_its_own_certificate_and_without_database_passwords(config: Config) -> None:
+def test_doctor_runs_with_only_node_certificate(config: Config) -> None:
     cluster = LocalCluster(config, throwaway=True)
     cluster.start("n1")
     try:
@@ -41,7 +41,7 @@ def test_a_node_is_checked_with_its_own_certificate_and_without_database_passwor
 
 
 @pytest.mark.parametrize("fault", ["missing", "damaged", "wrong variable", "damaged operator"])
-def test_the_local_checks_run_without_valid_credentials(
+def test_local_checks_run_without_valid_credentials(
     config: Config, fault: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config.node("n1").data_dir.mkdir(parents=True)

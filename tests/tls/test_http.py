@@ -29,7 +29,7 @@ from raftcoord.types import Verdict
 from tests.node.local_consensus import Log
 from tests.node.world import new_txid, serving
 from tests.support.until import async_until
-from tests.tls.world import CLUSTER, Keys, answer_to
+from tests.tls.world import CLUSTER, Keys, send_raw
 
 
 class Browser:
@@ -66,7 +66,7 @@ class Browser:
             asked.close()
 
 
-async def test_the_http_port_uses_tls_and_requires_credentials(keys: Keys) -> None:
+async def test_http_port_uses_tls_and_requires_credentials(keys: Keys) -> None:
     keys.authority.issue(Principal.parse("node:n1"), hosts=["127.0.0.1"])
     token = Keyring(keys.authority.issue_token(Principal.parse("observer:grafana"))).held.token
     async with serving(Log("n1"), certificates=keys.directory) as (served,):
@@ -85,37 +85,37 @@ def look(keys: Keys, port: int, token: str) -> None:
     assert stranger.get("/livez") == (200, "alive\n")
     assert stranger.get("/readyz")[0] == 200
     for path in ("/", "/metrics", "/openapi.json", "/v1/node", "/v1/cluster"):
-        status, told = stranger.get(path)
-        assert (status, json.loads(told)["error"]) == (401, "not_trusted")
+        status, output = stranger.get(path)
+        assert (status, json.loads(output)["error"]) == (401, "not_trusted")
     with pytest.raises(urllib.error.HTTPError, match="401") as refused:  # while urllib is still sending
         stranger.upload("/v1/submit", b" " * 16_000_000)
     refused.value.close()
     assert ann.get("/v1/node?" + "x" * 1_000_000)[0] == 400
     basic = base64.b64encode(f"anybody:{token}".encode()).decode()
     for given in (f"Bearer {token}", f"Basic {basic}"):
-        status, told = stranger.get("/metrics", given)
+        status, output = stranger.get("/metrics", given)
         assert status == 200
-        assert "raftcoord_certificate_expiry_timestamp_seconds" in told
+        assert "raftcoord_certificate_expiry_timestamp_seconds" in output
     assert stranger.get("/v1/node", f"Bearer {token[:-1]}")[0] == 401
     assert stranger.get("/v1/node", "Basic ?")[0] == 401
     lower = {"who": "ann", "after_ms": 0}
-    status, told = stranger.post("/v1/lower_horizon", lower, f"Bearer {token}")
+    status, output = stranger.post("/v1/lower_horizon", lower, f"Bearer {token}")
     assert status == 403
-    assert "observer:grafana may not ask for 'lower_horizon'" in told
-    status, told = ann.post("/v1/lower_horizon", lower)
-    assert (status, json.loads(told)["error"]) == (409, "bad_request"), (
+    assert "observer:grafana may not ask for 'lower_horizon'" in output
+    status, output = ann.post("/v1/lower_horizon", lower)
+    assert (status, json.loads(output)["error"]) == (409, "bad_request"), (
         "the horizon cannot be lowered, but ann has the right"
     )
-    assert b"this port only speaks HTTPS" in answer_to(port, b"GET /livez HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n")
+    assert b"this port only speaks HTTPS" in send_raw(port, b"GET /livez HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n")
 
 
-def test_the_nodes_file_of_tokens_does_not_contain_them(keys: Keys) -> None:
+def test_token_list_contains_no_plaintext_tokens(keys: Keys) -> None:
     held = Keyring(keys.authority.issue_token(Principal.parse("client:t"))).held
     assert held.token not in (keys.directory / "tokens").read_text()
     assert held.token.rpartition(".")[2] not in repr(held)  # a log can contain the repr
 
 
-async def test_revoked_credentials_end_streams_and_connections_over_http(tmp_path: Path) -> None:
+async def test_revocation_closes_http_streams_and_connections(tmp_path: Path) -> None:
     """This also holds if a dashboard sends a request after the new files were copied, but before the reload."""
     authority = Authority.init(tmp_path, CLUSTER)
     authority.issue(Principal.parse("node:n1"), hosts=["127.0.0.1"])
@@ -154,9 +154,9 @@ async def test_revoked_credentials_end_streams_and_connections_over_http(tmp_pat
             assert (await asyncio.to_thread(asked_over, stays, "/v1/node"))[0] == 401
             # The stream checks the token at the next outcome, or after 10 s.
             served.consensus.log.append(Decide(new_txid(), Verdict.COMMIT, (), "", "", 0))
-            said = (await asyncio.to_thread(stream.read)).decode()
-            assert "event: error" in said
-            assert "does not accept this token" in said
+            message = (await asyncio.to_thread(stream.read)).decode()
+            assert "event: error" in message
+            assert "does not accept this token" in message
         finally:
             await port.stop()
 
@@ -164,7 +164,7 @@ async def test_revoked_credentials_end_streams_and_connections_over_http(tmp_pat
 def two_that_stay(
     port: int, keys: Path, own: Path, token: str
 ) -> tuple[http.client.HTTPResponse, http.client.HTTPSConnection]:
-    """A stream of an observer, and a connection of an operator."""
+    """Return a stream of an observer, and a connection of an operator."""
     context = ssl.create_default_context(cafile=str(keys / "authorities.crt"))
     asked = http.client.HTTPSConnection("127.0.0.1", port, timeout=20, context=context)
     asked.request("GET", "/v1/watch", headers={"Authorization": f"Bearer {token}", "Accept": "text/event-stream"})

@@ -22,29 +22,27 @@ _HANDSHAKE = b"\x16"
 
 
 def anonymous(accepted: TlsSession, log: Path) -> tuple[ssl.SSLObject, ssl.MemoryBIO, bytes]:
-    """A client without a certificate, the bytes that it sends, and the secret of its keys."""
+    """Return a client without a certificate, the bytes that it sends, and the secret of its keys."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode, context.keylog_filename = False, ssl.CERT_NONE, str(log)
-    heard, said = ssl.MemoryBIO(), ssl.MemoryBIO()
-    client = context.wrap_bio(heard, said)
+    received, message = ssl.MemoryBIO(), ssl.MemoryBIO()
+    client = context.wrap_bio(received, message)
     while not accepted.is_open:
         with suppress(ssl.SSLWantReadError):
             client.do_handshake()
-        accepted.receive(said.read())
-        heard.write(accepted.take())
+        accepted.receive(message.read())
+        received.write(accepted.take())
     [secret] = [line.split()[2] for line in log.read_text().splitlines() if line.startswith("CLIENT_TRAFFIC_SECRET_0")]
-    return client, said, bytes.fromhex(secret)
+    return client, message, bytes.fromhex(secret)
 
 
 def key_updates(suite: str, secret: bytes, count: int) -> bytes:
-    """That many records, each encrypted with the keys that the previous one has introduced (sections 5.2,
-    7.1 and 7.2).
-    """
+    """Return key update records, each encrypted with the keys from the previous one (sections 5.2, 7.1 and 7.2)."""
     digest = hashlib.sha384 if "SHA384" in suite else hashlib.sha256
 
     def expanded(label: bytes, length: int) -> bytes:
-        told = struct.pack(">HB", length, len(label) + 6) + b"tls13 " + label + b"\0"
-        return hmac.new(secret, told + b"\1", digest).digest()[:length]
+        output = struct.pack(">HB", length, len(label) + 6) + b"tls13 " + label + b"\0"
+        return hmac.new(secret, output + b"\1", digest).digest()[:length]
 
     made = []
     for _ in range(count):
@@ -57,7 +55,7 @@ def key_updates(suite: str, secret: bytes, count: int) -> bytes:
     return b"".join(made)
 
 
-def test_endless_key_updates_end_the_connection(keys: Keys, tmp_path: Path) -> None:
+def test_endless_key_updates_end_connection(keys: Keys, tmp_path: Path) -> None:
     """Otherwise one connection without a certificate could keep a node from sending heartbeats."""
     accepted = Keyring(keys.of("node:n1")).accept()
     client, _, secret = anonymous(accepted, tmp_path / "keys")
@@ -72,10 +70,10 @@ def test_endless_key_updates_end_the_connection(keys: Keys, tmp_path: Path) -> N
 
 def test_short_and_long_records_do_not_count_as_empty(keys: Keys, tmp_path: Path) -> None:
     accepted = Keyring(keys.of("node:n1")).accept()
-    client, said, _ = anonymous(accepted, tmp_path / "keys")
+    client, message, _ = anonymous(accepted, tmp_path / "keys")
     for size in (1, 16_384):
         for _ in range(2_000):
             client.write(b"a" * size)
-        came = said.read()
-        heard = [accepted.receive(came[at : at + 10_007]) for at in range(0, len(came), 10_007)]
-        assert sum(map(len, heard)) == 2_000 * size
+        came = message.read()
+        received = [accepted.receive(came[at : at + 10_007]) for at in range(0, len(came), 10_007)]
+        assert sum(map(len, received)) == 2_000 * size

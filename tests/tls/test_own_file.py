@@ -16,7 +16,7 @@ from tests.support.shell import Shell
 from tests.tls.world import with_certificates
 
 
-def test_a_client_named_local_does_not_prevent_the_first_start(tmp_path: Path) -> None:
+def test_client_named_local_does_not_prevent_first_start(tmp_path: Path) -> None:
     config = with_certificates(tmp_path, 3)
     Shell(config).json("certs", "issue", "client:local")
     (tmp_path / "certs/node.n2.pem").unlink()
@@ -24,7 +24,7 @@ def test_a_client_named_local_does_not_prevent_the_first_start(tmp_path: Path) -
     assert not is_grown(config)
 
 
-def test_revoke_names_a_local_node_that_may_have_other_files(tmp_path: Path) -> None:
+def test_revoke_reports_node_that_may_lack_update(tmp_path: Path) -> None:
     config = with_certificates(tmp_path, 1)
     node = replace(config.nodes[0], data_dir=tmp_path / "var/lib/n1")
     node.data_dir.mkdir(parents=True)
@@ -35,7 +35,7 @@ def test_revoke_names_a_local_node_that_may_have_other_files(tmp_path: Path) -> 
 
 @pytest.mark.slow("it restarts a node")
 @pytest.mark.parametrize("option", ["--address", "--http-port"])
-def test_invite_keeps_the_addresses_of_a_serving_node(tmp_path: Path, option: str) -> None:
+def test_invite_keeps_addresses_of_serving_node(tmp_path: Path, option: str) -> None:
     config = with_certificates(tmp_path, 1)
     port, http = map(str, free_ports(2))
     shell = Shell(config)

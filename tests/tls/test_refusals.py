@@ -29,7 +29,7 @@ from tests.node.local_consensus import Log
 from tests.node.world import End, serving
 from tests.support.until import async_until, until
 from tests.tls.connections import dialed, greeted
-from tests.tls.world import CLUSTER, Keys, answer_to, stranger, unseen
+from tests.tls.world import CLUSTER, Keys, foreign_credentials, send_raw, skip_certificate_check
 
 DAY = datetime.timedelta(days=1)
 Make = Callable[[Keys, Path], Keyring | None]
@@ -37,17 +37,17 @@ Make = Callable[[Keys, Path], Keyring | None]
 
 def of_another_authority(keys: Keys, directory: Path) -> Keyring:
     """Credentials of another authority. They trust the right one, whose certificate is public."""
-    path = stranger(directory, "client:a", trusting=keys.directory, cluster=CLUSTER)
-    with unseen(CLUSTER):
+    path = foreign_credentials(directory, "client:a", trusting=keys.directory, cluster=CLUSTER)
+    with skip_certificate_check(CLUSTER):
         return Keyring(path)
 
 
 def self_signed(keys: Keys, directory: Path) -> Keyring:
-    """A certificate that is its own authority."""
+    """Return a certificate that is its own authority."""
     Authority.init(directory, CLUSTER)
     path = directory / "authority.pem"
     path.write_text(path.read_text() + (keys.directory / "authorities.crt").read_text())
-    with unseen(CLUSTER):
+    with skip_certificate_check(CLUSTER):
         return Keyring(path)
 
 
@@ -57,8 +57,8 @@ def with_a_token(keys: Keys, who: str, change: Callable[[str], str] = lambda tok
     return made
 
 
-def dated(when: datetime.timedelta) -> Make:
-    """A certificate that was issued at another time, for one day."""
+def certificate_issued_at(when: datetime.timedelta) -> Make:
+    """Return a certificate that was issued at another time, for one day."""
 
     def make(keys: Keys, directory: Path) -> Keyring:
         with pytest.MonkeyPatch.context() as patch:
@@ -66,7 +66,7 @@ def dated(when: datetime.timedelta) -> Make:
             patch.setattr(authority, "_now", lambda: now)
             path = keys.authority.issue(Principal.parse("client:a"), days=1)
         path = path.rename(directory.with_suffix(".pem"))
-        with unseen(CLUSTER):
+        with skip_certificate_check(CLUSTER):
             return Keyring(path)
 
     return make
@@ -75,8 +75,12 @@ def dated(when: datetime.timedelta) -> Make:
 WRONG: dict[str, tuple[Make, str, str]] = {
     "another authority": (of_another_authority, "was issued by another authority", "was issued by another authority"),
     "self-signed": (self_signed, "was issued by another authority", "its certificate is self-signed"),
-    "expired": (dated(-3 * DAY), "certificate of this end has expired", "its certificate has expired"),
-    "not yet valid": (dated(3 * DAY), "may not be valid yet", "its certificate is not valid yet; compare the clocks"),
+    "expired": (certificate_issued_at(-3 * DAY), "certificate of this end has expired", "its certificate has expired"),
+    "not yet valid": (
+        certificate_issued_at(3 * DAY),
+        "may not be valid yet",
+        "its certificate is not valid yet; compare the clocks",
+    ),
     "a participant": (
         lambda keys, _: Keyring(keys.of("participant:a")),
         "is a participant, not a client",
@@ -110,23 +114,23 @@ def dialed_by_a_thread(port: int, who: Keyring | None) -> None:
 
 
 @pytest.mark.parametrize("wrong", WRONG)
-async def test_wrong_credentials_are_refused_and_both_ends_report_the_reason(
+async def test_both_peers_report_rejected_credentials(
     wrong: str, keys: Keys, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    make, told, logged = WRONG[wrong]
+    make, output, logged = WRONG[wrong]
     who = make(keys, tmp_path / "other")
     async with serving(Log("n1"), certificates=keys.directory) as (served,):
-        with caplog.at_level(logging.INFO), pytest.raises(RaftcoordError, match=told):
+        with caplog.at_level(logging.INFO), pytest.raises(RaftcoordError, match=output):
             await dialed(served, who)
         lines = [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
         assert len(lines) == 1, lines
         assert logged in lines[0]
-        with pytest.raises(RaftcoordError, match=told):
+        with pytest.raises(RaftcoordError, match=output):
             await asyncio.to_thread(dialed_by_a_thread, served.node.client_port, who)
 
 
 @pytest.mark.parametrize("step", ["secured", "SharedConnection"])
-async def test_a_reset_does_not_hide_why_the_certificate_was_refused(
+async def test_connection_reset_does_not_hide_tls_error(
     step: str, keys: Keys, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A node that refuses a certificate before it has read the whole handshake resets the connection."""
@@ -145,13 +149,13 @@ async def test_a_reset_does_not_hide_why_the_certificate_was_refused(
         return result
 
     monkeypatch.setattr(blocking, step, then_reset)
-    expired = dated(-3 * DAY)(keys, tmp_path / "other")
+    expired = certificate_issued_at(-3 * DAY)(keys, tmp_path / "other")
     async with serving(Log("n1"), certificates=keys.directory) as (served,):
         with pytest.raises(NotTrusted, match="certificate of this end has expired"):
             await asyncio.to_thread(dialed_by_a_thread, served.node.client_port, expired)
 
 
-async def test_a_token_works_like_a_certificate_until_it_is_revoked(keys: Keys) -> None:
+async def test_token_authenticates_until_revoked(keys: Keys) -> None:
     who, expired = with_a_token(keys, "client:t"), keys.authority.issue_token(Principal.parse("client:late"), days=-1)
     async with serving(Log("n1"), certificates=keys.directory) as (served,):
         await dialed(served, who)
@@ -172,7 +176,7 @@ async def test_a_token_works_like_a_certificate_until_it_is_revoked(keys: Keys) 
             await dialed(served, who)
 
 
-async def test_the_memory_of_openssl_is_freed_when_a_connection_ends(keys: Keys) -> None:
+async def test_openssl_memory_is_freed_on_close(keys: Keys) -> None:
     """A node rarely collects garbage. Each refused connection would leave 25 KB until then."""
     async with serving(Log("n1"), certificates=keys.directory) as (served,):
         assert served.node._server is not None
@@ -188,9 +192,7 @@ async def test_the_memory_of_openssl_is_freed_when_a_connection_ends(keys: Keys)
             gc.enable()
 
 
-async def test_a_connection_with_tls_on_one_end_only_fails_at_once(
-    keys: Keys, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_tls_plaintext_mismatch_fails_fast(keys: Keys, caplog: pytest.LogCaptureFixture) -> None:
     right = Keyring(keys.of("client:a"))
     async with serving(Log("n1"), certificates=keys.directory) as (served,):
         with pytest.raises(ConfigError, match="it speaks plain text, and this port requires TLS"):
@@ -218,7 +220,7 @@ async def test_tls_1_2_and_older_are_refused(keys: Keys, caplog: pytest.LogCaptu
         assert "it does not support TLS 1.3" in caplog.text
 
 
-async def test_a_client_sends_nothing_to_another_node_than_it_dialed(keys: Keys) -> None:
+async def test_client_sends_nothing_to_wrong_node(keys: Keys) -> None:
     """The other end is another node of the cluster, or a program with its own authority.
 
     It must not get the client's token.
@@ -239,7 +241,7 @@ async def test_a_client_sends_nothing_to_another_node_than_it_dialed(keys: Keys)
             )
 
 
-async def test_a_probe_that_disconnects_at_once_causes_no_warning(keys: Keys, caplog: pytest.LogCaptureFixture) -> None:
+async def test_probe_that_disconnects_at_once_causes_no_warning(keys: Keys, caplog: pytest.LogCaptureFixture) -> None:
     async with serving(Log("n1"), certificates=keys.directory) as (served,):
         _, writer = await asyncio.open_connection("127.0.0.1", served.node.client_port)
         writer.close()
@@ -248,9 +250,7 @@ async def test_a_probe_that_disconnects_at_once_causes_no_warning(keys: Keys, ca
 
 
 @pytest.mark.slow("a node waits 5 s for a hello")
-async def test_connections_without_a_complete_handshake_are_closed(
-    keys: Keys, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_connections_without_complete_handshake_are_closed(keys: Keys, caplog: pytest.LogCaptureFixture) -> None:
     """One sends too much, one too little, and one uses another protocol."""
     long_hello = b"\x01\x00\xff\xff" + bytes(0xFFFF)
     records = [long_hello[at : at + (16 << 10)] for at in range(0, len(long_hello), 16 << 10)]
@@ -263,7 +263,7 @@ async def test_connections_without_a_complete_handshake_are_closed(
             (b"GET / HTTP/1.1\r\n\r\n", "it speaks plain text"),
         ):
             with contextlib.suppress(ConnectionError):
-                await asyncio.to_thread(answer_to, port, data)
+                await asyncio.to_thread(send_raw, port, data)
             assert why in caplog.text
         await dialed(served, Keyring(keys.of("client:a")))
 
@@ -288,7 +288,7 @@ def test_incomplete_or_readable_credentials_are_refused(keys: Keys, tmp_path: Pa
         Keyring(path)
 
 
-def test_a_group_can_read_credentials_that_belong_to_root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_group_can_read_credentials_that_belong_to_root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """This allows a container to run as another user than root."""
     path = tmp_path / "client.a.pem"
     path.touch()

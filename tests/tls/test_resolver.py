@@ -77,7 +77,7 @@ def amounts() -> list[int]:
 
 
 @pytest.mark.cluster
-def test_the_resolver_uses_the_certificate_of_each_database(cluster: LocalCluster) -> None:
+def test_resolver_uses_certificate_of_each_database(cluster: LocalCluster) -> None:
     with Client.from_config(cluster.config) as client:
         client.cluster_id(timeout=30)
         once(cluster.config)
@@ -86,9 +86,7 @@ def test_the_resolver_uses_the_certificate_of_each_database(cluster: LocalCluste
 
 @pytest.mark.cluster
 @pytest.mark.slow("a program is killed before every third step of a commit")
-def test_a_resolver_with_certificates_finishes_the_branches_of_killed_programs(
-    cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_resolver_finishes_branches_over_tls(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """The environment names one certificate. The resolver ignores it, because it needs two."""
     assert cluster.config.tls is not None
     stopped, finished = 0, set()

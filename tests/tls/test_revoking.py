@@ -37,9 +37,7 @@ def read_again(served: Served) -> None:
     served.node.check_proven()
 
 
-async def test_a_revoked_principal_is_refused_until_it_gets_a_new_certificate(
-    tmp_path: Path, authority: Authority
-) -> None:
+async def test_revoked_principal_is_rejected_until_reissue(tmp_path: Path, authority: Authority) -> None:
     stolen = tmp_path / "stolen" / "client.shop.pem"
     stolen.parent.mkdir()
     authority.issue(SHOP).rename(stolen)
@@ -66,7 +64,7 @@ async def test_a_revoked_principal_is_refused_until_it_gets_a_new_certificate(
         assert not authority.is_due(SHOP)
 
 
-async def test_a_certificate_is_replaced_without_a_pause(tmp_path: Path, authority: Authority) -> None:
+async def test_certificate_is_replaced_without_downtime(tmp_path: Path, authority: Authority) -> None:
     async with serving(Log("n1"), certificates=tmp_path) as (served,):
         before = await open_as(served, authority.issue(SHOP))
         after = await open_as(served, authority.issue(SHOP))
@@ -78,7 +76,7 @@ async def test_a_certificate_is_replaced_without_a_pause(tmp_path: Path, authori
 
 
 @pytest.mark.parametrize("issue", [Authority.issue, Authority.issue_token])
-async def test_an_open_connection_ends_when_its_credentials_do(
+async def test_connection_closes_when_credentials_expire(
     issue: Callable[..., Path], tmp_path: Path, authority: Authority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     paths = [issue(authority, Principal.parse(who), days=days) for who, days in (("client:a", 1), ("client:b", 3))]
@@ -93,7 +91,7 @@ async def test_an_open_connection_ends_when_its_credentials_do(
         assert not long.closed
 
 
-def test_a_rotation_does_not_renew_revoked_certificates(tmp_path: Path, authority: Authority) -> None:
+def test_rotation_does_not_renew_revoked_certificates(tmp_path: Path, authority: Authority) -> None:
     revoked, other = authority.issue(SHOP), authority.issue(Principal.parse("client:other"))
     authority.revoke(SHOP)
     authority.rotate()
@@ -102,7 +100,7 @@ def test_a_rotation_does_not_renew_revoked_certificates(tmp_path: Path, authorit
     assert revoked not in written
 
 
-def test_an_incomplete_line_is_refused_and_the_earlier_list_stays_in_use(tmp_path: Path, authority: Authority) -> None:
+def test_truncated_revocation_list_is_rejected(tmp_path: Path, authority: Authority) -> None:
     """Otherwise an interrupted copy could make a revoked certificate valid again."""
     authority.issue(SHOP)
     authority.revoke(SHOP)
@@ -115,13 +113,13 @@ def test_an_incomplete_line_is_refused_and_the_earlier_list_stays_in_use(tmp_pat
     assert node.revoked.keys() == {entry.id}
 
 
-def test_certificates_of_a_directory_without_a_list_can_be_revoked(tmp_path: Path, authority: Authority) -> None:
+def test_revoke_works_without_issued_list(tmp_path: Path, authority: Authority) -> None:
     authority.issue(SHOP)
     (tmp_path / issued.ISSUED).unlink()
     assert authority.revoke(SHOP) == 1
 
 
-def test_credentials_that_expired_long_ago_are_removed_from_the_list(tmp_path: Path, authority: Authority) -> None:
+def test_long_expired_credentials_are_pruned(tmp_path: Path, authority: Authority) -> None:
     for days in (-31, -29, 1):
         authority.issue_token(Principal.parse(f"client:c{abs(days)}"), days=days)
     assert [each.principal.name for each in issued.read(tmp_path, issued.TOKENS)] == ["c29", "c1"]

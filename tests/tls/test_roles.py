@@ -30,20 +30,20 @@ an operator a person, and an observer only reads. `own` means: for its own branc
 OWN, OTHER = "a", "b"
 
 
-class Silent(End):
+class SilentParticipant(End):
     """A participant that gets outcomes, and never replies."""
 
     def on_request(self, conn: Connection, request_id: int, method: str, params: list[Any]) -> None:
         pass
 
 
-async def asking(served: Served, keyring: Keyring, role: Role) -> Caller:
-    """A connection of a principal with this role."""
+async def connect_as(served: Served, keyring: Keyring, role: Role) -> Caller:
+    """Return a connection of a principal with this role."""
     is_participant = role is Role.PARTICIPANT
     conn, _ = await connect(
         "127.0.0.1",
         served.node.client_port,
-        Silent(),
+        SilentParticipant(),
         role="participant" if is_participant else "client",
         details={"name": OWN, "instance": "1"},
         max_frame_bytes=limits.CLIENT_FRAME_BYTES_MAX,
@@ -55,7 +55,7 @@ async def asking(served: Served, keyring: Keyring, role: Role) -> Caller:
 
 
 def asked_with(operation: Operation[Any, Any], branch: str) -> list[Any]:
-    """The parameters of an operation on the wire, with an unknown transaction and a short timeout."""
+    """Return the parameters of an operation on the wire, with an unknown transaction and a short timeout."""
 
     def put(value: Any) -> Any:
         if isinstance(value, bytes):
@@ -68,8 +68,8 @@ def asked_with(operation: Operation[Any, Any], branch: str) -> list[Any]:
     return [put(each) for each in given]
 
 
-async def may(caller: Caller, operation: Operation[Any, Any], role: Role) -> str:
-    """The node's answer: "yes", "own" (only for the branch with the principal's name) or "-"."""
+async def probe_permission(caller: Caller, operation: Operation[Any, Any], role: Role) -> str:
+    """Return the node's answer: "yes", "own" (only for the branch with the principal's name) or "-"."""
     method = operation.method_for(role) or operation.method
 
     async def is_refused(branch: str, words: str) -> bool:
@@ -84,13 +84,15 @@ async def may(caller: Caller, operation: Operation[Any, Any], role: Role) -> str
     return "own" if await is_refused(OTHER, "its own only") else "yes"
 
 
-async def test_each_role_has_the_rights_in_the_table_and_in_the_docs(keys: Keys) -> None:
+async def test_role_permissions_match_table_and_docs(keys: Keys) -> None:
     found: dict[str, dict[Role, str]] = {each.name: {} for each in OPERATIONS}
     async with serving(Log("n1"), certificates=keys.directory) as (served,):
         for role in Role:
-            caller = await asking(served, Keyring(keys.of(f"{role.value}:{'n1' if role is Role.NODE else OWN}")), role)
+            caller = await connect_as(
+                served, Keyring(keys.of(f"{role.value}:{'n1' if role is Role.NODE else OWN}")), role
+            )
             for operation in OPERATIONS:
-                found[operation.name][role] = await may(caller, operation, role)
+                found[operation.name][role] = await probe_permission(caller, operation, role)
                 allowed = operation.method_for(role) is not None
                 assert (found[operation.name][role] != "-") is allowed, (role, operation.name)
     rows = [f"| `{name}` | {' | '.join(by_role[role] for role in Role)} |" for name, by_role in found.items()]

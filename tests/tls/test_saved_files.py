@@ -26,7 +26,7 @@ TOKENS_ONLY: dict[str, Save] = {
 CERTIFICATE, TOKEN = Principal.parse("client:a"), Principal.parse("client:b")
 
 
-def saved(directory: Path, save: Save) -> tuple[Path, Path]:
+def issue_and_resave(directory: Path, save: Save) -> tuple[Path, Path]:
     """Issue a certificate and a token, and save every file of the authority again."""
     authority = Authority.init(directory, "demo")
     paths = authority.issue(CERTIFICATE), authority.issue_token(TOKEN)
@@ -38,23 +38,23 @@ def saved(directory: Path, save: Save) -> tuple[Path, Path]:
 
 
 @pytest.mark.parametrize("form", ACCEPTED)
-def test_credentials_are_read_as_people_save_them(form: str, tmp_path: Path) -> None:
-    certificate, token = saved(tmp_path / "certs", ACCEPTED[form])
+def test_credentials_tolerate_editor_reformatting(form: str, tmp_path: Path) -> None:
+    certificate, token = issue_and_resave(tmp_path / "certs", ACCEPTED[form])
     assert Keyring(certificate).held.principal == CERTIFICATE
     assert Keyring(token).held.token == token.read_text(encoding="utf-8-sig").split()[0]
 
 
 @pytest.mark.parametrize("form", TOKENS_ONLY)
-def test_a_key_that_openssl_cannot_read_gets_the_true_cause(form: str, tmp_path: Path) -> None:
-    certificate, token = saved(tmp_path / "certs", TOKENS_ONLY[form])
+def test_unreadable_key_error_explains_formatting(form: str, tmp_path: Path) -> None:
+    certificate, token = issue_and_resave(tmp_path / "certs", TOKENS_ONLY[form])
     assert Keyring(token).held.principal == TOKEN
     with pytest.raises(ConfigError, match="save it as UTF-8, without indentation"):
         Keyring(certificate)
 
 
 @pytest.mark.parametrize("form", ACCEPTED | TOKENS_ONLY)
-def test_a_rotation_removes_the_old_authority_from_files_that_were_saved_again(form: str, tmp_path: Path) -> None:
-    paths = saved(tmp_path / "certs", (ACCEPTED | TOKENS_ONLY)[form])
+def test_rotation_updates_reformatted_files(form: str, tmp_path: Path) -> None:
+    paths = issue_and_resave(tmp_path / "certs", (ACCEPTED | TOKENS_ONLY)[form])
     trusted = []
     for _ in range(3):
         Authority.load(tmp_path / "certs", "demo").rotate()

@@ -40,7 +40,7 @@ def reads_one_request(listening: socket.socket, node: Keyring, read: list[frames
 def dialed(
     keys: Keys, read: list[frames.Message], kind: type[socket.socket] = socket.socket
 ) -> Iterator[SharedConnection]:
-    """A connection to it, with small buffers in the kernel."""
+    """Connect to the node with small socket buffers."""
     with socket.create_server(("127.0.0.1", 0)) as listening:
         listening.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
         node = threading.Thread(target=reads_one_request, args=(listening, Keyring(keys.of("node:n1")), read))
@@ -54,7 +54,7 @@ def dialed(
     assert read[0][2] == "submit"
 
 
-def test_a_received_request_is_never_reported_as_not_sent(keys: Keys) -> None:
+def test_received_request_is_never_reported_as_not_sent(keys: Keys) -> None:
     """It is written together with a long one, of which the kernel has accepted only a part."""
     with dialed(keys, []) as conn:
         first = conn.put("submit", ["pay"])
@@ -72,7 +72,7 @@ class Interrupted(socket.socket):
         raise KeyboardInterrupt
 
 
-def test_after_ctrl_c_the_request_of_another_thread_counts_as_sent(keys: Keys) -> None:
+def test_other_thread_request_counts_as_sent_after_ctrl_c(keys: Keys) -> None:
     with dialed(keys, [], Interrupted) as conn:
         of_another_thread = conn.put("submit", ["pay"])
         with pytest.raises(KeyboardInterrupt):
@@ -99,7 +99,7 @@ class InterruptedLock:
             raise KeyboardInterrupt
 
 
-def test_after_ctrl_c_a_complete_request_counts_as_sent(keys: Keys) -> None:
+def test_complete_request_counts_as_sent_after_ctrl_c(keys: Keys) -> None:
     """The bytes were sent, but the call that sent them did not return."""
     with dialed(keys, []) as conn:
         conn._sock._lock = InterruptedLock()  # type: ignore[union-attr,assignment]
@@ -111,7 +111,7 @@ def test_after_ctrl_c_a_complete_request_counts_as_sent(keys: Keys) -> None:
     assert reply.code == codes.CONNECTION_LOST
 
 
-def test_a_request_that_has_not_left_can_be_sent_to_another_node(keys: Keys) -> None:
+def test_unsent_request_can_fail_over(keys: Keys) -> None:
     read: list[frames.Message] = []
     with dialed(keys, read) as conn:
         conn.wait(conn.put("submit", ["pay"]), monotonic() + 10)
@@ -147,7 +147,7 @@ class InterruptedSession:
         return text
 
 
-def test_after_ctrl_c_the_rest_of_an_answer_is_not_taken_for_another(keys: Keys) -> None:
+def test_partial_response_is_discarded_after_ctrl_c(keys: Keys) -> None:
     """An attacker can choose the rest of the text. Here it looks like the outcome for which another thread waits."""
     packer = frames.packer()
     forged = frames.encode((frames.RESPONSE, 2, None, "forged"), packer, _FRAME_BYTES_MAX)

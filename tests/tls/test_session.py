@@ -12,7 +12,7 @@ from tests.tls.world import Keys
 
 
 @pytest.mark.parametrize("read_bytes", [1, 1_400, 20_000, 1_000_000])
-def test_a_large_request_may_arrive_with_the_end_of_the_handshake(keys: Keys, read_bytes: int) -> None:
+def test_first_request_is_exempt_from_handshake_limit(keys: Keys, read_bytes: int) -> None:
     server = Keyring(keys.of("node:n1")).accept()
     context = ssl.create_default_context(cafile=str(keys.directory / "authorities.crt"))
     context.check_hostname = False

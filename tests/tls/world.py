@@ -18,7 +18,7 @@ from raftcoord.tls.authority import Authority
 from raftcoord.tls.principals import Principal
 
 CLUSTER = "test"
-"""The one of tests/node/world.py."""
+"""The cluster name used by tests/node/world.py."""
 
 
 class Keys(NamedTuple):
@@ -28,14 +28,14 @@ class Keys(NamedTuple):
     authority: Authority
 
     def of(self, who: str) -> Path:
-        """The credentials of ROLE:NAME, which are issued if there are none."""
+        """Return the credentials of ROLE:NAME, which are issued if there are none."""
         principal = Principal.parse(who)
         path = self.directory / f"{principal.role.value}.{principal.name}.pem"
         return path if path.exists() else self.authority.issue(principal)
 
 
 def with_certificates(directory: Path, nodes: int = 3, cluster: str = "demo") -> Config:
-    """A cluster on free ports. Its nodes and this user, as an operator, have certificates."""
+    """Return a cluster on free ports. Its nodes and this user, as an operator, have certificates."""
     config = with_tls(write_local_config(directory, nodes, cluster))
     prepare(config)
     return config
@@ -47,16 +47,16 @@ def issued(config: Config, who: str, **given: int) -> Path:
 
 
 def issued_once(config: Config, who: str) -> Path:
-    """The credentials of ``who``, which are issued if there are none."""
+    """Return the credentials of ``who``, which are issued if there are none."""
     assert config.tls is not None
     path = config.tls / f"{who.replace(':', '.')}.pem"
     return path if path.exists() else issued(config, who)
 
 
-def stranger(directory: Path, who: str, *, trusting: Path | None, cluster: str = "demo") -> Path:
+def foreign_credentials(directory: Path, who: str, *, trusting: Path | None, cluster: str = "demo") -> Path:
     """Credentials from another authority, for a cluster of that name. They trust the authority of the real nodes.
 
-    Reading them is only possible inside ``unseen``.
+    Reading them is only possible inside ``skip_certificate_check``.
     """
     assert trusting is not None
     path = Authority.init(directory, cluster).issue(Principal.parse(who))
@@ -66,7 +66,7 @@ def stranger(directory: Path, who: str, *, trusting: Path | None, cluster: str =
 
 
 @contextmanager
-def unseen(cluster: str) -> Iterator[None]:
+def skip_certificate_check(cluster: str) -> Iterator[None]:
     """Skip the test of new credentials, which would refuse these."""
     uris = (("URI", f"raftcoord://{cluster}/client/a"),)
     named = {"subjectAltName": uris, "notAfter": "Jan  1 00:00:00 2030 GMT", "issuer": (), "serialNumber": "0"}
@@ -75,8 +75,8 @@ def unseen(cluster: str) -> Iterator[None]:
         yield
 
 
-def answer_to(port: int, data: bytes) -> bytes:
-    """The answer of a port to these bytes, until it closes the connection."""
+def send_raw(port: int, data: bytes) -> bytes:
+    """Return the answer of a port to these bytes, until it closes the connection."""
     with socket.create_connection(("127.0.0.1", port), timeout=10) as conn:
         conn.sendall(data)
         found = b""

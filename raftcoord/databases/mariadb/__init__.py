@@ -19,41 +19,44 @@ from raftcoord.databases.database import (
     StepSql,
 )
 from raftcoord.databases.mariadb.checks import MariaDbChecks
-from raftcoord.databases.mariadb.dialect import TRANSIENT, MariaDb, MySql
+from raftcoord.databases.mariadb.dialect import TRANSIENT_ERRORS, MariaDb, MySql
 from raftcoord.databases.mariadb.server import BINARY_LOG, MariaDbRecipe, MySqlRecipe, find, find_mysql
-from raftcoord.databases.urls import ConnectParams, ServerPlace
+from raftcoord.databases.urls import ConnectParams, ServerUrlFormat
 
 _PORT: Final = 3306
-_SESSIONS: Final = "raftcoord.databases.mariadb.drivers"
-_MARKS_GRANT: Final = (
+_SESSION_MODULE: Final = "raftcoord.databases.mariadb.drivers"
+_MARKER_GRANT_ADVICE: Final = (
     "grant that user SELECT, INSERT and DELETE on raftcoord_marks: raftcoord doctor shows the statement"
 )
-_RECOVER_GRANT: Final = (
+_RECOVER_GRANT_ADVICE: Final = (
     "MySQL lists prepared branches only to privileged users: GRANT XA_RECOVER_ADMIN ON *.* TO the resource's user"
 )
-_ACQUIRED: Final = "enlist a connection from acquire()"
+_POOL_ADVICE: Final = "enlist a connection from acquire()"
 
 
-def _insert_new(into: str, values: str, wait_ms: int | None) -> str:
-    """Not INSERT IGNORE, which also ignores other errors. MySQL treats /*M! */ as a comment."""
+def _insert_if_absent_sql(into: str, values: str, wait_ms: int | None) -> str:
+    """Build the INSERT for ``StepSql.insert_new``.
+
+    INSERT IGNORE is avoided because it also hides other errors. MySQL treats /*M! */ as a comment.
+    """
     limit = f"/*M! SET STATEMENT innodb_lock_wait_timeout = {math.ceil(wait_ms / 1000)} FOR */ " if wait_ms else ""
     return f"{limit}INSERT INTO {into} VALUES ({values})"
 
 
-def _opened(module: Any, url: str) -> Any:
-    return _connected(module, url, "database")
+def _connect(module: Any, url: str) -> Any:
+    return _connect_with_keyword(module, url, "database")
 
 
-def _connected(module: Any, url: str, database: str) -> Any:
-    read = ConnectParams.parse(url, _PORT)
-    where = {"host": read.host, "port": read.port, "user": read.user, database: read.database}
+def _connect_with_keyword(module: Any, url: str, database: str) -> Any:
+    parsed = ConnectParams.parse(url, _PORT)
+    where = {"host": parsed.host, "port": parsed.port, "user": parsed.user, database: parsed.database}
     return module.connect(**where)
 
 
 DATABASE: Final = Database(
     name="mariadb",
     title="MariaDB",
-    place=ServerPlace(("mariadb", "mysql"), _PORT, keeps_scheme=True),
+    place=ServerUrlFormat(("mariadb", "mysql"), _PORT, keeps_scheme=True),
     dialect=MariaDb(),
     checks=MariaDbChecks(),
     statements=Statements(
@@ -66,13 +69,13 @@ DATABASE: Final = Database(
         own=ParticipantSql(
             settings=(
                 "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED",
-                "SET SESSION default_storage_engine = InnoDB",  # for the tables of the participant's author
+                "SET SESSION default_storage_engine = InnoDB",  # for the participant's own tables
             ),
             text="LONGTEXT",
         ),
         steps=StepSql(
             identity="SELECT CONCAT_WS(' ', HEX(DATABASE()), @@hostname, @@port, HEX(@@datadir))",
-            insert_new=_insert_new,
+            insert_new=_insert_if_absent_sql,
             taken=frozenset({"1062"}),
             denied=frozenset({"1044", "1142", "1143"}),
             has_one_writer=False,
@@ -97,7 +100,7 @@ DATABASE: Final = Database(
             user="SELECT CONCAT(QUOTE(LEFT(name, CHAR_LENGTH(name) - CHAR_LENGTH(host) - 1)), '@', QUOTE(host)) FROM "
             "(SELECT CURRENT_USER() AS name, SUBSTRING_INDEX(CURRENT_USER(), '@', -1) AS host) AS account",
             text="TEXT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin",
-            # The text of a FLOAT has six digits. Only MariaDB adds a column with an expression as default instantly.
+            # A dump rounds a FLOAT to six digits. Only MariaDB can instantly add a column with an expression default.
             seal=Seal("FLOAT", "/*M! (0 + */ 1000001 /*M! ) */", "seal <> 1000001", inserted=1000001),
         ),
         outbox=OutboxSql(
@@ -125,8 +128,8 @@ DATABASE: Final = Database(
             "mariadb",
             "pymysql",
             "pymysql",
-            f"{_SESSIONS}:PyMySqlSession",
-            _opened,
+            f"{_SESSION_MODULE}:PyMySqlSession",
+            _connect,
             title="PyMySQL",
             sqlalchemy=("pymysql",),
         ),
@@ -134,28 +137,33 @@ DATABASE: Final = Database(
             "mariadb",
             "mysqlclient",
             "MySQLdb",
-            f"{_SESSIONS}:MySqlClientSession",
-            _opened,
+            f"{_SESSION_MODULE}:MySqlClientSession",
+            _connect,
             tops=("MySQLdb", "_mysql"),
             sqlalchemy=("mysqldb",),
         ),
         Driver(
-            "mariadb", "mariadb", "mariadb", f"{_SESSIONS}:MariaDbSession", _opened, sqlalchemy=("mariadbconnector",)
+            "mariadb",
+            "mariadb",
+            "mariadb",
+            f"{_SESSION_MODULE}:MariaDbSession",
+            _connect,
+            sqlalchemy=("mariadbconnector",),
         ),
         Driver(
             "mariadb",
             "mysql-connector",
             "mysql.connector",
-            f"{_SESSIONS}:ConnectorSession",
-            _opened,
+            f"{_SESSION_MODULE}:ConnectorSession",
+            _connect,
             sqlalchemy=("mysqlconnector",),
         ),
         Driver(
             "mariadb",
             "asyncmy",
             "asyncmy",
-            f"{_SESSIONS}:AsyncmySession",
-            _opened,
+            f"{_SESSION_MODULE}:AsyncmySession",
+            _connect,
             asynchronous=True,
             sqlalchemy=("asyncmy",),
         ),
@@ -163,19 +171,19 @@ DATABASE: Final = Database(
             "mariadb",
             "aiomysql",
             "aiomysql",
-            f"{_SESSIONS}:AiomysqlSession",
-            lambda module, url: _connected(module, url, "db"),
+            f"{_SESSION_MODULE}:AiomysqlSession",
+            lambda module, url: _connect_with_keyword(module, url, "db"),
             asynchronous=True,
             sqlalchemy=("aiomysql",),
         ),
     ),
     package="PyMySQL[rsa]",
-    transient=TRANSIENT,
+    transient=TRANSIENT_ERRORS,
     advice={
-        "1142": _MARKS_GRANT,
-        "1143": _MARKS_GRANT,
-        "1227": _RECOVER_GRANT,
-        "1401": _RECOVER_GRANT,
+        "1142": _MARKER_GRANT_ADVICE,
+        "1143": _MARKER_GRANT_ADVICE,
+        "1227": _RECOVER_GRANT_ADVICE,
+        "1401": _RECOVER_GRANT_ADVICE,
         "1665": "steps and workers need READ COMMITTED, so set the server's binlog_format to ROW or MIXED",
         "1095": "let the resolver log in as the same user as the program, or grant its user CONNECTION ADMIN",
         "1044": "grant the resource's user access to that database, or correct the URL",
@@ -187,8 +195,8 @@ DATABASE: Final = Database(
     instead={
         "mysql.connector.aio": "connect with asyncmy or aiomysql",
         "mysql.connector.pooling.MySQLConnectionPool": "enlist a connection from get_connection()",
-        "aiomysql.pool": _ACQUIRED,
-        "asyncmy.pool": _ACQUIRED,
+        "aiomysql.pool": _POOL_ADVICE,
+        "asyncmy.pool": _POOL_ADVICE,
         "mariadb.connectionpool": "enlist a connection from get_connection()",
     },
     django="mysql",

@@ -8,33 +8,33 @@ from typing import Final
 
 from raftcoord.databases import gid as gids
 from raftcoord.databases.database import CONNECTION_NAME, Checks, ConnectionLimit
-from raftcoord.databases.mariadb.dialect import NO_MARKS, TABLE_IS_MISSING
+from raftcoord.databases.mariadb.dialect import MISSING_TABLE_CODES, NO_MARKER_TABLE_MESSAGE
 from raftcoord.databases.programs import INIT, Finding, SqlError, SqlProgram, Statement
 
-DENIED: Final = ("1142", "1143", "1044")
+ACCESS_DENIED_CODES: Final = ("1142", "1143", "1044")
 """Access denied to a table, a column or a database."""
-_WRITES: Final = (
+_MARKER_WRITE_STATEMENTS: Final = (
     "INSERT INTO raftcoord_marks (gid) VALUES ('')",
     "DELETE FROM raftcoord_marks WHERE gid = ''",
 )
-_SETTINGS: Final = (
+_SETTINGS_QUERY: Final = (
     "SHOW GLOBAL VARIABLES WHERE Variable_name IN ('version', 'innodb_flush_log_at_trx_commit', 'innodb_flush_method', "
     "'log_bin', 'sync_binlog', 'binlog_format', 'read_only', 'wsrep_on', 'binlog_storage_engine', "
     "'legacy_xa_rollback_at_disconnect')"
 )
-_SESSIONLESS: Final = (
+_DETACHED_TRANSACTIONS_QUERY: Final = (
     "SELECT trx_id FROM information_schema.innodb_trx WHERE trx_mysql_thread_id = 0 AND trx_state = 'RUNNING' "
     "AND trx_rows_modified > 0"
 )
-_REPLICATES: Final = "SHOW GLOBAL STATUS LIKE 'Slaves_running'"
-_LIMITS: Final = (
+_REPLICA_STATUS_QUERY: Final = "SHOW GLOBAL STATUS LIKE 'Slaves_running'"
+_CONNECTION_LIMITS_QUERY: Final = (
     "SELECT CONCAT_WS(' ', @@hostname, @@port, @@datadir), CURRENT_USER(), CONNECTION_ID(), @@max_connections, "
     "@@max_user_connections"
 )
-"""The session's max_user_connections is the limit of its account, or else the global one."""
-_CONNECTED: Final = "SHOW GLOBAL STATUS LIKE 'Threads_connected'"
-"""Without the right PROCESS, the process list has only the sessions of the same user."""
-_NAMED: Final = (
+"""In this query, @@max_user_connections is the account's limit if it has one, otherwise the global limit."""
+_CONNECTION_COUNT_QUERY: Final = "SHOW GLOBAL STATUS LIKE 'Threads_connected'"
+"""Counts all sessions. The process list would omit other users' sessions without the PROCESS privilege."""
+_OWN_SESSIONS_QUERY: Final = (
     "SELECT PROCESSLIST_ID FROM performance_schema.session_connect_attrs WHERE ATTR_NAME = 'program_name' "
     f"AND ATTR_VALUE = '{CONNECTION_NAME}'"
 )
@@ -45,8 +45,8 @@ class MariaDbChecks(Checks):
     runs = "server"
 
     def check(self) -> SqlProgram[list[Finding]]:
-        shown = yield Statement(_SETTINGS, reads=True, outside=True)
-        settings = {str(name).lower(): str(value) for name, value in shown.rows}
+        result = yield Statement(_SETTINGS_QUERY, reads=True, outside=True)
+        settings = {str(name).lower(): str(value) for name, value in result.rows}
         version = settings.get("version", "")
         found = list(_by_version(version, _is_on(settings, "log_bin")))
         if _is_on(settings, "wsrep_on"):
@@ -58,7 +58,7 @@ class MariaDbChecks(Checks):
                 "read_only = 0"
             )
             found.append(Finding("the server is read_only, so no branch can be prepared", fix, True))
-        running = yield Statement(_REPLICATES, reads=True, outside=True)
+        running = yield Statement(_REPLICA_STATUS_QUERY, reads=True, outside=True)
         if any(str(value) != "0" for _, value in running.rows):
             what = "the server is a replica: ending a branch there would stop its replication"
             found.append(Finding(what, "use the primary's host in the resource's URL", True))
@@ -67,87 +67,90 @@ class MariaDbChecks(Checks):
                 "legacy_xa_rollback_at_disconnect is on: a prepared branch is rolled back when its program disconnects"
             )
             found.append(Finding(what, "SET GLOBAL legacy_xa_rollback_at_disconnect = 0, and in my.cnf", True))
-        found += yield from _marks()
-        found += yield from _without_rollback()
+        found += yield from _check_marker_table()
+        found += yield from _check_storage_engines()
         try:
             yield Statement("XA RECOVER", reads=True, outside=True)
         except SqlError as error:
             what = f"this user has no permission to list prepared branches: {error}"
-            found.append(Finding(what, (yield from _granted("XA_RECOVER_ADMIN ON *.*")), True))
+            found.append(Finding(what, (yield from _build_grant("XA_RECOVER_ADMIN ON *.*")), True))
         else:
-            found += yield from _hidden()
-        found += _durability(settings)
+            found += yield from _check_unlisted_transactions()
+        found += _check_durability(settings)
         if _is_on(settings, "log_bin"):
-            found += yield from _filters()
+            found += yield from _check_binlog_filters()
         return found
 
     def connection_limits(self) -> SqlProgram[list[ConnectionLimit]]:
-        ((server, account, own_id, most, of_user),) = (yield Statement(_LIMITS, reads=True, outside=True)).rows
+        ((server, account, own_id, most, of_user),) = (
+            yield Statement(_CONNECTION_LIMITS_QUERY, reads=True, outside=True)
+        ).rows
         try:
-            ours = {number for (number,) in (yield Statement(_NAMED, reads=True, outside=True)).rows}
+            ours = {number for (number,) in (yield Statement(_OWN_SESSIONS_QUERY, reads=True, outside=True)).rows}
             unknown = "" if own_id in ours else "performance_schema is off, or the driver sends no program_name"
         except SqlError:
             ours, unknown = set(), "this user cannot read performance_schema.session_connect_attrs"
-        ((_, used),) = (yield Statement(_CONNECTED, reads=True, outside=True)).rows
+        ((_, used),) = (yield Statement(_CONNECTION_COUNT_QUERY, reads=True, outside=True)).rows
         fix = "raise max_connections with SET GLOBAL, and in my.cnf"
-        found = [ConnectionLimit(_text(server), "max_connections", most, int(used), unknown or len(ours), fix)]
+        found = [ConnectionLimit(_to_str(server), "max_connections", most, int(used), unknown or len(ours), fix)]
         if of_user > 0:
             users = {row[0]: row[1] for row in (yield Statement("SHOW PROCESSLIST", reads=True, outside=True)).rows}
             same = {number for number, user in users.items() if user == users.get(own_id)}
-            name = f"max_user_connections of {_text(account)}"
+            name = f"max_user_connections of {_to_str(account)}"
             fix = "raise the limit with ALTER USER ... WITH MAX_USER_CONNECTIONS"
-            found.append(ConnectionLimit(_text(server), name, of_user, len(same), unknown or len(ours & same), fix))
+            found.append(ConnectionLimit(_to_str(server), name, of_user, len(same), unknown or len(ours & same), fix))
         return found
 
     def others(self) -> SqlProgram[list[str]]:
-        shown = yield Statement("XA RECOVER", reads=True, outside=True)
-        return [_text(row[3]) for row in shown.rows if gids.parse_xa(*row[:4]) is None]
+        result = yield Statement("XA RECOVER", reads=True, outside=True)
+        return [_to_str(row[3]) for row in result.rows if gids.parse_xa(*row[:4]) is None]
 
 
-def _text(value: object) -> str:
+def _to_str(value: object) -> str:
     return value.decode("latin-1") if isinstance(value, (bytes, bytearray)) else str(value)
 
 
-def _marks() -> SqlProgram[list[Finding]]:
-    """Check the table of markers. EXPLAIN needs the same rights as the statement, and does not execute it."""
+def _check_marker_table() -> SqlProgram[list[Finding]]:
+    """Check the marker table. EXPLAIN needs the same privileges as the statement, and does not execute it."""
     try:
         yield Statement("SELECT 1 FROM raftcoord_marks LIMIT 0", reads=True, outside=True)
     except SqlError as error:
-        what = NO_MARKS if error.code in TABLE_IS_MISSING else f"raftcoord_marks cannot be read: {error}"
-        fix = INIT if error.code in TABLE_IS_MISSING else (yield from _granted())
+        what = (
+            NO_MARKER_TABLE_MESSAGE if error.code in MISSING_TABLE_CODES else f"raftcoord_marks cannot be read: {error}"
+        )
+        fix = INIT if error.code in MISSING_TABLE_CODES else (yield from _build_grant())
         return [Finding(what, fix, True)]
     found = []
-    for sql in _WRITES:
+    for sql in _MARKER_WRITE_STATEMENTS:
         try:
             yield Statement(f"EXPLAIN {sql}", reads=True, outside=True)
         except SqlError as error:
-            if error.code in DENIED:
+            if error.code in ACCESS_DENIED_CODES:
                 what = f"a privilege on raftcoord_marks is missing: {error}"
-                found.append(Finding(what, (yield from _granted()), sql.startswith("INSERT")))
-    shown = yield Statement(
+                found.append(Finding(what, (yield from _build_grant()), sql.startswith("INSERT")))
+    result = yield Statement(
         "SELECT ENGINE FROM information_schema.TABLES WHERE TABLE_SCHEMA = DATABASE() AND TABLE_NAME = "
         "'raftcoord_marks'",
         reads=True,
         outside=True,
     )
-    if shown.rows and str(shown.rows[0][0]).lower() != "innodb":
+    if result.rows and str(result.rows[0][0]).lower() != "innodb":
         what = (
-            f"raftcoord_marks uses the engine {shown.rows[0][0]}, whose rows survive a rollback, so the markers are "
+            f"raftcoord_marks uses the engine {result.rows[0][0]}, whose rows survive a rollback, so the markers are "
             "unreliable"
         )
         found.append(Finding(what, "ALTER TABLE raftcoord_marks ENGINE = InnoDB", True))
     return found
 
 
-def _hidden() -> SqlProgram[list[Finding]]:
-    """Find transactions that InnoDB keeps without a session and without a row in XA RECOVER. This needs the
-    right PROCESS.
+def _check_unlisted_transactions() -> SqlProgram[list[Finding]]:
+    """Report InnoDB transactions that have no session and are missing from XA RECOVER. Requires the PROCESS privilege.
 
-    InnoDB does not show XA names, so the numbers are compared. It caches its list for 0.1 s, so a suspicion is
-    checked again.
+    InnoDB does not expose XA ids, so only the counts are compared. Its list is cached for 0.1 s, so a mismatch is
+    checked a second time.
     """
     try:
-        first = yield Statement(_SESSIONLESS, reads=True, outside=True)
+        first = yield Statement(_DETACHED_TRANSACTIONS_QUERY, reads=True, outside=True)
     except SqlError:
         return []
     listed = yield Statement("XA RECOVER", reads=True, outside=True)
@@ -155,7 +158,7 @@ def _hidden() -> SqlProgram[list[Finding]]:
         return []
     yield Statement("DO SLEEP(0.25)", outside=True)
     listed = yield Statement("XA RECOVER", reads=True, outside=True)
-    second = yield Statement(_SESSIONLESS, reads=True, outside=True)
+    second = yield Statement(_DETACHED_TRANSACTIONS_QUERY, reads=True, outside=True)
     hidden = len(set(first.rows) & set(second.rows)) - len(listed.rows)
     if hidden <= 0:
         return []
@@ -165,33 +168,33 @@ def _hidden() -> SqlProgram[list[Finding]]:
     ]
 
 
-def _without_rollback() -> SqlProgram[list[Finding]]:
+def _check_storage_engines() -> SqlProgram[list[Finding]]:
     """Find tables whose engine cannot roll back."""
-    shown = yield Statement(
+    result = yield Statement(
         "SELECT t.TABLE_NAME, t.ENGINE FROM information_schema.TABLES AS t JOIN information_schema.ENGINES AS e "
         "ON e.ENGINE = t.ENGINE WHERE t.TABLE_SCHEMA = DATABASE() AND t.TABLE_TYPE = 'BASE TABLE' AND e.XA <> 'YES' "
         "AND t.TABLE_NAME <> 'raftcoord_marks' ORDER BY t.TABLE_NAME",
         reads=True,
         outside=True,
     )
-    if not shown.rows:
+    if not result.rows:
         return []
-    name, engine = map(str, shown.rows[0])
-    more = f", and so do {len(shown.rows) - 1} more tables" if len(shown.rows) > 1 else ""
+    name, engine = map(str, result.rows[0])
+    more = f", and so do {len(result.rows) - 1} more tables" if len(result.rows) > 1 else ""
     what = f"table {name} uses the engine {engine}, which keeps the changes of aborted transactions{more}"
     return [Finding(what, f"ALTER TABLE `{name.replace('`', '``')}` ENGINE = InnoDB", False)]
 
 
-def _granted(what: str = "") -> SqlProgram[str]:
-    """The statement that grants ``what`` to this user; by default, the rights on the table of markers."""
-    shown = yield Statement("SELECT CURRENT_USER(), DATABASE()", reads=True, outside=True)
-    user, _, host = str(shown.rows[0][0]).rpartition("@")
-    database = str(shown.rows[0][1]).replace("`", "``")
+def _build_grant(what: str = "") -> SqlProgram[str]:
+    """Return a GRANT of the privileges ``what`` to the current user (default: those for the marker table)."""
+    result = yield Statement("SELECT CURRENT_USER(), DATABASE()", reads=True, outside=True)
+    user, _, host = str(result.rows[0][0]).rpartition("@")
+    database = str(result.rows[0][1]).replace("`", "``")
     what = what or f"SELECT, INSERT, DELETE ON `{database}`.raftcoord_marks"
     return f"GRANT {what} TO '{user}'@'{host}'"
 
 
-def _durability(settings: dict[str, str]) -> Iterator[Finding]:
+def _check_durability(settings: dict[str, str]) -> Iterator[Finding]:
     flush = settings.get("innodb_flush_log_at_trx_commit", "1")
     if flush != "1":
         what = f"innodb_flush_log_at_trx_commit is {flush}: a crash loses prepared and committed transactions"
@@ -215,18 +218,18 @@ def _durability(settings: dict[str, str]) -> Iterator[Finding]:
         yield Finding(what, "SET GLOBAL binlog_format = 'ROW', and in my.cnf", False)
 
 
-def _filters() -> SqlProgram[list[Finding]]:
-    """Find filters of the binary log, if this user may see them.
+def _check_binlog_filters() -> SqlProgram[list[Finding]]:
+    """Report binary log filters, if the user is allowed to see them.
 
     They must not be used with XA (MySQL reference manual, Restrictions on XA Transactions): a replica gets a branch
     that is filtered out as an empty XA transaction.
     """
     for sql in ("SHOW MASTER STATUS", "SHOW BINARY LOG STATUS"):
         try:
-            shown = yield Statement(sql, reads=True, outside=True)
+            result = yield Statement(sql, reads=True, outside=True)
         except SqlError:  # access denied, or the statement has the other name on this server
             continue
-        if any(any(row[2:4]) for row in shown.rows):
+        if any(any(row[2:4]) for row in result.rows):
             what = "the binary log has filters (binlog_do_db or binlog_ignore_db), which must not be used with XA"
             return [Finding(what, "remove them from my.cnf and restart the server", False)]
         break
@@ -238,7 +241,7 @@ def _is_on(settings: dict[str, str], name: str) -> bool:
 
 
 def _by_version(version: str, binlog: bool) -> Iterator[Finding]:
-    """Known problems of a version. ``binlog``: the binary log is on.
+    """Yield the known problems of a server version. ``binlog`` is whether the binary log is enabled.
 
     MariaDB
     - before 10.5: a prepared branch is rolled back when its session ends (MDEV-742, commit c8ae357341 of

@@ -17,8 +17,8 @@ from typing import Any, Final, Self
 
 from raftcoord.databases.database import CONNECTION_NAME
 from raftcoord.databases.mariadb import DATABASE, MYSQL
-from raftcoord.databases.mariadb.options import CHARSET, NAMES, TIMEOUTS, tls_of
-from raftcoord.databases.options import Tls, TlsMode
+from raftcoord.databases.mariadb.options import CHARSET, SUPPORTED_OPTIONS, TIMEOUT_OPTIONS, parse_tls_options
+from raftcoord.databases.options import TlsMode, TlsOptions
 from raftcoord.databases.programs import BranchEnded, ConnectionLost, Result, SqlError, Statement
 from raftcoord.databases.session import (
     NO_BRANCH,
@@ -28,53 +28,51 @@ from raftcoord.databases.session import (
     OverlappingSession,
     execute,
 )
-from raftcoord.databases.timeouts import CONNECT_S, borrowed, shut_down, within
-from raftcoord.databases.urls import UNREADABLE, ConnectParams
+from raftcoord.databases.timeouts import CONNECT_TIMEOUT_S, borrow_socket, shut_down, within
+from raftcoord.databases.urls import INVALID_URL_MESSAGE, ConnectParams
 from raftcoord.errors import ConfigError, Unavailable
 from raftcoord.types import Branch
 
 _CLIENT_ERRORS: Final = range(2000, 3000)
 """Errors of the client library, not of the server (MySQL reference manual, Client Error Message Reference)."""
-_GONE: Final = (2006, 2013, 2055)
+_SERVER_GONE_CODES: Final = (2006, 2013, 2055)
 """CR_SERVER_GONE_ERROR, CR_SERVER_LOST and CR_SERVER_LOST_EXTENDED."""
-_QUERY: Final = 3
-"""COM_QUERY of the protocol."""
+_COM_QUERY: Final = 3
+"""COM_QUERY in the MySQL protocol."""
 _CLIENT_SSL: Final = 1 << 11
 """The protocol's capability flag for TLS."""
-_NO_TLS: Final = "the URL requires TLS, but the server does not offer it; configure TLS on the server"
+_NO_TLS_MESSAGE: Final = "the URL requires TLS, but the server does not offer it; configure TLS on the server"
 _IN_TRANSACTION: Final = 1
-"""SERVER_STATUS_IN_TRANS of the protocol."""
-_ALONE_S: Final = 2.0
-"""How long the check of ``AsyncmySession.check_alone`` may take (s)."""
-_COMMITTED_ONLY: Final = "SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ"
-"""For the resolver's connections. With READ UNCOMMITTED as the server's default, they would see markers of branches
-that are only prepared.
-"""
-_LOST: Final = (1040, 1053, 1152, 1153, 1158, 1159, 1160, 1161, 1184, 1203, 1226, 1927, 3169, 4031)
+"""SERVER_STATUS_IN_TRANS in the MySQL protocol."""
+_PROBE_TIMEOUT_S: Final = 2.0
+"""The timeout for the probe query in ``AsyncmySession.check_exclusive_use`` (s)."""
+_SET_REPEATABLE_READ: Final = "SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ"
+"""Runs on the resolver's connections. A server default of READ UNCOMMITTED would expose uncommitted markers."""
+_DISCONNECT_CODES: Final = (1040, 1053, 1152, 1153, 1158, 1159, 1160, 1161, 1184, 1203, 1226, 1927, 3169, 4031)
 """The server closed the connection: too many connections, shutdown, aborted, packet errors, killed, timed out."""
 
 
-def _classified(error: BaseException, code: object, server: str) -> SqlError | ConnectionLost:
+def _translate_error(error: BaseException, code: object, server: str) -> SqlError | ConnectionLost:
     text = str(error.args[1]) if len(error.args) > 1 else str(error)
     text = text.strip().partition("\n")[0]
-    if not isinstance(code, int) or code < 1000 or code in _CLIENT_ERRORS or code in _LOST:
+    if not isinstance(code, int) or code < 1000 or code in _CLIENT_ERRORS or code in _DISCONNECT_CODES:
         return ConnectionLost(f"the connection to {server} failed: {text or type(error).__name__}")
     return SqlError(str(code), text)
 
 
-def _code(error: BaseException) -> object:
+def _error_code(error: BaseException) -> object:
     return error.args[0] if error.args else None
 
 
 class _MariaDbBase(BaseSession):
-    """For all drivers."""
+    """The base class for all MariaDB and MySQL sessions."""
 
     database = DATABASE
     _queried = False
     _mode_attribute = "autocommit_mode"
-    """Where the driver keeps the autocommit mode that it sets after it has connected again."""
+    """The connection attribute with the autocommit mode that the driver applies after reconnecting."""
     _suspended: tuple[bool | None, object] | None = None
-    """The connection's own mode and its session's id, during a branch."""
+    """The original autocommit mode and the server session id, saved for the duration of a branch."""
 
     def __init__(self, connection: Any, branch: Branch = NO_BRANCH) -> None:
         super().__init__(connection, branch)
@@ -85,20 +83,23 @@ class _MariaDbBase(BaseSession):
         self.dialect, self._title = server.dialect, server.title
 
     def _version(self) -> str:
-        """The version in the server's greeting."""
+        """Return the version in the server's greeting."""
         return str(self.connection.get_server_info())
 
     def is_autocommit(self) -> bool:
         return bool(self.connection.get_autocommit())
 
-    def is_begun(self) -> bool:
+    def has_explicit_transaction(self) -> bool:
         return bool(getattr(self.connection, "server_status", 0) & _IN_TRANSACTION)
 
     def _session_id(self) -> object:
         return self.connection.thread_id()
 
     def _suspend_autocommit(self) -> None:
-        """XA START suspends it only in this session, and ``ping(reconnect=True)`` may open another inside the block."""
+        """Keep autocommit off if the driver reconnects inside the block, as ``ping(reconnect=True)`` can.
+
+        XA START suspends autocommit only for the current server session.
+        """
         if (mode := getattr(self.lasting, self._mode_attribute, False)) is not False:
             self._suspended = mode, self._session_id()
             setattr(self.lasting, self._mode_attribute, False)
@@ -112,35 +113,35 @@ class _MariaDbBase(BaseSession):
 
     @abc.abstractmethod
     def _cursor(self) -> Any:
-        """A cursor that returns rows as tuples."""
+        """Return a cursor that returns rows as tuples."""
 
 
 class _MariaDbSyncSession(_MariaDbBase, DriverSession):
-    """For all synchronous drivers."""
+    """The base class for synchronous MariaDB and MySQL sessions."""
 
     @classmethod
-    def takes_option(cls, name: str, value: str) -> bool:
-        return name in NAMES or (name, value.lower()) == ("charset", CHARSET)
+    def supports_option(cls, name: str, value: str) -> bool:
+        return name in SUPPORTED_OPTIONS or (name, value.lower()) == ("charset", CHARSET)
 
     @classmethod
     def connect(cls, url: str) -> Self:
-        read = ConnectParams.parse(url, 3306)
-        tls, given = tls_of(read.options), _arguments(read)
+        parsed = ConnectParams.parse(url, 3306)
+        tls, given = parse_tls_options(parsed.options), _connect_arguments(parsed)
         try:
             made = cls(cls._open(given, tls))
         except ConfigError:
             raise
         except (TypeError, ValueError):
-            raise ConfigError(UNREADABLE) from None
+            raise ConfigError(INVALID_URL_MESSAGE) from None
         except Exception as error:
             server = MYSQL if url.startswith(MYSQL.name) else DATABASE
-            raise _classified(error, getattr(error, "errno", _code(error)), server.title) from None
+            raise _translate_error(error, getattr(error, "errno", _error_code(error)), server.title) from None
         try:
             with within(made, given["connect_timeout"]):
                 if tls is not None:
                     made._check_encryption(tls)
-                if "init_command" in read.options:
-                    made.execute(Statement(_COMMITTED_ONLY))
+                if "init_command" in parsed.options:
+                    made.execute(Statement(_SET_REPEATABLE_READ))
         except BaseException:
             made.close()
             raise
@@ -148,30 +149,32 @@ class _MariaDbSyncSession(_MariaDbBase, DriverSession):
 
     @classmethod
     @abc.abstractmethod
-    def _open(cls, given: dict[str, Any], tls: Tls | None) -> Any:
-        """The driver's connection. ``given``: the arguments that are the same for all drivers."""
+    def _open(cls, given: dict[str, Any], tls: TlsOptions | None) -> Any:
+        """Open a driver connection. ``given`` contains the arguments common to all drivers."""
 
-    def _check_encryption(self, tls: Tls) -> None:
-        """MariaDB's C library falls back to plain text unless it must verify the server."""
+    def _check_encryption(self, tls: TlsOptions) -> None:
+        """Verify that required TLS is in use. MariaDB's C library can fall back to plain text unless it verifies the
+        server.
+        """
         rows = self.execute(Statement("SHOW SESSION STATUS LIKE 'Ssl_cipher'", reads=True)).rows
         if tls.mode is not TlsMode.DISABLED and not any(cipher for _, cipher in rows):
-            raise ConnectionLost(f"the connection to {self._title} failed: {_NO_TLS}")
+            raise ConnectionLost(f"the connection to {self._title} failed: {_NO_TLS_MESSAGE}")
 
     def is_closed(self) -> bool:
         return not self.connection.open
 
-    def is_begun(self) -> bool:
-        """If the driver does not show the server's status, a savepoint does: it lasts only inside a transaction."""
+    def has_explicit_transaction(self) -> bool:
+        """Return whether a transaction is open. If the driver hides the server status, probe with a savepoint."""
         if hasattr(self.connection, "server_status"):
-            return super().is_begun()
+            return super().has_explicit_transaction()
         try:
             execute(self, "SAVEPOINT raftcoord_probe", "RELEASE SAVEPOINT raftcoord_probe")
         except SqlError:
             return False
         return True
 
-    def _code(self, error: Exception) -> object:
-        return _code(error)
+    def _error_code(self, error: Exception) -> object:
+        return _error_code(error)
 
     def execute(self, statement: Statement) -> Result:
         self._queried = self._queried or statement.outside
@@ -184,7 +187,7 @@ class _MariaDbSyncSession(_MariaDbBase, DriverSession):
             finally:
                 cursor.close()
         except Exception as error:
-            raise _classified(error, self._code(error), self._title) from error
+            raise _translate_error(error, self._error_code(error), self._title) from error
 
     def enter(self) -> None:
         self._suspend_autocommit()
@@ -201,14 +204,14 @@ class _MariaDbSyncSession(_MariaDbBase, DriverSession):
 
 
 class PyMySqlSession(_MariaDbSyncSession, OverlappingSession):
-    """PyMySQL. ``send`` and ``answer`` are the two halves of its ``query``."""
+    """A PyMySQL session. ``send`` and ``answer`` are the two halves of PyMySQL's ``query``."""
 
     @classmethod
-    def takes_option(cls, name: str, value: str) -> bool:
-        return name == "ssl_key_password" or super().takes_option(name, value)
+    def supports_option(cls, name: str, value: str) -> bool:
+        return name == "ssl_key_password" or super().supports_option(name, value)
 
     @classmethod
-    def _open(cls, given: dict[str, Any], tls: Tls | None) -> Any:
+    def _open(cls, given: dict[str, Any], tls: TlsOptions | None) -> Any:
         import pymysql
 
         connect: Any = pymysql.connect
@@ -238,18 +241,18 @@ class PyMySqlSession(_MariaDbSyncSession, OverlappingSession):
 
     def send(self, statement: Statement) -> None:
         try:
-            self.connection._execute_command(_QUERY, statement.sql)
+            self.connection._execute_command(_COM_QUERY, statement.sql)
         except Exception as error:
-            raise _classified(error, self._code(error), self._title) from error
+            raise _translate_error(error, self._error_code(error), self._title) from error
 
     def answer(self, statement: Statement) -> Result:
         try:
             return Result([], None, self.connection._read_query_result())
         except Exception as error:
-            raise _classified(error, self._code(error), self._title) from error
+            raise _translate_error(error, self._error_code(error), self._title) from error
 
     def close(self) -> None:
-        """PyMySQL's ``with connection:`` raises for a closed connection, and that error would hide an InDoubt."""
+        """Close the connection in a way that keeps PyMySQL's ``with connection:`` from masking an InDoubt."""
         super().close()
         self.connection._closed = False
 
@@ -261,12 +264,12 @@ class PyMySqlSession(_MariaDbSyncSession, OverlappingSession):
 
 @cache
 def _pymysql_with_tls() -> Any:
-    """A connection class that refuses a server without TLS. PyMySQL 1.1 would log in to it in plain text."""
+    """Return a connection class that refuses a server without TLS. PyMySQL 1.1 would log in to it in plain text."""
     import pymysql
 
     def log_in(connection: Any) -> None:
         if not connection.server_capabilities & _CLIENT_SSL:
-            raise pymysql.OperationalError(2026, _NO_TLS)  # CR_SSL_CONNECTION_ERROR
+            raise pymysql.OperationalError(2026, _NO_TLS_MESSAGE)  # CR_SSL_CONNECTION_ERROR
         base._request_authentication(connection)
 
     base: Any = pymysql.connections.Connection
@@ -274,10 +277,10 @@ def _pymysql_with_tls() -> Any:
 
 
 class MySqlClientSession(_MariaDbSyncSession):
-    """mysqlclient (MySQLdb)."""
+    """A mysqlclient (MySQLdb) session."""
 
     @classmethod
-    def _open(cls, given: dict[str, Any], tls: Tls | None) -> Any:
+    def _open(cls, given: dict[str, Any], tls: TlsOptions | None) -> Any:
         import MySQLdb
 
         if tls is not None:
@@ -287,12 +290,12 @@ class MySqlClientSession(_MariaDbSyncSession):
         return MySQLdb.connect(**given, charset=CHARSET)
 
     def is_closed(self) -> bool:
-        """``open`` stays true after the connection was lost."""
-        return not self.connection.open or self.connection.errno() in _GONE
+        """Check the last error code too, because ``open`` stays true after the connection is lost."""
+        return not self.connection.open or self.connection.errno() in _SERVER_GONE_CODES
 
     def is_lost(self) -> bool:
-        """Closing the cursor of the failed statement has cleared ``errno``."""
-        with contextlib.suppress(Exception), within(self, CONNECT_S):
+        """Ping the server, because closing the failed statement's cursor has cleared ``errno``."""
+        with contextlib.suppress(Exception), within(self, CONNECT_TIMEOUT_S):
             self.connection.ping()
         return self.is_closed()
 
@@ -303,10 +306,10 @@ class MySqlClientSession(_MariaDbSyncSession):
 
 
 class MariaDbSession(_MariaDbSyncSession):
-    """MariaDB Connector/Python."""
+    """A MariaDB Connector/Python session."""
 
     @classmethod
-    def _open(cls, given: dict[str, Any], tls: Tls | None) -> Any:
+    def _open(cls, given: dict[str, Any], tls: TlsOptions | None) -> Any:
         import mariadb
 
         if tls is not None:
@@ -330,9 +333,9 @@ class MariaDbSession(_MariaDbSyncSession):
         return int(self.connection._get_socket())
 
     def close(self) -> None:
-        """End the session.
+        """Shut down the socket and close the connection.
 
-        For a connection of the driver's pool, close() only resets it, and it keeps a prepared branch.
+        On a pooled connection, close() alone would only reset the session, which would still hold its prepared branch.
         """
         with contextlib.suppress(Exception):
             shut_down(self.fileno())
@@ -341,15 +344,15 @@ class MariaDbSession(_MariaDbSyncSession):
     def _cursor(self) -> Any:
         return self.connection.cursor(named_tuple=False, dictionary=False)
 
-    def _code(self, error: Exception) -> object:
+    def _error_code(self, error: Exception) -> object:
         return getattr(error, "errno", None)
 
 
 class ConnectorSession(_MariaDbSyncSession):
-    """MySQL Connector/Python, with or without its C extension and its pool."""
+    """A MySQL Connector/Python session. Supports the C extension and pooled connections."""
 
     _mode_attribute = "_autocommit"
-    _may_be_out_of_step = False
+    _may_have_unread_response = False
 
     def __init__(self, connection: Any, branch: Branch = NO_BRANCH) -> None:
         self._inner = getattr(connection, "_cnx", connection)
@@ -360,11 +363,11 @@ class ConnectorSession(_MariaDbSyncSession):
         return self._inner
 
     @classmethod
-    def takes_option(cls, name: str, value: str) -> bool:
-        return name not in ("ssl_capath", "ssl_cipher") and super().takes_option(name, value)
+    def supports_option(cls, name: str, value: str) -> bool:
+        return name not in ("ssl_capath", "ssl_cipher") and super().supports_option(name, value)
 
     @classmethod
-    def _open(cls, given: dict[str, Any], tls: Tls | None) -> Any:
+    def _open(cls, given: dict[str, Any], tls: TlsOptions | None) -> Any:
         if tls is not None and tls.mode is TlsMode.DISABLED:
             given = {**given, "ssl_disabled": True}
         elif tls is not None:
@@ -382,24 +385,24 @@ class ConnectorSession(_MariaDbSyncSession):
         return bool(self._inner._autocommit)  # the public property sends a query
 
     def commits_each_statement(self) -> bool:
-        """The driver does not notice ``SET autocommit``, so the server is asked."""
+        """Query the server's autocommit mode, because the driver does not track ``SET autocommit``."""
         return not self._inner.in_transaction and bool(self._inner.autocommit)
 
     def _session_id(self) -> object:
         return self._inner.connection_id
 
     def taken_back(self) -> None:
-        """Without the extension, a signal can interrupt a statement, and the next statement then gets its answer."""
-        self._may_be_out_of_step = not hasattr(self._inner, "_cmysql")
+        """Schedule a check for an unread response, which a signal can leave behind in the pure Python driver."""
+        self._may_have_unread_response = not hasattr(self._inner, "_cmysql")
 
     def execute(self, statement: Statement) -> Result:
-        if self._may_be_out_of_step:
+        if self._may_have_unread_response:
             probe, rows = secrets.randbits(62), []
             with contextlib.suppress(SqlError):
                 rows = list(super().execute(Statement(f"SELECT {probe}", reads=True)).rows)
             if rows != [(probe,)]:
                 raise ConnectionLost("a statement on this connection was interrupted, and its response was not read")
-            self._may_be_out_of_step = False
+            self._may_have_unread_response = False
         return super().execute(statement)
 
     def check_held(self) -> None:
@@ -407,7 +410,7 @@ class ConnectorSession(_MariaDbSyncSession):
             raise BranchEnded("its connection was returned to the pool inside the block; return it after the block")
 
     def is_closed(self) -> bool:
-        """``is_connected`` would send a ping."""
+        """Inspect the socket directly, because ``is_connected`` would ping the server."""
         inner = getattr(self.connection, "_cnx", self._inner)  # None after it was returned to its pool
         if (extension := getattr(inner, "_cmysql", None)) is not None:
             return not extension.connected()
@@ -418,8 +421,10 @@ class ConnectorSession(_MariaDbSyncSession):
         super().check_fit()
         if self.fileno() < 0:
             if not self._inner.is_connected():
-                raise Unavailable(str(self.unfit("is closed", "open a new one")))
-            raise self.unfit("does not expose its socket, so timeouts cannot be enforced", "open it with use_pure=True")
+                raise Unavailable(str(self.cannot_enlist_error("is closed", "open a new one")))
+            raise self.cannot_enlist_error(
+                "does not expose its socket, so timeouts cannot be enforced", "open it with use_pure=True"
+            )
 
     def fileno(self) -> int:
         return -1 if self.is_closed() else self._socket()
@@ -427,41 +432,45 @@ class ConnectorSession(_MariaDbSyncSession):
     def _socket(self) -> int:
         if not hasattr(self._inner, "_cmysql"):
             return int(self._inner._socket.sock.fileno())
-        return _socket_of_extension(self._inner)
+        return _c_extension_fileno(self._inner)
 
     def close(self) -> None:
-        """End the session first. A pool only resets it, and would keep a prepared branch."""
+        """Disconnect from the server.
+
+        A pool would only reset the session, which would still hold its prepared branch.
+        """
         self._resume_autocommit(is_closing=True)
         with contextlib.suppress(Exception):
-            if not ConnectorSession(self._inner).is_closed():  # even if the pool has it: it may still be in the branch
+            if not ConnectorSession(self._inner).is_closed():  # a connection back in the pool may still hold the branch
                 shut_down(self._socket())
         with contextlib.suppress(Exception):
             if getattr(self.connection, "_cnx", self._inner) is not None:
                 self._inner.disconnect()
 
     def _cursor(self) -> Any:
-        """``connection.cursor()`` would send a ping."""
+        """Construct the cursor directly, because ``connection.cursor()`` would ping the server."""
         if self.connection.unread_result:
             self.connection.consume_results()
         if hasattr(self._inner, "_cmysql"):
             return import_module("mysql.connector.cursor_cext").CMySQLCursorBuffered(self._inner)
         return import_module("mysql.connector.cursor").MySQLCursorBuffered(self._inner)
 
-    def _code(self, error: Exception) -> object:
+    def _error_code(self, error: Exception) -> object:
         return getattr(error, "errno", None)
 
 
-def _socket_of_extension(connection: Any) -> int:
-    """The socket of mysql-connector's C extension, which has no method for it; -1 if it cannot be verified.
+def _c_extension_fileno(connection: Any) -> int:
+    """Read the socket descriptor from the memory of mysql-connector's C extension. Return -1 if it cannot be verified.
 
-    The object begins with the struct MYSQL, and that with NET, whose ``fd`` follows five pointers (mysql_com.h).
+    The extension has no accessor. Its object starts with struct MYSQL, which starts with struct NET, where ``fd``
+    follows five pointers (mysql_com.h).
     """
     extension, offset = connection._cmysql, object.__basicsize__ + 5 * ctypes.sizeof(ctypes.c_void_p)
     if type(extension).__basicsize__ < offset + ctypes.sizeof(ctypes.c_int):
         return -1
     fileno = ctypes.c_int.from_address(id(extension) + offset).value
     try:
-        with borrowed(fileno) as sock:
+        with borrow_socket(fileno) as sock:
             peer = sock.getpeername()
     except (OSError, ValueError):
         return -1
@@ -470,7 +479,7 @@ def _socket_of_extension(connection: Any) -> int:
 
 
 class _AsyncSession(_MariaDbBase, AsyncDriverSession):
-    """For all asynchronous drivers."""
+    """The base class for asynchronous MariaDB and MySQL sessions."""
 
     def hang_up(self) -> None:
         self.connection.close()
@@ -483,7 +492,7 @@ class _AsyncSession(_MariaDbBase, AsyncDriverSession):
                 rows = [tuple(row) for row in await cursor.fetchall()] if cursor.description else []
                 return Result(rows, None, len(rows) if cursor.description else cursor.rowcount)
         except Exception as error:
-            raise _classified(error, _code(error), self._title) from error
+            raise _translate_error(error, _error_code(error), self._title) from error
 
     async def enter(self) -> None:
         self._suspend_autocommit()
@@ -501,25 +510,27 @@ class _AsyncSession(_MariaDbBase, AsyncDriverSession):
 
 
 class AsyncmySession(_AsyncSession):
-    """asyncmy. It does not prevent two tasks from using one connection, and then each may get the answer for the other.
+    """An asyncmy session.
 
-    So after the program has used the connection, a query with a random result must return that result before a
-    protocol runs.
+    asyncmy lets two tasks share a connection, in which case they can receive each other's responses. To detect this,
+    the session has the server echo a random value before it runs a protocol.
     """
 
-    _is_taken_back = False
-    _is_alone = False
+    _is_released = False
+    _is_exclusive = False
 
     def taken_back(self) -> None:
-        self._is_taken_back, self._is_alone = True, False
+        self._is_released, self._is_exclusive = True, False
 
-    async def check_alone(self) -> None:
-        """After ``taken_back`` one check is enough, because the program does not use the connection any more."""
-        if self._is_alone:
+    async def check_exclusive_use(self) -> None:
+        """Probe for another reader. After ``taken_back`` one probe suffices, as the application has released the
+        connection.
+        """
+        if self._is_exclusive:
             return
         probe = secrets.token_hex(8)
         try:
-            async with asyncio.timeout(_ALONE_S):
+            async with asyncio.timeout(_PROBE_TIMEOUT_S):
                 answer = await self.execute(Statement(f"SELECT '{probe}'", reads=True))
         except TimeoutError:
             answer = None
@@ -527,7 +538,7 @@ class AsyncmySession(_AsyncSession):
             raise ConnectionLost(
                 "another task is reading from this connection, so responses may be matched to the wrong statements"
             )
-        self._is_alone = self._is_taken_back
+        self._is_exclusive = self._is_released
 
     def is_closed(self) -> bool:
         return not self.connection.connected
@@ -548,26 +559,26 @@ class AiomysqlSession(_AsyncSession):
         return self.connection.cursor(Cursor)
 
 
-def _arguments(url: ConnectParams) -> dict[str, Any]:
-    """The arguments of ``connect`` that are the same for all drivers. Raises ConfigError."""
+def _connect_arguments(url: ConnectParams) -> dict[str, Any]:
+    """Return the arguments of ``connect`` that are the same for all drivers. Raises ConfigError."""
     options = url.options
     given: dict[str, Any] = {
         "user": options.get("user") or url.user,
         "password": options.get("password") or url.password,
         "database": url.database,
         "unix_socket": options.get("unix_socket"),
-        "init_command": options.get("init_command") or _COMMITTED_ONLY,
+        "init_command": options.get("init_command") or _SET_REPEATABLE_READ,
         "autocommit": True,
-        **{name: options.whole(name, 1) for name in TIMEOUTS},
+        **{name: options.get_int(name, 1) for name in TIMEOUT_OPTIONS},
     }
     if not given["unix_socket"]:
         given.update(host=url.host, port=url.port)
-    return {"connect_timeout": CONNECT_S} | {name: value for name, value in given.items() if value}
+    return {"connect_timeout": CONNECT_TIMEOUT_S} | {name: value for name, value in given.items() if value}
 
 
-def _tls_files(tls: Tls) -> dict[str, str]:
-    """The settings for a driver that uses a C library, by that library's names."""
-    tls.context()  # names a file that cannot be used
+def _tls_files(tls: TlsOptions) -> dict[str, str]:
+    """Return the TLS settings for C-based drivers, keyed by the C library's option names."""
+    tls.context()  # raises a descriptive error if a file is unusable
     files = {"cert": tls.cert, "key": tls.key, "cipher": tls.cipher}
     if tls.mode >= TlsMode.VERIFY_CA:
         files |= {"ca": tls.ca, "capath": tls.capath}

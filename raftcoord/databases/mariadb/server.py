@@ -15,30 +15,30 @@ from typing import Final
 
 from raftcoord.databases.database import ServerNotInstalled
 
-GET: Final = "apt-get install mariadb-server-core mariadb-client-core, which starts no service"
+INSTALL_HINT: Final = "apt-get install mariadb-server-core mariadb-client-core, which starts no service"
 
 
 BINARY_LOG: Final = {"log-bin": "binlog", "sync-binlog": "1", "binlog-format": "ROW", "server-id": "1"}
-"""Settings of a server with replicas. With them it recovers from a crash in another way."""
+"""Settings that enable the binary log, which changes how the server recovers from a crash."""
 
 
 def find() -> tuple[str, str]:
-    """The paths of the server and of mariadb-install-db. Raises ServerNotInstalled."""
+    """Return the paths of the server and of mariadb-install-db. Raises ServerNotInstalled."""
     path = f"{os.environ.get('PATH', os.defpath)}:/usr/sbin"
     server = shutil.which("mariadbd", path=path) or shutil.which("mysqld", path=path)
     install = shutil.which("mariadb-install-db")
     if not server or not install:
-        raise ServerNotInstalled(f"no MariaDB server was found ({GET})", "MariaDB")
+        raise ServerNotInstalled(f"no MariaDB server was found ({INSTALL_HINT})", "MariaDB")
     return server, install
 
 
 class MariaDbRecipe:
-    """See ServerRecipe. The user root has no password, and connects over TCP."""
+    """The ServerRecipe for MariaDB. The root user connects over TCP without a password."""
 
     stop_signal = signal.SIGTERM
 
     def __init__(self, directory: Path, port: int, durable: bool, settings: Mapping[str, str]) -> None:
-        self.binary, self.install = self._find()
+        self.binary, self.install = self._find_binaries()
         self.user = "root" if os.geteuid() == 0 else None
         self.socket = directory / "socket"
         self._directory = directory
@@ -55,14 +55,14 @@ class MariaDbRecipe:
             **settings,
         }
 
-    def _find(self) -> tuple[str, str]:
+    def _find_binaries(self) -> tuple[str, str]:
         return find()
 
     def prepare(self, run: Callable[..., str]) -> None:
         run(
             self.install, "--no-defaults", f"--datadir={self._directory / 'data'}", "--skip-test-db",
             "--auth-root-authentication-method=normal", "--innodb-log-file-size=8M", f"--tmpdir={self._directory}",
-            *self._as_user(),
+            *self._user_arguments(),
         )  # fmt: skip
 
     def command(self) -> list[str]:
@@ -70,9 +70,9 @@ class MariaDbRecipe:
         if "log-bin" not in self._settings:
             settings.append("--skip-log-bin")
         data = f"--datadir={self._directory / 'data'}"
-        return [self.binary, "--no-defaults", data, *self._as_user(), *settings, "--skip-name-resolve"]
+        return [self.binary, "--no-defaults", data, *self._user_arguments(), *settings, "--skip-name-resolve"]
 
-    def _as_user(self) -> list[str]:
+    def _user_arguments(self) -> list[str]:
         return [f"--user={self.user}"] if self.user else []
 
     def answers(self) -> bool:
@@ -85,7 +85,7 @@ class MariaDbRecipe:
 
 
 def find_mysql() -> str:
-    """The path of MySQL's server: on PATH, or in the folder "mysql" of the virtual environment.
+    """Return the path of MySQL's server: on PATH, or in the folder "mysql" of the virtual environment.
 
     Raises ServerNotInstalled.
     """
@@ -100,14 +100,14 @@ def find_mysql() -> str:
 
 
 class MySqlRecipe(MariaDbRecipe):
-    """See MariaDbRecipe."""
+    """The ServerRecipe for MySQL."""
 
     def __init__(self, directory: Path, port: int, durable: bool, settings: Mapping[str, str]) -> None:
         own = {"innodb-redo-log-capacity": "16M", "loose-mysqlx": "OFF", "performance-schema": "OFF"}
         super().__init__(directory, port, durable, {**own, "secure-file-priv": "NULL", **settings})
         del self._settings["innodb-log-file-size"]
 
-    def _find(self) -> tuple[str, str]:
+    def _find_binaries(self) -> tuple[str, str]:
         server = find_mysql()
         return server, server
 
@@ -116,7 +116,7 @@ class MySqlRecipe(MariaDbRecipe):
         grants.write_text("CREATE USER root@'127.0.0.1';\nGRANT ALL ON *.* TO root@'127.0.0.1' WITH GRANT OPTION;\n")
         run(
             self.install, "--no-defaults", "--initialize-insecure", f"--datadir={self._directory / 'data'}",
-            f"--init-file={grants}", "--innodb-redo-log-capacity=16M", *self._as_user(),
+            f"--init-file={grants}", "--innodb-redo-log-capacity=16M", *self._user_arguments(),
         )  # fmt: skip
 
     def url(self, database: str = "") -> str:

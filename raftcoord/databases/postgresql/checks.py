@@ -7,14 +7,14 @@ from typing import Final
 
 from raftcoord.databases import gid as gids
 from raftcoord.databases.database import CONNECTION_NAME, Checks, ConnectionLimit
-from raftcoord.databases.postgresql.dialect import MARKS, MAX_PREPARED
+from raftcoord.databases.postgresql.dialect import MARKER_LOOKUP, MAX_PREPARED_ADVICE
 from raftcoord.databases.programs import INIT, Finding, SqlError, SqlProgram, Statement, text_of
 
-_PRIMARY: Final = (
+_USE_PRIMARY_ADVICE: Final = (
     "use the primary's host in the resource's URL, or list all hosts and add ?target_session_attrs=read-write"
 )
-PREPARE_DISABLED: Final = Finding("max_prepared_transactions is 0", MAX_PREPARED, True)
-"""Such a server can still be read, and can commit a transaction by itself."""
+PREPARE_DISABLED: Final = Finding("max_prepared_transactions is 0", MAX_PREPARED_ADVICE, True)
+"""A server with this finding still supports reads and one-phase commits."""
 _MAJOR_MIN: Final = 12
 _BUGS: Final = (
     ("the server may fail to start after a crash during a checkpoint", {12: 16, 13: 12, 14: 9, 15: 4}),
@@ -42,22 +42,23 @@ _BUGS: Final = (
 15.20: Ensure that state files for pending prepared transactions are written out atomically during a checkpoint
 15.20: Do not start a checkpoint in the middle of aborting a prepared transaction
 """
-_SETTINGS: Final = f"""SELECT current_setting('server_version_num')::int, pg_is_in_recovery(),
+_SETTINGS_QUERY: Final = f"""SELECT current_setting('server_version_num')::int, pg_is_in_recovery(),
     current_setting('default_transaction_read_only')::bool, current_setting('max_prepared_transactions')::int,
     current_setting('max_connections')::int, (SELECT count(*) FROM pg_prepared_xacts),
-    EXISTS (SELECT FROM {MARKS}), current_setting('fsync')::bool,
+    EXISTS (SELECT FROM {MARKER_LOOKUP}), current_setting('fsync')::bool,
     current_setting('full_page_writes')::bool, current_setting('synchronous_commit'), current_user::text,
     current_setting('synchronous_standby_names') <> ''"""
-_RIGHTS: Final = f"""SELECT has_schema_privilege('raftcoord', 'USAGE'), has_table_privilege(c.oid, 'SELECT'),
+_PRIVILEGES_QUERY: Final = f"""SELECT has_schema_privilege('raftcoord', 'USAGE'), has_table_privilege(c.oid, 'SELECT'),
     has_table_privilege(c.oid, 'INSERT'), has_table_privilege(c.oid, 'DELETE')
-    FROM {MARKS}"""
-_LIMITS: Final = """SELECT extract(epoch FROM pg_postmaster_start_time())::text, current_setting('application_name'),
+    FROM {MARKER_LOOKUP}"""
+_LIMITS_QUERY: Final = """\
+SELECT extract(epoch FROM pg_postmaster_start_time())::text, current_setting('application_name'),
     quote_ident(rolname), quote_ident(datname), current_setting('max_connections')::int,
     current_setting('superuser_reserved_connections')::int
         + coalesce(current_setting('reserved_connections', true)::int, 0),
     CASE WHEN rolsuper THEN -1 ELSE rolconnlimit END, datconnlimit
     FROM pg_roles, pg_database WHERE rolname = session_user AND datname = current_database()"""
-_CLIENTS: Final = f"""SELECT starts_with(application_name, '{CONNECTION_NAME}'), usename = session_user,
+_CLIENTS_QUERY: Final = f"""SELECT starts_with(application_name, '{CONNECTION_NAME}'), usename = session_user,
     datname = current_database() FROM pg_stat_activity
     WHERE coalesce(backend_type = 'client backend', datid IS NOT NULL AND usesysid IS NOT NULL)"""
 """An ordinary user can read these columns for the sessions of other users too, except backend_type."""
@@ -68,13 +69,15 @@ class PostgreSqlChecks(Checks):
     runs = "PostgreSQL"
 
     def check(self) -> SqlProgram[list[Finding]]:
-        shown = yield Statement(_SETTINGS, reads=True, outside=True)
-        version, standby, read_only, allowed, connections, prepared, marks, fsync, pages = shown.rows[0][:9]
-        commits, user, has_standby = shown.rows[0][9:]
-        found = list(_by_version(version))
+        result = yield Statement(_SETTINGS_QUERY, reads=True, outside=True)
+        version, standby, read_only, allowed, connections, prepared, marks, fsync, pages = result.rows[0][:9]
+        commits, user, has_standby = result.rows[0][9:]
+        found = list(_check_version(version))
         if standby:
             found.append(
-                Finding("the server is a standby, where no branch can be prepared or finished", _PRIMARY, True)
+                Finding(
+                    "the server is a standby, where no branch can be prepared or finished", _USE_PRIMARY_ADVICE, True
+                )
             )
         elif read_only:
             fix = f'ALTER ROLE "{user}" SET default_transaction_read_only = off'
@@ -85,9 +88,9 @@ class PostgreSqlChecks(Checks):
             what = (
                 f"max_prepared_transactions is {allowed}, below max_connections ({connections}); {prepared} are in use"
             )
-            found.append(Finding(what, MAX_PREPARED, False))
+            found.append(Finding(what, MAX_PREPARED_ADVICE, False))
         if marks:
-            found += yield from _rights(user)
+            found += yield from _check_privileges(user)
         else:
             found.append(Finding("there is no table raftcoord.marks", INIT, True))
         if not fsync:
@@ -103,10 +106,10 @@ class PostgreSqlChecks(Checks):
         return sorted(found, key=lambda finding: not finding.fatal)
 
     def connection_limits(self) -> SqlProgram[list[ConnectionLimit]]:
-        (row,) = (yield Statement(_LIMITS, reads=True, outside=True)).rows
+        (row,) = (yield Statement(_LIMITS_QUERY, reads=True, outside=True)).rows
         server, own_name, user, database = map(text_of, row[:4])
         most, reserved, of_user, of_database = row[4:]
-        clients = (yield Statement(_CLIENTS, reads=True, outside=True)).rows
+        clients = (yield Statement(_CLIENTS_QUERY, reads=True, outside=True)).rows
         limits = (
             (
                 f"max_connections is {most}, with {reserved} reserved",
@@ -135,29 +138,29 @@ class PostgreSqlChecks(Checks):
         ]
 
     def others(self) -> SqlProgram[list[str]]:
-        shown = yield Statement("SELECT gid::text FROM pg_prepared_xacts ORDER BY prepared", reads=True, outside=True)
-        return [str(text) for (text,) in shown.rows if gids.parse(text) is None]
+        result = yield Statement("SELECT gid::text FROM pg_prepared_xacts ORDER BY prepared", reads=True, outside=True)
+        return [str(text) for (text,) in result.rows if gids.parse(text) is None]
 
     def limited_user(self) -> SqlProgram[str]:
-        shown = yield Statement(
+        result = yield Statement(
             "SELECT CASE WHEN rolsuper THEN '' ELSE rolname::text END FROM pg_roles WHERE rolname = current_user",
             reads=True,
             outside=True,
         )
-        return str(shown.rows[0][0])
+        return str(result.rows[0][0])
 
     def preparers(self) -> SqlProgram[dict[str, str]]:
-        shown = yield Statement("SELECT gid::text, owner::text FROM pg_prepared_xacts", reads=True, outside=True)
-        return {str(gid): str(owner) for gid, owner in shown.rows}
+        result = yield Statement("SELECT gid::text, owner::text FROM pg_prepared_xacts", reads=True, outside=True)
+        return {str(gid): str(owner) for gid, owner in result.rows}
 
 
-def _rights(user: str) -> SqlProgram[list[Finding]]:
-    """Missing rights on the table of markers. Programs need SELECT and INSERT; the resolver also needs DELETE."""
+def _check_privileges(user: str) -> SqlProgram[list[Finding]]:
+    """Report missing privileges on the marker table. Clients need SELECT and INSERT; the resolver also needs DELETE."""
     try:
-        shown = yield Statement(_RIGHTS, reads=True, outside=True)
+        result = yield Statement(_PRIVILEGES_QUERY, reads=True, outside=True)
     except SqlError as error:
         return [Finding(f"the privileges on raftcoord.marks cannot be read: {error}", INIT, False)]
-    usage, *held = shown.rows[0]
+    usage, *held = result.rows[0]
     names = ("SELECT", "INSERT", "DELETE")
     missing = [name for name, has in zip(names, held, strict=True) if not has]
     if usage and not missing:
@@ -171,8 +174,8 @@ def _rights(user: str) -> SqlProgram[list[Finding]]:
     return [Finding(what, "; ".join(grants), not usage or missing != ["DELETE"])]
 
 
-def _by_version(number: int) -> Iterator[Finding]:
-    """Known problems of a version. ``number``: server_version_num."""
+def _check_version(number: int) -> Iterator[Finding]:
+    """Yield the known problems of the version whose server_version_num is ``number``."""
     major, minor = divmod(number, 10_000)
     bugs = {what: fixed[major] for what, fixed in _BUGS if minor < fixed.get(major, 0)}
     if major < _MAJOR_MIN:

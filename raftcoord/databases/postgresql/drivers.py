@@ -21,10 +21,10 @@ from typing import Any, Final, Self
 from raftcoord.databases.database import CONNECTION_NAME
 from raftcoord.databases.options import Options
 from raftcoord.databases.postgresql import DATABASE
-from raftcoord.databases.postgresql.options import PG8000_NAMES, WANTED_SESSIONS, pg8000_arguments
+from raftcoord.databases.postgresql.options import PG8000_OPTIONS, TARGET_SESSION_CONDITIONS, pg8000_arguments
 from raftcoord.databases.programs import (
-    CLOSED,
-    POOLED,
+    CLOSED_IN_BLOCK_MESSAGE,
+    RETURNED_TO_POOL_MESSAGE,
     BranchEnded,
     ConnectionLost,
     LoginRefused,
@@ -36,51 +36,51 @@ from raftcoord.databases.programs import (
     text_of,
 )
 from raftcoord.databases.session import NO_BRANCH, AsyncDriverSession, BaseSession, DriverSession, OverlappingSession
-from raftcoord.databases.timeouts import CONNECT_S, shut_down, within
-from raftcoord.databases.urls import UNREADABLE, ConnectParams
+from raftcoord.databases.timeouts import CONNECT_TIMEOUT_S, shut_down, within
+from raftcoord.databases.urls import INVALID_URL_MESSAGE, ConnectParams
 from raftcoord.errors import ConfigError
 from raftcoord.types import Branch
 
-_PROXY: Final = "PoolConnectionProxy"
+_POOL_PROXY_CLASS: Final = "PoolConnectionProxy"
 """The wrapper that asyncpg's pool hands out. Its _con is None after the connection was returned."""
-_LOST_CLASSES: Final = ("08",)
-_LOST_CODES: Final = ("53300", "57P01", "57P02", "57P03", "57P04", "57P05", "25P03", "25P04")
-"""Connection exceptions, too many connections, and messages of the server that it ends the session."""
+_DISCONNECT_CLASSES: Final = ("08",)
+_DISCONNECT_CODES: Final = ("53300", "57P01", "57P02", "57P03", "57P04", "57P05", "25P03", "25P04")
+"""SQLSTATEs for connection exceptions, too many connections, and sessions terminated by the server."""
 _IDLE: Final = 0
 _IN_ERROR: Final = 3
 """Values of PGTransactionStatusType (libpq-fe.h)."""
 _FATAL_ERROR: Final = 7
 """PGRES_FATAL_ERROR of ExecStatusType (libpq-fe.h)."""
-_ENDS: Final = re.compile(r"(COMMIT|ROLLBACK)$|PREPARE TRANSACTION ")
+_TRANSACTION_END_PATTERN: Final = re.compile(r"(COMMIT|ROLLBACK)$|PREPARE TRANSACTION ")
 """Statements after which no transaction is open."""
-_ENDS_PREPARED: Final = re.compile(r"(COMMIT|ROLLBACK) PREPARED '([^']+)'")
-_READY: Final = 1
+_FINISH_PREPARED_PATTERN: Final = re.compile(r"(COMMIT|ROLLBACK) PREPARED '([^']+)'")
+_STATUS_READY: Final = 1
 """psycopg2's STATUS_READY: it has not begun a transaction."""
-_WAITING_FUNCTION: Final = "SyncRepWaitForLSN"
-"""The source of the warning about a cancelled wait for a standby.
+_STANDBY_WAIT_FUNCTION: Final = "SyncRepWaitForLSN"
+"""The server function that warns about a cancelled wait for a standby.
 
-It has no SQLSTATE of its own, and its text is translated.
+The warning has no specific SQLSTATE, and its message is localized.
 """
-_MILD: Final = ("DEBUG", "LOG", "INFO", "NOTICE")
+_LOW_SEVERITIES: Final = ("DEBUG", "LOG", "INFO", "NOTICE")
 """Severities below WARNING."""
-_PREPARED_MAX: Final = 64
+_PREPARED_STATEMENTS_MAX: Final = 64
 _PLAN_USES: Final = 1_000
-"""Plans are discarded after this number of statements, because a plan for a small table reads all of its rows."""
+"""Cached plans are discarded after this many statements, because a plan made for a small table scans all rows."""
 
 _is_direct: Final[weakref.WeakKeyDictionary[Any, bool]] = weakref.WeakKeyDictionary()
-"""For the program's psycopg connections: whether there is no pooler."""
+"""Whether each application psycopg connection reaches the server without a pooler."""
 
 
-def _not_replicated() -> NotReplicated:
+def _not_replicated_error() -> NotReplicated:
     return NotReplicated(
         "57014", "the wait for the synchronous standby was cancelled, so only the primary has the change"
     )
 
 
-class _StandbyWarning:
-    """A context manager around a statement that is ``replicated``.
+class _StandbyWarningWatcher:
+    """A context manager that raises NotReplicated if the server warns that the wait for a standby was cancelled.
 
-    ``add`` and ``remove`` register a handler for notices.
+    ``add`` and ``remove`` register and unregister a notice handler.
     """
 
     __slots__ = ("_add", "_is_seen", "_remove")
@@ -94,20 +94,20 @@ class _StandbyWarning:
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         self._remove(self._receive)
         if self._is_seen and error is None:
-            raise _not_replicated()
+            raise _not_replicated_error()
 
     def _receive(self, *given: Any) -> None:
-        """psycopg passes a notice, asyncpg the connection and a notice."""
+        """Handle a notice. psycopg passes only the notice, whereas asyncpg passes the connection first."""
         source = given[0].source_function if len(given) == 1 else given[1].server_source_function
-        self._is_seen = self._is_seen or source == _WAITING_FUNCTION
+        self._is_seen = self._is_seen or source == _STANDBY_WAIT_FUNCTION
 
 
-_UNWATCHED: Final = contextlib.nullcontext()
+_NULL_CONTEXT: Final = contextlib.nullcontext()
 
 
-def _classified(error: Exception, code: object) -> SqlError | ConnectionLost:
+def _translate_error(error: Exception, code: object) -> SqlError | ConnectionLost:
     text = _first_line(error)
-    if not isinstance(code, str) or not code or code[:2] in _LOST_CLASSES or code in _LOST_CODES:
+    if not isinstance(code, str) or not code or code[:2] in _DISCONNECT_CLASSES or code in _DISCONNECT_CODES:
         return ConnectionLost(f"the connection to PostgreSQL failed: {text or type(error).__name__}")
     return SqlError(code, text)
 
@@ -118,8 +118,8 @@ def _first_line(error: Exception) -> str:
     return str(text).strip().partition("\n")[0]
 
 
-def _libpq_takes(parse: Callable[[str], object], error: type[Exception], name: str, value: str) -> bool:
-    """Ask the driver's libpq, because each release has more options."""
+def _libpq_accepts(parse: Callable[[str], object], error: type[Exception], name: str, value: str) -> bool:
+    """Return whether the driver's libpq accepts the option. The set of options depends on the libpq version."""
     try:
         parse(f"postgresql://{Options({name: value}).query()}")
     except error:
@@ -128,20 +128,20 @@ def _libpq_takes(parse: Callable[[str], object], error: type[Exception], name: s
 
 
 def _libpq_defaults(url: str) -> dict[str, Any]:
-    """The arguments for a driver's ``connect``, except those that would replace an option of the URL."""
-    defaults = {"connect_timeout": CONNECT_S, "fallback_application_name": CONNECTION_NAME}
+    """Return the default ``connect`` arguments that the URL does not override."""
+    defaults = {"connect_timeout": CONNECT_TIMEOUT_S, "fallback_application_name": CONNECTION_NAME}
     given = DATABASE.place.split(url)[1]
     return {name: value for name, value in defaults.items() if name not in given}
 
 
 class _PostgreSqlBase(BaseSession):
-    """For all drivers except asyncpg."""
+    """The base class for all PostgreSQL sessions except asyncpg's."""
 
     database = DATABASE
     dialect = DATABASE.dialect
     at_once = True
-    _given_autocommit: bool | None = None
-    """The connection's own mode, while this session has switched it."""
+    _original_autocommit: bool | None = None
+    """The original autocommit mode, or None if this session has not changed it."""
 
     def is_closed(self) -> bool:
         return bool(self.connection.closed)
@@ -150,62 +150,64 @@ class _PostgreSqlBase(BaseSession):
         return bool(self.connection.autocommit)
 
     def check_held(self) -> None:
-        """Closing a connection rolls back, but psycopg's ``with connection:``, which also closes it, commits first."""
+        """Raise BranchEnded if the application closed the connection, since psycopg's ``with connection:`` commits
+        first.
+        """
         if self.is_closed() and not self.is_broken():
-            raise BranchEnded(CLOSED)
+            raise BranchEnded(CLOSED_IN_BLOCK_MESSAGE)
 
     def has_ended(self) -> bool:
         return not self.is_closed() and not self.is_in_transaction()
 
-    def was_closed_here(self) -> bool:
+    def was_closed_by_application(self) -> bool:
         return not self.is_broken()
 
     def is_broken(self) -> bool:
-        """Whether a closed connection was closed by a failure, not by the program."""
+        """Return whether a closed connection was closed by a failure, not by the application."""
         return False
 
-    def _must_switch(self, statement: Statement) -> bool:
-        """Whether the driver would start a transaction before a statement that must not run in one."""
+    def _needs_autocommit(self, statement: Statement) -> bool:
+        """Return whether the driver would start a transaction before a statement that must not run in one."""
         return statement.outside and not statement.ahead and not self.connection.autocommit
 
 
 class _PostgreSqlSyncSession(_PostgreSqlBase, DriverSession):
-    """For all synchronous drivers."""
+    """The base class for synchronous PostgreSQL sessions."""
 
-    def greeted_pid(self) -> int:
-        """The pid of the server's process, from the message BackendKeyData."""
+    def handshake_pid(self) -> int:
+        """Return the backend pid from the BackendKeyData message."""
         return int(self.connection.info.backend_pid)
 
     def is_pooled(self) -> bool:
-        """A pooler sends another number in BackendKeyData than the pid of the server's process."""
+        """Detect a pooler, whose BackendKeyData message does not contain the real backend pid."""
         ((pid,),) = self.execute(Statement("SELECT pg_backend_pid()", reads=True, outside=True)).rows
-        return int(pid) != self.greeted_pid()
+        return int(pid) != self.handshake_pid()
 
     def enter(self) -> None:
         if self.connection.autocommit:
-            self._switch(autocommit=False)
+            self._set_autocommit(autocommit=False)
 
     def clean(self) -> None:
         if not self.connection.autocommit and (self.is_in_transaction() or self.is_closed()):
             self.connection.rollback()
-        if self._given_autocommit is not None:
-            self.connection.autocommit, self._given_autocommit = self._given_autocommit, None
+        if self._original_autocommit is not None:
+            self.connection.autocommit, self._original_autocommit = self._original_autocommit, None
 
-    def _step_outside(self, statement: Statement) -> None:
-        if self._must_switch(statement):
-            self._switch(autocommit=True)
+    def _enable_autocommit_if_needed(self, statement: Statement) -> None:
+        if self._needs_autocommit(statement):
+            self._set_autocommit(autocommit=True)
 
-    def _switch(self, *, autocommit: bool) -> None:
-        if self._given_autocommit is None:
-            self._given_autocommit = not autocommit
+    def _set_autocommit(self, *, autocommit: bool) -> None:
+        if self._original_autocommit is None:
+            self._original_autocommit = not autocommit
         self.connection.autocommit = autocommit
 
 
-class _Psycopg(_PostgreSqlBase):
-    """For both kinds of psycopg 3."""
+class _PsycopgBase(_PostgreSqlBase):
+    """The base class for synchronous and asynchronous psycopg 3 sessions."""
 
     def check_fit(self) -> None:
-        """The status IDLE also means that the connection is open, so the other checks are rarely needed."""
+        """Skip the checks if the transaction status is IDLE, which implies an open, usable connection."""
         if self.connection.pgconn.transaction_status != _IDLE:
             super().check_fit()
 
@@ -221,34 +223,36 @@ class _Psycopg(_PostgreSqlBase):
     def is_in_transaction(self) -> bool:
         return bool(self.connection.pgconn.transaction_status != _IDLE)
 
-    def _watched(self, statement: Statement) -> contextlib.AbstractContextManager[None]:
+    def _watch_standby_warning(self, statement: Statement) -> contextlib.AbstractContextManager[None]:
         conn = self.connection
         return (
-            _StandbyWarning(conn.add_notice_handler, conn.remove_notice_handler) if statement.replicated else _UNWATCHED
+            _StandbyWarningWatcher(conn.add_notice_handler, conn.remove_notice_handler)
+            if statement.replicated
+            else _NULL_CONTEXT
         )
 
 
 def _send_simple(conn: Any, statement: Statement) -> None:
-    """Send the statement, and those ahead of it, as one string in PostgreSQL's simple query protocol.
+    """Send the statement and its ``ahead`` statements as one string, using the simple query protocol.
 
-    psycopg does not know of it. So it begins with the BEGIN that psycopg would send.
+    This bypasses psycopg, so BEGIN is prepended whenever psycopg would have sent it.
     """
     sql, ahead = statement.sql, statement.ahead
     if ahead:
         sql = f"{'; '.join(ahead)}; {sql}"
     if (ahead or not statement.outside) and conn.pgconn.transaction_status == _IDLE and not conn.autocommit:
-        sql = f"{_begin_of(conn)}; {sql}"
+        sql = f"{_begin_sql(conn)}; {sql}"
     conn.pgconn.send_query(sql.encode())
 
 
 @cache
 def _psycopg() -> Any:
-    """The module, which programs with other drivers need not have. An import statement costs more at each call."""
+    """Import the optional psycopg module lazily. The cache is faster than repeating an import statement."""
     return import_module("psycopg")
 
 
-def _begin_of(conn: Any) -> str:
-    """BEGIN with the connection's settings, as psycopg writes it."""
+def _begin_sql(conn: Any) -> str:
+    """Return the BEGIN statement that psycopg would send for this connection."""
     words = ["BEGIN"]
     if conn.isolation_level is not None:
         words += ["ISOLATION LEVEL", conn.isolation_level.name.replace("_", " ")]
@@ -259,51 +263,51 @@ def _begin_of(conn: Any) -> str:
     return " ".join(words)
 
 
-def _last_of(results: Any, conn: Any) -> Result:
-    """The last result. Raises psycopg's error for a failure, after which the server has executed nothing more."""
+def _last_result(results: Any, conn: Any) -> Result:
+    """Return the last result, or raise psycopg's exception if a statement failed and the rest were skipped."""
     last = results[-1]
     if last.status == _FATAL_ERROR:
         failed = next(result for result in results if result.status == _FATAL_ERROR)
         raise _psycopg().errors.error_from_result(failed, encoding=conn.info.encoding)
     touched = last.command_tuples
-    return Result([], _tag_of((last.command_status or b"").decode()), -1 if touched is None else touched)
+    return Result([], _parse_command_tag((last.command_status or b"").decode()), -1 if touched is None else touched)
 
 
-def _tag_of(status: str | None) -> str | None:
-    """The command tag without the number of rows."""
+def _parse_command_tag(status: str | None) -> str | None:
+    """Return the command tag without the number of rows."""
     return None if status is None else status.rstrip("0123456789 ")
 
 
-class PsycopgSession(_Psycopg, _PostgreSqlSyncSession, OverlappingSession):
-    """psycopg 3. It sends values as parameters of prepared statements, except behind a pooler."""
+class PsycopgSession(_PsycopgBase, _PostgreSqlSyncSession, OverlappingSession):
+    """A psycopg 3 session. Uses prepared statements with parameters, except behind a pooler."""
 
     _prepared: dict[str, bytes] | None = None
-    """The names of the statements on a reserved connection. On others, psycopg manages the prepared statements."""
+    """Prepared statement names on a reserved connection, keyed by SQL. None if psycopg manages them."""
     _uses = 0
 
     def reserve(self) -> None:
-        """A statement with parameters cannot have a preamble, so its settings become those of the session."""
+        """Turn the preamble into session settings, because parameterized statements cannot carry a preamble."""
         if not self.is_pooled():
             settings = self.preamble.replace("SET TRANSACTION", "SET SESSION CHARACTERISTICS AS TRANSACTION")
             self.execute(Statement(settings.replace("SET LOCAL", "SET")))
             self.preamble, self._prepared = "", {}
 
-    def takes_values(self, statement: Statement) -> bool:
+    def can_bind_values(self, statement: Statement) -> bool:
         text, conn = "".join([each for each in statement.values if isinstance(each, str)]), self.connection
         if not text.isascii() or "\0" in text:  # a literal does not depend on the connection's encoding
             return False
         if self._prepared is not None:
-            return statement.sql in self._prepared or len(self._prepared) < _PREPARED_MAX
+            return statement.sql in self._prepared or len(self._prepared) < _PREPARED_STATEMENTS_MAX
         is_busy = conn.lock.locked() or conn.pgconn.pipeline_status  # a cursor would hang, or not wait for its result
         if conn.prepare_threshold is None or is_busy or not self.is_in_transaction():
             return False
         if conn not in _is_direct:
             ((pid,),) = self.execute(Statement("SELECT pg_backend_pid()", reads=True)).rows
-            _is_direct[conn] = int(pid) == self.greeted_pid()
+            _is_direct[conn] = int(pid) == self.handshake_pid()
         return _is_direct[conn]
 
     def _execute_prepared(self, statement: Statement, names: dict[str, bytes]) -> Result:
-        """Use libpq directly, which is faster than a cursor."""
+        """Execute a prepared statement directly through libpq, which is faster than a cursor."""
         psycopg, conn = _psycopg(), self.connection
         self._uses += 1
         if self._uses % _PLAN_USES == 0:
@@ -315,7 +319,7 @@ class PsycopgSession(_Psycopg, _PostgreSqlSyncSession, OverlappingSession):
             names[statement.sql] = name
         conn.pgconn.send_query_prepared(name, [None if v is None else str(v).encode() for v in statement.values])
         results = conn.wait(psycopg.generators.execute(conn.pgconn))
-        result = _last_of(results, conn)
+        result = _last_result(results, conn)
         if not (statement.reads and results[-1].ntuples):
             return result
         loader = psycopg.adapt.Transformer(conn)
@@ -329,8 +333,8 @@ class PsycopgSession(_Psycopg, _PostgreSqlSyncSession, OverlappingSession):
         self.connection.pgconn.notify_handler = None  # psycopg's own handler would collect them
 
     @classmethod
-    def takes_option(cls, name: str, value: str) -> bool:
-        return _libpq_takes(_psycopg().conninfo.conninfo_to_dict, _psycopg().ProgrammingError, name, value)
+    def supports_option(cls, name: str, value: str) -> bool:
+        return _libpq_accepts(_psycopg().conninfo.conninfo_to_dict, _psycopg().ProgrammingError, name, value)
 
     @classmethod
     def connect(cls, url: str) -> Self:
@@ -338,26 +342,26 @@ class PsycopgSession(_Psycopg, _PostgreSqlSyncSession, OverlappingSession):
         try:
             return cls(psycopg.connect(url, autocommit=True, **_libpq_defaults(url)))
         except psycopg.ProgrammingError:
-            raise ConfigError(UNREADABLE) from None
+            raise ConfigError(INVALID_URL_MESSAGE) from None
         except psycopg.Error as error:
             asked = error.pgconn is not None and (error.pgconn.needs_password or error.pgconn.used_password)
             if asked:  # libpq has no SQLSTATE here, but knows whether the server asked for a password
                 raise LoginRefused(f"the server refuses the login: {_first_line(error)}") from None
-            raise _classified(error, error.sqlstate) from None
+            raise _translate_error(error, error.sqlstate) from None
 
     def send(self, statement: Statement) -> None:
         try:
             _send_simple(self.connection, statement)
         except _psycopg().Error as error:
-            raise _classified(error, error.sqlstate) from error
+            raise _translate_error(error, error.sqlstate) from error
 
     def answer(self, statement: Statement) -> Result:
         conn = self.connection
         try:
-            with self._watched(statement):
-                return _last_of(conn.wait(_psycopg().generators.execute(conn.pgconn)), conn)
+            with self._watch_standby_warning(statement):
+                return _last_result(conn.wait(_psycopg().generators.execute(conn.pgconn)), conn)
         except _psycopg().Error as error:
-            raise _classified(error, error.sqlstate) from error
+            raise _translate_error(error, error.sqlstate) from error
 
     def execute(self, statement: Statement) -> Result:
         if not (statement.reads or statement.values):
@@ -367,7 +371,7 @@ class PsycopgSession(_Psycopg, _PostgreSqlSyncSession, OverlappingSession):
         try:
             if statement.values and self._prepared is not None:
                 return self._execute_prepared(statement, self._prepared)
-            self._step_outside(statement)
+            self._enable_autocommit_if_needed(statement)
             with psycopg.Cursor(conn, row_factory=psycopg.rows.tuple_row) as cursor:
                 if statement.values:
                     cursor.execute(statement.sql, statement.values)
@@ -376,13 +380,13 @@ class PsycopgSession(_Psycopg, _PostgreSqlSyncSession, OverlappingSession):
                 while cursor.nextset():
                     pass
                 rows = cursor.fetchall() if cursor.description else []
-                return Result(rows, _tag_of(cursor.statusmessage), cursor.rowcount)
+                return Result(rows, _parse_command_tag(cursor.statusmessage), cursor.rowcount)
         except psycopg.Error as error:
-            raise _classified(error, error.sqlstate) from error
+            raise _translate_error(error, error.sqlstate) from error
 
 
-class AsyncPsycopgSession(_Psycopg, AsyncDriverSession):
-    """psycopg 3's AsyncConnection."""
+class AsyncPsycopgSession(_PsycopgBase, AsyncDriverSession):
+    """A session on psycopg 3's AsyncConnection."""
 
     def hang_up(self) -> None:
         shut_down(self.connection.fileno())
@@ -392,34 +396,34 @@ class AsyncPsycopgSession(_Psycopg, AsyncDriverSession):
         try:
             if not statement.reads:
                 _send_simple(conn, statement)
-                with self._watched(statement):
-                    return _last_of(await conn.wait(psycopg.generators.execute(conn.pgconn)), conn)
-            if self._must_switch(statement):
-                await self._switch(autocommit=True)
+                with self._watch_standby_warning(statement):
+                    return _last_result(await conn.wait(psycopg.generators.execute(conn.pgconn)), conn)
+            if self._needs_autocommit(statement):
+                await self._set_autocommit(autocommit=True)
             async with psycopg.AsyncCursor(conn, row_factory=psycopg.rows.tuple_row) as cursor:
                 await cursor.execute("; ".join((*statement.ahead, statement.sql)), prepare=False)
                 while cursor.nextset():
                     pass
                 rows = await cursor.fetchall() if cursor.description else []
-                return Result(rows, _tag_of(cursor.statusmessage), cursor.rowcount)
+                return Result(rows, _parse_command_tag(cursor.statusmessage), cursor.rowcount)
         except psycopg.Error as error:
-            raise _classified(error, error.sqlstate) from error
+            raise _translate_error(error, error.sqlstate) from error
 
     async def enter(self) -> None:
         if self.connection.autocommit:
-            await self._switch(autocommit=False)
+            await self._set_autocommit(autocommit=False)
 
-    async def _switch(self, *, autocommit: bool) -> None:
-        if self._given_autocommit is None:
-            self._given_autocommit = not autocommit
+    async def _set_autocommit(self, *, autocommit: bool) -> None:
+        if self._original_autocommit is None:
+            self._original_autocommit = not autocommit
         await self.connection.set_autocommit(autocommit)
 
     async def clean(self) -> None:
         if not self.connection.autocommit and self.is_in_transaction():
             await self.connection.rollback()
-        if self._given_autocommit is not None:
-            await self.connection.set_autocommit(self._given_autocommit)
-            self._given_autocommit = None
+        if self._original_autocommit is not None:
+            await self.connection.set_autocommit(self._original_autocommit)
+            self._original_autocommit = None
 
     async def close(self) -> None:
         with contextlib.suppress(Exception):
@@ -427,17 +431,17 @@ class AsyncPsycopgSession(_Psycopg, AsyncDriverSession):
 
 
 class Psycopg2Session(_PostgreSqlSyncSession):
-    """psycopg2.
+    """A psycopg2 session.
 
-    It does not detect that a statement has ended its transaction. Only ``rollback()`` resets it, and the server logs a
-    warning unless a transaction is open then. So an empty one is begun for it.
+    psycopg2 does not notice when a SQL statement ends the transaction. Only ``rollback()`` resets its state, but the
+    server logs a warning if no transaction is open. The session therefore begins an empty transaction first.
     """
 
     @classmethod
-    def takes_option(cls, name: str, value: str) -> bool:
+    def supports_option(cls, name: str, value: str) -> bool:
         import psycopg2.extensions
 
-        return _libpq_takes(psycopg2.extensions.parse_dsn, psycopg2.ProgrammingError, name, value)
+        return _libpq_accepts(psycopg2.extensions.parse_dsn, psycopg2.ProgrammingError, name, value)
 
     @classmethod
     def connect(cls, url: str) -> Self:
@@ -447,43 +451,49 @@ class Psycopg2Session(_PostgreSqlSyncSession):
             made = psycopg2.connect(url, **_libpq_defaults(url))
             made.autocommit = True
         except psycopg2.ProgrammingError:
-            raise ConfigError(UNREADABLE) from None
+            raise ConfigError(INVALID_URL_MESSAGE) from None
         except psycopg2.Error as error:
-            raise _classified(error, error.pgcode) from None
+            raise _translate_error(error, error.pgcode) from None
         return cls(made)
 
     def forget_notifications(self) -> None:
         self.connection.notifies.clear()
 
     def is_broken(self) -> bool:
-        """``closed`` is 1 after close(), and 2 after a failure."""
+        """Return whether the connection failed.
+
+        psycopg2 sets ``closed`` to 1 after close(), and to 2 after a failure.
+        """
         return bool(self.connection.closed != 1)
 
     def is_failed(self) -> bool:
         return bool(self.connection.get_transaction_status() == _IN_ERROR)
 
     def is_in_transaction(self) -> bool:
-        return bool(self.connection.status != _READY or self.connection.get_transaction_status() != _IDLE)
+        return bool(self.connection.status != _STATUS_READY or self.connection.get_transaction_status() != _IDLE)
 
     def has_ended(self) -> bool:
         return not self.is_closed() and self.connection.get_transaction_status() == _IDLE
 
     def clean(self) -> None:
-        if self.connection.status != _READY and self.connection.get_transaction_status() == _IDLE:
+        if self.connection.status != _STATUS_READY and self.connection.get_transaction_status() == _IDLE:
             self._execute(Statement("BEGIN"))
-        conn, was_autocommit = self.connection, self._given_autocommit
+        conn, was_autocommit = self.connection, self._original_autocommit
         super().clean()
-        if was_autocommit:  # psycopg2 has reset the server's defaults when it left that mode
+        if was_autocommit:  # psycopg2 reset the session defaults when autocommit was turned off
             conn.set_session(conn.isolation_level, conn.readonly, conn.deferrable)
 
     def enter(self) -> None:
         try:
             super().enter()
         except self.connection.Error as error:
-            raise _classified(error, error.pgcode) from error
+            raise _translate_error(error, error.pgcode) from error
 
     def execute(self, statement: Statement) -> Result:
-        """psycopg2 shows only the severity and text of a notice, so any warning counts as that about the standby."""
+        """Execute the statement.
+
+        If it is ``replicated``, any warning raises NotReplicated: psycopg2 hides the source.
+        """
         if not statement.replicated:
             return self._execute(statement)
         received: list[str] = []
@@ -494,8 +504,8 @@ class Psycopg2Session(_PostgreSqlSyncSession):
             self.connection.notices = kept
             for notice in received:
                 kept.append(notice)
-        if not all(notice.startswith(_MILD) for notice in received):
-            raise _not_replicated()
+        if not all(notice.startswith(_LOW_SEVERITIES) for notice in received):
+            raise _not_replicated_error()
         return result
 
     def _execute(self, statement: Statement) -> Result:
@@ -504,8 +514,8 @@ class Psycopg2Session(_PostgreSqlSyncSession):
 
         conn = self.connection
         try:
-            would_begin = self._must_switch(statement) and conn.status == _READY
-            if would_begin and (ending := _ENDS_PREPARED.fullmatch(statement.sql)):
+            would_begin = self._needs_autocommit(statement) and conn.status == _STATUS_READY
+            if would_begin and (ending := _FINISH_PREPARED_PATTERN.fullmatch(statement.sql)):
                 (conn.tpc_commit if ending[1] == "COMMIT" else conn.tpc_rollback)(ending[2])
                 conn.rollback()  # sends nothing, and delivers the notices
                 return Result([], None, -1)
@@ -516,53 +526,52 @@ class Psycopg2Session(_PostgreSqlSyncSession):
                 cursor.execute("; ".join((*statement.ahead, statement.sql, *after)))
                 rows = cursor.fetchall() if cursor.description else []
                 if not after:
-                    return Result(rows, _tag_of(cursor.statusmessage), cursor.rowcount)
+                    return Result(rows, _parse_command_tag(cursor.statusmessage), cursor.rowcount)
             conn.rollback()
             return Result([], text_of(rows[0][0]) if rows else None, -1)
         except psycopg2.Error as error:
-            raise _classified(error, error.pgcode) from error
+            raise _translate_error(error, error.pgcode) from error
 
 
 class Pg8000Session(_PostgreSqlSyncSession):
-    """The DB-API connection of pg8000, which does not show command tags.
+    """A session on pg8000's DB-API connection, which does not expose command tags.
 
-    If an exception interrupts it while it waits for an answer (Ctrl-C, or a signal handler), it reads that answer as
-    the one to the next statement, and so on. ``execute`` detects that at the end of the transaction, which then still
-    seems to be open.
+    If Ctrl-C or a signal handler interrupts a read, pg8000 matches each later statement with the previous response.
+    ``execute`` detects this when a transaction still appears open after it has ended.
     """
 
     @classmethod
-    def takes_option(cls, name: str, value: str) -> bool:
+    def supports_option(cls, name: str, value: str) -> bool:
         import pg8000.dbapi
 
         if name == "options":  # not in older releases
             return "startup_params" in inspect.signature(pg8000.dbapi.connect).parameters
-        return name in PG8000_NAMES
+        return name in PG8000_OPTIONS
 
     @classmethod
     def connect(cls, url: str) -> Self:
         import pg8000.dbapi
 
-        read = ConnectParams.parse(url, 5432)
-        wanted = read.options.choice("target_session_attrs", WANTED_SESSIONS)
-        given_s = read.options.whole("connect_timeout")
-        timeout_s = CONNECT_S if given_s is None else given_s or None
+        parsed = ConnectParams.parse(url, 5432)
+        wanted = parsed.options.choice("target_session_attrs", TARGET_SESSION_CONDITIONS)
+        given_s = parsed.options.get_int("connect_timeout")
+        timeout_s = CONNECT_TIMEOUT_S if given_s is None else given_s or None
         try:
-            made = cls(pg8000.dbapi.connect(**pg8000_arguments(read), timeout=timeout_s))
+            made = cls(pg8000.dbapi.connect(**pg8000_arguments(parsed), timeout=timeout_s))
         except (pg8000.dbapi.Error, OSError) as error:
-            raise _classified(error, _pg8000_code(error)) from None
+            raise _translate_error(error, _pg8000_code(error)) from None
         made.connection.autocommit = True
         made.connection._usock.settimeout(None)  # the timeout was for connecting; statements may take longer
         try:
             with within(made, timeout_s):
                 if wanted and not made.execute(Statement(f"SELECT {wanted}", reads=True)).rows[0][0]:
-                    raise ConnectionLost(f"the session is not {read.options['target_session_attrs']}")
+                    raise ConnectionLost(f"the session is not {parsed.options['target_session_attrs']}")
         except BaseException:
             made.close()
             raise
         return made
 
-    def greeted_pid(self) -> int:
+    def handshake_pid(self) -> int:
         return int.from_bytes(self.connection._backend_key_data[:4])
 
     def is_closed(self) -> bool:
@@ -572,7 +581,7 @@ class Pg8000Session(_PostgreSqlSyncSession):
         return bool(self.connection._transaction_status == b"E")
 
     def is_in_transaction(self) -> bool:
-        return self.connection._transaction_status not in (b"I", None)  # None: before the first answer
+        return self.connection._transaction_status not in (b"I", None)  # None: before the first response
 
     def fileno(self) -> int:
         return int(self.connection._usock.fileno())
@@ -580,11 +589,13 @@ class Pg8000Session(_PostgreSqlSyncSession):
     def execute(self, statement: Statement) -> Result:
         import pg8000.dbapi
 
-        is_joined = bool(_ENDS.match(statement.sql))  # otherwise the rows matter, and pg8000 would merge them
+        is_joined = bool(
+            _TRANSACTION_END_PATTERN.match(statement.sql)
+        )  # otherwise the rows matter, and pg8000 would merge them
         for sql in () if is_joined else statement.ahead:
             self.execute(Statement(sql))
         try:
-            self._step_outside(statement)
+            self._enable_autocommit_if_needed(statement)
             cursor = self.connection.cursor()
             try:
                 notices = self.connection.notices
@@ -594,8 +605,8 @@ class Pg8000Session(_PostgreSqlSyncSession):
                 )
                 if statement.replicated:
                     received = takewhile(lambda notice: notice is not newest, reversed(notices))
-                    if any(notice.get(b"R") == _WAITING_FUNCTION.encode() for notice in received):
-                        raise _not_replicated()
+                    if any(notice.get(b"R") == _STANDBY_WAIT_FUNCTION.encode() for notice in received):
+                        raise _not_replicated_error()
                 if is_joined and self.is_in_transaction():
                     raise ConnectionLost(
                         "a response on this connection was never read, so later responses may be matched to the wrong "
@@ -606,11 +617,11 @@ class Pg8000Session(_PostgreSqlSyncSession):
             finally:
                 cursor.close()
         except (pg8000.dbapi.Error, OSError) as error:
-            raise _classified(error, _pg8000_code(error)) from error
+            raise _translate_error(error, _pg8000_code(error)) from error
 
 
 class AsyncpgSession(AsyncDriverSession):
-    """asyncpg, with or without its pool."""
+    """An asyncpg session, on a plain or pooled connection."""
 
     database = DATABASE
     dialect = DATABASE.dialect
@@ -619,7 +630,7 @@ class AsyncpgSession(AsyncDriverSession):
 
     def __init__(self, connection: Any, branch: Branch = NO_BRANCH) -> None:
         super().__init__(connection, branch)
-        self._inner = connection._con if type(connection).__name__ == _PROXY else connection
+        self._inner = connection._con if type(connection).__name__ == _POOL_PROXY_CLASS else connection
 
     @property
     def lasting(self) -> Any:
@@ -635,8 +646,8 @@ class AsyncpgSession(AsyncDriverSession):
         return False  # asyncpg has no such mode
 
     def commits_each_statement(self) -> bool:
-        """asyncpg never begins a transaction by itself."""
-        return not self.is_begun()
+        """Return True outside an explicit transaction, because asyncpg never begins one implicitly."""
+        return not self.has_explicit_transaction()
 
     def is_in_transaction(self) -> bool:
         return bool(self.connection.is_in_transaction())
@@ -652,7 +663,7 @@ class AsyncpgSession(AsyncDriverSession):
         try:
             await self._transaction.start()
         except Exception as error:
-            raise _classified(error, getattr(error, "sqlstate", None)) from error
+            raise _translate_error(error, getattr(error, "sqlstate", None)) from error
 
     async def execute(self, statement: Statement) -> Result:
         self._check_held()
@@ -664,24 +675,26 @@ class AsyncpgSession(AsyncDriverSession):
                 return Result(rows, None, len(rows))
             inner = self._inner
             with (
-                _StandbyWarning(inner.add_log_listener, inner.remove_log_listener)
+                _StandbyWarningWatcher(inner.add_log_listener, inner.remove_log_listener)
                 if statement.replicated
-                else _UNWATCHED
+                else _NULL_CONTEXT
             ):
                 status = await self.connection.execute("; ".join((*statement.ahead, statement.sql)))
         except NotReplicated:
             raise
         except Exception as error:
-            raise _classified(error, getattr(error, "sqlstate", None)) from error
+            raise _translate_error(error, getattr(error, "sqlstate", None)) from error
         number = status.rpartition(" ")[2]
-        return Result([], _tag_of(status), int(number) if number.isdigit() else -1)
+        return Result([], _parse_command_tag(status), int(number) if number.isdigit() else -1)
 
     def _check_held(self) -> None:
-        """Raise an error if a pool has the connection again: either the program returned it, or it was lost."""
-        if type(self.connection).__name__ == _PROXY and self.connection._con is None:
+        """Raise if the connection is back in its pool, either because the application released it or because it was
+        lost.
+        """
+        if type(self.connection).__name__ == _POOL_PROXY_CLASS and self.connection._con is None:
             if self._inner.is_closed():
                 raise NeverSent("the connection to PostgreSQL failed: it was closed by the server or the network")
-            raise BranchEnded(POOLED)
+            raise BranchEnded(RETURNED_TO_POOL_MESSAGE)
 
     async def clean(self) -> None:
         transaction, self._transaction = self._transaction, None

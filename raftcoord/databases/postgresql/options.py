@@ -1,4 +1,4 @@
-"""libpq's URL options for pg8000, which does not read URLs."""
+"""Translates libpq's URL options for pg8000, which does not accept URLs."""
 
 from __future__ import annotations
 
@@ -7,18 +7,18 @@ from pathlib import Path
 from typing import Any, Final
 
 from raftcoord.databases.database import CONNECTION_NAME
-from raftcoord.databases.options import Options, Tls, TlsMode
+from raftcoord.databases.options import Options, TlsMode, TlsOptions
 from raftcoord.databases.timeouts import KEEPALIVE_OPTIONS
 from raftcoord.databases.urls import ConnectParams
 
-PG8000_NAMES: Final = frozenset(
+PG8000_OPTIONS: Final = frozenset(
     {
         *("host", "port", "user", "password", "dbname", "target_session_attrs", "load_balance_hosts"),
         *("sslmode", "sslrootcert", "sslcert", "sslkey", "sslpassword"),
         *("application_name", "options", "connect_timeout", *KEEPALIVE_OPTIONS),
     }
 )
-_MODES: Final = {
+_SSL_MODES: Final = {
     "disable": TlsMode.DISABLED,
     "allow": TlsMode.PREFERRED,
     "prefer": TlsMode.PREFERRED,
@@ -26,7 +26,7 @@ _MODES: Final = {
     "verify-ca": TlsMode.VERIFY_CA,
     "verify-full": TlsMode.VERIFY_IDENTITY,
 }
-WANTED_SESSIONS: Final = {
+TARGET_SESSION_CONDITIONS: Final = {
     "any": "",
     "prefer-standby": "",
     "read-write": "current_setting('transaction_read_only') = 'off'",
@@ -38,10 +38,10 @@ WANTED_SESSIONS: Final = {
 
 
 def pg8000_arguments(url: ConnectParams) -> dict[str, Any]:
-    """The arguments of ``pg8000.dbapi.connect``, except the timeout. Raises ConfigError."""
+    """Return the arguments of ``pg8000.dbapi.connect``, except the timeout. Raises ConfigError."""
     options = url.options
     host = options.get("host") or url.host
-    port = (options.whole("port", 1) if options.get("port") else None) or url.port
+    port = (options.get_int("port", 1) if options.get("port") else None) or url.port
     given: dict[str, Any] = {
         "user": options.get("user") or url.user or "postgres",
         "password": options.get("password") or url.password or None,
@@ -52,19 +52,20 @@ def pg8000_arguments(url: ConnectParams) -> dict[str, Any]:
         given["startup_params"] = {"options": options["options"]}
     if host.startswith("/"):  # libpq uses no TLS over a Unix socket either
         return {**given, "unix_sock": f"{host}/.s.PGSQL.{port}"}
-    tls = _tls_of(options)
+    tls = _parse_tls_options(options)
     if tls.mode is not TlsMode.PREFERRED:
         given["ssl_context"] = tls.mode is not TlsMode.DISABLED and tls.context()
     return {**given, "host": host, "port": port}
 
 
-def _tls_of(options: Options) -> Tls:
-    """As libpq reads the options, except that a certificate makes TLS mandatory: pg8000 cannot fall back to
-    plain text then.
+def _parse_tls_options(options: Options) -> TlsOptions:
+    """Interpret the TLS options as libpq does, except that a certificate makes TLS mandatory.
+
+    pg8000 cannot fall back to plain text once a certificate is configured.
     """
-    mode = options.choice("sslmode", _MODES) or TlsMode.PREFERRED
+    mode = options.choice("sslmode", _SSL_MODES) or TlsMode.PREFERRED
     if mode is TlsMode.DISABLED:
-        return Tls(mode)
+        return TlsOptions(mode)
     ca = None
     if options.get("sslrootcert") == "system":
         mode = TlsMode.VERIFY_IDENTITY
@@ -73,4 +74,4 @@ def _tls_of(options: Options) -> Tls:
         mode = max(mode, TlsMode.VERIFY_CA)
     if "sslcert" in options:
         mode = max(mode, TlsMode.REQUIRED)
-    return Tls(mode, ca, None, options.path("sslcert"), options.path("sslkey"), options.get("sslpassword"))
+    return TlsOptions(mode, ca, None, options.path("sslcert"), options.path("sslkey"), options.get("sslpassword"))

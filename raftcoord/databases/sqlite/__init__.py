@@ -1,35 +1,35 @@
-"""SQLite."""
+"""SQLite's drivers and SQL templates."""
 
 from __future__ import annotations
 
 from typing import Any, Final
 
 from raftcoord.databases.database import Database, Driver, ParticipantSql, Statements
-from raftcoord.databases.sqlite.dialect import TRANSIENT, Sqlite
+from raftcoord.databases.sqlite.dialect import TRANSIENT_ERRORS, Sqlite
 from raftcoord.databases.sqlite.file import SqliteChecks
-from raftcoord.databases.urls import FilePlace
+from raftcoord.databases.urls import FileUrlFormat
 
-_BUSY_S: Final = 5.0
-"""The timeout of sqlite3.connect, for the file lock (s)."""
-_PLACE: Final = FilePlace(("sqlite",))
+_BUSY_TIMEOUT_S: Final = 5.0
+"""How long a connection waits for the file lock (s)."""
+_URL_FORMAT: Final = FileUrlFormat(("sqlite",))
 
 
-def _opened(module: Any, url: str) -> Any:
-    return module.connect(_PLACE.file(url), timeout=_BUSY_S)
+def _connect(module: Any, url: str) -> Any:
+    return module.connect(_URL_FORMAT.file(url), timeout=_BUSY_TIMEOUT_S)
 
 
 DATABASE: Final = Database(
     name="sqlite",
     title="SQLite",
-    place=_PLACE,
+    place=_URL_FORMAT,
     dialect=Sqlite(),
     checks=SqliteChecks(),
     statements=Statements(
-        locked=frozenset({"SQLITE_CONSTRAINT_TRIGGER", "SQLITE_BUSY"}),  # the frozen file, and another writer in it
+        locked=frozenset({"SQLITE_CONSTRAINT_TRIGGER", "SQLITE_BUSY"}),  # the file is frozen, or has another writer
         lock_wait=lambda ms: f"PRAGMA busy_timeout = {ms}",
         own=ParticipantSql(
             "BEGIN IMMEDIATE", ("PRAGMA journal_mode = WAL", "PRAGMA fullfsync = 1")
-        ),  # macOS: sync to the disk itself
+        ),  # fullfsync flushes the drive's cache on macOS
     ),
     drivers=(
         Driver(
@@ -37,7 +37,7 @@ DATABASE: Final = Database(
             "sqlite3",
             "sqlite3",
             "raftcoord.databases.sqlite.drivers:SqliteSession",
-            _opened,
+            _connect,
             everywhere=True,
             tops=("sqlite3", "_sqlite3"),
             sqlalchemy=("pysqlite",),
@@ -47,12 +47,12 @@ DATABASE: Final = Database(
             "aiosqlite",
             "aiosqlite",
             "raftcoord.databases.sqlite.threaded:AiosqliteSession",
-            _opened,
+            _connect,
             asynchronous=True,
             class_name="Connection",
             sqlalchemy=("aiosqlite",),
         ),
     ),
-    transient=TRANSIENT,
+    transient=TRANSIENT_ERRORS,
     django="sqlite",
 )

@@ -1,6 +1,6 @@
 """SQLite through the standard library's sqlite3.
 
-The program works on a Recorder, which refuses statements that a branch cannot hold.
+The application works on a Recorder, which refuses statements that a branch cannot hold.
 
 The sqlite3 module must not commit while a branch is open, so the session sets ``isolation_level`` to None until the
 branch has ended.
@@ -23,7 +23,7 @@ from raftcoord.errors import ConfigError
 from raftcoord.types import Branch
 
 _T = TypeVar("_T")
-_EXTRA: Final = 3
+_SYNCHRONOUS_EXTRA: Final = 3
 """The value of PRAGMA synchronous that makes a prepared branch survive a power failure.
 
 In journal mode DELETE, the default, SQLite commits by deleting the journal, and with FULL it does not sync the
@@ -31,18 +31,18 @@ directory after that. So a power failure can bring the journal back, and SQLite 
 """
 _FULL_SYNC: Final = "PRAGMA fullfsync = 1"
 """On macOS, fsync does not flush the disk's cache."""
-_MODES: Final = {mode: mode for mode in ("ro", "rw", "rwc")}
-_BUSY_S: Final = 5.0
+_OPEN_MODES: Final = {mode: mode for mode in ("ro", "rw", "rwc")}
+_BUSY_TIMEOUT_S: Final = 5.0
 """sqlite3's default for how long a statement waits for the file lock (s)."""
-_RESTORED: Final = ("synchronous", "recursive_triggers", "query_only", "fullfsync")
-_LEGACY: Final = -1
+_SAVED_PRAGMAS: Final = ("synchronous", "recursive_triggers", "query_only", "fullfsync")
+_LEGACY_TRANSACTION_CONTROL: Final = -1
 """sqlite3.LEGACY_TRANSACTION_CONTROL, new in Python 3.12."""
-_FILE_FAILED: Final = re.compile(r"SQLITE_IOERR|SQLITE_CORRUPT|SQLITE_NOTADB|SQLITE_CANTOPEN")
+_FILE_ERROR_PATTERN: Final = re.compile(r"SQLITE_IOERR|SQLITE_CORRUPT|SQLITE_NOTADB|SQLITE_CANTOPEN")
 """Errors after which it is not known what was written."""
 
 
 class SqliteSession(DriverSession):
-    """A connection of sqlite3."""
+    """A session on a sqlite3 connection."""
 
     database = DATABASE
     freezes = True
@@ -50,26 +50,26 @@ class SqliteSession(DriverSession):
     def __init__(self, connection: Any, branch: Branch = NO_BRANCH) -> None:
         super().__init__(connection, branch)
         self._recorder: Recorder | None = None
-        self._before: tuple[str | None, dict[str, int]] | None = None
+        self._saved_settings: tuple[str | None, dict[str, int]] | None = None
         self._second: sqlite3.Connection | None = None
         self._opened: tuple[str, tuple[int, int] | None] | None = None
         """The absolute path that ``connect`` has opened, and the device and inode of its file."""
 
     @classmethod
-    def takes_option(cls, name: str, value: str) -> bool:
+    def supports_option(cls, name: str, value: str) -> bool:
         return name in ("timeout", "mode")
 
     @classmethod
     def connect(cls, url: str) -> Self:
-        """``url``: sqlite:///relative/path or sqlite:////absolute/path. The file must exist, unless the mode is rwc."""
+        """Open sqlite:///relative/path or sqlite:////absolute/path. The file must exist unless the mode is rwc."""
         base, options = DATABASE.place.split(url)
         path = unquote(base.partition(":///")[2])
-        mode, timeout_s = options.choice("mode", _MODES) or "rw", options.seconds("timeout")
+        mode, timeout_s = options.choice("mode", _OPEN_MODES) or "rw", options.seconds("timeout")
         if not path:
             raise ConfigError("the SQLite URL names no file; expected sqlite:///path")
-        file = _file_at(path)  # before it is opened: if it is replaced in between, ``run`` notices that
+        file = _file_identity(path)  # stat before opening, so that ``run`` detects a replacement in between
         try:
-            made = _open(path, mode, _BUSY_S if timeout_s is None else timeout_s)
+            made = _open(path, mode, _BUSY_TIMEOUT_S if timeout_s is None else timeout_s)
         except sqlite3.Error as error:
             why: str | None = str(error)
             try:
@@ -80,15 +80,15 @@ class SqliteSession(DriverSession):
                 why = refusal.strerror
             raise ConnectionLost(f"the SQLite file {path} cannot be opened: {why}") from None
         session = cls(made)
-        session._opened = str(Path(path).absolute()), file or _file_at(path)
+        session._opened = str(Path(path).absolute()), file or _file_identity(path)
         return session
 
     def run(self, program: SqlProgram[_T]) -> _T:
-        """Also raise ConnectionLost if the file was replaced, for example by a backup.
+        """Run a protocol, but raise ConnectionLost if the file was replaced, for example by a backup.
 
-        SQLite would use the deleted one.
+        SQLite would otherwise keep using the deleted file.
         """
-        if self._opened is not None and _file_at(self._opened[0]) != self._opened[1]:
+        if self._opened is not None and _file_identity(self._opened[0]) != self._opened[1]:
             program.close()
             raise ConnectionLost(f"the SQLite file {self._opened[0]} was replaced or deleted after it was opened")
         return super().run(program)
@@ -100,42 +100,45 @@ class SqliteSession(DriverSession):
             return True
         return False
 
-    def was_closed_here(self) -> bool:
+    def was_closed_by_application(self) -> bool:
         return True  # there is no server that could close it
 
     def fileno(self) -> int:
         return -1
 
     def is_autocommit(self) -> bool:
-        """isolation_level None, or autocommit=True."""
-        return self.connection.isolation_level is None or getattr(self.connection, "autocommit", _LEGACY) is True
+        """Return whether ``isolation_level`` is None or ``autocommit`` is True."""
+        return (
+            self.connection.isolation_level is None
+            or getattr(self.connection, "autocommit", _LEGACY_TRANSACTION_CONTROL) is True
+        )
 
     def is_in_transaction(self) -> bool:
         return bool(self.connection.in_transaction)
 
     def check_fit(self) -> None:
         """Also refuse autocommit=False, with which sqlite3 always has a transaction open."""
-        if not self.is_closed() and getattr(self.connection, "autocommit", _LEGACY) is False:
-            raise self.unfit("was opened with autocommit=False", "open it without that argument")
+        if not self.is_closed() and getattr(self.connection, "autocommit", _LEGACY_TRANSACTION_CONTROL) is False:
+            raise self.cannot_enlist_error("was opened with autocommit=False", "open it without that argument")
         super().check_fit()
 
     @property
     def lock_wait_s(self) -> float:  # type: ignore[override]
-        """The ``timeout`` of sqlite3.connect."""
-        return self._setting("busy_timeout") / 1000
+        """The connection's busy timeout (s)."""
+        return self._read_pragma("busy_timeout") / 1000
 
     def enter(self) -> None:
         self._check_links()
-        wait_ms = self._setting("busy_timeout")
+        wait_ms = self._read_pragma("busy_timeout")
         self.execute(Statement("PRAGMA busy_timeout = 0"))  # the client waits, see ClientCoordinator._begin
         try:
-            settings = {name: self._setting(name) for name in _RESTORED}
-            if settings["synchronous"] < _EXTRA:
-                self.execute(Statement(f"PRAGMA synchronous = {_EXTRA}"))
+            settings = {name: self._read_pragma(name) for name in _SAVED_PRAGMAS}
+            if settings["synchronous"] < _SYNCHRONOUS_EXTRA:
+                self.execute(Statement(f"PRAGMA synchronous = {_SYNCHRONOUS_EXTRA}"))
             self.execute(Statement(_FULL_SYNC))
         finally:
             self.execute(Statement(f"PRAGMA busy_timeout = {wait_ms}"))
-        self._before = (self.connection.isolation_level, settings)
+        self._saved_settings = (self.connection.isolation_level, settings)
         self.connection.isolation_level = None
         self._recorder = self.given = Recorder(self.connection)
 
@@ -146,7 +149,7 @@ class SqliteSession(DriverSession):
             try:
                 self._recorder.check()
             except sqlite3.Error as error:
-                raise _classified(error, self.is_closed()) from error
+                raise _translate_error(error, self.is_closed()) from error
 
     def execute(self, statement: Statement) -> Result:
         try:
@@ -165,31 +168,31 @@ class SqliteSession(DriverSession):
                 cursor.close()
                 conn.text_factory = text_factory
         except sqlite3.Error as error:
-            raise _classified(error, self.is_closed()) from error
+            raise _translate_error(error, self.is_closed()) from error
 
     def clean(self) -> None:
-        self._end()
+        self._end_branch()
         if self.connection.in_transaction:
             self.connection.execute("ROLLBACK")  # rollback() does nothing with autocommit=True
-        if self._before is not None:
-            isolation_level, settings = self._before
-            self._before = None
+        if self._saved_settings is not None:
+            isolation_level, settings = self._saved_settings
+            self._saved_settings = None
             for name, value in settings.items():
                 self.execute(Statement(f"PRAGMA {name} = {value}"))
             self.connection.isolation_level = isolation_level
 
     def close(self) -> None:
-        self._end()
+        self._end_branch()
         super().close()
 
-    def _end(self) -> None:
+    def _end_branch(self) -> None:
         if self._recorder is not None:
             self._recorder.end()
         if self._second is not None:
             self._second.close()
             self._second = None
 
-    def _setting(self, name: str) -> int:
+    def _read_pragma(self, name: str) -> int:
         ((value,),) = self.execute(Statement(f"PRAGMA {name}", reads=True)).rows
         return int(value)
 
@@ -203,9 +206,9 @@ class SqliteSession(DriverSession):
         return self._second
 
     def _check_links(self) -> None:
-        """Refuse a file with several names.
+        """Reject a file with several hard links.
 
-        After a crash SQLite looks for the journal by the name that it was opened with.
+        After a crash, SQLite finds the journal only if the file is opened under the same name.
         """
         path = self._path()
         try:
@@ -219,8 +222,8 @@ class SqliteSession(DriverSession):
             )
 
 
-def _file_at(path: str) -> tuple[int, int] | None:
-    """Device and inode, or None if there is no file."""
+def _file_identity(path: str) -> tuple[int, int] | None:
+    """Return the file's device and inode, or None if it does not exist."""
     try:
         found = Path(path).stat()
     except OSError:
@@ -228,14 +231,14 @@ def _file_at(path: str) -> tuple[int, int] | None:
     return found.st_dev, found.st_ino
 
 
-def _open(path: str, mode: str = "rw", timeout_s: float = _BUSY_S) -> sqlite3.Connection:
-    """A connection with default settings, whose commits survive a power failure."""
+def _open(path: str, mode: str = "rw", timeout_s: float = _BUSY_TIMEOUT_S) -> sqlite3.Connection:
+    """Open a connection with default settings and durable commits."""
     place = path.replace("%", "%25").replace("?", "%3f").replace("#", "%23")
     made = sqlite3.connect(
         f"file:{place}?mode={mode}", timeout=timeout_s, uri=True, isolation_level=None, check_same_thread=False
     )
     try:
-        made.execute(f"PRAGMA synchronous = {_EXTRA}")
+        made.execute(f"PRAGMA synchronous = {_SYNCHRONOUS_EXTRA}")
         made.execute(_FULL_SYNC)
     except sqlite3.Error:
         made.close()
@@ -243,8 +246,8 @@ def _open(path: str, mode: str = "rw", timeout_s: float = _BUSY_S) -> sqlite3.Co
     return made
 
 
-def _classified(error: sqlite3.Error, is_closed: bool) -> SqlError | ConnectionLost:
+def _translate_error(error: sqlite3.Error, is_closed: bool) -> SqlError | ConnectionLost:
     name = getattr(error, "sqlite_errorname", "")
-    if _FILE_FAILED.match(name) or is_closed:
+    if _FILE_ERROR_PATTERN.match(name) or is_closed:
         return ConnectionLost(f"cannot access the SQLite file: {error}")
     return SqlError(name, str(error))

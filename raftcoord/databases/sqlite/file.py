@@ -1,7 +1,7 @@
 """The tables and triggers that raftcoord creates in a SQLite file, and the checks of the file.
 
     raftcoord_prepared    the prepared branch, if there is one, with its changes
-    raftcoord_marks       the table of markers
+    raftcoord_marks       the marker table
     raftcoord_open        one row while a branch is open. Only its own transaction sees the row
     raftcoord_touched     the keys of the rows that this branch touched, likewise
 
@@ -10,7 +10,7 @@
 
 Each change that a branch makes is either recorded, or the branch is refused when it begins or prepares. SQLite does not
 run triggers for rows that REPLACE deletes, unless PRAGMA recursive_triggers is on. So raftcoord switches it on, except
-in a file with triggers of the program: those would then behave differently.
+in a file with triggers of the application: those would then behave differently.
 """
 
 from __future__ import annotations
@@ -20,28 +20,32 @@ from typing import Final
 
 from raftcoord.databases.database import Checks
 from raftcoord.databases.programs import CannotPrepare, Finding, SqlProgram, Statement
-from raftcoord.databases.sqlite.rows import KEY_COLUMNS_MAX, quoted, table_of
+from raftcoord.databases.sqlite.rows import KEY_COLUMNS_MAX, describe_table, quote_name
 
-REPLACES: Final = re.compile(r"\bREPLACE\b(?!\s*\()", re.IGNORECASE)
+REPLACE_PATTERN: Final = re.compile(r"\bREPLACE\b(?!\s*\()", re.IGNORECASE)
 """REPLACE as a conflict clause or statement, not the function replace()."""
 
-VIRTUAL_TABLES: Final = "SELECT name, sql FROM main.sqlite_master WHERE type = 'table' AND sql LIKE 'CREATE VIRTUAL%'"
+VIRTUAL_TABLES_QUERY: Final = (
+    "SELECT name, sql FROM main.sqlite_master WHERE type = 'table' AND sql LIKE 'CREATE VIRTUAL%'"
+)
 
-_BUILT_IN: Final = re.compile(r"\bUSING\s+\W?(fts[345]|fts5vocab|fts4aux|rtree|rtree_i32)\b", re.IGNORECASE)
-_IGNORES: Final = re.compile(r"\bRAISE\s*\(\s*IGNORE\b", re.IGNORECASE)
-_KEYS: Final = ", ".join(f"{side}{number}" for side in "on" for number in range(KEY_COLUMNS_MAX))
-_TABLES: Final = (
+_BUILTIN_MODULE_PATTERN: Final = re.compile(
+    r"\bUSING\s+\W?(fts[345]|fts5vocab|fts4aux|rtree|rtree_i32)\b", re.IGNORECASE
+)
+_RAISE_IGNORE_PATTERN: Final = re.compile(r"\bRAISE\s*\(\s*IGNORE\b", re.IGNORECASE)
+_KEY_COLUMNS: Final = ", ".join(f"{side}{number}" for side in "on" for number in range(KEY_COLUMNS_MAX))
+_CREATE_TABLES: Final = (
     "CREATE TABLE IF NOT EXISTS raftcoord_prepared (one INTEGER PRIMARY KEY CHECK (one = 1), gid TEXT NOT NULL, "
     "at REAL NOT NULL, work BLOB NOT NULL)",
     "CREATE TABLE IF NOT EXISTS raftcoord_marks (gid TEXT PRIMARY KEY, at REAL NOT NULL) WITHOUT ROWID",
     "CREATE TABLE IF NOT EXISTS raftcoord_open (changes INTEGER NOT NULL, schema INTEGER NOT NULL)",
-    f"CREATE TABLE IF NOT EXISTS raftcoord_touched (tbl TEXT NOT NULL, {_KEYS})",
+    f"CREATE TABLE IF NOT EXISTS raftcoord_touched (tbl TEXT NOT NULL, {_KEY_COLUMNS})",
 )
-_EVENTS: Final = ("insert", "update", "delete")
-_NOT_ON_DISK: Final = ("off", "memory")
+_TRIGGER_EVENTS: Final = ("insert", "update", "delete")
+_UNSAFE_JOURNAL_MODES: Final = ("off", "memory")
 """Journal modes that cannot recover from a crash. With OFF even ROLLBACK TO SAVEPOINT undoes nothing."""
 _WAL_RESET_FIXED: Final[dict[tuple[int, ...], tuple[int, ...]]] = {(3, 50): (3, 50, 7), (3, 44): (3, 44, 6)}
-"""The first release without the WAL-reset bug, for older lines that got the fix. For all others it is 3.51.3."""
+"""The backport releases that fix the WAL-reset bug, keyed by release series. Otherwise the fix is in 3.51.3."""
 
 
 def check_usable() -> SqlProgram[None]:
@@ -61,7 +65,7 @@ def check_usable() -> SqlProgram[None]:
     if mode.rows != [("normal",)]:
         raise CannotPrepare("PRAGMA locking_mode prevents the resolver from accessing the file; set it to NORMAL")
     journal = yield Statement("PRAGMA main.journal_mode", reads=True)
-    if journal.rows[0][0] in _NOT_ON_DISK:
+    if journal.rows[0][0] in _UNSAFE_JOURNAL_MODES:
         raise CannotPrepare(
             "PRAGMA journal_mode keeps no journal on the disk, and SQLite needs one to undo changes after a crash; set "
             "it to DELETE or WAL"
@@ -70,16 +74,16 @@ def check_usable() -> SqlProgram[None]:
         raise CannotPrepare(
             "the connection has temporary tables, which other programs cannot access to finish the branch; drop them"
         )
-    for name, sql in (yield Statement(VIRTUAL_TABLES, reads=True)).rows:
-        if not _BUILT_IN.search(sql):
+    for name, sql in (yield Statement(VIRTUAL_TABLES_QUERY, reads=True)).rows:
+        if not _BUILTIN_MODULE_PATTERN.search(sql):
             raise CannotPrepare(
                 f"table {name!r} is virtual, and the resolver may not have its module; keep it in another file"
             )
 
 
 def _virtual_and_shadow_tables() -> SqlProgram[set[str]]:
-    """These get no triggers. The Recorder refuses to change them, so other writers cannot conflict with a branch."""
-    if not (yield Statement(VIRTUAL_TABLES, reads=True)).rows:
+    """Return the virtual and shadow tables. They need no triggers, because the Recorder rejects writes to them."""
+    if not (yield Statement(VIRTUAL_TABLES_QUERY, reads=True)).rows:
         return set()
     sql = "SELECT name FROM pragma_table_list WHERE schema = 'main' AND type IN ('virtual', 'shadow')"
     # SQLite checks only the name, so it also lists a user's table NAME_content. FTS names its columns c0 and so on.
@@ -92,7 +96,7 @@ def _virtual_and_shadow_tables() -> SqlProgram[set[str]]:
 
 def create_tables() -> SqlProgram[None]:
     """Create the missing tables and triggers. The triggers of a renamed table are replaced."""
-    for sql in _TABLES:
+    for sql in _CREATE_TABLES:
         yield Statement(sql)
     found = yield Statement(
         "SELECT t.name, s.name FROM main.sqlite_master AS t LEFT JOIN main.sqlite_master AS s ON s.type = 'trigger' "
@@ -105,10 +109,10 @@ def create_tables() -> SqlProgram[None]:
     for table, trigger in found.rows:
         existing.setdefault(table, set()).update({trigger} - {None})
     for table, triggers in existing.items():
-        wanted = {f"raftcoord_{kind}_{event}_{table}" for kind in ("freeze", "seen") for event in _EVENTS}
+        wanted = {f"raftcoord_{kind}_{event}_{table}" for kind in ("freeze", "seen") for event in _TRIGGER_EVENTS}
         if triggers != wanted and table not in skipped:
             for stale in sorted(triggers):
-                yield Statement(f"DROP TRIGGER {quoted(stale)}")
+                yield Statement(f"DROP TRIGGER {quote_name(stale)}")
             yield from _create_triggers(table)
     yield from _keep_rowids(skipped)
 
@@ -128,13 +132,13 @@ def _keep_rowids(skipped: set[str]) -> SqlProgram[None]:
     )
     for table, index in found.rows:
         if table not in skipped:
-            yield Statement(f"CREATE INDEX main.{quoted(index)} ON {quoted(table)} ((1)) WHERE 0")
+            yield Statement(f"CREATE INDEX main.{quote_name(index)} ON {quote_name(table)} ((1)) WHERE 0")
 
 
-def show_all_changes() -> SqlProgram[None]:
-    """Make SQLite run triggers for every change, or raise CannotPrepare.
+def ensure_triggers_fire() -> SqlProgram[None]:
+    """Make SQLite fire triggers for every change, or raise CannotPrepare.
 
-    In the branch's transaction, before its savepoint.
+    Call this inside the branch's transaction, before setting its savepoint.
     """
     recursive = (yield Statement("PRAGMA recursive_triggers", reads=True)).rows == [(1,)]
     found = yield Statement(
@@ -147,14 +151,14 @@ def show_all_changes() -> SqlProgram[None]:
         yield Statement("PRAGMA recursive_triggers = 1")
     elif recursive:
         for name, sql in triggers:
-            if _IGNORES.search(sql):
+            if _RAISE_IGNORE_PATTERN.search(sql):
                 raise CannotPrepare(
                     f"trigger {name!r} uses RAISE(IGNORE), which hides deleted rows while PRAGMA recursive_triggers "
                     "is on; disable that pragma on this connection"
                 )
     else:
         for kind, name, sql in found.rows:
-            if REPLACES.search(sql):
+            if REPLACE_PATTERN.search(sql):
                 raise CannotPrepare(
                     f"{kind} {name!r} can delete rows through REPLACE, which raftcoord cannot record in a file with "
                     "user-defined triggers; set PRAGMA recursive_triggers = ON on the connection before it is enlisted"
@@ -162,21 +166,22 @@ def show_all_changes() -> SqlProgram[None]:
 
 
 def _create_triggers(table: str) -> SqlProgram[None]:
-    for event in _EVENTS:
-        trigger = quoted(f"raftcoord_freeze_{event}_{table}")
+    for event in _TRIGGER_EVENTS:
+        trigger = quote_name(f"raftcoord_freeze_{event}_{table}")
         yield Statement(
-            f"CREATE TRIGGER {trigger} BEFORE {event.upper()} ON {quoted(table)} "
+            f"CREATE TRIGGER {trigger} BEFORE {event.upper()} ON {quote_name(table)} "
             "WHEN EXISTS (SELECT 1 FROM raftcoord_prepared) BEGIN SELECT RAISE(ABORT, "
             "'this file is frozen: a transaction of raftcoord is prepared in it; try again when it has ended'); END"
         )
-    keys = (yield from table_of(table)).key_in_sql()
+    keys = (yield from describe_table(table)).sql_key_columns()
     name = "'" + table.replace("'", "''") + "'"
-    for event in _EVENTS:
+    for event in _TRIGGER_EVENTS:
         sides = [("o", "OLD")] * (event != "insert") + [("n", "NEW")] * (event != "delete")
         columns = ", ".join(f"{side}{number}" for side, _ in sides for number in range(len(keys)))
         values = ", ".join(f"{row}.{key}" for _, row in sides for key in keys)
         yield Statement(
-            f"CREATE TRIGGER {quoted(f'raftcoord_seen_{event}_{table}')} AFTER {event.upper()} ON {quoted(table)} "
+            f"CREATE TRIGGER {quote_name(f'raftcoord_seen_{event}_{table}')} "
+            f"AFTER {event.upper()} ON {quote_name(table)} "
             "WHEN EXISTS (SELECT 1 FROM raftcoord_open) BEGIN "
             f"INSERT INTO raftcoord_touched (tbl, {columns}) VALUES ({name}, {values}); END"
         )
@@ -187,7 +192,7 @@ class SqliteChecks(Checks):
     runs = "SQLite"
 
     def check(self) -> SqlProgram[list[Finding]]:
-        """Whether the file can be used, and whether this release of SQLite has a known bug."""
+        """Report an unusable file or a SQLite release with a known bug."""
         try:
             yield from check_usable()
         except CannotPrepare as error:
@@ -205,6 +210,6 @@ class SqliteChecks(Checks):
 
 
 def may_lose_a_commit(version: str) -> bool:
-    """Whether this release has the WAL-reset bug (sqlite.org/wal.html)."""
+    """Return whether this release has the WAL-reset bug (sqlite.org/wal.html)."""
     number = tuple(int(part) for part in version.split("."))
     return number < _WAL_RESET_FIXED.get(number[:2], (3, 51, 3))

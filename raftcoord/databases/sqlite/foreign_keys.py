@@ -1,6 +1,6 @@
-"""Deferred foreign keys of a SQLite branch, which SQLite would check at COMMIT.
+"""Checks the deferred foreign keys of a SQLite branch, as SQLite would at COMMIT.
 
-SQLite counts the violations while the program works, but does not show the count before COMMIT. raftcoord rolls the
+SQLite counts the violations while the application works, but does not show the count before COMMIT. raftcoord rolls the
 branch back before that, and writes its rows with foreign keys off. So when prepare tries the commit, it looks for new
 violations itself: in the rows that the branch writes, and in rows that refer to the rows that it deletes.
 
@@ -15,28 +15,26 @@ from typing import Final, NamedTuple
 
 from raftcoord.databases.programs import CannotPrepare, SqlProgram, Statement
 from raftcoord.databases.sqlite.rows import (
-    RowsChange,
+    ChangeSet,
     SqlTable,
+    TableChanges,
     Value,
-    Work,
+    bind_values,
     chunks,
-    parameters,
-    quoted,
-    stored,
-    table_of,
-    values_of,
-    with_keys,
+    decode_row,
+    describe_table,
+    key_condition,
+    quote_name,
+    raw_value_sql,
 )
 
-_DEFERRED: Final = re.compile(r"\bDEFERRED\b", re.IGNORECASE)
-_INTEGER: Final = re.compile("INT", re.IGNORECASE)
-"""In the declared type of a column with integer affinity (sqlite.org/datatype3.html, section 3.1)."""
+_DEFERRED_PATTERN: Final = re.compile(r"\bDEFERRED\b", re.IGNORECASE)
+_INTEGER_TYPE_PATTERN: Final = re.compile("INT", re.IGNORECASE)
+"""Matches column types with integer affinity (sqlite.org/datatype3.html, section 3.1)."""
 
 
 class ForeignKey(NamedTuple):
-    """``columns`` of table ``child`` refer to ``keys`` of table ``parent``, or to its primary key if
-    ``keys`` is empty.
-    """
+    """A foreign key from ``child`` (``columns``) to ``parent`` (``keys``). Empty ``keys`` mean the primary key."""
 
     child: str
     columns: tuple[str, ...]
@@ -45,17 +43,15 @@ class ForeignKey(NamedTuple):
 
 
 class ViolationCheck(NamedTuple):
-    """A query for violations of ``foreign_key``, and the ``before`` rows that it found before the branch
-    was committed.
-    """
+    """A query for violations of ``foreign_key``. ``before`` holds the violations that predate the branch."""
 
     foreign_key: ForeignKey
     query: Statement
     before: frozenset[tuple[Value, ...]]
 
 
-def deferred() -> SqlProgram[list[ForeignKey]]:
-    """The foreign keys that a COMMIT of this connection would check. In the branch's transaction."""
+def list_deferred() -> SqlProgram[list[ForeignKey]]:
+    """Return the foreign keys that COMMIT would check. Call this inside the branch's transaction."""
     if (yield Statement("PRAGMA foreign_keys", reads=True)).rows != [(1,)]:
         return []
     defer_all = (yield Statement("PRAGMA defer_foreign_keys", reads=True)).rows == [(1,)]
@@ -66,100 +62,108 @@ def deferred() -> SqlProgram[list[ForeignKey]]:
     )
     foreign_keys: dict[tuple[str, int], ForeignKey] = {}
     for child, sql, number, parent, column, key in found.rows:  # one row for each column
-        if defer_all or _DEFERRED.search(sql):
+        if defer_all or _DEFERRED_PATTERN.search(sql):
             known = foreign_keys.get((child, number), ForeignKey(child, (), parent, ()))
             keys = known.keys if key is None else (*known.keys, key)
             foreign_keys[child, number] = known._replace(columns=(*known.columns, column), keys=keys)
     return list(foreign_keys.values())
 
 
-def violations_before(work: Work, foreign_keys: Sequence[ForeignKey]) -> SqlProgram[list[ViolationCheck]]:
-    """The checks for ``work``, with the violations that exist before it is applied."""
+def find_existing_violations(work: ChangeSet, foreign_keys: Sequence[ForeignKey]) -> SqlProgram[list[ViolationCheck]]:
+    """Return the checks for ``work``, with the violations that exist before it is applied."""
     checks = []
     for foreign_key in foreign_keys:
         for change in work.changes:
             if change.table.name.lower() == foreign_key.child.lower():
                 for keys in chunks(change.keys, len(change.table.key)):
-                    where, params = with_keys(change.table, keys, "c.")
-                    checks.append((yield from _check(foreign_key, change.table, where, params)))
+                    where, params = key_condition(change.table, keys, "c.")
+                    checks.append((yield from _build_check(foreign_key, change.table, where, params)))
             if change.table.name.lower() == foreign_key.parent.lower():
-                named = yield from _with_keys_named(foreign_key)
-                child = yield from table_of(foreign_key.child)
+                named = yield from _resolve_parent_columns(foreign_key)
+                child = yield from describe_table(foreign_key.child)
                 for keys in chunks(change.deleted, len(change.table.key)):
-                    if removed := (yield from _removed(change, keys, named)):
-                        where, params = yield from _referring(named, removed)
-                        checks.append((yield from _check(named, child, where, params)))
+                    if removed := (yield from _removed_parent_keys(change, keys, named)):
+                        where, params = yield from _child_rows_condition(named, removed)
+                        checks.append((yield from _build_check(named, child, where, params)))
     return checks
 
 
-def check_after(checks: Sequence[ViolationCheck]) -> SqlProgram[None]:
-    """Raise CannotPrepare if there are new violations, now that the work is applied."""
+def check_no_new_violations(checks: Sequence[ViolationCheck]) -> SqlProgram[None]:
+    """Raise CannotPrepare if applying the changes has introduced foreign key violations."""
     for foreign_key, query, before in checks:
-        if (yield from _violations(query)) - before:
+        if (yield from _find_violations(query)) - before:
             raise CannotPrepare(
                 f"FOREIGN KEY constraint failed: rows of table {foreign_key.child!r} refer to rows that do not exist "
                 f"in {foreign_key.parent!r}"
             )
 
 
-def _check(
+def _build_check(
     foreign_key: ForeignKey, child: SqlTable, where: str, params: tuple[object, ...]
 ) -> SqlProgram[ViolationCheck]:
-    """For the rows of ``child`` that match ``where``.
+    """Build the violation check for the rows of ``child`` that match ``where``.
 
-    Unary plus: SQLite compares by the parent's affinity and collation.
+    The unary plus makes SQLite compare with the parent column's affinity and collation.
     """
-    named = yield from _with_keys_named(foreign_key)
+    named = yield from _resolve_parent_columns(foreign_key)
     pairs = zip(named.keys, named.columns, strict=True)
-    refers = " AND ".join(f"p.{quoted(parent)} = +c.{quoted(column)}" for parent, column in pairs)
-    not_null = " AND ".join(f"c.{quoted(column)} IS NOT NULL" for column in named.columns)
-    names = [*(f"c.{name}" for name in child.key_in_sql()), *(f"c.{quoted(column)}" for column in named.columns)]
+    refers = " AND ".join(f"p.{quote_name(parent)} = +c.{quote_name(column)}" for parent, column in pairs)
+    not_null = " AND ".join(f"c.{quote_name(column)} IS NOT NULL" for column in named.columns)
+    names = [
+        *(f"c.{name}" for name in child.sql_key_columns()),
+        *(f"c.{quote_name(column)}" for column in named.columns),
+    ]
     query = Statement(
-        f"SELECT {', '.join(map(stored, names))} FROM {child.in_sql()} AS c WHERE {where} AND {not_null} "
-        f"AND NOT EXISTS (SELECT 1 FROM main.{quoted(named.parent)} AS p WHERE {refers})",
+        f"SELECT {', '.join(map(raw_value_sql, names))} FROM {child.sql_name()} AS c WHERE {where} AND {not_null} "
+        f"AND NOT EXISTS (SELECT 1 FROM main.{quote_name(named.parent)} AS p WHERE {refers})",
         params,
         reads=True,
     )
-    return ViolationCheck(named, query, (yield from _violations(query)))
+    return ViolationCheck(named, query, (yield from _find_violations(query)))
 
 
-def _violations(query: Statement) -> SqlProgram[frozenset[tuple[Value, ...]]]:
+def _find_violations(query: Statement) -> SqlProgram[frozenset[tuple[Value, ...]]]:
     found = yield query
-    return frozenset(tuple(values_of(row)) for row in found.rows)
+    return frozenset(tuple(decode_row(row)) for row in found.rows)
 
 
-def _removed(
-    change: RowsChange, keys: list[tuple[Value, ...]], foreign_key: ForeignKey
+def _removed_parent_keys(
+    change: TableChanges, keys: list[tuple[Value, ...]], foreign_key: ForeignKey
 ) -> SqlProgram[list[tuple[Value, ...]]]:
-    """The values that rows of the child can refer to now, and not after the rows with ``keys`` are deleted."""
-    where, params = with_keys(change.table, keys)
-    names = ", ".join(stored(quoted(name)) for name in foreign_key.keys)
-    read = yield Statement(f"SELECT {names} FROM {change.table.in_sql()} WHERE {where}", params, reads=True)
+    """Return the referenced values that disappear from the parent table when the rows with ``keys`` are deleted."""
+    where, params = key_condition(change.table, keys)
+    names = ", ".join(raw_value_sql(quote_name(name)) for name in foreign_key.keys)
+    result = yield Statement(f"SELECT {names} FROM {change.table.sql_name()} WHERE {where}", params, reads=True)
     columns = [name.lower() for name in change.table.columns]
-    if any(
-        name.lower() not in columns for name in foreign_key.keys
-    ):  # a generated column: ``inserted`` does not have it
-        return [tuple(values_of(row)) for row in read.rows]
+    if any(name.lower() not in columns for name in foreign_key.keys):  # generated columns are missing from ``inserted``
+        return [tuple(decode_row(row)) for row in result.rows]
     places = [len(change.table.key) + columns.index(name.lower()) for name in foreign_key.keys]
     inserted = {tuple(row[place] for place in places) for row in change.inserted}
-    return [values for row in read.rows if (values := tuple(values_of(row))) not in inserted]
+    return [values for row in result.rows if (values := tuple(decode_row(row))) not in inserted]
 
 
-def _referring(foreign_key: ForeignKey, removed: list[tuple[Value, ...]]) -> SqlProgram[tuple[str, tuple[object, ...]]]:
-    """The condition for rows of the child that may refer to ``removed``: exact for integers, and otherwise all rows."""
+def _child_rows_condition(
+    foreign_key: ForeignKey, removed: list[tuple[Value, ...]]
+) -> SqlProgram[tuple[str, tuple[object, ...]]]:
+    """Return a condition for the child rows that may reference ``removed``.
+
+    For non-integer keys it matches all rows.
+    """
     if len(foreign_key.columns) > 1 or not all(type(values[0]) is int for values in removed):
         return "1", ()
-    read = yield Statement(f"PRAGMA main.table_info({quoted(foreign_key.child)})", reads=True)
-    declared = next((row[2] for row in read.rows if row[1].lower() == foreign_key.columns[0].lower()), "")
-    if not _INTEGER.search(declared):
+    result = yield Statement(f"PRAGMA main.table_info({quote_name(foreign_key.child)})", reads=True)
+    declared = next((row[2] for row in result.rows if row[1].lower() == foreign_key.columns[0].lower()), "")
+    if not _INTEGER_TYPE_PATTERN.search(declared):
         return "1", ()
-    texts, params = parameters([values[0] for values in removed])
-    return f"c.{quoted(foreign_key.columns[0])} IN ({', '.join(texts)})", params
+    texts, params = bind_values([values[0] for values in removed])
+    return f"c.{quote_name(foreign_key.columns[0])} IN ({', '.join(texts)})", params
 
 
-def _with_keys_named(foreign_key: ForeignKey) -> SqlProgram[ForeignKey]:
-    """With the columns of the parent's primary key in ``keys``, if it is empty."""
+def _resolve_parent_columns(foreign_key: ForeignKey) -> SqlProgram[ForeignKey]:
+    """Return ``foreign_key`` with empty ``keys`` replaced by the parent's primary key columns."""
     if foreign_key.keys:
         return foreign_key
-    read = yield Statement(f"PRAGMA main.table_info({quoted(foreign_key.parent)})", reads=True)
-    return foreign_key._replace(keys=tuple(row[1] for row in sorted(read.rows, key=lambda row: int(row[5])) if row[5]))
+    result = yield Statement(f"PRAGMA main.table_info({quote_name(foreign_key.parent)})", reads=True)
+    return foreign_key._replace(
+        keys=tuple(row[1] for row in sorted(result.rows, key=lambda row: int(row[5])) if row[5])
+    )

@@ -1,5 +1,4 @@
-"""The connection and cursors that a program uses in a SQLite branch: those of sqlite3, without operations that a branch
-cannot hold.
+"""Wrappers for sqlite3's connection and cursor that reject operations which a branch cannot prepare.
 
 Triggers record the changes of a branch (file.py). They insert one row into raftcoord_touched for each changed row.
 SQLite counts both in ``total_changes``, so this count must not grow by more than twice the number of recorded rows. If
@@ -18,37 +17,36 @@ from contextlib import closing
 from typing import Any, Final, Self
 
 from raftcoord.databases.programs import CannotPrepare, text_of
-from raftcoord.databases.sqlite.file import REPLACES, VIRTUAL_TABLES
+from raftcoord.databases.sqlite.file import REPLACE_PATTERN, VIRTUAL_TABLES_QUERY
 from raftcoord.errors import LocalProtocolError
 
-_BEFORE_FIRST_WORD: Final = re.compile(r"(?:\s|;|--[^\n]*(?:\n|$)|/\*.*?(?:\*/|$))*", re.DOTALL)
-_READS: Final = {"SELECT", "VALUES", "EXPLAIN"}
-_CHANGES: Final = {"INSERT", "REPLACE", "UPDATE", "DELETE", "WITH", "SAVEPOINT", "RELEASE"}
-_TO_SAVEPOINT: Final = re.compile(r"ROLLBACK\s+(?:TRANSACTION\s+)?TO\b", re.IGNORECASE)
-_PRAGMA: Final = re.compile(
+_LEADING_COMMENTS: Final = re.compile(r"(?:\s|;|--[^\n]*(?:\n|$)|/\*.*?(?:\*/|$))*", re.DOTALL)
+_READ_KEYWORDS: Final = {"SELECT", "VALUES", "EXPLAIN"}
+_WRITE_KEYWORDS: Final = {"INSERT", "REPLACE", "UPDATE", "DELETE", "WITH", "SAVEPOINT", "RELEASE"}
+_ROLLBACK_TO_PATTERN: Final = re.compile(r"ROLLBACK\s+(?:TRANSACTION\s+)?TO\b", re.IGNORECASE)
+_READ_ONLY_PRAGMA: Final = re.compile(
     r"PRAGMA\s+(?:\w+\.)?(?:(?:table_info|table_xinfo|table_list|index_list|index_info|index_xinfo|foreign_key_list|"
     r"foreign_key_check)\b(?!\s*=)|(?:foreign_keys|user_version|schema_version|journal_mode|encoding|database_list)\s*;?\s*$)",
     re.IGNORECASE,
 )
 """Pragmas that only read."""
-_FAIL: Final = re.compile(r"\bFAIL\b", re.IGNORECASE)
+_OR_FAIL_PATTERN: Final = re.compile(r"\bFAIL\b", re.IGNORECASE)
 """The conflict clause OR FAIL: a statement that fails keeps the changes that it made before."""
 
 
 class Recorder:
-    """Replaces the program's sqlite3.Connection while a branch is open."""
+    """Replaces the application's sqlite3.Connection while a branch is open."""
 
     def __init__(self, connection: sqlite3.Connection) -> None:
         self._connection = connection
         self._ended = False
         self._changes = 0
-        """Growth of ``total_changes`` by statements that were executed here."""
+        """The increase in ``total_changes`` caused by statements executed through this wrapper."""
         self._counted, self._recorded = 0, 0
-        """The same growth, and the rows in raftcoord_touched, since a rollback may last have removed
-        rows from there.
+        """The increase in ``total_changes`` since the last possible rollback, and the size of raftcoord_touched then.
         """
-        self._unseen = False
-        """There was a change that no trigger saw."""
+        self._has_unrecorded_change = False
+        """Whether a change was made that no trigger recorded."""
         self._has_virtual: bool | None = None
         self._checked = ""
         """The last statement that was found to change no virtual table."""
@@ -56,7 +54,7 @@ class Recorder:
 
     @property
     def recorder(self) -> Self:
-        """This object. The wrapper of a framework has the same attribute."""
+        """The Recorder itself. Framework wrappers expose their Recorder under the same attribute."""
         return self
 
     def end(self) -> None:
@@ -65,23 +63,23 @@ class Recorder:
 
     def check(self) -> None:
         """Raise CannotPrepare unless all changes of the branch were made here and recorded by triggers."""
-        begun = self._read(
+        begun = self._fetch_one(
             "SELECT changes, schema = (SELECT schema_version FROM pragma_schema_version) FROM raftcoord_open"
         )
         if not begun or not begun[1] or self._connection.total_changes - begun[0] != self._changes:
             raise CannotPrepare("statements bypassed the connection that enlist() returned; use only that connection")
-        self._compare()
-        if self._unseen:
+        self._detect_unrecorded_changes()
+        if self._has_unrecorded_change:
             raise CannotPrepare(
                 "the branch changed rows that triggers cannot record, either in an internal SQLite or raftcoord table "
                 "or after a trigger with RAISE(IGNORE). Such changes cannot be prepared"
             )
 
     def cursor(self, factory: Any = None) -> RecorderCursor:
-        """A new cursor. A ``factory`` is refused, because its cursors could bypass the recorder."""
+        """Return a new cursor. A ``factory`` is refused, because its cursors could bypass the recorder."""
         if factory is not None:
-            raise _refused("a custom cursor class", "use cursor() without an argument")
-        return RecorderCursor(self, self._open().cursor())
+            raise _unsupported_error("a custom cursor class", "use cursor() without an argument")
+        return RecorderCursor(self, self._require_open().cursor())
 
     def execute(self, sql: str, parameters: Any = ()) -> RecorderCursor:
         return self.cursor().execute(sql, parameters)
@@ -99,24 +97,24 @@ class Recorder:
         return self._connection.total_changes
 
     def getlimit(self, category: int) -> int:
-        """See sqlite3. Django 6 uses it to limit the parameters of a statement."""
-        return self._open().getlimit(category)
+        """Forward to sqlite3's ``getlimit``, which Django 6 calls to size its batches."""
+        return self._require_open().getlimit(category)
 
     def __getattr__(self, name: str) -> Any:
         if not hasattr(sqlite3.Connection, name):
             raise AttributeError(f"'Recorder' object has no attribute {name!r}")
-        raise _refused(
+        raise _unsupported_error(
             f"connection.{name}",
             "let the block commit, roll back and close the connection, and use execute() to change data",
         )
 
     def __enter__(self) -> Self:
-        raise _refused("with connection:", "it would commit the transaction; let the block commit instead")
+        raise _unsupported_error("with connection:", "it would commit the transaction; let the block commit instead")
 
     def __exit__(self, *_: object) -> None:
         raise AssertionError("__enter__ always raises")
 
-    def _open(self) -> sqlite3.Connection:
+    def _require_open(self) -> sqlite3.Connection:
         if self._ended:
             raise LocalProtocolError(
                 "the branch has ended, so the connection that enlist() returned is no longer valid; use your original "
@@ -125,11 +123,11 @@ class Recorder:
         return self._connection
 
     def _execute(self, real: sqlite3.Cursor, sql: str, parameters: Any) -> list[Any] | None:
-        """Execute the statement.
+        """Execute the statement. Return the result rows for a write, and None for a read.
 
-        For a change this returns its rows: SQLite completes it only when all rows were fetched.
+        SQLite completes a write only once all its rows have been fetched.
         """
-        conn = self._open()
+        conn = self._require_open()
         if not conn.in_transaction:  # SQLite would commit the statement at once
             raise LocalProtocolError(
                 "the branch was rolled back by a statement that failed: a trigger with RAISE(ROLLBACK), OR ROLLBACK, "
@@ -138,21 +136,21 @@ class Recorder:
         if not _is_change(sql):
             real.execute(sql, parameters)
             return None
-        to_savepoint = bool(_TO_SAVEPOINT.match(_from_first_word(sql)))
+        to_savepoint = bool(_ROLLBACK_TO_PATTERN.match(_strip_leading_comments(sql)))
         if to_savepoint:
-            self._compare()
-        elif REPLACES.search(sql) and self._read("PRAGMA recursive_triggers") != (1,):
-            raise _refused(
+            self._detect_unrecorded_changes()
+        elif REPLACE_PATTERN.search(sql) and self._fetch_one("PRAGMA recursive_triggers") != (1,):
+            raise _unsupported_error(
                 "REPLACE in a file with user-defined triggers",
                 "set PRAGMA recursive_triggers = ON before enlisting the connection, or use ON CONFLICT ... DO UPDATE",
             )
-        self._refuse_virtual(sql, parameters)
+        self._reject_virtual_table_write(sql, parameters)
         before = conn.total_changes
         try:
             real.execute(sql, parameters)
             rows: list[Any] = real.fetchall()
         except BaseException:
-            self._failed(conn.total_changes - before, keeps_changes=bool(_FAIL.search(sql)))
+            self._count_failed_statement(conn.total_changes - before, keeps_changes=bool(_OR_FAIL_PATTERN.search(sql)))
             raise
         changed = conn.total_changes - before
         self._changes += changed
@@ -161,44 +159,46 @@ class Recorder:
             self._restart_count()
         return rows
 
-    def _refuse_virtual(self, sql: str, parameters: Any) -> None:
+    def _reject_virtual_table_write(self, sql: str, parameters: Any) -> None:
         """Raise LocalProtocolError if the compiled statement, including its triggers, writes to a virtual table."""
         if self._has_virtual is None:
-            self._has_virtual = self._read(VIRTUAL_TABLES) is not None
+            self._has_virtual = self._fetch_one(VIRTUAL_TABLES_QUERY) is not None
         if not self._has_virtual or sql == self._checked:
             return
-        version = self._read("PRAGMA schema_version")[0]  # a cached EXPLAIN is not compiled again for a new schema
+        version = self._fetch_one("PRAGMA schema_version")[0]  # a cached EXPLAIN is not compiled again for a new schema
         with closing(self._connection.cursor()) as cursor:
             cursor.row_factory = None
-            program = cursor.execute(f"EXPLAIN /* {version} */ {_from_first_word(sql)}", parameters).fetchall()
+            program = cursor.execute(f"EXPLAIN /* {version} */ {_strip_leading_comments(sql)}", parameters).fetchall()
         if any(text_of(row[1]) == "VUpdate" for row in program):
-            raise _refused(
+            raise _unsupported_error(
                 "a statement or trigger that writes to a virtual table, such as an FTS5 index,",
                 "update that table after the commit, for example in a task",
             )
         self._checked = sql
 
-    def _failed(self, changed: int, *, keeps_changes: bool) -> None:
+    def _count_failed_statement(self, changed: int, *, keeps_changes: bool) -> None:
         """Count a statement that failed. SQLite counts its changes, and has undone them unless it ``keeps_changes``."""
         self._changes += changed
         if not self._connection.in_transaction:  # OR ROLLBACK has ended the branch, which its prepare reports
             return
-        kept = 2 * (self._recorded_now() - self._recorded) - self._counted
-        self._unseen = self._unseen or kept < (changed if keeps_changes else 0)
+        kept = 2 * (self._count_recorded_rows() - self._recorded) - self._counted
+        self._has_unrecorded_change = self._has_unrecorded_change or kept < (changed if keeps_changes else 0)
         self._restart_count()
 
-    def _compare(self) -> None:
-        self._unseen = self._unseen or self._counted > 2 * (self._recorded_now() - self._recorded)
+    def _detect_unrecorded_changes(self) -> None:
+        self._has_unrecorded_change = self._has_unrecorded_change or self._counted > 2 * (
+            self._count_recorded_rows() - self._recorded
+        )
 
     def _restart_count(self) -> None:
-        self._counted, self._recorded = 0, self._recorded_now()
+        self._counted, self._recorded = 0, self._count_recorded_rows()
 
-    def _recorded_now(self) -> int:
-        number: int = self._read("SELECT coalesce(max(rowid), 0) FROM raftcoord_touched")[0]
+    def _count_recorded_rows(self) -> int:
+        number: int = self._fetch_one("SELECT coalesce(max(rowid), 0) FROM raftcoord_touched")[0]
         return number
 
-    def _read(self, sql: str) -> Any:
-        """The first row, as a plain tuple."""
+    def _fetch_one(self, sql: str) -> Any:
+        """Return the first row, as a plain tuple."""
         cursor = self._connection.cursor()
         cursor.row_factory = None
         try:
@@ -221,7 +221,7 @@ class RecorderCursor:
 
     @property
     def connection(self) -> Recorder:
-        """The Recorder."""
+        """The Recorder that created this cursor."""
         return self._recorder
 
     @property
@@ -230,7 +230,7 @@ class RecorderCursor:
 
     @property
     def lastrowid(self) -> int | None:
-        """See sqlite3.Cursor. The row keeps this id when the branch is committed."""
+        """The id of the last inserted row. The row keeps this id when the branch is committed."""
         return self._real.lastrowid
 
     @property
@@ -254,16 +254,16 @@ class RecorderCursor:
         return self
 
     def fetchone(self) -> Any:
-        """The next row, or None."""
+        """Return the next row, or None."""
         return next(self._rows, None)
 
     def fetchmany(self, size: int | None = None) -> list[Any]:
-        """The next ``size`` rows, or fewer if there are no more."""
+        """Return the next ``size`` rows, or fewer if there are no more."""
         wanted = self.arraysize if size is None else size
         return [row for _, row in zip(range(wanted), self._rows, strict=False)]
 
     def fetchall(self) -> list[Any]:
-        """The remaining rows."""
+        """Return the remaining rows."""
         return list(self._rows)
 
     def __iter__(self) -> Iterator[Any]:
@@ -276,28 +276,28 @@ class RecorderCursor:
         self._real.close()
 
     def executescript(self, sql_script: str, /) -> Self:
-        """Refused, because it commits."""
-        raise _refused("executescript()", "it commits implicitly; use execute() for each statement")
+        """Raise LocalProtocolError, because ``executescript`` would commit the transaction."""
+        raise _unsupported_error("executescript()", "it commits implicitly; use execute() for each statement")
 
 
 def _is_change(sql: str) -> bool:
-    """Whether ``sql`` may change rows. Raises LocalProtocolError if a branch cannot hold it."""
-    rest = _from_first_word(sql)
+    """Return whether ``sql`` may change rows. Raises LocalProtocolError if it is not allowed in a branch."""
+    rest = _strip_leading_comments(sql)
     word = re.match("[A-Za-z]*", rest)[0].upper()  # type: ignore[index]
-    if word in _CHANGES or _TO_SAVEPOINT.match(rest):
+    if word in _WRITE_KEYWORDS or _ROLLBACK_TO_PATTERN.match(rest):
         return True
-    if word in _READS or _PRAGMA.match(rest):
+    if word in _READ_KEYWORDS or _READ_ONLY_PRAGMA.match(rest):
         return False
-    raise _refused(
+    raise _unsupported_error(
         f"the statement {word or sql[:20]!r}",
         "a branch supports only SELECT, INSERT, REPLACE, UPDATE, DELETE, WITH and savepoints",
     )
 
 
-def _from_first_word(sql: str) -> str:
-    """``sql`` without leading blanks, semicolons and comments."""
-    return sql[_BEFORE_FIRST_WORD.match(sql).end() :]  # type: ignore[union-attr]
+def _strip_leading_comments(sql: str) -> str:
+    """Strip leading whitespace, semicolons and comments from ``sql``."""
+    return sql[_LEADING_COMMENTS.match(sql).end() :]  # type: ignore[union-attr]
 
 
-def _refused(what: str, instead: str) -> LocalProtocolError:
+def _unsupported_error(what: str, instead: str) -> LocalProtocolError:
     return LocalProtocolError(f"{what} cannot be used in a SQLite branch: {instead}. Nothing was changed")

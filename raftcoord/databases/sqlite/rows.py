@@ -1,4 +1,4 @@
-"""The rows that a SQLite branch changed: read before it is rolled back, and written again when it is committed.
+"""Captures the rows that a SQLite branch changed at prepare, and replays them at commit.
 
 While a branch is open, triggers (file.py) record the key of each row that it touches. Prepare reads the rows with these
 keys twice: as the branch left them, and, after the rollback, as they were before. The differences are the work: keys to
@@ -8,8 +8,8 @@ Each change of a table has two digests of the rows with these keys. ``before`` s
 has changed them; then nothing is written. ``after`` shows whether the result is exactly what the branch left; if not,
 it is rolled back.
 
-Values are copied as they are stored. A text is read and written as bytes, so that no encoding and no ``text_factory``
-changes it. The program's own triggers are dropped while the rows are written, and created again in the same
+Values are copied as they are stored. A string is read and written as bytes, so that no encoding and no ``text_factory``
+changes it. The application's own triggers are dropped while the rows are written, and created again in the same
 transaction: the rows already contain their effects.
 """
 
@@ -26,22 +26,22 @@ from msgpack import ExtType
 from raftcoord.databases.programs import CannotPrepare, SqlError, SqlProgram, Statement
 
 REPLAY_FAILED: Final = "RAFTCOORD_REPLAY"
-"""The code of an SqlError that needs an operator: the prepared rows cannot be written as they were."""
+"""The SqlError code for prepared rows that cannot be replayed exactly. An operator must intervene."""
 
 KEY_COLUMNS_MAX: Final = 8
-"""Columns of the primary key of a table WITHOUT ROWID. The table raftcoord_touched has as many."""
+"""The maximum number of primary key columns in a WITHOUT ROWID table, limited by raftcoord_touched."""
 
-_FORMAT: Final = 2
-_TEXT: Final = 1
+_FORMAT_VERSION: Final = 2
+_TEXT_EXT_TYPE: Final = 1
 _PARAMETERS_MAX: Final = 500
-"""In one statement. Old versions of SQLite take 999."""
+"""The maximum number of parameters per statement. Old SQLite versions allow only 999."""
 
-_ROWIDS: Final = ("rowid", "oid", "_rowid_")
+_ROWID_ALIASES: Final = ("rowid", "oid", "_rowid_")
 _VIRTUAL_GENERATED, _STORED_GENERATED = 2, 3
 _T = TypeVar("_T")
 
 Value: TypeAlias = int | float | bytes | ExtType | None
-"""A value as SQLite stores it. An ExtType is a text, as bytes in the encoding of the file."""
+"""A value as SQLite stores it. TEXT values are raw bytes wrapped in an ExtType."""
 
 
 class SqlTable(NamedTuple):
@@ -49,27 +49,29 @@ class SqlTable(NamedTuple):
 
     name: str
     key: tuple[str, ...]
-    """The rowid, by a name that no column has, or the columns of the primary key."""
+    """A rowid alias that no column shadows, or the primary key columns."""
     by_rowid: bool
     columns: tuple[str, ...]
     """Columns that can be written."""
     derived: tuple[str, ...]
     """Stored generated columns, which are only compared."""
 
-    def in_sql(self) -> str:
-        return f"main.{quoted(self.name)}"
+    def sql_name(self) -> str:
+        return f"main.{quote_name(self.name)}"
 
-    def key_in_sql(self) -> tuple[str, ...]:
-        """A rowid is not quoted: SQLite treats an unknown name in quotes as a text."""
-        return self.key if self.by_rowid else tuple(map(quoted, self.key))
+    def sql_key_columns(self) -> tuple[str, ...]:
+        """Return the key columns as SQL. A rowid stays unquoted, because SQLite reads an unknown quoted name as a
+        string.
+        """
+        return self.key if self.by_rowid else tuple(map(quote_name, self.key))
 
     def key_of(self, row: Sequence[Value]) -> tuple[Value, ...]:
-        """The key of a row that ``rows_with_keys`` has read."""
+        """Return the key of a row that ``rows_with_keys`` has read."""
         return tuple(row[: len(self.key)])
 
 
-class RowsChange(NamedTuple):
-    """The changes of one table. ``keys``: all rows that were touched; ``before`` and ``after``: their digests."""
+class TableChanges(NamedTuple):
+    """The changes to one table. ``keys`` identifies the touched rows; ``before`` and ``after`` are their digests."""
 
     table: SqlTable
     keys: list[tuple[Value, ...]]
@@ -79,39 +81,39 @@ class RowsChange(NamedTuple):
     after: bytes
 
 
-class Work(NamedTuple):
-    """All changes of a branch.
+class ChangeSet(NamedTuple):
+    """All changes made by a branch.
 
-    ``sequence``: the new values in sqlite_sequence for tables with AUTOINCREMENT, none or one.
+    ``sequence`` holds each table's new sqlite_sequence value, as a list that is empty if the table has none.
     """
 
-    changes: list[RowsChange]
+    changes: list[TableChanges]
     sequence: list[tuple[str, list[Any]]]
 
     def pack(self) -> bytes:
-        packed: bytes = msgpack.packb([_FORMAT, self.changes, self.sequence])
+        packed: bytes = msgpack.packb([_FORMAT_VERSION, self.changes, self.sequence])
         return packed
 
     @classmethod
-    def unpack(cls, stored: bytes) -> Work:
-        """Raises SqlError if ``stored`` cannot be read."""
+    def unpack(cls, stored: bytes) -> ChangeSet:
+        """Decode the output of ``pack``. Raises SqlError if it is unreadable."""
         try:
-            read = msgpack.unpackb(stored, use_list=False, strict_map_key=True)
-            if read[0] != _FORMAT:
+            result = msgpack.unpackb(stored, use_list=False, strict_map_key=True)
+            if result[0] != _FORMAT_VERSION:
                 raise ValueError(
                     "the branch was prepared by another version of raftcoord, and only that version can finish it"
                 )
             changes = [
-                RowsChange(SqlTable(*table), list(keys), before, list(deleted), list(inserted), after)
-                for table, keys, before, deleted, inserted, after in read[1]
+                TableChanges(SqlTable(*table), list(keys), before, list(deleted), list(inserted), after)
+                for table, keys, before, deleted, inserted, after in result[1]
             ]
-            return cls(changes, list(read[2]))
+            return cls(changes, list(result[2]))
         except Exception as error:
             raise SqlError(REPLAY_FAILED, f"the prepared branch cannot be read: {error}") from None
 
 
 class TouchedTable(NamedTuple):
-    """The touched rows of one table at the end of the branch. ``more``: inserted minus deleted rows."""
+    """One table's touched rows at the end of the branch. ``more`` is the net number of rows added."""
 
     table: SqlTable
     keys: list[tuple[Value, ...]]
@@ -119,14 +121,14 @@ class TouchedTable(NamedTuple):
     more: int
 
 
-class Touched(NamedTuple):
-    """All touched rows at the end of the branch. ``sequence``: see ``_sequence``."""
+class TouchedRows(NamedTuple):
+    """All touched rows and the contents of sqlite_sequence at the end of the branch."""
 
     tables: list[TouchedTable]
     sequence: dict[str, list[Any]] | None
 
 
-def touched() -> SqlProgram[Touched]:
+def read_touched_rows() -> SqlProgram[TouchedRows]:
     """Read the touched rows, in the branch's transaction.
 
     Raises CannotPrepare for a table that cannot be written again.
@@ -137,22 +139,22 @@ def touched() -> SqlProgram[Touched]:
     )
     tables = []
     for name, more in names.rows:
-        table = yield from table_of(name)
+        table = yield from describe_table(name)
         keys = yield from _touched_keys(table)
         rows = yield from rows_with_keys(table, keys)
         counted = yield Statement(
-            f"SELECT count(*) FROM {table.in_sql()} WHERE ({', '.join(table.key_in_sql())}) IN "
+            f"SELECT count(*) FROM {table.sql_name()} WHERE ({', '.join(table.sql_key_columns())}) IN "
             f"({_recorded_keys(table)})",
             (name,),
             reads=True,
         )
         _check_complete(table, counted.rows[0][0] == len(rows))
         tables.append(TouchedTable(table, keys, rows, more))
-    return Touched(tables, (yield from _sequence()))
+    return TouchedRows(tables, (yield from _read_sequences()))
 
 
-def work_of(end: Touched) -> SqlProgram[Work]:
-    """The difference between the present rows and ``end``. Called after the branch was rolled back to its savepoint."""
+def compute_changes(end: TouchedRows) -> SqlProgram[ChangeSet]:
+    """Return the changes that lead from the current rows to ``end``. Call this after rolling back to the savepoint."""
     changes = []
     for table, keys, after, more in end.tables:
         before = yield from rows_with_keys(table, keys)
@@ -160,25 +162,25 @@ def work_of(end: Touched) -> SqlProgram[Work]:
         deleted, inserted = sorted(before - after), sorted(after - before)
         if deleted or inserted:
             changes.append(
-                RowsChange(
+                TableChanges(
                     table,
                     keys,
                     _digest(before),
-                    [table.key_of(_unpacked(row)) for row in deleted],
-                    [_unpacked(row) for row in inserted],
+                    [table.key_of(_unpack_row(row)) for row in deleted],
+                    [_unpack_row(row) for row in inserted],
                     _digest(after),
                 )
             )
-    now = yield from _sequence()
+    now = yield from _read_sequences()
     if end.sequence is None or now is None:
-        return Work(changes, [])
-    # All changed tables, because inserting a row again may advance a sequence that the branch did not change.
+        return ChangeSet(changes, [])
+    # Include all changed tables: reinserting a row may advance a sequence that the branch did not change.
     names = {change.table.name for change in changes}
     names |= {name for name, values in end.sequence.items() if now.get(name) != values}
-    return Work(changes, [(name, end.sequence.get(name, [])) for name in sorted(names)])
+    return ChangeSet(changes, [(name, end.sequence.get(name, [])) for name in sorted(names)])
 
 
-def apply(work: Work) -> SqlProgram[None]:
+def apply(work: ChangeSet) -> SqlProgram[None]:
     """Write the rows as the branch left them, or raise SqlError; the caller then rolls back.
 
     It runs in a transaction, with foreign keys and CHECK constraints off: they were checked when the branch
@@ -190,17 +192,17 @@ def apply(work: Work) -> SqlProgram[None]:
         except SqlError as error:
             if error.code == REPLAY_FAILED:
                 raise
-            raise _failed(change, f"cannot be written: {error}") from error.__cause__
+            raise _replay_error(change, f"cannot be written: {error}") from error.__cause__
     for name, values in work.sequence:
         yield Statement("DELETE FROM main.sqlite_sequence WHERE name = ?", (name,))
         for value in values:
             yield Statement("INSERT INTO main.sqlite_sequence (name, seq) VALUES (?, ?)", (name, value))
 
 
-def _apply(change: RowsChange) -> SqlProgram[None]:
+def _apply(change: TableChanges) -> SqlProgram[None]:
     table = change.table
     if _digest((yield from rows_with_keys(table, change.keys))) != change.before:
-        raise _failed(change, "have changed since the branch was prepared")
+        raise _replay_error(change, "have changed since the branch was prepared")
     triggers = yield Statement(
         "SELECT name, sql FROM main.sqlite_master WHERE type = 'trigger' AND tbl_name = ? COLLATE NOCASE "
         "AND substr(name, 1, 10) <> 'raftcoord_' ORDER BY rowid",
@@ -208,27 +210,27 @@ def _apply(change: RowsChange) -> SqlProgram[None]:
         reads=True,
     )
     for name, _ in triggers.rows:
-        yield Statement(f"DROP TRIGGER main.{quoted(name)}")
+        yield Statement(f"DROP TRIGGER main.{quote_name(name)}")
     for keys in chunks(change.deleted, len(table.key)):
-        where, params = with_keys(table, keys)
-        yield Statement(f"DELETE FROM {table.in_sql()} WHERE {where}", params)
-    names = (*table.key, *map(quoted, table.columns)) if table.by_rowid else tuple(map(quoted, table.columns))
+        where, params = key_condition(table, keys)
+        yield Statement(f"DELETE FROM {table.sql_name()} WHERE {where}", params)
+    names = (*table.key, *map(quote_name, table.columns)) if table.by_rowid else tuple(map(quote_name, table.columns))
     # Rows were read as key, columns, derived. The key of a table WITHOUT ROWID is also among its columns.
     first, end = 0 if table.by_rowid else len(table.key), len(table.key) + len(table.columns)
     for rows in chunks([row[first:end] for row in change.inserted], len(names)):
-        texts, given = zip(*map(parameters, rows), strict=True)
+        texts, given = zip(*map(bind_values, rows), strict=True)
         values = ", ".join(f"({', '.join(each)})" for each in texts)
         yield Statement(
-            f"INSERT INTO {table.in_sql()} ({', '.join(names)}) VALUES {values}",
+            f"INSERT INTO {table.sql_name()} ({', '.join(names)}) VALUES {values}",
             tuple(value for params in given for value in params),
         )
     for _, sql in triggers.rows:
         yield Statement(sql)
     if _digest((yield from rows_with_keys(table, change.keys))) != change.after:
-        raise _failed(change, "would differ from the rows that the branch wrote")
+        raise _replay_error(change, "would differ from the rows that the branch wrote")
 
 
-def _failed(change: RowsChange, what: str) -> SqlError:
+def _replay_error(change: TableChanges, what: str) -> SqlError:
     return SqlError(
         REPLAY_FAILED,
         f"rows of table {change.table.name!r} {what}; no part of the prepared branch is committed yet, and the file "
@@ -237,20 +239,22 @@ def _failed(change: RowsChange, what: str) -> SqlError:
 
 
 def rows_with_keys(table: SqlTable, keys: Iterable[tuple[Value, ...]]) -> SqlProgram[set[bytes]]:
-    """The existing rows with these keys, each packed as one value: first the key, then the columns, then the
+    """Return the existing rows with these keys, each packed as one value: first the key, then the columns, then the
     derived ones.
     """
     columns = table.columns + table.derived
     found: set[bytes] = set()
-    selected = ", ".join([*map(stored, table.key_in_sql()), *(stored(quoted(column)) for column in columns)])
+    selected = ", ".join(
+        [*map(raw_value_sql, table.sql_key_columns()), *(raw_value_sql(quote_name(column)) for column in columns)]
+    )
     for some in chunks(keys, len(table.key)):
-        where, params = with_keys(table, some)
-        read = yield Statement(f"SELECT {selected} FROM {table.in_sql()} WHERE {where}", params, reads=True)
-        found.update(msgpack.packb(values_of(row)) for row in read.rows)
+        where, params = key_condition(table, some)
+        result = yield Statement(f"SELECT {selected} FROM {table.sql_name()} WHERE {where}", params, reads=True)
+        found.update(msgpack.packb(decode_row(row)) for row in result.rows)
     return found
 
 
-def _unpacked(row: bytes) -> tuple[Value, ...]:
+def _unpack_row(row: bytes) -> tuple[Value, ...]:
     values: tuple[Value, ...] = msgpack.unpackb(row, use_list=False)
     return values
 
@@ -259,20 +263,20 @@ def _digest(rows: set[bytes]) -> bytes:
     return sha256(b"".join(sorted(rows))).digest()
 
 
-def table_of(name: str) -> SqlProgram[SqlTable]:
-    """The table, as the file describes it now. Raises CannotPrepare if its rows cannot be identified."""
-    found = yield Statement(f"PRAGMA main.table_xinfo({quoted(name)})", reads=True)
+def describe_table(name: str) -> SqlProgram[SqlTable]:
+    """Read the table's current definition. Raises CannotPrepare if its rows cannot be identified."""
+    found = yield Statement(f"PRAGMA main.table_xinfo({quote_name(name)})", reads=True)
     columns = tuple(row[1] for row in found.rows if row[6] not in (_VIRTUAL_GENERATED, _STORED_GENERATED))
     derived = tuple(row[1] for row in found.rows if row[6] == _STORED_GENERATED)
     key = tuple(row[1] for row in sorted(found.rows, key=lambda row: int(row[5])) if row[5])
     taken = {row[1].lower() for row in found.rows}
-    free = next((word for word in _ROWIDS if word not in taken), None)
+    free = next((word for word in _ROWID_ALIASES if word not in taken), None)
     if free is None:
         raise CannotPrepare(
             f"table {name!r} has columns called rowid, oid and _rowid_, which hide the row id; rename one"
         )
     try:
-        yield Statement(f"SELECT {free} FROM main.{quoted(name)} LIMIT 0", reads=True)
+        yield Statement(f"SELECT {free} FROM main.{quote_name(name)} LIMIT 0", reads=True)
     except SqlError:
         if len(key) > KEY_COLUMNS_MAX:
             raise CannotPrepare(
@@ -284,7 +288,7 @@ def table_of(name: str) -> SqlProgram[SqlTable]:
 
 
 def _recorded_keys(table: SqlTable) -> str:
-    """SQL for the keys that the triggers recorded, each once. ?1 is the table's name."""
+    """Return a query for the distinct keys that the triggers recorded. Parameter ?1 is the table name."""
     sides = [", ".join(f"{side}{number}" for number in range(len(table.key))) for side in "on"]
     return " UNION ".join(
         f"SELECT {names} FROM main.raftcoord_touched WHERE tbl = ?1 AND {names[:2]} IS NOT NULL" for names in sides
@@ -293,26 +297,26 @@ def _recorded_keys(table: SqlTable) -> str:
 
 def _touched_keys(table: SqlTable) -> SqlProgram[list[tuple[Value, ...]]]:
     names = [f"o{number}" for number in range(len(table.key))]
-    read = yield Statement(
-        f"SELECT {', '.join(map(stored, names))} FROM ({_recorded_keys(table)})", (table.name,), reads=True
+    result = yield Statement(
+        f"SELECT {', '.join(map(raw_value_sql, names))} FROM ({_recorded_keys(table)})", (table.name,), reads=True
     )
-    return [tuple(values_of(row)) for row in read.rows]
+    return [tuple(decode_row(row)) for row in result.rows]
 
 
 def _check_complete(table: SqlTable, is_complete: bool) -> None:
-    """The triggers must have recorded every change, and the recorded keys must find every row."""
+    """Raise CannotPrepare if the recorded keys do not account for every changed row."""
     if not is_complete:
         raise CannotPrepare(f"some changed rows of table {table.name!r} could not be read back")
 
 
-def _sequence() -> SqlProgram[dict[str, list[Any]] | None]:
-    """The values in sqlite_sequence by table, or None if no table of this file has AUTOINCREMENT."""
+def _read_sequences() -> SqlProgram[dict[str, list[Any]] | None]:
+    """Return the values in sqlite_sequence by table, or None if no table of this file has AUTOINCREMENT."""
     exists = yield Statement("SELECT 1 FROM main.sqlite_master WHERE name = 'sqlite_sequence'", reads=True)
     if not exists.rows:
         return None
-    read = yield Statement("SELECT name, seq FROM main.sqlite_sequence ORDER BY rowid", reads=True)
+    result = yield Statement("SELECT name, seq FROM main.sqlite_sequence ORDER BY rowid", reads=True)
     values: dict[str, list[Any]] = {}
-    for name, value in read.rows:
+    for name, value in result.rows:
         values.setdefault(name, []).append(value)
     return values
 
@@ -320,31 +324,33 @@ def _sequence() -> SqlProgram[dict[str, list[Any]] | None]:
 # -- SQL --------------------------------------------------------------------------------------------------------------
 
 
-def quoted(name: str) -> str:
+def quote_name(name: str) -> str:
     return '"' + name.replace('"', '""') + '"'
 
 
-def stored(name: str) -> str:
-    """SQL for two result columns: the value, a text as its bytes, and whether it is a text."""
+def raw_value_sql(name: str) -> str:
+    """Return two select expressions for a column: its value (TEXT cast to BLOB), and whether it is TEXT."""
     return f"CASE typeof({name}) WHEN 'text' THEN CAST({name} AS BLOB) ELSE {name} END, typeof({name}) = 'text'"
 
 
-def values_of(row: Sequence[Any]) -> list[Value]:
-    """The values of a row whose columns were selected with ``stored``."""
-    return [ExtType(_TEXT, value) if is_text else value for value, is_text in zip(row[::2], row[1::2], strict=True)]
+def decode_row(row: Sequence[Any]) -> list[Value]:
+    """Return the values of a row whose columns were selected with ``stored``."""
+    return [
+        ExtType(_TEXT_EXT_TYPE, value) if is_text else value for value, is_text in zip(row[::2], row[1::2], strict=True)
+    ]
 
 
-def parameters(values: Sequence[Value]) -> tuple[list[str], tuple[Any, ...]]:
-    """``values`` for a statement: a SQL expression for each, and the parameters to bind."""
+def bind_values(values: Sequence[Value]) -> tuple[list[str], tuple[Any, ...]]:
+    """Return a SQL placeholder for each value, and the parameters to bind."""
     texts = ["CAST(? AS TEXT)" if isinstance(value, ExtType) else "?" for value in values]
     return texts, tuple(value.data if isinstance(value, ExtType) else value for value in values)
 
 
-def with_keys(table: SqlTable, keys: Sequence[tuple[Value, ...]], prefix: str = "") -> tuple[str, tuple[Any, ...]]:
-    """The condition for rows that have one of ``keys``, and its parameters. ``prefix``: for the names of columns."""
-    each = [parameters(key) for key in keys]
+def key_condition(table: SqlTable, keys: Sequence[tuple[Value, ...]], prefix: str = "") -> tuple[str, tuple[Any, ...]]:
+    """Return a condition that matches ``keys``, and its parameters. ``prefix`` qualifies the column names."""
+    each = [bind_values(key) for key in keys]
     params = tuple(value for _, given in each for value in given)
-    names = [prefix + name for name in table.key_in_sql()]
+    names = [prefix + name for name in table.sql_key_columns()]
     if len(names) == 1:
         return f"{names[0]} IN ({', '.join(texts[0] for texts, _ in each)})", params
     values = ", ".join(f"({', '.join(texts)})" for texts, _ in each)
@@ -352,7 +358,7 @@ def with_keys(table: SqlTable, keys: Sequence[tuple[Value, ...]], prefix: str = 
 
 
 def chunks(rows: Iterable[_T], width: int) -> Iterator[list[_T]]:
-    """``rows`` in lists that fit into one statement. ``width``: the parameters of one row."""
+    """Split ``rows`` into batches that fit one statement, given ``width`` parameters per row."""
     rest = iter(rows)
     while chunk := list(islice(rest, max(1, _PARAMETERS_MAX // width))):
         yield chunk

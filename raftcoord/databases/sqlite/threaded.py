@@ -1,7 +1,7 @@
 """SQLite through aiosqlite: a SqliteSession that runs in the connection's thread.
 
-During a branch, the Recorder replaces the sqlite3 connection inside aiosqlite's, so the program keeps its own object.
-A cancelled protocol continues in the thread, and ``close`` runs after it.
+During a branch, the Recorder replaces the sqlite3 connection inside aiosqlite's, so the application keeps its own
+object. A cancelled protocol continues in the thread, and ``close`` runs after it.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from raftcoord.databases.sqlite.drivers import SqliteSession
 
 _T = TypeVar("_T")
 
-_owners: weakref.WeakValueDictionary[int, AiosqliteSession] = weakref.WeakValueDictionary()
-"""The session of each enlisted connection, by its id. ``in_transaction`` becomes true only several awaits later."""
+_enlisted_sessions: weakref.WeakValueDictionary[int, AiosqliteSession] = weakref.WeakValueDictionary()
+"""The session of each enlisted connection, keyed by ``id()``. ``in_transaction`` changes too late to detect reuse."""
 
 
 class AiosqliteSession(AsyncDriverSession):
-    """A connection of aiosqlite."""
+    """A session on an aiosqlite connection."""
 
     database = DATABASE
     freezes = True
@@ -38,7 +38,7 @@ class AiosqliteSession(AsyncDriverSession):
     def is_closed(self) -> bool:
         return self.connection._connection is None or not self.connection._running
 
-    def was_closed_here(self) -> bool:
+    def was_closed_by_application(self) -> bool:
         return True
 
     def is_autocommit(self) -> bool:
@@ -48,51 +48,51 @@ class AiosqliteSession(AsyncDriverSession):
         return bool(self.connection.in_transaction)
 
     def hang_up(self) -> None:
-        """A file cannot stop answering."""
+        """Do nothing, because there is no socket to shut down."""
 
     def check_work(self) -> None:
-        """The check needs the thread, so it runs before the next statement."""
+        """Defer the check until the next statement, because it must run in the connection's thread."""
         self._must_check_work = True
 
-    async def _in_thread(self, work: Callable[[], _T]) -> _T:
+    async def _run_in_thread(self, work: Callable[[], _T]) -> _T:
         if self.is_closed():
             raise NeverSent("the connection to the SQLite file was closed inside the block")
         must_check, self._must_check_work = self._must_check_work, False
 
-        def checked() -> _T:
+        def check_and_run() -> _T:
             if must_check:
                 self._inner.check_work()
             return work()
 
-        result: _T = await self.connection._execute(checked)
+        result: _T = await self.connection._execute(check_and_run)
         return result
 
     async def enter(self) -> None:
-        if _owners.setdefault(id(self.connection), self) is not self:
-            raise self.unfit("is enlisted in another transaction", "open a connection for each task")
-        self.lock_wait_s = await self._in_thread(lambda: self._inner.lock_wait_s)
-        await self._in_thread(self._inner.enter)
-        self.connection._connection = _InBranch(self._inner)
+        if _enlisted_sessions.setdefault(id(self.connection), self) is not self:
+            raise self.cannot_enlist_error("is enlisted in another transaction", "open a connection for each task")
+        self.lock_wait_s = await self._run_in_thread(lambda: self._inner.lock_wait_s)
+        await self._run_in_thread(self._inner.enter)
+        self.connection._connection = _RecorderProxy(self._inner)
 
     async def execute(self, statement: Statement) -> Result:
-        return await self._in_thread(lambda: self._inner.execute(statement))
+        return await self._run_in_thread(lambda: self._inner.execute(statement))
 
     async def run(self, program: SqlProgram[_T]) -> _T:
-        return await self._in_thread(lambda: self._inner.run(program))
+        return await self._run_in_thread(lambda: self._inner.run(program))
 
     async def clean(self) -> None:
-        if _owners.get(id(self.connection), self) is self:
-            await self._in_thread(self._inner.clean)
+        if _enlisted_sessions.get(id(self.connection), self) is self:
+            await self._run_in_thread(self._inner.clean)
             self.connection._connection = self._inner.connection
-            _owners.pop(id(self.connection), None)
+            _enlisted_sessions.pop(id(self.connection), None)
 
     async def close(self) -> None:
         with contextlib.suppress(Exception):
             await self.connection.close()
 
 
-class _InBranch:
-    """The Recorder, with the members that aiosqlite needs in addition."""
+class _RecorderProxy:
+    """A proxy for the Recorder that adds the attributes aiosqlite needs."""
 
     isolation_level = None
 

@@ -1,4 +1,4 @@
-"""``{% load raftcoord %}``."""
+"""The template tags that ``{% load raftcoord %}`` provides."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ register: Final = Library()
 
 
 def idempotency_key() -> Any:
-    """A hidden field with a new random key, for a view with ``@atomic(key=form_key)``."""
+    """Return a hidden field with a new random key, for a view with ``@atomic(key=form_key)``."""
     return format_html('<input type="hidden" name="{}" value="{}">', KEY_FIELD, secrets.token_hex(16))
 
 

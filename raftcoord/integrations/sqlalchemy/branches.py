@@ -23,44 +23,44 @@ from raftcoord.integrations.sqlalchemy.internals import await_only, forget_async
 from raftcoord.types import Branch
 
 _T = TypeVar("_T")
-_OPEN: Final = "raftcoord branch"
-"""The key in the ``info`` of a pool's connection while a branch is open on it."""
+_OPEN_KEY: Final = "raftcoord branch"
+"""The ``info`` key that marks a pooled connection as having an open branch."""
 
-_USERS: Final = "raftcoord sessions"
+_SESSIONS_KEY: Final = "raftcoord sessions"
 
 
-def users(connection: Connection) -> weakref.WeakSet[Any]:
-    """The sessions that use the pool's connection. Some pools give one connection to several sessions."""
-    found: weakref.WeakSet[Any] = connection.info.setdefault(_USERS, weakref.WeakSet())
+def sessions_using(connection: Connection) -> weakref.WeakSet[Any]:
+    """Return the sessions that use the pool's connection. Some pools give one connection to several sessions."""
+    found: weakref.WeakSet[Any] = connection.info.setdefault(_SESSIONS_KEY, weakref.WeakSet())
     return found
 
 
-def refuse_open(connection: object, record: ManagesConnection, state: PoolResetState) -> None:
-    """For the event "reset": raise an error if the connection returns with an open branch.
+def reject_open_branch(connection: object, record: ManagesConnection, state: PoolResetState) -> None:
+    """Handle the pool's "reset" event: raise if a connection is returned with an open branch.
 
-    The pool then closes and logs it.
+    The pool then closes the connection and logs the error.
     """
-    record.info.pop(_USERS, None)
-    if _OPEN in record.info and not state.terminate_only:
+    record.info.pop(_SESSIONS_KEY, None)
+    if _OPEN_KEY in record.info and not state.terminate_only:
         raise LocalProtocolError(
-            f"a connection was closed because it was returned to its pool while branch {record.info[_OPEN]!r} was "
+            f"a connection was closed because it was returned to its pool while branch {record.info[_OPEN_KEY]!r} was "
             "still open; call session.close() when you have finished with a session"
         )
 
 
 def session(connection: Connection, branch: Branch) -> DriverSession:
-    """The driver session for ``connection``. Raises LocalProtocolError for an unsupported driver."""
+    """Return the driver session for ``connection``. Raises LocalProtocolError for an unsupported driver."""
     driver_connection = connection.connection.driver_connection
     if not connection.dialect.is_async:
         direct = drivers.session(driver_connection, branch)
-        return (_PooledOverlapping if direct.overlaps else _Pooled)(connection, direct)
+        return (_PooledOverlappingSession if direct.overlaps else _PooledSyncSession)(connection, direct)
     inner = drivers.async_session(driver_connection, branch)
     assert isinstance(inner, AsyncDriverSession)
-    return (_PooledAsyncpg if connection.dialect.driver == "asyncpg" else _PooledAsync)(connection, inner)
+    return (_PooledAsyncpgSession if connection.dialect.driver == "asyncpg" else _PooledAsyncSession)(connection, inner)
 
 
-class _PooledBase(DriverSession):
-    """Shared by synchronous and asynchronous drivers. ``connection``: the driver's."""
+class _PooledSessionBase(DriverSession):
+    """The base class for sessions on SQLAlchemy's pooled connections. ``connection`` is the driver's connection."""
 
     joined = True
 
@@ -78,19 +78,19 @@ class _PooledBase(DriverSession):
 
     def enter(self) -> None:
         """Mark the connection, so that the pool refuses it until ``clean``."""
-        self._info[_OPEN] = self.branch
+        self._info[_OPEN_KEY] = self.branch
 
     def clean(self) -> None:
         """Clean the connection and remove the mark."""
         self._clean()
-        self._info.pop(_OPEN, None)
+        self._info.pop(_OPEN_KEY, None)
 
     @abc.abstractmethod
     def _clean(self) -> None:
         """Let the driver's session clean the connection."""
 
     def is_closed(self) -> bool:
-        """Also true if SQLAlchemy has invalidated it."""
+        """Return whether the connection is closed or has been invalidated by SQLAlchemy."""
         return self._outer.closed or self._outer.invalidated or self._inner.is_closed()
 
     def is_autocommit(self) -> bool:
@@ -103,14 +103,14 @@ class _PooledBase(DriverSession):
         return self._inner.is_failed()
 
     def check_fit(self) -> None:
-        """Check by the driver's own rule.
+        """Raise an error unless a branch can begin on the connection.
 
         A transaction that a listener or a ping of the pool has started becomes part of the branch, if possible.
 
         A connection that a pool gives to two sessions is refused, because both would work in one branch.
         """
-        if _OPEN in self._info:
-            raise self.unfit(
+        if _OPEN_KEY in self._info:
+            raise self.cannot_enlist_error(
                 "is in another session's transaction", "use a pool that gives each session its own connection"
             )
         if self.database.joins:
@@ -118,7 +118,7 @@ class _PooledBase(DriverSession):
         else:
             self._inner.check_fit()
         if self.is_autocommit():  # the session may already have committed statements on it
-            raise self.unfit(
+            raise self.cannot_enlist_error(
                 "is in autocommit mode",
                 "use an engine without isolation_level='AUTOCOMMIT' or autocommit in connect_args",
             )
@@ -127,13 +127,13 @@ class _PooledBase(DriverSession):
         self._inner.check_work()
 
     def close(self) -> None:
-        """Close it through SQLAlchemy, which then stops using it."""
+        """Invalidate the connection, so that SQLAlchemy closes it and stops using it."""
         if not self._outer.closed:
             self._outer.invalidate()
 
 
-class _Pooled(_PooledBase):
-    """For synchronous drivers."""
+class _PooledSyncSession(_PooledSessionBase):
+    """A pooled session for a synchronous driver."""
 
     _inner: DriverSession
 
@@ -141,7 +141,7 @@ class _Pooled(_PooledBase):
         return self._inner.fileno()
 
     def enter(self) -> None:
-        """For SQLite, SQLAlchemy works on the recorder of the driver's session."""
+        """Set up the connection for a branch. For SQLite, this routes SQLAlchemy's statements through the Recorder."""
         super().enter()
         self._inner.enter()
         self._lend(self._inner.given)
@@ -154,7 +154,7 @@ class _Pooled(_PooledBase):
         self._inner.clean()
 
     def close(self) -> None:
-        """Restore the driver's own connection first."""
+        """Restore the driver's original connection, and then invalidate it."""
         self._lend(self.connection)
         super().close()
 
@@ -164,8 +164,8 @@ class _Pooled(_PooledBase):
             pooled.dbapi_connection = connection
 
 
-class _PooledOverlapping(_Pooled, OverlappingSession):
-    """For synchronous drivers whose statements can overlap."""
+class _PooledOverlappingSession(_PooledSyncSession, OverlappingSession):
+    """A pooled session for a synchronous driver that can send a statement and read its response later."""
 
     _inner: OverlappingSession
 
@@ -176,13 +176,13 @@ class _PooledOverlapping(_Pooled, OverlappingSession):
         return self._inner.answer(statement)
 
 
-class _PooledAsync(_PooledBase):
-    """For asynchronous drivers that start transactions themselves."""
+class _PooledAsyncSession(_PooledSessionBase):
+    """A pooled session for an asynchronous driver that begins transactions implicitly."""
 
     _inner: AsyncDriverSession
 
     def fileno(self) -> int:
-        """The socket, so that the client can end a wait for an answer. Only psycopg has a method for that."""
+        """Return the socket descriptor, which timeouts need. Only psycopg exposes it publicly."""
         connection = self.connection
         if self.database.server is None:
             return -1
@@ -200,8 +200,8 @@ class _PooledAsync(_PooledBase):
         self._inner.taken_back()
 
     def run(self, steps: SqlProgram[_T]) -> _T:
-        """Bypass SQLAlchemy, which allows one task at a time."""
-        await_only(self._inner.check_alone())
+        """Check for concurrent use first, because protocols bypass SQLAlchemy's own one-task-at-a-time guard."""
+        await_only(self._inner.check_exclusive_use())
         return super().run(steps)
 
     def execute(self, statement: Statement) -> Result:
@@ -212,21 +212,21 @@ class _PooledAsync(_PooledBase):
         await_only(self._inner.clean())
 
 
-class _PooledAsyncpg(_PooledAsync):
-    """For asyncpg, where SQLAlchemy starts the transaction before the first statement that passes through it."""
+class _PooledAsyncpgSession(_PooledAsyncSession):
+    """A pooled session for asyncpg. SQLAlchemy's adapter begins the transaction on its first statement."""
 
     _begun = False
 
     def is_autocommit(self) -> bool:
-        """As SQLAlchemy emulates it."""
-        return bool(self._adapted.autocommit)
+        """Return the autocommit mode that SQLAlchemy's adapter emulates."""
+        return bool(self._adapter.autocommit)
 
     def execute(self, statement: Statement) -> Result:
         """Send the first statement, which names the branch, through SQLAlchemy."""
         if self._begun:
             return super().execute(statement)
         self._begun = True
-        cursor = self._adapted.cursor()
+        cursor = self._adapter.cursor()
         try:
             cursor.execute(statement.sql)
             rows = [tuple(row) for row in cursor.fetchall()] if statement.reads else []
@@ -238,10 +238,10 @@ class _PooledAsyncpg(_PooledAsync):
         return Result(rows, None, -1)
 
     def _clean(self) -> None:
-        adapted = self._adapted
+        adapted = self._adapter
         forget_asyncpg_transaction(adapted, lambda: forget_ended_transaction(self.connection))
         adapted.rollback()
 
     @property
-    def _adapted(self) -> Any:
+    def _adapter(self) -> Any:
         return self._outer.connection.dbapi_connection

@@ -37,8 +37,8 @@ def is_flushing(session: orm.Session) -> bool:
     return session._flushing
 
 
-def block_of(session: orm.Session) -> Any:
-    """The transaction of the innermost ``with session.begin()``, or None."""
+def get_block(session: orm.Session) -> Any:
+    """Return the transaction of the innermost ``with session.begin()``, or None."""
     return session._trans_context_manager
 
 
@@ -60,7 +60,7 @@ def is_unlocked_select(statement: Any) -> bool:
 
 
 def entity_of(select: Any) -> Any:
-    """The mapper that an ORM query loads, or None."""
+    """Return the mapper that an ORM query loads, or None."""
     return select._propagate_attrs.get("plugin_subject")
 
 
@@ -78,11 +78,11 @@ def is_refresh(select: Any) -> bool:
 def connections_of(
     transaction: SessionTransaction,
 ) -> dict[Engine | Connection, tuple[Connection, Transaction, bool, bool]]:
-    """Each connection with its transaction, whether the session commits that, and whether the session has opened it."""
+    """Return a (connection, transaction, committed by the session, opened by the session) tuple for each bind."""
     return transaction._connections
 
 
-def wrap_connecting(transaction: Any, wrap: Callable[[Callable[..., Connection]], Callable[..., Connection]]) -> None:
+def wrap_connect(transaction: Any, wrap: Callable[[Callable[..., Connection]], Callable[..., Connection]]) -> None:
     transaction._connection_for_bind = wrap(transaction._connection_for_bind)
 
 

@@ -80,7 +80,7 @@ def run_joined(shared: SharedSession, work: Callable[[], _T], ticket: JoinTicket
 
 
 def _status(result: Any) -> int:
-    """The status of a response, or of Flask's ``(body, status)``. If it misses an error, the caller aborts."""
+    """Return the status of a response or of Flask's ``(body, status)``. An error missed here makes the caller abort."""
     if type(result) is tuple and len(result) in (2, 3):
         if isinstance(result[1], str) and result[1][:3].isdecimal():  # such as "409 CONFLICT"
             return int(result[1][:3])

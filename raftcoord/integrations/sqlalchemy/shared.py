@@ -31,13 +31,13 @@ _T = TypeVar("_T")
 
 
 class SharedSession:
-    """A context manager around one request's endpoint. ``name``: the endpoint, for warnings."""
+    """A context manager that lends a session to one endpoint call. ``name`` identifies the endpoint in warnings."""
 
     def __init__(self, session: Session, name: str) -> None:
         self.session = session
         self._name = name
         self._earlier = session.get_transaction()
-        self._block = internals.block_of(session)
+        self._block = internals.get_block(session)
         self._expires = session.expire_on_commit
         self._has_work = not session._atomic.has_only_loaded or bool(session.new or session.dirty or session.deleted)
         self._loaded: list[Any] = []
@@ -57,7 +57,7 @@ class SharedSession:
         session = self.session
         try:
             if self._earlier is not None and session.get_transaction() is self._earlier:  # the endpoint has not run
-                self._end_unused()
+                self._roll_back_dependency_transaction()
         finally:
             session.expire_on_commit, session._atomic.instead_of_commit = self._expires, None
             session._atomic.reloads_locked_rows, session._atomic.before_load = False, None
@@ -77,9 +77,9 @@ class SharedSession:
             )
 
     def read_current_rows(self, *, can_expire: bool) -> None:
-        """Let the endpoint's queries return current rows, as in a new session, instead of the dependencies' copies.
+        """Make the endpoint's queries return current rows instead of the copies that the dependencies loaded.
 
-        ``can_expire``: False for asynchronous code, which cannot load expired attributes.
+        ``can_expire`` must be False for asynchronous code, which cannot load expired attributes.
         """
         self._loaded = list(self.session)
         self.session._atomic.before_load = self._reload
@@ -88,8 +88,10 @@ class SharedSession:
                 self.session.expire(each, inspect(each).mapper.column_attrs.keys())
 
     def _reload(self, entity: Any) -> None:
-        """The endpoint may have taken a lock of any kind since these objects were read."""
-        loaded, self._loaded = self._loaded, []  # refresh is a query too
+        """Refresh the preloaded objects of ``entity``, because the endpoint may have acquired a lock since they were
+        read.
+        """
+        loaded, self._loaded = self._loaded, []  # refresh() would otherwise re-enter this hook
         try:
             for each in loaded:
                 state = inspect(each)
@@ -101,7 +103,7 @@ class SharedSession:
         finally:
             self._loaded = loaded
 
-    def _end_unused(self) -> None:
+    def _roll_back_dependency_transaction(self) -> None:
         loaded = [] if self._has_work else list(self.session)
         if loaded:
             self.session.expunge_all()  # the rollback would expire them
@@ -117,7 +119,7 @@ class SharedSession:
     def _join(self, request: Request, join: Join) -> None:
         session, atomic = self.session, self.session._atomic
         atomic.check_not_prepared()
-        run_now(join.verify(atomic.blocking_client._services(), session._attached()))
+        run_now(join.verify(atomic.blocking_client._services(), session._attached_engines()))
         request.join = join
         if session.in_nested_transaction() or (atomic.has_txid and self._has_work):
             raise LocalProtocolError(
@@ -125,7 +127,7 @@ class SharedSession:
                 "and has done more in it than load objects. Move those statements into the view"
             )
         if atomic.has_txid:  # a branch cannot be renamed
-            self._end_unused()
+            self._roll_back_dependency_transaction()
 
     def run(self, request: Request, work: Callable[[], _T], attempts: int, join: Join | None = None) -> _T:
         """Like ``Session.run``. With ``join``, the transaction is only prepared."""

@@ -12,7 +12,7 @@ from raftcoord.django.apps import IS_FLUSHING
 
 
 def _replaced_command() -> Any:
-    """The command that would run without this one. A project's own may protect its production database."""
+    """Return the ``flush`` command class that this one overrides. A project's own may guard its production database."""
     installed = list(apps.get_app_configs())
     later = installed[installed.index(apps.get_app_config("raftcoord")) + 1 :]
     owners = (app.name for app in later if "flush" in find_commands(str(Path(app.path, "management"))))

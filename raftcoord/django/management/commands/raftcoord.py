@@ -21,16 +21,16 @@ class Command(BaseCommand):  # type: ignore[misc]
     help = "Runs a raftcoord command, such as `job ls`, with this project's cluster and databases."
 
     def run_from_argv(self, argv: list[str]) -> None:
-        """Pass the arguments on, except those that Django has already applied."""
+        """Forward the arguments to the raftcoord CLI, except those that Django has already applied."""
         applied = ArgumentParser(add_help=False, allow_abbrev=False)
         applied.add_argument("--settings")
         applied.add_argument("--pythonpath")
         try:
-            os.environ.update(_variables(conf.load()))
+            os.environ.update(_cli_environment(conf.load()))
         except RaftcoordError as error:
             self.stderr.write(f"error: {error}")
             raise SystemExit(5 if isinstance(error, Unavailable) else 2) from None
-        # The command line is a higher layer, so it is loaded as its script loads it.
+        # The CLI is in a higher layer, so load it through its entry point instead of importing it.
         main = entry_points(group="console_scripts")["raftcoord"].load()
         main(applied.parse_known_args(argv[2:])[1], "manage.py raftcoord")
 
@@ -38,7 +38,7 @@ class Command(BaseCommand):  # type: ignore[misc]
         raise CommandError("call_command is not supported; in Python, use raftcoord.django.client()")
 
 
-def _variables(options: conf.AppSettings) -> dict[str, str]:
+def _cli_environment(options: conf.AppSettings) -> dict[str, str]:
     urls = {name: re.sub(r"\s", lambda found: quote(found[0]), url) for name, url in options.urls().items()}
     return {
         environment.URL: options.cluster_url,

@@ -1,4 +1,4 @@
-"""``manage.py raftcoord_worker``."""
+"""The ``manage.py raftcoord_worker`` command, which runs undos and tasks in a dedicated process."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Command(BaseCommand):  # type: ignore[misc]
     def handle(self, *_: Any, modules: list[str], threads: int, **__: Any) -> None:
         if not 1 <= threads <= limits.WORKER_THREADS_MAX:
             raise CommandError(f"--threads must be from 1 to {limits.WORKER_THREADS_MAX}")
-        runtime.dedicate(threads)
+        runtime.mark_as_dedicated_worker(threads)
         try:
             runtime.import_views()
             for name in modules:
